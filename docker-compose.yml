@@ -43,7 +43,6 @@ x-node: &node
 # Settings are environment variables, not flags, so that `kvnode health` inside the container reads
 # the same ones. Nodes wait for one another by themselves, in any order.
 x-settings: &settings
-  QUORATE_INITIAL_CLUSTER: 1=node1:7501,2=node2:7501,3=node3:7501
   QUORATE_PEER_LISTEN: 0.0.0.0:7501
   QUORATE_SECRET_FILE: /secret/quorate.secret
   QUORATE_METRICS_LISTEN: 0.0.0.0:7451
@@ -52,6 +51,10 @@ x-settings: &settings
   QUORATE_LOG: ${NODE_LOG:-info}
   # Without TLS a node listens beyond loopback only with this setting.
   QUORATE_INSECURE: "true"
+
+x-founder: &founder
+  <<: *settings
+  QUORATE_INITIAL_CLUSTER: 1=node1:7501,2=node2:7501,3=node3:7501
 
 services:
   # Makes the secret that the nodes prove to each other, the first time, and ends.
@@ -65,7 +68,7 @@ services:
   node1:
     <<: *node
     environment:
-      <<: *settings
+      <<: *founder
       QUORATE_NODE_ID: "1"
       QUORATE_LISTEN: 0.0.0.0:7401
       # Where clients on this machine reach the node: its published port.
@@ -78,7 +81,7 @@ services:
   node2:
     <<: *node
     environment:
-      <<: *settings
+      <<: *founder
       QUORATE_NODE_ID: "2"
       QUORATE_LISTEN: 0.0.0.0:7402
       QUORATE_ADVERTISE_CLIENT: 127.0.0.1:${NODE2_PORT:-7402}
@@ -90,7 +93,7 @@ services:
   node3:
     <<: *node
     environment:
-      <<: *settings
+      <<: *founder
       QUORATE_NODE_ID: "3"
       QUORATE_LISTEN: 0.0.0.0:7403
       QUORATE_ADVERTISE_CLIENT: 127.0.0.1:${NODE3_PORT:-7403}
@@ -99,8 +102,45 @@ services:
       - 127.0.0.1:${NODE3_METRICS_PORT:-7453}:7451
     volumes: ["node3:/data", "secret:/secret:ro"]
 
+  # Two more, which join the cluster: docker-compose --profile five up --build --detach
+  node4:
+    <<: *node
+    profiles: [five]
+    # It ends with exit code 0 when it is decommissioned.
+    restart: on-failure
+    environment:
+      <<: *settings
+      QUORATE_NODE_ID: "4"
+      QUORATE_JOIN: node1:7501,node2:7501,node3:7501
+      QUORATE_ADVERTISE: node4:7501
+      QUORATE_LISTEN: 0.0.0.0:7404
+      QUORATE_ADVERTISE_CLIENT: 127.0.0.1:${NODE4_PORT:-7404}
+    ports:
+      - 127.0.0.1:${NODE4_PORT:-7404}:7404
+      - 127.0.0.1:${NODE4_METRICS_PORT:-7454}:7451
+    volumes: ["node4:/data", "secret:/secret:ro"]
+
+  node5:
+    <<: *node
+    profiles: [five]
+    # It ends with exit code 0 when it is decommissioned.
+    restart: on-failure
+    environment:
+      <<: *settings
+      QUORATE_NODE_ID: "5"
+      QUORATE_JOIN: node1:7501,node2:7501,node3:7501
+      QUORATE_ADVERTISE: node5:7501
+      QUORATE_LISTEN: 0.0.0.0:7405
+      QUORATE_ADVERTISE_CLIENT: 127.0.0.1:${NODE5_PORT:-7405}
+    ports:
+      - 127.0.0.1:${NODE5_PORT:-7405}:7405
+      - 127.0.0.1:${NODE5_METRICS_PORT:-7455}:7451
+    volumes: ["node5:/data", "secret:/secret:ro"]
+
 volumes:
   secret:
   node1:
   node2:
   node3:
+  node4:
+  node5:

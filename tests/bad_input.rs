@@ -150,16 +150,16 @@ async fn a_directory_that_is_another_ones_is_refused_and_left_alone() {
         .lines()
         .filter(|line| !line.starts_with("crc32c="))
         .fold(String::new(), |body, line| {
-            body + line.replace("format=1", "format=2").as_str() + "\n"
+            body + line.replace("format=1", "format=3").as_str() + "\n"
         });
-    assert!(body.contains("format=2"), "{body}");
+    assert!(body.contains("format=3"), "{body}");
     // A newer format may check itself otherwise; so may this one.
     for newer in [format!("{body}crc32c=00000000\n"), format!("{body}{}", crc_line(&body))] {
         fs::write(&identity, &newer).expect("written");
         let output = start("1");
         assert_eq!(code(&output), 12, "{output:?}");
         let words = said(&output);
-        assert!(words.contains("format 2") && words.contains("start a newer version"), "{words}");
+        assert!(words.contains("format 3") && words.contains("start a newer version"), "{words}");
         assert_eq!(fs::read(&identity).expect("it is there"), newer.as_bytes(), "left as it was");
     }
     for position in [0, before.len() / 2, before.len() - 2] {
@@ -215,7 +215,7 @@ async fn a_node_of_another_cluster_is_refused_by_both_sides() {
     for (initial, sentence) in [
         (
             format!("1={},2={},4={address}", peers(&ours, 1), peers(&ours, 2)),
-            "a new node cannot be added yet",
+            "a new node is started with --join",
         ),
         (format!("1={},4={address}", peers(&theirs, 1)), "node 4 is not a member of it"),
     ] {

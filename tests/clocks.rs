@@ -98,7 +98,9 @@ async fn refused_first_attempts(cluster: &Cluster, offset: i64) -> Vec<(u64, u64
             let answer = cluster.kv(leader).put(within(CALL, put)).await;
             if let Err(status) = answer {
                 let reason = failure(&status).reason();
-                assert_eq!(reason, Reason::SessionFromFuture, "{offset} ms off: {status}");
+                // Leaderships may still be on their way back to the node that was started again.
+                let known = [Reason::SessionFromFuture, Reason::NoLeader].contains(&reason);
+                assert!(known, "{offset} ms off: {status}");
                 refused.push((minter, leader, reason.as_str_name()));
             }
         }

@@ -48,6 +48,8 @@ fn the_cluster_of_containers() {
     project.compare(&stored);
     project.down_and_up();
     project.compare(&stored);
+    project.grow_and_shrink();
+    project.compare(&stored);
     project.suffer();
     project.load(&mut stored, "last", 100);
     project.remove();
@@ -78,7 +80,7 @@ impl Project {
         let (profile, opt_level) = (of("PROFILE", "release"), of("OPT_LEVEL", "1"));
         let directory = tempfile::tempdir().expect("a directory");
         let project =
-            Project { ports: lease(6), base, profile, opt_level, directory, _alone: alone };
+            Project { ports: lease(10), base, profile, opt_level, directory, _alone: alone };
         project.remove();
         project
     }
@@ -95,9 +97,9 @@ impl Project {
             .env("OPT_LEVEL", &self.opt_level)
             .env("NODE_MEMORY", "256MiB")
             .stdin(Stdio::null());
-        for id in 1..=3 {
+        for id in 1..=5 {
             command.env(format!("NODE{id}_PORT"), self.port(id).number().to_string());
-            let metrics = self.ports[id + 2].number().to_string();
+            let metrics = self.ports[id + 4].number().to_string();
             command.env(format!("NODE{id}_METRICS_PORT"), metrics);
         }
         command
@@ -281,8 +283,27 @@ impl Project {
         self.compose(&["down"]);
         assert_eq!(docker(&["ps", "-aq", "--filter", &of_project()]), "");
         let volumes = docker(&["volume", "ls", "-q", "--filter", &of_project()]);
-        assert_eq!(volumes.lines().count(), 4, "one of each node and the secret's: {volumes}");
+        let used = volumes.lines().filter(|name| !name.ends_with(['4', '5']));
+        assert_eq!(used.count(), 4, "one of each node and the secret's: {volumes}");
         self.compose(&["up", "--detach"]);
+        self.wait_healthy();
+    }
+
+    /// The commands of deploy/README.md for five nodes and three again.
+    fn grow_and_shrink(&self) {
+        let page = fs::read_to_string(repository().join("deploy/README.md")).expect("the page");
+        let run = |line: &str| {
+            assert!(page.contains(line), "deploy/README.md says {line}");
+            output_of(&mut self.command("sh", &["-c", &line.replace(" exec ", " exec -T ")]));
+        };
+        run("docker-compose --profile five up --build --detach");
+        self.wait_served("5 of 5 nodes answer");
+        run("docker-compose exec node1 kvctl moves --wait");
+        run("docker-compose exec node1 kvctl shard split 1");
+        run("docker-compose exec node1 kvctl shard merge 3");
+        run("docker-compose exec node1 kvctl node decommission 4");
+        run("docker-compose exec node1 kvctl node decommission 5");
+        run("docker-compose --profile five rm --stop --force node4 node5");
         self.wait_healthy();
     }
 

@@ -117,8 +117,13 @@ async fn unreadable(sent: &mut Sent, channel: &Channel) {
             assert!(failure.message.contains(" cannot be read: "), "{method}: {failure:?}");
             let writes =
                 ["Put", "Delete", "CompareAndSet", "Increment", "Batch", "Pipeline", "Cancel"];
+            let is_order = method.starts_with("Set")
+                || method.ends_with("Node")
+                || ["Decommission", "CancelMove", "SplitShard", "MergeShards"]
+                    .contains(&method.as_str());
             let outcome = match writes.contains(&method.as_str()) {
                 true => Outcome::AttemptNotApplied,
+                false if is_order => Outcome::NotApplied,
                 false => Outcome::Unspecified,
             };
             assert_eq!(failure.outcome(), outcome, "{method}");

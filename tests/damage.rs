@@ -21,6 +21,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tonic::Code;
 
+use crate::shape::kvctl;
+
 /// A stopped node's file, with some bits of it flipped.
 fn flip(path: &Path, random: &mut StdRng, flips: usize) {
     let mut bytes = fs::read(path).expect("the file is there");
@@ -33,6 +35,9 @@ fn flip(path: &Path, random: &mut StdRng, flips: usize) {
     }
     fs::write(path, bytes).expect("the file is written");
 }
+
+/// Damage stays, so that it can be looked at.
+const NO_REPAIRS: &str = "--repair-after=0ms";
 
 const KEPT: u32 = 60;
 
@@ -133,7 +138,7 @@ type Damage = (&'static str, fn(&Path, &mut StdRng));
 async fn damage_is_never_silent(store: &str, damages: &[Damage]) {
     let mut cluster = Cluster::start(ClusterOptions {
         shards: 2,
-        arguments: vec!["--log-store".to_owned(), store.to_owned()],
+        arguments: vec!["--log-store".to_owned(), store.to_owned(), NO_REPAIRS.to_owned()],
         ..ClusterOptions::default()
     })
     .await;
@@ -290,9 +295,20 @@ async fn damage_of_the_log_file_is_never_silent_and_never_a_panic() {
     damage_is_never_silent("file", &damages).await;
 }
 
+/// What the replica of node 3 itself has under a key.
+pub async fn read_at_3(cluster: &Cluster, key: &str) -> Option<bytes::Bytes> {
+    let read = GetRequest {
+        key: key.to_owned().into(),
+        read: at(ReadLevel::Stale),
+        ..GetRequest::default()
+    };
+    let got = cluster.kv(3).get(within(CALL, read)).await.ok()?.into_inner();
+    (got.receipt?.node_id == 3).then_some(got.value)
+}
+
 /// Takes one row out of the state of a stopped node, so that only a comparison of the whole tree
-/// with its header finds it, and makes its last run one that the machine's end cut off.
-fn lose_in_power_cut(data: &Path, lost: &str) {
+/// with its header finds it.
+pub fn lose(data: &Path, lost: &str) -> Database {
     let database =
         Database::open(&data.join("sled"), DatabaseOptions::default()).expect("it opens");
     let lost = RowKey::new(RowKind::User, 0, lost.as_bytes());
@@ -307,14 +323,19 @@ fn lose_in_power_cut(data: &Path, lost: &str) {
         }
     }
     assert_eq!(removed, 1, "the row was in one tree, in one version, in one piece");
-    let records = NodeRecords::open(&database).expect("the records");
+    database.barrier().expect("written");
+    database
+}
+
+/// The same, and makes its last run one that the machine's end cut off.
+fn lose_in_power_cut(data: &Path, lost: &str) {
+    let records = NodeRecords::open(&lose(data, lost)).expect("the records");
     records.put("last-run", b"running another-boot").expect("written");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_power_cut_took_is_found_before_it_is_served() {
-    let mut cluster =
-        Cluster::start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await;
+    let mut cluster = Cluster::start(ClusterOptions::of(3, 2, &[NO_REPAIRS])).await;
     let client = cluster.client();
     let lost = "lost";
     client.put(lost, "one").await.expect("a put");
@@ -349,6 +370,25 @@ async fn what_a_power_cut_took_is_found_before_it_is_served() {
         (cluster.metric(3, "quorate_replicas_damaged") == 1.0).then_some(())
     });
     assert_eq!(client.get(lost).await.expect("a read").value, "one", "the others serve it");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_replica_is_rebuilt_under_a_new_id() {
+    let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
+    cluster.client().put("lost", "one").await.expect("a put");
+    cluster.wait_equal().await;
+    let old = cluster.status(3).await.expect("a status").replicas[1].replica_id;
+    assert_eq!(cluster.stop(3), Exit::Code(0));
+    drop(lose(&cluster.node(3).data, "lost"));
+
+    cluster.start_all().await;
+    assert_eq!(read_at_3(&cluster, "lost").await.expect("it answers"), "", "nothing has noticed");
+    let said = kvctl(&cluster, "verify", 1);
+    assert!(said.contains("1\tn1 sound, n2 sound, n3 "), "{said}");
+    let got = until_async("node 3 answers again", TIMEOUT, || read_at_3(&cluster, "lost")).await;
+    assert_eq!(got, "one");
+    assert!(cluster.status(3).await.expect("a status").replicas[1].replica_id > old);
+    cluster.wait_equal().await;
 }
 
 /// Changes what a killed node's record log holds of one shard: `change` says what is appended to
@@ -449,7 +489,8 @@ fn verdict(cluster: &Cluster) -> (Option<i32>, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_differs_is_named_and_none_else() {
     let shards = 2;
-    let mut cluster = Cluster::start(ClusterOptions { shards, ..ClusterOptions::default() }).await;
+    let mut cluster =
+        Cluster::start(ClusterOptions::of(3, shards, &["--repair-after", "0ms"])).await;
     let client = cluster.client();
     let shard = followed_by_3(&cluster, shards).await;
     let key = key_in(shard, shards, "differs");
@@ -505,4 +546,19 @@ async fn a_replica_that_differs_is_named_and_none_else() {
         assert_eq!(alarm.matches("DIVERGED").count(), 1, "the other shards are equal: {text}");
     }
     check(&client, "load", 20).await;
+    let said = kvctl(&cluster, "verify", 1);
+    assert!(said.contains(&format!("{shard}\tn1 sound, n2 sound, n3 differs")), "{said}");
+
+    // It would answer with what only it has. With repairs it is outvoted, and rebuilt.
+    assert_eq!(read_at_3(&cluster, &key).await.expect("it answers"), "what one has!");
+    cluster.kill_all();
+    cluster
+        .ids()
+        .into_iter()
+        .for_each(|id| cluster.start_node_with(id, &["--repair-after", "10m"]));
+    until_async("node 3 has what all have", TIMEOUT, || async {
+        read_at_3(&cluster, &key).await.filter(|value| value == "what all have")
+    })
+    .await;
+    kvctl(&cluster, "verify", 0);
 }

@@ -1,12 +1,13 @@
 //! The tests of the labs of MIT 6.5840, by their names, over real processes: 4A (a replicated
-//! state machine), 4B and 4C (a key-value store on it, with snapshots), and of 5A (shards) those
-//! that need no change of the shards. Their histories are checked as in any other run, for
+//! state machine), 4B and 4C (a key-value store on it, with snapshots), and 5A to 5C (shards that
+//! move). Their histories are checked as in any other run, for
 //! linearizability and more.
 //!
 //! The labs lose and reorder packets; here links are slow, each by another time, and connections
 //! are reset.
 
 mod kvraft;
+mod reshape;
 mod rsm;
 mod shards;
 

@@ -6,6 +6,7 @@ use std::fs;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use quorate_client::Order;
 use quorate_proto::raft::v1::AskRequest;
 use quorate_proto::raft::v1::peer_client::PeerClient;
 use quorate_proto::v1::kv_client::KvClient;
@@ -24,7 +25,9 @@ use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 4] = [
+const CONSTANT: [(&str, &str); 6] = [
+    ("quorate_moves", "nothing moves here; the suite `shape` looks at it"),
+    ("quorate_shards_under_replicated", "no node is lost here; the suite `shape` looks at it"),
     ("quorate_build", "the version of the program"),
     ("quorate_disk_level", "the disk has room; the suite `small_disk` looks at others"),
     ("quorate_replicas_damaged", "no replica is damaged here; the suite `damage` looks at it"),
@@ -178,6 +181,23 @@ async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
     client.info().await.expect("the facts of a node");
     client.map().await.expect("the map");
     let _ = client.transfer_leader(1, 2).await;
+    for order in [
+        Order::AddNode(Default::default()),
+        Order::Decommission(Default::default()),
+        Order::RemoveNode(Default::default()),
+        Order::ReplaceNode(Default::default()),
+        Order::LabelNode(Default::default()),
+        Order::SetReplicas(Default::default()),
+        Order::SetZones(Default::default()),
+        Order::SetBalance(Default::default()),
+        Order::SplitShard(Default::default()),
+        Order::MergeShards(Default::default()),
+        Order::CancelMove(Default::default()),
+        Order::VerifyShard(Default::default()),
+        Order::ListMoves(Default::default()),
+    ] {
+        let _ = client.order(order).await;
+    }
     cluster.status(1).await.expect("the status");
     client.put("session", "1").await.expect("a write of a session");
 }

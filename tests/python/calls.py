@@ -307,6 +307,37 @@ def transfer_leader(at):
         assert answer.leader_node_id == to, answer
 
 
+# Each with what it is asked, and with words of its answer.
+ORDERS = {
+    "Cluster.AddNode": ({"node_id": 99}, "may join"),
+    "Cluster.Decommission": ({"node_id": 1}, "leaves"),
+    "Cluster.RemoveNode": ({"node_id": 1, "even_so": True}, "is removed"),
+    "Cluster.ReplaceNode": ({"node_id": 1, "even_so": True}, "is given up"),
+    "Cluster.LabelNode": ({"node_id": 1, "labels": {"zone": "a"}}, "zone=a"),
+    "Cluster.SetReplicas": ({"replicas": 1}, "one replica"),
+    "Cluster.SetZones": ({}, "any zone"),
+    "Cluster.SetBalance": ({"order": 2}, "is off"),
+    "Cluster.CancelMove": ({"shard": 1}, "has no move"),
+    "Cluster.SplitShard": ({"shard": 1}, "is being split"),
+    "Cluster.MergeShards": ({"shard": 1}, "are being merged"),
+}
+
+
+@case("Cluster.ListMoves", *ORDERS, once=True)
+def dry_runs(at):
+    for method, (fields, words) in ORDERS.items():
+        report = at.node.call(method, dry_run=True, **fields).report
+        assert words in report.sentence, report
+    report = at.node.call("Cluster.ListMoves").report
+    assert report.map_epoch > 0 and not report.moves, report
+
+
+@case("Cluster.VerifyShard")
+def verify_shard(at):
+    checks = at.node.call("Cluster.VerifyShard", shard=at.shard, run=1).report.checks
+    assert sorted(check.node_id for check in checks) == sorted(at.cluster.holders(at.shard))
+
+
 @case("grpc.health.v1.Health.Check", once=True)
 def health_check(at):
     for service in ("", "quorate.live"):

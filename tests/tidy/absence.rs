@@ -86,11 +86,13 @@ fn prost_types_are_derived_in_proto_alone() {
 
 #[test]
 fn statuses_stay_at_the_edge() {
-    // The peer service and the listeners are gRPC as well; the probe is a client of the health
+    // The services of peers and the listeners are gRPC as well; the probe is a client of the health
     // service; the proto crate owns the mapping of failures; the nodes of the testkit serve,
     // and processes of the harness are clients; kvbench has a server that does nothing.
     let edge = [
         "crates/service/src",
+        "crates/shape/src/calls.rs",
+        "crates/shape/src/orders.rs",
         "crates/transport/src",
         "crates/node/src/net/",
         "crates/kvnode/src/health_probe.rs",

@@ -29,6 +29,7 @@ fn crates_use_only_those_below_them() {
         ("crates/proto", &[]),
         ("crates/metrics", &[]),
         ("crates/checker", &[]),
+        ("crates/ports", &[]),
         ("crates/placement", &["quorate-proto"]),
         ("crates/storage", &["quorate-bugs", "quorate-raft"]),
         ("crates/machine", &["quorate-bugs", "quorate-raft", "quorate-storage", "quorate-proto"]),
@@ -59,6 +60,20 @@ fn crates_use_only_those_below_them() {
                 "quorate-pipeline",
             ],
         ),
+        (
+            "crates/shape",
+            &[
+                "quorate-bugs",
+                "quorate-engine",
+                "quorate-machine",
+                "quorate-placement",
+                "quorate-proto",
+                "quorate-raft",
+                "quorate-service",
+                "quorate-storage",
+                "quorate-transport",
+            ],
+        ),
         ("crates/testkit", &["quorate-proto"]),
         ("crates/client", &["quorate-proto", "quorate-pipeline"]),
         (
@@ -73,13 +88,17 @@ fn crates_use_only_those_below_them() {
                 "quorate-metrics",
                 "quorate-config",
                 "quorate-service",
+                "quorate-shape",
                 "quorate-transport",
             ],
         ),
         ("crates/kvnode", &["quorate-bugs", "quorate-node", "quorate-config", "quorate-proto"]),
-        ("crates/bench", &["quorate-client"]),
+        ("crates/bench", &["quorate-client", "quorate-ports"]),
         ("crates/kvctl", &["quorate-client", "quorate-bench"]),
-        ("crates/harness", &["quorate-checker", "quorate-client", "quorate-proto"]),
+        (
+            "crates/harness",
+            &["quorate-checker", "quorate-client", "quorate-ports", "quorate-proto"],
+        ),
         ("tests", &["quorate-checker", "quorate-client", "quorate-harness", "quorate-proto"]),
     ]);
     for member in members(&manifest("Cargo.toml")) {

@@ -5,12 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::sources::{Source, assert_none, sources};
 
 /// Public functions that only tests, benchmarks or users call, and why they are in the product.
-const KEPT: [(&str, &str); 6] = [
+const KEPT: [(&str, &str); 5] = [
     ("crates/client/src/config.rs: without_sessions", "users of the client library call it"),
-    (
-        "crates/raft/src/input.rs: change_membership",
-        "nodes call it when a cluster changes its shape, which comes next",
-    ),
     ("crates/raft/src/invariants.rs: check_next", "the simulator checks each step with it"),
     ("crates/raft/src/invariants.rs: check_state", "the simulator checks each step with it"),
     ("crates/storage/src/golden.rs: assert_golden", "the module is compiled only for tests"),
@@ -68,7 +64,7 @@ fn every_public_function_has_a_caller() {
     let all: Vec<Source> = ["crates", "tests"].into_iter().flat_map(sources).collect();
     // These are libraries: their callers are users, of whom the tests and examples are some.
     let is_library = |source: &&Source| {
-        ["crates/client/", "crates/checker/", "crates/harness/"]
+        ["crates/client/", "crates/checker/", "crates/harness/", "crates/ports/"]
             .iter()
             .any(|name| source.path.starts_with(name))
     };

@@ -12,8 +12,12 @@
 //! Without the feature `seeded` the answer is a constant, a `Bugs` has no bytes, and the program
 //! contains neither the mistakes nor their names.
 
+mod steps;
+
 #[cfg(feature = "seeded")]
 use std::sync::atomic::{AtomicU64, Ordering};
+
+pub use steps::{Step, crash_point};
 
 /// Declares the bugs, each with its name for people.
 macro_rules! bugs {
@@ -105,6 +109,12 @@ bugs! {
     InstallsOldSnapshot = "installs-old-snapshot",
     /// In the middle of a change of the members, a majority of the new ones is enough.
     ForgetsOldMajority = "forgets-old-majority",
+    /// What a learner holds counts for a commit.
+    CountsLearner = "counts-learner",
+    /// A replica that was removed still counts for a commit.
+    CountsRemoved = "counts-removed",
+    /// A change of the members begins while the one before it is not committed.
+    ChangesTwiceAtOnce = "changes-twice-at-once",
     /// A change of the members stays in force after its entry was replaced.
     KeepsTruncatedMembers = "keeps-truncated-members",
     /// A replica that starts again forgets the changes of the members that are not applied yet.
@@ -189,6 +199,32 @@ bugs! {
     ScanSkipsShard = "scan-skips-shard",
     /// A MultiGet puts rows that are in memory before those that are read from the disk.
     MultiGetOutOfOrder = "multi-get-out-of-order",
+
+    // --- Moves, splits and merges ------------------------------------------------------------
+    /// A sealed shard still applies writes.
+    SealedTakesWrites = "sealed-takes-writes",
+    /// A sealed shard answers linearizable reads.
+    SealedAnswersReads = "sealed-answers-reads",
+    /// A seal is forgotten at a restart.
+    ForgetsSeal = "forgets-seal",
+    /// A replica that has missed a split answers a session that has seen a child.
+    ParentIgnoresToken = "parent-ignores-token",
+    /// A node that returns after its repair keeps running its old replicas.
+    KeepsRemovedReplica = "keeps-removed-replica",
+    /// Rows that are written after their copy into a child are not copied again.
+    CopyMissesWrites = "copy-misses-writes",
+    /// The parent of a split or merge is deleted before its children exist.
+    DeletesParentsEarly = "deletes-parents-early",
+    /// The old replica of a move is deleted when the move begins.
+    DeletesBeforeMove = "deletes-before-move",
+    /// The log of a child begins at index 1.
+    ChildIndexRestarts = "child-index-restarts",
+    /// A merged shard continues after the index of its first parent, not the greater one.
+    MergeTakesFirstIndex = "merge-takes-first-index",
+    /// The children of a split begin without sessions.
+    SplitLosesSessions = "split-loses-sessions",
+    /// A merged shard lacks the sessions of its second parent.
+    MergeLosesSessions = "merge-loses-sessions",
 }
 
 /// The variable of the environment that names the bug of a process; `None` in a build without them.
@@ -278,12 +314,16 @@ mod tests {
     fn names_are_unique_and_have_a_row_in_the_readme() {
         let names: BTreeSet<&str> = ALL.iter().map(|(name, ..)| *name).collect();
         assert_eq!(names.len(), ALL.len());
-        let rows = |readme: &'static str| {
-            readme.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next())
+        let rows = |readme: &'static str| -> Vec<&str> {
+            readme.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect()
         };
-        let rows =
-            rows(include_str!("../README.md")).chain(rows(include_str!("../../raft/README.md")));
-        assert_eq!(rows.collect::<BTreeSet<_>>(), names);
+        let pages =
+            [rows(include_str!("../README.md")), rows(include_str!("../../raft/README.md"))];
+        for page in &pages {
+            let in_order = ALL.iter().map(|(name, ..)| *name).filter(|name| page.contains(name));
+            assert_eq!(page, &in_order.collect::<Vec<_>>());
+        }
+        assert_eq!(pages.concat().into_iter().collect::<BTreeSet<_>>(), names);
     }
 
     #[cfg(feature = "seeded")]

@@ -20,7 +20,7 @@ type Kind<'a> = (u64, &'a str, &'a str, bool);
 pub(crate) struct Owners<'a> {
     operations: &'a [Operation],
     log: &'a Log,
-    /// The shard of each key.
+    /// The last shard of each key: the logs of those that were split or merged are gone.
     shards: HashMap<&'a str, u64>,
     /// The name of each key in the log.
     names: HashMap<&'a str, &'a str>,
@@ -111,7 +111,8 @@ impl<'a> Owners<'a> {
         for part in operation.answer().into_iter().flat_map(|answer| &answer.parts) {
             if let Some(receipt) = part.receipt {
                 for row in &part.rows {
-                    self.shards.insert(&row.key, receipt.shard);
+                    let newest = self.shards.entry(&row.key).or_default();
+                    *newest = receipt.shard.max(*newest);
                     if let Content::Value(Value::Number(value)) = row.value {
                         let shown = self.shown.entry((&row.key, value)).or_default();
                         *shown = row.revision.unwrap_or_default().max(*shown);

@@ -17,7 +17,7 @@ use crate::flow::Place;
 use crate::inner::Inner;
 use crate::pool::{Connection, Fitness};
 use crate::retry::{self, Backoff, Next, RetryClass};
-use crate::router::Route;
+use crate::router::{Route, Table};
 use crate::rpc::{Answer, Rpc};
 use crate::sending::Sending;
 use crate::session::Ticket;
@@ -61,6 +61,8 @@ pub(crate) struct CallOptions {
 struct Call<'a> {
     inner: &'a Inner,
     options: CallOptions,
+    /// The table of the last attempt, and the position of the key's shard in it.
+    table: Arc<Table>,
     shard: Option<usize>,
     ticket: Option<Ticket>,
     /// Nodes that were asked in this round. After all of them, a new round begins after a wait.
@@ -99,6 +101,7 @@ impl Inner {
         let mut call = Call {
             inner: self,
             options,
+            table: self.router.table(),
             shard: None,
             ticket: None,
             tried: not_at.into_iter().collect(),
@@ -191,6 +194,7 @@ impl Call<'_> {
         let table = self.inner.router.table();
         self.shard = request.key().and_then(|k| table.shard_of(k));
         request.set_route(table.hint(self.shard));
+        self.table = table;
         if self.options.class == RetryClass::Read {
             return Ok(());
         }
@@ -216,7 +220,7 @@ impl Call<'_> {
     /// Makes one attempt at the best node that was not tried yet.
     async fn attempt<R: Rpc>(&mut self, request: &R) -> Result<R::Answer, AttemptError> {
         let inner = self.inner;
-        let table = inner.router.table();
+        let table = Arc::clone(&self.table);
         let picked = inner.router.pick(&table, self.shard, self.options.route, &self.tried);
         let Some(connection) = picked else {
             // All nodes were asked in this round.
@@ -322,9 +326,9 @@ impl Call<'_> {
         if let Some(failure) = &error.failure {
             self.inner.heard_epoch(failure.map_epoch);
             if failure.leader_node_id != 0 {
-                let before = self.shard.map(|p| self.inner.router.table().leader(p));
+                let before = self.shard.map(|p| self.table.leader(p));
                 self.inner.router.learn_leader(failure.shard, failure.leader_node_id);
-                let after = self.shard.map(|p| self.inner.router.table().leader(p));
+                let after = self.shard.map(|p| self.table.leader(p));
                 known_leader = before != after;
             }
         }

@@ -251,12 +251,24 @@ impl Client {
     }
 }
 
-/// Asks one node one thing.
+/// Asks one node one thing that changes nothing.
 async fn ask_node<T, F>(
     connection: &Arc<Connection>,
     deadline: Instant,
     ask: impl FnOnce(ClusterClient<Channel>) -> F,
 ) -> Result<T>
+where
+    F: Future<Output = Result<Response<T>, Status>>,
+{
+    attempt(connection, deadline, ask).await.map_err(|error| error.into_error(""))
+}
+
+/// Makes one call to one node.
+pub(crate) async fn attempt<T, F>(
+    connection: &Arc<Connection>,
+    deadline: Instant,
+    ask: impl FnOnce(ClusterClient<Channel>) -> F,
+) -> Result<T, AttemptError>
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
@@ -272,9 +284,8 @@ where
             error
         })
     };
-    let result = match tokio::time::timeout_at(deadline.into(), asked).await {
+    match tokio::time::timeout_at(deadline.into(), asked).await {
         Ok(result) => result.map(Response::into_inner),
         Err(_) => Err(AttemptError::silent(connection.address(), begun.elapsed())),
-    };
-    result.map_err(|error| error.into_error(""))
+    }
 }

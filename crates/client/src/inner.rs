@@ -163,6 +163,7 @@ impl Inner {
                     if !self.router.learn_map(answer, &self.pool) {
                         tracing::warn!(address, "map: of another cluster, ignored");
                     } else if cluster.is_some() && newer_than != 0 {
+                        self.tokens.follow(&self.router.table().map);
                         return Ok(());
                     }
                     if let Some(cluster) = cluster {

@@ -77,6 +77,7 @@ mod error;
 mod flow;
 mod inner;
 mod multi_get;
+mod order;
 mod pool;
 mod request;
 mod request_id;
@@ -100,6 +101,9 @@ pub use write_id::{InvalidWriteId, WriteId, WriteIdSlot};
 
 /// The messages of the API.
 pub use quorate_proto::v1 as api;
+
+/// The requests about the cluster's shape, for [`Client::order`].
+pub use quorate_proto::order::Order;
 
 /// The read levels: names, guarantees, and which of them this version offers.
 pub use quorate_proto::level;

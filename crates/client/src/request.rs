@@ -58,7 +58,7 @@ impl Freshness {
                 let table = inner.router.table();
                 let shard = table.shard_of(key).map(|p| table.shard(p).id);
                 match shard {
-                    Some(shard) => inner.tokens.of_shard(shard),
+                    Some(shard) => inner.tokens.of_shard(shard, table.map.epoch),
                     None => Some(inner.tokens.whole()),
                 }
             }

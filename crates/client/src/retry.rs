@@ -98,6 +98,7 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> Next {
         | Reason::BadRequest
         | Reason::NotOffered
         | Reason::NotTransferred
+        | Reason::ChangeRefused
         | Reason::Internal => Next::GiveUp,
         Reason::Unspecified => next_without_reason(error),
     }

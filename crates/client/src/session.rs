@@ -38,7 +38,11 @@ impl Sessions {
     }
 
     pub fn replace(&self, shard: u64, session: Arc<Session>) {
-        self.current.lock().insert(shard, session);
+        let mut current = self.current.lock();
+        // Those of shards that were split or merged are never asked for again.
+        current.retain(|_, session| session.takes_new());
+        current.insert(shard, session);
+        self.opening.lock().retain(|_, opening| Arc::strong_count(opening) > 1);
     }
 }
 

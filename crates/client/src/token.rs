@@ -1,7 +1,7 @@
 //! Session token of this client: what it has seen, for its session reads.
 
 use parking_lot::Mutex;
-use quorate_proto::v1::{SessionToken, SessionTokenPart};
+use quorate_proto::v1::{ClusterMap, SessionToken, SessionTokenPart};
 
 /// The merged token of all answers.
 #[derive(Debug, Default)]
@@ -18,13 +18,25 @@ impl Tokens {
         }
     }
 
+    /// Drops the shards that a map shows to have ended.
+    pub fn follow(&self, map: &ClusterMap) {
+        let mut seen = self.seen.lock();
+        if seen.history == map.history {
+            seen.follow(map);
+        }
+    }
+
     pub fn whole(&self) -> SessionToken {
         self.seen.lock().clone()
     }
 
-    /// The token of one shard only; none while nothing of it was seen.
-    pub fn of_shard(&self, shard: u64) -> Option<SessionToken> {
+    /// The token of one shard only; none while nothing of it was seen. All of it after an answer
+    /// from a newer map than that of `map_epoch`: the shard may have been split or merged.
+    pub fn of_shard(&self, shard: u64, map_epoch: u64) -> Option<SessionToken> {
         let seen = self.seen.lock();
+        if seen.map_epoch > map_epoch {
+            return Some(seen.clone());
+        }
         let index = seen.index_of(shard);
         (index != 0).then(|| SessionToken {
             cluster_id: seen.cluster_id.clone(),

@@ -54,6 +54,11 @@ pub(super) fn value_size(key: Key, size: &Size) -> Result<(), ConfigError> {
     within(1..=VALUE_BYTES_CEILING)(key, &size.0)
 }
 
+/// Any slower, and a sender would take the receiver for one that stands still.
+pub(super) fn move_rate(key: Key, rate: &Size) -> Result<(), ConfigError> {
+    if rate.0 < 1 << 20 { reject(key, rate, "must be at least 1MiB") } else { Ok(()) }
+}
+
 /// Whether a missing data directory is an error.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DataDir {
@@ -67,7 +72,8 @@ pub(super) fn validate(config: &Config, data_dir: DataDir) -> Result<(), ConfigE
         if data_dir == DataDir::Needed { check_data_dir(config) } else { Ok(()) },
         check_names(config),
     ];
-    let then = [check_timing(config), check_addresses(config), check_secret(config)];
+    let then =
+        [check_timing(config), check_addresses(config), check_secret(config), check_join(config)];
     let mut errors: Vec<_> = first.into_iter().filter_map(Result::err).collect();
     errors.extend(config.errors());
     errors.extend(then.into_iter().filter_map(Result::err));
@@ -199,6 +205,23 @@ fn check_secret(config: &Config) -> Result<(), ConfigError> {
          {variable})",
         config.initial_cluster.len()
     )))
+}
+
+fn check_join(config: &Config) -> Result<(), ConfigError> {
+    let reason = match config {
+        _ if config.join.is_empty() => return Ok(()),
+        _ if config.initial_cluster.len() > 1 => {
+            "--initial-cluster is given too; a node either founds a cluster or joins one"
+        }
+        Config { peer_listen: None, .. } => {
+            "the members could not reach this node without --peer-listen"
+        }
+        Config { secret_file: None, .. } => {
+            "only a node with the cluster's secret may join; name its file with --secret-file"
+        }
+        _ => return Ok(()),
+    };
+    reject(Key::Join, config.join.written(), reason)
 }
 
 fn check_listeners(config: &Config) -> Result<(), ConfigError> {

@@ -59,6 +59,9 @@ values! {
     BTreeMap<NodeId, HostPort>, "1=HOST:PORT,…",
         value::parse_initial_cluster, value::format_initial_cluster;
     BTreeMap<String, String>, "LABEL=VALUE,…", value::parse_locality, value::format_locality;
+    Vec<HostPort>, "HOST:PORT,…",
+        |text: &str| text.split_terminator(',').map(|one| one.trim().parse()).collect(),
+        |all: &[HostPort]| all.iter().map(HostPort::to_string).collect::<Vec<_>>().join(",");
     LogStore, "STORE", str::parse, LogStore::to_string;
     MemoryPlan, "SIZE",
         |text| value::parse_bytes(text).map(MemoryPlan::new),

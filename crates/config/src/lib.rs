@@ -34,7 +34,7 @@ use quorate_bugs::Bugs;
 use quorate_proto::limits::SHARDS_MAX;
 use quorate_raft::NodeId;
 
-use check::{LIFETIME, enough_memory, replica_count, value_size, within};
+use check::{LIFETIME, enough_memory, move_rate, replica_count, value_size, within};
 use resolve::Reader;
 
 pub use args::ConfigArgs;
@@ -102,6 +102,12 @@ rows::settings! {
         /// Peer addresses of all nodes at the first start, then seeds [default: only this node]
         InitialCluster "initial-cluster" initial_cluster: BTreeMap<NodeId, HostPort> =>
             (BTreeMap::from([(node_id, advertise.clone())]), "only this node");
+
+        /// Peer addresses of members of a running cluster, which an empty node asks to admit it
+        /// [default: none]
+        ///
+        /// A node with this setting never founds a cluster.
+        Join "join" join: Vec<HostPort> => (Vec::new(), "none");
 
         /// File with the secret that the nodes of a cluster prove to each other; `kvnode secret`
         /// makes one [default: a file that a node alone makes in its data directory]
@@ -171,7 +177,22 @@ rows::settings! {
         /// Time without work after which a shard rests; 0ms = never
         ///
         /// Its replicas then exchange no heartbeats of their own until it is used again.
-        RestAfter "rest-after" rest_after: Duration = Duration::ZERO;
+        RestAfter "rest-after" rest_after: Duration = Duration::from_secs(10);
+
+        /// Silence of a node after which its replicas are rebuilt elsewhere; 0ms = no repairs
+        ///
+        /// For all nodes of a cluster. Replicas that are damaged, or differ from their majority,
+        /// are rebuilt at once, unless it is 0ms.
+        RepairAfter "repair-after" repair_after: Duration = Duration::from_secs(10 * 60);
+
+        /// Bytes per second at which this node receives the snapshots of its new replicas
+        MoveRate "move-rate" move_rate: Size = Size(64 << 20), check move_rate;
+
+        /// Size of keys and values above which a shard is split; 0B = never
+        ShardSplitBytes "shard-split-bytes" shard_split_bytes: Size = Size(512 << 20);
+
+        /// Reads and writes per second, over a minute, above which a shard is split; 0 = never
+        ShardSplitLoad "shard-split-load" shard_split_load: u32 = 50_000;
 
         /// Allow listening on addresses other than loopback without encryption
         Insecure "insecure" insecure: bool = false;

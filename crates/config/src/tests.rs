@@ -328,10 +328,8 @@ fn the_error_of_an_address_says_what_is_wrong_and_repeats_no_password() {
 }
 
 #[test]
-fn durations_are_parsed_and_shown_in_whole_hours_and_minutes() {
-    for (given, shown) in
-        [("90m", "90m"), ("7200s", "2h"), ("1500ms", "1500ms"), ("61s", "61000ms")]
-    {
+fn durations_are_parsed_and_shown_in_the_largest_whole_unit() {
+    for (given, shown) in [("90m", "90m"), ("7200s", "2h"), ("1500ms", "1500ms"), ("61s", "61s")] {
         let start = Start { flags: &[(Key::MaxConnectionAge, given)], ..Start::default() };
         assert_eq!(effective(&start, Key::MaxConnectionAge), pair(shown, "flag"));
     }
@@ -365,12 +363,12 @@ fn errors_of_limits_and_combinations_name_the_flag() {
         ),
         (
             &[(Key::MaxConnectionIdle, "999ms")],
-            "max-connection-idle is 999ms, but must be from 1000ms to 8760h \
+            "max-connection-idle is 999ms, but must be from 1s to 8760h \
              (--max-connection-idle or QUORATE_MAX_CONNECTION_IDLE)",
         ),
         (
             &[(Key::MaxConnectionAge, "0s")],
-            "max-connection-age is 0ms, but must be from 1000ms to 8760h (--max-connection-age or \
+            "max-connection-age is 0ms, but must be from 1s to 8760h (--max-connection-age or \
              QUORATE_MAX_CONNECTION_AGE)",
         ),
         (

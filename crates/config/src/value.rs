@@ -314,9 +314,7 @@ pub(super) fn format_duration(duration: Duration) -> String {
         (seconds >= unit && seconds.is_multiple_of(unit) && duration.subsec_nanos() == 0)
             .then(|| seconds / unit)
     };
-    match (whole(3600), whole(60)) {
-        (Some(hours), _) => format!("{hours}h"),
-        (None, Some(minutes)) => format!("{minutes}m"),
-        (None, None) => format!("{}ms", duration.as_millis()),
-    }
+    let units = [(3600, "h"), (60, "m"), (1, "s")];
+    let largest = units.iter().find_map(|(unit, name)| Some(format!("{}{name}", whole(*unit)?)));
+    largest.unwrap_or_else(|| format!("{}ms", duration.as_millis()))
 }

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use quorate_bugs::Bug;
+use quorate_bugs::{Bug, Step, crash_point};
 use quorate_machine::SessionLimits;
-use quorate_machine::{Applied, ApplyError, Map, Ownership, StateMachine};
-use quorate_raft::{GroupId, Index, Install, LogId, ReplicationSession, SnapshotMeta};
+use quorate_machine::{Applied, ApplyError, Map, Ownership, Seal, StateMachine};
+use quorate_raft::{GroupId, Index, Install, LogId, Membership, ReplicationSession, SnapshotMeta};
 use quorate_storage::{
     CheckpointJob, DeltaBudget, DeltaLevel, Finished, Installer, RowKind, ShardStore,
     SnapshotSource, StorageError,
@@ -34,13 +34,15 @@ use crate::map_cell::MapCell;
 use crate::metrics::EngineMetrics;
 use crate::quarantine::guarded;
 
-/// Longest wait for input: how often a thread checks whether the delta budget lets it apply again.
+/// How often a thread checks whether the delta budget lets it apply again, while that is needed.
 const RESUME_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The inputs of an apply thread.
 pub(super) enum ApplyInput {
     /// Apply the entries of this replica from now on.
     Add(Box<Applier>),
+    /// The replica has ended. What waits for it is dropped.
+    Remove(GroupId),
     /// Committed entries, in order.
     Entries { group: GroupId, entries: Vec<Committed> },
     /// Replace the state by a received snapshot.
@@ -65,6 +67,18 @@ pub(super) enum ApplyInput {
     Pin { group: GroupId, reply: oneshot::Sender<Result<SnapshotSource, StorageError>> },
     /// End the thread after the inputs before this.
     Stop,
+}
+
+impl ApplyInput {
+    /// The group, of an input that waits while the deltas are full.
+    fn parked_for(&self) -> Option<GroupId> {
+        match self {
+            Self::Entries { group, .. }
+            | Self::Install { group, .. }
+            | Self::Decided { group, .. } => Some(*group),
+            _ => None,
+        }
+    }
 }
 
 impl Weigh for ApplyInput {
@@ -146,15 +160,18 @@ impl ApplyThread {
         // them: the checkpoint that makes room needs this thread in order to finish.
         let mut parked: VecDeque<ApplyInput> = VecDeque::new();
         loop {
-            self.inbox.drain(&mut inputs, RESUME_INTERVAL);
+            let waits_for_budget = !parked.is_empty();
+            let patience =
+                if waits_for_budget { RESUME_INTERVAL } else { Duration::from_secs(3600) };
+            self.inbox.drain(&mut inputs, patience);
             let mut stop = false;
             for input in inputs.drain(..) {
                 match input {
                     ApplyInput::Stop => stop = true,
-                    ApplyInput::Entries { .. }
-                    | ApplyInput::Install { .. }
-                    | ApplyInput::Decided { .. } => {
-                        parked.push_back(input);
+                    _ if input.parked_for().is_some() => parked.push_back(input),
+                    ApplyInput::Remove(group) => {
+                        parked.retain(|input| input.parked_for() != Some(group));
+                        self.handle(input);
                     }
                     control => self.handle(control),
                 }
@@ -172,6 +189,7 @@ impl ApplyThread {
     fn handle(&mut self, input: ApplyInput) {
         match input {
             ApplyInput::Add(applier) => self.add(*applier),
+            ApplyInput::Remove(group) => drop(self.appliers.remove(&group)),
             ApplyInput::Entries { group, entries } => self.apply(group, entries),
             ApplyInput::Install { group, install } => self.install(group, &install),
             // A wanted snapshot was taken out by its install before this. An unwanted one is
@@ -210,17 +228,11 @@ impl ApplyThread {
     }
 
     fn add(&mut self, applier: Applier) {
-        self.publish_map(&applier);
+        applier.publish_map(&self.map);
         applier.publish();
         let group = applier.shard.group;
         let before = self.appliers.insert(group, applier);
         assert!(before.is_none(), "group {group} was added twice");
-    }
-
-    fn publish_map(&self, applier: &Applier) {
-        if let Some(map) = applier.machine.map() {
-            self.map.offer(Map::new(map.as_ref().clone()));
-        }
     }
 
     fn apply(&mut self, group: GroupId, entries: Vec<Committed>) {
@@ -237,7 +249,7 @@ impl ApplyThread {
         let count = entries.len();
         // A panic in apply means bytes that this replica cannot apply. Stop only this replica:
         // ending the process would stop its sound shards too.
-        let applied = guarded(|| applier.apply_all(entries));
+        let applied = guarded(|| applier.apply_all(entries, &self.map));
         match applied {
             Ok(Ok(last)) => {
                 let applied = last.map(|last| Input::Applied(group, last));
@@ -249,9 +261,6 @@ impl ApplyThread {
         }
         let applier = &self.appliers[&group];
         applier.publish();
-        if group == GroupId(0) {
-            self.publish_map(applier);
-        }
         self.metrics.apply_seconds.observe_duration(started.elapsed());
         self.metrics.apply_batch_entries.observe(count as u64);
     }
@@ -281,9 +290,9 @@ impl ApplyThread {
                 let last = install.meta.last;
                 info!(shard = group.0, index = last.index.0, "snapshot: installed");
                 let applier = &self.appliers[&group];
+                applier.publish_map(&self.map);
                 applier.shard.gate.open(last.index);
                 applier.publish();
-                self.publish_map(applier);
                 applier.engine_loop.complete(Input::Installed(group, install.meta.clone()));
             }
             Err(error) => {
@@ -297,7 +306,11 @@ impl ApplyThread {
 impl Applier {
     /// Applies entries in order, answering each proposer right after its entry. Gives the last one
     /// that is in the state.
-    fn apply_all(&mut self, entries: Vec<Committed>) -> Result<Option<Index>, ApplyError> {
+    fn apply_all(
+        &mut self,
+        entries: Vec<Committed>,
+        map: &MapCell,
+    ) -> Result<Option<Index>, ApplyError> {
         let mut last = None;
         for Committed { entry, answers } in entries {
             let at = LogId { term: entry.term, index: entry.index };
@@ -312,12 +325,16 @@ impl Applier {
             let result = match applied {
                 Applied::Noop => None,
                 Applied::Membership(membership) => {
+                    crash_point(step_to(&membership));
                     transaction.set_membership(membership);
                     None
                 }
                 Applied::Command(result) => Some(result),
             };
+            self.shard.set_seal(self.machine.seal());
             transaction.commit();
+            // Before a proposer or a reader hears of the entry.
+            self.publish_map(map);
             last = Some(entry.index);
             if let Some(answer) = result {
                 answer_all(answers, Answer::Applied { at, log_time: entry.stamp, answer });
@@ -335,6 +352,7 @@ impl Applier {
             Err(error) if error.is_fatal() => self.fatal.end(&error),
             Err(error) => return Err(error.into()),
         };
+        crash_point(Step::SnapshotInstalled);
         self.store.adopt(installed);
         self.held = None;
         self.shard.set_scrubbing(false);
@@ -347,6 +365,7 @@ impl Applier {
                 return Err(InstallError::State(error));
             }
         };
+        self.shard.set_seal(self.machine.seal());
         Ok(())
     }
 
@@ -371,11 +390,26 @@ impl Applier {
         self.shard.set_damaged(why);
     }
 
+    fn publish_map(&self, cell: &MapCell) {
+        if let Some(map) = self.machine.map().filter(|map| map.epoch > cell.epoch()) {
+            cell.offer(Map::new(map.as_ref().clone()));
+        }
+    }
+
     fn publish(&self) {
         let stats = &self.shard.stats;
         stats.delta_bytes.store(self.store.active_bytes(), Ordering::Relaxed);
         let sessions = self.machine.sessions().map_or(0, |table| table.len() as u64);
         stats.sessions.store(sessions, Ordering::Relaxed);
+    }
+}
+
+/// The step of a move that these members end.
+fn step_to(members: &Membership) -> Step {
+    match members.replicas().find(|replica| !members.is_voter(replica.id)) {
+        _ if members.is_joint() => Step::JointCommitted,
+        Some(_) => Step::LearnerCommitted,
+        None => Step::VotersCommitted,
     }
 }
 
@@ -396,7 +430,9 @@ pub fn load_machine(store: &ShardStore) -> Result<StateMachine, ApplyError> {
     };
     let bugs = store.bugs();
     let rows = store.rows(RowKind::Session)?.filter(|_| !bugs.is(Bug::ForgetsSessions));
-    Ok(StateMachine::load_shard(ownership, SessionLimits::LEVEL_1, rows)?.with_bugs(bugs))
+    let seal = store.reader().get(&Seal::key())?.map(Seal::decode).transpose()?;
+    let machine = StateMachine::load_shard(ownership, SessionLimits::LEVEL_1, rows)?;
+    Ok(machine.with_seal(seal.filter(|_| !bugs.is(Bug::ForgetsSeal))).with_bugs(bugs))
 }
 
 #[cfg(test)]
@@ -440,7 +476,9 @@ mod tests {
         let mut reported = |indexes: std::ops::RangeInclusive<u64>| {
             let entries =
                 indexes.map(|index| Committed { entry: entry(index), answers: Vec::new() });
-            let last = applier.apply_all(entries.collect()).expect("they are applied");
+            let last = applier
+                .apply_all(entries.collect(), &MapCell::default())
+                .expect("they are applied");
             last.map(|last| last.0)
         };
         assert_eq!(reported(1..=3), Some(3));

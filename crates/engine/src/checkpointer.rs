@@ -24,6 +24,8 @@ use crate::quarantine::guarded;
 
 /// How often the thread checks whether a checkpoint is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// While nothing is written it looks at all shards this often, for what changes without a write.
+const QUIET_INTERVAL: Duration = Duration::from_secs(1);
 /// Pages that the storage engine is made to move in one step.
 const COLLECTED_PAGES: u64 = 512;
 /// While the disk's reserve is in use, deleted rows are removed this often.
@@ -128,7 +130,14 @@ impl Checkpointer {
         let mut shrunk = None::<Shrunk>;
         // Shards whose last checkpoint was refused: the others go first.
         let mut refused = BTreeSet::new();
+        let mut quiet = None::<(Instant, [u64; 2])>;
         while !self.control.stopped() {
+            let written = [self.budget.used(), self.progress.stored_bytes()];
+            if quiet.is_some_and(|(at, then)| then == written && at.elapsed() < QUIET_INTERVAL) {
+                self.control.pause();
+                continue;
+            }
+            quiet = None;
             match self.most_urgent(&refused) {
                 Some(group) if self.checkpoint(group) => {}
                 Some(group) => {
@@ -139,11 +148,13 @@ impl Checkpointer {
                     // After the last write of a load nothing else does.
                     self.engine.give_back();
                     self.control.pause();
+                    quiet = Some((Instant::now(), written));
                 }
             }
             self.disk.set_live(self.live_bytes());
             if self.disk.is_sparse() {
                 self.collect();
+                quiet = None;
             }
             if self.disk.level() > DiskLevel::Ok
                 && last_room.is_none_or(|last| last.elapsed() >= MAKE_ROOM_INTERVAL)
@@ -236,8 +247,9 @@ impl Checkpointer {
     }
 
     fn checkpoint_all(&self) {
-        for group in self.shards.all().keys() {
-            self.checkpoint(*group);
+        let groups: Vec<GroupId> = self.shards.all().keys().copied().collect();
+        for group in groups {
+            self.checkpoint(group);
         }
     }
 
@@ -269,6 +281,8 @@ impl Checkpointer {
     /// Writes a checkpoint of a shard; false if there was nothing to write, or it failed.
     fn checkpoint(&self, group: GroupId) -> bool {
         let started = Instant::now();
+        // While it is held, no other replica of the group begins here.
+        let Some(_shard) = self.shards.get(group) else { return false };
         let (reply, frozen) = oneshot::channel();
         self.apply.push(group, ApplyInput::Freeze { group, reply });
         let Ok(Some(job)) = frozen.blocking_recv() else { return false };

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_bugs::{Step, crash_point};
 use quorate_raft::{GroupId, Membership, NodeId, Replica};
 use quorate_storage::{Database, DeltaBudget, HashRange, ShardInit, ShardStore, StorageError};
 
@@ -42,6 +43,7 @@ pub fn create_replicas(
         let group = init.group;
         let preferred = init.membership.voters().next().map(|first| first.node) == Some(me);
         let store = ShardStore::create(sled, init, budget.clone())?;
+        crash_point(Step::ReplicaCreated);
         if let Err(error) = engine.add(store, None, false) {
             // The state was just created and is empty, so this is a bug, not damage.
             return Err(StorageError::Invalid {

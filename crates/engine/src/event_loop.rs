@@ -12,7 +12,7 @@ use quorate_raft::{
     Envelope, GroupId, Index, Liveness, Message, NodeId, Output, Replica, ReplicaId, Term, Ticks,
     TransferError,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, warn};
 
 use super::Outbox;
@@ -24,6 +24,7 @@ use super::input::Input;
 use super::log_writer::{LogInput, Write};
 use super::processors::Processors;
 use super::request::{Answer, Proposal, ReadGrant, ReadRequest, RefusedProposal};
+use super::shard::Leadership;
 use super::snapshots::SnapshotOrder;
 use super::turns::Work;
 use crate::clock::Clock;
@@ -45,6 +46,8 @@ pub(super) struct EventLoop {
     pub(super) log: Arc<Inbox<LogInput>>,
     /// Log size, in bytes, at which a group that does not apply accepts no more entries.
     pub(super) log_max: u64,
+    /// Bytes of log that its groups keep for slow followers, all together; each at least 1 MiB.
+    pub(super) retained_max: u64,
     pub(super) outbox: Arc<dyn Outbox>,
     pub(super) processors: Arc<Processors>,
     /// The liveness of the other nodes, for groups that rest; shared by all loops.
@@ -68,7 +71,7 @@ const RETRIES: u32 = 2;
 const RETRY_TICKS: u64 = 15;
 
 /// The longest time between two looks at the groups that rest.
-const LOOK_TICKS: Ticks = Ticks(10);
+const LOOK_TICKS: Ticks = Ticks(20);
 
 /// The state that only its loop touches.
 #[derive(Default)]
@@ -79,8 +82,8 @@ pub(super) struct State {
     early_elections: BTreeMap<(Ticks, GroupId), EarlyElection>,
     touched: Vec<GroupId>,
     flights: Flights,
-    /// The groups that rest, and when to look whether they still may.
-    resting: BTreeSet<GroupId>,
+    /// How many groups rest, and when to look whether they still may.
+    resting: usize,
     next_look: Ticks,
 }
 
@@ -124,7 +127,7 @@ impl Work for EventLoop {
     fn due(&self) -> Option<Ticks> {
         let timer = self.state.deadlines.first().map(|(due, _)| *due);
         let election = self.state.early_elections.first_key_value().map(|((due, _), _)| *due);
-        let look = (!self.state.resting.is_empty()).then_some(self.state.next_look);
+        let look = (self.state.resting > 0).then_some(self.state.next_look);
         timer.into_iter().chain(election).chain(look).chain(self.state.flights.due()).min()
     }
 
@@ -182,7 +185,16 @@ impl EventLoop {
                 let _ = done.send(result.unwrap_or(Err(TransferError::NotLeader { hint: None })));
             }
             Input::Campaign(group) => self.with(group, |group| group.raft.election_timeout(now)),
+            Input::Reshape(id, order, reply) => {
+                self.prepare_to_wake(now, id);
+                self.with(id, |group| {
+                    // At rest it would not know which members answer.
+                    group.raft.wake(now);
+                    let _ = reply.send(order.step(&mut group.raft, &mut group.map_epoch, now));
+                });
+            }
             Input::Add(group) => self.add(*group),
+            Input::Remove(group, done) => self.remove(now, group, done),
             Input::Status(reply) => {
                 let all = &self.state.groups;
                 let _ =
@@ -194,11 +206,9 @@ impl EventLoop {
 
     /// The group, listed for the collection of its output; `None` if it is not here.
     fn touch(&mut self, id: GroupId) -> Option<&mut Group> {
-        let group = self.state.groups.get_mut(&id)?;
-        if !group.touched {
-            group.touched = true;
-            self.state.touched.push(id);
-        }
+        let State { groups, touched, .. } = &mut self.state;
+        let group = groups.get_mut(&id)?;
+        group.touch(id, touched);
         Some(group)
     }
 
@@ -267,6 +277,17 @@ impl EventLoop {
         self.touch(id);
     }
 
+    fn remove(&mut self, now: Ticks, id: GroupId, done: oneshot::Sender<()>) {
+        let Some(mut group) = self.state.groups.remove(&id) else { return };
+        self.state.deadlines.remove(&(group.deadline, id));
+        self.state.resting -= usize::from(group.resting.is_some());
+        group.raft.wake(now);
+        self.liveness.lock().note(now, &mut group.resting, &group.raft);
+        group.shard.set_leadership(Leadership { is_outside: true, ..Leadership::default() });
+        self.out.apply.push((id, ApplyInput::Remove(id)));
+        self.log.complete(LogInput::Forget { group: id, replica: group.shard.replica.id, done });
+    }
+
     /// The leader's process has ended: its groups start elections immediately, spread over 100 ms
     /// so that the survivors do not split the vote. Safety still rests on votes.
     fn start_early_elections(&mut self, now: Ticks, node: NodeId) {
@@ -291,7 +312,9 @@ impl EventLoop {
     }
 
     fn compact(&mut self, id: GroupId, through: Index) {
+        let share = self.retained_max / self.state.groups.len().max(1) as u64;
         if let Some(group) = self.touch(id) {
+            group.raft.retain_at_most(share.max(1 << 20));
             let base = group.raft.compact(through);
             let kept = group.raft.kept_for_receivers(through);
             group.shard.stats.receiver_bytes.store(kept, Ordering::Relaxed);
@@ -317,7 +340,7 @@ impl EventLoop {
                 }
             }
         }
-        if !self.state.resting.is_empty() && now >= self.state.next_look {
+        if self.state.resting > 0 && now >= self.state.next_look {
             self.look_after_resting(now);
         }
         let due = self.state.deadlines.range(..=(now, GroupId(u64::MAX)));
@@ -334,7 +357,7 @@ impl EventLoop {
     /// Before an input that wakes a group: reports what is known of its nodes, which have exchanged
     /// no messages of the group for long.
     fn prepare_to_wake(&mut self, now: Ticks, id: GroupId) {
-        if self.state.resting.contains(&id)
+        if self.state.resting > 0
             && let Some(group) = self.state.groups.get_mut(&id)
             && let Some(resting) = &group.resting
         {
@@ -354,12 +377,13 @@ impl EventLoop {
         self.out.send.extend(pulses.map(|(to, message)| pulse(self.node, to, message)));
         self.state.next_look = liveness.next_beat().min(now.after(LOOK_TICKS));
         let overdue = liveness.overdue(now);
-        for id in self.state.resting.clone() {
-            let Some(group) = self.state.groups.get_mut(&id) else { continue };
+        let State { groups, touched, .. } = &mut self.state;
+        for (id, group) in groups {
             let Some(resting) = &mut group.resting else { continue };
             if overdue.iter().any(|overdue| overdue.concerns(resting)) {
                 group.raft.leader_heard(liveness.heard(now, resting));
-                self.with(id, |group| group.raft.wake(now));
+                group.raft.wake(now);
+                group.touch(*id, touched);
             } else if let Some(since) = liveness.since(now, resting) {
                 group.note_age(since);
             }
@@ -384,7 +408,7 @@ impl EventLoop {
 
     fn collect_group(&mut self, now: Ticks, id: GroupId) {
         let Some(group) = self.state.groups.get_mut(&id) else { return };
-        group.touched = false;
+        group.collected();
         group.begin_reads(now);
         while group.raft.has_output() {
             let output = group.raft.take_output();
@@ -396,11 +420,9 @@ impl EventLoop {
         group.note_commit();
         if group.raft.rests() || group.resting.is_some() {
             let mut liveness = self.liveness.lock();
+            self.state.resting -= usize::from(group.resting.is_some());
             liveness.note(now, &mut group.resting, &group.raft);
-            match group.resting {
-                Some(_) => self.state.resting.insert(id),
-                None => self.state.resting.remove(&id),
-            };
+            self.state.resting += usize::from(group.resting.is_some());
             self.state.next_look = liveness.next_beat().min(now.after(LOOK_TICKS));
         }
         let deadline = group.raft.next_deadline();

@@ -11,8 +11,8 @@ use quorate_bugs::Bug;
 use quorate_machine::WriteKey;
 use quorate_machine::{LogTime, next_stamp};
 use quorate_raft::{
-    Entry, Envelope, Event, Index, LogId, ProposeError, Raft, ReadError, ReadId, ReadOutcome,
-    ReplicationSession, Resting, RoleKind, Term, Ticks,
+    Entry, Envelope, Event, GroupId, Index, LogId, ProposeError, Raft, ReadError, ReadId,
+    ReadOutcome, ReplicationSession, Resting, RoleKind, Term, Ticks,
 };
 use tokio::sync::oneshot;
 use tracing::{debug, error, info, warn};
@@ -46,7 +46,7 @@ pub(super) struct Group {
     /// When the loop has to call `advance`, as entered in its index of deadlines.
     pub(super) deadline: Ticks,
     /// True while the group is in the loop's list of groups to collect output from.
-    pub(super) touched: bool,
+    touched: bool,
     /// Handlers whose proposals are in the log, by the position of the entry. If that is cut off,
     /// the position stays here until a commit decides whether the proposal is lost.
     waiting: BTreeMap<(Index, Term), Waiting>,
@@ -62,6 +62,8 @@ pub(super) struct Group {
     next_read: u64,
     /// What was last published of the age of the state.
     freshness: Option<(Ticks, Index)>,
+    /// The epoch of the newest map by which its members were changed.
+    pub(super) map_epoch: u64,
     /// Set while the group rests.
     pub(super) resting: Option<Resting>,
     /// A received snapshot that was announced to the core in this iteration.
@@ -91,6 +93,7 @@ impl Group {
             reads: BTreeMap::new(),
             next_read: 0,
             freshness: None,
+            map_epoch: 0,
             resting: None,
             announced: None,
             said_jump: false,
@@ -98,6 +101,18 @@ impl Group {
         };
         group.publish();
         group
+    }
+
+    /// Puts the group on the loop's list of those whose output is collected next, once.
+    pub(super) fn touch(&mut self, id: GroupId, touched: &mut Vec<GroupId>) {
+        if !std::mem::replace(&mut self.touched, true) {
+            touched.push(id);
+        }
+    }
+
+    /// Ends what [`Group::touch`] has begun: the group has left the list.
+    pub(super) fn collected(&mut self) {
+        self.touched = false;
     }
 
     /// Handles a message of a peer. Returns whether the term jumped by it, see [`TERM_JUMP`].
@@ -424,10 +439,16 @@ impl Group {
     }
 
     fn publish(&self) {
+        let members = self.raft.membership();
+        self.shard.set_members(members);
+        if self.shard.leadership().is_outside {
+            self.shard.set_reads_from(self.raft.commit());
+        }
         self.shard.set_leadership(Leadership {
             term: self.raft.term(),
             leader: self.raft.leader().map(|leader| leader.node),
             is_leader: self.takes_commands(),
+            is_outside: !members.is_voter(self.shard.replica.id) && !self.raft.is_leader(),
         });
     }
 }

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_raft::{
     Config as RaftConfig, Envelope, GroupId, Index, Liveness, Message, NodeId, Raft, Replica,
-    ReplicaId, ReplicationSession, SnapshotMeta, Status, TransferError,
+    ReplicaId, ReplicationSession, SnapshotMeta, Status, Term, TransferError,
 };
 use quorate_storage::{
     DeltaBudget, Installer, RecordLog, RecoveredGroup, ShardStore, SnapshotSource, StorageError,
@@ -29,7 +29,8 @@ use super::input::Input;
 use super::log_writer::{LogInput, LogProgress, LogWriter};
 use super::processors::Processors;
 use super::replica::{OpenReplicaError, restore};
-use super::request::{Proposal, ReadRequest};
+use super::request::{Proposal, ReadGrant, ReadRequest};
+use super::reshape::{Reshape, Reshaped};
 use super::shard::{Shard, Shards};
 use super::snapshots::{SnapshotOrder, Staged};
 use super::turns::Turns;
@@ -71,7 +72,8 @@ pub struct Parts {
     pub barrier_max: Duration,
 }
 
-/// The handle of the engine; its methods may be called from any thread and never block.
+/// The handle of the engine; its methods may be called from any thread, and block only where they
+/// say so.
 pub struct Engine {
     node: NodeId,
     seed: u64,
@@ -119,6 +121,7 @@ impl Engine {
             clock: Clock,
             log: log.clone(),
             log_max: parts.limits.log_group,
+            retained_max: parts.limits.log_node / 4 / loop_count as u64,
             outbox: parts.outbox.clone(),
             processors: processors.clone(),
             liveness: liveness.clone(),
@@ -236,6 +239,7 @@ impl Engine {
         let raft = Raft::new(self.raft.clone(), group, replica, seed, restored, now)?;
         let (range, epoch) = (header.range, header.shard_epoch);
         let shard = Arc::new(Shard::new(group, replica, range, epoch, store.reader()));
+        shard.set_seal(machine.seal());
         let engine_loop = self.engine_loop(group).clone();
         let applier = Applier {
             shard: shard.clone(),
@@ -254,6 +258,45 @@ impl Engine {
         self.shards.insert(&shard);
         info!(shard = group.0, replica = replica.id.0, "replica: opened");
         Ok(shard)
+    }
+
+    /// Ends a replica, whether it was added or only has a log, and frees that log. Its end must be
+    /// durable elsewhere. Blocks until no report of its writes can meet a successor.
+    pub fn remove(&self, group: GroupId, replica: ReplicaId) {
+        let (done, ended) = oneshot::channel();
+        if self.shards.get(group).is_some_and(|shard| shard.replica.id == replica) {
+            self.shards.remove(group);
+            self.engine_loop(group).complete(Input::Remove(group, done));
+        } else {
+            self.log.complete(LogInput::Forget { group, replica, done });
+        }
+        // The answer is that the sender is dropped.
+        let _ = ended.blocking_recv();
+    }
+
+    /// Takes the next step of a move, if this node leads its group.
+    pub async fn reshape(&self, group: GroupId, order: Reshape) -> Reshaped {
+        let (reply, stage) = oneshot::channel();
+        self.engine_loop(group).complete(Input::Reshape(group, Box::new(order), reply));
+        match stage.await.unwrap_or(Reshaped::Late) {
+            // A later leader may have made the move after all.
+            Reshaped::Undone if self.confirm_leader(group).await != Some(order.term) => {
+                Reshaped::Late
+            }
+            stage => stage,
+        }
+    }
+
+    /// Waits until a quorum has confirmed that this node leads a group, and all that was committed
+    /// by then is applied. Returns the term; `None` if it does not lead.
+    pub async fn confirm_leader(&self, group: GroupId) -> Option<Term> {
+        let shard = self.shards.get(group)?;
+        let before = Some(shard.leadership()).filter(|now| now.is_leader)?;
+        let (grant, granted) = oneshot::channel();
+        self.read(ReadRequest { group, by_lease: false, grant }).then_some(())?;
+        let Ok(ReadGrant::Ready(index)) = granted.await else { return None };
+        shard.gate.wait(index).await;
+        (shard.leadership() == before).then_some(before.term)
     }
 
     fn engine_loop(&self, group: GroupId) -> &Arc<Turns> {

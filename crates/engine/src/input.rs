@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use super::group::Group;
 use super::inbox::Weigh;
 use super::request::{Proposal, ReadRequest};
+use super::reshape::{Reshape, Reshaped};
 
 /// An input of a loop.
 #[derive(Debug)]
@@ -47,7 +48,10 @@ pub(super) enum Input {
         done: oneshot::Sender<Result<(), TransferError>>,
     },
     Campaign(GroupId),
+    Reshape(GroupId, Box<Reshape>, oneshot::Sender<Reshaped>),
     Add(Box<Group>),
+    /// The sender is dropped once no report of a write can follow.
+    Remove(GroupId, oneshot::Sender<()>),
     Status(oneshot::Sender<Vec<(GroupId, Status)>>),
     Stop,
 }

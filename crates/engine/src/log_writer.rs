@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use quorate_bugs::{Bug, Bugs};
 use quorate_raft::{Entry, Envelope, GroupId, Index, NodeId, Persist, PersistToken, ReplicaId};
 use quorate_storage::{RecordLog, Section, SectionKind, StorageError, Syncs};
+use tokio::sync::oneshot;
 
 use super::Outbox;
 use super::inbox::{Inbox, Weigh};
@@ -35,6 +36,8 @@ pub(super) enum LogInput {
     Write(Vec<Write>),
     /// Entries up to `through` are covered by a checkpoint and no longer needed by any follower.
     Purge { group: GroupId, replica: ReplicaId, through: Index },
+    /// The replica has ended. `done` is dropped once its last writes are reported.
+    Forget { group: GroupId, replica: ReplicaId, done: oneshot::Sender<()> },
     /// Write the inputs before this, close the log and end the thread.
     Close,
 }
@@ -161,6 +164,13 @@ impl LogWriter {
                     LogInput::Write(mut more) => writes.append(&mut more),
                     LogInput::Purge { group, replica, through } => {
                         self.log.purge(group, replica, through);
+                    }
+                    LogInput::Forget { group, replica, done } => {
+                        writes.retain(|write: &Write| {
+                            write.replica != replica || write.group != group
+                        });
+                        self.log.forget(group, replica);
+                        drop(done);
                     }
                     LogInput::Close => close = true,
                 }

@@ -1,20 +1,30 @@
 //! The cell that holds the newest cluster map of this node.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quorate_machine::Map;
 use tokio::sync::{Notify, watch};
+
+/// How many maps before the newest one are kept, to say what has changed since.
+const EARLIER_MAX: usize = 8;
 
 /// The newest cluster map that this node knows. Readers never wait; a newer map wakes watchers.
 #[derive(Clone, Debug)]
 pub struct MapCell {
     sender: Arc<watch::Sender<Option<Arc<Map>>>>,
     newer: Arc<Notify>,
+    earlier: Arc<Mutex<VecDeque<Arc<Map>>>>,
 }
 
 impl Default for MapCell {
     fn default() -> Self {
-        Self { sender: Arc::new(watch::Sender::new(None)), newer: Arc::default() }
+        Self {
+            sender: Arc::new(watch::Sender::new(None)),
+            newer: Arc::default(),
+            earlier: Arc::default(),
+        }
     }
 }
 
@@ -36,10 +46,20 @@ impl MapCell {
         self.sender.send_if_modified(|held| {
             let newer = held.as_ref().is_none_or(|held| held.epoch() < map.epoch());
             if newer {
-                *held = Some(Arc::new(map));
+                let mut earlier = self.earlier.lock();
+                if earlier.len() == EARLIER_MAX {
+                    earlier.pop_front();
+                }
+                earlier.extend(held.replace(Arc::new(map)));
             }
             newer
         })
+    }
+
+    /// The map of an epoch, if it is one of the last few before the newest.
+    #[must_use]
+    pub fn earlier(&self, epoch: u64) -> Option<Arc<Map>> {
+        self.earlier.lock().iter().find(|map| map.epoch() == epoch).cloned()
     }
 
     /// Notes that a caller knows the map of this epoch; a newer one is worth asking for.

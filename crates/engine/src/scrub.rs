@@ -158,6 +158,8 @@ pub async fn keep(engine: Arc<Engine>, last: LastRun) {
         schedule.follow(shards.keys().copied(), started.elapsed(), soon);
         soon &= shards.is_empty();
         let due = schedule.take(started.elapsed()).and_then(|group| shards.get(&group).cloned());
+        // Replicas that have ended are deleted only when nothing holds them.
+        drop(shards);
         let Some(shard) = due else {
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use quorate_raft::{GroupId, Index, NodeId, Replica, Term, Ticks};
+use quorate_machine::Seal;
+use quorate_raft::{GroupId, Index, Membership, NodeId, Replica, Term, Ticks};
 use quorate_storage::{HashRange, ShardReader};
 use tokio::sync::watch;
 use tracing::error;
@@ -25,6 +26,8 @@ pub struct Leadership {
     /// True if this replica leads and accepts commands: from the commit of its term's first entry
     /// on, a round trip after its election.
     pub is_leader: bool,
+    /// True if this replica has no vote, not yet or no longer: calls go to the others.
+    pub is_outside: bool,
 }
 
 /// Figures that the loops and apply threads publish. Each was exact at some recent time, not all at
@@ -39,6 +42,14 @@ pub struct ShardStats {
     pub delta_bytes: AtomicU64,
     /// Sessions in the shard's state.
     pub sessions: AtomicU64,
+    /// Bytes that have arrived of the last snapshot.
+    pub received_bytes: AtomicU64,
+    /// Bytes that the children of its split or merge have got.
+    pub copied_bytes: AtomicU64,
+    /// The first of those children, while they lack only the newest writes; else 0.
+    pub copied_for: AtomicU64,
+    /// Reads that it was asked for.
+    pub reads: AtomicU64,
 }
 
 /// One replica on this node.
@@ -59,6 +70,9 @@ pub struct Shard {
     /// Figures for status, metrics and the checkpointer.
     pub stats: ShardStats,
     leadership: watch::Sender<Leadership>,
+    members: Mutex<Membership>,
+    reads_from: AtomicU64,
+    seal: OnceLock<Seal>,
     /// The beginning of the leaderless time; `None` while a leader is known.
     leaderless_since: Mutex<Option<Instant>>,
     /// The newest (clock reading, index) such that a state which has applied the index is no older
@@ -90,6 +104,9 @@ impl Shard {
             gate,
             stats: ShardStats::default(),
             leadership,
+            members: Mutex::default(),
+            reads_from: AtomicU64::new(0),
+            seal: OnceLock::new(),
             leaderless_since: Mutex::new(Some(Instant::now())),
             freshness: Mutex::new(None),
             damaged: OnceLock::new(),
@@ -121,6 +138,46 @@ impl Shard {
             *held = now;
             changed
         });
+    }
+
+    /// The members in force at this replica; none before a new one has heard of them.
+    #[must_use]
+    pub fn members(&self) -> Membership {
+        self.members.lock().clone()
+    }
+
+    /// The index that it must have applied before it answers any read. A new replica gets its vote
+    /// when it holds the log, and may by then have applied less than an earlier one on this node.
+    #[must_use]
+    pub fn reads_from(&self) -> Index {
+        Index(self.reads_from.load(Ordering::Acquire))
+    }
+
+    pub(super) fn set_reads_from(&self, index: Index) {
+        self.reads_from.store(index.0, Ordering::Release);
+    }
+
+    /// The entry that has ended this shard, from before the gate opens for it. Its keys are then
+    /// written elsewhere, so the state here may be of any age.
+    #[must_use]
+    pub fn seal(&self) -> Option<Seal> {
+        self.seal.get().copied()
+    }
+
+    pub(super) fn set_seal(&self, seal: Option<Seal>) {
+        if let Some(seal) = seal {
+            self.seal.get_or_init(|| seal);
+        }
+    }
+
+    /// What a read may claim that has seen `index`: those after the seal belong to the children.
+    #[must_use]
+    pub fn claim(&self, index: Index) -> Index {
+        self.seal().map_or(index, |seal| seal.at.index.min(index))
+    }
+
+    pub(super) fn set_members(&self, members: &Membership) {
+        self.members.lock().clone_from(members);
     }
 
     /// How long this replica has known no leader; `None` while it knows one.
@@ -209,6 +266,14 @@ impl Shards {
     #[must_use]
     pub fn all(&self) -> Arc<BTreeMap<GroupId, Arc<Shard>>> {
         self.by_group.load_full()
+    }
+
+    pub(super) fn remove(&self, group: GroupId) {
+        self.by_group.rcu(|held| {
+            let mut next = BTreeMap::clone(held);
+            next.remove(&group);
+            next
+        });
     }
 
     pub(super) fn insert(&self, shard: &Arc<Shard>) {

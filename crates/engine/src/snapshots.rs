@@ -30,6 +30,12 @@ impl Staged {
         self.by_group.lock().insert(group, (session, installer));
     }
 
+    /// Drops the snapshot of a replica that has ended. Waits for the disk.
+    pub fn discard(&self, group: GroupId) {
+        let waiting = self.by_group.lock().remove(&group);
+        drop(waiting);
+    }
+
     /// Takes the snapshot of this session; one of another session stays.
     pub(super) fn take(&self, group: GroupId, session: ReplicationSession) -> Option<Installer> {
         let mut by_group = self.by_group.lock();

@@ -125,7 +125,8 @@ pub struct Node {
     pub budget: Arc<DeltaBudget>,
     /// The other nodes.
     pub peers: Arc<Peers>,
-    pub(crate) sled: Database,
+    /// Its database.
+    pub sled: Database,
     /// The last field, so that it is dropped after the database is closed.
     dir: tempfile::TempDir,
 }

@@ -1,5 +1,6 @@
 //! A cluster of real processes: started, stopped, killed, paused, cut off and looked at.
 
+mod members;
 mod reach;
 mod state;
 
@@ -139,6 +140,10 @@ pub struct Node {
 pub struct Cluster {
     options: ClusterOptions,
     nodes: Vec<Node>,
+    /// Nodes that have left. Their ports stay leased: others may still call them.
+    forgotten: Vec<Node>,
+    /// The id of the newest node that there was.
+    last_id: u64,
     links: Links,
     directory: TempDir,
 }
@@ -164,7 +169,14 @@ impl Cluster {
                 ((1..=options.nodes).map(node).collect(), links)
             }
         };
-        let cluster = Cluster { options, nodes, links, directory };
+        let cluster = Cluster {
+            forgotten: Vec::new(),
+            last_id: options.nodes,
+            options,
+            nodes,
+            links,
+            directory,
+        };
         make_secret(&cluster.secret_file());
         cluster
     }
@@ -258,11 +270,6 @@ impl Cluster {
     #[must_use]
     pub fn arguments(&self, id: u64) -> Vec<String> {
         let Node { data, place, .. } = self.node(id);
-        let initial: Vec<String> = self
-            .nodes
-            .iter()
-            .map(|n| format!("{}={}", n.id, n.place.linked(&n.place.advertised)))
-            .collect();
         let mut arguments: Vec<String> = [
             ("--node-id", id.to_string()),
             ("--data-dir", data.display().to_string()),
@@ -271,7 +278,7 @@ impl Cluster {
             ("--advertise", place.linked(&place.advertised)),
             ("--advertise-client", place.linked(&place.advertised_client)),
             ("--metrics-listen", place.listen(&place.metrics)),
-            ("--initial-cluster", initial.join(",")),
+            self.seeds(),
             ("--secret-file", self.secret_file().display().to_string()),
             ("--shards", self.options.shards.to_string()),
         ]
@@ -337,7 +344,7 @@ impl Cluster {
     /// Whether the node's process was started and not seen to end.
     #[must_use]
     pub fn runs(&self, id: u64) -> bool {
-        self.node(id).process.is_some()
+        self.nodes.iter().any(|node| node.id == id && node.process.is_some())
     }
 
     /// Whether the node's process has ended by itself; [`Cluster::wait_end`] then says how.

@@ -4,11 +4,12 @@
 //! something that was sent met the closed link, the node itself finds its disk full or its clock
 //! elsewhere. Otherwise it was skipped, with the reason.
 //!
-//! Faults of disks that lie, and changes of membership, will have their kinds here as well.
+//! Faults of disks that lie will have their kinds here as well.
 
 mod clocks;
 mod groups;
 mod machine;
+mod members;
 mod moments;
 mod network;
 mod processes;
@@ -114,6 +115,22 @@ kinds! {
     /// The nodes are of an older version (--older) and upgraded one by one, and on the way two of
     /// them go back.
     Upgrade "upgrade",
+    /// A node joins and gets replicas, while others are killed or cut off; so in the next seven.
+    Add "add",
+    /// A node that has joined is decommissioned.
+    Drain "drain",
+    /// A node that has joined is killed and removed, and its replicas are rebuilt.
+    Remove "remove",
+    /// A node loses its disk and is replaced.
+    Replace "replace",
+    /// A node starts with an empty disk, is refused, and is replaced.
+    Wipe "wipe",
+    /// A node starts with an older copy of its disk, takes no part, and is replaced.
+    Rollback "rollback",
+    /// A shard is split.
+    Split "split",
+    /// Two shards are merged.
+    Merge "merge",
     /// The disk of a node is full.
     DiskFull "disk-full",
     /// Every sync of a node's disk takes half a second.
@@ -159,7 +176,7 @@ impl Kind {
     pub fn is_of(self, network: Network) -> bool {
         match self {
             Kind::Loss => network == Network::Namespaces,
-            Kind::Slow => network == Network::Proxies,
+            Kind::Slow | Kind::Add | Kind::Drain | Kind::Remove => network == Network::Proxies,
             _ => true,
         }
     }
@@ -310,6 +327,13 @@ impl Stage<'_> {
             Kind::Clock => self.move_clocks().await,
             Kind::ClockDrift => self.let_clocks_drift().await,
             Kind::Upgrade => self.upgrade().await,
+            Kind::Add
+            | Kind::Drain
+            | Kind::Remove
+            | Kind::Replace
+            | Kind::Wipe
+            | Kind::Rollback => self.change_members(kind).await,
+            Kind::Split | Kind::Merge => self.reshard(kind).await,
             Kind::DiskFull => self.fill_disk().await,
             Kind::DiskSlow => self.slow_disk_down().await,
             Kind::Memory => self.take_memory().await,

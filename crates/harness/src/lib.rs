@@ -17,7 +17,6 @@ mod link;
 pub mod links;
 pub mod logs;
 pub mod namespaces;
-pub mod ports;
 pub mod probes;
 mod programs;
 pub mod progress;
@@ -32,3 +31,4 @@ pub mod workload;
 
 pub use clients::Way;
 pub use cluster::{Cluster, ClusterOptions, Exit, Network};
+pub use quorate_ports as ports;

@@ -158,9 +158,15 @@ impl Plan {
             // The least memory makes checkpoints frequent.
             arguments.push("--memory=128MiB".to_owned());
         }
-        // An older version would not know the flag.
-        if self.workload == Workload::Lease && self.older.is_none() {
-            arguments.push("--lease-reads".to_owned());
+        // An older version would not know the flags.
+        if self.older.is_none() {
+            if self.workload == Workload::Lease {
+                arguments.push("--lease-reads".to_owned());
+            }
+            // In half of the runs shards rest as soon as they have no work.
+            if !self.defaults && self.seed.is_multiple_of(2) {
+                arguments.push("--rest-after=300ms".to_owned());
+            }
         }
         ClusterOptions { nodes: self.nodes, shards: self.shards, network: self.network, arguments }
     }
@@ -221,6 +227,8 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     let mut cluster = Cluster::prepare(plan.options(&mut random));
     for id in cluster.ids() {
         cluster.set_program(id, plan.program.clone());
+        // A repair would hide that replicas differ. Not a flag, which an older version refuses.
+        cluster.set_variable(id, "QUORATE_REPAIR_AFTER", "0ms");
         if let Some(bug) = &plan.bug {
             cluster.set_variable(id, "QUORATE_SEEDED_BUG", bug);
         }
@@ -460,7 +468,15 @@ impl Stage<'_> {
     fn time(&mut self, fault: &Fault, run: Duration) -> Duration {
         let seconds = match fault.kind {
             // Nothing is left to happen.
-            Kind::Restart => 0.0,
+            Kind::Restart
+            | Kind::Add
+            | Kind::Drain
+            | Kind::Remove
+            | Kind::Replace
+            | Kind::Wipe
+            | Kind::Split
+            | Kind::Merge
+            | Kind::Rollback => 0.0,
             Kind::KillInCheckpoint | Kind::KillInSnapshot | Kind::KillInStart => {
                 self.random.random_range(0.0..1.0)
             }

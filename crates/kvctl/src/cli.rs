@@ -16,10 +16,15 @@ use crate::wire::ReadLevel;
 mod bench;
 mod bulk;
 mod kv;
+mod shape;
 
 pub use bench::{BenchArgs, BenchCommand, Distribution};
 pub use bulk::{DumpArgs, LoadArgs, RecordFormat, ScanArgs};
 pub use kv::{BatchArgs, CasArgs, DelArgs, GetArgs, IncrArgs, LocateArgs, PutArgs};
+
+pub use shape::{
+    BalanceCommand, ClusterCommand, MoveCommand, NodeCommand, Setting, ShapeCommand, ShardCommand,
+};
 
 /// Endpoints used when neither `--endpoints` nor the environment names any: those of `kvnode dev`.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
@@ -234,6 +239,8 @@ pub enum Command {
         #[arg(value_parser = node_id)]
         node: u64,
     },
+    #[command(flatten)]
+    Shape(ShapeCommand),
     /// Print the versions of kvctl and of the nodes that answer
     Version,
     /// Print a completion script for a shell
@@ -265,6 +272,7 @@ impl Command {
             Command::Limits => "limits",
             Command::Bench(_) => "bench",
             Command::Transfer { .. } => "transfer",
+            Command::Shape(command) => command.name(),
             Command::Version => "version",
             Command::Completion { .. } => "completion",
         }
@@ -278,6 +286,7 @@ impl Command {
                 | Command::Shards(_)
                 | Command::Nodes(_)
                 | Command::Health
+                | Command::Shape(_)
                 | Command::Version
         )
     }
@@ -301,6 +310,7 @@ impl Command {
             | Command::Limits
             | Command::Bench(_)
             | Command::Transfer { .. }
+            | Command::Shape(_)
             | Command::Version
             | Command::Completion { .. } => false,
         }

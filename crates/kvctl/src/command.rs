@@ -16,6 +16,7 @@ mod kv;
 mod limits;
 mod load;
 mod scan;
+mod shape;
 
 /// Maximum size of the input of one request: more than a request may contain, so that the cluster
 /// rejects one over its limit with its own error.
@@ -59,6 +60,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
         Command::Limits => limits::limits(context).await,
         Command::Version => cluster::version(context).await,
         Command::Transfer { shard, node } => cluster::transfer(context, shard, node).await,
+        Command::Shape(command) => shape::run(context, command).await,
         Command::Bench(args) => bench::bench(context, args).await,
         Command::Completion { shell } => completion(context, shell),
     }

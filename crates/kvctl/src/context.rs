@@ -231,6 +231,7 @@ fn takes_long(command: &Command) -> bool {
     match command {
         Command::Scan(_) | Command::Load(_) | Command::Dump(_) | Command::Bench(_) => true,
         Command::Del(args) => args.prefix.is_some(),
+        Command::Shape(command) => command.takes_long(),
         Command::Status(args) | Command::Shards(args) | Command::Nodes(args) => {
             args.watch.is_some()
         }

@@ -239,6 +239,7 @@ mod tests {
     fn every_reason_has_its_exit_code() {
         use Reason::*;
         let refused = [
+            ChangeRefused,
             TooStale,
             TokenAhead,
             WrongShard,

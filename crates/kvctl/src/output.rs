@@ -10,6 +10,7 @@ use crate::output::table::{Align, Column, Table, Tone};
 pub mod cluster;
 pub mod describe;
 pub mod json;
+pub mod moves;
 pub mod shapes;
 pub mod table;
 pub mod waiting;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::wire::{
-    ClusterMap, DiskLevel, GetStatusResponse, NodePhase, ReplicaHealth, ReplicaRole,
+    ClusterMap, DiskLevel, GetStatusResponse, MapNodeState, NodePhase, ReplicaHealth, ReplicaRole,
 };
 use crate::wire::{ReplicaStatus, std_duration};
 
@@ -58,6 +58,8 @@ pub struct NodeView {
     pub out_of_reach: bool,
     /// It answered, but only that it takes no more clients or calls.
     pub refused: bool,
+    /// It is being decommissioned.
+    pub leaves: bool,
     /// Offset of its wall clock from the median of all, in milliseconds, positive if ahead; `None`
     /// = not known.
     pub clock_ahead_ms: Option<i64>,
@@ -96,6 +98,8 @@ pub struct ShardView {
     pub trouble: Option<Trouble>,
     /// It has fewer replicas than the cluster wants.
     pub under_replicated: bool,
+    /// One of its replicas moves.
+    pub moves: bool,
 }
 
 /// Divergence: replicas of one shard that have applied the same entries and hold different rows, so
@@ -134,10 +138,16 @@ impl View {
     /// Merges the answers of the nodes with the newest known map.
     pub fn of(answers: Vec<Answer>, map: Option<ClusterMap>) -> View {
         let connected = connected(&answers);
-        let nodes = nodes(answers, &connected);
+        let mut nodes = nodes(answers, &connected);
+        for node in &mut nodes {
+            let known = map.as_ref().zip(node.id).and_then(|(map, id)| map.node(id));
+            node.leaves = known.is_some_and(|known| known.state() == MapNodeState::Leaving);
+        }
         let replicas = replicas(&nodes);
         let mut ids: BTreeSet<u64> = replicas.keys().copied().collect();
         if let Some(map) = &map {
+            // Parents and children of splits and merges that own no range serve nothing.
+            ids.retain(|id| map.resharding_of(*id).is_none() && map.children_of(*id).is_empty());
             ids.insert(META);
             ids.extend(map.shards.iter().map(|shard| shard.id));
         }
@@ -201,7 +211,16 @@ fn nodes(answers: Vec<Answer>, connected: &BTreeSet<u64>) -> Vec<NodeView> {
                 status => problem(status),
             };
             let clock_ahead_ms = id.and_then(|id| clocks.get(&id).copied());
-            NodeView { id, address, problem, status, out_of_reach, refused, clock_ahead_ms }
+            NodeView {
+                id,
+                address,
+                problem,
+                status,
+                out_of_reach,
+                refused,
+                leaves: false,
+                clock_ahead_ms,
+            }
         })
         .collect();
     let clock_is_right = |node: &NodeView| !node.clock_ahead_ms.is_some_and(clocks::is_off);
@@ -265,12 +284,14 @@ fn shard(
     let leader = replicas
         .iter()
         .find(|(_, replica)| replica.role() == ReplicaRole::Leader && replica.term == term);
-    let voters = voters(id, leader.or_else(|| replicas.first()).map(|(_, replica)| *replica), map);
+    let newest = leader.or_else(|| replicas.iter().max_by_key(|(_, replica)| replica.commit));
+    let voters = voters(id, newest.map(|(_, replica)| *replica), map);
     let mut present: Vec<u64> = replicas.iter().map(|(node, _)| *node).collect();
     present.sort_unstable();
     let furthest = leader.or_else(|| replicas.iter().max_by_key(|(_, replica)| replica.applied));
     let commit = replicas.iter().map(|(_, replica)| replica.commit).max().unwrap_or(0);
     let wanted = map.map_or(0, |map| map.replicas_wanted as usize);
+    let lost = map.iter().flat_map(|map| map.replicas_of(id)).filter(|it| it.is_lost()).count();
     let leader_or_trouble = leader_or_trouble(&voters, replicas, leader.copied(), connected);
     ShardView {
         id,
@@ -287,7 +308,8 @@ fn shard(
             .collect(),
         diverged: diverged(replicas),
         trouble: leader_or_trouble.err(),
-        under_replicated: id != META && !voters.is_empty() && voters.len() < wanted,
+        under_replicated: id != META && !voters.is_empty() && voters.len() < wanted + lost,
+        moves: map.is_some_and(|map| map.move_of(id).is_some()),
         voters,
         present,
     }

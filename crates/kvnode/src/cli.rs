@@ -16,6 +16,7 @@ use crate::allocator;
 use crate::dev::{self, DevArgs};
 use crate::health_probe::{self, Question};
 use crate::inspect::{self, InspectArgs};
+use crate::recover::{self, RecoverCommand};
 use crate::telemetry;
 
 /// The Quorate server: a sharded, Raft-replicated key-value store
@@ -38,6 +39,9 @@ enum Command {
     Inspect(InspectArgs),
     /// Move the Raft log of a node that is stopped to another store
     MigrateLog(MigrateLogArgs),
+    /// Save what the survivors have when a majority is gone for good
+    #[command(subcommand)]
+    Recover(RecoverCommand),
     /// Make the secret that the nodes of a cluster prove to each other
     Secret(SecretArgs),
     /// Show the configuration
@@ -135,6 +139,10 @@ fn run(cli: Cli) -> Result<u8, Fatal> {
         Command::Health(args) => health(args),
         Command::Inspect(args) => inspect::run(args),
         Command::MigrateLog(args) => migrate_log(&args).map(|()| 0),
+        Command::Recover(command) => {
+            print(&recover::run(&command)?);
+            Ok(0)
+        }
         Command::Secret(args) => secret(&args).map(|()| 0),
         Command::Config(ConfigCommand::Show(args)) => show(*args),
         Command::Version => {

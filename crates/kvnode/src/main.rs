@@ -8,6 +8,7 @@ mod cli;
 mod dev;
 mod health_probe;
 mod inspect;
+mod recover;
 #[cfg(feature = "seeded-bugs")]
 mod seeded;
 mod telemetry;

@@ -63,6 +63,7 @@ advertise 127.0.0.1:7411 default: as listen
 advertise-client 127.0.0.1:7411 default: as advertise
 cluster-name quorate default
 initial-cluster 3=127.0.0.1:7411 default: only this node
+join - default: none
 secret-file - default: none
 shards 16 node.toml:1
 replicas 3 default
@@ -78,7 +79,11 @@ heartbeat 100ms default
 election-min 600ms default
 election-max 1200ms default
 lease-reads false default
-rest-after 0ms default
+rest-after 10s default
+repair-after 10m default
+move-rate 64MiB default
+shard-split-bytes 512MiB default
+shard-split-load 50000 default
 insecure false default
 log-level info default
 log-format auto default
@@ -203,7 +208,7 @@ fn too_few_files_for_the_connections_is_a_sentence() {
 fn a_path_that_cannot_be_a_data_directory_is_a_usage_error() {
     let home = tempfile::tempdir().unwrap();
     let file = write(home.path(), "file", "");
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let free = quorate_ports::lease_for_good();
     for path in ["/proc/quorate", &file] {
         let (code, _, err) = kvnode(&[], &["start", "--data-dir", path, "--listen", &free]);
         assert!(code == 2 && err.contains(path) && err.contains("--data-dir"), "{code}: {err}");

@@ -87,8 +87,7 @@ fn files_needed(arguments: &[String]) -> u64 {
 #[tokio::test]
 async fn every_place_may_be_taken_within_the_limit_of_files() {
     let home = tempfile::tempdir().unwrap();
-    let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let [address, nodes, metrics] = [free(), free(), free()].map(|free| free.to_string());
+    let [address, nodes, metrics] = [(); 3].map(|()| quorate_ports::lease_for_good());
     let arguments = [
         "start".to_owned(),
         "--max-connections=5".to_owned(),
@@ -148,10 +147,7 @@ async fn every_place_may_be_taken_within_the_limit_of_files() {
 #[tokio::test]
 async fn more_connections_than_the_limit_keep_neither_clients_nor_peers_out() {
     let home = tempfile::tempdir().unwrap();
-    let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let (one, other) = (free(), free());
-    let [address, peers] = [&one, &other].map(|held| held.local_addr().unwrap().to_string());
-    drop((one, other));
+    let [address, peers] = [(); 2].map(|()| quorate_ports::lease_for_good());
     let node = Command::new(env!("CARGO_BIN_EXE_kvnode"))
         .args(["start", "--max-connections=5", "--shards=1", "--listen", &address])
         .args(["--peer-listen", &peers])

@@ -10,7 +10,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
@@ -145,17 +144,10 @@ fn state(pid: Pid) -> Option<char> {
     (!['Z', 'X'].contains(&letter)).then_some(letter)
 }
 
-/// A first port such that all three ports of `nodes` nodes are free: below the range the kernel
-/// hands out by itself, and another two hundred for each test, in this process or beside it.
+/// A first port such that all three ports of `nodes` nodes are leased until the process ends.
 fn base_port(nodes: u16) -> String {
-    static TAKEN: AtomicU32 = AtomicU32::new(0);
-    let first = std::process::id() + 37 * TAKEN.fetch_add(1, Ordering::Relaxed);
-    let free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-    (0..50)
-        .map(|step| 20_000 + u16::try_from((first + step) % 50).unwrap() * 200)
-        .find(|base| (0..nodes).all(|n| [0, 50, 100].iter().all(|above| free(base + above + n))))
-        .unwrap()
-        .to_string()
+    let distances: Vec<u16> = (0..nodes).flat_map(|node| [node, node + 50, node + 100]).collect();
+    quorate_ports::lease_at(&distances).leak()[0].number().to_string()
 }
 
 #[test]

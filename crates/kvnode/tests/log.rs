@@ -34,14 +34,9 @@ impl Drop for Node {
     }
 }
 
-/// An address that is free now.
-fn free() -> String {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
-}
-
 impl Node {
     fn start(data: &Path, more: &[&str]) -> Self {
-        let (address, metrics) = (free(), free());
+        let (address, metrics) = (quorate_ports::lease_for_good(), quorate_ports::lease_for_good());
         let mut process = Command::new(env!("CARGO_BIN_EXE_kvnode"))
             .args(["start", "--shards=1", "--listen", &address, "--metrics-listen", &metrics])
             .arg(format!("--data-dir={}", data.display()))

@@ -34,6 +34,8 @@ pub enum ActionBrief {
     Cancel,
     /// The cluster map is replaced.
     ChangeMap,
+    /// The shard ends, for a split or a merge.
+    Seal,
 }
 
 /// One operation of a write.
@@ -73,6 +75,7 @@ impl CommandBrief {
             }
             Some(Action::Cancel(_)) => ActionBrief::Cancel,
             Some(Action::ChangeMap(_)) => ActionBrief::ChangeMap,
+            Some(Action::Seal(_)) => ActionBrief::Seal,
             None => {
                 let detail = "its action is unknown".to_owned();
                 return Err(ApplyError::UnknownFeature { index, detail });

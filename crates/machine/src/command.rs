@@ -7,9 +7,10 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_proto::content::{content_digest, content_hash};
 use quorate_proto::raft::v1::{
-    CancelWrite, ChangeMap, Command, CommandSession, Write, command::Action,
+    CancelWrite, ChangeMap, Command, CommandSession, SealShard, Write, command::Action,
 };
-use quorate_proto::v1::ClusterMap;
+use quorate_proto::v1::{ClusterMap, MapChange};
+use quorate_proto::version::SHAPE_LEVEL;
 
 pub use quorate_proto::raft::v1::{CommandOperation, command_operation::Kind};
 
@@ -23,7 +24,7 @@ const PLAIN_LEVEL: u32 = 1;
 pub(crate) const DIGEST_LEVEL: u32 = 2;
 
 /// The last level whose commands have no principal: one that has is malformed.
-pub(crate) const WITHOUT_PRINCIPAL_LEVEL: u32 = 2;
+pub(crate) const WITHOUT_PRINCIPAL_LEVEL: u32 = 3;
 
 /// A write, all or nothing, not yet bound to a shard; [`encode`] binds it.
 #[must_use]
@@ -49,6 +50,21 @@ pub fn cancel(session: CommandSession) -> Command {
 pub fn encode_change_map(expected_epoch: u64, map: ClusterMap) -> Bytes {
     let change = ChangeMap { expected_epoch, map: Some(map), changes: Vec::new() };
     of(Action::ChangeMap(change), None).encode_to_vec().into()
+}
+
+/// The bytes of a command that changes parts of the map of `expected_epoch`, whose cluster version
+/// must be [`SHAPE_LEVEL`] or more.
+#[must_use]
+pub fn encode_map_changes(expected_epoch: u64, changes: Vec<MapChange>) -> Bytes {
+    let change = Action::ChangeMap(ChangeMap { expected_epoch, map: None, changes });
+    Command { feature_level: SHAPE_LEVEL, ..of(change, None) }.encode_to_vec().into()
+}
+
+/// The bytes of a command that ends a shard; see [`crate::Seal`].
+#[must_use]
+pub fn encode_seal(shard: u64) -> Bytes {
+    let seal = of(Action::Seal(SealShard {}), None);
+    Command { feature_level: SHAPE_LEVEL, shard, ..seal }.encode_to_vec().into()
 }
 
 /// Gives a command a level that every node of a cluster of this version reads. While one of them is

@@ -14,6 +14,7 @@
 //! | `sessions` | the exactly-once table |
 //! | `session_id` | session ids and their minting: [`SessionId`] |
 //! | `session_key` | what makes an id one of this cluster, and names its client: [`SessionKey`] |
+//! | `seal` | the end of a shard in a split or merge, and what its children inherit: [`Seal`] |
 //! | `meta` | the cluster map of group 0, its rows |
 //! | `map` | the map as its readers use it: [`Map`] |
 //! | [`map_rules`] | the rules of a cluster map |
@@ -44,6 +45,7 @@ mod meta;
 mod reader;
 mod record;
 mod rows;
+mod seal;
 mod session_id;
 mod session_key;
 mod sessions;
@@ -60,8 +62,10 @@ pub use error::{ApplyError, Damaged};
 pub use execute::check as check_write;
 pub use machine::{Applied, Ownership, StateMachine};
 pub use map::{Map, voters_of};
+pub use meta::rows_of as rows_of_map;
 pub use record::Record;
 pub use rows::{MemoryRows, RowTransaction};
+pub use seal::{Seal, inherit_sessions};
 pub use session_id::{BirthWish, SessionId, SessionMint, WriteKey};
 pub use session_key::{ClientTag, SessionKey, WireSessionId};
 pub use sessions::SessionLimits;

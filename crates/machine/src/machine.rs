@@ -10,7 +10,7 @@ use quorate_proto::{
     hash::key_hash,
     raft::v1::{Command, CommandSession, Write, command::Action},
     v1::ClusterMap,
-    version::feature_level,
+    version::{SHAPE_LEVEL, feature_level},
 };
 use quorate_raft::{Entry, EntryKind, Membership};
 use quorate_storage::{RowKey, StorageError};
@@ -23,6 +23,7 @@ use super::{
     execute::{self, EntryPlace},
     meta::MapState,
     rows::RowTransaction,
+    seal::Seal,
     sessions::{Admission, SessionLimits, SessionTable, SessionUse},
     stamp::LogTime,
 };
@@ -42,6 +43,10 @@ pub struct Ownership {
 }
 
 impl Ownership {
+    fn sealed(&self) -> WriteAnswer {
+        WriteAnswer::Refused(self.refuse("the shard has ended in a split or a merge"))
+    }
+
     fn refuse(&self, what: &str) -> Refusal {
         let Ownership { shard, shard_epoch, first, last } = self;
         Refusal::WrongShard {
@@ -72,6 +77,7 @@ pub enum Applied {
 #[derive(Clone, Debug, PartialEq)]
 pub struct StateMachine {
     owned: Owned,
+    seal: Option<Seal>,
     bugs: Bugs,
 }
 
@@ -94,13 +100,25 @@ impl StateMachine {
         session_rows: impl IntoIterator<Item = Result<(RowKey, Bytes), StorageError>>,
     ) -> Result<Self, ApplyError> {
         let sessions = SessionTable::load(limits, session_rows)?;
-        Ok(Self { owned: Owned::Keys { ownership, sessions }, bugs: Bugs::default() })
+        Ok(Self { owned: Owned::Keys { ownership, sessions }, seal: None, bugs: Bugs::default() })
     }
 
     /// The same machine with the mistake to make, in a build that has them.
     #[must_use]
     pub fn with_bugs(self, bugs: Bugs) -> Self {
         Self { bugs, ..self }
+    }
+
+    /// The same machine with the seal that is among its rows.
+    #[must_use]
+    pub fn with_seal(self, seal: Option<Seal>) -> Self {
+        Self { seal, ..self }
+    }
+
+    /// The entry that has ended this shard.
+    #[must_use]
+    pub fn seal(&self) -> Option<Seal> {
+        self.seal
     }
 
     /// Loads the machine of group 0; `meta_rows` are all its rows of kind Meta.
@@ -110,7 +128,11 @@ impl StateMachine {
     pub fn load_meta(
         meta_rows: impl IntoIterator<Item = Result<(RowKey, Bytes), StorageError>>,
     ) -> Result<Self, ApplyError> {
-        Ok(Self { owned: Owned::Map(MapState::load(meta_rows)?), bugs: Bugs::default() })
+        Ok(Self {
+            owned: Owned::Map(MapState::load(meta_rows)?),
+            seal: None,
+            bugs: Bugs::default(),
+        })
     }
 
     /// The cluster map; `None` for a shard, and before the first map was committed.
@@ -151,7 +173,7 @@ impl StateMachine {
         rows: &mut impl RowTransaction,
     ) -> Result<Applied, ApplyError> {
         let place = EntryPlace { index: entry.index.0, log_time: LogTime(entry.stamp) };
-        if let Owned::Keys { sessions, .. } = &mut self.owned {
+        if let (Owned::Keys { sessions, .. }, None) = (&mut self.owned, self.seal) {
             sessions.expire(place.log_time, rows, self.bugs)?;
         }
         match entry.kind {
@@ -163,6 +185,12 @@ impl StateMachine {
             }
             EntryKind::Command => {
                 let command = decode_command(place.index, entry.payload.clone())?;
+                let is_own = self.ownership().is_some_and(|own| own.shard == command.shard);
+                if matches!(command.action, Some(Action::Seal(_))) && is_own && self.seal.is_none()
+                {
+                    let seal = self.seal.insert(Seal { at: entry.id(), log_time: entry.stamp });
+                    rows.put(&Seal::key(), &seal.encode())?;
+                }
                 Ok(Applied::Command(self.apply_command(command, place, rows)?))
             }
         }
@@ -180,9 +208,15 @@ impl StateMachine {
             return Err(unknown(place.index, "its action is unknown"));
         };
         if let Action::ChangeMap(change) = &action
-            && !change.changes.is_empty()
+            && change.changes.iter().any(|part| level < SHAPE_LEVEL || part.change.is_none())
         {
-            return Err(unknown(place.index, "it changes the map by parts"));
+            return Err(unknown(
+                place.index,
+                "it changes the map by parts that its level does not have",
+            ));
+        }
+        if matches!(action, Action::Seal(_)) && level < SHAPE_LEVEL {
+            return Err(unknown(place.index, "it is a seal, which its level does not have"));
         }
         if level <= WITHOUT_PRINCIPAL_LEVEL && !command.principal.is_empty() {
             let detail = format!("it has a principal, which level {level} does not know");
@@ -190,7 +224,7 @@ impl StateMachine {
         }
         match (&mut self.owned, action) {
             (Owned::Map(state), Action::ChangeMap(change)) => state.change(change, rows),
-            (Owned::Map(_), Action::Write(_) | Action::Cancel(_)) => {
+            (Owned::Map(_), Action::Write(_) | Action::Cancel(_) | Action::Seal(_)) => {
                 let detail = "this is the meta group, which owns no keys".to_owned();
                 Ok(WriteAnswer::Refused(Refusal::WrongShard { detail }))
             }
@@ -201,6 +235,12 @@ impl StateMachine {
                 Ok(WriteAnswer::Refused(
                     ownership.refuse(&format!("the command is for shard {shard}")),
                 ))
+            }
+            (Owned::Keys { ownership, .. }, Action::Seal(_)) => Ok(ownership.sealed()),
+            (Owned::Keys { ownership, .. }, _)
+                if self.seal.is_some() && !bugs.is(Bug::SealedTakesWrites) =>
+            {
+                Ok(ownership.sealed())
             }
             (Owned::Keys { ownership, sessions }, Action::Write(write)) => {
                 let command =

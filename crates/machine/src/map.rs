@@ -85,7 +85,7 @@ impl Map {
     /// The node with this id.
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&MapNode> {
-        self.proto.nodes.iter().find(|node| node.id == id.0)
+        self.proto.node(id.0)
     }
 }
 

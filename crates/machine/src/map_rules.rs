@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_proto::{
     limits::{ID_BYTES, REPLICAS_MAX, SHARDS_MAX},
     map::voters,
-    v1::{ClusterMap, MapNode, MapReplica, MapShard},
+    v1::{ClusterMap, MapMove, MapNode, MapNodeState, MapReplica, MapShard},
+    version::SHAPE_LEVEL,
 };
 use thiserror::Error;
 
@@ -50,6 +51,8 @@ pub fn check(map: &ClusterMap) -> Result<(), BrokenRule> {
     check_nodes(&map.nodes)?;
     check_ranges(map)?;
     check_replicas(map)?;
+    check_moves(map)?;
+    check_reshardings(map)?;
     check_lineage(map)
 }
 
@@ -64,6 +67,36 @@ pub fn check_change(old: Option<&ClusterMap>, new: &ClusterMap) -> Result<(), Br
         rule!(new.epoch == 1, "the first map has epoch {}", new.epoch);
         return Ok(());
     };
+    check_follows(old, new)
+}
+
+/// Checks that a command of level 3 may make `new` of `old` by changes of its parts.
+///
+/// # Errors
+/// The first broken rule.
+pub fn check_parts(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenRule> {
+    let version = old.cluster_version;
+    rule!(version >= SHAPE_LEVEL, "the cluster has version {version}, whose maps change whole");
+    check(new)?;
+    check_follows(old, new)?;
+    for node in old.nodes.iter().filter(|node| node.state() == MapNodeState::Removed) {
+        rule!(new.node(node.id) == Some(node), "node {} was removed for good", node.id);
+    }
+    // Nodes delete what the map no longer has.
+    let stay: BTreeSet<u64> =
+        all_groups(new).flat_map(|(_, of)| of).map(|it| it.replica_id).collect();
+    for (group, replicas) in old.groups() {
+        for id in replicas.iter().map(|it| it.replica_id).filter(|id| !stay.contains(id)) {
+            let ends = |one: &MapMove| {
+                one.remove_replica_id == id || one.cancelled && one.add_replica_id == id
+            };
+            rule!(old.move_of(group).is_some_and(ends), "no move ends replica {id}");
+        }
+    }
+    Ok(())
+}
+
+fn check_follows(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenRule> {
     rule!(new.epoch == old.epoch + 1, "epoch {} does not follow epoch {}", new.epoch, old.epoch);
     rule!(new.cluster_id == old.cluster_id, "it is of another cluster");
     rule!(
@@ -84,13 +117,18 @@ pub fn check_change(old: Option<&ClusterMap>, new: &ClusterMap) -> Result<(), Br
 
 /// Checks that nothing in a map is what levels 1 and 2 do not know.
 fn check_plain(map: &ClusterMap) -> Result<(), BrokenRule> {
+    let is_plain = map.moves.is_empty()
+        && map.reshardings.is_empty()
+        && map.events.is_empty()
+        && map.policy.is_none();
+    rule!(is_plain, "it has moves, events or a policy, which only changes of parts may bring");
     for MapNode { id, state, .. } in &map.nodes {
         rule!(*state == 0, "node {id} has state {state}, and this version sets none");
     }
     for MapShard { id, state, .. } in &map.shards {
         rule!(*state == 0, "shard {id} has state {state}, and this version sets none");
     }
-    for MapReplica { replica_id: id, role, .. } in groups(map).flat_map(|(_, replicas)| replicas) {
+    for MapReplica { replica_id: id, role, .. } in map.groups().flat_map(|(_, replicas)| replicas) {
         rule!(*role == 0, "replica {id} has role {role}, and this version makes only voters");
     }
     for line in &map.lineage {
@@ -149,16 +187,10 @@ fn check_ranges(map: &ClusterMap) -> Result<(), BrokenRule> {
     Ok(())
 }
 
-/// Each group of the map with its replicas; group 0 is the meta group.
-fn groups(map: &ClusterMap) -> impl Iterator<Item = (u64, &[MapReplica])> {
-    let shards = map.shards.iter().map(|shard| (shard.id, &shard.replicas[..]));
-    std::iter::once((0, &map.meta_replicas[..])).chain(shards)
-}
-
 fn check_replicas(map: &ClusterMap) -> Result<(), BrokenRule> {
     let nodes: BTreeSet<u64> = map.nodes.iter().map(|node| node.id).collect();
     let mut ids = BTreeSet::new();
-    for (group, replicas) in groups(map) {
+    for (group, replicas) in map.groups() {
         let count = voters(replicas).count();
         rule!(
             (1..=REPLICAS_MAX as usize).contains(&count),
@@ -176,6 +208,44 @@ fn check_replicas(map: &ClusterMap) -> Result<(), BrokenRule> {
             let alone = !replica.is_voter() || hosts.insert(*node);
             rule!(alone, "group {group} has two replicas on node {node}");
         }
+    }
+    Ok(())
+}
+
+fn check_moves(map: &ClusterMap) -> Result<(), BrokenRule> {
+    let mut before = None;
+    for MapMove { shard, add_replica_id: add, remove_replica_id: remove, .. } in &map.moves {
+        rule!(before < Some(shard), "the move of group {shard} is a second one, or out of order");
+        before = Some(shard);
+        rule!(add != remove, "the move of group {shard} changes nothing");
+        for id in [*add, *remove] {
+            let is_there = id == 0 || map.replica(*shard, id).is_some();
+            rule!(is_there, "group {shard} has no replica {id} to move");
+        }
+    }
+    Ok(())
+}
+
+/// The groups, also those that stand by.
+fn all_groups(map: &ClusterMap) -> impl Iterator<Item = (u64, &[MapReplica])> {
+    map.groups().chain(map.standby().map(|shard| (shard.id, &shard.replicas[..])))
+}
+
+fn check_reshardings(map: &ClusterMap) -> Result<(), BrokenRule> {
+    let mut named = BTreeSet::new();
+    for one in &map.reshardings {
+        for id in one.shards() {
+            rule!(named.insert(id), "shard {id} is in two splits or merges");
+            rule!(id < map.next_shard_id && map.shard(id).is_some(), "shard {id} is not there");
+            rule!(
+                !one.has_begun() || map.move_of(id).is_none(),
+                "shard {id} moves while it is split or merged"
+            );
+        }
+        let range =
+            |ids: &[u64]| Some((map.shard(*ids.first()?)?.first, map.shard(*ids.last()?)?.last));
+        let (before, after) = (range(&one.parents), range(&one.children));
+        rule!(before.is_some() && before == after, "shard {} does not fit its parents", one.id());
     }
     Ok(())
 }
@@ -205,8 +275,8 @@ fn check_lineage(map: &ClusterMap) -> Result<(), BrokenRule> {
 
 fn check_shards_follow(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenRule> {
     let known: BTreeMap<u64, &MapShard> =
-        old.shards.iter().map(|shard| (shard.id, shard)).collect();
-    for shard in &new.shards {
+        old.shards.iter().chain(old.standby()).map(|shard| (shard.id, shard)).collect();
+    for shard in new.shards.iter().chain(new.standby()) {
         let id = shard.id;
         let Some(before) = known.get(&id) else {
             rule!(id >= old.next_shard_id, "shard id {id} was used before");
@@ -223,12 +293,12 @@ fn check_shards_follow(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenR
 }
 
 fn check_replicas_follow(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenRule> {
-    let known: BTreeMap<u64, (u64, u64)> = groups(old)
+    let known: BTreeMap<u64, (u64, u64)> = all_groups(old)
         .flat_map(|(group, replicas)| {
             replicas.iter().map(move |r| (r.replica_id, (group, r.node_id)))
         })
         .collect();
-    for (group, replicas) in groups(new) {
+    for (group, replicas) in all_groups(new) {
         for MapReplica { replica_id: id, node_id: node, .. } in replicas {
             match known.get(id) {
                 None => rule!(*id >= old.next_replica_id, "replica id {id} was used before"),

@@ -4,7 +4,8 @@
 //!
 //! | key | message |
 //! |---|---|
-//! | `h` | the `ClusterMap` without its nodes and shards |
+//! | `h` | the `ClusterMap` without its nodes, shards and moves |
+//! | `m` ‖ shard id, u64 big-endian | a `MapMove` |
 //! | `n` ‖ node id, u64 big-endian | a `MapNode` |
 //! | `s` ‖ shard id, u64 big-endian | a `MapShard` |
 //!
@@ -17,7 +18,7 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_proto::{
     raft::v1::ChangeMap,
-    v1::{ClusterMap, MapNode, MapShard},
+    v1::{ClusterMap, MapMove, MapNode, MapShard},
 };
 use quorate_storage::{RowKey, RowKind, StorageError};
 
@@ -30,6 +31,7 @@ use super::{
 
 const FORMAT: u8 = 1;
 const HEADER: &[u8] = b"h";
+const MOVE: u8 = b'm';
 const NODE: u8 = b'n';
 const SHARD: u8 = b's';
 
@@ -45,10 +47,12 @@ impl MapState {
         rows: impl IntoIterator<Item = Result<(RowKey, Bytes), StorageError>>,
     ) -> Result<Self, ApplyError> {
         let (mut header, mut nodes, mut shards) = (None, Vec::new(), Vec::new());
+        let mut moves = Vec::new();
         for row in rows {
             let (key, row) = row?;
             match key.key() {
                 HEADER => header = Some(decode::<ClusterMap>(&row)?),
+                [MOVE, ..] => moves.push(decode::<MapMove>(&row)?),
                 [NODE, ..] => nodes.push(decode::<MapNode>(&row)?),
                 [SHARD, ..] => shards.push(decode::<MapShard>(&row)?),
                 _ => return Err(damaged(format!("its row {key:?} is of an unknown kind")).into()),
@@ -62,7 +66,8 @@ impl MapState {
         };
         nodes.sort_by_key(|node| node.id);
         shards.sort_by_key(|shard| shard.first);
-        (map.nodes, map.shards) = (nodes, shards);
+        moves.sort_by_key(|one| one.shard);
+        (map.nodes, map.shards, map.moves) = (nodes, shards, moves);
         map_rules::check(&map).map_err(|broken| damaged(broken.to_string()))?;
         Ok(Self { map: Some(Arc::new(map)) })
     }
@@ -86,12 +91,19 @@ impl MapState {
         if change.expected_epoch != self.epoch() {
             return Ok(WriteAnswer::MapConflict { epoch: self.epoch() });
         }
-        let Some(map) = change.map else {
+        let (old, is_whole) = (self.map.as_deref(), change.changes.is_empty());
+        let map =
+            if is_whole { change.map } else { old.and_then(|old| old.changed_by(change.changes)) };
+        let Some(map) = map else {
             return Ok(WriteAnswer::Refused(Refusal::Malformed {
                 detail: "it has no map".to_owned(),
             }));
         };
-        if let Err(broken) = map_rules::check_change(self.map.as_deref(), &map) {
+        let checked = match old {
+            Some(old) if !is_whole => map_rules::check_parts(old, &map),
+            _ => map_rules::check_change(old, &map),
+        };
+        if let Err(broken) = checked {
             return Ok(WriteAnswer::Refused(Refusal::BadMap { detail: broken.to_string() }));
         }
         let epoch = map.epoch;
@@ -114,7 +126,9 @@ impl MapState {
     }
 }
 
-pub(crate) fn rows_of(map: &ClusterMap) -> BTreeMap<RowKey, Bytes> {
+/// The rows in which the meta group keeps a map.
+#[must_use]
+pub fn rows_of(map: &ClusterMap) -> BTreeMap<RowKey, Bytes> {
     let numbered = |kind: u8, id: u64| {
         let mut key = [kind; 9];
         key[1..].copy_from_slice(&id.to_be_bytes());
@@ -134,6 +148,10 @@ pub(crate) fn rows_of(map: &ClusterMap) -> BTreeMap<RowKey, Bytes> {
         cluster_version,
         replicas_wanted,
         lineage,
+        moves,
+        policy,
+        events,
+        reshardings,
     } = map;
     let header = ClusterMap {
         cluster_id: cluster_id.clone(),
@@ -148,10 +166,15 @@ pub(crate) fn rows_of(map: &ClusterMap) -> BTreeMap<RowKey, Bytes> {
         cluster_version: *cluster_version,
         replicas_wanted: *replicas_wanted,
         lineage: lineage.clone(),
+        moves: Vec::new(),
+        policy: policy.clone(),
+        events: events.clone(),
+        reshardings: reshardings.clone(),
     };
     let mut rows = BTreeMap::from([(RowKey::new(RowKind::Meta, 0, HEADER), encode(&header))]);
     rows.extend(nodes.iter().map(|node| (numbered(NODE, node.id), encode(node))));
     rows.extend(shards.iter().map(|shard| (numbered(SHARD, shard.id), encode(shard))));
+    rows.extend(moves.iter().map(|one| (numbered(MOVE, one.shard), encode(one))));
     rows
 }
 

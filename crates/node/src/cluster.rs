@@ -7,13 +7,15 @@ mod disk_race;
 mod identity;
 mod keeper;
 mod leadership;
+mod standing;
 mod version;
 
 pub(crate) use addresses::notice;
-pub(crate) use bootstrap::{AskAnswers, Plan, run as form};
-pub(crate) use identity::{DirLock, FORMAT, Formed, Identity, Record, look};
-pub(crate) use keeper::{Keeper, MAP_RECORD, META};
+pub(crate) use bootstrap::{AskAnswers, Plan, enter, until_released};
+pub(crate) use identity::{DirLock, Formed, Identity, Record, look};
+pub(crate) use keeper::{Keeper, MAP_RECORD};
 pub(crate) use leadership::{
     drain as drain_leaderships, give_all_away, keep as keep_leaderships, wait_for_others,
 };
+pub(crate) use standing::Dismissal;
 pub(crate) use version::newer_than_known;

@@ -12,6 +12,7 @@ mod report;
 
 pub use copy::{CopyPlace, Source};
 pub use entries::EntryLine;
+pub(crate) use groups::Tip;
 pub use read::{Inspection, read};
 pub use report::{
     Checkpoint, Group, GroupLog, Health, LogSummary, Member, Problem, ProblemKind, Report, Voter,

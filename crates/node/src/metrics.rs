@@ -35,6 +35,10 @@ metrics! {
         groups_without_leader: gauge,
         /// Replicas of this node that are damaged and serve nothing.
         replicas_damaged: gauge,
+        /// Moves under way in the cluster, by the map of this node.
+        moves: gauge,
+        /// Shards with fewer voters than they should have, by the map of this node.
+        shards_under_replicated: gauge,
         /// Largest apply lag on this node, in entries.
         apply_lag_entries: gauge,
         /// Largest number of entries that a follower of a group led here has not acknowledged.
@@ -172,6 +176,14 @@ impl Metrics {
             sent: self.peers.sent.get_or_create_owned(&label),
             dropped: self.peers.dropped.get_or_create_owned(&label),
         }
+    }
+
+    /// Ends the series of a node that has left the cluster.
+    pub fn forget_peer(&self, peer: u64) {
+        let label = PeerLabel { peer };
+        self.peers.connected.remove(&label);
+        self.peers.sent.remove(&label);
+        self.peers.dropped.remove(&label);
     }
 
     /// Sets the difference of the wall clock of another node to ours, in seconds. `None` = not

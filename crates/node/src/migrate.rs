@@ -27,7 +27,7 @@ pub fn migrate_log(path: &Path, to: LogStore) -> Result<Option<Migrated>, Fatal>
     quorate_storage::migrate_log(&database, path, backend_of(to)).map_err(fatal)
 }
 
-fn fatal(error: StorageError) -> Fatal {
+pub(crate) fn fatal(error: StorageError) -> Fatal {
     match error.into() {
         OpenFailed::Ends(fatal) => fatal,
         OpenFailed::Stays(why) => Fatal::Storage(why),

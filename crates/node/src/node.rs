@@ -1,6 +1,8 @@
 //! The node that `kvnode start` runs, from the lock on its directory to the clean end.
 
 use std::num::NonZeroUsize;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,7 +14,7 @@ use quorate_engine::scrub;
 use quorate_engine::{BARRIER_MAX, Engine, FatalHook, Limits, Parts};
 use quorate_machine::{Map, SessionKey, SessionMint};
 use quorate_proto::secret::ClusterSecret;
-use quorate_proto::v1::NodePhase;
+use quorate_proto::v1::{ClusterMap, NodePhase};
 use quorate_proto::version::feature_level;
 use quorate_service::admission::Admissions;
 use quorate_service::call::Calls;
@@ -23,6 +25,7 @@ use quorate_service::health::Health;
 use quorate_service::kept::Transfers;
 use quorate_service::kv::KvService;
 use quorate_service::shared::{Shared, SharedCell};
+use quorate_shape::{Fetcher, ShapeService, Site, keep_auditing, keep_moving};
 use quorate_storage::{DeltaBudget, NodeRecords};
 use quorate_transport::{LocalNode, PeerService, ProofKey, Transport, TransportConfig};
 use tokio::runtime::Handle;
@@ -42,7 +45,7 @@ use crate::net::bodies::Budget;
 use crate::net::http;
 use crate::net::listener::{self, Services};
 use crate::notify::Manager;
-use crate::peers::{self, Connections, Incoming, Outgoing, Peers, send_snapshots};
+use crate::peers::{self, Connections, Incoming, Outgoing, Pace, Peers, send_snapshots};
 use crate::replicas::{self, OpenFailed, Storage};
 use crate::secret;
 
@@ -94,11 +97,14 @@ struct Node {
     metrics: Arc<Metrics>,
     secret: ClusterSecret,
     peer_service: PeerService,
+    shape: ShapeService,
     /// What all listeners hold of requests and answers.
     bodies: Arc<Budget>,
     /// The runtime for all that nodes say to each other.
     peers: Handle,
     stop: CancellationToken,
+    /// Cancelled when the cluster has removed this node.
+    removed: CancellationToken,
 }
 
 impl Node {
@@ -111,7 +117,8 @@ impl Node {
         let secret = secret::of_config(&config)?;
         let cell = SharedCell::default();
         let health = Health::new(cell.clone());
-        let answers = Arc::new(AskAnswers::new(identity.clone(), &plan));
+        let shape = ShapeService::default();
+        let answers = Arc::new(AskAnswers::new(identity.clone(), &plan, shape.clone()));
         let peer_service = PeerService::new(answers, ProofKey::of(&secret));
         let metrics = Arc::new(Metrics::new());
         let bodies = Arc::new(Budget::new(config.memory.bodies, &metrics));
@@ -124,7 +131,9 @@ impl Node {
             peer_service,
             bodies,
             peers,
+            shape,
             stop: CancellationToken::new(),
+            removed: CancellationToken::new(),
             cell,
         };
         let clients = node.listen().await?;
@@ -141,9 +150,12 @@ impl Node {
             }
             serving = node.start(&plan) => serving?,
         };
-        let name = ended.await;
+        tokio::select! {
+            fatal = node.begin_anew(), if serving.is_none() => return Err(fatal),
+            name = ended => info!(signal = name, "node: draining"),
+            () = node.removed.cancelled() => info!("node: removed from the cluster, draining"),
+        }
         stopping();
-        info!(signal = name, "node: draining");
         match serving {
             Some(serving) => node.drain(serving, clients).await,
             None => Ok(()),
@@ -161,11 +173,17 @@ impl Node {
             reporter.set_service_status(name, status).await;
         }
         let calls = Calls::new(self.cell.clone(), self.metrics.service.clone());
-        let cluster = ClusterService::new(calls.clone(), config.clone(), self.health.clone());
+        let cluster = ClusterService::new(
+            calls.clone(),
+            config.clone(),
+            self.health.clone(),
+            self.shape.orders(),
+        );
         let services = Services {
             kv: KvService::new(calls),
             cluster,
             peer: self.peer_service.clone(),
+            shape: self.shape.clone(),
             health: reporter.clone(),
         };
         let bodies = self.bodies.clone();
@@ -209,7 +227,7 @@ impl Node {
             info!("cluster: {sentence}");
         };
         let key = ProofKey::of(&self.secret);
-        let formed = cluster::form(&self.identity, plan, &key, say).await.map_err(Fatal::from)?;
+        let (formed, map) = cluster::enter(&self.config, &self.identity, plan, &key, say).await?;
         info!(cluster = %formed.cluster_id, name = formed.cluster_name, "cluster: member");
         self.cell.life.enter(NodePhase::Starting, "opening the storage");
         let started = Instant::now();
@@ -221,7 +239,7 @@ impl Node {
         };
         let opened = opened.map_err(|_| Fatal::Bug("the storage was not opened".to_owned()))?;
         let storage = match opened {
-            Ok(storage) => storage,
+            Ok(storage) => Storage { map: map.or(storage.map), ..storage },
             Err(OpenFailed::Ends(fatal)) => return Err(fatal),
             Err(OpenFailed::Stays(why)) => {
                 error!(why, "storage: not opened; the node stays up without serving");
@@ -233,10 +251,28 @@ impl Node {
         self.serve(formed, storage).await.map(Some)
     }
 
+    /// Once the cluster has let go of a storage that did not open, sets it aside and runs this
+    /// program again in this process, which then joins. Returns only why that failed.
+    async fn begin_anew(&self) -> Fatal {
+        cluster::until_released(&self.config, &self.identity, &ProofKey::of(&self.secret)).await;
+        match self.identity.set_aside() {
+            Ok(place) => {
+                warn!(place = %place.display(), "storage: set aside; the node begins anew");
+            }
+            Err(error) => return error.into(),
+        }
+        crate::log::flush();
+        let again = |program| Command::new(program).args(std::env::args_os().skip(1)).exec();
+        let (Ok(error) | Err(error)) = std::env::current_exe().map(again);
+        Fatal::Storage(format!("the storage is set aside; start the node again ({error})"))
+    }
+
     async fn serve(&self, formed: Formed, storage: Storage) -> Result<Serving, Fatal> {
         let config = &self.config;
         let Storage { sled, budget, records, log, recovered, stores, .. } = storage;
-        let Storage { mut damaged, map, memories, promised, last_run, .. } = storage;
+        let Storage { damaged, map, memories, promised, last_run, .. } = storage;
+        let members = |map: &ClusterMap| map.nodes.iter().filter(|node| !node.is_gone()).count();
+        let nodes = map.as_ref().map_or(formed.members.len(), members);
         let map_cell = MapCell::default();
         let peers = Arc::new(Peers::default());
         let outgoing = Arc::new(Outgoing::default());
@@ -245,7 +281,7 @@ impl Node {
         let engine = Engine::start(Parts {
             node: config.node_id,
             seed: (incarnation as u64) ^ self.identity.boot_counter().rotate_left(32),
-            raft: replicas::raft_config(config, formed.shards, formed.members.len(), promised),
+            raft: replicas::raft_config(config, formed.shards, nodes, promised),
             limits: Limits {
                 log_node: config.memory.log_node,
                 log_group: config.memory.log_group,
@@ -272,6 +308,9 @@ impl Node {
             peers: peers.clone(),
             disk: sled.disk().clone(),
             clocks: Arc::default(),
+            map: map_cell.clone(),
+            sighting: Arc::default(),
+            pace: Arc::new(Pace::new(config.move_rate.0)),
             life: self.cell.life.clone(),
         });
         let targets = match map_cell.get() {
@@ -280,7 +319,7 @@ impl Node {
         };
         let transport_config = TransportConfig {
             cluster_version: map_cell.get().map_or(0, |map| map.cluster_version()),
-            ..peers::transport_config(config, formed.members.len())
+            ..peers::transport_config(config, nodes)
         };
         let recollection = peers::recollection(memories, records.clone());
         let local = LocalNode {
@@ -305,33 +344,35 @@ impl Node {
         let waiting = replicas::open_replicas(
             &shared,
             &sled,
-            &formed,
+            (self.identity.joined_epoch() == 0).then_some(&formed),
             stores,
             recovered,
             last_run,
-            &mut damaged,
+            damaged,
         )?;
-        shared.damaged.lock().clone_from(&damaged);
         if !waiting.is_empty() {
             let engine = engine.clone();
             tokio::task::spawn_blocking(move || scrub::scrub_before_service(&engine, &waiting));
         }
         tokio::spawn(scrub::keep(engine.clone(), last_run));
         tokio::spawn(send_snapshots(engine.clone(), transport.clone(), self.metrics.clone(), owed));
+        let holdings = replicas::holdings(&shared, &sled, &formed);
         let keeper = Keeper {
-            config: Config::clone(config),
+            shared: shared.clone(),
             identity: self.identity.clone(),
             formed,
-            engine,
             transport: transport.clone(),
             peers: peers.clone(),
-            map: map_cell,
-            sled: sled.clone(),
-            budget,
             records: records.clone(),
-            damaged,
+            removed: self.removed.clone(),
         };
-        tokio::spawn(keeper.run());
+        tokio::spawn(keeper.run(holdings));
+        let (incarnation, key) = (self.identity.incarnation(), ProofKey::of(&self.secret));
+        let site = Arc::new(Site::new(shared.clone(), transport.clone(), incarnation, key));
+        self.shape.attach(&site);
+        tokio::spawn(Fetcher { site: site.clone(), sighting: inbound.sighting.clone() }.run());
+        tokio::spawn(keep_auditing(site.clone()));
+        tokio::spawn(keep_moving(site));
         tokio::spawn(cluster::keep_leaderships(shared.clone(), peers));
         let (metrics, service) = (self.metrics.clone(), self.peer_service.clone());
         tokio::spawn(gauges::keep(shared.clone(), metrics, transport.clone(), service));

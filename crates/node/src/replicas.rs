@@ -5,6 +5,6 @@ mod promises;
 mod raft_config;
 mod startup;
 
-pub(crate) use open::open_replicas;
+pub(crate) use open::{holdings, open_replicas};
 pub(crate) use raft_config::raft_config;
 pub(crate) use startup::{OpenFailed, Storage, backend_of, open_storage};

@@ -75,7 +75,7 @@ pub fn first_map(founding: &Founding) -> ClusterMap {
         next_shard_id: founding.shards + 1,
         cluster_version: founding.cluster_version,
         replicas_wanted: founding.replicas,
-        lineage: Vec::new(),
+        ..ClusterMap::default()
     }
 }
 

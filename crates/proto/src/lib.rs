@@ -11,6 +11,7 @@ pub mod ids;
 pub mod level;
 pub mod limits;
 pub mod map;
+pub mod order;
 pub mod reason;
 pub mod secret;
 pub mod sent;

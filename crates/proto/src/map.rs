@@ -3,9 +3,116 @@
 //! A newer node may have made the map. Its unknown fields are passed over and its unknown numbers
 //! are kept; keys are routed by the ranges alone.
 
-use crate::v1::{MapNode, MapNodeState, MapReplica, MapReplicaRole, MapShard, MapShardState};
+mod changes;
+
+pub use changes::CHANGES_KNOWN;
+
+use crate::v1::{
+    ClusterMap, MapMove, MapNode, MapNodeState, MapReplica, MapReplicaRole, MapResharding,
+    MapShard, MapShardState,
+};
+
+impl ClusterMap {
+    /// The node with this id.
+    #[must_use]
+    pub fn node(&self, id: u64) -> Option<&MapNode> {
+        self.nodes.iter().find(|node| node.id == id)
+    }
+
+    /// Each group with its replicas, the meta group first.
+    pub fn groups(&self) -> impl Iterator<Item = (u64, &[MapReplica])> {
+        let shards = self.shards.iter().map(|shard| (shard.id, &shard.replicas[..]));
+        std::iter::once((0, &self.meta_replicas[..])).chain(shards)
+    }
+
+    /// The shards of splits and merges that own no range: not yet, or no longer.
+    pub fn standby(&self) -> impl Iterator<Item = &MapShard> {
+        self.reshardings.iter().flat_map(|one| &one.standby)
+    }
+
+    /// The shard with this id, also one that stands by.
+    #[must_use]
+    pub fn shard(&self, id: u64) -> Option<&MapShard> {
+        self.shards.iter().chain(self.standby()).find(|shard| shard.id == id)
+    }
+
+    /// The split or merge of which a shard is a parent or a child.
+    #[must_use]
+    pub fn resharding_of(&self, shard: u64) -> Option<&MapResharding> {
+        self.reshardings.iter().find(|one| one.shards().any(|id| id == shard))
+    }
+
+    /// The shards that have taken the place of this one.
+    #[must_use]
+    pub fn children_of(&self, shard: u64) -> Vec<u64> {
+        let lines = self
+            .lineage
+            .iter()
+            .filter(|it| shard != 0 && [it.parent, it.second_parent].contains(&shard));
+        lines.map(|line| line.child).collect()
+    }
+
+    /// The replicas of a group; none of one that is not there.
+    #[must_use]
+    pub fn replicas_of(&self, group: u64) -> &[MapReplica] {
+        match group {
+            0 => &self.meta_replicas,
+            id => self.shard(id).map_or(&[], |shard| &shard.replicas),
+        }
+    }
+
+    /// One replica of a group.
+    #[must_use]
+    pub fn replica(&self, group: u64, id: u64) -> Option<&MapReplica> {
+        self.replicas_of(group).iter().find(|replica| replica.replica_id == id)
+    }
+
+    /// Whether a replica was in a map and never will be again. Ids are given in order and once, so
+    /// this is the tombstone of every replica that has ended.
+    #[must_use]
+    pub fn has_buried(&self, group: u64, replica: u64) -> bool {
+        replica < self.next_replica_id && self.replica(group, replica).is_none()
+    }
+
+    /// The move of a group, while it has one.
+    #[must_use]
+    pub fn move_of(&self, group: u64) -> Option<&MapMove> {
+        self.moves.iter().find(|one| one.shard == group)
+    }
+}
+
+impl MapResharding {
+    /// What it is known by: its first child.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.children.first().copied().unwrap_or(0)
+    }
+
+    /// Its parents and children.
+    pub fn shards(&self) -> impl Iterator<Item = u64> {
+        self.parents.iter().chain(&self.children).copied()
+    }
+
+    /// Whether the children have their replicas: from then on none of its shards moves.
+    #[must_use]
+    pub fn has_begun(&self) -> bool {
+        self.standby.iter().all(|shard| !shard.replicas.is_empty())
+    }
+
+    /// Whether the children own the range.
+    #[must_use]
+    pub fn has_switched(&self) -> bool {
+        self.standby.iter().all(|shard| self.parents.contains(&shard.id))
+    }
+}
 
 impl MapNode {
+    /// Whether it has no data directory: it is removed, or waits for a new one.
+    #[must_use]
+    pub fn is_gone(&self) -> bool {
+        matches!(self.state(), MapNodeState::Removed | MapNodeState::Vacant)
+    }
+
     /// Whether it is a member that serves. False also for a state that this version does not know.
     #[must_use]
     pub fn is_member(&self) -> bool {
@@ -29,6 +136,12 @@ impl MapShard {
 }
 
 impl MapReplica {
+    /// Whether its data directory was given up.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.role() == MapReplicaRole::Lost
+    }
+
     /// Whether it votes. False also for a role that this version does not know.
     #[must_use]
     pub fn is_voter(&self) -> bool {

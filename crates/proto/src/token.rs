@@ -1,6 +1,6 @@
 //! Session tokens: merging and lookup.
 
-use crate::v1::{Receipt, SessionToken, SessionTokenPart};
+use crate::v1::{ClusterMap, Receipt, SessionToken, SessionTokenPart};
 
 /// The error of merging two tokens of different clusters, or of different histories of one cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +41,24 @@ impl SessionToken {
             self.raise(part.shard, part.index);
         }
         Ok(())
+    }
+
+    /// Replaces the parts of shards that were split or merged by parts of those that own their keys
+    /// in this map, so that a token does not grow with each of them. The parts must be in order.
+    pub fn follow(&mut self, map: &ClusterMap) {
+        let mut ended = std::collections::BTreeSet::new();
+        for line in &map.lineage {
+            for (parent, index) in
+                [(line.parent, line.parent_index), (line.second_parent, line.second_parent_index)]
+            {
+                if self.parts.binary_search_by_key(&parent, |part| part.shard).is_ok() {
+                    self.raise(line.child, index);
+                    self.map_epoch = self.map_epoch.max(line.map_epoch);
+                    ended.insert(parent);
+                }
+            }
+        }
+        self.parts.retain(|part| !ended.contains(&part.shard));
     }
 
     /// The index seen of a shard; 0 = nothing. The parts may be in any order.
@@ -85,6 +103,25 @@ mod tests {
             map_epoch: epoch,
             parts: parts.iter().map(part).collect(),
         }
+    }
+
+    #[test]
+    fn a_token_follows_splits_and_merges() {
+        let line = |child, parent, parent_index, second_parent| crate::v1::ShardLineage {
+            child,
+            parent,
+            parent_index,
+            second_parent,
+            map_epoch: child,
+            ..Default::default()
+        };
+        let lineage = vec![line(3, 1, 10, 0), line(4, 1, 10, 0), line(5, 4, 20, 2)];
+        let mut token = SessionToken::default();
+        token.raise(1, 7);
+        token.raise(3, 15);
+        token.follow(&ClusterMap { lineage, ..ClusterMap::default() });
+        let parts: Vec<_> = token.parts.iter().map(|part| (part.shard, part.index)).collect();
+        assert_eq!((parts, token.map_epoch), (vec![(3, 15), (5, 20)], 5));
     }
 
     /// Clients keep tokens between processes and versions.

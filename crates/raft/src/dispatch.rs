@@ -24,6 +24,7 @@ impl Raft {
                 {
                     return false;
                 }
+                Message::PreVoteReply { .. } => self.adopt_term_of_refusal(*term),
                 _ => self.become_follower(*term, None),
             }
             return true;

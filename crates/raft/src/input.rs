@@ -329,6 +329,11 @@ impl Raft {
         self.log.base()
     }
 
+    /// Lowers `retain_bytes` of the configuration to this: more groups share the memory by now.
+    pub fn retain_at_most(&mut self, bytes: u64) {
+        self.config.retain_bytes = self.config.retain_bytes.min(bytes);
+    }
+
     /// Sets the wall clock that appends, heartbeats and their replies report; opaque here, 0 =
     /// unknown.
     pub fn set_clock(&mut self, clock: u64) {

@@ -123,8 +123,11 @@ impl Liveness {
     /// Nothing rests yet. The times are those of the groups; `boot` differs from start to start.
     #[must_use]
     pub fn new(config: &Config, boot: u64) -> Self {
+        // States of resting groups may be a little older, and the exchange is all that a node at
+        // rest does; three of them fit into the time after which silence wakes the groups.
+        let interval = (2 * config.heartbeat.0).min(config.election_min.0 / 3);
         Self {
-            interval: config.heartbeat,
+            interval: Ticks(interval.max(config.heartbeat.0)),
             leader_patience: config.election_max,
             follower_patience: config.election_min,
             boot,

@@ -112,6 +112,12 @@ mod tests {
     }
 
     #[test]
+    #[should_panic(expected = "the oldest membership")]
+    fn the_check_finds_that_the_applied_membership_is_missing() {
+        Members::new(Index(3), of(&[1])).check(Index(2));
+    }
+
+    #[test]
     fn a_removed_voter_may_lead_until_its_removal_is_committed() {
         let mut members = Members::new(Index(3), of(&[1, 2]));
         members.push(Index(5), of(&[2, 3]));

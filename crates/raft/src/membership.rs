@@ -113,12 +113,6 @@ impl Membership {
         self.nodes.get(&replica).copied()
     }
 
-    /// A member with its node.
-    #[must_use]
-    pub fn replica(&self, replica: ReplicaId) -> Option<Replica> {
-        self.node_of(replica).map(|node| Replica { id: replica, node })
-    }
-
     /// Whether the replica votes, in the incoming or the outgoing set.
     #[must_use]
     pub fn is_voter(&self, replica: ReplicaId) -> bool {
@@ -163,12 +157,6 @@ impl Membership {
     /// All members, in ascending order.
     pub fn replicas(&self) -> impl Iterator<Item = Replica> + '_ {
         self.nodes.iter().map(|(&id, &node)| Replica { id, node })
-    }
-
-    /// Whether it has no members.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.nodes.is_empty()
     }
 
     fn roles(&self, replica: ReplicaId) -> u8 {

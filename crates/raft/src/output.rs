@@ -50,15 +50,6 @@ pub struct Persist {
     pub send_after: Vec<Envelope>,
 }
 
-impl Persist {
-    /// Whether there is nothing to write: only `send_after` has to wait for earlier writes. The
-    /// token is reported as persisted all the same.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.hard_state.is_none() && self.reset.is_none() && self.entries.is_empty()
-    }
-}
-
 /// A snapshot to be delivered to a follower, because the entries it needs are purged.
 ///
 /// The driver streams a snapshot whose last index is at least `at_least`; when all bytes have

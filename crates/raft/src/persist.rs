@@ -29,8 +29,9 @@ pub(crate) struct Persistence {
     hard_states_pending: usize,
     reset: Option<LogId>,
     send_after: Vec<Envelope>,
-    /// How long writes take: the longest of late.
+    /// How long writes take: the longest of late, and the last.
     write_time: Ticks,
+    last_write_time: Ticks,
     bugs: Bugs,
 }
 
@@ -76,6 +77,7 @@ impl Persistence {
             reset: None,
             send_after: Vec::new(),
             write_time: Ticks(0),
+            last_write_time: Ticks(0),
             bugs,
         }
     }
@@ -94,6 +96,11 @@ impl Persistence {
     /// over some twenty quick ones.
     pub(crate) fn write_time(&self) -> Ticks {
         self.write_time
+    }
+
+    /// How long the write took that was last reported as durable.
+    pub(crate) fn last_write_time(&self) -> Ticks {
+        self.last_write_time
     }
 
     /// Records that the term or the vote changed.
@@ -219,7 +226,8 @@ impl Persistence {
         };
         pending.done = true;
         let faded = Ticks(self.write_time.0 - self.write_time.0.div_ceil(8));
-        self.write_time = faded.max(now.since(pending.begun));
+        self.last_write_time = now.since(pending.begun);
+        self.write_time = faded.max(self.last_write_time);
         let mut progress = false;
         while let Some(done) = self.pending.pop_front_if(|pending| pending.done) {
             self.durable = self.durable.max(done.last);
@@ -319,6 +327,13 @@ mod tests {
         persistence.truncate_from(Index(3));
         push(&mut log, 2);
         assert_eq!(take(&mut persistence, &log).send_after, []);
+        push(&mut log, 2);
+        persistence.send_after(acknowledge(4));
+        persistence.send_after(acknowledge(2));
+        log.truncate_from(Index(3));
+        persistence.truncate_from(Index(3));
+        push(&mut log, 3);
+        assert_eq!(take(&mut persistence, &log).send_after, [acknowledge(2)], "its entries stay");
     }
 
     #[test]

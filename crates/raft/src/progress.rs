@@ -421,6 +421,21 @@ mod tests {
     }
 
     #[test]
+    fn a_member_has_caught_up_after_a_round_that_was_shorter_than_the_timeout() {
+        let mut member = progress(11);
+        let mut record = |matched, last, now| {
+            member.matched = Index(matched);
+            member.catch_up.record(Index(matched), Index(last), Ticks(now), Ticks(60));
+            member.has_caught_up(Index(last))
+        };
+        assert!(!record(9, 15, 50), "the round has not ended");
+        assert!(!record(10, 20, 60), "it took as long as the timeout");
+        assert!(record(20, 25, 119));
+        assert!(!record(25, 30, 200));
+        assert!(record(30, 30, 300), "it holds the whole log");
+    }
+
+    #[test]
     fn only_an_append_sent_after_the_acknowledgement_proves_a_loss() {
         let mut streaming = progress(5);
         streaming.accept(Index(4), Index(0));
@@ -453,7 +468,91 @@ mod tests {
         assert_eq!(refused.next, Index(3), "it is not, and needs another one");
     }
 
+    #[test]
+    fn the_log_is_kept_from_the_match_on_where_one_is_known() {
+        let mut probe = progress(10);
+        assert_eq!(probe.purgeable_through(), Index(9));
+        probe.matched = Index(4);
+        assert_eq!(probe.purgeable_through(), Index(4));
+    }
+
+    /// A member to which entries are streamed, and that holds those through 4.
+    fn streaming() -> Progress {
+        let mut member = progress(5);
+        member.accept(Index(4), Index(0));
+        member
+    }
+
+    #[test]
+    fn a_member_is_active_for_less_than_the_span() {
+        assert!(streaming().is_active(Ticks(59), Ticks(60)));
+        assert!(!streaming().is_active(Ticks(60), Ticks(60)));
+    }
+
+    #[test]
+    fn a_member_is_settled_only_if_nothing_is_left_to_do() {
+        let removal = Some(Removal { index: Index(4), announced: None });
+        assert!(streaming().is_settled(Index(4)));
+        for member in [
+            Progress { state: ProgressState::Probe { paused: false }, ..streaming() },
+            Progress { matched: Index(3), ..streaming() },
+            Progress { installing: true, ..streaming() },
+            Progress { gone: true, ..streaming() },
+            Progress { removal, ..streaming() },
+        ] {
+            assert!(!member.is_settled(Index(4)), "{member:?}");
+        }
+    }
+
+    #[test]
+    fn a_member_that_installs_keeps_its_retry_for_later() {
+        for mut member in [progress(5), streaming()] {
+            member.retry_allowed = true;
+            assert!(!member.on_heartbeat_reply(true, Index(9), Ticks(1), Ticks(60)));
+            assert!(member.on_heartbeat_reply(false, Index(9), Ticks(2), Ticks(60)));
+        }
+    }
+
+    #[test]
+    fn a_removed_member_is_dismissed_when_it_knows_even_after_a_loss_of_entries() {
+        let removal = Some(Removal { index: Index(4), announced: None });
+        let mut member = Progress { removal, ..streaming() };
+        member.reset(member.session, Index(3), Ticks(0));
+        assert!(!member.is_dismissed(Index(4), Ticks(10), Ticks(60)), "it lacks the entry");
+        member.accept(Index(4), Index(0));
+        assert!(!member.is_dismissed(Index(4), Ticks(20), Ticks(60)), "it has not answered");
+        member.acked = Ticks(21);
+        assert!(member.is_dismissed(Index(4), Ticks(30), Ticks(60)));
+    }
+
     proptest! {
+        /// Progress against a model that keeps every acknowledgement, whatever else happens.
+        #[test]
+        fn progress_follows_the_highest_acknowledgement(
+            steps in prop::collection::vec((0u8..4, 0u64..12, 0u64..12), 1..40),
+        ) {
+            let mut member = progress(10);
+            let mut twin = vec![Index(0)];
+            for (action, index, agreement) in steps {
+                let index = Index(index);
+                let is_new = twin.iter().all(|known| *known < index);
+                match action {
+                    0 => {
+                        prop_assert_eq!(member.accept(index, Index(0)), is_new);
+                        twin.push(index);
+                    }
+                    1 => member.pause(),
+                    _ => {
+                        let streams = matches!(member.state, ProgressState::Replicate(_));
+                        let awaited = streams || index.next() == member.next;
+                        prop_assert_eq!(member.reject(index, Index(agreement)), is_new && awaited);
+                    }
+                }
+                prop_assert_eq!(Some(&member.matched), twin.iter().max());
+                prop_assert!(member.matched < member.next);
+            }
+        }
+
         /// The window against a model that keeps every message and recounts each time.
         #[test]
         fn the_window_counts_the_messages_in_flight(

@@ -66,6 +66,7 @@ mod tests {
         }
         assert_eq!(small, bound / 4, "whatever large ones take");
         taken = taken.without(22 * large);
+        assert_eq!(taken.large, large);
         assert!(taken.has_room(large, bound) && taken.has_room(1, bound));
     }
 }

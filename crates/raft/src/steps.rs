@@ -113,11 +113,28 @@ impl Raft {
 
     /// The same for a leader that was last heard at this time.
     fn draw_deadline_after(&mut self, heard: Ticks) -> Ticks {
-        let Config { election_min, election_max, .. } = self.config;
-        let write = self.persistence.write_time().min(election_max);
-        let min = election_min.after(write);
-        let max = election_max.after(Ticks(write.0 * SPREAD_WRITES));
+        let (min, max) = self.timeouts(self.persistence.write_time());
         heard.after(self.entropy.between(min, max))
+    }
+
+    /// Draws the election timeout again if it is too long for writes that take this time.
+    fn shorten_timeout(&mut self, write: Ticks) {
+        let (min, max) = self.timeouts(write);
+        let deadline = match &mut self.role {
+            Role::Follower(follower) => &mut follower.deadline,
+            Role::PreCandidate(ballot) | Role::Candidate(ballot) => &mut ballot.deadline,
+            Role::Leader(_) => return,
+        };
+        if *deadline > self.now.after(max) {
+            *deadline = self.now.after(self.entropy.between(min, max));
+        }
+    }
+
+    /// The shortest and the longest election timeout where a write takes this time.
+    fn timeouts(&self, write: Ticks) -> (Ticks, Ticks) {
+        let Config { election_min, election_max, .. } = self.config;
+        let write = write.min(election_max);
+        (election_min.after(write), election_max.after(Ticks(write.0 * SPREAD_WRITES)))
     }
 
     fn other_voters(&self) -> Vec<Replica> {

@@ -94,7 +94,20 @@ impl Admissions {
             | Method::GetInfo
             | Method::GetMap
             | Method::GetStatus
-            | Method::TransferLeader => None,
+            | Method::TransferLeader
+            | Method::ListMoves
+            | Method::VerifyShard
+            | Method::AddNode
+            | Method::Decommission
+            | Method::RemoveNode
+            | Method::ReplaceNode
+            | Method::LabelNode
+            | Method::SetReplicas
+            | Method::SetZones
+            | Method::SetBalance
+            | Method::SplitShard
+            | Method::MergeShards
+            | Method::CancelMove => None,
         }
     }
 

@@ -1,22 +1,25 @@
-//! The Cluster service: facts that each node reports about itself, without a quorum, and the
-//! transfer of leaderships.
+//! The Cluster service: facts that each node reports about itself, without a quorum, the
+//! transfer of leaderships, and orders about the cluster's shape.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use quorate_config::Config;
 use quorate_engine::Shard;
 use quorate_metrics::process::resident_bytes;
 use quorate_proto::feature::FEATURES;
 use quorate_proto::level::LEVELS;
 use quorate_proto::limits;
+use quorate_proto::map::CHANGES_KNOWN;
+use quorate_proto::order::Order;
 use quorate_proto::v1::cluster_server::Cluster;
 use quorate_proto::v1::{
-    self as wire, Defaults, DigestMark, DiskStatus, GetInfoRequest, GetInfoResponse, GetMapRequest,
-    GetMapResponse, GetStatusRequest, GetStatusResponse, Limits, MapReplica, MemoryStatus,
-    NodePhase, QueueStatus, ReadLevel, ReplicaHealth, ReplicaProgress, ReplicaRole, ReplicaStatus,
-    ShardLeader, TransferLeaderRequest, TransferLeaderResponse,
+    self as wire, Defaults, DigestMark, DiskStatus, Failure, GetInfoRequest, GetInfoResponse,
+    GetMapRequest, GetMapResponse, GetStatusRequest, GetStatusResponse, Limits, MapReplica,
+    MemoryStatus, NodePhase, QueueStatus, ReadLevel, ReplicaHealth, ReplicaProgress, ReplicaRole,
+    ReplicaStatus, ShapeReport, ShardLeader, TransferLeaderRequest, TransferLeaderResponse,
 };
 use quorate_proto::version::{VERSION, build};
 use quorate_raft::{GroupId, NodeId, ProgressKind, RoleKind, Status as RaftStatus};
@@ -24,11 +27,19 @@ use quorate_storage::{Disk, DiskLevel, Space};
 use tonic::{Request, Response, Status};
 
 use crate::call::Calls;
+use crate::context::Context;
 use crate::health::Health;
 use crate::metrics::Method;
 use crate::operation::Kind;
+use crate::outcome::HasOutcome;
 use crate::shared::{Shared, duration};
 use crate::transfer;
+
+/// Carries out an order about the cluster's shape, wherever the meta group is led.
+pub type Orders =
+    Arc<dyn Fn(Context, Order) -> BoxFuture<'static, Result<ShapeReport, Failure>> + Send + Sync>;
+
+type Answer<T> = Result<Response<T>, Status>;
 
 /// The Cluster service of a node. Facts are answered in every phase.
 #[derive(Clone)]
@@ -36,13 +47,24 @@ pub struct ClusterService {
     calls: Calls,
     config: Arc<Config>,
     health: Health,
+    orders: Orders,
 }
 
 impl ClusterService {
     /// The service of these calls.
     #[must_use]
-    pub fn new(calls: Calls, config: Arc<Config>, health: Health) -> Self {
-        Self { calls, config, health }
+    pub fn new(calls: Calls, config: Arc<Config>, health: Health, orders: Orders) -> Self {
+        Self { calls, config, health, orders }
+    }
+
+    async fn order<R: HasOutcome>(
+        &self,
+        method: Method,
+        request: Request<R>,
+        order: fn(R) -> Order,
+    ) -> Answer<Option<ShapeReport>> {
+        let run = |_, context, request| (self.orders)(context, order(request));
+        Ok(self.calls.unary(Kind::of(method), request, run).await?.map(Some))
     }
 
     fn info(&self, shared: Option<&Shared>) -> GetInfoResponse {
@@ -68,18 +90,22 @@ impl ClusterService {
         }
     }
 
-    fn map(&self, shared: Option<&Shared>, newer_than: u64) -> GetMapResponse {
+    fn map(&self, shared: Option<&Shared>, request: &GetMapRequest) -> GetMapResponse {
+        let newer_than = request.newer_than;
         let map = shared.and_then(|shared| shared.map.get());
         let epoch = map.as_ref().map_or(0, |map| map.epoch());
         let newer = epoch > newer_than || newer_than == 0;
+        let shared_if_known = shared.filter(|_| newer && request.changes_known >= CHANGES_KNOWN);
+        let theirs = shared_if_known.and_then(|shared| shared.map.earlier(newer_than));
+        let changes =
+            theirs.zip(map.as_ref()).map(|(old, new)| old.proto().changes_to(new.proto()));
         GetMapResponse {
-            map: map.filter(|_| newer).map(|map| map.proto().clone()),
+            map: map.filter(|_| newer && changes.is_none()).map(|map| map.proto().clone()),
             map_epoch: epoch,
             node_id: self.config.node_id.0,
             leaders: shared.map_or_else(Vec::new, leaders),
-            // The whole map is always an answer, also to who knows changes.
-            changes: Vec::new(),
-            changes_from: 0,
+            changes_from: if changes.is_some() { newer_than } else { 0 },
+            changes: changes.unwrap_or_default(),
         }
     }
 
@@ -133,7 +159,7 @@ impl Cluster for ClusterService {
         let kind = Kind::of(Method::GetMap);
         self.calls
             .in_any_phase(kind, request, |shared, request| async move {
-                Ok(self.map(shared.as_deref(), request.newer_than))
+                Ok(self.map(shared.as_deref(), &request))
             })
             .await
     }
@@ -163,6 +189,107 @@ impl Cluster for ClusterService {
                 },
             )
             .await
+    }
+
+    async fn add_node(&self, call: Request<wire::AddNodeRequest>) -> Answer<wire::AddNodeResponse> {
+        let answer = self.order(Method::AddNode, call, Order::AddNode).await?;
+        Ok(answer.map(|report| wire::AddNodeResponse { report }))
+    }
+
+    async fn decommission(
+        &self,
+        call: Request<wire::DecommissionRequest>,
+    ) -> Answer<wire::DecommissionResponse> {
+        let answer = self.order(Method::Decommission, call, Order::Decommission).await?;
+        Ok(answer.map(|report| wire::DecommissionResponse { report }))
+    }
+
+    async fn remove_node(
+        &self,
+        call: Request<wire::RemoveNodeRequest>,
+    ) -> Answer<wire::RemoveNodeResponse> {
+        let answer = self.order(Method::RemoveNode, call, Order::RemoveNode).await?;
+        Ok(answer.map(|report| wire::RemoveNodeResponse { report }))
+    }
+
+    async fn replace_node(
+        &self,
+        call: Request<wire::ReplaceNodeRequest>,
+    ) -> Answer<wire::ReplaceNodeResponse> {
+        let answer = self.order(Method::ReplaceNode, call, Order::ReplaceNode).await?;
+        Ok(answer.map(|report| wire::ReplaceNodeResponse { report }))
+    }
+
+    async fn label_node(
+        &self,
+        call: Request<wire::LabelNodeRequest>,
+    ) -> Answer<wire::LabelNodeResponse> {
+        let answer = self.order(Method::LabelNode, call, Order::LabelNode).await?;
+        Ok(answer.map(|report| wire::LabelNodeResponse { report }))
+    }
+
+    async fn set_replicas(
+        &self,
+        call: Request<wire::SetReplicasRequest>,
+    ) -> Answer<wire::SetReplicasResponse> {
+        let answer = self.order(Method::SetReplicas, call, Order::SetReplicas).await?;
+        Ok(answer.map(|report| wire::SetReplicasResponse { report }))
+    }
+
+    async fn set_zones(
+        &self,
+        call: Request<wire::SetZonesRequest>,
+    ) -> Answer<wire::SetZonesResponse> {
+        let answer = self.order(Method::SetZones, call, Order::SetZones).await?;
+        Ok(answer.map(|report| wire::SetZonesResponse { report }))
+    }
+
+    async fn set_balance(
+        &self,
+        call: Request<wire::SetBalanceRequest>,
+    ) -> Answer<wire::SetBalanceResponse> {
+        let answer = self.order(Method::SetBalance, call, Order::SetBalance).await?;
+        Ok(answer.map(|report| wire::SetBalanceResponse { report }))
+    }
+
+    async fn split_shard(
+        &self,
+        call: Request<wire::SplitShardRequest>,
+    ) -> Answer<wire::SplitShardResponse> {
+        let answer = self.order(Method::SplitShard, call, Order::SplitShard).await?;
+        Ok(answer.map(|report| wire::SplitShardResponse { report }))
+    }
+
+    async fn merge_shards(
+        &self,
+        call: Request<wire::MergeShardsRequest>,
+    ) -> Answer<wire::MergeShardsResponse> {
+        let answer = self.order(Method::MergeShards, call, Order::MergeShards).await?;
+        Ok(answer.map(|report| wire::MergeShardsResponse { report }))
+    }
+
+    async fn cancel_move(
+        &self,
+        call: Request<wire::CancelMoveRequest>,
+    ) -> Answer<wire::CancelMoveResponse> {
+        let answer = self.order(Method::CancelMove, call, Order::CancelMove).await?;
+        Ok(answer.map(|report| wire::CancelMoveResponse { report }))
+    }
+
+    async fn list_moves(
+        &self,
+        call: Request<wire::ListMovesRequest>,
+    ) -> Answer<wire::ListMovesResponse> {
+        let answer = self.order(Method::ListMoves, call, Order::ListMoves).await?;
+        Ok(answer.map(|report| wire::ListMovesResponse { report }))
+    }
+
+    async fn verify_shard(
+        &self,
+        call: Request<wire::VerifyShardRequest>,
+    ) -> Answer<wire::VerifyShardResponse> {
+        let answer = self.order(Method::VerifyShard, call, Order::VerifyShard).await?;
+        Ok(answer.map(|report| wire::VerifyShardResponse { report }))
     }
 }
 
@@ -218,8 +345,9 @@ async fn describe(shared: &Shared, status: &mut GetStatusResponse, omit_replicas
         .values()
         .filter_map(|shard| Some(replica(shard, by_group.get(&shard.group)?)))
         .collect();
-    status.replicas.extend(shared.damaged.lock().iter().map(|group| ReplicaStatus {
+    status.replicas.extend(shared.damaged.lock().iter().map(|(group, id)| ReplicaStatus {
         shard: group.0,
+        replica_id: id.0,
         role: ReplicaRole::Follower as i32,
         health: ReplicaHealth::Damaged as i32,
         ..ReplicaStatus::default()
@@ -229,8 +357,8 @@ async fn describe(shared: &Shared, status: &mut GetStatusResponse, omit_replicas
 
 fn replica(shard: &Shard, raft: &RaftStatus) -> ReplicaStatus {
     let state = shard.reader.status();
-    let header = shard.reader.header();
     let role = match raft.role {
+        RoleKind::Follower if shard.leadership().is_outside => ReplicaRole::Learner,
         RoleKind::Follower => ReplicaRole::Follower,
         RoleKind::PreCandidate => ReplicaRole::PreCandidate,
         RoleKind::Candidate => ReplicaRole::Candidate,
@@ -245,7 +373,7 @@ fn replica(shard: &Shard, raft: &RaftStatus) -> ReplicaStatus {
     } else {
         ReplicaHealth::Ok
     };
-    let members = &header.membership;
+    let members = shard.members();
     ReplicaStatus {
         shard: shard.group.0,
         replica_id: shard.replica.id.0,

@@ -266,7 +266,16 @@ impl Forwarder {
         self.channel(node, purpose, address).map(kv)
     }
 
-    fn channel(&self, node: NodeId, purpose: Purpose, address: &str) -> Result<Channel, Failure> {
+    /// The connection to a node.
+    ///
+    /// # Errors
+    /// `address` is not HOST:PORT.
+    pub fn channel(
+        &self,
+        node: NodeId,
+        purpose: Purpose,
+        address: &str,
+    ) -> Result<Channel, Failure> {
         let mut channels = self.channels.lock();
         let channel = match channels.get(&(node, purpose)) {
             Some((known, channel)) if known == address => channel.clone(),

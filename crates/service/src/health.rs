@@ -14,7 +14,7 @@ use crate::shared::{Lifecycle, SharedCell};
 /// An event loop that has not iterated for this long counts as stuck.
 const STANDSTILL: Duration = Duration::from_secs(5);
 /// How often the health service learns of a change.
-const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What knows how the other nodes stand.
 pub trait PeerSource: Send + Sync {

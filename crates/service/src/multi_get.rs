@@ -14,12 +14,12 @@ use futures::{FutureExt, Stream, StreamExt, stream};
 use prost::Message;
 use quorate_bugs::Bug;
 use quorate_engine::Shard;
-use quorate_machine::Record;
+use quorate_machine::{Map, Record};
 use quorate_proto::hash::key_hash;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1::{
-    Failure, MapShard, MultiGetRequest, MultiGetResponse, MultiGetResult, ReadOptions, Reason,
-    Receipt, SessionToken,
+    Failure, MapShard, MultiGetRequest, MultiGetResponse, MultiGetResult, Reason, Receipt,
+    RouteHint, SessionToken,
 };
 use quorate_raft::GroupId;
 use quorate_storage::{Lookup, RowKey, RowKind};
@@ -105,6 +105,30 @@ struct Part {
     place: Place,
 }
 
+/// The shards of these keys, and the position of each key's among them.
+fn divide(
+    shared: &Shared,
+    map: &Map,
+    keys: &[Bytes],
+    hint: Option<&RouteHint>,
+) -> Result<(Vec<Part>, Vec<u32>), Failure> {
+    let (mut parts, mut part_of) = (Vec::<Part>::new(), Vec::with_capacity(keys.len()));
+    let mut known = BTreeMap::new();
+    for (at, key) in keys.iter().enumerate() {
+        let owner = map.shard_of(key_hash(key));
+        let part = *known.entry(owner.id).or_insert(parts.len());
+        if part == parts.len() {
+            // A hint that names a shard is wrong unless all keys are in it.
+            route::check_hint(shared, hint, owner)?;
+            let owner = owner.clone();
+            parts.push(Part { owner, keys: Vec::new(), asked: 0, place: Place::Open });
+        }
+        parts[part].keys.push(at as u32);
+        part_of.push(part as u32);
+    }
+    Ok((parts, part_of))
+}
+
 /// Where the keys of a shard are read.
 enum Place {
     /// Not known yet.
@@ -163,20 +187,7 @@ impl Reading {
         let level = Level::of(shared, request.read.as_ref())?;
         let map = shared.map()?;
         let keys = std::mem::take(&mut request.keys);
-        let (mut parts, mut part_of) = (Vec::<Part>::new(), Vec::with_capacity(keys.len()));
-        let mut known = BTreeMap::new();
-        for (at, key) in keys.iter().enumerate() {
-            let owner = map.shard_of(key_hash(key));
-            let part = *known.entry(owner.id).or_insert(parts.len());
-            if part == parts.len() {
-                // A hint that names a shard is wrong unless all keys are in it.
-                route::check_hint(shared, request.route.as_ref(), owner)?;
-                let owner = owner.clone();
-                parts.push(Part { owner, keys: Vec::new(), asked: 0, place: Place::Open });
-            }
-            parts[part].keys.push(at as u32);
-            part_of.push(part as u32);
-        }
+        let (parts, part_of) = divide(shared, &map, &keys, request.route.as_ref())?;
         let token = SessionToken {
             cluster_id: shared.cluster_id.clone(),
             history: map.proto().history.clone(),
@@ -206,7 +217,11 @@ impl Reading {
     async fn first(&mut self) -> Result<MultiGetResponse, Failure> {
         let deadline = self.context.deadline;
         let message = async {
-            self.open().await;
+            while !self.open().await {
+                (self.parts, self.part_of) =
+                    divide(&self.shared, &*self.shared.map()?, &self.keys, None)?;
+                self.receipts.clear();
+            }
             self.message().await
         };
         match timeout_at(deadline, message).await {
@@ -234,8 +249,8 @@ impl Reading {
         Context { deadline, ..self.context.clone() }
     }
 
-    /// Waits for each shard of this node, once for all of its keys.
-    async fn open(&mut self) {
+    /// Waits for each shard of this node, once for all of its keys; false if one has ended.
+    async fn open(&mut self) -> bool {
         let (shared, context, level) = (&self.shared, self.share(), &self.level);
         let opened = join_all(self.parts.iter().map(|part| {
             let shard = shared.engine.shards().get(GroupId(part.owner.id));
@@ -254,10 +269,12 @@ impl Reading {
                     Place::Here(shard)
                 }
                 None | Some((_, Ok(Ready::AskLeader))) => Place::There(VecDeque::new()),
+                Some((_, Ok(Ready::AskChildren))) => return false,
                 Some((_, Err(failure))) => Place::Failed(self.of_shard(at, failure)),
             };
             self.parts[at].place = place;
         }
+        true
     }
 
     /// The failure of all keys of a shard.
@@ -454,21 +471,11 @@ impl Reading {
         let keys = part.keys[part.asked..].iter().take(KEYS_AT_ONCE);
         let request = MultiGetRequest {
             keys: keys.map(|key| self.keys[*key as usize].clone()).collect(),
-            read: self.asks.read.as_ref().map(|read| of_one(read, part.owner.id)),
             ..self.asks.clone()
         };
         let give_up = context.deadline.min(Instant::now() + LEADER_TIMEOUT);
         route::pass_to_replicas(&self.shared, context, &part.owner, &request, give_up).await
     }
-}
-
-/// The options of a read of one shard.
-fn of_one(read: &ReadOptions, shard: u64) -> ReadOptions {
-    let mut read = read.clone();
-    if let Some(token) = &mut read.token {
-        token.parts.retain(|part| part.shard == shard);
-    }
-    read
 }
 
 /// What a result counts in a message.

@@ -9,9 +9,9 @@
 
 use prost::Message;
 use quorate_proto::v1::{
-    BatchRequest, CancelRequest, CompareAndSetRequest, DeleteRequest, Failure, Feature,
-    GetInfoRequest, GetMapRequest, GetRequest, GetStatusRequest, IncrementRequest, MultiGetRequest,
-    OpenSessionRequest, Outcome, PipelineRequest, PutRequest, Reason, ScanRequest,
+    self as wire, BatchRequest, CancelRequest, CompareAndSetRequest, DeleteRequest, Failure,
+    Feature, GetInfoRequest, GetMapRequest, GetRequest, GetStatusRequest, IncrementRequest,
+    MultiGetRequest, OpenSessionRequest, Outcome, PipelineRequest, PutRequest, Reason, ScanRequest,
     TransferLeaderRequest, WriteSession,
 };
 use tonic::Streaming;
@@ -49,7 +49,20 @@ impl Subject {
             | Method::GetInfo
             | Method::GetMap
             | Method::GetStatus
-            | Method::TransferLeader => Self::Read,
+            | Method::TransferLeader
+            | Method::ListMoves
+            | Method::VerifyShard => Self::Read,
+            Method::AddNode
+            | Method::Decommission
+            | Method::RemoveNode
+            | Method::ReplaceNode
+            | Method::LabelNode
+            | Method::SetReplicas
+            | Method::SetZones
+            | Method::SetBalance
+            | Method::SplitShard
+            | Method::MergeShards
+            | Method::CancelMove => Self::Write,
         }
     }
 
@@ -129,6 +142,19 @@ has_outcome! {
     GetMapRequest => |_read| Subject::Read;
     GetStatusRequest => |_read| Subject::Read;
     TransferLeaderRequest => |_change| Subject::Read;
+    wire::ListMovesRequest => |_read| Subject::Read;
+    wire::VerifyShardRequest => |_read| Subject::Read;
+    wire::AddNodeRequest => |_order| Subject::Write;
+    wire::DecommissionRequest => |_order| Subject::Write;
+    wire::RemoveNodeRequest => |_order| Subject::Write;
+    wire::ReplaceNodeRequest => |_order| Subject::Write;
+    wire::LabelNodeRequest => |_order| Subject::Write;
+    wire::SetReplicasRequest => |_order| Subject::Write;
+    wire::SetZonesRequest => |_order| Subject::Write;
+    wire::SetBalanceRequest => |_order| Subject::Write;
+    wire::SplitShardRequest => |_order| Subject::Write;
+    wire::MergeShardsRequest => |_order| Subject::Write;
+    wire::CancelMoveRequest => |_order| Subject::Write;
     PutRequest => |write| of_write(write.session.as_ref()), bytes encoded_len;
     DeleteRequest => |write| of_write(write.session.as_ref()), bytes encoded_len;
     CompareAndSetRequest => |write| of_write(write.session.as_ref()), bytes encoded_len;

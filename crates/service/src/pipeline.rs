@@ -293,7 +293,6 @@ impl Driver {
         if self.bugs.when(Bug::AnswersWrongCaller, || other().is_some()) {
             done.answer.id = other().unwrap_or(done.answer.id);
         }
-        self.ids.remove(&done.answer.id);
         self.done_bytes += done.length;
         if done.credit > 0 {
             self.earned.operations += 1;
@@ -339,6 +338,8 @@ impl Driver {
                 free = free.saturating_sub(done.length);
             }
             let Done { answer, length, guard, held, .. } = done;
+            // Until now its client could not know that it may use the number again.
+            self.ids.remove(&answer.id);
             bytes += length;
             answers.push(answer);
             if held.0.is_some() || held.1.is_some() {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +23,9 @@ use super::route::{self, LEADER_TIMEOUT, LeaderLocation, no_leader, wait_for_cha
 use crate::draft::{check_key, keyspace_id};
 use crate::metrics::Shed;
 use crate::shared::{Shared, duration, retry_after};
+
+/// Why a wait ends at a replica that will hear of no further entry.
+const LEFT: &str = "the replica of this node has left it";
 
 /// A read level with what it needs.
 #[derive(Clone, Debug)]
@@ -124,6 +128,8 @@ pub enum Ready {
     Here(Receipt),
     /// It is behind what the level asks for: the leader should answer.
     AskLeader,
+    /// Its shard has ended in a split or a merge, and the map has those that answer now.
+    AskChildren,
 }
 
 /// Answers a Get, here or by another node.
@@ -139,28 +145,31 @@ pub async fn get(
     check_key("key", &request.key).map_err(invalid)?;
     let keyspace = keyspace_id(&request.keyspace).map_err(invalid)?;
     let level = Level::of(shared, request.read.as_ref())?;
-    let map = shared.map()?;
-    let owner = map.shard_of(quorate_proto::hash::key_hash(&request.key));
-    route::check_hint(shared, request.route.as_ref(), owner)?;
-    let give_up = context.deadline.min(context.started + LEADER_TIMEOUT);
-    let shard = shared.engine.shards().get(GroupId(owner.id)).filter(|shard| shard.serves());
-    let Some(shard) = shard else {
-        room_for_value(shared, context).await?;
-        return route::pass_to_replicas(shared, context, owner, &request, give_up).await;
-    };
-    match ready(shared, context, &shard, &level).await? {
-        Ready::Here(receipt) => {
+    loop {
+        let map = shared.map()?;
+        let owner = map.shard_of(quorate_proto::hash::key_hash(&request.key));
+        route::check_hint(shared, request.route.as_ref(), owner)?;
+        let give_up = context.deadline.min(context.started + LEADER_TIMEOUT);
+        let shard = shared.engine.shards().get(GroupId(owner.id)).filter(|shard| shard.serves());
+        let Some(shard) = shard else {
             room_for_value(shared, context).await?;
-            let key = RowKey::new(RowKind::User, keyspace, &request.key);
-            let row = row(shared, context, &shard, key).await?;
-            respond(shared, &shard, receipt, row)
-        }
-        // This replica is behind and the leader is not. If the leader is unknown here, another
-        // replica forwards the call.
-        Ready::AskLeader => {
-            room_for_value(shared, context).await?;
-            route::pass_to_replicas(shared, context, owner, &request, context.deadline).await
-        }
+            return route::pass_to_replicas(shared, context, owner, &request, give_up).await;
+        };
+        return match ready(shared, context, &shard, &level).await? {
+            Ready::AskChildren => continue,
+            Ready::Here(receipt) => {
+                room_for_value(shared, context).await?;
+                let key = RowKey::new(RowKind::User, keyspace, &request.key);
+                let row = row(shared, context, &shard, key).await?;
+                respond(shared, &shard, receipt, row)
+            }
+            // This replica is behind and the leader is not. If the leader is unknown here, another
+            // replica forwards the call.
+            Ready::AskLeader => {
+                room_for_value(shared, context).await?;
+                route::pass_to_replicas(shared, context, owner, &request, context.deadline).await
+            }
+        };
     }
 }
 
@@ -211,12 +220,37 @@ pub async fn ready(
     shard: &Shard,
     level: &Level,
 ) -> Result<Ready, Failure> {
+    // A replica without a vote may lack anything, and may lose its vote while the read waits.
+    if shard.leadership().is_outside {
+        return Ok(Ready::AskLeader);
+    }
+    match reach(shared, context, shard, level).await {
+        Err(_) if shard.leadership().is_outside => Ok(Ready::AskLeader),
+        ready => ready,
+    }
+}
+
+async fn reach(
+    shared: &Shared,
+    context: &Context,
+    shard: &Shard,
+    level: &Level,
+) -> Result<Ready, Failure> {
+    shard.stats.reads.fetch_add(1, Ordering::Relaxed);
+    if shard.gate.applied() < shard.reads_from() {
+        wait_applied(context, shard, shard.reads_from()).await?;
+    }
+    let is_sealed = || shard.seal().is_some() && !shared.config.bugs.is(Bug::SealedAnswersReads);
     let mut age = None;
     match level {
         Level::Stale => age = age_here(shard),
+        _ if is_sealed() => {}
         Level::Linearizable => confirm(shared, context, shard, false).await?,
         Level::Lease => confirm(shared, context, shard, true).await?,
         Level::Bounded(most) => age = Some(within(shared, context, shard, *most).await?),
+        Level::Session(token) if names_newer_shard(shared, token, shard) => {
+            confirm(shared, context, shard, false).await?;
+        }
         Level::Session(token) => {
             let wanted = Index(token.index_of(shard.group.0));
             if !wait_for_token(shared, context, shard, wanted).await? {
@@ -225,12 +259,31 @@ pub async fn ready(
             age = age_here(shard);
         }
     }
+    if is_sealed() {
+        if !matches!(level, Level::Stale) {
+            Box::pin(route::wait_for_children(shared, context, shard.group.0)).await?;
+            return Ok(Ready::AskChildren);
+        }
+        age = None;
+    }
     let term = shard.leadership().term;
     // Taken before the row is read: the row may be newer than the receipt says, never older. The
     // token is taken after it.
-    let index = shard.reader.applied();
+    let index = shard.claim(shard.reader.applied());
     let receipt = shared.receipt(shard, level.delivered(), term, index);
     Ok(Ready::Here(Receipt { age_bound: age.map(duration), ..receipt }))
+}
+
+/// Whether a token may name a child of this shard, which only its leader can rule out. The other
+/// way round needs no care: a child begins with all that its parents ever had.
+fn names_newer_shard(shared: &Shared, token: &SessionToken, shard: &Shard) -> bool {
+    let Some(map) = shared.map.get() else { return false };
+    let is_unknown = |id| map.shard(GroupId(id)).is_none();
+    let mut younger = token.parts.iter().filter(|part| part.shard > shard.group.0).peekable();
+    // The map may have changed since the read was routed by it.
+    let may = younger.peek().is_some() && is_unknown(shard.group.0)
+        || token.map_epoch > map.epoch() && younger.any(|part| is_unknown(part.shard));
+    may && !shared.config.bugs.is(Bug::ParentIgnoresToken)
 }
 
 /// Waits until this replica has applied all that was answered before.
@@ -254,7 +307,7 @@ async fn confirm(
 
 /// How old the applied state of this replica is at most, if that is known.
 fn age_here(shard: &Shard) -> Option<Duration> {
-    shard.age().filter(|(_, index)| shard.reader.applied() >= *index).map(|(age, _)| age)
+    shard.age().filter(|(_, index)| shard.gate.applied() >= *index).map(|(age, _)| age)
 }
 
 /// Waits until this replica's state is at most this old; returns how old it is. As in a receipt,
@@ -298,7 +351,11 @@ async fn read_index(
     let give_up = context.deadline.min(context.started + LEADER_TIMEOUT);
     let mut leadership = shard.watch_leadership();
     loop {
-        let place = route::leader_of(shard, *leadership.borrow_and_update());
+        let now = *leadership.borrow_and_update();
+        if now.is_outside {
+            return Err(no_leader(shard, LEFT));
+        }
+        let place = route::leader_of(shard, now);
         if place != LeaderLocation::Unknown {
             let (grant, granted) = oneshot::channel();
             if !shared.engine.read(ReadRequest { group: shard.group, by_lease, grant }) {
@@ -323,10 +380,18 @@ async fn read_index(
 }
 
 async fn wait_applied(context: &Context, shard: &Shard, index: Index) -> Result<(), Failure> {
-    timeout_at(context.deadline, shard.gate.wait(index)).await.map_err(|_| {
+    let applied = async {
+        let left = async { shard.watch_leadership().wait_for(|now| now.is_outside).await.is_ok() };
+        tokio::select! {
+            biased;
+            () = shard.gate.wait(index) => Ok(()),
+            _ = left => Err(no_leader(shard, LEFT)),
+        }
+    };
+    timeout_at(context.deadline, applied).await.map_err(|_| {
         let failure = read_timeout("this replica to apply what is committed");
         Failure { shard: shard.group.0, ..failure }
-    })
+    })?
 }
 
 /// Waits up to half of the time for the token's index; false = this replica is behind, and the

@@ -20,7 +20,7 @@ use crate::shared::{Shared, retry_after};
 pub const LEADER_TIMEOUT: Duration = Duration::from_millis(2_400);
 /// After a failed attempt to reach a leader the next one waits at least this long, unless the
 /// leadership changes before.
-const ATTEMPT_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const ATTEMPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Where the leader of a shard is, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,6 +93,27 @@ pub fn no_leader(shard: &Shard, why: &str) -> Failure {
     retry_after(failure, 100)
 }
 
+/// Waits until the map has the shards that take the place of a sealed one.
+///
+/// # Errors
+/// NO_LEADER when that takes longer than an election may.
+pub async fn wait_for_children(
+    shared: &Shared,
+    context: &Context,
+    shard: u64,
+) -> Result<(), Failure> {
+    let (mut maps, give_up) =
+        (shared.map.watch(), context.deadline.min(context.started + LEADER_TIMEOUT));
+    let has_ended =
+        maps.wait_for(|map| map.as_ref().is_some_and(|map| map.shard(GroupId(shard)).is_none()));
+    if timeout_at(give_up, has_ended).await.is_ok() {
+        return Ok(());
+    }
+    let message =
+        format!("shard {shard} is being split or merged, and its successor does not serve yet");
+    Err(retry_after(Failure { shard, ..Failure::of(Reason::NoLeader, message) }, 100))
+}
+
 /// Waits until the leadership changes, a moment has passed, or the time is up.
 pub async fn wait_for_change(
     leadership: &mut watch::Receiver<Leadership>,
@@ -121,7 +142,8 @@ pub fn other_replicas(shared: &Shared, owner: &MapShard) -> Vec<NodeId> {
         Some(shard) => shard.leadership().leader,
         None => known.leader(owner.id),
     };
-    let mut nodes: Vec<NodeId> = owner.replicas.iter().map(|r| NodeId(r.node_id)).collect();
+    let mut nodes: Vec<NodeId> =
+        owner.replicas.iter().filter(|r| !r.is_lost()).map(|r| NodeId(r.node_id)).collect();
     nodes.retain(|node| *node != shared.node);
     nodes.sort_by_key(|node| {
         (known.is_silent(*node), Some(*node) != leader, !owner.has_voter_on(node.0))
@@ -187,7 +209,8 @@ pub async fn pass<R: Forward>(
     request: &R,
 ) -> Forwarded<R::Response> {
     let map = shared.map.get();
-    let Some(address) = map.as_ref().and_then(|map| map.node(node)) else {
+    let Some(address) = map.as_ref().and_then(|map| map.node(node)).filter(|node| !node.is_gone())
+    else {
         let message = format!("the map does not know node {node}");
         return Forwarded::NotSent(Failure::of(Reason::NoLeader, message));
     };

@@ -17,7 +17,7 @@ use quorate_engine::Shard;
 use quorate_proto::v1::{Failure, MapShard, Reason, Receipt, ScanRequest, ScanResponse};
 use quorate_raft::{GroupId, NodeId};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, mpsc, oneshot};
-use tokio::time::timeout_at;
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Request;
 use tonic::metadata::MetadataMap;
@@ -67,24 +67,23 @@ pub async fn scan(
             route::check_hint(shared, Some(&route), first)?;
         }
     }
-    let owners = map.shards().iter().filter(|shard| only.is_none_or(|only| only.0 == shard.id));
-    let has_no_leader = |shard: &MapShard| {
-        let here = shared.engine.shards().get(GroupId(shard.id));
-        here.is_some_and(|here| here.leadership().leader.is_none())
-    };
-    let skips =
-        |shard: &MapShard| shared.config.bugs.when(Bug::ScanSkipsShard, || has_no_leader(shard));
-    let owners = owners.filter(|shard| !skips(shard));
-    let elsewhere = Elsewhere::default();
     let between_nodes = only.is_some();
     let scan =
         Scan { shared, context, level: &level, request: &request, plan: &plan, between_nodes };
-    let sources = owners.map(|owner| scan.open(&elsewhere, owner));
-    let opened = try_join_all(sources).await?;
-    if let Some(only) = only.filter(|_| opened.is_empty()) {
-        let message = format!("this node's map has no shard {}", only.0);
-        return Err(Failure::of(Reason::WrongShard, message));
-    }
+    let give_up = context.deadline.min(context.started + route::LEADER_TIMEOUT);
+    let opened = loop {
+        match scan.open_all(only).await {
+            // A shard was split or merged, and this node or another has yet to get that map.
+            Err(failure)
+                if failure.reason() == Reason::WrongShard
+                    && !between_nodes
+                    && Instant::now() + route::ATTEMPT_PAUSE < give_up =>
+            {
+                sleep(route::ATTEMPT_PAUSE).await;
+            }
+            opened => break opened?,
+        }
+    };
     // Only when all can be read: a pin does not wait for another shard.
     let sources = opened.into_iter().map(|opened| opened.pin(shared, &plan));
     let sources = sources.collect::<Result<_, _>>()?;
@@ -140,7 +139,7 @@ impl Opened {
             }
             error => storage_failure(shared, &shard, &error),
         })?;
-        let receipt = Receipt { index: pin.index().0, ..receipt };
+        let receipt = Receipt { index: shard.claim(pin.index()).0, ..receipt };
         let rows = Box::new(pin.scan(&plan.range, plan.reverse));
         Ok(Source::Here { shard, rows, receipt })
     }
@@ -166,6 +165,10 @@ impl Elsewhere {
     }
 }
 
+fn not_in_map(shard: u64) -> Failure {
+    Failure::of(Reason::WrongShard, format!("this node's map has no shard {shard}"))
+}
+
 /// A scan whose shards are being opened.
 struct Scan<'a> {
     shared: &'a Arc<Shared>,
@@ -178,13 +181,30 @@ struct Scan<'a> {
 }
 
 impl Scan<'_> {
+    async fn open_all(&self, only: Option<GroupId>) -> Result<Vec<Opened>, Failure> {
+        let (shared, map) = (self.shared, self.shared.map()?);
+        let owners = map.shards().iter().filter(|shard| only.is_none_or(|only| only.0 == shard.id));
+        let has_no_leader = |shard: &MapShard| {
+            let here = shared.engine.shards().get(GroupId(shard.id));
+            here.is_some_and(|here| here.leadership().leader.is_none())
+        };
+        let skips = |shard: &MapShard| {
+            shared.config.bugs.when(Bug::ScanSkipsShard, || has_no_leader(shard))
+        };
+        let owners = owners.filter(|shard| !skips(shard));
+        let elsewhere = Elsewhere::default();
+        let opened = try_join_all(owners.map(|owner| self.open(&elsewhere, owner))).await?;
+        only.filter(|_| opened.is_empty()).map_or(Ok(opened), |only| Err(not_in_map(only.0)))
+    }
+
     async fn open(&self, elsewhere: &Elsewhere, owner: &MapShard) -> Result<Opened, Failure> {
         let shards = self.shared.engine.shards();
-        if let Some(shard) = shards.get(GroupId(owner.id)).filter(|shard| shard.serves())
-            && let Ready::Here(receipt) =
-                ready(self.shared, self.context, &shard, self.level).await?
-        {
-            return Ok(Opened::Here(shard, receipt));
+        if let Some(shard) = shards.get(GroupId(owner.id)).filter(|shard| shard.serves()) {
+            match ready(self.shared, self.context, &shard, self.level).await? {
+                Ready::Here(receipt) => return Ok(Opened::Here(shard, receipt)),
+                Ready::AskChildren => return Err(not_in_map(owner.id)),
+                Ready::AskLeader => {}
+            }
         }
         self.open_there(elsewhere, owner).await
     }

@@ -1,6 +1,6 @@
 //! Shared state of all services of a formed node.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use quorate_proto::map::voters;
 use quorate_proto::v1::{
     Failure, MapReplica, MapShard, NodePhase, ReadLevel, Reason, Receipt, SessionToken,
 };
-use quorate_raft::{GroupId, Index, NodeId, Term};
+use quorate_raft::{GroupId, Index, NodeId, ReplicaId, Term};
 use quorate_storage::{DeltaBudget, Disk, DiskLevel};
 use tokio::sync::{Notify, Semaphore};
 
@@ -69,7 +69,7 @@ pub struct Shared {
     /// How much of the disk's reserve is left.
     pub disk: Arc<Disk>,
     /// Replicas whose state is there and did not open; they serve nothing.
-    pub damaged: Mutex<BTreeSet<GroupId>>,
+    pub damaged: Mutex<BTreeMap<GroupId, ReplicaId>>,
     /// This node's clocks.
     pub clock: Clock,
     /// What the wall clocks of the other nodes show.
@@ -352,7 +352,7 @@ impl Shared {
     /// receipt says.
     #[must_use]
     pub fn token_of_rows(&self, shard: &Shard, receipt: &Receipt) -> SessionToken {
-        self.token(&Receipt { index: shard.reader.seen().0, ..receipt.clone() })
+        self.token(&Receipt { index: shard.claim(shard.reader.seen()).0, ..receipt.clone() })
     }
 }
 

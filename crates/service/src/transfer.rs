@@ -48,7 +48,8 @@ pub async fn transfer(
     let map = shared.map()?;
     let owner = group_of(&map, request.shard)?;
     let target = target_of(&owner, request.to_node_id)?;
-    let Some(shard) = shared.engine.shards().get(GroupId(owner.id)) else {
+    let shard = shared.engine.shards().get(GroupId(owner.id));
+    let Some(shard) = shard.filter(|shard| !shard.leadership().is_outside) else {
         return pass_to_replicas(shared, context, &owner, &request, context.deadline).await;
     };
     let me = shared.node;

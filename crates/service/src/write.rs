@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use quorate_bugs::Bug;
 use quorate_engine::{Answer, Claim, Proposal, RefusedProposal, Shard};
-use quorate_machine::{WriteAnswer, WriteKey};
-use quorate_proto::v1::{Failure, Outcome, Reason, Receipt, RouteHint};
+use quorate_machine::{Refusal, WriteAnswer, WriteKey};
+use quorate_proto::v1::{Failure, MapShard, Outcome, Reason, Receipt, RouteHint};
 use quorate_raft::{GroupId, LogId};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -39,26 +39,85 @@ pub async fn write<R: Forward>(
     mut draft: CommandDraft,
     is_delete: bool,
 ) -> Result<Written<R::Response>, Failure> {
-    let map = shared.map()?;
-    let owner = draft.shard_in(map.shards()).map_err(|invalid| invalid.failure())?;
-    let owner =
-        owner.ok_or_else(|| Failure::of(Reason::Internal, "the map does not own the key"))?;
-    route::check_hint(shared, hint, owner)?;
-    let group = GroupId(owner.id);
+    loop {
+        let map = shared.map()?;
+        let owner = map.shard_of(draft.key_hash());
+        let crossing = draft.shard_in(map.shards()).err().map(|invalid| invalid.failure());
+        // The keys of a retry may have been in one shard, whose children all remember the answer.
+        let is_child = || map.proto().lineage.iter().any(|line| line.child == owner.id);
+        if let Some(crossing) = &crossing
+            && !(draft.write_key().is_some() && is_child())
+        {
+            return Err(crossing.clone());
+        }
+        route::check_hint(shared, hint, owner)?;
+        let shard = shared.engine.shards().get(GroupId(owner.id));
+        let is_sealed = || shard.as_ref().is_some_and(|shard| shard.seal().is_some());
+        if !is_sealed() || shared.config.bugs.is(Bug::SealedTakesWrites) {
+            let target =
+                Target { owner, shard: shard.as_deref(), cluster_version: map.cluster_version() };
+            let written = write_to(shared, context, request, target, &mut draft, is_delete).await;
+            if let (Some(crossing), Ok(_)) = (crossing, &written)
+                && is_misplaced(&written)
+                && !is_sealed()
+            {
+                return Err(crossing);
+            }
+            // In a stream later writes are on their way already, and this one must not follow them.
+            let may_follow = context.in_stream.is_none() && hint.is_none_or(|hint| hint.shard == 0);
+            if !(may_follow && is_misplaced(&written)) {
+                return written;
+            }
+        }
+        Box::pin(route::wait_for_children(shared, context, owner.id)).await?;
+    }
+}
+
+/// Whether the shard of a write has ended, or does not own all its keys; it changed nothing.
+fn is_misplaced<T>(written: &Result<Written<T>, Failure>) -> bool {
+    match written {
+        Ok(Written::Here(_, WriteAnswer::Refused(Refusal::WrongShard { .. }))) => true,
+        Ok(_) => false,
+        Err(failure) => failure.reason() == Reason::WrongShard,
+    }
+}
+
+/// Where a write goes, by one map.
+struct Target<'a> {
+    owner: &'a MapShard,
+    /// Its replica on this node.
+    shard: Option<&'a Shard>,
+    cluster_version: u32,
+}
+
+async fn write_to<R: Forward>(
+    shared: &Arc<Shared>,
+    context: &Context,
+    request: &R,
+    Target { owner, shard, cluster_version }: Target<'_>,
+    draft: &mut CommandDraft,
+    is_delete: bool,
+) -> Result<Written<R::Response>, Failure> {
     let give_up = context.deadline.min(context.started + LEADER_TIMEOUT);
-    let Some(shard) = shared.engine.shards().get(group) else {
+    let Some(shard) = shard else {
         let answer = route::pass_to_replicas(shared, context, owner, request, give_up).await?;
         return Ok(Written::Elsewhere(answer));
     };
     let mut leadership = shard.watch_leadership();
     loop {
-        let place = route::leader_of(&shard, *leadership.borrow_and_update());
+        let now = *leadership.borrow_and_update();
+        if now.is_outside {
+            // Boxed, because it is rare and would make every write larger.
+            let passed = route::pass_to_replicas(shared, context, owner, request, give_up);
+            return Box::pin(passed).await.map(Written::Elsewhere);
+        }
+        let place = route::leader_of(shard, now);
         let missing = match place {
             LeaderLocation::Here => {
                 shared.check_quorum(owner)?;
                 shared.check_room(is_delete, request.bytes())?;
-                let payload = draft.encode(shard.group.0, shard.epoch, map.cluster_version());
-                match propose(shared, context, &shard, payload, draft.write_key()).await? {
+                let payload = draft.encode(shard.group.0, shard.epoch, cluster_version);
+                match propose(shared, context, shard, payload, draft.write_key()).await? {
                     Some((receipt, answer)) => return Ok(Written::Here(receipt, answer)),
                     None => "its leader has just changed".to_owned(),
                 }
@@ -79,7 +138,7 @@ pub async fn write<R: Forward>(
         };
         wait_for_change(&mut leadership, place, give_up).await;
         if Instant::now() >= give_up {
-            return Err(no_leader(&shard, &missing));
+            return Err(no_leader(shard, &missing));
         }
     }
 }

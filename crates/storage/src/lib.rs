@@ -73,8 +73,8 @@ pub use space::{Disk, DiskLevel, Space, SpaceProbe};
 pub use state::snapshot::{Installed, Installer, SnapshotSource};
 pub use state::{
     CheckpointJob, CleanJob, Counts, DeltaBudget, DeltaLevel, Finished, Frontier, HashRange,
-    Lookup, RECORD_BYTES_MAX, SCAN_PINS_MAX, SNAPSHOT_PINS_MAX, Scan, ScanPin, ScanRange,
-    ShardHeader, ShardInit, ShardReader, ShardStatus, ShardStore, Transaction,
+    Lookup, Offspring, RECORD_BYTES_MAX, Remains, SCAN_PINS_MAX, SNAPSHOT_PINS_MAX, Scan, ScanPin,
+    ScanRange, ShardHeader, ShardInit, ShardReader, ShardStatus, ShardStore, Transaction, Users,
 };
 
 /// The format numbers of what this build writes, by name. It reads no others, so what could be read

@@ -20,6 +20,8 @@
 //! ([`ShardReader`]). A pin keeps the state of one index readable ([`ScanPin`]).
 //!
 //! **An install** writes a new tree and switches to it by the header (see [`snapshot`]).
+//!
+//! **A split or a merge** copies rows into the trees of new shards ([`Offspring`]).
 
 mod budget;
 mod cache;
@@ -31,8 +33,10 @@ mod garbage;
 mod generation;
 mod header;
 mod intent;
+mod offspring;
 mod pins;
 mod reader;
+mod removal;
 mod scan;
 mod scan_pin;
 pub(crate) mod snapshot;
@@ -50,8 +54,10 @@ pub use budget::{DeltaBudget, DeltaLevel};
 pub use checkpoint::{CheckpointJob, Finished};
 pub use clean::CleanJob;
 pub use header::{Counts, Frontier, HashRange, ShardHeader};
+pub use offspring::Offspring;
 pub use pins::{SCAN_PINS_MAX, SNAPSHOT_PINS_MAX};
 pub use reader::{ShardReader, ShardStatus};
+pub use removal::{Remains, Users};
 pub use scan::{Scan, ScanRange};
 pub use scan_pin::ScanPin;
 pub use store::{ShardInit, ShardStore};

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use quorate_raft::{Entry, EntryKind, GroupId, HardState, Index, LogId, ReplicaId, Term};
 
-pub use crate::codec::encode as encode_record;
+pub use crate::codec::{encode as encode_record, finish_frame};
 use crate::database::{Database, DatabaseOptions};
 use crate::error::{Result, StorageError};
 use crate::log::{

@@ -462,4 +462,56 @@ impl Cluster for Node {
         let leader_node_id = self.serve(Calls::All, false, leader).await?;
         Ok(Response::new(TransferLeaderResponse { leader_node_id, term: TERM }))
     }
+
+    async fn add_node(&self, _: Request<AddNodeRequest>) -> Answer<AddNodeResponse> {
+        self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
+    }
+
+    async fn decommission(&self, _: Request<DecommissionRequest>) -> Answer<DecommissionResponse> {
+        self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
+    }
+
+    async fn remove_node(&self, _: Request<RemoveNodeRequest>) -> Answer<RemoveNodeResponse> {
+        self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
+    }
+
+    async fn replace_node(&self, _: Request<ReplaceNodeRequest>) -> Answer<ReplaceNodeResponse> {
+        self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
+    }
+
+    async fn label_node(&self, _: Request<LabelNodeRequest>) -> Answer<LabelNodeResponse> {
+        self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
+    }
+
+    async fn set_replicas(&self, _: Request<SetReplicasRequest>) -> Answer<SetReplicasResponse> {
+        self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
+    }
+
+    async fn set_zones(&self, _: Request<SetZonesRequest>) -> Answer<SetZonesResponse> {
+        self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
+    }
+
+    async fn set_balance(&self, _: Request<SetBalanceRequest>) -> Answer<SetBalanceResponse> {
+        self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
+    }
+
+    async fn split_shard(&self, _: Request<SplitShardRequest>) -> Answer<SplitShardResponse> {
+        self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
+    }
+
+    async fn merge_shards(&self, _: Request<MergeShardsRequest>) -> Answer<MergeShardsResponse> {
+        self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
+    }
+
+    async fn cancel_move(&self, _: Request<CancelMoveRequest>) -> Answer<CancelMoveResponse> {
+        self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
+    }
+
+    async fn list_moves(&self, _: Request<ListMovesRequest>) -> Answer<ListMovesResponse> {
+        self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
+    }
+
+    async fn verify_shard(&self, _: Request<VerifyShardRequest>) -> Answer<VerifyShardResponse> {
+        self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
+    }
 }

@@ -234,9 +234,9 @@ fn went_back_refusal(hello: &PeerHello, remembered: &Remembered) -> Refused {
              sequence {} before (start {}), and now says {} and {} (start {}, at {}). Its data \
              directory is an older copy, or a copy of it has run elsewhere since; votes and \
              acknowledgements that it gave may be missing, so it takes no part. Stop it. If its \
-             newest directory still exists, put that in place and start it; otherwise leave it \
-             stopped: the other nodes have its data and serve its shards. Replacing a node is \
-             not offered yet",
+             newest directory still exists, put that in place and start it; otherwise run \
+             `kvctl node replace {node}` and start it with an empty one: the other nodes have its \
+             data and serve its shards",
             remembered.boot_counter,
             remembered.log_sequence,
             remembered.start,

@@ -1,16 +1,14 @@
-//! Questions of formation, between nodes that prove the secret to each other first.
+//! Questions of formation and joining, between nodes that prove the secret to each other first.
 
 use quorate_proto::raft::v1 as wire;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
-use super::dial;
 use super::gate::{Entrance, Gate};
 use super::proof::{Claim, ProofKey, nonce};
+use super::{Greeter, PEER_MESSAGE_BYTES_MAX, dial};
 
-/// The largest answer; a list of 1,000 members needs far less.
-const ANSWER_BYTES_MAX: usize = 256 * 1024;
 /// Messages of a question in either direction: the claim and the proof, the challenge and the
 /// answer.
 pub(super) const MESSAGES: usize = 2;
@@ -27,8 +25,8 @@ pub async fn ask(
     let request = wire::AskRequest { nonce: nonce(), proof: None, ..request };
     let claim = Claim::of_ask(&request);
     let channel = dial::connect(address).await.map_err(|error| error.sentence)?;
-    let mut client =
-        wire::peer_client::PeerClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client = wire::peer_client::PeerClient::new(channel)
+        .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
     let (questions, stream) = mpsc::channel(MESSAGES);
     // The channel has room for both.
     let _ = questions.try_send(request);
@@ -46,7 +44,7 @@ pub(super) async fn answer(
     request: Request<Streaming<wire::AskRequest>>,
     answers: &mpsc::Sender<Result<wire::AskResponse, Status>>,
     gate: &Gate,
-    answer: impl FnOnce() -> wire::AskResponse,
+    greeter: &dyn Greeter,
 ) -> Result<(), Status> {
     let entrance = Entrance::of(&request);
     let mut questions = request.into_inner();
@@ -66,6 +64,6 @@ pub(super) async fn answer(
     let proof = questions.message().await.ok().flatten().and_then(|second| second.proof);
     gate.prove(node, &pending, proof).map_err(Status::unauthenticated)?;
     entrance.enter().map_err(Status::resource_exhausted)?;
-    let _ = answers.try_send(Ok(answer()));
+    let _ = answers.try_send(Ok(greeter.answer(question).await));
     Ok(())
 }

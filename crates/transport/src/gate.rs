@@ -155,6 +155,9 @@ impl Gate {
         if let Some(sentence) = shared.fenced.get() {
             return Err(format!("node {} takes no part: {sentence}", shared.local.node.0).into());
         }
+        if hello.cluster_id[..] == shared.local.cluster_id.to_bytes() {
+            shared.inbound.map_seen(hello.map_epoch, &hello.peer_address);
+        }
         let peer = shared.peer(NodeId(hello.from_node));
         let target = peer.as_ref().map(|peer| peer.target());
         let theirs = shared.check_hello(hello, target.as_ref())?;

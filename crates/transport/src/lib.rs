@@ -65,7 +65,7 @@ use tonic::metadata::MetadataMap;
 use tracing::error;
 
 use quorate_proto::ids::{ClusterId, Incarnation};
-use quorate_proto::raft::v1::Departure;
+use quorate_proto::raft::v1::{AskRequest, AskResponse, Departure};
 
 pub use ask::ask;
 pub use gate::Entrance;
@@ -129,6 +129,10 @@ pub trait Inbound: Send + Sync + 'static {
     /// The control connection to `node` broke, and connecting again is refused by its host: the
     /// process has ended. Called once for each time the connection stood.
     fn peer_refused(&self, node: NodeId);
+
+    /// A node of this cluster that has proved the secret holds the map of this epoch, and is at
+    /// this address. It may be one that this node does not know yet.
+    fn map_seen(&self, _epoch: u64, _address: &str) {}
 
     /// A snapshot begins. `Ok` takes it; a sentence refuses it.
     ///
@@ -252,7 +256,7 @@ pub trait Greeter: Send + Sync + 'static {
     fn node(&self) -> NodeId;
 
     /// The answer as things stand now.
-    fn answer(&self) -> quorate_proto::raft::v1::AskResponse;
+    fn answer(&self, question: AskRequest) -> BoxFuture<'_, AskResponse>;
 }
 
 /// What all connections of a node share.
@@ -358,15 +362,19 @@ impl Transport {
     }
 
     /// Replaces the set of peers: new ones are dialled, missing ones dropped, and a peer with a new
-    /// address or incarnation is dialled there when its connections end or fail.
+    /// address is dialled there when its connections end or fail. Another incarnation is a new
+    /// peer.
     pub fn set_peers(&self, targets: &PeerTargets) {
         let shared = &self.shared;
-        let _changing = shared.changing.lock();
+        let changing = shared.changing.lock();
         let mut peers = BTreeMap::clone(&shared.peers.load());
+        let mut gone = Vec::new();
         peers.retain(|node, peer| {
-            let stays = targets.contains_key(node);
+            let stays =
+                targets.get(node).is_some_and(|it| it.incarnation == peer.target().incarnation);
             if !stays {
                 peer.stop();
+                gone.push(*node);
             }
             stays
         });
@@ -382,6 +390,10 @@ impl Transport {
             }
         }
         shared.peers.store(Arc::new(peers));
+        drop(changing);
+        for node in gone {
+            shared.inbound.peer_disconnected(node, "its data directory has left the cluster");
+        }
         for peer in new {
             link::spawn(shared, &peer);
         }
@@ -456,6 +468,11 @@ impl Transport {
             metadata.insert(CALL_PROOF, proof);
             true
         })
+    }
+
+    /// How one peer stands.
+    pub fn peer(&self, node: NodeId) -> Option<PeerView> {
+        self.shared.peer(node).map(|peer| peer.view())
     }
 
     /// How each peer stands.

@@ -108,6 +108,14 @@ impl Peer {
         });
     }
 
+    /// The peer has connected, so it knows this node: links that it has refused need wait no
+    /// longer.
+    pub fn has_called(&self) {
+        if self.heard.load(Ordering::Relaxed) == 0 {
+            self.target.send_modify(|_| ());
+        }
+    }
+
     /// The proof of a call from this node to the process that was accepted last as the peer; `None`
     /// before there was one.
     pub fn call_proof(&self, local: &LocalNode) -> Option<CallProof> {

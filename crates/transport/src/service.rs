@@ -125,8 +125,7 @@ impl wire::peer_server::Peer for PeerService {
         let (answers, stream) = mpsc::channel(ask::MESSAGES);
         let inner = Arc::clone(&self.inner);
         tokio::spawn(async move {
-            let answer = || inner.greeter.answer();
-            let answering = ask::answer(request, &answers, &inner.gate, answer);
+            let answering = ask::answer(request, &answers, &inner.gate, &*inner.greeter);
             let ended = timeout(HELLO_DEADLINE, answering).await;
             if let Err(status) = ended.unwrap_or_else(|_| Err(too_late())) {
                 // The asker may be gone.
@@ -235,6 +234,7 @@ impl Opening {
         match admitted {
             Ok((peer, theirs, connection)) => {
                 peer.update_address(&theirs.peer_address);
+                peer.has_called();
                 let mine = shared.hello(theirs.node, theirs.incarnation, hello.lane());
                 let token = peer.replace_incoming(hello.lane());
                 send(&answers, wire::link_response::Content::Hello(mine));

@@ -1,6 +1,7 @@
 //! Nodes over loopback, each on a runtime of its own, so that dropping the runtime is a kill.
 
 mod caller;
+mod corpus;
 mod links;
 mod moves;
 mod partitions;

@@ -9,7 +9,7 @@
 //! - **A read of a single key,** alone or with others, shows what its replica had applied when it
 //!   came to the key: the state at that index, or a later one.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use crate::answer::Receipt;
 use crate::report::Finding;
@@ -21,12 +21,11 @@ use super::page::pages;
 
 pub(crate) fn check(view: &View) -> Vec<Finding> {
     let mut findings = Vec::new();
-    // The shard of each key, as single answers show it.
-    let mut shards: HashMap<&str, u64> = HashMap::new();
+    // The shards that each key has been in, as answers show them.
+    let mut shards: HashMap<&str, BTreeSet<u64>> = HashMap::new();
     for (name, key) in &view.keys {
-        let mut shown = key.touches.iter().filter(|touch| touch.revision.is_some());
-        let receipt = shown.find_map(|touch| touch.receipt);
-        shards.extend(receipt.map(|receipt| (*name, receipt.shard)));
+        let shown = key.touches.iter().filter(|touch| touch.revision.is_some());
+        shards.insert(name, shown.filter_map(|touch| Some(touch.receipt?.shard)).collect());
         for touch in &key.touches {
             let (Some(receipt), Some(revision)) = (touch.receipt, touch.revision) else { continue };
             let answer = view.history.operations[touch.operation].answer();
@@ -47,7 +46,8 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
         let receipts: HashMap<u64, &Receipt> =
             page.operation.receipts().map(|receipt| (receipt.shard, receipt)).collect();
         for (name, key) in page.without(view) {
-            if let Some(receipt) = shards.get(name).and_then(|shard| receipts.get(shard)) {
+            let mut its = shards.get(name).into_iter().flatten();
+            if let Some(receipt) = its.find_map(|shard| receipts.get(shard)) {
                 findings.extend(wrong(view, name, key, receipt, 0, page.number));
             }
         }

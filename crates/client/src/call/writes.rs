@@ -97,7 +97,7 @@ impl Call<'_> {
     ) -> Result<Ticket, AttemptError> {
         let inner = self.inner;
         let shard = match self.shard {
-            Some(position) => inner.router.table().shard(position).id,
+            Some(position) => self.table.shard(position).id,
             None => 0,
         };
         loop {

@@ -5,9 +5,9 @@ use quorate_raft::{Config, EntryKind, Message, Output};
 use quorate_storage::DeltaBudget;
 
 use super::*;
-use crate::Claim;
 use crate::replica::restore;
 use crate::testing::{GROUP, agree, replica, sled, store};
+use crate::{Claim, Reshape, Reshaped};
 
 const NOW_MS: u64 = 1_700_000_000_000;
 const YEAR_MS: u64 = 365 * 24 * 3_600_000;
@@ -247,4 +247,100 @@ fn answer_of_both(group: &mut Group, now: Ticks, sent: Vec<Envelope>, clock: u64
 /// The newest stamp, in milliseconds.
 fn stamped_ms(group: &Group) -> u64 {
     LogTime(group.raft.last_stamp()).millis()
+}
+
+/// A move of the third replica to a fourth node, at a leader that only `answering` follow.
+struct Moving {
+    group: Group,
+    answering: Vec<u64>,
+    order: Reshape,
+}
+
+impl Moving {
+    fn new(dir: &std::path::Path, answering: &[u64]) -> Self {
+        let mut group = group(dir);
+        group.raft.election_timeout(Ticks(2));
+        let (add, remove) = (Some(replica(4)), Some(replica(3).id));
+        let order = Reshape { term: Term(1), map_epoch: 5, add, remove, cancelled: false };
+        Self { group, answering: answering.to_vec(), order }
+    }
+
+    /// Where the move stands after as many steps as it can take.
+    fn drive(&mut self, order: Reshape) -> Reshaped {
+        let (group, now, mut stage) = (&mut self.group, Ticks(2), Reshaped::Late);
+        for _ in 0..20 {
+            let sent = end_iteration(group, now).into_iter();
+            for envelope in sent.filter(|it| self.answering.contains(&it.to.node.0)) {
+                agree(envelope, NOW_MS).into_iter().for_each(|it| group.raft.step(now, it));
+            }
+            stage = order.step(&mut group.raft, &mut group.map_epoch, now);
+        }
+        stage
+    }
+
+    fn members(&self) -> String {
+        self.group.shard.members().to_string()
+    }
+}
+
+#[test]
+fn a_move_that_is_made_cannot_be_cancelled() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut it = Moving::new(dir.path(), &[2, 4]);
+    assert_eq!(it.drive(it.order), Reshaped::Done);
+    assert_eq!(it.drive(Reshape { map_epoch: 6, cancelled: true, ..it.order }), Reshaped::Done);
+    assert_eq!(it.members(), "voters=r1,r2,r4");
+}
+
+#[test]
+fn a_late_request_does_not_make_a_cancelled_move() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut it = Moving::new(dir.path(), &[2, 3]);
+    assert_eq!(it.drive(it.order), Reshaped::Copying);
+    assert_eq!(it.members(), "voters=r1,r2,r3 learners=r4");
+    assert_eq!(it.drive(Reshape { map_epoch: 6, cancelled: true, ..it.order }), Reshaped::Undone);
+    it.answering.push(4);
+    assert_eq!(it.drive(it.order), Reshaped::Late);
+    // A new leader has seen no map, and knows the request by its term.
+    it.group.map_epoch = 0;
+    assert_eq!(it.drive(Reshape { term: Term(0), ..it.order }), Reshaped::Late);
+    assert_eq!(it.members(), "voters=r1,r2,r3");
+}
+
+#[test]
+fn a_voter_that_the_majority_needs_is_not_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut it = Moving::new(dir.path(), &[3]);
+    assert_eq!(it.drive(Reshape { add: None, ..it.order }), Reshaped::Blocked);
+    assert_eq!(it.members(), "voters=r1,r2,r3");
+}
+
+#[test]
+fn a_new_voter_answers_no_read_before_it_has_applied_what_was_committed() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (mut it, now) = (Moving::new(dirs[0].path(), &[2]), Ticks(2));
+    let reader = group(dirs[1].path()).shard.reader.clone();
+    let header = reader.header();
+    let restored = quorate_raft::Restored {
+        membership: Default::default(),
+        ..restore(&header, None).unwrap()
+    };
+    let raft = Raft::new(Config::default(), GROUP, replica(4), 1, restored, now).unwrap();
+    let mut new =
+        Group::new(raft, Arc::new(Shard::new(GROUP, replica(4), header.range, 1, reader)));
+    assert!(new.shard.leadership().is_outside);
+    for _ in 0..20 {
+        for envelope in end_iteration(&mut it.group, now) {
+            match envelope.to == replica(4) {
+                true => new.raft.step(now, envelope),
+                false => agree(envelope, NOW_MS)
+                    .into_iter()
+                    .for_each(|reply| it.group.raft.step(now, reply)),
+            }
+        }
+        end_iteration(&mut new, now).into_iter().for_each(|reply| it.group.raft.step(now, reply));
+        it.order.step(&mut it.group.raft, &mut it.group.map_epoch, now);
+    }
+    assert!(!new.shard.leadership().is_outside);
+    assert_eq!((new.shard.gate.applied(), new.shard.reads_from()), (Index(0), Index(2)));
 }

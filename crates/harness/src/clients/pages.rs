@@ -7,8 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_checker::{Answer, Level, Part, Row, Scan};
 use quorate_client::Client;
+use quorate_proto::hash::key_hash;
 use quorate_proto::v1::kv_client::KvClient;
-use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, ScanRequest, ScanResponse, ScanRow};
+use quorate_proto::v1::{
+    ClusterMap, Failure, ReadLevel, ReadOptions, ScanRequest, ScanResponse, ScanRow,
+};
 use rand::seq::IndexedRandom;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
@@ -52,13 +55,14 @@ impl Pages {
             }
             Err(_) => return End::Fail("no answer in time".into()),
         };
-        // What the first request of a client would do.
-        if client.known_map().is_none()
-            && let Err(error) = client.locate(scan.prefix.clone()).await
-        {
-            return End::Fail(error.to_string());
-        }
-        answer(client, &messages).map_or_else(End::Wrong, End::Ok)
+        let receipts = || messages.iter().flat_map(|message| &message.receipts);
+        let fits = |map: &ClusterMap| receipts().all(|receipt| map.shard(receipt.shard).is_some());
+        let map = match client.known_map().filter(fits) {
+            Some(map) => Some(map),
+            None => client.map().await.ok().filter(fits),
+        };
+        let Some(map) = map else { return End::Fail("no map has its shards any more".into()) };
+        answer(&map, &messages).map_or_else(End::Wrong, End::Ok)
     }
 }
 
@@ -95,8 +99,7 @@ async fn receive(
     }
 }
 
-fn answer(client: &Client, messages: &[ScanResponse]) -> Read<Answer> {
-    let map = client.known_map().ok_or("the client has no map")?;
+fn answer(map: &ClusterMap, messages: &[ScanResponse]) -> Read<Answer> {
     let last = messages.last().ok_or("a page has a message")?;
     let more = !last.next_page_token.is_empty();
     let parts = last.receipts.iter().map(|of_shard| {
@@ -104,9 +107,10 @@ fn answer(client: &Client, messages: &[ScanResponse]) -> Read<Answer> {
     });
     let mut parts: BTreeMap<u64, Part> = parts.collect();
     for sent in messages.iter().flat_map(|message| &message.rows) {
-        let (shard, row) = (map.shard_of(&sent.key).map_or(0, |shard| shard.id), row(sent)?);
-        let Some(part) = parts.get_mut(&shard) else {
-            return Err(format!("a page has {}, but no receipt of its shard {shard}", row.key));
+        let (hash, row) = (key_hash(&sent.key), row(sent)?);
+        let owns = |id: u64| map.shard(id).is_some_and(|it| (it.first..=it.last).contains(&hash));
+        let Some((_, part)) = parts.iter_mut().find(|(id, _)| owns(**id)) else {
+            return Err(format!("a page has {}, but no receipt of its shard", row.key));
         };
         part.rows.push(row);
     }

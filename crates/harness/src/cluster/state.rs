@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{
-    GetStatusRequest, GetStatusResponse, MapReplica, ReplicaRole, ReplicaStatus,
+    GetMapRequest, GetStatusRequest, GetStatusResponse, MapReplica, ReplicaRole, ReplicaStatus,
 };
 
 use super::{Cluster, TIMEOUT};
@@ -38,14 +38,24 @@ impl Cluster {
         answers.into_iter().flatten().collect()
     }
 
+    /// The groups in the newest map of these nodes.
+    async fn groups(&self, statuses: &BTreeMap<u64, GetStatusResponse>) -> Option<BTreeSet<u64>> {
+        let (id, _) = statuses.iter().max_by_key(|(_, status)| status.map_epoch)?;
+        let mut client = ClusterClient::new(self.node(*id).observed.get()?.clone());
+        let asked =
+            tokio::time::timeout(Duration::from_secs(2), client.get_map(GetMapRequest::default()));
+        let map = asked.await.ok()?.ok()?.into_inner().map?;
+        Some(map.groups().map(|(group, _)| group).collect())
+    }
+
     /// Waits until every running node is ready and every shard has a leader that is one of them.
     pub async fn wait_ready(&self) {
         let running = self.nodes.iter().filter(|node| node.process.is_some()).count();
         until_async("every shard has a leader, every node is ready", TIMEOUT, || async {
             let statuses = self.statuses().await;
             let ready = statuses.values().filter(|status| status.ready).count();
-            let led = leaders(&statuses).len();
-            (ready == running && led == self.options.shards as usize + 1).then_some(())
+            let (led, groups) = (leaders(&statuses), self.groups(&statuses).await?);
+            (ready == running && groups.iter().all(|group| led.contains_key(group))).then_some(())
         })
         .await;
     }
@@ -92,7 +102,7 @@ impl Cluster {
                 && replicas.iter().all(|replica| replica.digest_applied == first.digest_applied)
         };
         let settled =
-            by_shard.len() == self.options.shards as usize + 1 && by_shard.values().all(is_whole);
+            by_shard.keys().eq(&self.groups(&statuses).await?) && by_shard.values().all(is_whole);
         let differ = |(shard, replicas): (&u64, &Vec<&ReplicaStatus>)| {
             let differ = replicas.iter().any(|replica| replica.digest != replicas[0].digest);
             differ.then(|| format!("shard {shard}: replicas differ at one index: {replicas:?}"))

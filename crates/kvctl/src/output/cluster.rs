@@ -16,7 +16,7 @@ use crate::view::{META, NodeView, ShardView, Trouble, View, node_names};
 use crate::wire::{DiskLevel, DiskStatus, GetStatusResponse, NodePhase, ReplicaRole};
 use crate::wire::{ReplicaStatus, std_duration};
 
-const SHARDS: [Column; 10] = [
+const SHARDS: [Column; 11] = [
     Column("SHARD", Align::Right),
     Column("STATE", Align::Left),
     Column("LEADER", Align::Left),
@@ -27,6 +27,7 @@ const SHARDS: [Column; 10] = [
     Column("LAG", Align::Right),
     Column("KEYS", Align::Right),
     Column("BYTES", Align::Right),
+    Column("FROM HASH", Align::Left),
 ];
 
 const NODES: [Column; 12] = [
@@ -91,9 +92,19 @@ impl Output {
                 .iter()
                 .try_for_each(|shard| self.cells(&shard_cells(shard, Figures::Exact))),
             Format::Table => {
-                let mut table = Table::new(&SHARDS);
-                for shard in &view.shards {
-                    table.row(shard_tone(shard), shard_cells(shard, Figures::Rounded));
+                // Until a shard is split or merged, the ranges are even and in the order of the
+                // ids.
+                let map = view.map.as_ref().filter(|map| !map.lineage.is_empty());
+                let mut table = Table::new(&SHARDS[..SHARDS.len() - usize::from(map.is_none())]);
+                let first = |shard: &ShardView| Some(map?.shard(shard.id)?.first);
+                let mut shards = Vec::from_iter(&view.shards);
+                shards.sort_by_key(|shard| first(shard));
+                for shard in shards {
+                    let mut cells = shard_cells(shard, Figures::Rounded);
+                    cells.extend(
+                        map.map(|_| first(shard).map_or_else(unknown, |it| format!("{it:016x}"))),
+                    );
+                    table.row(shard_tone(shard), cells);
                 }
                 self.table(&table)
             }
@@ -211,6 +222,7 @@ fn state(shard: &ShardView) -> &'static str {
         Some(Trouble::NoQuorum { .. }) => "no quorum",
         Some(Trouble::Unseen) => "unseen",
         None if shard.diverged.is_some() => "diverged",
+        None if shard.moves => "moves",
         None if shard.under_replicated => "thin",
         None if !shard.ailing.is_empty() => "ailing",
         None => "serves",
@@ -235,7 +247,7 @@ fn node_cells(node: &NodeView, figures: Figures) -> Vec<String> {
     vec![
         name,
         address,
-        node_state(status).into(),
+        if node.leaves && status.ready { "leaving" } else { node_state(status) }.into(),
         total.leads.to_string(),
         total.replicas.to_string(),
         figures.count(total.keys),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Diverged, META, NodeView, ShardView, Trouble, View};
 use crate::duration;
-use crate::wire::NodePhase;
+use crate::wire::{MapNodeState, NodePhase};
 
 /// Maximum number of groups of shards that the sentence names; the rest is only counted.
 const GROUPS_NAMED_MAX: usize = 3;
@@ -100,6 +100,7 @@ impl View {
                 problems.push(format!("the replica of {} on n{node} {ailment}", shard.name()));
             }
         }
+        problems.extend(self.changes());
         let thin: Vec<u64> = self.under_replicated().map(|shard| shard.id).collect();
         if let Some(wanted) = self.map.as_ref().map(|map| map.replicas_wanted)
             && !thin.is_empty()
@@ -111,6 +112,20 @@ impl View {
             ));
         }
         problems
+    }
+
+    /// What the map says is under way.
+    fn changes(&self) -> Vec<String> {
+        let Some(map) = &self.map else { return Vec::new() };
+        let nodes = map.nodes.iter().filter_map(|node| match node.state() {
+            MapNodeState::Leaving => Some(format!("n{} is being decommissioned", node.id)),
+            MapNodeState::Vacant => Some(format!("n{} waits for an empty data directory", node.id)),
+            MapNodeState::Unspecified | MapNodeState::Removed => None,
+        });
+        let moves = map.moves.iter().map(|one| {
+            format!("{} moves ({}); `kvctl moves` shows how far", shards(&[one.shard]), one.why)
+        });
+        nodes.chain(moves).collect()
     }
 
     fn under_replicated(&self) -> impl Iterator<Item = &ShardView> {

@@ -287,8 +287,8 @@ async fn what_is_no_data_directory_is_refused_as_start_refuses_it() {
     };
     fs::write(&identity, whole.replace("node_id=1", "node_id=2")).unwrap();
     as_start(10, "IDENTITY is damaged: its checksum does not match");
-    fs::write(&identity, whole.replace("format=1", "format=2")).unwrap();
-    as_start(12, "has format 2, this version knows formats up to 1");
+    fs::write(&identity, whole.replace("format=1", "format=3")).unwrap();
+    as_start(12, "has format 3, this version knows formats up to 2");
     fs::remove_file(&identity).unwrap();
     as_start(10, "holds data but no file IDENTITY");
     fs::write(&identity, whole).unwrap();

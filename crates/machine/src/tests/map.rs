@@ -7,8 +7,8 @@ use quorate_proto::{
     hash::even_range,
     raft::v1::{ChangeMap, Command, command::Action},
     v1::{
-        ClusterMap, MapChange, MapNode, MapNodeState, MapReplica, MapReplicaRole, MapShard,
-        MapShardState, ShardLineage, map_change::Change,
+        ClusterMap, MapChange, MapMove, MapNode, MapNodeState, MapReplica, MapReplicaRole,
+        MapShard, MapShardState, ShardLineage, map_change::Change,
     },
 };
 use quorate_raft::{GroupId, NodeId};
@@ -45,6 +45,9 @@ fn first_map() -> ClusterMap {
         MapShard { id: i + 1, first, last, epoch: 1, replicas, ..MapShard::default() }
     });
     ClusterMap {
+        moves: Vec::new(),
+        policy: None,
+        events: Vec::new(),
         cluster_id: Bytes::from_static(&[7; 16]),
         cluster_name: "test".to_owned(),
         history: Bytes::from_static(&[8; 16]),
@@ -57,6 +60,7 @@ fn first_map() -> ClusterMap {
         cluster_version: 1,
         replicas_wanted: 3,
         lineage: Vec::new(),
+        reshardings: Vec::new(),
     }
 }
 
@@ -159,6 +163,9 @@ fn a_change_writes_only_the_rows_that_differ() {
 #[test]
 fn the_bytes_of_a_map_are_fixed() {
     let map = ClusterMap {
+        moves: Vec::new(),
+        policy: None,
+        events: Vec::new(),
         cluster_id: Bytes::from_static(&[7; 16]),
         cluster_name: "c".to_owned(),
         history: Bytes::from_static(&[8; 16]),
@@ -185,6 +192,7 @@ fn the_bytes_of_a_map_are_fixed() {
         cluster_version: 1,
         replicas_wanted: 1,
         lineage: Vec::new(),
+        reshardings: Vec::new(),
     };
     // Cluster id, name, history, epoch; replicas of the meta group, next ids, version, replicas.
     let head = format!("0a10{} 120163 1a10{} 2001", "07".repeat(16), "08".repeat(16));
@@ -481,4 +489,33 @@ proptest! {
         }
         prop_assert_eq!(meta.machine.map().unwrap().as_ref(), &map);
     }
+}
+
+#[test]
+fn only_the_end_of_its_move_takes_a_replica_out_of_the_map() {
+    let (mut meta, first) = (Meta::new(), ClusterMap { cluster_version: 3, ..first_map() });
+    meta.change(0, &first);
+    let mut change = |edit: fn(&mut ClusterMap)| {
+        let old = meta.machine.map().unwrap().clone();
+        let mut new = next_map(&old);
+        edit(&mut new);
+        let change =
+            ChangeMap { expected_epoch: old.epoch, map: None, changes: old.changes_to(&new) };
+        let command = Command { feature_level: 3, ..command(Action::ChangeMap(change)) };
+        meta.machine.apply_entry(&entry(new.epoch, START_MS, &command), &mut meta.rows).unwrap();
+        let now = meta.machine.map().unwrap();
+        let loaded = StateMachine::load_meta(crate::meta::rows_of(now).into_iter().map(Ok));
+        assert_eq!(loaded.unwrap(), meta.machine);
+        **now == new
+    };
+    let end = |map: &mut ClusterMap| {
+        map.moves.clear();
+        map.shards[0].replicas.remove(0);
+        map.note("it has moved".to_owned());
+    };
+    assert!(!change(end));
+    assert!(change(|map| {
+        map.moves.push(MapMove { shard: 1, remove_replica_id: 4, ..MapMove::default() });
+    }));
+    assert!(change(end));
 }

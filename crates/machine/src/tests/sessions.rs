@@ -6,14 +6,14 @@ use crate::{Done, Full, LogTime, ReadValue, Refusal, WriteAnswer, sessions::Sess
 const LIMITS: SessionLimits = SessionLimits::LEVEL_1;
 const TTL_MS: u64 = LIMITS.ttl_ms;
 
-fn refusal(answer: WriteAnswer) -> Refusal {
+pub(super) fn refusal(answer: WriteAnswer) -> Refusal {
     match answer {
         WriteAnswer::Refused(refusal) => refusal,
         other => panic!("not refused: {other:?}"),
     }
 }
 
-fn done(answer: WriteAnswer) -> Done {
+pub(super) fn done(answer: WriteAnswer) -> Done {
     match answer {
         WriteAnswer::Done(done) => done,
         other => panic!("not decided: {other:?}"),
@@ -24,7 +24,7 @@ fn number(answer: WriteAnswer) -> i64 {
     done(answer).results[0].number.unwrap()
 }
 
-fn add_in(sequence: u64, answered_below: u64) -> quorate_proto::raft::v1::Command {
+pub(super) fn add_in(sequence: u64, answered_below: u64) -> quorate_proto::raft::v1::Command {
     within(write(vec![add("n", 1)]), session(0), sequence, answered_below)
 }
 

@@ -224,11 +224,11 @@ fn a_feature_of_a_newer_version_stops_the_replica() {
     for command in [
         Command { version: 2, ..plain.clone() },
         Command { version: 0, ..plain.clone() },
-        Command { feature_level: 3, ..plain.clone() },
+        Command { feature_level: 4, ..plain.clone() },
         Command { feature_level: 0, ..plain.clone() },
         Command { action: None, ..plain.clone() },
-        // At level 3, so that no replica carries it out as if there were no principal.
-        Command { feature_level: 3, principal: Bytes::from_static(&[1; 16]), ..plain.clone() },
+        // At level 4, so that no replica carries it out as if there were no principal.
+        Command { feature_level: 4, principal: Bytes::from_static(&[1; 16]), ..plain.clone() },
         write(vec![unknown_kind]),
         write(vec![unknown_condition]),
     ] {

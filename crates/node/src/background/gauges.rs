@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use quorate_engine::clock::Clock;
 use quorate_engine::clock_offset::ClockOffsets;
+use quorate_proto::map::voters;
+use quorate_proto::v1::ClusterMap;
 use quorate_service::shared::Shared;
 use quorate_transport::{PeerService, Transport};
 
@@ -27,6 +29,7 @@ pub async fn keep(
         interval.tick().await;
         groups(&shared, &metrics.node).await;
         peers(&metrics, &transport);
+        shared.map.get().iter().for_each(|map| shape(&metrics, map.proto()));
         let unproven = &metrics.node.peer_calls_unproven;
         unproven.inc_by(service.unproven().saturating_sub(unproven.get()));
         clock_offsets(&metrics, &shared.clocks);
@@ -62,6 +65,14 @@ async fn groups(shared: &Shared, metrics: &NodeMetrics) {
     }
     metrics.apply_lag_entries.set(apply_lag as i64);
     metrics.replication_lag_entries.set(replication_lag as i64);
+}
+
+fn shape(metrics: &Metrics, map: &ClusterMap) {
+    metrics.node.moves.set(map.moves.len() as i64);
+    let counts = map.shards.iter().map(|shard| voters(&shard.replicas).count());
+    let thin = counts.filter(|count| *count < map.replicas_wanted as usize).count();
+    metrics.node.shards_under_replicated.set(thin as i64);
+    map.nodes.iter().filter(|node| node.is_gone()).for_each(|node| metrics.forget_peer(node.id));
 }
 
 fn peers(metrics: &Metrics, transport: &Transport) {

@@ -26,7 +26,7 @@ pub fn notice(config: &Config, map: &ClusterMap) -> Option<String> {
         let here = address.to_string();
         let id = id.0;
         let known = match map.nodes.iter().find(|node| node.id == id) {
-            Some(node) if node.peer_address == here => continue,
+            Some(node) if node.is_gone() || node.peer_address == here => continue,
             Some(node) => {
                 let known = &node.peer_address;
                 format!(

@@ -17,11 +17,12 @@
 //!                        │  ▲                                                               │
 //!                        │  └── a peer is silent or has another plan: log it every 2 s      ▼
 //!                        ├── a formed peer recorded my incarnation ──▶ persist its list ─▶ start
-//!                        └── a formed peer did not ──▶ exit 10
+//!                        └── a formed peer did not ──▶ join if the place is vacant, else exit 10
 //! ```
 
 mod ask;
 mod decide;
+mod join;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_config::Config;
+use quorate_proto::v1::ClusterMap;
 use quorate_raft::NodeId;
 use quorate_transport::ProofKey;
 use tokio::time::Instant;
@@ -42,6 +44,9 @@ pub use decide::{Answer, Decision, Waiting, decide};
 
 /// Interval at which a waiting node logs the peers that it waits for.
 const SAY_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which a node reports that its storage did not open.
+const FAILED_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Pause between two rounds of questions; up to half of it is added at random.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -185,10 +190,61 @@ impl From<BootstrapError> for Fatal {
     }
 }
 
-/// Becomes a member: immediately when this directory already is one, otherwise as soon as the peers
-/// allow it. The caller serves [`AskAnswers`] on the peer address before it calls this, otherwise
-/// the peers wait for this node forever. `say` receives sentences for the log: the peers that the
-/// node waits for, and warnings.
+/// Becomes a member, by founding the cluster ([`run`]) or by joining it. Returns the agreement of
+/// the founders, and the map of a node that has just joined.
+///
+/// # Errors
+/// [`BootstrapError`]; a retry does not help.
+pub async fn enter(
+    config: &Config,
+    identity: &Arc<Identity>,
+    plan: &Plan,
+    key: &ProofKey,
+    mut say: impl FnMut(&str),
+) -> Result<(Formed, Option<ClusterMap>), BootstrapError> {
+    let mut joiner = join::Joiner::new(config, identity, key);
+    if config.join.is_empty() || identity.formed().is_some() {
+        match run(identity, plan, key, &mut say).await {
+            Err(BootstrapError::Refused(_)) if joiner.is_expected().await => {}
+            formed => return Ok((formed?, None)),
+        }
+    }
+    let mut said_at = Instant::now();
+    loop {
+        match joiner.knock().await {
+            join::Verdict::Member(formed, map) => {
+                identity.set_joined(formed.clone(), map.epoch)?;
+                return Ok((formed, Some(*map)));
+            }
+            join::Verdict::Refused(sentence) => return Err(BootstrapError::Refused(sentence)),
+            join::Verdict::Wait(why) if said_at.elapsed() >= SAY_INTERVAL => {
+                said_at = Instant::now();
+                say(&format!("waiting to join the cluster: {why}"));
+            }
+            join::Verdict::Wait(_) => {}
+        }
+        tokio::time::sleep(ROUND_INTERVAL).await;
+    }
+}
+
+/// Waits, after the storage did not open, until the cluster needs nothing of this directory. That
+/// takes a majority of every group without it, so nodes that all fail keep all that they have.
+pub async fn until_released(config: &Config, identity: &Identity, key: &ProofKey) {
+    let mut joiner = join::Joiner::new(config, identity, key);
+    let mut said = String::new();
+    while let Err(why) = joiner.report_failure(identity).await {
+        if why != said {
+            tracing::warn!(why, "storage: not yet set aside");
+            said = why;
+        }
+        tokio::time::sleep(FAILED_INTERVAL).await;
+    }
+}
+
+/// Becomes a founder: immediately when this directory already is one, otherwise as soon as the
+/// peers allow it. The caller serves [`AskAnswers`] on the peer address before it calls this,
+/// otherwise the peers wait for this node forever. `say` receives sentences for the log: the peers
+/// that the node waits for, and warnings.
 ///
 /// Dropping the future stops the questions; it leaves no intermediate state.
 ///

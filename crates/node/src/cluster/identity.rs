@@ -34,10 +34,10 @@ pub const IDENTITY_FILE: &str = "IDENTITY";
 /// The name of the lock file in the data directory.
 pub const LOCK_FILE: &str = "LOCK";
 /// The newest format of the data directory that this version reads and writes.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
 
 /// Names in the directory that only a node with an identity creates.
-const DATA_NAMES: [&str; 5] = ["sled", "log", "MARK", "snapshots", "aside"];
+const DATA_NAMES: [&str; 4] = ["sled", "log", "MARK", "snapshots"];
 const README_FILE: &str = "README";
 const README_TEXT: &str = include_str!("identity/README.txt");
 
@@ -348,6 +348,7 @@ impl Identity {
                 boot_counter: 1,
                 storage_created: false,
                 formed: None,
+                joined_epoch: 0,
             },
         };
         replace(dir.path(), README_FILE, README_TEXT.as_bytes())?;
@@ -408,6 +409,21 @@ impl Identity {
         self.write(record)
     }
 
+    /// Records that this directory is a member since the map of this epoch at the latest.
+    ///
+    /// # Errors
+    /// [`IdentityError::Io`].
+    pub fn set_joined(&self, formed: Formed, joined_epoch: u64) -> Result<(), IdentityError> {
+        let _writing = self.writing.lock();
+        let record = Record { formed: Some(formed), joined_epoch, ..self.record.read().clone() };
+        self.write(record)
+    }
+
+    /// The epoch of the first map that this directory follows; 0 for that of a founder.
+    pub fn joined_epoch(&self) -> u64 {
+        self.record.read().joined_epoch
+    }
+
     /// Whether the storage was created here. If it was and is missing now, its votes are lost, and
     /// a new storage under the same replica ids could vote twice.
     pub fn storage_created(&self) -> bool {
@@ -426,6 +442,27 @@ impl Identity {
         let mut record = self.record.read().clone();
         record.storage_created = true;
         self.write(record)
+    }
+
+    /// Moves all data, and last the identity, to `aside/INCARNATION`, which is returned and never
+    /// deleted. The next start finds an empty directory.
+    ///
+    /// # Errors
+    /// [`IdentityError::Io`]; the next start then fails to open the storage, and tries again.
+    pub fn set_aside(&self) -> Result<PathBuf, IdentityError> {
+        let (dir, parent) = (self.dir.path(), self.dir.path().join("aside"));
+        let place = parent.join(self.incarnation.to_string());
+        fs::create_dir_all(&place).map_err(IdentityError::io("create", &place))?;
+        sync_dir(&parent)?;
+        for name in DATA_NAMES.into_iter().chain([IDENTITY_FILE]) {
+            let path = dir.join(name);
+            if path.exists() {
+                fs::rename(&path, place.join(name)).map_err(IdentityError::io("move", &path))?;
+                sync_dir(&place)?;
+                sync_dir(dir)?;
+            }
+        }
+        Ok(place)
     }
 
     /// Replaces the file, then the copy in memory. The caller holds `writing`.

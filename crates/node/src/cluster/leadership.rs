@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_engine::{Engine, Shards};
+use quorate_engine::{Engine, Shard};
 use quorate_proto::raft::v1::Departure;
 use quorate_proto::v1::NodePhase;
 use quorate_raft::{GroupId, NodeId, ProgressKind, Replica, ReplicaId, Status, Term};
@@ -17,7 +17,7 @@ use super::disk_race::DiskRace;
 use crate::peers::Peers;
 
 /// Interval of the checks for a slow disk and for replicas that do not serve.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval of the checks for preferred leaders.
 const PREFER_INTERVAL: Duration = Duration::from_secs(1);
 /// A preferred leader must have been connected for at least this long before it gets a leadership.
@@ -75,7 +75,7 @@ pub async fn keep(shared: Arc<Shared>, peers: Arc<Peers>) {
 /// replicas in turn, because it is unknown here which of those serve, but none of `departing`.
 async fn relieve(engine: &Engine, departing: impl Fn() -> BTreeSet<ReplicaId>, sent: &mut SentOff) {
     let shards = engine.shards().all();
-    let unserved = shards.values().filter(|s| s.leadership().is_leader && !s.serves());
+    let unserved = shards.values().filter(|s| !s.serves() && s.leadership().is_leader);
     let due: BTreeSet<GroupId> = unserved
         .map(|shard| shard.group)
         .filter(|group| sent.last(*group).is_none_or(|last| last.elapsed() >= RELIEVE_INTERVAL))
@@ -108,7 +108,11 @@ async fn prefer(shared: &Shared, peers: &Peers, sent: &mut SentOff, held: &mut H
         let since = connected.get(&node).map(|(_, since)| *since);
         since.filter(|since| since.elapsed() >= SETTLED_AFTER)
     };
-    if !leads_any(shared.engine.shards()) {
+    let elsewhere = |shard: &Arc<Shard>| {
+        shard.leadership().is_leader
+            && map.preferred_leader(shard.group).is_some_and(|leader| leader.node != shared.node)
+    };
+    if !shared.engine.shards().all().values().any(elsewhere) {
         return;
     }
     for (group, status) in shared.engine.status().await {
@@ -116,6 +120,10 @@ async fn prefer(shared: &Shared, peers: &Peers, sent: &mut SentOff, held: &mut H
         let serves = shared.engine.shards().get(group).is_some_and(|shard| shard.serves());
         if node == shared.node || !serves || !caught_up(&status, replica) || (shared.departs)(node)
         {
+            continue;
+        }
+        // A new leader would begin the snapshot of a move anew.
+        if map.proto().move_of(group.0).is_some() {
             continue;
         }
         if !held.as_before(group, status.term) || shared.transfers.keeps(group, status.term) {
@@ -142,10 +150,6 @@ impl Held {
     fn as_before(&mut self, group: GroupId, term: Term) -> bool {
         self.terms.insert(group, term) == Some(term)
     }
-}
-
-fn leads_any(shards: &Shards) -> bool {
-    shards.all().values().any(|shard| shard.leadership().is_leader)
 }
 
 /// Whether this replica leads, and the other one lacks at most entries in flight.
@@ -199,12 +203,13 @@ pub async fn drain(shared: &Shared, transport: &Transport) {
     info!(took = ?started.elapsed(), "drain: leaderships transferred");
 }
 
-/// The replicas on nodes that shut down too.
+/// The replicas that cannot take a leadership: without a vote, or on nodes that shut down too.
 fn departing(shared: &Shared) -> BTreeSet<ReplicaId> {
     let Some(map) = shared.map.get() else { return BTreeSet::new() };
     let of_shards = map.shards().iter().flat_map(|shard| &shard.replicas);
     let replicas = map.proto().meta_replicas.iter().chain(of_shards);
-    let departing = replicas.filter(|replica| (shared.departs)(NodeId(replica.node_id)));
+    let departing =
+        replicas.filter(|replica| !replica.is_voter() || (shared.departs)(NodeId(replica.node_id)));
     departing.map(|replica| ReplicaId(replica.replica_id)).collect()
 }
 

@@ -31,7 +31,7 @@ pub(super) fn level_of_all(
         }
         _ => 0,
     };
-    nodes.iter().map(level_of).min().unwrap_or(0)
+    nodes.iter().filter(|node| !node.is_gone()).map(level_of).min().unwrap_or(0)
 }
 
 /// The end of this process if the map has a cluster version that it does not know: what the others
@@ -99,7 +99,7 @@ mod tests {
         let end = newer_than_known(&map(FEATURE_LEVEL + 1)).expect("it is newer");
         assert_eq!(end.code(), 12);
         assert!(
-            end.to_string().starts_with("the cluster has version 3, and this program"),
+            end.to_string().starts_with("the cluster has version 4, and this program"),
             "{end}"
         );
     }

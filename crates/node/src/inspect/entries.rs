@@ -94,6 +94,7 @@ impl EntryLine {
         self.operation = Some(match &command.action {
             ActionBrief::Cancel => "cancel",
             ActionBrief::ChangeMap => "change_map",
+            ActionBrief::Seal => "seal",
             ActionBrief::Write(operations) => {
                 self.operations = operations.len() as u64;
                 self.conditional = operations.iter().any(|operation| operation.conditional);

@@ -3,7 +3,7 @@
 use quorate_engine::quarantine::guarded;
 use quorate_engine::{load_machine, restored};
 use quorate_machine::LogTime;
-use quorate_raft::{Entry, EntryKind, GroupId, Index, LogId, ReplicaId};
+use quorate_raft::{Entry, EntryKind, GroupId, Index, LogId, Membership, ReplicaId, Restored};
 use quorate_storage::{RecoveredGroup, ShardHeader, ShardReader, ShardStore, StorageError};
 
 use super::report::{Checkpoint, Group, GroupLog, Health, Problem, ProblemKind, Voter};
@@ -15,8 +15,28 @@ pub(super) struct GroupParts {
     pub(super) committed: Vec<Entry>,
     pub(super) state: Option<ShardReader>,
     pub(super) problems: Vec<Problem>,
+    pub(super) tip: Option<Tip>,
     /// The epoch of the map in the state of group 0.
     pub(super) map_epoch: Option<u64>,
+}
+
+/// Where the log of a replica ends.
+#[derive(Clone, Debug)]
+pub(crate) struct Tip {
+    pub last: LogId,
+    /// The log time of that entry.
+    pub stamp: u64,
+    /// The members in force there.
+    pub members: Membership,
+}
+
+impl Tip {
+    fn of(Restored { entries, applied, stamp, membership, .. }: Restored) -> Option<Self> {
+        let (last, stamp) = entries.last().map_or((applied, stamp), |last| (last.id(), last.stamp));
+        let change = entries.iter().rfind(|entry| entry.kind == EntryKind::Membership);
+        let members = change.map_or(Ok(membership), |entry| Membership::decode(&entry.payload));
+        Some(Self { last, stamp, members: members.ok()? })
+    }
 }
 
 /// The parts of a group, as they were found.
@@ -39,6 +59,7 @@ impl Found {
             committed: Vec::new(),
             state: None,
             problems: Vec::new(),
+            tip: None,
             map_epoch: None,
         };
         let store = match store {
@@ -170,11 +191,14 @@ impl GroupParts {
             None => (None, RecoveredGroup::default()),
         };
         // Entries of another history are dropped even where the rest is not whole.
-        if let Some(header) = header
-            && let Err(error) = restored(header, &mut recovered)
-            && log_is_whole
-        {
-            self.note(&header.tree_name(), &error, (&error).into());
+        if let Some(header) = header {
+            match restored(header, &mut recovered) {
+                Ok(restored) => self.tip = Tip::of(restored),
+                Err(error) if log_is_whole => {
+                    self.note(&header.tree_name(), &error, (&error).into());
+                }
+                Err(_) => {}
+            }
         }
         let group = &mut self.group;
         group.replica_id = group.replica_id.or(replica.map(|replica| replica.0));

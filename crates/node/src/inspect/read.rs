@@ -15,9 +15,9 @@ use quorate_storage::{
 
 use super::copy::Source;
 use super::entries::EntryLine;
-use super::groups::{Found, GroupParts};
+use super::groups::{Found, GroupParts, Tip};
 use super::report::{Group, LogSummary, Member, Problem, ProblemKind, Report};
-use crate::cluster::{FORMAT, MAP_RECORD, Record};
+use crate::cluster::{MAP_RECORD, Record};
 use crate::exit::Fatal;
 use crate::peers::load_memories;
 
@@ -30,6 +30,8 @@ const SLED: &str = "sled";
 pub struct Inspection {
     /// What was found.
     pub report: Report,
+    /// The stored cluster map.
+    pub(crate) map: Option<ClusterMap>,
     groups: BTreeMap<u64, GroupParts>,
 }
 
@@ -86,6 +88,11 @@ impl Inspection {
         Ok(())
     }
 
+    /// Where the log of a shard's replica ends, if that can be read.
+    pub(crate) fn tip(&self, shard: u64) -> Option<Tip> {
+        self.groups.get(&shard)?.tip.clone()
+    }
+
     /// The shards of which there is a replica, or something of one.
     pub fn shards(&self) -> impl Iterator<Item = u64> + '_ {
         self.groups.keys().copied()
@@ -106,12 +113,12 @@ pub fn read(mut source: Source, place: &Path) -> Result<Inspection, Fatal> {
         report: of_identity(&source),
         groups: BTreeMap::new(),
     };
-    reading.read_all(&source.identity);
+    let map = reading.read_all(&source.identity);
     let Reading { mut report, groups, problems, .. } = reading;
     report.groups = groups.values().map(|parts| parts.group.clone()).collect::<Vec<Group>>();
     report.sound = problems.is_empty();
     report.problems = problems;
-    Ok(Inspection { report, groups })
+    Ok(Inspection { report, map, groups })
 }
 
 /// The report of a directory of which only the identity is known.
@@ -136,7 +143,7 @@ fn of_identity(source: &Source) -> Report {
         members,
         shards: formed.map(|formed| formed.shards),
         replicas: formed.map(|formed| formed.replicas),
-        formats: BTreeMap::from([("identity", FORMAT)]),
+        formats: BTreeMap::from([("identity", source.identity.format())]),
         log_store: None,
         log: None,
         map_epoch: None,
@@ -157,7 +164,7 @@ struct Reading<'a> {
 }
 
 impl Reading<'_> {
-    fn read_all(&mut self, identity: &Record) {
+    fn read_all(&mut self, identity: &Record) -> Option<ClusterMap> {
         let database = self.open_database(identity);
         let backend = self.backend();
         self.report.log_store = backend.map(LogBackend::name);
@@ -167,10 +174,9 @@ impl Reading<'_> {
             let used = formats().into_iter().filter(|(name, _)| has_files || *name != "log_file");
             self.report.formats.extend(used.map(|(name, number)| (name, u32::from(number))));
         }
-        if let Some(database) = &database {
-            self.read_node_records(database, identity);
-        }
-        self.read_groups(database.as_ref(), log);
+        let map = database.as_ref().and_then(|it| self.read_node_records(it, identity));
+        self.read_groups(database.as_ref(), log, &map.clone().unwrap_or_default());
+        map
     }
 
     fn note(&mut self, problem: Problem) {
@@ -284,7 +290,8 @@ impl Reading<'_> {
         Some(read)
     }
 
-    fn read_node_records(&mut self, database: &Database, identity: &Record) {
+    /// Returns the stored map.
+    fn read_node_records(&mut self, database: &Database, identity: &Record) -> Option<ClusterMap> {
         let tree = Some("node".to_owned());
         let sled = self.copy.join(SLED);
         let mut wrong: Vec<(ProblemKind, String)> = Vec::new();
@@ -314,7 +321,8 @@ impl Reading<'_> {
                 None
             }
         };
-        match map.map(|bytes| ClusterMap::decode(bytes.as_slice())) {
+        let map = map.map(|bytes| ClusterMap::decode(bytes.as_slice()));
+        match &map {
             None => {}
             Some(Ok(map)) => {
                 self.report.map_epoch = Some(map.epoch);
@@ -333,11 +341,19 @@ impl Reading<'_> {
             let problem = self.problem(&sled, kind, &what);
             self.note(Problem { tree: tree.clone(), ..problem });
         }
+        map?.ok()
     }
 
-    fn read_groups(&mut self, database: Option<&Database>, log: Option<LogReading>) {
+    fn read_groups(
+        &mut self,
+        database: Option<&Database>,
+        log: Option<LogReading>,
+        map: &ClusterMap,
+    ) {
         let log_is_whole = log.as_ref().is_some_and(|log| log.problems.is_empty());
         let mut recovered = log.map(|log| log.groups).unwrap_or_default();
+        // What is left of replicas that have ended is not missing anything.
+        recovered.retain(|(group, replica), _| !map.has_buried(group.0, replica.0));
         let budget = std::sync::Arc::new(DeltaBudget::with_cache(BUDGET_BYTES, BUDGET_BYTES));
         let stores = match database.map(|all| guarded(|| ShardStore::open_all(all, &budget))) {
             None => None,
@@ -358,6 +374,9 @@ impl Reading<'_> {
         let mut found: BTreeMap<GroupId, Found> = BTreeMap::new();
         for (id, store) in stores.unwrap_or_default() {
             let replica = store.as_ref().ok().map(|store| store.header().replica);
+            if replica.is_some_and(|replica| map.has_buried(id.0, replica.0)) {
+                continue;
+            }
             let key = match replica {
                 Some(replica) => Some((id, replica)),
                 None => recovered.keys().find(|(group, _)| *group == id).copied(),

@@ -56,6 +56,8 @@ pub struct Services {
     pub cluster: ClusterService,
     /// Messages of other nodes.
     pub peer: PeerService,
+    /// Their questions about the cluster's shape.
+    pub shape: quorate_shape::ShapeService,
     /// The state of the gRPC health service.
     pub health: tonic_health::server::HealthReporter,
 }
@@ -114,6 +116,7 @@ pub async fn serve_peers(
     let mut routes = Routes::builder();
     routes
         .add_service(InterceptedService::new(services.peer.into_server(), places::admit_proven()))
+        .add_service(InterceptedService::new(services.shape.into_server(), passed_on.clone()))
         .add_service(InterceptedService::new(kv(services.kv), passed_on.clone()))
         .add_service(InterceptedService::new(cluster(services.cluster), passed_on));
     let calls_max = config.max_calls_per_connection;

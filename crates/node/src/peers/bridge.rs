@@ -2,6 +2,7 @@
 //! the peers.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -10,11 +11,12 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_engine::clock::Clock;
 use quorate_engine::clock_offset::{self, ClockOffsets};
-use quorate_engine::{Engine, InstallError, Outbox, Shard, SnapshotOrder};
+use quorate_engine::{Engine, InstallError, MapCell, Outbox, Shard, SnapshotOrder};
 use quorate_proto::v1::{NodePhase, PeerStatus};
 use quorate_raft::{Envelope, GroupId, Message, NodeId, ReplicaId};
 use quorate_service::health::PeerSource;
 use quorate_service::shared::{Lifecycle, duration};
+use quorate_shape::Sighting;
 use quorate_storage::{Disk, DiskLevel, Installer, SnapshotSource as StoredSnapshot};
 use quorate_transport::{
     Inbound, Lane, PeerHello, SnapshotHeader, SnapshotSink, SnapshotSource, Transport,
@@ -22,6 +24,7 @@ use quorate_transport::{
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, error, info, warn};
 
+use super::pace::Pace;
 use crate::metrics::Metrics;
 
 /// The outbox of the engine. The transport is started after the engine and attached then; messages
@@ -110,6 +113,12 @@ pub struct Incoming {
     pub clocks: Arc<ClockOffsets>,
     /// The phase of this node.
     pub life: Arc<Lifecycle>,
+    /// The newest map.
+    pub map: MapCell,
+    /// Where a newer one was seen.
+    pub sighting: Arc<Sighting>,
+    /// The rate of the snapshots of new replicas.
+    pub pace: Arc<Pace>,
 }
 
 impl Inbound for Incoming {
@@ -166,6 +175,13 @@ impl Inbound for Incoming {
         self.engine.peer_refused(node);
     }
 
+    fn map_seen(&self, epoch: u64, address: &str) {
+        if epoch > self.map.epoch() {
+            self.sighting.note(address);
+            self.map.heard_of(epoch);
+        }
+    }
+
     fn begin_snapshot(
         &self,
         from: NodeId,
@@ -180,7 +196,9 @@ impl Inbound for Incoming {
         info!(shard = group.0, peer = from.0, last = %header.meta.last, "snapshot: receiving");
         let installer = self.engine.begin_install(group, header.meta.clone());
         let waiting = Some(installer);
-        Ok(Box::new(Receiving { engine: self.engine.clone(), header, waiting, installer: None }))
+        shard.stats.received_bytes.store(0, Ordering::Relaxed);
+        let (engine, pace) = (self.engine.clone(), self.pace.clone());
+        Ok(Box::new(Receiving { engine, pace, header, waiting, installer: None }))
     }
 }
 
@@ -190,6 +208,7 @@ type WaitingInstaller = oneshot::Receiver<Result<Installer, InstallError>>;
 /// accepts it.
 struct Receiving {
     engine: Arc<Engine>,
+    pace: Arc<Pace>,
     header: SnapshotHeader,
     waiting: Option<WaitingInstaller>,
     installer: Option<Installer>,
@@ -208,6 +227,14 @@ impl Receiving {
 
 impl SnapshotSink for Receiving {
     fn write(&mut self, chunk: Bytes) -> Result<(), String> {
+        let shard = self.engine.shards().get(self.header.group);
+        let shard =
+            shard.filter(|it| it.replica == self.header.to).ok_or("the replica has ended")?;
+        shard.stats.received_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        // A voter that is behind is needed as soon as can be.
+        if shard.leadership().is_outside {
+            std::thread::sleep(self.pace.after(chunk.len(), Instant::now()));
+        }
         let written = self.installer()?.write(&chunk);
         written.map_err(|error| {
             if error.is_fatal() {
@@ -326,6 +353,9 @@ mod tests {
 
     fn incoming(node: &Node) -> Incoming {
         Incoming {
+            map: MapCell::default(),
+            sighting: Arc::default(),
+            pace: Arc::new(Pace::new(1 << 20)),
             engine: node.engine.clone(),
             peers: Arc::default(),
             disk: Arc::default(),

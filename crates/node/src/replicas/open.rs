@@ -8,27 +8,29 @@ use quorate_engine::scrub::LastRun;
 use quorate_engine::{Shard, create_replicas, replica_init};
 use quorate_machine::voters_of;
 use quorate_placement::meta_replicas;
-use quorate_raft::GroupId;
+use quorate_raft::{GroupId, ReplicaId};
 use quorate_service::shared::Shared;
+use quorate_shape::{Holdings, META};
 use quorate_storage::{Database, HashRange, RecoveredGroup, ReplicaKey, ShardStore};
 use tracing::error;
 
-use crate::cluster::{Formed, META};
+use crate::cluster::Formed;
 use crate::exit::Fatal;
 
 /// Opens the stored replicas, and creates group 0 on a founder's first start. Returns the replicas
-/// that wait for a scrub, and adds the unusable ones to `damaged`.
+/// that wait for a scrub, and notes the unusable ones with those of `damaged`. `founded` is `None`
+/// for a directory that joined later.
 ///
 /// # Errors
 /// A failed write.
 pub(crate) fn open_replicas(
     shared: &Shared,
     sled: &Database,
-    formed: &Formed,
+    founded: Option<&Formed>,
     stores: Vec<ShardStore>,
     mut recovered: BTreeMap<ReplicaKey, RecoveredGroup>,
     last_run: LastRun,
-    damaged: &mut BTreeSet<GroupId>,
+    mut damaged: BTreeSet<GroupId>,
 ) -> Result<Vec<Arc<Shard>>, Fatal> {
     let scrub_first = last_run == LastRun::MayHaveLost;
     let mut waiting = Vec::new();
@@ -52,7 +54,15 @@ pub(crate) fn open_replicas(
         }
     }
     has_meta |= damaged.contains(&META);
-    let founders = formed.members.keys().map(|node| node.0);
+    let map = shared.map.get();
+    let with_id = |group: GroupId| {
+        let mut all = map.iter().flat_map(|map| map.proto().replicas_of(group.0));
+        let mine = all.find(|replica| replica.node_id == shared.node.0 && !replica.is_lost());
+        // One that the map does not have counts as buried by it.
+        (group, ReplicaId(mine.map_or(0, |replica| replica.replica_id)))
+    };
+    *shared.damaged.lock() = damaged.into_iter().map(with_id).collect();
+    let founders = founded.iter().flat_map(|formed| formed.members.keys()).map(|node| node.0);
     let replicas = voters_of(&meta_replicas(founders));
     let wanted = replica_init(META, &replicas, shared.node, HashRange::ALL, 1);
     // A map shows that this is not the first start: group 0 is then not created again.
@@ -61,4 +71,12 @@ pub(crate) fn open_replicas(
             .map_err(|error| Fatal::from(&error))?;
     }
     Ok(waiting)
+}
+
+/// What creates and deletes replicas from then on.
+pub(crate) fn holdings(shared: &Arc<Shared>, sled: &Database, formed: &Formed) -> Holdings {
+    let replicas = formed.members.len().min(formed.replicas as usize);
+    let of_meta = meta_replicas(formed.members.keys().map(|node| node.0)).len();
+    let next_replica_id = of_meta + replicas * formed.shards as usize + 1;
+    Holdings::new(shared.clone(), sled.clone(), replicas, next_replica_id as u64)
 }

@@ -15,12 +15,12 @@ use quorate_proto::v1::ClusterMap;
 use quorate_raft::GroupId;
 use quorate_storage::{
     Database, DatabaseOptions, DeltaBudget, FatalHook, LogBackend, NodeRecords, RecordLog,
-    RecoveredGroup, ReplicaKey, ShardStore, StorageError, log_backend,
+    RecoveredGroup, Remains, ReplicaKey, ShardStore, StorageError, log_backend,
 };
 use quorate_transport::Memories;
 use tracing::{error, info};
 
-use crate::cluster::{Formed, Identity, MAP_RECORD, newer_than_known};
+use crate::cluster::{Dismissal, Formed, Identity, MAP_RECORD, newer_than_known};
 use crate::exit::{Fatal, end_for_storage};
 use crate::peers::load_memories;
 use crate::replicas::promises;
@@ -154,6 +154,28 @@ fn open_all(config: &Config, identity: &Identity, formed: &Formed) -> Result<Sto
     if let Some(newer) = map.as_ref().and_then(newer_than_known) {
         return Err(OpenFailed::Ends(newer));
     }
+    if let Some(dismissal) = map.as_ref().and_then(|map| Dismissal::of(identity, map)) {
+        return Err(OpenFailed::Ends(dismissal.into()));
+    }
+    let has_grown = identity.joined_epoch() > 0 || formed.members.len() == 1;
+    let members = map.iter().flat_map(|map| &map.nodes).filter(|node| !node.is_gone());
+    if has_grown
+        && members.count() > 1
+        && config.initial_cluster.len() == 1
+        && config.join.is_empty()
+    {
+        return Err(OpenFailed::Ends(Fatal::Identity(
+            "this node is one of several, but with these flags it would found a second cluster if \
+             it lost its disk; give --join with the peer addresses of some others"
+                .to_owned(),
+        )));
+    }
+    // What is left of a replica that has ended must not run again: its log may lack its vote.
+    let is_buried =
+        |(group, id): ReplicaKey| map.as_ref().is_some_and(|map| map.has_buried(group.0, id.0));
+    for ((group, replica), _) in recovered.extract_if(.., |key, _| is_buried(*key)) {
+        log.forget(group, replica);
+    }
     let promise = if config.lease_reads { config.election_min } else { Duration::ZERO };
     let promised = promises::longest(promise, &records)?;
     let memories = load_memories(&records)?.map_err(OpenFailed::Stays)?;
@@ -162,6 +184,10 @@ fn open_all(config: &Config, identity: &Identity, formed: &Formed) -> Result<Sto
     let (mut stores, mut damaged) = (Vec::new(), BTreeSet::new());
     for (group, store) in ShardStore::open_all(&sled, &budget)? {
         match store {
+            Ok(store) if is_buried((group, store.header().replica)) => {
+                drop(store);
+                Remains::set_aside(&sled, group)?;
+            }
             Ok(store) => stores.push(store),
             // Only this replica is lost; its peers serve the shard.
             Err(error) => {

@@ -230,6 +230,14 @@ mod tests {
             let Ok(after) = before.changed(&change) else { return Ok(()) };
             let last = if after.is_joint() { after.left() } else { after.clone() };
             prop_assert!(!last.is_joint() && last.incoming() == after.incoming());
+            // The same change, made for each replica by itself.
+            for id in (1..7).map(ReplicaId) {
+                let added = change.add.contains(&replica(id.0));
+                let member = (before.contains(id) || added) && !change.remove.contains(&id);
+                let votes = before.is_voter(id) || change.promote.contains(&id);
+                let votes = member && votes && !change.demote.contains(&id);
+                prop_assert_eq!((last.contains(id), last.is_voter(id)), (member, votes));
+            }
             let decided = |members: &Membership, yes: &dyn Fn(ReplicaId) -> bool| {
                 reached(members, |voter| u64::from(yes(voter))) == 1
             };

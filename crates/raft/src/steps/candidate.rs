@@ -79,6 +79,12 @@ impl Raft {
             && self.persistence.hard_state_durable()
             && ballot.votes.insert(self.me.id, true).is_none()
         {
+            // Slow writes are forgotten only over many quick ones, and a group without a leader has
+            // few: each split vote would cost it up to six ordinary timeouts.
+            let write = self.persistence.last_write_time();
+            if write <= self.config.heartbeat {
+                self.shorten_timeout(write);
+            }
             self.count_votes();
         }
     }

@@ -1,5 +1,7 @@
 //! Changes of the members at the leader (Raft paper §6, thesis §4).
 
+use quorate_bugs::Bug;
+
 use crate::error::ChangeError;
 use crate::membership::{Membership, MembershipChange};
 use crate::output::Event;
@@ -27,7 +29,8 @@ impl Raft {
         }
         let (members, index) = (self.members.current(), self.members.index());
         let leaves = members.is_joint() && *change == MembershipChange::default();
-        if index > self.commit || members.is_joint() && !leaves {
+        let is_open = index > self.commit && !self.config.bugs.is(Bug::ChangesTwiceAtOnce);
+        if is_open || members.is_joint() && !leaves {
             return Err(ChangeError::Unfinished { index });
         }
         let next = if leaves { members.left() } else { members.changed(change)? };

@@ -110,6 +110,17 @@ impl Raft {
                 leader.progress.get(&voter).map_or(0, |progress| progress.matched.0)
             }
         }));
+        for (bug, is_member) in [(Bug::CountsLearner, true), (Bug::CountsRemoved, false)] {
+            let others = leader.progress.iter().filter(|(id, _)| !members.is_voter(**id));
+            let mut others = others.filter(|(id, _)| members.contains(**id) == is_member);
+            if self
+                .config
+                .bugs
+                .when(bug, || durable > index && others.any(|(_, it)| it.matched >= durable))
+            {
+                index = durable;
+            }
+        }
         if durable > index && self.config.bugs.is(Bug::CommitsAlone) {
             index = durable;
         }

@@ -7,7 +7,7 @@ use crate::message::Message;
 use crate::quorum::{Tally, tally};
 use crate::raft::Raft;
 use crate::role::{Ballot, Role};
-use crate::types::{LogId, Replica, Term};
+use crate::types::{LogId, Replica, Term, Ticks};
 
 impl Raft {
     /// Asks all voters. The leader is forgotten, so that other replicas that miss it too get our
@@ -37,6 +37,16 @@ impl Raft {
         {
             ballot.votes.entry(from.id).or_insert(granted);
             self.count_pre_votes();
+        }
+    }
+
+    /// Takes over the higher term of a voter that has refused. The question was wrong, and not the
+    /// time for it: it is asked again within an ordinary timeout, however long elections take here.
+    pub(crate) fn adopt_term_of_refusal(&mut self, term: Term) {
+        let asked = matches!(self.role, Role::PreCandidate(_));
+        self.become_follower(term, None);
+        if asked {
+            self.shorten_timeout(Ticks(0));
         }
     }
 

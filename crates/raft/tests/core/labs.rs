@@ -13,7 +13,7 @@ use crate::sim::world::World;
 const PATIENCE: u64 = 1_000;
 
 /// An unreliable network: a tenth of the messages is lost, and others come late.
-const UNRELIABLE: Weather = Weather { loss: 100, delay: 3, ..Weather::FINE };
+const UNRELIABLE: Weather = Weather { loss: 100, delay: 3, overtaking: true, ..Weather::FAIR };
 /// The same with messages that come up to four seconds late.
 const REORDERING: Weather = Weather { stray: 600, ..UNRELIABLE };
 
@@ -42,13 +42,8 @@ impl Lab {
     fn connect(&mut self, servers: &[usize]) {
         self.connected = (0..self.servers()).map(|server| servers.contains(&server)).collect();
         self.cluster.reconnect();
-        for from in 0..self.servers() {
-            for to in (0..self.servers()).filter(|to| *to != from) {
-                if !(self.connected[from] && self.connected[to]) {
-                    self.cluster.cut(from, to);
-                }
-            }
-        }
+        let connected = &self.connected;
+        self.cluster.cut_where(|from, to| !(connected[from] && connected[to]));
     }
 
     fn connect_all(&mut self) {
@@ -118,7 +113,7 @@ impl Lab {
 
 #[test]
 fn test_initial_election() {
-    let mut lab = Lab::new(3, Weather::FINE);
+    let mut lab = Lab::new(3, Weather::FAIR);
     let leader = lab.leader();
     lab.run(50);
     let term = lab.cluster.term(leader);
@@ -129,7 +124,7 @@ fn test_initial_election() {
 
 #[test]
 fn test_re_election() {
-    let mut lab = Lab::new(3, Weather::FINE);
+    let mut lab = Lab::new(3, Weather::FAIR);
     let first = lab.leader();
     lab.disconnect(first);
     let second = lab.leader();
@@ -150,7 +145,7 @@ fn test_re_election() {
 
 #[test]
 fn test_many_elections() {
-    let mut lab = Lab::new(7, Weather::FINE);
+    let mut lab = Lab::new(7, Weather::FAIR);
     for _ in 0..10 {
         let lost: Vec<_> = (0..3).map(|_| lab.below(7)).collect();
         let rest: Vec<_> = (0..7).filter(|server| !lost.contains(server)).collect();
@@ -166,7 +161,7 @@ fn test_many_elections() {
 
 #[test]
 fn test_basic_agree() {
-    let mut lab = Lab::new(3, Weather::FINE);
+    let mut lab = Lab::new(3, Weather::FAIR);
     lab.leader();
     lab.run(50);
     let first = lab.committed();
@@ -178,7 +173,7 @@ fn test_basic_agree() {
 /// Each command is sent to each follower once.
 #[test]
 fn test_rpc_bytes() {
-    let mut lab = Lab::new(3, Weather::FINE);
+    let mut lab = Lab::new(3, Weather::FAIR);
     lab.agree(3);
     let before = lab.cluster.traffic.payload_bytes;
     let leader = lab.leader();
@@ -192,7 +187,7 @@ fn test_rpc_bytes() {
 
 #[test]
 fn test_follower_failure() {
-    let mut lab = Lab::new(3, Weather::FINE);
+    let mut lab = Lab::new(3, Weather::FAIR);
     lab.agree(3);
     let leader = lab.leader();
     lab.disconnect((leader + 1) % 3);
@@ -207,7 +202,7 @@ fn test_follower_failure() {
 
 #[test]
 fn test_leader_failure() {
-    let mut lab = Lab::new(3, Weather::FINE);
+    let mut lab = Lab::new(3, Weather::FAIR);
     lab.agree(3);
     let first = lab.leader();
     lab.disconnect(first);
@@ -224,7 +219,7 @@ fn test_leader_failure() {
 
 #[test]
 fn test_fail_agree() {
-    let mut lab = Lab::new(3, Weather::FINE);
+    let mut lab = Lab::new(3, Weather::FAIR);
     lab.agree(3);
     let leader = lab.leader();
     lab.disconnect((leader + 1) % 3);
@@ -238,7 +233,7 @@ fn test_fail_agree() {
 
 #[test]
 fn test_fail_no_agree() {
-    let mut lab = Lab::new(5, Weather::FINE);
+    let mut lab = Lab::new(5, Weather::FAIR);
     lab.agree(5);
     let leader = lab.leader();
     let rest = [leader, (leader + 4) % 5];
@@ -253,7 +248,7 @@ fn test_fail_no_agree() {
 
 #[test]
 fn test_concurrent_starts() {
-    let mut lab = Lab::new(3, Weather::FINE);
+    let mut lab = Lab::new(3, Weather::FAIR);
     lab.agree(3);
     let leader = lab.leader();
     let indexes: Vec<_> = (0..5).filter_map(|_| lab.cluster.propose(leader, 8)).collect();
@@ -264,7 +259,7 @@ fn test_concurrent_starts() {
 
 #[test]
 fn test_rejoin() {
-    let mut lab = Lab::new(3, Weather::FINE);
+    let mut lab = Lab::new(3, Weather::FAIR);
     lab.agree(3);
     let first = lab.leader();
     lab.disconnect(first);
@@ -282,7 +277,7 @@ fn test_rejoin() {
 
 #[test]
 fn test_backup() {
-    let mut lab = Lab::new(5, Weather::FINE);
+    let mut lab = Lab::new(5, Weather::FAIR);
     lab.agree(5);
     let first = lab.leader();
     let others: Vec<_> = (0..5).filter(|server| *server != first).collect();
@@ -316,7 +311,7 @@ fn test_backup() {
 
 #[test]
 fn test_count() {
-    let mut lab = Lab::new(3, Weather::FINE);
+    let mut lab = Lab::new(3, Weather::FAIR);
     let leader = lab.leader();
     let elected = lab.cluster.traffic.messages;
     assert!((1..=30).contains(&elected), "{elected} messages to elect a leader");
@@ -344,7 +339,7 @@ fn restart(lab: &mut Lab, servers: &[usize]) {
 
 #[test]
 fn test_persist_1() {
-    let mut lab = Lab::new(3, Weather::FINE);
+    let mut lab = Lab::new(3, Weather::FAIR);
     lab.agree(3);
     restart(&mut lab, &[0, 1, 2]);
     lab.agree(3);
@@ -360,7 +355,7 @@ fn test_persist_1() {
 
 #[test]
 fn test_persist_2() {
-    let mut lab = Lab::new(5, Weather::FINE);
+    let mut lab = Lab::new(5, Weather::FAIR);
     for _ in 0..5 {
         lab.agree(5);
         let leader = lab.leader();
@@ -378,7 +373,7 @@ fn test_persist_2() {
 
 #[test]
 fn test_persist_3() {
-    let mut lab = Lab::new(3, Weather::FINE);
+    let mut lab = Lab::new(3, Weather::FAIR);
     lab.agree(3);
     let leader = lab.leader();
     lab.disconnect((leader + 2) % 3);
@@ -396,7 +391,7 @@ fn test_persist_3() {
 /// paper).
 #[test]
 fn test_figure_8() {
-    let mut lab = Lab::new(5, Weather::FINE);
+    let mut lab = Lab::new(5, Weather::FAIR);
     lab.agree(1);
     let mut up = 5;
     for _ in 0..1_000 {
@@ -431,7 +426,7 @@ fn test_unreliable_agree() {
         }
         lab.agree(1);
     }
-    lab.cluster.weather = Weather::FINE;
+    lab.cluster.weather = Weather::FAIR;
     lab.agree(5);
 }
 
@@ -459,7 +454,7 @@ fn test_figure_8_unreliable() {
         }
     }
     lab.connect_all();
-    lab.cluster.weather = Weather::FINE;
+    lab.cluster.weather = Weather::FAIR;
     lab.agree(5);
 }
 
@@ -495,7 +490,7 @@ fn churn(weather: Weather) {
 
 #[test]
 fn test_reliable_churn() {
-    churn(Weather::FINE);
+    churn(Weather::FAIR);
 }
 
 #[test]
@@ -539,12 +534,12 @@ fn snapshots(weather: Weather, disconnect: bool, crash: bool) {
 
 #[test]
 fn test_snapshot_basic() {
-    snapshots(Weather::FINE, false, false);
+    snapshots(Weather::FAIR, false, false);
 }
 
 #[test]
 fn test_snapshot_install() {
-    snapshots(Weather::FINE, true, false);
+    snapshots(Weather::FAIR, true, false);
 }
 
 #[test]
@@ -554,7 +549,7 @@ fn test_snapshot_install_unreliable() {
 
 #[test]
 fn test_snapshot_install_crash() {
-    snapshots(Weather::FINE, false, true);
+    snapshots(Weather::FAIR, false, true);
 }
 
 #[test]
@@ -564,7 +559,7 @@ fn test_snapshot_install_un_crash() {
 
 #[test]
 fn test_snapshot_all_crash() {
-    let mut lab = Lab::new(3, Weather::FINE);
+    let mut lab = Lab::new(3, Weather::FAIR);
     lab.agree(3);
     for _ in 0..5 {
         fill(&mut lab, 3);
@@ -576,7 +571,7 @@ fn test_snapshot_all_crash() {
 
 #[test]
 fn test_snapshot_init() {
-    let mut lab = Lab::new(3, Weather::FINE);
+    let mut lab = Lab::new(3, Weather::FAIR);
     fill(&mut lab, 3);
     restart(&mut lab, &[0, 1, 2]);
     lab.agree(3);

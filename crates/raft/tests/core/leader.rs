@@ -251,3 +251,27 @@ fn what_large_proposals_may_not_fill_is_left_for_small_ones() {
     }
     assert!(matches!(propose(2 * SMALL_BYTES), Err(ProposeError::Full { .. })));
 }
+
+#[test]
+fn each_loss_of_entries_begins_a_session_that_was_never_used() {
+    let mut bench = leader();
+    let mut session = bench.session(2);
+    for expected in ["1.3", "1.4"] {
+        bench.now += 1;
+        let timing = Timing { echo_time: Ticks(bench.now), ..Timing::default() };
+        let result = AppendResult::Rejected { prev: Index(1), hint: log_id(0, 0) };
+        let sent = bench.step(2, 1, Message::AppendReply { session, result, timing });
+        let Message::Append { session: next, .. } = sent[0].message else { panic!("{sent:?}") };
+        session = next;
+        assert_eq!(session.to_string(), expected);
+        let result = AppendResult::Accepted { last: Index(1) };
+        bench.step(2, 1, Message::AppendReply { session, result, timing });
+    }
+}
+
+#[test]
+fn the_last_stamp_is_that_of_the_last_proposal() {
+    let mut bench = leader();
+    bench.raft.propose(Ticks(bench.now), Bytes::new(), 77).expect("the leader accepts it");
+    assert_eq!(bench.raft.last_stamp(), 77);
+}

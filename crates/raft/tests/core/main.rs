@@ -3,6 +3,7 @@
 
 mod disk;
 mod durable;
+mod invariants;
 mod labs;
 mod leader;
 mod mangled;
@@ -11,7 +12,9 @@ mod paper;
 mod props;
 mod readme;
 mod receiver;
+mod resting;
 mod scripted;
 mod scripts;
 mod sim;
+mod steps;
 mod support;

@@ -10,10 +10,10 @@ fn replica(id: u64) -> Replica {
     Replica::new(ReplicaId(id), NodeId(id))
 }
 
-/// Two sets of voters with ids up to 18, the second one often empty: then the configuration is not
+/// Two sets of voters with ids up to 30, the second one often empty: then the configuration is not
 /// joint.
 fn memberships() -> impl Strategy<Value = Membership> {
-    let set = |min| prop::collection::btree_set(1_u64..=18, min..18);
+    let set = |min| prop::collection::btree_set(1_u64..=30, min..20);
     (set(1), prop_oneof![Just(BTreeSet::new()), set(1)]).prop_map(|(incoming, outgoing)| {
         let all: BTreeSet<_> = incoming.union(&outgoing).copied().collect();
         let roles = all.into_iter().map(|id| {
@@ -46,7 +46,7 @@ proptest! {
     #[test]
     fn the_reached_value_is_the_largest_that_a_quorum_has(
         membership in memberships(),
-        values in prop::collection::vec(0_u64..40, 19),
+        values in prop::collection::vec(0_u64..40, 31),
     ) {
         let value = |voter: ReplicaId| values[voter.0 as usize];
         let twin = (0..40).rev().find(|&floor| quorum(&membership, |voter| value(voter) >= floor));
@@ -57,7 +57,7 @@ proptest! {
     #[test]
     fn a_tally_agrees_with_the_best_and_the_worst_case(
         membership in memberships(),
-        votes in prop::collection::btree_map(1_u64..=20, any::<bool>(), 0..20),
+        votes in prop::collection::btree_map(1_u64..=32, any::<bool>(), 0..32),
     ) {
         let votes: BTreeMap<_, _> =
             votes.into_iter().map(|(id, granted)| (ReplicaId(id), granted)).collect();

@@ -159,15 +159,16 @@ fn the_log_kept_for_a_receiver_is_bounded() {
     trio.wire = Some(VecDeque::new());
     // The transfer never ends.
     let never = 1_000;
-    let most = (0..200).map(|_| {
+    let (mut most, mut kept) = (0, 0);
+    for _ in 0..200 {
         trio.tick(never);
-        trio.leader.raft.log_bytes()
-    });
-    let most = most.max().unwrap_or(0);
+        let raft = &trio.leader.raft;
+        most = most.max(raft.log_bytes());
+        kept = kept.max(raft.kept_for_receivers(Index(trio.checkpoint)));
+    }
     let since_the_checkpoint = CHECKPOINT_INTERVAL * 2 * ENTRY_BYTES as u64;
     assert_eq!(trio.transfers, 1);
-    let kept = trio.leader.raft.kept_for_receivers(Index(trio.checkpoint));
-    assert!(kept <= RETAIN_BYTES, "{kept}");
+    assert!((RETAIN_BYTES / 2..=RETAIN_BYTES).contains(&kept), "{kept}");
     assert!(most > RETAIN_BYTES + since_the_checkpoint, "{most}");
     assert!(most <= 2 * RETAIN_BYTES + since_the_checkpoint, "{most}");
 }

@@ -45,27 +45,30 @@ fn files(under: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// The first script whose effects a mistake changes, from the directory of the crate.
+/// All scripts, in the order of their paths.
+fn scripts() -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts"), &mut found);
+    found.sort();
+    found
+}
+
+/// The first script that fails with a mistake, or shows other effects; from the directory of the
+/// crate.
 #[cfg(feature = "seeded-bugs")]
 pub fn first_that_differs(bugs: Bugs) -> Option<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut found = Vec::new();
-    files(&root.join("tests/scripts"), &mut found);
-    found.sort();
     let differs = |path: &PathBuf| {
         let text = std::fs::read_to_string(path).expect("a readable script");
-        std::panic::catch_unwind(|| replay(&text, bugs)).is_ok_and(|replayed| replayed != text)
+        std::panic::catch_unwind(|| replay(&text, bugs)).map_or(true, |replayed| replayed != text)
     };
-    found.into_iter().find(differs).and_then(|path| Some(path.strip_prefix(root).ok()?.into()))
+    scripts().into_iter().find(differs).and_then(|path| Some(path.strip_prefix(root).ok()?.into()))
 }
 
 #[test]
 fn every_script_shows_the_current_effects() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let update = std::env::var_os("QUORATE_BLESS").is_some();
-    let mut found = Vec::new();
-    files(&root, &mut found);
-    found.sort();
+    let found = scripts();
     assert!(found.len() >= 45, "only {} scripts", found.len());
     let mut failed = Vec::new();
     for path in &found {

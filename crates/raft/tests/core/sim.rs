@@ -22,6 +22,7 @@ mod oracle;
 mod plan;
 mod play;
 mod recovery;
+mod rest;
 mod rng;
 #[expect(clippy::disallowed_types, reason = "it measures real time, and no run depends on that")]
 mod shrink;
@@ -82,6 +83,26 @@ fn safety_through_chaos_and_service_after_it() {
     let missing = account.tally.by_rarity().into_iter().filter(|(_, count)| *count == 0);
     let missing: Vec<_> = missing.map(|(name, _)| name).collect();
     assert!(missing.len() <= if seeds < 10_000 { 5 } else { 0 }, "{seeds} seeds miss {missing:?}");
+    for ordinary in [
+        Situation::Elected,
+        Situation::Applied,
+        Situation::Read,
+        Situation::ReadDropped,
+        Situation::Crashed,
+        Situation::WritesSurvived,
+        Situation::Paused,
+        Situation::Cut,
+        Situation::Installed,
+        Situation::Compacted,
+        Situation::Transferred,
+        Situation::AgeKnown,
+        Situation::MembersChanged,
+    ] {
+        let count = account.tally.count(ordinary);
+        assert!(count >= seeds / 2, "only {count} of {ordinary:?} in {seeds} seeds");
+    }
+    let install_crashes = account.tally.count(Situation::CrashedAfterInstall);
+    assert!(install_crashes >= seeds / 20, "only {install_crashes} power failures at an install");
 }
 
 #[test]
@@ -153,7 +174,7 @@ fn backlog() -> (Cluster, Config) {
         max_committed_bytes: 1,
         ..Config::default()
     };
-    let mut cluster = Cluster::new(1, World::of_voters(3, config.clone()), Weather::FINE);
+    let mut cluster = Cluster::new(1, World::of_voters(3, config.clone()), Weather::FAIR);
     while cluster.leader().is_none() {
         cluster.tick();
     }
@@ -196,13 +217,29 @@ fn a_cluster_that_is_slow_without_a_reason_misses_the_bound() {
     }
 }
 
+/// Snapshots that still failed could exceed any bound, by bad luck alone.
+#[test]
+fn no_snapshot_fails_after_the_healing() {
+    let config = Config { retain_entries: 0, ..Config::default() };
+    for seed in 0..50 {
+        let mut cluster = Cluster::new(seed, World::of_voters(3, config.clone()), Weather::FAIR);
+        cluster.crash(2);
+        serve_again(&mut cluster, &config);
+        (0..2).for_each(|node| cluster.checkpoint(node));
+        cluster.heal();
+        serve_again(&mut cluster, &config);
+        let ends = [Situation::Installed, Situation::InstallFailed];
+        assert_eq!(ends.map(|end| cluster.tally.count(end)), [1, 0], "seed {seed}");
+    }
+}
+
 /// A stopped follower finds in its inbox the appends of two leaders, more than one write. The
 /// simulation checks its disk after each write.
 #[test]
 fn a_stopped_follower_may_lose_power_after_any_of_its_writes() {
     for seed in 0..5 {
         let config = Config { max_persist_bytes: 300, ..Config::default() };
-        let mut cluster = Cluster::new(seed, World::of_voters(3, config), Weather::FINE);
+        let mut cluster = Cluster::new(seed, World::of_voters(3, config), Weather::FAIR);
         let serve = |cluster: &mut Cluster, ticks| {
             for _ in 0..ticks {
                 cluster.leader().map(|leader| cluster.propose(leader, 20));
@@ -227,7 +264,7 @@ fn a_stopped_follower_may_lose_power_after_any_of_its_writes() {
 fn a_cluster_without_faults_keeps_its_leader() {
     for seed in 0..5 {
         let config = Config::default();
-        let mut cluster = Cluster::new(seed, World::of_voters(3, config.clone()), Weather::FINE);
+        let mut cluster = Cluster::new(seed, World::of_voters(3, config.clone()), Weather::FAIR);
         for _ in 0..2 * config.election_max.0 {
             cluster.tick();
         }
@@ -263,17 +300,15 @@ fn a_leader_emerges_wherever_a_majority_is_connected() {
     for (what, size, cut) in cases {
         for seed in 0..20 {
             let world = World::of_voters(size, config.clone());
-            let mut cluster = Cluster::new(seed, world, Weather::FINE);
+            let mut cluster = Cluster::new(seed, world, Weather::FAIR);
             while cluster.leader().is_none() {
                 cluster.tick();
             }
             (0..50).for_each(|_| cluster.tick());
             let leader = cluster.leader().expect("nothing has failed");
-            let place = |node: usize| (node + cluster.size() - leader) % cluster.size();
-            let pairs = (0..cluster.size()).flat_map(|a| (0..cluster.size()).map(move |b| (a, b)));
-            let pairs = pairs.filter(|&(a, b)| a != b && cut(place(a), place(b)));
-            let pairs: Vec<_> = pairs.collect();
-            pairs.into_iter().for_each(|(from, to)| cluster.cut(from, to));
+            let nodes = cluster.size();
+            let place = |node: usize| (node + nodes - leader) % nodes;
+            cluster.cut_where(|from, to| cut(place(from), place(to)));
             let (begun, before) = (cluster.now, cluster.oracle.highest_commit);
             while cluster.oracle.highest_commit == before {
                 for leader in cluster.leaders() {
@@ -292,7 +327,7 @@ fn a_leader_emerges_wherever_a_majority_is_connected() {
 #[test]
 fn elections_end_where_a_write_takes_as_long_as_the_election_timeout() {
     let config = Config::default();
-    let slow = Weather { disk: 200, ..Weather::FINE };
+    let slow = Weather { disk: 200, ..Weather::FAIR };
     let mut took = Vec::new();
     for seed in 0..100 {
         let mut cluster = Cluster::new(seed, World::of_voters(3, config.clone()), slow);

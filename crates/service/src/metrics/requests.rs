@@ -57,6 +57,19 @@ methods! {
     GetMap,
     GetStatus,
     TransferLeader,
+    AddNode,
+    Decommission,
+    RemoveNode,
+    ReplaceNode,
+    LabelNode,
+    SetReplicas,
+    SetZones,
+    SetBalance,
+    SplitShard,
+    MergeShards,
+    CancelMove,
+    ListMoves,
+    VerifyShard,
 }
 
 /// The label of a level: its place and its name; what reads nothing has the first.

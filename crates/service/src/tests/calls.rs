@@ -29,7 +29,12 @@ impl Young {
         let flags = BTreeMap::from([(Key::DataDir, "nowhere".to_owned())]);
         let layers = Layers::new(flags, &Environment::from_pairs([]), None).expect("the layers");
         let config = resolve(&layers, 256 << 20).expect("a configuration").config;
-        let cluster = ClusterService::new(calls.clone(), Arc::new(config), Health::new(cell));
+        let cluster = ClusterService::new(
+            calls.clone(),
+            Arc::new(config),
+            Health::new(cell),
+            Arc::new(|_, _| unreachable!("no order is given")),
+        );
         Self { kv: KvService::new(calls), cluster, registry, life }
     }
 

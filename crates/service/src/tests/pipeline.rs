@@ -312,6 +312,21 @@ fn a_number_that_is_sent_twice_ends_the_stream_after_the_answers_before() {
     });
 }
 
+/// The answer is there before the number comes again, and has not left.
+#[test]
+fn a_number_is_in_use_until_its_answer_leaves() {
+    run(|node| async {
+        let served = Served::of(node).await;
+        let mut stream = served.stream().await;
+        stream.send(vec![get(1, ""), get(1, "k")]).await;
+        assert!(matches!(&stream.answers(1).await[&1], Answer::Failure(_)));
+        let ended = stream.message().await.expect_err("a number was sent twice");
+        let (failure, _) = Failure::from_details(ended.details()).expect("a failure");
+        assert_eq!(failure.field, "operations.id");
+        served.stop();
+    });
+}
+
 /// The shard of a key has another number in the newer map, and there nothing holds the write up.
 #[test]
 fn writes_keep_their_order_while_the_map_changes() {

@@ -87,6 +87,11 @@ fn row(reason: Reason) -> Row {
             "tests/damage.rs",
             "damage_of_the_engines_files_is_never_silent_and_never_a_panic",
         ),
+        Reason::ChangeRefused => elsewhere(
+            "the leader of the meta group gives it, about other nodes",
+            "tests/shape.rs",
+            "what_the_cluster_could_not_bear_is_refused_in_a_sentence",
+        ),
         Reason::NotTransferred => elsewhere(
             "TransferLeader alone gives it, about a node that is stopped",
             "tests/transfer.rs",

@@ -21,7 +21,12 @@ async fn ask(
     cell.set(node.shared.clone());
     let calls = Calls::new(cell.clone(), node.shared.metrics.clone());
     let config = Arc::new(node.shared.config.clone());
-    let service = ClusterService::new(calls, config, Health::new(cell));
+    let service = ClusterService::new(
+        calls,
+        config,
+        Health::new(cell),
+        Arc::new(|_, _| unreachable!("no order is given")),
+    );
     let message = TransferLeaderRequest { shard, to_node_id, ..TransferLeaderRequest::default() };
     let mut request = Request::new(message);
     request.metadata_mut().insert("grpc-timeout", "500m".parse().expect("ascii"));

@@ -3,7 +3,7 @@
 use quorate_raft::GroupId;
 
 use super::cache::CacheId;
-use crate::database::Tree;
+use crate::database::{Database, Tree};
 
 /// One tree of a shard.
 #[derive(Debug)]
@@ -14,6 +14,13 @@ pub(crate) struct Generation {
 }
 
 impl Generation {
+    /// The number for the first tree of a replica. Trees that are left over are never used again.
+    pub(crate) fn unused(database: &Database, group: GroupId) -> u64 {
+        let names = database.tree_names();
+        let used = names.iter().filter_map(|name| Generation::parse_name(name));
+        used.filter(|(of, _)| *of == group).map(|(_, number)| number + 1).max().unwrap_or(1)
+    }
+
     /// The name of a shard's tree.
     pub(crate) fn tree_name(group: GroupId, number: u64) -> Vec<u8> {
         format!("s{}/{number}", group.0).into_bytes()

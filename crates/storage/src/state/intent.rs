@@ -8,6 +8,14 @@ use crate::codec;
 use crate::database::Tree;
 use crate::error::Result;
 
+/// The tree of all shard headers of a node. Its name cannot be that of a shard's tree.
+pub(crate) const HEADERS: &[u8] = b"shards";
+
+/// The key that says of a tree without a header that it is kept: set aside, or being emptied.
+pub(crate) fn aside_key(group: GroupId, generation: u64) -> Vec<u8> {
+    [&header_key(group)[..], b"k", &generation.to_be_bytes()].concat()
+}
+
 /// The key of a shard's header in the tree of headers.
 pub(crate) fn header_key(group: GroupId) -> [u8; 8] {
     group.0.to_be_bytes()

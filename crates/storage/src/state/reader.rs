@@ -10,17 +10,19 @@ use super::clean::CleanJob;
 use super::digest::Digest;
 use super::header::{Counts, Frontier, ShardHeader};
 use super::pins::PinKind;
+use super::removal::Users;
+use super::scan::Scan;
 use super::scan_pin::ScanPin;
 use super::versions::{self, Span};
 use super::view::{Lookup, Shared};
 use crate::error::{Result, StorageError};
-use crate::keys::RowKey;
+use crate::keys::{RowKey, RowKind};
 
 /// A handle to read a shard; cheap to clone and to send to other threads. It never waits for apply
 /// or for a checkpoint longer than the writes of one entry take.
 #[derive(Clone, Debug)]
 pub struct ShardReader {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
 }
 
 /// The status of a shard's state at one index.
@@ -49,6 +51,12 @@ impl ShardReader {
     #[must_use]
     pub fn group(&self) -> GroupId {
         self.shared.group
+    }
+
+    /// Shows whether the state is in use, without using it.
+    #[must_use]
+    pub fn users(&self) -> Users {
+        Users(Arc::downgrade(&self.shared))
     }
 
     /// The replica whose state this is.
@@ -106,8 +114,39 @@ impl ShardReader {
     /// # Errors
     /// [`StorageError::TooManyPins`] while [`SCAN_PINS_MAX`](super::SCAN_PINS_MAX) are held.
     pub fn pin(&self) -> Result<ScanPin> {
-        let (view, index, guard) = self.shared.pin_index()?;
-        Ok(ScanPin::new(view, index, guard))
+        let (view, frontier, guard) = self.shared.pin_index()?;
+        Ok(ScanPin::new(view, frontier.applied.index.0, guard))
+    }
+
+    /// All rows of a kind, of all keyspaces, in order. The scan holds a pin.
+    ///
+    /// # Errors
+    /// [`StorageError::TooManyPins`].
+    pub fn rows(&self, kind: RowKind) -> Result<Scan> {
+        Ok(Scan::of_kind(self.pin()?, kind))
+    }
+
+    /// Reads every row as a scan finds it, in the delta or in the tree, and compares them with the
+    /// digest of what was applied.
+    ///
+    /// # Errors
+    /// [`StorageError::Damaged`] if they differ; else as [`ShardReader::pin`].
+    pub fn audit(&self) -> Result<()> {
+        let (view, Frontier { applied, digest: expected, .. }, guard) = self.shared.pin_index()?;
+        let mut digest = Digest::default();
+        for row in
+            Scan::over(ScanPin::new(view, applied.index.0, guard), &Span::everything(), false)
+        {
+            let (key, record) = row?;
+            digest.add(&key, &record);
+        }
+        let (group, found) = (self.group(), digest.sum());
+        if found == expected {
+            return Ok(());
+        }
+        Err(StorageError::damaged(format!(
+            "the rows of {group} at {applied} have digest {found:032x}, not {expected:032x}"
+        )))
     }
 
     /// The status of the state, all figures at one index.

@@ -103,7 +103,7 @@ impl Scan {
         Scan::over(pin, &span, false)
     }
 
-    fn over(pin: ScanPin, span: &Span, reverse: bool) -> Scan {
+    pub(super) fn over(pin: ScanPin, span: &Span, reverse: bool) -> Scan {
         let sources = [Origin::Active, Origin::Frozen, Origin::Tree].map(|origin| Source {
             origin,
             buffer: VecDeque::new(),

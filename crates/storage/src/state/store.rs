@@ -19,20 +19,16 @@ use super::digest::{Digest, Marks};
 use super::garbage::Garbage;
 use super::generation::Generation;
 use super::header::{Frontier, HashRange, ShardHeader};
-use super::intent::{CheckpointIntent, header_key, intent_key};
+use super::intent::{CheckpointIntent, HEADERS, aside_key, header_key, intent_key};
 use super::pins::{PinKind, Pins};
 use super::reader::ShardReader;
 use super::scan::Scan;
-use super::scan_pin::ScanPin;
 use super::snapshot::{Installed, Installer, SnapshotSource};
 use super::versions;
 use super::view::{Generations, Occupied, Shared, View};
 use crate::database::{Database, Tree};
 use crate::error::{Result, StorageError};
 use crate::keys::{RowKey, RowKind};
-
-/// The tree of all shard headers of a node. Its name cannot be that of a shard's tree.
-const HEADERS: &[u8] = b"shards";
 
 /// The initial state of a shard: without rows, at index 0.
 #[derive(Clone, Debug)]
@@ -82,14 +78,10 @@ impl ShardStore {
                 what: format!("shard {} exists already", init.group),
             });
         }
-        // A tree without a header is left over from a crash; it is never reused.
-        let names = database.tree_names();
-        let used = names.iter().filter_map(|name| Generation::parse_name(name));
-        let last = used.filter(|(group, _)| *group == init.group).map(|(_, number)| number).max();
         let header = ShardHeader {
             group: init.group,
             replica: init.replica,
-            generation: last.map_or(1, |last| last + 1),
+            generation: Generation::unused(database, init.group),
             number: 0,
             frontier: Frontier::default(),
             membership: init.membership,
@@ -131,7 +123,7 @@ impl ShardStore {
                 Some(Ok(header)) => header.generation != number,
                 Some(Err(_)) => false,
             };
-            if leftover {
+            if leftover && headers.get(&aside_key(group, number))?.is_none() {
                 tracing::info!(
                     shard = group.0,
                     generation = number,
@@ -171,7 +163,7 @@ impl ShardStore {
         Ok(ShardStore::assemble(database, headers.clone(), tree, header, intent, budget))
     }
 
-    fn assemble(
+    pub(super) fn assemble(
         database: &Database,
         headers: Tree,
         tree: Tree,
@@ -200,6 +192,7 @@ impl ShardStore {
             view: ArcSwap::new(Arc::clone(&view)),
             applied: AtomicU64::new(frontier.applied.index.0),
             marks: Mutex::default(),
+            written: Mutex::default(),
             pins: Mutex::new(Pins::default()),
             garbage: Mutex::new(garbage),
             intent: Mutex::new(intent),
@@ -280,8 +273,7 @@ impl ShardStore {
     /// # Errors
     /// [`StorageError::TooManyPins`].
     pub fn rows(&self, kind: RowKind) -> Result<Scan> {
-        let pin: ScanPin = self.reader().pin()?;
-        Ok(Scan::of_kind(pin, kind))
+        self.reader().rows(kind)
     }
 
     #[cfg(test)]
@@ -304,7 +296,12 @@ impl ShardStore {
         frontier: Frontier,
         membership: Option<Membership>,
     ) {
+        // Held until the rows are visible: who takes a key from the list reads its new record.
+        let mut written = self.shared.written.lock();
+        let writes =
+            writes.inspect(|(key, _)| written.iter_mut().for_each(|all| all.push(key.clone())));
         self.view.active.apply(writes, frontier, || self.shared.pins.lock().indexes());
+        drop(written);
         self.frontier = frontier;
         if Marks::is_due(frontier.applied.index) {
             self.shared.marks.lock().note(frontier.applied.index, frontier.digest);

@@ -32,7 +32,7 @@ use super::delta::Layer;
 use super::digest::Marks;
 use super::garbage::Garbage;
 use super::generation::Generation;
-use super::header::ShardHeader;
+use super::header::{Frontier, ShardHeader};
 use super::intent::CheckpointIntent;
 use super::pins::{PinKind, Pins};
 use super::versions;
@@ -86,6 +86,8 @@ pub(crate) struct Shared {
     pub(crate) applied: AtomicU64,
     /// The digests by which replicas that apply are compared.
     pub(crate) marks: Mutex<Marks>,
+    /// While its rows are copied: those that were written since the copy last looked.
+    pub(crate) written: Mutex<Option<Vec<RowKey>>>,
     pub(crate) pins: Mutex<Pins>,
     pub(crate) garbage: Mutex<Garbage>,
     /// The intent record as it was last written.
@@ -228,11 +230,12 @@ impl Shared {
     }
 
     /// Pins the state at the last applied index.
-    pub(crate) fn pin_index(self: &Arc<Self>) -> Result<(Arc<View>, u64, PinGuard)> {
+    pub(crate) fn pin_index(self: &Arc<Self>) -> Result<(Arc<View>, Frontier, PinGuard)> {
         loop {
             let view = self.view.load_full();
             let rows = view.active.read();
-            let index = rows.frontier().applied.index.0;
+            let frontier = *rows.frontier();
+            let index = frontier.applied.index.0;
             let mut pins = self.pins.lock();
             // Views are replaced under the pins' lock: if this view is not current, it was not
             // pinned in time, and its versions may be being removed.
@@ -243,7 +246,7 @@ impl Shared {
             let id = pins.add(PinKind::Scan, header.generation, header.number, Some(index))?;
             drop(pins);
             drop(rows);
-            return Ok((view, index, PinGuard::new(Arc::clone(self), id)));
+            return Ok((view, frontier, PinGuard::new(Arc::clone(self), id)));
         }
     }
 

@@ -7,7 +7,8 @@ use crate::model::*;
 use bytes::Bytes;
 use quorate_raft::{GroupId, ReplicaId, SnapshotMeta};
 use quorate_storage::{
-    Database, DeltaBudget, HashRange, RowKind, ScanRange, ShardInit, ShardStore, StorageError, Tree,
+    Database, DeltaBudget, HashRange, Remains, RowKind, ScanRange, ShardInit, ShardStore,
+    StorageError, Tree,
 };
 
 /// Twenty rows, one of them in pieces, in a checkpoint.
@@ -341,4 +342,28 @@ fn a_checkpoint_that_ends_after_an_install_changes_nothing() {
     assert_state(&store, last, from.model.newest());
     drop(store);
     assert_state(&to.open(), last, from.model.newest());
+}
+
+#[test]
+fn what_is_set_aside_stays_until_it_is_deleted() {
+    let fixture = fixture();
+    let (database, rows) = (&fixture.database, fixture.entries());
+    let reader = fixture.open().reader();
+    let users = reader.users();
+    assert!(!users.are_gone());
+    drop(reader);
+    assert!(users.are_gone());
+
+    Remains::set_aside(database, GroupId(7)).unwrap();
+    let mark = b"\0\0\0\0\0\0\0\x07k\0\0\0\0\0\0\0\x01";
+    assert!(database.tree(b"shards").unwrap().get(mark).unwrap().is_some());
+    assert!(ShardStore::open_all(database, &fixture.budget).unwrap().is_empty());
+    written(&mut Model::default(), &mut create(database, 2, &fixture.budget));
+    drop(fixture.open());
+    assert_eq!(fixture.entries(), rows, "neither an opening nor a successor touches it");
+
+    let [remains] = Remains::all(database).unwrap()[..] else { panic!("one tree is aside") };
+    remains.delete(database, || true).unwrap();
+    assert!(!database.tree_names().contains(&b"s7/1".to_vec()));
+    fixture.open().reader().scrub(|_| ()).expect("the successor is whole");
 }

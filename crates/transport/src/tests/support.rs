@@ -332,8 +332,8 @@ impl Greeter for Identity {
         self.node
     }
 
-    fn answer(&self) -> wire::AskResponse {
-        wire::AskResponse { node_id: self.node.0, ..wire::AskResponse::default() }
+    fn answer(&self, _: wire::AskRequest) -> BoxFuture<'_, wire::AskResponse> {
+        Box::pin(async { wire::AskResponse { node_id: self.node.0, ..Default::default() } })
     }
 }
 

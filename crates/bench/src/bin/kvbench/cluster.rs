@@ -9,7 +9,6 @@ mod noop;
 mod quorate;
 
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -84,6 +83,7 @@ struct Places {
     peer: String,
     /// Where its metrics are.
     pages: String,
+    _leases: Vec<quorate_ports::Port>,
 }
 
 #[derive(Debug)]
@@ -261,17 +261,15 @@ fn data(home: &Path, id: usize) -> PathBuf {
     home.join(format!("n{id}"))
 }
 
-/// Free ports of 127.0.0.1, three for each node. All are bound at once, so that they differ, and
-/// freed for the servers when this returns.
+/// Three ports for each node. Not those that the kernel hands out: any connection could take one
+/// before its server binds it, or while that is killed.
 fn lease() -> std::io::Result<Vec<Places>> {
-    let bind = |_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
-    let bound = (0..3 * NODES).map(bind).collect::<std::io::Result<Vec<TcpListener>>>()?;
-    let addresses = bound.iter().map(|listener| Ok(listener.local_addr()?.to_string()));
-    let addresses = addresses.collect::<std::io::Result<Vec<String>>>()?;
-    let places = addresses.chunks_exact(3).map(|three| Places {
-        client: three[0].clone(),
-        peer: three[1].clone(),
-        pages: three[2].clone(),
+    let ports = quorate_ports::try_lease(3 * NODES)?;
+    let places = ports.chunks_exact(3).map(|three| Places {
+        client: three[0].address(),
+        peer: three[1].address(),
+        pages: three[2].address(),
+        _leases: three.to_vec(),
     });
     Ok(places.collect())
 }

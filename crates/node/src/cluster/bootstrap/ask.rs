@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
+use quorate_engine::clock::Clock;
 use quorate_proto::ids::{ClusterId, Incarnation};
 use quorate_proto::raft::v1 as wire;
 use quorate_raft::NodeId;
+use quorate_shape::ShapeService;
 use quorate_transport::{Greeter, ProofKey};
 
 use super::{Answer, Plan};
@@ -17,8 +19,9 @@ use crate::cluster::identity::{Formed, Identity};
 const ASK_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Answers of this node to peers that ask, before and after it has formed.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct AskAnswers {
+    shape: ShapeService,
     identity: Arc<Identity>,
     plan_hash: u64,
     plan: String,
@@ -26,8 +29,8 @@ pub struct AskAnswers {
 
 impl AskAnswers {
     /// Answers for this identity, started with this plan.
-    pub fn new(identity: Arc<Identity>, plan: &Plan) -> Self {
-        Self { identity, plan_hash: plan.hash(), plan: plan.describe() }
+    pub fn new(identity: Arc<Identity>, plan: &Plan, shape: ShapeService) -> Self {
+        Self { shape, identity, plan_hash: plan.hash(), plan: plan.describe() }
     }
 }
 
@@ -36,15 +39,19 @@ impl Greeter for AskAnswers {
         self.identity.node_id()
     }
 
-    fn answer(&self) -> wire::AskResponse {
-        wire::AskResponse {
-            node_id: self.identity.node_id().0,
-            incarnation: self.identity.incarnation().to_bytes().to_vec().into(),
-            plan_hash: self.plan_hash,
-            plan: self.plan.clone(),
-            formed: self.identity.formed().map(|formed| formed_to_wire(&formed)),
-            challenge: None,
-        }
+    fn answer(&self, question: wire::AskRequest) -> BoxFuture<'_, wire::AskResponse> {
+        Box::pin(async {
+            wire::AskResponse {
+                node_id: self.identity.node_id().0,
+                incarnation: self.identity.incarnation().to_bytes().to_vec().into(),
+                plan_hash: self.plan_hash,
+                plan: self.plan.clone(),
+                formed: self.identity.formed().map(|formed| formed_to_wire(&formed)),
+                joined: self.identity.joined_epoch() != 0,
+                clock_ms: Clock.unix_millis(),
+                ..self.shape.answer(question).await
+            }
+        })
     }
 }
 
@@ -102,7 +109,10 @@ fn read_answer(node: NodeId, address: &str, response: &wire::AskResponse) -> Ans
             plan: response.plan.clone(),
         },
         Some(formed) => match formed_from_wire(formed) {
-            Ok(formed) if formed.members.get(&node).is_some_and(|known| *known != incarnation) => {
+            Ok(formed)
+                if !response.joined
+                    && formed.members.get(&node).is_some_and(|known| *known != incarnation) =>
+            {
                 Answer::Silent("it is not the incarnation in its own record".into())
             }
             Ok(formed) => Answer::Formed(formed),
@@ -127,7 +137,7 @@ fn formed_to_wire(formed: &Formed) -> wire::AskFormed {
 
 /// The record in an answer. The cluster id is computed again, because the other fields determine
 /// it.
-fn formed_from_wire(answer: &wire::AskFormed) -> Result<Formed, String> {
+pub(super) fn formed_from_wire(answer: &wire::AskFormed) -> Result<Formed, String> {
     let mut members = BTreeMap::new();
     for member in &answer.members {
         let incarnation = Incarnation::from_bytes(&member.incarnation)

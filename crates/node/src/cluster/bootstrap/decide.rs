@@ -114,7 +114,8 @@ fn decide_by_formed(
                     "node {me} is already a member of cluster {name}, with another data directory: \
                      node {peer} has recorded incarnation {theirs}, and this directory is \
                      {my_incarnation}. A wiped or replaced directory has lost its votes, so it \
-                     cannot be used as node {me}. Start the node with its old directory",
+                     cannot be used as node {me}. Start the node with its old directory; if that \
+                     is lost, run `kvctl node replace {me}` and start this one again",
                     me = plan.me.0,
                     name = formed.cluster_name,
                     peer = peer.0,
@@ -124,7 +125,7 @@ fn decide_by_formed(
             None => {
                 return Some(Decision::Refuse(format!(
                     "cluster {} already exists (node {} is a member) and node {} is not a member \
-                     of it; a new node cannot be added yet",
+                     of it; a new node is started with --join in place of --initial-cluster",
                     formed.cluster_name, peer.0, plan.me.0
                 )));
             }

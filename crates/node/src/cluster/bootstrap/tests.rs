@@ -217,10 +217,8 @@ struct Site {
 }
 
 fn sites(count: u64) -> (Vec<Site>, Vec<SocketAddr>) {
-    // All ports are held until all are chosen.
-    let held: Vec<_> =
-        (0..count).map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    let addresses: Vec<SocketAddr> = held.iter().map(|l| l.local_addr().unwrap()).collect();
+    let lease = |_| quorate_tests::ports::lease_for_good().parse().unwrap();
+    let addresses: Vec<SocketAddr> = (0..count).map(lease).collect();
     let site = |(node, &address)| Site { node, dir: TempDir::new().unwrap(), address };
     ((1..).zip(&addresses).map(site).collect(), addresses)
 }
@@ -265,8 +263,10 @@ impl Site {
             .enable_all()
             .build()
             .unwrap();
-        let service =
-            PeerService::new(Arc::new(AskAnswers::new(Arc::clone(&identity), plan)), key());
+        let service = PeerService::new(
+            Arc::new(AskAnswers::new(Arc::clone(&identity), plan, Default::default())),
+            key(),
+        );
         let address = self.address;
         let (listening, ready) = mpsc::channel();
         runtime.spawn(async move {

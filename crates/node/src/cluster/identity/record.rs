@@ -21,6 +21,8 @@ pub struct Record {
     pub storage_created: bool,
     /// The agreement of the cluster; `None` before it.
     pub formed: Option<Formed>,
+    /// The epoch of the map with which it joined; 0 = it is a founder, or not a member yet.
+    pub joined_epoch: u64,
 }
 
 /// Error type: the text is not a record of this version.
@@ -35,9 +37,14 @@ fn damaged(why: impl Into<String>) -> RecordError {
 }
 
 impl Record {
+    /// The oldest format that holds it: a founder can go back to the first version.
+    pub fn format(&self) -> u32 {
+        if self.joined_epoch == 0 { 1 } else { FORMAT }
+    }
+
     pub(super) fn to_text(&self) -> String {
         let mut lines = vec![
-            format!("format={FORMAT}"),
+            format!("format={}", self.format()),
             format!("node_id={}", self.node_id.0),
             format!("incarnation={}", self.incarnation),
             format!("boot_counter={}", self.boot_counter),
@@ -55,6 +62,9 @@ impl Record {
             lines.push(format!("members={}", members.join(",")));
             lines.push(format!("shards={}", formed.shards));
             lines.push(format!("replicas={}", formed.replicas));
+        }
+        if self.joined_epoch != 0 {
+            lines.push(format!("joined_epoch={}", self.joined_epoch));
         }
         let mut text = lines.join("\n");
         text.push('\n');
@@ -74,9 +84,11 @@ impl Record {
         }
         let body = checked_body(text)?;
         let mut fields = Fields::parse(body)?;
-        if fields.number("format")? != u64::from(FORMAT) {
-            return Err(damaged("its format is unknown"));
-        }
+        let joined_epoch = match fields.number("format")? {
+            1 => 0,
+            2 => fields.number("joined_epoch")?,
+            _ => return Err(damaged("its format is unknown")),
+        };
         let node_id = NodeId(fields.number("node_id")?);
         let incarnation = Incarnation(fields.id("incarnation")?);
         let boot_counter = fields.number("boot_counter")?;
@@ -93,11 +105,12 @@ impl Record {
         };
         fields.finish()?;
         if let Some(formed) = &formed
+            && joined_epoch == 0
             && formed.members.get(&node_id) != Some(&incarnation)
         {
             return Err(damaged("its members do not name this node"));
         }
-        Ok(Self { node_id, incarnation, boot_counter, storage_created, formed })
+        Ok(Self { node_id, incarnation, boot_counter, storage_created, formed, joined_epoch })
     }
 }
 

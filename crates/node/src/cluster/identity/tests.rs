@@ -109,9 +109,9 @@ fn another_node_id_is_refused() {
 fn a_newer_format_is_refused_whatever_its_checksum() {
     let temp = TempDir::new().unwrap();
     drop(open(temp.path(), 1).unwrap());
-    fs::write(temp.path().join(IDENTITY_FILE), "format=2\nsomething new\n").unwrap();
+    fs::write(temp.path().join(IDENTITY_FILE), "format=3\nsomething new\n").unwrap();
     let error = open(temp.path(), 1).unwrap_err();
-    assert!(error.to_string().contains("has format 2"), "{error}");
+    assert!(error.to_string().contains("has format 3"), "{error}");
     assert_eq!(code(error), 12);
 }
 
@@ -141,7 +141,7 @@ fn every_damaged_byte_is_found_and_the_file_is_left_as_it_is() {
 
 #[test]
 fn data_without_an_identity_is_refused() {
-    for name in ["sled", "log", "MARK", "snapshots", "aside"] {
+    for name in ["sled", "log", "MARK", "snapshots"] {
         let temp = TempDir::new().unwrap();
         fs::create_dir(temp.path().join(name)).unwrap();
         let error = open(temp.path(), 1).unwrap_err();
@@ -196,6 +196,7 @@ const GOLDEN_CLUSTER_ID: &str = "2c803bf1f87f570b3fbc939565ba7df3";
 #[test]
 fn the_text_is_readable() {
     let record = Record {
+        joined_epoch: 0,
         node_id: NodeId(1),
         incarnation: Incarnation(0xab),
         boot_counter: 3,
@@ -239,6 +240,7 @@ fn the_text_is_fixed() {
         replicas: 3,
     };
     let record = Record {
+        joined_epoch: 0,
         node_id: NodeId(1),
         incarnation: Incarnation(0xab),
         boot_counter: 3,
@@ -252,6 +254,7 @@ fn the_text_is_fixed() {
 #[test]
 fn a_record_that_does_not_name_its_own_node_is_damaged() {
     let record = Record {
+        joined_epoch: 0,
         node_id: NodeId(1),
         incarnation: Incarnation(1),
         boot_counter: 1,
@@ -274,7 +277,7 @@ proptest! {
         let mut members: BTreeMap<_, _> =
             others.into_iter().map(|(node, id)| (NodeId(node), Incarnation(id))).collect();
         members.insert(NodeId(node), Incarnation(incarnation));
-        let record = Record {
+        let record = Record { joined_epoch: 0,
             node_id: NodeId(node),
             incarnation: Incarnation(incarnation),
             boot_counter,

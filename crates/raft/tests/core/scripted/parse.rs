@@ -85,6 +85,7 @@ pub fn setting(config: &mut Config, name: &str, value: &str) {
         "max_committed_bytes" => config.max_committed_bytes = number(value),
         "max_pending_reads" => config.max_pending_reads = number(value) as usize,
         "retain_entries" => config.retain_entries = number(value),
+        "receiver_retain_entries" => config.receiver_retain_entries = number(value),
         other => panic!("unknown setting {other:?}"),
     }
 }
@@ -146,6 +147,7 @@ fn message(kind: &str, args: &[&str], term: Term) -> Message {
         round: count("round"),
         clock: count("clock"),
         promise: Ticks(count("promise")),
+        rest: says("rest"),
         ..Timing::default()
     };
     let request = ReadRequest { boot: count("boot"), counter: count("request") };

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_raft::invariants::Mark;
 use quorate_raft::{
     Config, Entry, Index, Liveness, LogId, Membership, ProposeError, Raft, ReadError, ReadId,
-    Replica, ReplicaId, Resting, RoleKind, SnapshotMeta, Term, Ticks,
+    Replica, ReplicaId, ReplicationSession, Resting, RoleKind, SnapshotMeta, Term, Ticks,
 };
 
 use super::changes::draw_change;
@@ -86,6 +86,10 @@ pub struct Cluster {
     pub(super) sequence: u64,
     /// The control messages under way, by sender, receiver and kind.
     pub(super) slots: BTreeMap<(usize, usize, u8), (u64, u64)>,
+    /// When the last message arrives that was sent, by sender, receiver and connection.
+    pub(super) arrivals: BTreeMap<(usize, usize, bool), u64>,
+    /// The newest replication session that a leader has named, by its node and the follower.
+    pub(super) sessions: BTreeMap<(usize, ReplicaId), ReplicationSession>,
     /// Whether an append was damaged.
     pub(super) damages: bool,
     /// Reads by id: the node, and the highest commit index when the read began.
@@ -135,6 +139,8 @@ impl Cluster {
             events: BTreeMap::new(),
             sequence: 0,
             slots: BTreeMap::new(),
+            arrivals: BTreeMap::new(),
+            sessions: BTreeMap::new(),
             damages: false,
             reads: BTreeMap::new(),
             next_read: 0,
@@ -431,6 +437,7 @@ impl Cluster {
         self.events =
             events.map(|((at, order), event)| ((at.clamp(due, next), order), event)).collect();
         self.slots.clear();
+        self.arrivals.clear();
     }
 
     /// Asserts that the node could start from its disk: the power may fail at any time.
@@ -446,7 +453,7 @@ impl Cluster {
     /// Proposes at a node; returns the index of the entry.
     pub fn propose(&mut self, node: usize, size: usize) -> Option<Index> {
         self.next_payload += 1;
-        let from = self.next_payload % (PAYLOADS.len() - 100);
+        let from = self.next_payload % (PAYLOADS.len() - 8 - size);
         let payload = Bytes::from_static(&PAYLOADS[from..from + 8 + size]);
         let stamp = self.now * 10 + self.rng.below(200);
         let hands_over = |raft: &Raft| raft.status().transferring.is_some();

@@ -98,8 +98,10 @@ impl Cluster {
                 let (now, state) = (self.nodes[node].clock.at(self.now), &mut self.nodes[node]);
                 return state.liveness.note(now, &mut state.resting, raft);
             }
-            assert!(turn < 10_000, "{} never runs out of output", raft.me());
             let before = Mark::of(raft);
+            // A turn may write or apply no more than one entry.
+            let entries = before.last.index.0 - before.base.index.0;
+            assert!(turn < 100 + 2 * entries, "{} never runs out of output", raft.me());
             let output = raft.take_output();
             if let Some(persist) = &output.persist {
                 self.oracle.written(raft, &persist.entries);
@@ -141,12 +143,13 @@ impl Cluster {
             self.tally.note(Situation::Read, outcome != ReadOutcome::Dropped);
             self.tally.note(Situation::ReadDropped, outcome == ReadOutcome::Dropped);
         }
+        let failure = self.weather.snapshot_failure;
         for send in snapshots {
-            let (at, ok) = (self.now + self.rng.between(1, 30), !self.rng.chance(100));
+            let (at, ok) = (self.now + self.rng.between(1, 30), !self.rng.chance(failure));
             self.later(node, at, Event::SnapshotEnd { boot, send, ok });
         }
         if let Some(install) = install {
-            let (at, ok) = (self.now + self.rng.between(0, 60), !self.rng.chance(100));
+            let (at, ok) = (self.now + self.rng.between(0, 60), !self.rng.chance(failure));
             self.later(node, at, Event::InstallEnd { boot, install, ok });
         }
     }

@@ -3,7 +3,7 @@
 
 use quorate_raft::invariants::Mark;
 use quorate_raft::{
-    Envelope, GroupId, Liveness, Message, NodeId, Replica, ReplicaId, RoleKind, Term,
+    Envelope, GroupId, Liveness, Message, NodeId, Raft, Replica, ReplicaId, RoleKind, Term,
 };
 
 use super::cluster::Cluster;
@@ -18,6 +18,11 @@ impl Cluster {
         if let Message::Append { entries, .. } = &envelope.message {
             let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
             self.traffic.payload_bytes += bytes as u64;
+        }
+        if let Message::Append { session, .. } | Message::Heartbeat { session, .. } =
+            envelope.message
+        {
+            self.sessions.insert((node, envelope.to.id), session);
         }
         if let Message::VoteReply { asked, granted: true } = envelope.message {
             let again = self.nodes[node].restarted_in == Some(asked);
@@ -50,6 +55,11 @@ impl Cluster {
             {
                 at = at.next_multiple_of(self.world.config.heartbeat.0);
             }
+            let newest = self.arrivals.entry((node, to, envelope.message.is_bulk())).or_default();
+            if !self.weather.overtaking {
+                at = at.max(*newest);
+            }
+            *newest = at;
             let event = self.later(to, at, Event::Deliver(envelope.clone()));
             if self.world.slots && !envelope.message.is_bulk() {
                 let slot = (node, to, envelope.message.kind());
@@ -110,6 +120,9 @@ impl Cluster {
             envelope.message,
             Message::Append { .. } | Message::Heartbeat { .. } | Message::InstallSnapshot { .. }
         );
+        if for_me && term == before.term && raft.is_leader() && !raft.rests() {
+            self.check_session(node, raft, &envelope);
+        }
         self.meet(&before, &envelope);
         self.input(node, |raft, now| {
             raft.step(now, envelope);
@@ -118,11 +131,30 @@ impl Cluster {
             // A leader notices at any input that it has lost its quorum.
             assert!(!ignored || unchanged, "{}: message {kind} changed term or vote", before.me);
         });
-        let follows =
-            |raft: &quorate_raft::Raft| raft.term() == term && raft.leader() == Some(from);
+        let follows = |raft: &Raft| raft.term() == term && raft.leader() == Some(from);
         if for_me && is_leaders && self.rafts[node].as_ref().is_some_and(follows) {
             self.nodes[node].heard = Some(now);
         }
+    }
+
+    /// An answer of an earlier replication session does to a leader what a message for another
+    /// group does: it lets time pass.
+    fn check_session(&self, node: usize, leader: &Raft, envelope: &Envelope) {
+        let (Message::AppendReply { session, .. } | Message::HeartbeatReply { session, .. }) =
+            &envelope.message
+        else {
+            return;
+        };
+        if self.sessions.get(&(node, envelope.from.id)).is_none_or(|newest| newest <= session) {
+            return;
+        }
+        let after = |group| {
+            let mut leader = leader.clone();
+            leader.step(self.reading(node), Envelope { group, ..envelope.clone() });
+            leader.status()
+        };
+        let ignored = after(envelope.group) == after(GroupId(envelope.group.0 ^ 1));
+        assert!(ignored, "{}: an answer of an earlier session counts", leader.me());
     }
 
     /// Counts the situations that an arriving message shows.

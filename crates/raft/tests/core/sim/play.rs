@@ -27,7 +27,7 @@ pub fn play(plan: &Plan, bugs: Bugs) -> Outcome {
     let mut world = plan.world();
     world.config.bugs = bugs;
     let config = world.config.clone();
-    let mut cluster = Cluster::new(plan.seed, world, Weather::FINE);
+    let mut cluster = Cluster::new(plan.seed, world, Weather { overtaking: true, ..Weather::FAIR });
     let begun = cluster.now;
     for tick in 0..plan.ticks {
         for action in plan.at(tick) {

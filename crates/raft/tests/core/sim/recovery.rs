@@ -28,9 +28,8 @@ fn backlog_ticks(config: &Config, entries: u64) -> u64 {
 
 /// Runs a healed cluster until every member has answered a read that began after the healing, has
 /// applied a later proposal, and knows that its state is newer than the healing; a change of the
-/// members ends before. Ten election
-/// timeouts are allowed for elections and failing snapshots, plus the time to send and apply the
-/// backlog. Returns the ticks it took.
+/// members ends before. Ten election timeouts are allowed for elections and snapshots, plus the
+/// time to send and apply the backlog. Returns the ticks it took.
 pub fn serve_again(cluster: &mut Cluster, config: &Config) -> u64 {
     let healed = cluster.now;
     let backlog = cluster.backlog();

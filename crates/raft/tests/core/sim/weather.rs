@@ -11,6 +11,8 @@ pub struct Weather {
     pub doubled: u64,
     /// Longest ordinary delay of a message, in ticks.
     pub delay: u64,
+    /// Whether messages overtake others on their way. On one connection they do not.
+    pub overtaking: bool,
     /// Messages delayed by up to `STRAY` ticks, of 1,000: they arrive whole terms and process
     /// starts later.
     pub stray: u64,
@@ -21,6 +23,8 @@ pub struct Weather {
     pub report: u64,
     /// Longest time from handing out an entry to applying it, in ticks.
     pub apply: u64,
+    /// Transfers of snapshots that fail, and installations that do, of 1,000.
+    pub snapshot_failure: u64,
     /// Power failures right after a snapshot became durable, of 1,000.
     pub install_crash: u64,
 }
@@ -30,13 +34,18 @@ impl Weather {
         loss: 0,
         doubled: 0,
         delay: 1,
+        overtaking: false,
         stray: 0,
         damaged: 0,
         disk: 1,
         report: 0,
         apply: 1,
+        snapshot_failure: 0,
         install_crash: 0,
     };
+
+    /// The same, but a tenth of the snapshots fails.
+    pub const FAIR: Weather = Weather { snapshot_failure: 100, ..Weather::FINE };
 }
 
 /// A planted bug of the simulated driver, which proves that a check can fail.

@@ -1,0 +1,94 @@
+//! Orders about the cluster's shape.
+
+use std::time::{Duration, Instant};
+
+use quorate_proto::order::Order;
+use quorate_proto::v1::cluster_client::ClusterClient;
+use quorate_proto::v1::{GetInfoRequest, ShapeReport};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+
+use crate::attempt::Effect;
+use crate::client::Client;
+use crate::cluster::attempt;
+use crate::error::{Error, Result};
+
+impl Client {
+    /// Changes the nodes of the cluster or the placement of its replicas, or asks what moves.
+    /// Returns when the map has the change; the replicas follow.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a node or shard that is not there, [`Error::Refused`] for what the
+    /// cluster could not bear, [`Error::NotApplied`] while the meta group has no leader, and
+    /// [`Error::Unknown`] when the answer is lost: the order may then be given again.
+    pub async fn order(&self, order: Order) -> Result<ShapeReport> {
+        let deadline = self.inner.deadline(None);
+        self.inner.need_map(deadline).await;
+        self.check_endpoints()?;
+        let everyone = self.inner.router.everyone();
+        // Orders are given when nodes are in trouble: they go to one that has just answered.
+        let mut alive: Vec<_> = everyone
+            .iter()
+            .map(|(_, connection)| {
+                Box::pin(async move {
+                    let ask = async |mut node: ClusterClient<_>| {
+                        node.get_info(GetInfoRequest::default()).await
+                    };
+                    attempt(connection, deadline, ask).await.map(|_| connection)
+                })
+            })
+            .collect();
+        let mut last = None;
+        loop {
+            let connection;
+            (connection, alive) = match futures::future::select_ok(alive).await {
+                Ok(first) => first,
+                Err(error) => return Err(last.unwrap_or(error).into_error("")),
+            };
+            let left = deadline.saturating_duration_since(Instant::now());
+            let error =
+                match attempt(connection, deadline, |node| send(node, order.clone(), left)).await {
+                    Ok(report) => return Ok(report.unwrap_or_default()),
+                    Err(error) => error,
+                };
+            if error.effect == Effect::Maybe && !order.changes_nothing() {
+                return Err(Error::Unknown { detail: Box::new(error.detail("")), write: None });
+            }
+            let of_node =
+                error.broken || matches!(error.code, Code::Unavailable | Code::Unimplemented);
+            if !of_node || alive.is_empty() {
+                return Err(error.into_error(""));
+            }
+            last = Some(error);
+        }
+    }
+}
+
+async fn send(
+    mut node: ClusterClient<Channel>,
+    order: Order,
+    time: Duration,
+) -> Result<Response<Option<ShapeReport>>, Status> {
+    macro_rules! call {
+        ($method:ident, $message:ident) => {{
+            let mut request = Request::new($message);
+            request.set_timeout(time);
+            Ok(node.$method(request).await?.map(|answer| answer.report))
+        }};
+    }
+    match order {
+        Order::AddNode(it) => call!(add_node, it),
+        Order::Decommission(it) => call!(decommission, it),
+        Order::RemoveNode(it) => call!(remove_node, it),
+        Order::ReplaceNode(it) => call!(replace_node, it),
+        Order::LabelNode(it) => call!(label_node, it),
+        Order::SetReplicas(it) => call!(set_replicas, it),
+        Order::SetZones(it) => call!(set_zones, it),
+        Order::SetBalance(it) => call!(set_balance, it),
+        Order::SplitShard(it) => call!(split_shard, it),
+        Order::MergeShards(it) => call!(merge_shards, it),
+        Order::CancelMove(it) => call!(cancel_move, it),
+        Order::VerifyShard(it) => call!(verify_shard, it),
+        Order::ListMoves(it) => call!(list_moves, it),
+    }
+}

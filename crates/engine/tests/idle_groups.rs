@@ -1,0 +1,36 @@
+//! What an idle group costs. Alone in this file, because it measures the memory of its process.
+
+use quorate_engine::testing::{Node, store};
+use quorate_raft::{GroupId, Message};
+
+/// Ten thousand take as much each, 14.2 KB, but creating their storage takes minutes.
+const GROUPS: u64 = 1_000;
+
+/// The bytes of this process that are in memory.
+fn resident() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").expect("a readable page");
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("it has that");
+    let kilobytes = line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number");
+    kilobytes << 10
+}
+
+#[test]
+fn a_group_that_rests_takes_at_most_16_kib_beside_its_storage() {
+    let node = Node::start();
+    let store = |group| store(&node.sled, &node.budget, GroupId(group), 3);
+    let stores: Vec<_> = (1..=GROUPS).map(store).collect();
+    let before = resident();
+    for store in stores {
+        let group = store.header().group;
+        node.engine.add(store, None, false).expect("it is new");
+        node.engine.campaign(group);
+    }
+    let rest = |message: &Message| match message {
+        Message::Pulse { groups, .. } => groups.count == GROUPS,
+        _ => false,
+    };
+    node.wait_sent(|envelope| rest(&envelope.message));
+    let each = (resident() - before) / GROUPS;
+    println!("{each} bytes each");
+    assert!(each <= 16 << 10, "{each} bytes each");
+}

@@ -1,0 +1,266 @@
+//! `node`, `shard`, `moves`, `move`, `balance`, `cluster` and `events`: the cluster's shape.
+
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use quorate_client::{Error, Order};
+
+use crate::cli::{
+    BalanceCommand, ClusterCommand, MoveCommand, NodeCommand, Setting, ShapeCommand, ShardCommand,
+};
+use crate::context::Context;
+use crate::exit::Exit;
+use crate::failure::{Failure, Result};
+use crate::output::describe::plural;
+use crate::output::moves::summary;
+use crate::wire::{self, BalanceOrder, MapNodeState, ReplicaVerdict, ShapeReport};
+
+/// The pause between two looks at what is waited for.
+const LOOK: Duration = Duration::from_millis(200);
+
+/// The least time between two remarks about it.
+const REMARK_PAUSE: Duration = Duration::from_secs(2);
+
+/// How long obstacles, or a meta group without a leader, are taken to pass.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// An order with these fields of its request.
+macro_rules! order {
+    ($order:ident, $request:ident { $($fields:tt)* }) => {
+        Order::$order(wire::$request { $($fields)*, required_features: Vec::new() })
+    };
+}
+
+pub async fn run(context: &mut Context, command: ShapeCommand) -> Result<Exit> {
+    let (mut leaves, mut ends) = (None, None);
+    let order = match command {
+        ShapeCommand::Moves { wait: true, .. } => return wait_for_moves(context).await,
+        ShapeCommand::Moves { watch, .. } => return moves(context, watch.watch).await,
+        ShapeCommand::Events(watch) => return events(context, watch.watch).await,
+        ShapeCommand::Verify { shards } => return verify(context, shards).await,
+        ShapeCommand::Node(change) => {
+            if let NodeCommand::Decommission { node, no_wait: false } = &change.what {
+                leaves = Some(node.id).filter(|_| !change.dry_run);
+            }
+            of_node(change.what, change.dry_run)
+        }
+        ShapeCommand::Shard(change) => {
+            let (ShardCommand::Split { shard, .. } | ShardCommand::Merge { shard, .. }) =
+                &change.what;
+            ends = Some(shard.id).filter(|_| !shard.no_wait && !change.dry_run);
+            of_shard(change.what, change.dry_run)
+        }
+        ShapeCommand::Move(change) => {
+            let MoveCommand::Cancel { shard } = change.what;
+            order!(CancelMove, CancelMoveRequest { shard, dry_run: change.dry_run })
+        }
+        ShapeCommand::Balance(change) => of_balance(&change.what, change.dry_run),
+        ShapeCommand::Cluster(change) => of_cluster(change.what, change.dry_run),
+    };
+    let is_dry = order.changes_nothing();
+    let report = context.wait_for("the meta group", context.client.order(order)).await?;
+    context.output.order(&report, is_dry)?;
+    context.output.flush()?;
+    match (leaves, ends) {
+        (_, Some(shard)) => wait_for_children(context, shard, &report).await,
+        (Some(node), _) => wait_until_gone(context, node, report.map_epoch).await,
+        (None, None) => Ok(Exit::Done),
+    }
+}
+
+fn of_node(command: NodeCommand, dry_run: bool) -> Order {
+    match command {
+        NodeCommand::Admit(node) => order!(AddNode, AddNodeRequest { node_id: node.id, dry_run }),
+        NodeCommand::Decommission { node, .. } => {
+            order!(Decommission, DecommissionRequest { node_id: node.id, dry_run })
+        }
+        NodeCommand::Remove { node, even_so } => {
+            order!(RemoveNode, RemoveNodeRequest { node_id: node.id, even_so, dry_run })
+        }
+        NodeCommand::Replace { node, even_so } => {
+            order!(ReplaceNode, ReplaceNodeRequest { node_id: node.id, even_so, dry_run })
+        }
+        NodeCommand::Label { node, labels } => {
+            let labels = labels.into_iter().collect();
+            order!(LabelNode, LabelNodeRequest { node_id: node.id, labels, dry_run })
+        }
+    }
+}
+
+fn of_shard(command: ShardCommand, dry_run: bool) -> Order {
+    match command {
+        ShardCommand::Split { shard, at } => {
+            order!(SplitShard, SplitShardRequest { shard: shard.id, at: at.unwrap_or(0), dry_run })
+        }
+        ShardCommand::Merge { shard, neighbour } => {
+            let neighbour = neighbour.unwrap_or(0);
+            order!(MergeShards, MergeShardsRequest { shard: shard.id, neighbour, dry_run })
+        }
+    }
+}
+
+fn of_balance(command: &BalanceCommand, dry_run: bool) -> Order {
+    let (order, dry_run) = match command {
+        BalanceCommand::Plan => (BalanceOrder::Now, true),
+        BalanceCommand::On => (BalanceOrder::On, dry_run),
+        BalanceCommand::Off => (BalanceOrder::Off, dry_run),
+        BalanceCommand::Now => (BalanceOrder::Now, dry_run),
+    };
+    order!(SetBalance, SetBalanceRequest { order: order.into(), dry_run })
+}
+
+fn of_cluster(ClusterCommand::Set(setting): ClusterCommand, dry_run: bool) -> Order {
+    let of_leaders = matches!(setting, Setting::LeaderZones(_));
+    match setting {
+        Setting::Replicas { count } => {
+            order!(SetReplicas, SetReplicasRequest { replicas: count, dry_run })
+        }
+        Setting::ReplicaZones(it) | Setting::LeaderZones(it) => {
+            order!(SetZones, SetZonesRequest { of_leaders, zones: it.zones, dry_run })
+        }
+    }
+}
+
+/// What moves. A command that waits bears with a meta group that is moved itself.
+async fn list(context: &Context, patience: Duration) -> Result<ShapeReport> {
+    let begun = Instant::now();
+    loop {
+        match context.client.order(Order::ListMoves(wire::ListMovesRequest::default())).await {
+            Err(Error::NotApplied(_)) if begun.elapsed() < patience => {
+                tokio::time::sleep(LOOK).await;
+            }
+            report => return Ok(report?),
+        }
+    }
+}
+
+async fn moves(context: &mut Context, watch: Option<Duration>) -> Result<Exit> {
+    let Some(pause) = watch else {
+        let report = context.wait_for("the meta group", list(context, Duration::ZERO)).await?;
+        context.output.moves(&report)?;
+        return Ok(Exit::Done);
+    };
+    loop {
+        let report = list(context, PATIENCE).await?;
+        context.output.begin_picture()?;
+        context.output.moves(&report)?;
+        context.output.flush()?;
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Says what is waited for, when that has changed and not too often.
+struct Remarks(Instant, String);
+
+impl Remarks {
+    async fn pause(&mut self, context: &Context, first: String, report: &ShapeReport) {
+        let sentence = [&[first], &report.obstacles[..]].concat().join("; ");
+        if sentence != self.1 && self.0.elapsed() >= REMARK_PAUSE {
+            context.remark(&sentence);
+            *self = Self(Instant::now(), sentence);
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+async fn wait_for_moves(context: &mut Context) -> Result<Exit> {
+    let (mut remarks, mut moved) = (Remarks(Instant::now(), String::new()), Instant::now());
+    loop {
+        let report = list(context, PATIENCE).await?;
+        if !report.moves.is_empty() {
+            moved = Instant::now();
+        } else if report.obstacles.is_empty() || moved.elapsed() >= PATIENCE {
+            context.output.moves(&report)?;
+            return Ok(if report.obstacles.is_empty() { Exit::Done } else { Exit::No });
+        }
+        remarks.pause(context, summary(&report), &report).await;
+    }
+}
+
+async fn wait_until_gone(context: &Context, id: u64, since_epoch: u64) -> Result<Exit> {
+    let mut remarks = Remarks(Instant::now(), String::new());
+    // Not "certainly not applied": the order is in the map.
+    let blind = |why: Failure| Failure::unknown(format!("n{id} continues to leave: {why}"), None);
+    loop {
+        let report = list(context, PATIENCE).await.map_err(blind)?;
+        let map = context.client.map().await.map_err(|error| blind(error.into()))?;
+        match map.node(id).filter(|_| map.epoch >= since_epoch).map(wire::MapNode::state) {
+            None | Some(MapNodeState::Leaving) => {}
+            Some(MapNodeState::Removed) => {
+                context.remark(format!("n{id} is decommissioned"));
+                return Ok(Exit::Done);
+            }
+            Some(_) => return Err(Failure::of(Exit::No, format!("n{id} is no longer leaving"))),
+        }
+        let held = map.groups().flat_map(|(_, of)| of).filter(|it| it.node_id == id).count();
+        let first =
+            format!("n{id} still holds {}; {}", plural(held as u64, "replica"), summary(&report));
+        remarks.pause(context, first, &report).await;
+    }
+}
+
+async fn wait_for_children(context: &Context, id: u64, ordered: &ShapeReport) -> Result<Exit> {
+    let mut remarks = Remarks(Instant::now(), String::new());
+    let blind = |why: Failure| Failure::unknown(format!("{}: {why}", ordered.sentence), None);
+    loop {
+        let report = list(context, PATIENCE).await.map_err(blind)?;
+        let map = context.client.map().await.map_err(|error| blind(error.into()))?;
+        if map.epoch >= ordered.map_epoch && map.resharding_of(id).is_none() {
+            let children = map.children_of(id);
+            let is_merged =
+                map.lineage.iter().any(|it| children == [it.child] && it.second_parent > 0);
+            if children.len() < 2 && !is_merged {
+                return Err(Failure::of(Exit::No, "it was given up; `kvctl events` says why"));
+            }
+            context.remark("done");
+            return Ok(Exit::Done);
+        }
+        remarks.pause(context, summary(&report), &report).await;
+    }
+}
+
+async fn events(context: &mut Context, watch: Option<Duration>) -> Result<Exit> {
+    let mut printed = 0;
+    // The first answer may be of a node that is behind; the second question is for a newer map.
+    context.wait_for("the cluster map", context.client.map()).await?;
+    loop {
+        let map = context.client.map().await?;
+        for event in map.events.iter().filter(|event| event.number > printed) {
+            context.output.event(event)?;
+        }
+        printed = map.last_event();
+        let Some(pause) = watch else { return Ok(Exit::Done) };
+        context.output.flush()?;
+        tokio::time::sleep(pause).await;
+    }
+}
+
+async fn verify(context: &mut Context, mut shards: Vec<u64>) -> Result<Exit> {
+    if shards.is_empty() {
+        let map = context.wait_for("the cluster map", context.client.map()).await?;
+        shards.extend(map.groups().map(|(group, _)| group));
+    }
+    let (run, mut exit) = (UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64, Exit::Done);
+    for shard in shards {
+        let begun = Instant::now();
+        let checks = loop {
+            let checks = context
+                .client
+                .order(order!(VerifyShard, VerifyShardRequest { shard, run }))
+                .await?
+                .checks;
+            let has = |verdict| checks.iter().any(|check| check.verdict() == verdict);
+            // Replicas that apply entries are soon at one index.
+            let may_meet = has(ReplicaVerdict::Uncompared) && begun.elapsed() < PATIENCE;
+            if !has(ReplicaVerdict::Reading) && !may_meet {
+                break checks;
+            }
+            tokio::time::sleep(LOOK).await;
+        };
+        if checks.iter().any(|check| check.verdict() != ReplicaVerdict::Sound) {
+            exit = Exit::No;
+        }
+        context.output.checks(shard, checks)?;
+        context.output.flush()?;
+    }
+    Ok(exit)
+}

@@ -1,0 +1,166 @@
+//! Moves, the answers to orders, and events.
+
+use std::io;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::{Value, json};
+
+use super::Output;
+use super::describe::{bytes, plural};
+use super::table::{Align, Column, Table, Tone};
+use crate::cli::Format;
+use crate::duration::show_rough;
+use crate::encoding::escape;
+use crate::wire::{MapEvent, MoveStage, MoveStatus, ReplicaCheck, ShapeReport};
+
+const MOVES: [Column; 8] = [
+    Column("SHARD", Align::Left),
+    Column("MOVE", Align::Left),
+    Column("WHY", Align::Left),
+    Column("STAGE", Align::Left),
+    Column("COPIED", Align::Right),
+    Column("OF", Align::Right),
+    Column("PER SECOND", Align::Right),
+    Column("LEFT", Align::Right),
+];
+
+/// The end of the year 9999, after which RFC 3339 has no times.
+const CLOCK_MS_MAX: u64 = 253_402_300_799_000;
+
+/// `2 moves under way, 5 planned, 1.2 GiB to copy`.
+pub fn summary(report: &ShapeReport) -> String {
+    if report.moves.is_empty() {
+        return "nothing moves".to_owned();
+    }
+    let planned = report.moves.iter().filter(|one| one.stage() == MoveStage::Planned).count();
+    let begun = plural((report.moves.len() - planned) as u64, "move");
+    format!(
+        "{begun} under way, {planned} planned, {} to copy",
+        bytes(report.moves.iter().map(left).sum())
+    )
+}
+
+impl Output {
+    /// Prints what an order does; of a dry run also what would move.
+    pub fn order(&mut self, report: &ShapeReport, is_dry: bool) -> io::Result<()> {
+        let sentence = escape(report.sentence.as_bytes());
+        match self.format_or(Format::Table) {
+            Format::Json => {
+                let mut value = report_json(report);
+                (value["message"], value["dry_run"]) = (sentence.into(), is_dry.into());
+                self.json(&value)
+            }
+            _ if !is_dry => self.line(sentence),
+            Format::Table => {
+                self.line(format!("dry run: {sentence}"))?;
+                self.moves(report)
+            }
+            Format::Raw | Format::Tsv => self.moves(report),
+        }
+    }
+
+    /// Prints `moves`.
+    pub fn moves(&mut self, report: &ShapeReport) -> io::Result<()> {
+        match self.format_or(Format::Table) {
+            Format::Json => self.json(&report_json(report)),
+            Format::Raw | Format::Tsv => {
+                report.obstacles.iter().for_each(super::note);
+                let mut rows = report.moves.iter().map(|one| cells(one, |bytes| bytes.to_string()));
+                rows.try_for_each(|row| self.line(row.join("\t")))
+            }
+            Format::Table => {
+                self.line(summary(report))?;
+                for obstacle in &report.obstacles {
+                    self.line(format!("  • {}", escape(obstacle.as_bytes())))?;
+                }
+                if report.moves.is_empty() {
+                    return Ok(());
+                }
+                let mut table = Table::new(&MOVES);
+                report.moves.iter().for_each(|one| table.row(Tone::Plain, cells(one, bytes)));
+                self.line("")?;
+                self.table(&table)
+            }
+        }
+    }
+
+    /// Prints one line of `verify`.
+    pub fn checks(&mut self, shard: u64, mut checks: Vec<ReplicaCheck>) -> io::Result<()> {
+        checks.sort_by_key(|check| check.node_id);
+        let word = |it: &ReplicaCheck| {
+            it.verdict().as_str_name().trim_start_matches("REPLICA_VERDICT_").to_lowercase()
+        };
+        if self.format_or(Format::Tsv) == Format::Json {
+            let each =
+                |it| json!({ "verdict": word(it), "node_id": it.node_id, "index": it.index });
+            let replicas: Vec<Value> = checks.iter().map(each).collect();
+            return self.json(&json!({ "shard": shard, "replicas": replicas }));
+        }
+        let each: Vec<_> =
+            checks.iter().map(|it| format!("n{} {}", it.node_id, word(it))).collect();
+        self.fields(&[&shard_name(shard), &each.join(", ")])
+    }
+
+    /// Prints one line of `events`.
+    pub fn event(&mut self, event: &MapEvent) -> io::Result<()> {
+        let time = UNIX_EPOCH + Duration::from_millis(event.clock_ms.min(CLOCK_MS_MAX));
+        let time = humantime::format_rfc3339_seconds(time).to_string();
+        match self.format_or(Format::Tsv) {
+            Format::Json => {
+                self.json(&json!({ "number": event.number, "time": time, "event": event.sentence }))
+            }
+            _ => self.fields(&[&time, &escape(event.sentence.as_bytes())]),
+        }
+    }
+}
+
+fn shard_name(shard: u64) -> String {
+    if shard == 0 { "meta".to_owned() } else { shard.to_string() }
+}
+
+fn left(one: &MoveStatus) -> u64 {
+    one.bytes.saturating_sub(one.copied_bytes)
+}
+
+fn stage(one: &MoveStatus) -> String {
+    one.stage().as_str_name().trim_start_matches("MOVE_STAGE_").to_lowercase()
+}
+
+fn cells(one: &MoveStatus, size: fn(u64) -> String) -> Vec<String> {
+    let what = match (one.from_node_id, one.to_node_id) {
+        (_, to) if one.of_leader => format!("leader → n{to}"),
+        _ if !one.children.is_empty() => {
+            let children: Vec<String> = one.children.iter().map(u64::to_string).collect();
+            format!("into {}", children.join(", "))
+        }
+        (0, to) => format!("add n{to}"),
+        (from, 0) => format!("remove n{from}"),
+        (from, to) => format!("n{from} → n{to}"),
+    };
+
+    let time = left(one).checked_div(one.bytes_per_second).map(Duration::from_secs);
+    let mut cells = vec![shard_name(one.shard), what, escape(one.why.as_bytes()), stage(one)];
+    cells.extend([one.copied_bytes, one.bytes, one.bytes_per_second].map(size));
+    cells.push(time.map_or_else(|| "?".to_owned(), show_rough));
+    cells
+}
+
+fn report_json(report: &ShapeReport) -> Value {
+    let node = |id: u64| (id != 0).then_some(id);
+    let moves = report.moves.iter().map(|one| {
+        json!({
+            "shard": one.shard,
+            "from_node_id": node(one.from_node_id),
+            "to_node_id": node(one.to_node_id),
+            "of_leader": one.of_leader,
+            "children": one.children,
+            "why": one.why,
+            "stage": stage(one),
+            "bytes": one.bytes,
+            "copied_bytes": one.copied_bytes,
+            "bytes_per_second": one.bytes_per_second,
+        })
+    });
+    let moves: Vec<Value> = moves.collect();
+    json!({ "map_epoch": report.map_epoch, "moves": moves, "obstacles": report.obstacles })
+}

@@ -1,0 +1,113 @@
+//! `kvnode recover`: what can be saved when a majority is gone for good, and saving it.
+
+use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
+
+use clap::{Args, Subcommand};
+use comfy_table::{Table, presets};
+use quorate_node::Fatal;
+use quorate_node::recover::{Recovery, Saved};
+
+/// The two steps.
+#[derive(Debug, Subcommand)]
+pub enum RecoverCommand {
+    /// Say of each shard what can be saved; nothing is changed
+    Plan(Survivors),
+    /// Make the survivors the whole cluster, with a new history
+    Apply {
+        #[command(flatten)]
+        survivors: Survivors,
+        /// Confirm that the other nodes never run again, and what only they had is lost
+        #[arg(long, required = true)]
+        accept_loss: bool,
+    },
+}
+
+/// The nodes that are left.
+#[derive(Debug, Args)]
+pub struct Survivors {
+    /// Data directory of a survivor, which is stopped; once for each
+    #[arg(long, value_name = "DIR", required = true)]
+    data_dir: Vec<PathBuf>,
+    /// Directory for the copies that are read, as for inspect
+    #[arg(long, value_name = "DIR")]
+    copy_dir: Option<PathBuf>,
+}
+
+/// Returns what is to be printed.
+///
+/// # Errors
+/// A directory cannot be used.
+pub fn run(command: &RecoverCommand) -> Result<String, Fatal> {
+    let (RecoverCommand::Plan(survivors) | RecoverCommand::Apply { survivors, .. }) = command;
+    let recovery = Recovery::plan(&survivors.data_dir, survivors.copy_dir.as_deref())?;
+    let next = match command {
+        RecoverCommand::Plan(_) => {
+            "Nothing was changed. Keep copies of the directories before `kvnode recover apply`."
+        }
+        RecoverCommand::Apply { .. } => {
+            recovery.apply()?;
+            "Done. Start the survivors. Start the others with empty directories and with --join \
+             and the survivors' peer addresses: with --initial-cluster they could found another \
+             cluster."
+        }
+    };
+    let mut table = Table::new();
+    table.load_preset(presets::NOTHING);
+    table.set_header([
+        "SHARD",
+        "ACKNOWLEDGED WRITES",
+        "VOTERS LEFT",
+        "FROM",
+        "THROUGH INDEX",
+        "UNDECIDED",
+        "AS OF",
+        "SESSIONS",
+    ]);
+    table.add_rows(recovery.shards.iter().map(|(shard, saved)| row(*shard, saved.as_ref())));
+    let lost: Vec<String> = recovery.lost_nodes().iter().map(|id| format!("n{id}")).collect();
+    let lost = if lost.is_empty() { "none".to_owned() } else { lost.join(" ") };
+    Ok(format!(
+        "{}\n\n{}\nNodes that are given up: {lost}.\n{next}\n",
+        table.trim_fmt(),
+        verdict(&recovery)
+    ))
+}
+
+fn row(shard: u64, saved: Option<&Saved>) -> Vec<String> {
+    let Some(saved) = saved else { return vec![shard.to_string(), "all are lost".to_owned()] };
+    let time = UNIX_EPOCH + Duration::from_millis(saved.time_ms);
+    vec![
+        shard.to_string(),
+        match saved.gap {
+            0 if saved.is_complete => "all are kept".to_owned(),
+            0 => "later ones may be lost".to_owned(),
+            gap => format!("{gap} or more entries are lost"),
+        },
+        format!("{} of {}", saved.voters.0, saved.voters.1),
+        format!("n{}", saved.node),
+        saved.through.to_string(),
+        saved.undecided.to_string(),
+        // The log has no time before its first write.
+        if saved.time_ms == 0 {
+            "-".to_owned()
+        } else {
+            humantime::format_rfc3339_seconds(time).to_string()
+        },
+        saved.sessions.to_string(),
+    ]
+}
+
+fn verdict(recovery: &Recovery) -> String {
+    let all = recovery.shards.len();
+    let saved = recovery.shards.iter().filter_map(|(_, saved)| saved.as_ref());
+    match all - saved.filter(|saved| saved.is_complete).count() {
+        0 => "No acknowledged write is missing. If the cluster can still serve, \
+              `kvctl node replace` is enough."
+            .to_owned(),
+        count => format!(
+            "Acknowledged writes may be missing in {count} of {all} shards, and sessions forget \
+             them too. Undecided entries are applied."
+        ),
+    }
+}

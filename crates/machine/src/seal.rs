@@ -1,0 +1,99 @@
+//! The end of a shard in a split or a merge, and the sessions that its children inherit.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_raft::{Index, LogId, Term};
+use quorate_storage::{RowKey, RowKind, StorageError};
+
+use crate::answer_row::{AnswerRow, Stored, answer_row_key, read_answer_row_key};
+use crate::error::{ApplyError, Damaged};
+use crate::reader::Reader;
+use crate::session_id::SessionId;
+
+const FORMAT: u8 = 1;
+
+/// The entry that ended a shard. No later one changes a row, so every replica makes the same
+/// children of its rows, whenever it does.
+///
+/// Its row is of kind Meta with the key `seal`: a format byte, 1, then term, index and log time,
+/// each u64 little-endian.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Seal {
+    /// Its position in the log.
+    pub at: LogId,
+    /// Its log time.
+    pub log_time: u64,
+}
+
+impl Seal {
+    /// The key of its row.
+    #[must_use]
+    pub fn key() -> RowKey {
+        RowKey::new(RowKind::Meta, 0, b"seal")
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let numbers = [self.at.term.0, self.at.index.0, self.log_time];
+        [FORMAT].into_iter().chain(numbers.into_iter().flat_map(u64::to_le_bytes)).collect()
+    }
+
+    /// Reads its row.
+    ///
+    /// # Errors
+    /// It does not decode.
+    pub fn decode(row: Bytes) -> Result<Self, Damaged> {
+        let mut reader = Reader::new(row, "the seal of a shard");
+        if reader.u8()? != FORMAT {
+            return Err(reader.damaged("its format is not 1"));
+        }
+        let at = LogId { term: Term(reader.u64()?), index: Index(reader.u64()?) };
+        let log_time = reader.u64()?;
+        reader.end().map(|()| Self { at, log_time })
+    }
+
+    /// Where the child of two shards begins: not before either, in any respect.
+    #[must_use]
+    pub fn join(self, other: Self) -> Self {
+        let (term, index) = (self.at.term.max(other.at.term), self.at.index.max(other.at.index));
+        Self { at: LogId { term, index }, log_time: self.log_time.max(other.log_time) }
+    }
+}
+
+/// The session rows of a child, given those of its parents, one after the other.
+///
+/// - A sequence that two parents remember alike, as after an earlier split, is remembered once.
+/// - What one parent knows to be answered, or ended, is so in the child.
+/// - A session that has used one sequence for different writes ends: neither answer may be given
+///   for the other write. Each of its sequences is past, which leaves its outcome unknown.
+/// - Nothing is dropped for a limit. A session with more unanswered sequences than one shard allows
+///   gets all their answers, and takes no new one until it is below that; so does the table.
+///
+/// # Errors
+/// A failed read, or a row that does not decode.
+pub fn inherit_sessions(
+    rows: impl IntoIterator<Item = Result<(RowKey, Bytes), StorageError>>,
+) -> Result<Vec<(RowKey, Bytes)>, ApplyError> {
+    let mut sessions: BTreeMap<SessionId, BTreeMap<u64, AnswerRow>> = BTreeMap::new();
+    for row in rows {
+        let (key, row) = row?;
+        let ((id, sequence), row) = (read_answer_row_key(&key)?, AnswerRow::decode(row)?);
+        let session = sessions.entry(id).or_default();
+        let known = session.entry(sequence).or_insert_with(|| row.clone());
+        known.answered_below = known.answered_below.max(row.answered_below);
+        known.last |= row.last;
+        if (known.mark, &known.stored) != (row.mark, &row.stored) {
+            let (mark, stored) = (row.mark.barred(), Stored::Barred);
+            session
+                .insert(u64::MAX, AnswerRow { last: true, mark, answered_below: u64::MAX, stored });
+        }
+    }
+    let mut inherited = Vec::new();
+    for (id, rows) in sessions {
+        let floor = rows.values().map(|row| row.answered_below).max().unwrap_or(0);
+        let end = rows.iter().rfind(|(_, row)| row.last).map(|(sequence, _)| *sequence);
+        let kept = rows.range(end.map_or(floor..=u64::MAX, |end| end..=end));
+        inherited.extend(kept.map(|(at, row)| (answer_row_key(&id, *at), row.encode().into())));
+    }
+    Ok(inherited)
+}

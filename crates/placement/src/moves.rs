@@ -1,0 +1,173 @@
+//! Moves in the map: how they begin, are cancelled and end.
+//!
+//! A move lists its new replica as a learner, which makes that node create it. The group then adds
+//! the learner, waits until it has caught up, and exchanges the voters through a joint
+//! configuration (Raft paper §6). Only when that is committed does the move end, and with it the
+//! old replica leaves the map, which makes its node delete it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_proto::v1::{ClusterMap, MapMove, MapNodeState, MapReplica, MapReplicaRole};
+
+use crate::outlook::outlook;
+use crate::planner::{Change, Step, Why};
+use crate::survey::{Survey, named};
+
+/// Moves in which one node takes part at a time, as the receiver or as the leader that sends.
+pub const MOVES_PER_NODE: usize = 2;
+
+/// Begins what can begin, and ends the decommissions and the balancing that are complete.
+pub fn advance(map: &mut ClusterMap, survey: &Survey) {
+    let ahead = outlook(map, survey);
+    let parties = |map: &ClusterMap, shard, to| {
+        let leader = survey.leader(map, shard).map_or(0, |(_, node)| node);
+        BTreeSet::from([leader, to]).into_iter().filter(|node| *node != 0)
+    };
+    let mut busy: BTreeMap<u64, usize> = BTreeMap::new();
+    for one in &map.moves {
+        parties(map, one.shard, ends(map, one).1)
+            .for_each(|node| *busy.entry(node).or_default() += 1);
+    }
+    for step in &ahead.steps {
+        if let Change::Lead(node) = step.change {
+            replicas_mut(map, step.shard).sort_by_key(|replica| replica.node_id != node);
+            continue;
+        }
+        let nodes: Vec<u64> = parties(map, step.shard, step.change.ends().1).collect();
+        let are_free = nodes.iter().all(|node| busy.get(node) < Some(&MOVES_PER_NODE));
+        if are_free && survey.leader(map, step.shard).is_some() {
+            nodes.into_iter().for_each(|node| *busy.entry(node).or_default() += 1);
+            begin(map, step);
+        }
+    }
+    end_decommissions(map, survey);
+    let waits_for = |id| !survey.answers.contains_key(&id) && !survey.lost.contains(&id);
+    let waits = map.nodes.iter().any(|node| !node.is_gone() && waits_for(node.id));
+    if let Some(policy) = &mut map.policy
+        && ahead.steps.is_empty()
+        && map.moves.is_empty()
+        && map.reshardings.is_empty()
+        && !waits
+    {
+        policy.balancing = false;
+    }
+}
+
+/// Makes the cluster balance itself, unless that is turned off.
+pub fn rebalance(map: &mut ClusterMap) {
+    let policy = map.policy.get_or_insert_default();
+    policy.balancing |= !policy.balance_off;
+}
+
+fn replicas_mut(map: &mut ClusterMap, group: u64) -> &mut Vec<MapReplica> {
+    match map.shards.iter_mut().find(|shard| shard.id == group) {
+        Some(shard) => &mut shard.replicas,
+        None => {
+            assert_eq!(group, 0, "a step or a move names a group of its map");
+            &mut map.meta_replicas
+        }
+    }
+}
+
+fn begin(map: &mut ClusterMap, step: &Step) {
+    let (shard, (from, to)) = (step.shard, step.change.ends());
+    let old = map.replicas_of(shard).iter().find(|replica| replica.node_id == from);
+    let mut one = MapMove {
+        shard,
+        remove_replica_id: old.map_or(0, |old| old.replica_id),
+        why: step.why.words().to_owned(),
+        map_epoch: map.epoch + 1,
+        ..MapMove::default()
+    };
+    if to != 0 {
+        one.add_replica_id = map.next_replica_id;
+        map.next_replica_id += 1;
+        let role = MapReplicaRole::Learner.into();
+        replicas_mut(map, shard).push(MapReplica {
+            replica_id: one.add_replica_id,
+            node_id: to,
+            role,
+        });
+    }
+    map.moves.insert(map.moves.partition_point(|other| other.shard < shard), one);
+    if step.why == Why::Damaged {
+        // The node may have been the preferred leader.
+        rebalance(map);
+    }
+}
+
+/// The node that a move takes a replica from and the one that it gives one to; 0 = none.
+#[must_use]
+pub fn ends(map: &ClusterMap, one: &MapMove) -> (u64, u64) {
+    let node = |id| map.replica(one.shard, id).map_or(0, |replica| replica.node_id);
+    (node(one.remove_replica_id), node(one.add_replica_id))
+}
+
+/// Has the moves taken back that `which` chooses, given their [`ends`].
+pub fn cancel(map: &mut ClusterMap, which: impl Fn(&MapMove, (u64, u64)) -> bool) {
+    for at in 0..map.moves.len() {
+        let is_chosen = which(&map.moves[at], ends(map, &map.moves[at]));
+        map.moves[at].cancelled |= is_chosen;
+    }
+}
+
+/// Ends a move whose group has committed the new voters (`is_made`), or the old ones without the
+/// learner. Nothing happens if it has ended already.
+pub fn end(map: &mut ClusterMap, one: &MapMove, is_made: bool) {
+    if map.move_of(one.shard).is_none_or(|now| now.map_epoch != one.map_epoch) {
+        return;
+    }
+    let (from, to) = ends(map, one);
+    map.moves.retain(|other| other.shard != one.shard);
+    let replicas = replicas_mut(map, one.shard);
+    let at = |id| replicas.iter().position(|replica| replica.replica_id == id);
+    if let (true, Some(new), old) = (is_made, at(one.add_replica_id), at(one.remove_replica_id)) {
+        if !replicas[new].is_lost() {
+            replicas[new].set_role(MapReplicaRole::Unspecified);
+        }
+        // On the same node it has the same preference.
+        old.filter(|_| from == to).into_iter().for_each(|old| replicas.swap(new, old));
+    }
+    let goes = if is_made { one.remove_replica_id } else { one.add_replica_id };
+    replicas.retain(|replica| replica.replica_id != goes);
+    let what = match (from, to) {
+        _ if !is_made => "move cancelled".to_owned(),
+        (0, to) => format!("replica added on n{to}"),
+        (from, 0) => format!("replica removed from n{from}"),
+        _ if from == to => format!("replica rebuilt on n{to}"),
+        _ => format!("replica moved from n{from} to n{to}"),
+    };
+    map.note(format!("{}: {what} ({})", named(&[one.shard]), one.why));
+}
+
+/// The groups with a replica on a node.
+pub(crate) fn groups_on(map: &ClusterMap, node: u64) -> Vec<u64> {
+    let there = map.groups().filter(|(_, of)| of.iter().any(|replica| replica.node_id == node));
+    there.map(|(group, _)| group).collect()
+}
+
+/// Gives up the data directory of a node, with all replicas in it.
+pub fn give_up(map: &mut ClusterMap, id: u64, state: MapNodeState) {
+    cancel(map, |_, (_, to)| to == id);
+    let standby = map.reshardings.iter_mut().flat_map(|one| &mut one.standby);
+    let of_shards = map.shards.iter_mut().chain(standby).flat_map(|shard| &mut shard.replicas);
+    let replicas = of_shards.chain(&mut map.meta_replicas).filter(|it| it.node_id == id);
+    replicas.for_each(|replica| replica.set_role(MapReplicaRole::Lost));
+    for node in map.nodes.iter_mut().filter(|node| node.id == id) {
+        node.set_state(state);
+        node.incarnation.clear();
+        node.peer_address.clear();
+        node.client_address.clear();
+    }
+}
+
+fn end_decommissions(map: &mut ClusterMap, survey: &Survey) {
+    let leaving = map.nodes.iter().filter(|node| node.state() == MapNodeState::Leaving);
+    for id in leaving.map(|node| node.id).collect::<Vec<_>>() {
+        let is_empty = survey.answers.get(&id).is_none_or(|answer| answer.replicas.is_empty());
+        if is_empty && groups_on(map, id).is_empty() {
+            give_up(map, id, MapNodeState::Removed);
+            map.note(format!("n{id} is decommissioned"));
+        }
+    }
+}

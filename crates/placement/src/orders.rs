@@ -1,0 +1,337 @@
+//! What operators and joining nodes ask for, as changes of the map. Each may be asked for again.
+
+mod shards;
+
+use std::collections::BTreeMap;
+
+use quorate_proto::limits::REPLICAS_MAX;
+use quorate_proto::order::Order;
+use quorate_proto::v1::{BalanceOrder, ClusterMap, Failure, MapNode, MapNodeState, Reason};
+
+use crate::moves::{cancel, give_up, groups_on, rebalance};
+use crate::outlook::is_in;
+use crate::survey::{Survey, named};
+
+/// The most labels that a node is given, and the longest name or value of one, in bytes.
+const LABELS_MAX: usize = 64;
+
+/// What was done, in a sentence, or why not.
+type Said = Result<String, Failure>;
+
+fn refused<T>(sentence: String) -> Result<T, Failure> {
+    Err(Failure::of(Reason::ChangeRefused, sentence))
+}
+
+fn bad<T>(field: &str, sentence: String) -> Result<T, Failure> {
+    Err(Failure { field: field.to_owned(), ..Failure::of(Reason::BadRequest, sentence) })
+}
+
+/// Changes the map as an operator asks. Returns what that means, in a sentence.
+///
+/// # Errors
+/// BAD_REQUEST for what names nothing, CHANGE_REFUSED for what the cluster could not bear. The map
+/// may then be changed in part, and is to be dropped.
+pub fn carry_out(map: &mut ClusterMap, survey: &Survey, order: &Order) -> Result<String, Failure> {
+    let before = map.clone();
+    let sentence = match order {
+        Order::AddNode(it) => admit(map, it.node_id),
+        Order::Decommission(it) => decommission(map, it.node_id),
+        Order::RemoveNode(it) => remove(map, survey, it.node_id, it.even_so),
+        Order::ReplaceNode(it) => replace(map, survey, it.node_id, it.even_so),
+        Order::LabelNode(it) => label(map, it.node_id, &it.labels),
+        Order::SetReplicas(it) => set_replicas(map, it.replicas),
+        Order::SetZones(it) => set_zones(map, it.of_leaders, &it.zones),
+        Order::SetBalance(it) => set_balance(map, it.order()),
+        Order::CancelMove(it) => cancel_move(map, survey, it.shard),
+        Order::SplitShard(it) => shards::split(map, survey, it.shard, it.at),
+        Order::MergeShards(it) => shards::merge(map, survey, it.shard, it.neighbour),
+        Order::ListMoves(_) => Ok(String::new()),
+        Order::VerifyShard(it) => shard_name(map, it.shard),
+    }?;
+    if !before.changes_to(map).is_empty() {
+        map.note(sentence.clone());
+        if !matches!(order, Order::SetBalance(_) | Order::CancelMove(_)) {
+            rebalance(map);
+        }
+    }
+    Ok(sentence)
+}
+
+/// Makes a node with an empty data directory a member.
+///
+/// # Errors
+/// A sentence for its operator, if its id or an address is taken.
+pub fn join(map: &mut ClusterMap, mut node: MapNode) -> Result<(), String> {
+    let id = node.id;
+    match map.node(id) {
+        None => {}
+        Some(known) if known.state() == MapNodeState::Removed => return Err(was_removed(id)),
+        Some(known) if known.is_gone() => node.given_labels.clone_from(&known.given_labels),
+        Some(known) if known.incarnation == node.incarnation => return Ok(()),
+        Some(_) => {
+            return Err(format!(
+                "node {id} is already a member, with another data directory. If that is lost, run \
+                 `kvctl node replace {id}` and start this node again; a further node needs another \
+                 --node-id"
+            ));
+        }
+    }
+    if let Some(other) = map.nodes.iter().find(|other| other.peer_address == node.peer_address) {
+        let (address, other) = (&node.peer_address, other.id);
+        return Err(format!(
+            "{address} is the address of node {other}; give another one (--advertise), or run \
+             `kvctl node remove {other}` first"
+        ));
+    }
+    node.labels.extend(node.given_labels.clone());
+    map.note(format!("n{id} joined at {}", node.peer_address));
+    put(map, node);
+    rebalance(map);
+    Ok(())
+}
+
+fn was_removed(id: u64) -> String {
+    format!("n{id} was removed, and ids are never used again; a new node needs another --node-id")
+}
+
+fn put(map: &mut ClusterMap, node: MapNode) {
+    map.nodes.retain(|other| other.id != node.id);
+    map.nodes.insert(map.nodes.partition_point(|other| other.id < node.id), node);
+}
+
+fn is_removed(map: &ClusterMap, id: u64) -> bool {
+    map.node(id).is_some_and(|node| node.state() == MapNodeState::Removed)
+}
+
+fn node(map: &mut ClusterMap, id: u64) -> Result<&mut MapNode, Failure> {
+    if is_removed(map, id) {
+        return refused(was_removed(id));
+    }
+    match map.nodes.iter_mut().find(|node| node.id == id) {
+        Some(node) => Ok(node),
+        None => bad("node_id", format!("the cluster has no node {id}; `kvctl nodes` lists them")),
+    }
+}
+
+/// How many nodes may hold replicas.
+fn able(map: &ClusterMap) -> usize {
+    let zones = map.policy.as_ref().map_or(&[][..], |policy| &policy.replica_zones);
+    map.nodes.iter().filter(|node| node.is_member() && is_in(node, zones)).count()
+}
+
+/// What is missing if fewer nodes may hold replicas than each shard should have.
+fn shortage(map: &ClusterMap) -> Option<String> {
+    let (able, wanted) = (able(map), map.replicas_wanted as usize);
+    (able < wanted).then(|| format!("shards have nodes for {able} of their {wanted} replicas"))
+}
+
+fn check_enough(map: &ClusterMap) -> Result<(), Failure> {
+    let Some(shortage) = shortage(map) else { return Ok(()) };
+    refused(format!(
+        "after that {shortage}; start another node with --join first, or ask for less with \
+         `kvctl cluster set replicas`"
+    ))
+}
+
+/// A group that loses its majority for good can never change again. During a move either set of
+/// voters may be in force.
+fn check_majorities(map: &ClusterMap, survey: &Survey, id: u64) -> Result<(), Failure> {
+    let mut groups = groups_on(map, id);
+    groups.retain(|&group| {
+        let ids = map.move_of(group).map_or([0, 0], |it| [it.add_replica_id, it.remove_replica_id]);
+        let without = |id| map.replicas_of(group).iter().filter(move |it| it.replica_id != id);
+        !ids.into_iter().all(|id| survey.has_majority(group, without(id)))
+    });
+    if groups.is_empty() {
+        return Ok(());
+    }
+    let advice = if survey.answers.contains_key(&id) {
+        format!("let it hand its replicas over with `kvctl node decommission {id}`")
+    } else {
+        "see `kvnode recover --help` if they are gone for good".to_owned()
+    };
+    refused(format!(
+        "without n{id}, {} would have no majority of replicas that answer, and could not be \
+         repaired; bring the silent nodes back first, or {advice}",
+        named(&groups)
+    ))
+}
+
+fn admit(map: &mut ClusterMap, id: u64) -> Said {
+    if id == 0 || id > u64::from(u32::MAX) {
+        return bad("node_id", format!("node ids are from 1 to {}, not {id}", u32::MAX));
+    }
+    if map.node(id).is_none() {
+        put(map, MapNode { id, state: MapNodeState::Vacant.into(), ..MapNode::default() });
+    }
+    let node = node(map, id)?;
+    Ok(match node.state() {
+        MapNodeState::Vacant => format!("n{id} may join, whatever its clock, distance and disk"),
+        MapNodeState::Leaving => {
+            node.set_state(MapNodeState::Unspecified);
+            cancel(map, |_, (from, _)| from == id);
+            format!("n{id} stays a member")
+        }
+        _ => format!("n{id} is a member already"),
+    })
+}
+
+fn decommission(map: &mut ClusterMap, id: u64) -> Said {
+    if is_removed(map, id) {
+        return Ok(format!("n{id} is removed already"));
+    }
+    let node = node(map, id)?;
+    if node.is_gone() {
+        return refused(format!("n{id} has nothing to hand over; run `kvctl node remove {id}`"));
+    }
+    node.set_state(MapNodeState::Leaving);
+    cancel(map, |_, (_, to)| to == id);
+    let groups = groups_on(map, id);
+    if !groups.is_empty() {
+        check_enough(map)?;
+    }
+    Ok(format!("n{id} leaves, and hands over its replicas of {}", named(&groups)))
+}
+
+fn remove(map: &mut ClusterMap, survey: &Survey, id: u64, even_so: bool) -> Said {
+    if is_removed(map, id) {
+        return Ok(format!("n{id} is removed already"));
+    }
+    node(map, id)?;
+    give_up(map, id, MapNodeState::Removed);
+    check_majorities(map, survey, id)?;
+    let groups = groups_on(map, id);
+    let cost = shortage(map).map(|shortage| format!("{shortage}, and bear fewer failures"));
+    match cost {
+        _ if groups.is_empty() => Ok(format!("n{id} is removed; it held nothing")),
+        Some(cost) if even_so => Ok(format!("n{id} is removed; until a node joins, {cost}")),
+        Some(cost) => refused(format!(
+            "without n{id} {cost}; start another node with --join first, give this one a new disk \
+             with `kvctl node replace {id}`, or say --even-so"
+        )),
+        None if survey.answers.contains_key(&id) && !even_so => refused(format!(
+            "n{id} still answers, and its shards would lack a replica for a while; run \
+             `kvctl node decommission {id}`, or say --even-so"
+        )),
+        None => Ok(format!("n{id} is removed; its replicas of {} are rebuilt", named(&groups))),
+    }
+}
+
+fn replace(map: &mut ClusterMap, survey: &Survey, id: u64, even_so: bool) -> Said {
+    if !node(map, id)?.is_gone() {
+        if survey.answers.contains_key(&id) && !even_so {
+            return refused(format!(
+                "n{id} still answers, so its data directory is not lost; stop it first, or say \
+                 --even-so"
+            ));
+        }
+        give_up(map, id, MapNodeState::Vacant);
+        check_majorities(map, survey, id)?;
+    }
+    Ok(format!("the data directory of n{id} is given up; start the node with an empty one"))
+}
+
+fn label(map: &mut ClusterMap, id: u64, labels: &BTreeMap<String, String>) -> Said {
+    let able_before = able(map);
+    let node = node(map, id)?;
+    let is_word = |text: &str| {
+        let legal = |c: char| c.is_ascii_graphic() && !",=".contains(c);
+        text.len() <= LABELS_MAX && text.chars().all(legal)
+    };
+    for (name, value) in labels {
+        if name.is_empty() || !is_word(name) || !is_word(value) {
+            let rule = "visible ASCII characters other than , and =";
+            return bad(
+                "labels",
+                format!("names and values of labels are 1 to {LABELS_MAX} {rule}"),
+            );
+        }
+        if !value.is_empty() {
+            node.given_labels.insert(name.clone(), value.clone());
+        } else if node.given_labels.remove(name).is_some() {
+            node.labels.remove(name);
+        }
+    }
+    if node.given_labels.len() > LABELS_MAX {
+        return bad("labels", format!("a node is given at most {LABELS_MAX} labels"));
+    }
+    node.labels.extend(node.given_labels.clone());
+    let all: Vec<_> = node.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    if able(map) < able_before {
+        check_enough(map)?;
+    }
+    Ok(format!("labels of n{id}: {}", if all.is_empty() { "none".into() } else { all.join(",") }))
+}
+
+fn set_replicas(map: &mut ClusterMap, replicas: u32) -> Said {
+    if replicas.is_multiple_of(2) || replicas > REPLICAS_MAX {
+        return bad("replicas", format!("a shard has 1, 3, 5 or 7 replicas, not {replicas}"));
+    }
+    if std::mem::replace(&mut map.replicas_wanted, replicas) < replicas
+        && let Some(shortage) = shortage(map)
+    {
+        return refused(format!("after that {shortage}; start more nodes with --join first"));
+    }
+    Ok(match replicas {
+        1 => "each shard gets one replica, and is lost with its disk".to_owned(),
+        _ => format!("each shard gets {replicas} replicas, and bears the loss of {}", replicas / 2),
+    })
+}
+
+fn set_zones(map: &mut ClusterMap, of_leaders: bool, zones: &[String]) -> Said {
+    let mut zones = zones.to_vec();
+    zones.sort();
+    zones.dedup();
+    for zone in zones.chunks(1) {
+        if !map.nodes.iter().any(|node| node.is_member() && is_in(node, zone)) {
+            let zone: String = zone[0].chars().take(LABELS_MAX).collect();
+            return bad("zones", format!("no node is in zone {zone:?} (`kvctl node label`)"));
+        }
+    }
+    let is_any = zones.is_empty();
+    let there = if is_any { "any zone".into() } else { format!("zone {}", zones.join(" or ")) };
+    let policy = map.policy.get_or_insert_default();
+    if of_leaders {
+        policy.leader_zones = zones;
+        return Ok(format!("shards are led in {there}, where they have a replica there"));
+    }
+    policy.replica_zones = zones;
+    if !is_any {
+        check_enough(map)?;
+    }
+    Ok(format!("replicas are kept in {there}"))
+}
+
+fn set_balance(map: &mut ClusterMap, order: BalanceOrder) -> Said {
+    let policy = map.policy.get_or_insert_default();
+    let (is_off, sentence) = match order {
+        BalanceOrder::Unspecified => return bad("order", "expected on, off or now".to_owned()),
+        BalanceOrder::On => (false, "balancing is on"),
+        BalanceOrder::Off => (true, "balancing is off; repairs go on"),
+        BalanceOrder::Now => (policy.balance_off, "balancing begins"),
+    };
+    (policy.balance_off, policy.balancing) = (is_off, order != BalanceOrder::Off);
+    Ok(sentence.to_owned())
+}
+
+fn shard_name(map: &ClusterMap, shard: u64) -> Said {
+    let name = named(&[shard]);
+    if map.replicas_of(shard).is_empty() {
+        return bad("shard", format!("the cluster has no {name}; `kvctl shards` lists them"));
+    }
+    Ok(name)
+}
+
+fn cancel_move(map: &mut ClusterMap, survey: &Survey, shard: u64) -> Said {
+    let name = shard_name(map, shard)?;
+    if let Some(one) = map.resharding_of(shard).cloned() {
+        return shards::take_back(map, survey, &one);
+    }
+    if map.move_of(shard).is_none() {
+        return Ok(format!("{name} has no move"));
+    }
+    cancel(map, |one, _| one.shard == shard);
+    // Else the same move would be the next one.
+    map.policy.get_or_insert_default().balancing = false;
+    Ok(format!("the move of {name} is taken back; it is planned again while its reason lasts"))
+}

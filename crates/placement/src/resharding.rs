@@ -1,0 +1,283 @@
+//! Splits and merges in the map. Both replace parents by new shards on the same nodes:
+//!
+//! 1. The parents' moves end, and those of a merge come to the same nodes.
+//! 2. The children get replicas, and each node copies its rows into them while writes continue.
+//! 3. When all have, one entry seals each parent. Each node copies the last rows and starts the
+//!    children, whose logs continue after the seals.
+//! 4. When the children have leaders the map switches to them. Only from 3 to here do calls wait.
+//! 5. When every node has its children, or was waited for long enough, the parents are deleted.
+//!
+//! Nothing is routed to a child before the switch, so until then all can be given up, even after a
+//! seal: a sealed shard that is in no split or merge is renewed, by one child of the same range.
+
+use std::collections::BTreeSet;
+
+use quorate_proto::limits::SHARDS_MAX;
+use quorate_proto::v1::{
+    ClusterMap, MapReplica, MapResharding, MapShard, MapShardState, ShardLineage,
+};
+
+use crate::planner::Change;
+use crate::survey::{Survey, named};
+
+/// Adds a split or a merge of these neighbours. `at` is the first hash of a second child.
+pub(crate) fn add(map: &mut ClusterMap, parents: &[MapShard], at: Option<u64>) -> String {
+    let (first, last) = (parents[0].first, parents[parents.len() - 1].last);
+    let ranges = at.map_or(vec![(first, last)], |at| vec![(first, at - 1), (at, last)]);
+    let mut one =
+        MapResharding { parents: parents.iter().map(|it| it.id).collect(), ..Default::default() };
+    for (first, last) in ranges {
+        let id = map.next_shard_id;
+        map.next_shard_id += 1;
+        one.children.push(id);
+        one.standby.push(MapShard { id, first, last, epoch: 1, ..MapShard::default() });
+    }
+    let sentence = describe(&one, false);
+    map.reshardings.push(one);
+    sentence
+}
+
+/// `split`, `merge` or `renewal`.
+#[must_use]
+pub fn kind(one: &MapResharding) -> &'static str {
+    match (one.parents.len(), one.children.len()) {
+        (1, 1) => "renewal",
+        (1, _) => "split",
+        _ => "merge",
+    }
+}
+
+pub(crate) fn describe(one: &MapResharding, is_done: bool) -> String {
+    let (parents, children) = (named(&one.parents), named(&one.children));
+    let being = if is_done { "" } else { " being" };
+    match (one.parents.len(), one.children.len()) {
+        (1, 1) => format!("{parents} is{being} renewed as {children}"),
+        (1, _) => format!("{parents} is{being} split into {children}"),
+        _ => format!("{parents} are{being} merged into {children}"),
+    }
+}
+
+/// The hash at which a shard is halved.
+pub(crate) fn middle(shard: &MapShard) -> u64 {
+    shard.first + (shard.last - shard.first).div_ceil(2)
+}
+
+/// Whether one more split keeps to the limit of shards.
+pub(crate) fn may_grow(map: &ClusterMap) -> bool {
+    let splits = map.reshardings.iter().filter(|one| one.children.len() > 1 && !one.has_switched());
+    ((map.shards.len() + splits.count()) as u64) < SHARDS_MAX
+}
+
+/// What keeps these shards from being copied on each of their nodes, in words.
+pub(crate) fn hindrance(map: &ClusterMap, survey: &Survey, parents: &[u64]) -> Option<String> {
+    let bytes: u64 = parents.iter().map(|id| survey.bytes(*id, map.replicas_of(*id))).sum();
+    replicas(map, parents).filter(|(_, it)| it.is_voter() || it.is_lost()).find_map(
+        |(shard, replica)| {
+            let node = replica.node_id;
+            let Some(held) =
+                survey.held(shard, replica).filter(|_| survey.is_sound(shard, replica))
+            else {
+                return Some(format!(
+                    "n{node} does not answer with a sound replica of shard {shard}"
+                ));
+            };
+            let left = bytes.saturating_sub(held.copied_bytes);
+            (survey.answers[&node].free_bytes <= left)
+                .then(|| format!("n{node} has no room for a copy of {left} bytes"))
+        },
+    )
+}
+
+fn replicas<'a>(
+    map: &'a ClusterMap,
+    shards: &'a [u64],
+) -> impl Iterator<Item = (u64, &'a MapReplica)> {
+    shards.iter().flat_map(|id| map.replicas_of(*id).iter().map(move |replica| (*id, replica)))
+}
+
+fn nodes(map: &ClusterMap, shard: u64) -> BTreeSet<u64> {
+    map.replicas_of(shard).iter().map(|replica| replica.node_id).collect()
+}
+
+/// Whether a parent is known to take no more writes.
+#[must_use]
+pub fn is_sealed(map: &ClusterMap, survey: &Survey, one: &MapResharding) -> bool {
+    one.parents.iter().any(|id| survey.seal(*id, map.replicas_of(*id)).is_some())
+}
+
+/// The parents that are to be sealed now.
+#[must_use]
+pub fn to_seal(map: &ClusterMap, survey: &Survey) -> Vec<u64> {
+    let is_due = |one: &&MapResharding| {
+        let is_copied =
+            |(id, it)| survey.held(id, it).is_some_and(|held| held.copied_for == one.id());
+        // Neither of two is to wait sealed for an election in the other.
+        let are_led = one.parents.iter().all(|id| survey.leader(map, *id).is_some());
+        one.has_begun()
+            && are_led
+            && (is_sealed(map, survey, one) || replicas(map, &one.parents).all(is_copied))
+    };
+    let parents = map.reshardings.iter().filter(is_due).flat_map(|one| &one.parents).copied();
+    parents.filter(|id| survey.seal(*id, map.replicas_of(*id)).is_none()).collect()
+}
+
+/// What it waits for that may never come, in words. After a while it is to be [`end`]ed, because
+/// it keeps repairs from its shards.
+#[must_use]
+pub fn obstacle(map: &ClusterMap, survey: &Survey, one: &MapResharding) -> Option<String> {
+    let is_damaged = |(id, it)| survey.held(id, it).is_some_and(|held| held.damaged);
+    if replicas(map, &one.children).any(is_damaged) {
+        return Some("a new replica is damaged".to_owned());
+    }
+    if one.has_switched() || !is_sealed(map, survey, one) {
+        return hindrance(map, survey, &one.parents);
+    }
+    // Calls wait, so a majority is enough.
+    let all = nodes(map, one.parents[0]);
+    let unsound = replicas(map, &one.parents).filter(|(id, it)| !survey.is_sound(*id, it));
+    let unable: BTreeSet<u64> = unsound.map(|(_, replica)| replica.node_id).collect();
+    (unable.len() * 2 >= all.len()).then(|| "no majority of sound replicas answers".to_owned())
+}
+
+/// The next move that brings the second parent of a merge to the nodes of the first.
+pub(crate) fn alignment(map: &ClusterMap, one: &MapResharding, shard: u64) -> Option<Change> {
+    let [first, second] = one.parents[..] else { return None };
+    if one.has_begun() || map.move_of(first).or(map.move_of(second)).is_some() {
+        return None;
+    }
+    let (wanted, has) = (nodes(map, first), nodes(map, second));
+    let (of, change) = match (has.difference(&wanted).next(), wanted.difference(&has).next()) {
+        (Some(from), Some(to)) => (second, Change::Replace(*from, *to)),
+        // Neither is left with fewer replicas than it had.
+        (Some(to), None) => (first, Change::Add(*to)),
+        (None, to) => (second, Change::Add(*to?)),
+    };
+    (of == shard).then_some(change)
+}
+
+/// Takes the next step of each split and merge, and adds those that are due.
+pub fn advance(map: &mut ClusterMap, survey: &Survey) {
+    add_due(map, survey);
+    for one in map.reshardings.clone() {
+        let is_held = |(id, it): (u64, &MapReplica)| it.is_lost() || survey.held(id, it).is_some();
+        if !one.has_begun() {
+            begin(map, survey, &one);
+        } else if one.has_switched() {
+            if replicas(map, &one.children).all(is_held) {
+                end(map, one.id(), "");
+            }
+        } else if one.children.iter().all(|id| survey.leader(map, *id).is_some()) {
+            let seals = one.parents.iter().map(|id| survey.seal(*id, map.replicas_of(*id)));
+            if let Some(seals) = seals.collect::<Option<Vec<_>>>() {
+                switch(map, &one, &seals);
+            }
+        }
+    }
+}
+
+/// Renews what is sealed without children, and splits one shard that is too large or too busy.
+fn add_due(map: &mut ClusterMap, survey: &Survey) {
+    let is_orphan = |it: &&MapShard| {
+        survey.seal(it.id, &it.replicas).is_some()
+            && map.resharding_of(it.id).is_none()
+            && survey.has_majority(it.id, it.replicas.iter())
+    };
+    for shard in map.shards.iter().filter(is_orphan).cloned().collect::<Vec<_>>() {
+        let sentence = add(map, &[shard], None);
+        map.note(format!("{sentence} (its split or merge was given up)"));
+    }
+    let is_due =
+        |it: &&MapShard| is_over(map, survey, it) && hindrance(map, survey, &[it.id]).is_none();
+    if map.reshardings.is_empty()
+        && map.moves.is_empty()
+        && may_grow(map)
+        && let Some(shard) = map.shards.iter().find(is_due).cloned()
+    {
+        let at = middle(&shard);
+        let sentence = add(map, &[shard], Some(at));
+        map.note(format!("{sentence} (too large or too busy)"));
+    }
+}
+
+/// Whether a shard is over a limit, and halving it may help. It did not the last time if the other
+/// half got almost nothing, as when all is in one key or one hash tag.
+pub(crate) fn is_over(map: &ClusterMap, survey: &Survey, shard: &MapShard) -> bool {
+    let over = |limit: u64, of: &dyn Fn(&MapShard) -> u64| {
+        limit > 0 && of(shard) > limit && {
+            let line = map.lineage.iter().find(|line| line.child == shard.id);
+            let halves = map.children_of(line.map_or(0, |line| line.parent));
+            halves.iter().filter_map(|id| map.shard(*id)).all(|half| of(half) * 8 >= of(shard))
+        }
+    };
+    shard.first < shard.last
+        && (over(survey.split_bytes, &|it| survey.bytes(it.id, &it.replicas))
+            || over(survey.split_load, &|it| survey.load.get(&it.id).copied().unwrap_or(0)))
+}
+
+/// Gives the children their replicas, once the parents are in place and their nodes copy nothing.
+fn begin(map: &mut ClusterMap, survey: &Survey, one: &MapResharding) {
+    let here = nodes(map, one.parents[0]);
+    let is_in_place = |id: &u64| map.move_of(*id).is_none() && nodes(map, *id) == here;
+    let mut copying = map.reshardings.iter().filter(|it| it.has_begun() && !it.has_switched());
+    let are_free = copying.all(|other| nodes(map, other.id()).is_disjoint(&here));
+    if !one.parents.iter().all(is_in_place) || !are_free && !is_sealed(map, survey, one) {
+        return;
+    }
+    let mut pattern = map.replicas_of(one.parents[0]).to_vec();
+    let standby =
+        map.reshardings.iter_mut().filter(|it| it.id() == one.id()).flat_map(|it| &mut it.standby);
+    for child in standby {
+        let ids = map.next_replica_id..;
+        child.replicas = pattern
+            .iter()
+            .zip(ids)
+            .map(|(it, replica_id)| MapReplica { replica_id, ..*it })
+            .collect();
+        map.next_replica_id += pattern.len() as u64;
+        // The halves have different preferred leaders.
+        pattern.rotate_left(1);
+    }
+    let state =
+        if one.parents.len() > 1 { MapShardState::Merging } else { MapShardState::Splitting };
+    set_state(map, one, state);
+}
+
+fn set_state(map: &mut ClusterMap, one: &MapResharding, state: MapShardState) {
+    let parents = map.shards.iter_mut().filter(|shard| one.parents.contains(&shard.id));
+    parents.for_each(|shard| shard.set_state(state));
+}
+
+fn switch(map: &mut ClusterMap, one: &MapResharding, seals: &[u64]) {
+    exchange(map, one.id());
+    let second = |of: &[u64]| of.get(1).copied().unwrap_or(0);
+    map.lineage.extend(one.children.iter().map(|child| ShardLineage {
+        child: *child,
+        parent: one.parents[0],
+        parent_index: seals[0],
+        second_parent: second(&one.parents),
+        second_parent_index: second(seals),
+        map_epoch: map.epoch + 1,
+    }));
+    map.lineage.sort_by_key(|line| line.child);
+    map.note(describe(one, true));
+}
+
+/// Exchanges the shards of a split or merge that own its range with those that stand by.
+pub fn exchange(map: &mut ClusterMap, id: u64) {
+    for one in map.reshardings.iter_mut().filter(|one| one.id() == id) {
+        let owners = map.shards.extract_if(.., |it| one.shards().any(|id| id == it.id)).collect();
+        map.shards.extend(std::mem::replace(&mut one.standby, owners));
+        map.lineage.retain(|line| !one.children.contains(&line.child));
+    }
+    map.shards.sort_by_key(|shard| shard.first);
+}
+
+/// Ends a split or a merge, which buries the shards that stand by. Before the switch that gives it
+/// up, and `why` is noted.
+pub fn end(map: &mut ClusterMap, id: u64, why: &str) {
+    let Some(one) = map.reshardings.extract_if(.., |one| one.id() == id).next() else { return };
+    if !one.has_switched() {
+        set_state(map, &one, MapShardState::Unspecified);
+        map.note(format!("the {} of {} is given up: {why}", kind(&one), named(&one.parents)));
+    }
+}

@@ -1,0 +1,101 @@
+//! What the nodes hold, as they say themselves.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_proto::raft::v1::{HeldReplica, SurveyResponse};
+use quorate_proto::v1::{ClusterMap, MapReplica};
+
+/// What is known of the nodes at one time.
+#[derive(Clone, Debug, Default)]
+pub struct Survey {
+    /// The answers, by node.
+    pub answers: BTreeMap<u64, SurveyResponse>,
+    /// The nodes that have been silent for `--repair-after`: their replicas are rebuilt.
+    pub lost: BTreeSet<u64>,
+    /// Whether damaged replicas are rebuilt.
+    pub repairs: bool,
+    /// Reads and writes per second, by shard.
+    pub load: BTreeMap<u64, u64>,
+    /// A shard with more bytes is split; 0 = none is.
+    pub split_bytes: u64,
+    /// A shard with more load is split; 0 = none is.
+    pub split_load: u64,
+}
+
+impl Survey {
+    /// A replica of a group, if its node has reported it.
+    #[must_use]
+    pub fn held(&self, group: u64, replica: &MapReplica) -> Option<&HeldReplica> {
+        let held = &self.answers.get(&replica.node_id)?.replicas;
+        let at = held.binary_search_by_key(&group, |held| held.shard).ok()?;
+        Some(&held[at]).filter(|held| held.replica_id == replica.replica_id)
+    }
+
+    /// Whether a replica can be counted on now.
+    #[must_use]
+    pub fn is_sound(&self, group: u64, replica: &MapReplica) -> bool {
+        !replica.is_lost() && self.held(group, replica).is_some_and(|held| !held.damaged)
+    }
+
+    /// Whether more than half of these replicas are sound.
+    pub(crate) fn has_majority<'a>(
+        &self,
+        group: u64,
+        replicas: impl Iterator<Item = &'a MapReplica>,
+    ) -> bool {
+        replicas.map(|it| if self.is_sound(group, it) { 1 } else { -1 }).sum::<i32>() > 0
+    }
+
+    /// Compares a replica with `all` of its group: the newest index at which a majority of them has
+    /// one digest and this one has any, and whether it is the same.
+    #[must_use]
+    pub fn compare(
+        &self,
+        group: u64,
+        all: &[MapReplica],
+        replica: &MapReplica,
+    ) -> Option<(u64, bool)> {
+        let sound = all.iter().filter_map(|it| self.held(group, it)).filter(|it| !it.damaged);
+        let is_agreed =
+            |mark| sound.clone().filter(|it| it.digests.contains(mark)).count() * 2 > all.len();
+        self.held(group, replica)?.digests.iter().find_map(|own| {
+            let mut marks = sound.clone().flat_map(|it| &it.digests);
+            let agreed = marks.find(|mark| mark.applied == own.applied && is_agreed(mark))?;
+            Some((own.applied, agreed == own))
+        })
+    }
+
+    /// The newest term of a group that has a leader, and the node of that.
+    #[must_use]
+    pub fn leader(&self, map: &ClusterMap, group: u64) -> Option<(u64, u64)> {
+        let led = |it: &MapReplica| Some((self.held(group, it)?.leads_in, it.node_id));
+        map.replicas_of(group).iter().filter_map(led).max().filter(|(term, _)| *term > 0)
+    }
+
+    /// The index of the seal of a shard, if one of these replicas has applied it.
+    #[must_use]
+    pub fn seal(&self, shard: u64, replicas: &[MapReplica]) -> Option<u64> {
+        replicas
+            .iter()
+            .filter_map(|it| self.held(shard, it))
+            .map(|it| it.sealed_at)
+            .find(|at| *at > 0)
+    }
+
+    /// The bytes of the largest of these replicas.
+    #[must_use]
+    pub fn bytes(&self, group: u64, replicas: &[MapReplica]) -> u64 {
+        replicas.iter().filter_map(|it| self.held(group, it)).map(|it| it.bytes).max().unwrap_or(0)
+    }
+}
+
+/// Groups for people: `shard 3`, `the meta group and 7 more shards`.
+pub(crate) fn named(groups: &[u64]) -> String {
+    match groups {
+        [] => "no shard".to_owned(),
+        [0] => "the meta group".to_owned(),
+        [shard] => format!("shard {shard}"),
+        [first, second] => format!("{} and {}", named(&[*first]), named(&[*second])),
+        [first, more @ ..] => format!("{} and {} more shards", named(&[*first]), more.len()),
+    }
+}

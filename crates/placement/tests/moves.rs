@@ -1,0 +1,215 @@
+//! Orders and moves, on maps alone: groups do at once what their moves say.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeMap;
+
+use quorate_placement::orders::{carry_out, join};
+use quorate_placement::{Founding, Survey, first_map, moves, outlook, resharding};
+use quorate_proto::order::Order;
+use quorate_proto::raft::v1::{HeldReplica, SurveyResponse};
+use quorate_proto::v1::{
+    ClusterMap, DecommissionRequest, DigestMark, MapNode, SetReplicasRequest, ShardLineage,
+};
+
+fn node(id: u64) -> MapNode {
+    let (peer_address, client_address) = (format!("n{id}:1"), format!("n{id}:2"));
+    MapNode {
+        id,
+        peer_address,
+        client_address,
+        incarnation: vec![id as u8; 16].into(),
+        ..MapNode::default()
+    }
+}
+
+struct World {
+    map: ClusterMap,
+    silent: Vec<u64>,
+    damaged: Vec<u64>,
+}
+
+impl World {
+    fn new(nodes: u64, shards: u64) -> Self {
+        let (cluster_name, nodes) = (String::new(), (1..=nodes).map(node).collect());
+        let founding = Founding {
+            cluster_id: [7; 16],
+            cluster_name,
+            shards,
+            replicas: 3,
+            cluster_version: 3,
+            nodes,
+        };
+        Self { map: first_map(&founding), silent: Vec::new(), damaged: Vec::new() }
+    }
+
+    fn survey(&self) -> Survey {
+        let nodes =
+            self.map.nodes.iter().filter(|it| !it.is_gone() && !self.silent.contains(&it.id));
+        let empty = SurveyResponse { free_bytes: 1 << 40, ..SurveyResponse::default() };
+        let mut answers: BTreeMap<_, _> = nodes.map(|node| (node.id, empty.clone())).collect();
+        for (shard, replicas) in self.map.groups() {
+            let mut term = 1;
+            for replica in replicas {
+                let Some(answer) = answers.get_mut(&replica.node_id) else { continue };
+                let (replica_id, leads_in) = (replica.replica_id, std::mem::take(&mut term));
+                let damaged = self.damaged.contains(&replica_id);
+                answer.replicas.push(HeldReplica {
+                    shard,
+                    replica_id,
+                    leads_in,
+                    damaged,
+                    ..HeldReplica::default()
+                });
+            }
+        }
+        Survey { answers, repairs: true, ..Survey::default() }
+    }
+
+    fn order(&mut self, order: &Order) {
+        let survey = self.survey();
+        carry_out(&mut self.map, &survey, order).unwrap();
+    }
+
+    fn leave(&mut self, node_id: u64) {
+        self.order(&Order::Decommission(DecommissionRequest { node_id, ..Default::default() }));
+    }
+
+    /// Moves until nothing does. Returns how many replicas of shards were copied.
+    fn settle(&mut self) -> usize {
+        let mut copied = 0;
+        for _ in 0..1_000 {
+            let (before, survey) = (self.map.clone(), self.survey());
+            for one in &before.moves {
+                moves::end(&mut self.map, one, !one.cancelled);
+                copied += usize::from(one.shard != 0 && one.add_replica_id != 0);
+            }
+            moves::advance(&mut self.map, &survey);
+            let changes = before.changes_to(&self.map);
+            if changes.is_empty() {
+                return copied;
+            }
+            self.map.epoch += 1;
+            assert_eq!(
+                before.changed_by(changes).as_ref(),
+                Some(&self.map),
+                "it travels as changes"
+            );
+            for node in &self.map.nodes {
+                let gets =
+                    self.map.moves.iter().filter(|one| moves::ends(&self.map, one).1 == node.id);
+                assert!(gets.count() <= moves::MOVES_PER_NODE);
+            }
+        }
+        panic!("the moves never end");
+    }
+
+    /// The replicas of shards on each node.
+    fn held(&self) -> Vec<usize> {
+        let on = |id| self.map.shards.iter().filter(|shard| shard.has_voter_on(id)).count();
+        self.map.nodes.iter().map(|node| on(node.id)).collect()
+    }
+}
+
+/// Of the MIT labs: only new nodes get replicas, and each of these is copied once. There no two
+/// nodes differ by more than one; here none differs by more from its share.
+#[test]
+fn test_minimal_transfers_after_joins() {
+    let mut world = World::new(3, 10);
+    (4..=5).for_each(|id| join(&mut world.map, node(id)).unwrap());
+    let (copied, held) = (world.settle(), world.held());
+    assert_eq!(copied, held[3] + held[4]);
+    assert!(held.iter().all(|held| held.abs_diff(6) <= 1), "{held:?}");
+    assert_eq!(world.map.meta_replicas.len(), 5);
+}
+
+#[test]
+fn test_minimal_transfers_after_leaves() {
+    let mut world = World::new(5, 10);
+    let theirs: usize = world.held()[..2].iter().sum();
+    (1..=2).for_each(|id| world.leave(id));
+    assert_eq!((world.settle(), world.held()), (theirs, vec![0, 0, 10, 10, 10]));
+    assert!(world.map.nodes[0].is_gone() && world.map.meta_replicas.len() == 3);
+}
+
+#[test]
+fn many_shards_end_near_their_shares_and_stay() {
+    let mut world = World::new(3, 256);
+    (4..=6).for_each(|id| join(&mut world.map, node(id)).unwrap());
+    let (copied, held) = (world.settle(), world.held());
+    assert!(
+        copied <= 384 * 105 / 100 && held.iter().all(|it| it.abs_diff(128) <= 13),
+        "{copied}: {held:?}"
+    );
+    moves::rebalance(&mut world.map);
+    assert_eq!(world.settle(), 0);
+}
+
+#[test]
+fn the_silent_replica_goes_before_one_that_the_majority_needs() {
+    let mut world = World::new(3, 4);
+    world.silent = vec![3];
+    world.order(&Order::SetReplicas(SetReplicasRequest { replicas: 1, ..Default::default() }));
+    world.leave(2);
+    world.settle();
+    assert_eq!(world.held(), [4, 0, 0]);
+    assert!(world.map.nodes[1].is_gone());
+}
+
+#[test]
+fn damage_is_repaired_only_from_a_sound_majority() {
+    let mut world = World::new(3, 2);
+    let id = |shard: usize, at: usize| world.map.shards[shard].replicas[at].replica_id;
+    world.damaged = vec![id(0, 1), id(1, 1), id(1, 2)];
+    assert_eq!((world.settle(), world.held()), (1, vec![2; 3]));
+    let buried =
+        [(1, 0), (2, 1), (2, 2)].map(|(shard, at)| world.map.has_buried(shard, world.damaged[at]));
+    assert_eq!(buried, [true, false, false]);
+    let obstacles = outlook(&world.map, &world.survey()).obstacles;
+    assert_eq!(obstacles, ["shard 2 cannot change until a majority of sound replicas answers"]);
+}
+
+#[test]
+fn only_a_majority_at_the_same_index_outvotes_a_replica() {
+    let world = World::new(3, 1);
+    let all = &world.map.meta_replicas;
+    let compared = |digests: [(u64, &'static str); 3]| {
+        let mut survey = world.survey();
+        for (answer, (applied, digest)) in survey.answers.values_mut().zip(digests) {
+            answer.replicas[0].digests = vec![DigestMark { applied, digest: digest.into() }];
+        }
+        [0, 1, 2].map(|at| survey.compare(0, all, &all[at]).map(|(_, agrees)| agrees))
+    };
+    assert_eq!(compared([(5, "x"), (5, "a"), (5, "a")]), [Some(false), Some(true), Some(true)]);
+    assert_eq!(compared([(4, "x"), (5, "a"), (5, "a")]), [None, Some(true), Some(true)]);
+    assert_eq!(compared([(5, "x"), (5, "a"), (6, "a")]), [None; 3]);
+}
+
+#[test]
+fn labels_never_leave_the_meta_group_on_one_node() {
+    let mut world = World::new(3, 1);
+    world.map.nodes[0].labels.insert("zone".into(), "a".into());
+    world.map.policy.get_or_insert_default().replica_zones = vec!["a".into()];
+    world.settle();
+    assert_eq!(world.map.meta_replicas.len(), 3);
+}
+
+#[test]
+fn a_busy_shard_is_split_unless_that_did_not_help_before() {
+    let mut world = World::new(3, 1);
+    let mut advance = |loads: &[(u64, u64)]| {
+        let survey =
+            Survey { load: loads.iter().copied().collect(), split_load: 100, ..world.survey() };
+        resharding::advance(&mut world.map, &survey);
+        let one = world.map.reshardings.first()?.clone();
+        resharding::exchange(&mut world.map, one.id());
+        resharding::end(&mut world.map, one.id(), "");
+        let line = |&child| ShardLineage { child, parent: one.parents[0], ..Default::default() };
+        world.map.lineage.extend(one.children.iter().map(line));
+        Some(one.children)
+    };
+    assert_eq!(advance(&[(1, 100)]), None);
+    assert_eq!(advance(&[(1, 500)]), Some(vec![2, 3]));
+    assert_eq!(advance(&[(2, 490), (3, 10)]), None);
+    assert_eq!(advance(&[(2, 90), (3, 410)]), Some(vec![4, 5]));
+}

@@ -1,0 +1,152 @@
+//! A map as changes of the one before it.
+
+use std::collections::BTreeMap;
+
+use crate::v1::map_change::Change;
+use crate::v1::{ClusterMap, GetMapResponse, MapChange, MapEvent, MapResharding, MetaReplicas};
+
+/// The events that a map keeps. Replicas of all versions must drop the same ones.
+const EVENTS_MAX: usize = 128;
+
+/// The greatest number of a change that this version knows.
+pub const CHANGES_KNOWN: u32 = 19;
+
+impl GetMapResponse {
+    /// Takes the map out, whether it came whole or as changes of `known`. `None` if there is no
+    /// newer one, or the changes are of another map.
+    pub fn take_map(&mut self, known: &ClusterMap) -> Option<ClusterMap> {
+        if self.changes_from == 0 || self.changes_from != known.epoch {
+            return self.map.take();
+        }
+        let map = known.changed_by(std::mem::take(&mut self.changes))?;
+        Some(ClusterMap { epoch: self.map_epoch, ..map })
+    }
+}
+
+impl ClusterMap {
+    /// Adds an event. The node that proposes the map gives it its time.
+    pub fn note(&mut self, sentence: String) {
+        let number = self.last_event() + 1;
+        self.add_event(MapEvent { number, clock_ms: 0, sentence });
+    }
+
+    /// The number of the newest event; 0 = there was none.
+    #[must_use]
+    pub fn last_event(&self) -> u64 {
+        self.events.last().map_or(0, |event| event.number)
+    }
+
+    fn add_event(&mut self, event: MapEvent) {
+        self.events.push(event);
+        self.events.drain(..self.events.len().saturating_sub(EVENTS_MAX));
+    }
+
+    /// What makes `next` of this map, but for the epoch.
+    #[must_use]
+    pub fn changes_to(&self, next: &ClusterMap) -> Vec<MapChange> {
+        let mut all =
+            differ(&self.nodes, &next.nodes, |it| it.id, Change::PutNode, Change::RemoveNode);
+        all.extend(differ(
+            &self.shards,
+            &next.shards,
+            |it| it.id,
+            Change::PutShard,
+            Change::RemoveShard,
+        ));
+        all.extend(differ(
+            &self.lineage,
+            &next.lineage,
+            |it| it.child,
+            Change::PutLineage,
+            Change::RemoveLineage,
+        ));
+        all.extend(differ(
+            &self.moves,
+            &next.moves,
+            |it| it.shard,
+            Change::PutMove,
+            Change::RemoveMove,
+        ));
+        all.extend(differ(
+            &self.reshardings,
+            &next.reshardings,
+            MapResharding::id,
+            Change::PutResharding,
+            Change::RemoveResharding,
+        ));
+        let singles = self.single_parts().into_iter().zip(next.single_parts());
+        all.extend(singles.filter(|(old, new)| old != new).map(|(_, new)| new));
+        let events = next.events.iter().filter(|event| event.number > self.last_event());
+        all.extend(events.cloned().map(Change::AddEvent));
+        all.into_iter().map(|change| MapChange { change: Some(change) }).collect()
+    }
+
+    fn single_parts(&self) -> [Change; 8] {
+        [
+            Change::MetaReplicas(MetaReplicas { replicas: self.meta_replicas.clone() }),
+            Change::NextReplicaId(self.next_replica_id),
+            Change::NextShardId(self.next_shard_id),
+            Change::ClusterVersion(self.cluster_version),
+            Change::ReplicasWanted(self.replicas_wanted),
+            Change::History(self.history.clone()),
+            Change::ClusterName(self.cluster_name.clone()),
+            Change::Policy(self.policy.clone().unwrap_or_default()),
+        ]
+    }
+
+    /// The map of the next epoch; `None` if a change is not one that this version knows.
+    #[must_use]
+    pub fn changed_by(&self, changes: Vec<MapChange>) -> Option<ClusterMap> {
+        let mut map = ClusterMap { epoch: self.epoch + 1, ..self.clone() };
+        for change in changes {
+            match change.change? {
+                Change::PutNode(node) => put(&mut map.nodes, node, |it| it.id),
+                Change::RemoveNode(id) => map.nodes.retain(|it| it.id != id),
+                Change::PutShard(shard) => put(&mut map.shards, shard, |it| it.id),
+                Change::RemoveShard(id) => map.shards.retain(|it| it.id != id),
+                Change::PutLineage(line) => put(&mut map.lineage, line, |it| it.child),
+                Change::RemoveLineage(id) => map.lineage.retain(|it| it.child != id),
+                Change::PutMove(one) => put(&mut map.moves, one, |it| it.shard),
+                Change::RemoveMove(id) => map.moves.retain(|it| it.shard != id),
+                Change::PutResharding(one) => put(&mut map.reshardings, one, MapResharding::id),
+                Change::RemoveResharding(id) => map.reshardings.retain(|it| it.id() != id),
+                Change::MetaReplicas(meta) => map.meta_replicas = meta.replicas,
+                Change::NextReplicaId(id) => map.next_replica_id = id,
+                Change::NextShardId(id) => map.next_shard_id = id,
+                Change::ClusterVersion(version) => map.cluster_version = version,
+                Change::ReplicasWanted(count) => map.replicas_wanted = count,
+                Change::History(history) => map.history = history,
+                Change::ClusterName(name) => map.cluster_name = name,
+                Change::Policy(policy) => map.policy = Some(policy),
+                Change::AddEvent(event) => map.add_event(event),
+            }
+        }
+        map.nodes.sort_by_key(|node| node.id);
+        map.shards.sort_by_key(|shard| shard.first);
+        map.lineage.sort_by_key(|line| line.child);
+        map.moves.sort_by_key(|one| one.shard);
+        map.reshardings.sort_by_key(MapResharding::id);
+        Some(map)
+    }
+}
+
+fn put<T>(all: &mut Vec<T>, new: T, id: fn(&T) -> u64) {
+    match all.iter_mut().find(|old| id(old) == id(&new)) {
+        Some(old) => *old = new,
+        None => all.push(new),
+    }
+}
+
+fn differ<T: Clone + PartialEq>(
+    old: &[T],
+    new: &[T],
+    id: fn(&T) -> u64,
+    put: fn(T) -> Change,
+    remove: fn(u64) -> Change,
+) -> Vec<Change> {
+    let mut left: BTreeMap<u64, &T> = old.iter().map(|it| (id(it), it)).collect();
+    let other = new.iter().filter(|it| left.remove(&id(it)) != Some(it));
+    let mut changes: Vec<Change> = other.cloned().map(put).collect();
+    changes.extend(left.into_keys().map(remove));
+    changes
+}

@@ -1,0 +1,59 @@
+//! The mover's part in splits and merges: it has parents sealed, and gives up what stands still.
+
+use std::time::Instant;
+
+use futures::future::join_all;
+use quorate_bugs::{Step, crash_point};
+use quorate_engine::{Claim, Proposal};
+use quorate_machine::command::encode_seal;
+use quorate_placement::{Survey, resharding};
+use quorate_proto::raft::v1::SealRequest;
+use quorate_proto::v1::ClusterMap;
+use quorate_raft::GroupId;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::site::{CALL_TIMEOUT, PATIENCE, Site};
+
+/// Asks for the seals that are due. The next survey shows which were made.
+pub(crate) async fn drive(site: &Site, survey: &Survey, map: &ClusterMap) {
+    let asked = resharding::to_seal(map, survey).into_iter().map(|shard| async move {
+        crash_point(Step::SealDue);
+        let (_, leader) = survey.leader(map, shard)?;
+        if leader == site.me() {
+            seal(site, shard).await;
+        } else {
+            let (mut client, request) = site.call(leader, SealRequest { shard })?;
+            timeout(CALL_TIMEOUT, client.seal(request)).await.ok()?.ok()?;
+        }
+        Some(())
+    });
+    join_all(asked).await;
+}
+
+/// Proposes the seal of a shard that is led here, unless the request is known to be late.
+pub(crate) async fn seal(site: &Site, shard: u64) {
+    let is_parent =
+        |map: &ClusterMap| map.reshardings.iter().any(|one| one.parents.contains(&shard));
+    let (answer, answered) = oneshot::channel();
+    let (group, payload) = (GroupId(shard), encode_seal(shard));
+    let proposal = Proposal { group, payload, write: None, answer, claim: Claim::default() };
+    if site.shared.map.get().is_some_and(|map| is_parent(map.proto()))
+        && site.shared.engine.propose(proposal).is_ok()
+    {
+        let _ = timeout(CALL_TIMEOUT, answered).await;
+    }
+}
+
+/// The splits and merges that have stood still for too long, each with the reason.
+pub(crate) fn overdue(site: &Site, survey: &Survey, map: &ClusterMap) -> Vec<(u64, String)> {
+    let stalled = &mut site.notes.lock().stalled;
+    let (before, mut overdue) = (std::mem::take(stalled), Vec::new());
+    for one in &map.reshardings {
+        let Some(why) = resharding::obstacle(map, survey, one) else { continue };
+        let since = before.get(&one.id()).copied().unwrap_or_else(Instant::now);
+        stalled.insert(one.id(), since);
+        overdue.extend((since.elapsed() >= PATIENCE).then(|| (one.id(), why)));
+    }
+    overdue
+}

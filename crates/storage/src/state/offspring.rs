@@ -1,0 +1,287 @@
+//! The children of a split or a merge: new trees that get the user rows of their parents while
+//! those still take writes.
+//!
+//! A tree is in the order of keys and a shard is a range of hashes, so no tree can be cut in two.
+//! All rows are copied once, then those that were written meanwhile, again and again; when the
+//! parents end, few are left. Until it has its header a tree counts as [`Remains`],
+//! so a crash or a change of mind leaves nothing for good.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_bugs::{Bug, Step, crash_point};
+use quorate_raft::LogId;
+
+use super::budget::DeltaBudget;
+use super::digest::Digest;
+use super::generation::Generation;
+use super::header::{Counts, Frontier, ShardHeader};
+use super::intent::{CheckpointIntent, HEADERS, aside_key, header_key};
+use super::reader::ShardReader;
+use super::removal::Remains;
+use super::scan::Scan;
+use super::store::{ShardInit, ShardStore};
+use super::versions::{self, Span};
+use crate::database::{Database, Tree};
+use crate::error::{Result, StorageError};
+use crate::keys::{self, RowKey, RowKind};
+
+/// The checkpoint number of the rows in a child's tree.
+const NUMBER: u64 = 1;
+/// So few rows are copied in a moment.
+const FEW_ROWS: usize = 256;
+
+/// A copy under way. A shard is the parent of one at a time.
+#[derive(Debug)]
+pub struct Offspring {
+    database: Database,
+    parents: Vec<Parent>,
+    children: Children,
+    /// How many rows had to be copied again the last time.
+    behind: usize,
+}
+
+#[derive(Debug)]
+struct Parent {
+    reader: ShardReader,
+    /// Its tree when the copy began.
+    generation: u64,
+    /// Where the rows begin that were never copied; `None` after the last one.
+    next: Option<RowKey>,
+    /// Rows before that which were written after their copy.
+    outdated: BTreeSet<RowKey>,
+}
+
+#[derive(Debug)]
+struct Children {
+    all: Vec<Child>,
+    hash: fn(&[u8]) -> u64,
+    /// Whether every row so far had its child: after a crash one of two may exist already.
+    have_all: bool,
+}
+
+#[derive(Debug)]
+struct Child {
+    init: ShardInit,
+    generation: u64,
+    tree: Tree,
+    counts: Counts,
+    digest: Digest,
+}
+
+impl Offspring {
+    /// Begins to copy. A row goes to the child whose range has the `hash` of its user key.
+    ///
+    /// # Errors
+    /// A failure of the database.
+    pub fn begin(
+        database: &Database,
+        parents: Vec<ShardReader>,
+        children: Vec<ShardInit>,
+        hash: fn(&[u8]) -> u64,
+    ) -> Result<Self> {
+        let all = children.into_iter().map(|init| Child::new(database, init));
+        let children = Children { all: all.collect::<Result<_>>()?, hash, have_all: true };
+        let parents = parents.into_iter().map(Parent::new).collect();
+        Ok(Self { database: database.clone(), parents, children, behind: usize::MAX })
+    }
+
+    /// The bytes of the keys and records that the children have.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.children.all.iter().map(|child| child.counts.bytes).sum()
+    }
+
+    /// Whether these remains are the tree of a child.
+    #[must_use]
+    pub fn fills(&self, tree: &Remains) -> bool {
+        self.children
+            .all
+            .iter()
+            .any(|it| (it.init.group, it.generation) == (tree.group, tree.generation))
+    }
+
+    /// Copies rows while it `continues`, which is asked with the bytes of each. Returns whether the
+    /// children are as near to their parents as they get while those take writes.
+    ///
+    /// # Errors
+    /// After [`StorageError::TooManyPins`] it may be called again, after any other error not:
+    /// [`StorageError::Invalid`] if a parent has installed a snapshot, damage, or a failed write.
+    pub fn copy(&mut self, mut continues: impl FnMut(usize) -> bool) -> Result<bool> {
+        self.parents.iter_mut().for_each(Parent::note_writes);
+        for parent in &mut self.parents {
+            parent.copy_next(&mut self.children, &mut continues)?;
+            if parent.next.is_some() {
+                return Ok(false);
+            }
+        }
+        let behind = self.parents.iter().map(|parent| parent.outdated.len()).sum();
+        self.parents.iter_mut().try_for_each(|parent| parent.copy_again(&mut self.children))?;
+        let before = std::mem::replace(&mut self.behind, behind);
+        Ok(behind <= FEW_ROWS || behind >= before)
+    }
+
+    /// Makes the children shards, durably, once no row of the parents changes any more. Each gets
+    /// `rows` of other kinds too, and has applied `at`.
+    ///
+    /// # Errors
+    /// As [`Offspring::copy`]; it is damage if the rows do not have the digest of the parents.
+    pub fn finish(
+        mut self,
+        (at, log_time): (LogId, u64),
+        rows: &[(RowKey, Bytes)],
+        budget: &Arc<DeltaBudget>,
+    ) -> Result<Vec<ShardStore>> {
+        self.copy(|_| true)?;
+        self.check_digests()?;
+        let (database, headers) = (&self.database, self.database.tree(HEADERS)?);
+        for child in &mut self.children.all {
+            rows.iter().try_for_each(|(key, row)| child.add(key, row))?;
+            headers.remove(&aside_key(child.init.group, child.generation))?;
+        }
+        // A header may only reference durable rows.
+        database.barrier()?;
+        crash_point(Step::ChildrenWritten);
+        let born = self.children.all.into_iter().map(|child| {
+            let ShardInit { group, replica, membership, range, shard_epoch } = child.init;
+            let Child { generation, tree, counts, digest, .. } = child;
+            let frontier = Frontier { applied: at, log_time, counts, digest: digest.sum() };
+            let header = ShardHeader {
+                group,
+                replica,
+                generation,
+                number: NUMBER,
+                frontier,
+                membership,
+                range,
+                shard_epoch,
+                log_valid_from: at.index.next(),
+            };
+            headers.insert(&header_key(group), &header.encode()?)?;
+            database.barrier()?;
+            crash_point(Step::ChildBorn);
+            let intent = CheckpointIntent::none(&header);
+            Ok(ShardStore::assemble(
+                database,
+                headers.clone(),
+                tree,
+                header,
+                intent,
+                budget.clone(),
+            ))
+        });
+        born.collect()
+    }
+
+    /// Damage of a parent must not get a valid digest by being copied.
+    fn check_digests(&self) -> Result<()> {
+        let mut expected = 0_u128;
+        for Parent { reader, .. } in &self.parents {
+            let mut digest = Digest::from_sum(reader.status().digest);
+            for row in reader.rows(RowKind::Session)?.chain(reader.rows(RowKind::Meta)?) {
+                let (key, record) = row?;
+                digest.subtract(&key, &record);
+            }
+            expected = expected.wrapping_add(digest.sum());
+        }
+        let found = self.children.all.iter().map(|it| it.digest.sum()).fold(0, u128::wrapping_add);
+        if found == expected || !self.children.have_all {
+            return Ok(());
+        }
+        Err(StorageError::damaged(format!(
+            "the rows that were copied have digest {found:032x}, not {expected:032x}"
+        )))
+    }
+}
+
+impl Parent {
+    fn new(reader: ShardReader) -> Self {
+        let (generation, next) = (reader.header().generation, RowKey::new(RowKind::User, 0, b""));
+        *reader.shared.written.lock() = Some(Vec::new());
+        Self { reader, generation, next: Some(next), outdated: BTreeSet::new() }
+    }
+
+    fn note_writes(&mut self) {
+        let written = self.reader.shared.written.lock().replace(Vec::new()).unwrap_or_default();
+        let end = self.next.clone().unwrap_or_else(|| RowKey::after_kind(RowKind::User));
+        self.outdated.extend(written.into_iter().filter(|key| *key < end));
+    }
+
+    /// Each call has a pin of its own: one for the whole copy would keep old deltas in memory.
+    fn copy_next(
+        &mut self,
+        children: &mut Children,
+        continues: &mut impl FnMut(usize) -> bool,
+    ) -> Result<()> {
+        let Some(next) = self.next.clone() else { return Ok(()) };
+        let span = Span::new(next, Some(RowKey::after_kind(RowKind::User)));
+        let mut has_time = true;
+        for row in Scan::over(self.reader.pin()?, &span, false) {
+            let (key, record) = row?;
+            if !has_time {
+                self.next = Some(key);
+                return Ok(());
+            }
+            children.of(&key).map_or(Ok(()), |child| child.add(&key, &record))?;
+            has_time = continues(key.key().len() + record.len());
+        }
+        self.next = None;
+        Ok(())
+    }
+
+    fn copy_again(&mut self, children: &mut Children) -> Result<()> {
+        let bugs = self.reader.shared.database.bugs();
+        for key in std::mem::take(&mut self.outdated) {
+            if let Some(child) = children.of(&key).filter(|_| !bugs.is(Bug::CopyMissesWrites)) {
+                child.remove(&key)?;
+                self.reader.get(&key)?.map_or(Ok(()), |record| child.add(&key, &record))?;
+            }
+        }
+        if self.reader.header().generation == self.generation {
+            return Ok(());
+        }
+        let what = format!("{} has installed a snapshot during its copy", self.reader.group());
+        Err(StorageError::Invalid { what })
+    }
+}
+
+impl Drop for Parent {
+    fn drop(&mut self) {
+        *self.reader.shared.written.lock() = None;
+    }
+}
+
+impl Children {
+    fn of(&mut self, key: &RowKey) -> Option<&mut Child> {
+        let hash = (self.hash)(key.key());
+        let child = self.all.iter_mut().find(|child| child.init.range.contains(hash));
+        self.have_all &= child.is_some();
+        child
+    }
+}
+
+impl Child {
+    fn new(database: &Database, init: ShardInit) -> Result<Self> {
+        let generation = Generation::unused(database, init.group);
+        let tree = database.tree(&Generation::tree_name(init.group, generation))?;
+        database.tree(HEADERS)?.insert(&aside_key(init.group, generation), b"")?;
+        Ok(Self { init, generation, tree, counts: Counts::default(), digest: Digest::default() })
+    }
+
+    fn add(&mut self, key: &RowKey, record: &[u8]) -> Result<()> {
+        self.counts.add(key, record);
+        self.digest.add(key, record);
+        versions::write(&self.tree, key, NUMBER, Some(record))
+    }
+
+    fn remove(&mut self, key: &RowKey) -> Result<()> {
+        let Some(record) = versions::read(&self.tree, key, NUMBER)?.flatten() else {
+            return Ok(());
+        };
+        self.counts.subtract(key, &record);
+        self.digest.subtract(key, &record);
+        let pieces = versions::row_pieces(&self.tree, &keys::row_prefix(key))?;
+        pieces.iter().try_for_each(|piece| self.tree.remove(&piece.key))
+    }
+}
