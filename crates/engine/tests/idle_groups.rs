@@ -6,10 +6,10 @@ use quorate_raft::{GroupId, Message};
 /// Ten thousand take as much each, 14.2 KB, but creating their storage takes minutes.
 const GROUPS: u64 = 1_000;
 
-/// The bytes of this process that are in memory.
+/// The bytes of this process that are in memory, without its code.
 fn resident() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").expect("a readable page");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("it has that");
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("it has that");
     let kilobytes = line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number");
     kilobytes << 10
 }
