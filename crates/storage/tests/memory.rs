@@ -14,7 +14,23 @@ fn resident() -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }
 
+/// One after the other, because each would count the memory of the other.
 #[test]
+fn the_database_keeps_little_beyond_its_cache() {
+    after_a_load_of_several_threads_what_they_have_replaced_is_given_back();
+    a_tree_that_is_read_through_does_not_stay_in_memory();
+}
+
+fn a_tree_that_is_read_through_does_not_stay_in_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = DatabaseOptions { cache_bytes: 8 * MIB, ..DatabaseOptions::default() };
+    let tree = Database::open(dir.path(), options).unwrap().tree(b"t").unwrap();
+    (0..40_000_u32).for_each(|key| tree.insert(&key.to_be_bytes(), &[7; 4_000]).unwrap());
+    let before = resident();
+    let most = tree.range::<&[u8]>(..).step_by(1_000).map(|_| resident()).max().unwrap();
+    assert!(most <= before + 48 * MIB, "it took {} MiB", (most - before) / MIB);
+}
+
 fn after_a_load_of_several_threads_what_they_have_replaced_is_given_back() {
     let dir = tempfile::tempdir().unwrap();
     let cache_bytes = 8 * MIB;

@@ -18,6 +18,11 @@ pub const SLED_VALUE_BYTES_MAX: usize = 6_000;
 /// between two barriers.
 const REMOVE_BYTES: u64 = 1 << 10;
 
+/// A range looks a key up once more for each so many bytes that it reads. Each of the 256 parts of
+/// the database's cache evicts only at every 64th access, and a range is one access to each page:
+/// 16,384 pages, half a GiB, would be in memory beyond the cache. This makes it 16 MiB.
+const BYTES_PER_ACCESS: usize = 1 << 10;
+
 /// A named, ordered set of keys and values inside a [`Database`]. Clones share it.
 #[derive(Clone)]
 pub struct Tree {
@@ -94,7 +99,7 @@ impl Tree {
     /// does not iterate from the end, because the database's reverse iterator panics if a key is
     /// between a node and the key that it guesses to be just below that node.
     pub fn range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> TreeRange {
-        TreeRange { pairs: Some(self.tree.range(range)), tree: self.tree.clone() }
+        TreeRange { pairs: Some(self.tree.range(range)), tree: self.tree.clone(), unaccessed: 0 }
     }
 }
 
@@ -107,6 +112,8 @@ pub struct TreeRange {
     /// `None` after an error: the position of the database's iterator is then unknown.
     pairs: Option<sled::Iter>,
     tree: sled::Tree,
+    /// Bytes read since the last lookup; see [`BYTES_PER_ACCESS`].
+    unaccessed: usize,
 }
 
 impl Iterator for TreeRange {
@@ -114,7 +121,15 @@ impl Iterator for TreeRange {
 
     fn next(&mut self) -> Option<Self::Item> {
         let pairs = self.pairs.as_mut()?;
-        let next = read("read a range of", &self.tree.name(), || pairs.next().transpose());
+        let next = read("read a range of", &self.tree.name(), || {
+            let Some((key, value)) = pairs.next().transpose()? else { return Ok(None) };
+            self.unaccessed += key.len() + value.len();
+            for _ in 0..self.unaccessed / BYTES_PER_ACCESS {
+                self.tree.contains_key(&key)?;
+            }
+            self.unaccessed %= BYTES_PER_ACCESS;
+            Ok(Some((key, value)))
+        });
         if next.is_err() {
             self.pairs = None;
         }
