@@ -36,7 +36,7 @@ fn points(cluster: &Cluster, id: u64) -> PathBuf {
     cluster.directory().join(format!("crashes-{id}"))
 }
 
-/// Makes the nodes, which do not run yet, those of the test build.
+/// Makes the nodes those of the test build from their next start on.
 pub fn use_seeded(cluster: &mut Cluster) {
     for id in cluster.ids() {
         cluster.set_program(id, Some(block_in_place(programs::seeded)));
@@ -188,4 +188,38 @@ async fn moves_continue_after_a_crash_at_each_step() {
     }
     assert_eq!(hit, steps.into_iter().collect());
     finish(&cluster, work).await;
+}
+
+fn crashes_at(cluster: &mut Cluster, id: u64, step: &str) {
+    arm(cluster, id, step);
+    cluster.start_node(id);
+    let exit = block_in_place(|| cluster.wait_end_within(id, TIMEOUT));
+    assert_eq!(exit, CRASHED, "at {step}: {}", cluster.log(id));
+}
+
+async fn joins_with_crashes(cluster: &mut Cluster, id: u64) {
+    for step in ["NodeAdmitted", "NodeJoined", "StorageOpened", "MapStored", "ReplicaCreated"] {
+        crashes_at(cluster, id, step);
+    }
+    cluster.start_all().await;
+    is_whole(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_begin_anew_and_join_after_a_crash_at_each_step() {
+    let mut cluster = Cluster::prepare(ClusterOptions::of(3, 4, &["--repair-after=2s"]));
+    use_seeded(&mut cluster);
+    cluster.start_all().await;
+    fill(&cluster.client(), "before", KEYS).await;
+    cluster.kill(3);
+    let data = cluster.node(3).data.clone();
+    fs::remove_file(data.join("MARK")).expect("its storage fails without it");
+    while data.join("IDENTITY").exists() {
+        crashes_at(&mut cluster, 3, "PartSetAside");
+    }
+    assert_eq!(fs::read_dir(data.join("aside")).expect("it was set aside").count(), 1);
+    joins_with_crashes(&mut cluster, 3).await;
+    let new = cluster.add_node();
+    use_seeded(&mut cluster);
+    joins_with_crashes(&mut cluster, new).await;
 }

@@ -2,6 +2,7 @@
 //! itself, serves them no more, and is rebuilt.
 
 use std::fs::{self, File};
+use std::io::BufRead;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,17 +18,28 @@ use crate::shape::{kvctl, will_say};
 const RIGHT: &str = "a value of which one byte is flipped: 0";
 const WRONG: &str = "a value of which one byte is flipped: 1";
 
-async fn start() -> Cluster {
-    let cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
-    cluster.client().put("key", RIGHT).await.expect("a put");
+/// A shard with the value, and more data in the checkpoint of node 3.
+async fn start(mebibytes: u8) -> Cluster {
+    let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
+    let client = cluster.client();
+    for number in 0..mebibytes {
+        client.put(vec![number], vec![number; 1 << 20]).timeout(TIMEOUT).await.expect("a put");
+    }
+    cluster.wait_equal().await;
+    assert_eq!(cluster.stop(3), Exit::Code(0));
+    cluster.start_all().await;
+    client.put("key", RIGHT).await.expect("a put");
     cluster.wait_equal().await;
     cluster
 }
 
 /// Where the last byte of the value is in these bytes.
 fn places(bytes: &[u8]) -> impl Iterator<Item = usize> {
-    let ends = bytes.windows(RIGHT.len()).zip(RIGHT.len() - 1..);
-    ends.filter(|(window, _)| *window == RIGHT.as_bytes()).map(|(_, end)| end)
+    let mut rest = bytes;
+    let ends = std::iter::from_fn(move || {
+        (rest.skip_until(b'0').ok()? > 0).then_some(bytes.len() - rest.len())
+    });
+    ends.filter(|end| bytes[..*end].ends_with(RIGHT.as_bytes())).map(|end| end - 1)
 }
 
 async fn is_found_and_repaired(cluster: &Cluster) {
@@ -47,7 +59,8 @@ async fn is_found_and_repaired(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_byte_flipped_in_the_delta() {
-    let cluster = start().await;
+    // Too large for all its rows to be read.
+    let cluster = start(17).await;
     let process = Path::new("/proc").join(cluster.pid(3).to_string());
     let memory = File::options().read(true).write(true).open(process.join("mem"));
     let memory = memory.expect("a process may change the memory of its child");
@@ -68,7 +81,7 @@ async fn a_byte_flipped_in_the_delta() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_byte_flipped_at_rest() {
-    let mut cluster = start().await;
+    let mut cluster = start(0).await;
     assert_eq!(cluster.stop(3), Exit::Code(0));
     let database = Database::open(&cluster.node(3).data.join("sled"), DatabaseOptions::default());
     let tree = database.expect("it opens").tree(b"s1/1").expect("the tree of the shard");

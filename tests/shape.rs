@@ -315,14 +315,21 @@ async fn a_slow_move_shows_its_progress_and_is_cancelled() {
     }
     kvctl(&cluster, "balance off", 0);
     cluster.join().await;
+    let rate = || {
+        until("some is copied", TIMEOUT, || {
+            let report: serde_json::Value =
+                serde_json::from_str(&kvctl(&cluster, "moves -o json", 0)).ok()?;
+            let one = &report["moves"][0];
+            (one["copied_bytes"].as_u64()? > 3 << 20).then_some(one["bytes_per_second"].as_u64()?)
+        })
+    };
+    kvctl(&cluster, "shard split 1 --no-wait", 0);
+    let of_split = rate();
+    kvctl(&cluster, "move cancel 1", 0);
     kvctl(&cluster, "node decommission 3 --no-wait", 0);
-    let rate = until("some is copied", TIMEOUT, || {
-        let report: serde_json::Value =
-            serde_json::from_str(&kvctl(&cluster, "moves -o json", 0)).ok()?;
-        let one = &report["moves"][0];
-        (one["copied_bytes"].as_u64()? > 3 << 20).then_some(one["bytes_per_second"].as_u64()?)
-    });
-    assert!(rate < 2 << 20, "{rate} bytes a second");
+    for rate in [of_split, rate()] {
+        assert!((1..2 << 20).contains(&rate), "{rate} bytes a second");
+    }
     until("the gauge", TIMEOUT, || (cluster.metric(1, "quorate_moves") == 1.0).then_some(()));
     says(&cluster, "nodes", 0, "leaving");
     says(&cluster, "move cancel 1", 0, "taken back");
@@ -379,6 +386,11 @@ async fn one_survivor_of_three_begins_a_new_history() {
     cluster.kill_all();
     assert!(recover(&cluster, &["plan"], &[2, 3], 0).contains("No acknowledged write is missing"));
     assert!(recover(&cluster, &["plan"], &[3], 0).contains("may be missing in 2 of 2 shards"));
+    let names_sessions = |nodes| {
+        let said = recover(&cluster, &["plan", "--sessions"], nodes, 0);
+        said.split_whitespace().any(|word| word.len() == 48)
+    };
+    assert!(names_sessions(&[3]) && !names_sessions(&[2, 3]));
     assert!(recover(&cluster, &["apply"], &[3], 2).contains("--accept-loss"));
     for _ in 0..2 {
         let said = recover(&cluster, &["apply", "--accept-loss"], &[3], 0);

@@ -1,6 +1,6 @@
 //! Of labs 5A to 5C the tests in which shards move, and the challenges. A group of the labs is a
 //! node here, with the only replica of its shards, and the controller is the leader of the meta
-//! group. Up to three join where the labs have eight.
+//! group.
 
 use std::time::Duration;
 
@@ -127,8 +127,8 @@ macro_rules! labs {
 
 labs! {
     test_join_leave_basic: 1, 0, Link::Open, None;
-    test_many_join_leave_reliable: 3, 0, Link::Open, None;
-    test_many_join_leave_unreliable: 3, 0, UNRELIABLE, None;
+    test_many_join_leave_reliable: 8, 0, Link::Open, None;
+    test_many_join_leave_unreliable: 8, 0, UNRELIABLE, None;
     test_one_concurrent_clerk_reliable: 2, 1, Link::Open, None;
     test_many_concurrent_clerk_reliable: 2, 10, Link::Open, None;
     test_one_concurrent_clerk_unreliable: 2, 1, UNRELIABLE, None;

@@ -79,6 +79,7 @@ fn crates_use_only_those_below_them() {
         (
             "crates/node",
             &[
+                "quorate-bugs",
                 "quorate-raft",
                 "quorate-storage",
                 "quorate-proto",

@@ -1,4 +1,4 @@
-//! Crash points: the steps of moves, splits and merges at which a test can end a node.
+//! Crash points: the steps of joins, moves, splits and merges at which a test can end a node.
 
 /// What has just happened.
 #[derive(Clone, Copy, Debug)]
@@ -35,6 +35,14 @@ pub enum Step {
     ReplicaMarked,
     /// Its tree is empty, and not dropped.
     RowsDeleted,
+    /// The map has a new node, whose directory does not say so.
+    NodeAdmitted,
+    /// Its identity says so, and it has no storage.
+    NodeJoined,
+    /// Its storage is open; a new one has no map.
+    StorageOpened,
+    /// One more part of a failed storage is set aside, or at last the identity.
+    PartSetAside,
 }
 
 /// Ends the process at once, with exit code 99, if the directory that `SEEDED_CRASHES` names has a

@@ -186,7 +186,7 @@ rows::settings! {
         RepairAfter "repair-after" repair_after: Duration = Duration::from_secs(10 * 60);
 
         /// Bytes per second at which this node receives the snapshots of its new replicas
-        MoveRate "move-rate" move_rate: Size = Size(64 << 20), check move_rate;
+        MoveRate "move-rate" move_rate: Size = Size(16 << 20), check move_rate;
 
         /// Size of keys and values above which a shard is split; 0B = never
         ShardSplitBytes "shard-split-bytes" shard_split_bytes: Size = Size(512 << 20);

@@ -90,6 +90,8 @@ pub fn agree(envelope: Envelope, clock: u64) -> Option<Envelope> {
 pub struct Peers {
     engine: OnceLock<Weak<Engine>>,
     got: Mutex<Vec<Envelope>>,
+    /// Which messages are not kept there.
+    unrecorded: OnceLock<fn(&Message) -> bool>,
     /// A replica that reports this end of its log in its replies to heartbeats.
     ends: Mutex<Option<(ReplicaId, LogId)>>,
     /// A group whose messages get no answer.
@@ -99,7 +101,8 @@ pub struct Peers {
 impl Outbox for Peers {
     fn send_all(&self, batch: &mut Vec<(NodeId, Envelope)>) {
         let envelopes: Vec<_> = batch.drain(..).map(|(_, envelope)| envelope).collect();
-        self.got.lock().extend(envelopes.iter().cloned());
+        let is_kept = |it: &&Envelope| !self.unrecorded.get().is_some_and(|is| is(&it.message));
+        self.got.lock().extend(envelopes.iter().filter(is_kept).cloned());
         let clock = crate::clock::Clock.unix_millis();
         let ends = *self.ends.lock();
         let silent = *self.silent.lock();
@@ -241,6 +244,11 @@ impl Node {
     /// Cuts a group off from its majority.
     pub fn silence(&self, group: GroupId) {
         *self.peers.silent.lock() = Some(group);
+    }
+
+    /// Keeps no record of matching messages, which would take memory. Once for a node.
+    pub fn do_not_record(&self, unwanted: fn(&Message) -> bool) {
+        self.peers.unrecorded.set(unwanted).unwrap();
     }
 
     /// How many matching messages were sent.

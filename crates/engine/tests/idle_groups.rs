@@ -3,7 +3,7 @@
 use quorate_engine::testing::{Node, store};
 use quorate_raft::{GroupId, Message};
 
-/// Ten thousand take as much each, 14.2 KB, but creating their storage takes minutes.
+/// Ten thousand take no more each, but creating their storage takes minutes.
 const GROUPS: u64 = 1_000;
 
 /// The bytes of this process that are in memory, without its code.
@@ -17,6 +17,7 @@ fn resident() -> u64 {
 #[test]
 fn a_group_that_rests_takes_at_most_16_kib_beside_its_storage() {
     let node = Node::start();
+    node.do_not_record(|message| !matches!(message, Message::Pulse { .. }));
     let store = |group| store(&node.sled, &node.budget, GroupId(group), 3);
     let stores: Vec<_> = (1..=GROUPS).map(store).collect();
     let before = resident();

@@ -32,6 +32,9 @@ pub struct Survivors {
     /// Directory for the copies that are read, as for inspect
     #[arg(long, value_name = "DIR")]
     copy_dir: Option<PathBuf>,
+    /// Also list the sessions of the shards that may have lost writes
+    #[arg(long)]
+    sessions: bool,
 }
 
 /// Returns what is to be printed.
@@ -67,8 +70,9 @@ pub fn run(command: &RecoverCommand) -> Result<String, Fatal> {
     table.add_rows(recovery.shards.iter().map(|(shard, saved)| row(*shard, saved.as_ref())));
     let lost: Vec<String> = recovery.lost_nodes().iter().map(|id| format!("n{id}")).collect();
     let lost = if lost.is_empty() { "none".to_owned() } else { lost.join(" ") };
+    let sessions = if survivors.sessions { sessions(&recovery) } else { String::new() };
     Ok(format!(
-        "{}\n\n{}\nNodes that are given up: {lost}.\n{next}\n",
+        "{}\n\n{sessions}{}\nNodes that are given up: {lost}.\n{next}\n",
         table.trim_fmt(),
         verdict(&recovery)
     ))
@@ -94,8 +98,19 @@ fn row(shard: u64, saved: Option<&Saved>) -> Vec<String> {
         } else {
             humantime::format_rfc3339_seconds(time).to_string()
         },
-        saved.sessions.to_string(),
+        saved.sessions().len().to_string(),
     ]
+}
+
+fn sessions(recovery: &Recovery) -> String {
+    let mut table = Table::new();
+    table.load_preset(presets::NOTHING).set_header(["SHARD", "SESSION", "HIGHEST SEQUENCE KEPT"]);
+    for (shard, saved) in &recovery.shards {
+        for (id, sequence) in saved.iter().filter(|it| !it.is_complete).flat_map(Saved::sessions) {
+            table.add_row([shard.to_string(), id.to_string(), sequence.to_string()]);
+        }
+    }
+    format!("{}\nSessions that only the lost nodes knew cannot be named.\n\n", table.trim_fmt())
 }
 
 fn verdict(recovery: &Recovery) -> String {

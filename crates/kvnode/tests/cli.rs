@@ -81,7 +81,7 @@ election-max 1200ms default
 lease-reads false default
 rest-after 10s default
 repair-after 10m default
-move-rate 64MiB default
+move-rate 16MiB default
 shard-split-bytes 512MiB default
 shard-split-load 50000 default
 insecure false default

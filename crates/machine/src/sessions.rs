@@ -209,6 +209,11 @@ impl SessionTable {
         self.sessions.len()
     }
 
+    /// Each session with the highest sequence that it remembers.
+    pub fn highest(&self) -> impl Iterator<Item = (SessionId, u64)> {
+        self.sessions.iter().filter_map(|(id, it)| Some((*id, it.rows.back()?.sequence)))
+    }
+
     /// Whether no session is remembered.
     #[must_use]
     pub fn is_empty(&self) -> bool {

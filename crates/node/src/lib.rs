@@ -86,7 +86,7 @@
 //! | checkpointer: the same, without writes | 1 s | `checkpointer::QUIET_INTERVAL` | the disk |
 //! | checkpointer: frees space, at most | 1 s | `checkpointer::MAKE_ROOM_INTERVAL` | the disk |
 //! | watchdog: checks for barriers that hang | 250 ms | `watchdog::WATCH_INTERVAL` | nothing |
-//! | audit: reads small replicas in use, at most | 4 s | `proofs::AUDIT_INTERVAL` | the disk |
+//! | audit: reads deltas and small replicas in use | 4 s | `proofs::AUDIT_INTERVAL` | the disk |
 //! | scrub: checks whether one is due | 30 s | `scrub::POLL_INTERVAL` | nothing |
 //! | scrub: reads a replica | 24 h | `scrub::SCRUB_INTERVAL` | the disk (blocking pool) |
 //! | transport: reports growth of the log | 250 ms | `announce::ANNOUNCE_INTERVAL` | nothing |

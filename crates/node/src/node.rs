@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorate_bugs::{Step, crash_point};
 use quorate_config::Config;
 use quorate_engine::MapCell;
 use quorate_engine::clock::Clock;
@@ -248,6 +249,7 @@ impl Node {
             }
         };
         info!(took = ?started.elapsed(), replicas = storage.stores.len(), "storage: open");
+        crash_point(Step::StorageOpened);
         self.serve(formed, storage).await.map(Some)
     }
 

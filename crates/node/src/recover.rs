@@ -9,7 +9,7 @@ mod apply;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use quorate_machine::LogTime;
+use quorate_machine::{LogTime, SessionId};
 use quorate_placement::resharding;
 use quorate_proto::ids::Incarnation;
 use quorate_proto::v1::ClusterMap;
@@ -17,7 +17,7 @@ use quorate_raft::ReplicaId;
 
 use crate::cluster::newer_than_known;
 use crate::exit::Fatal;
-use crate::inspect::{self, CopyPlace, Group, Health, Report, Source, Tip};
+use crate::inspect::{self, CopyPlace, Health, Report, Source, Tip};
 
 /// The event by which a map shows that it was made here.
 const RECOVERED: &str = "the cluster was recovered from its survivors, with a new history";
@@ -47,10 +47,16 @@ pub struct Saved {
     pub undecided: u64,
     /// Entries after it that a damaged survivor knows to be committed: certainly lost.
     pub gap: u64,
-    /// The sessions in its last checkpoint.
-    pub sessions: u64,
     replica: ReplicaId,
     tip: Tip,
+}
+
+impl Saved {
+    /// The sessions that it knows, each with the highest sequence that has reached it.
+    #[must_use]
+    pub fn sessions(&self) -> &BTreeMap<SessionId, u64> {
+        &self.tip.sessions
+    }
 }
 
 struct Survivor {
@@ -141,14 +147,14 @@ fn save(survivors: &BTreeMap<u64, Survivor>, map: &ClusterMap, shard: u64) -> Op
         Some((*node, survivor.report.groups.iter().find(|group| group.shard == shard)?))
     });
     let commit = groups.clone().filter_map(|(_, group)| group.commit).max().unwrap_or(0);
-    let sound: BTreeMap<ReplicaId, (u64, &Group, &Tip)> = groups
+    let sound: BTreeMap<ReplicaId, (u64, &Tip)> = groups
         .filter(|(_, group)| group.health == Health::Ok)
         .filter_map(|(node, group)| {
-            Some((ReplicaId(group.replica_id?), (node, group, survivors[&node].tips.get(&shard)?)))
+            Some((ReplicaId(group.replica_id?), (node, survivors[&node].tips.get(&shard)?)))
         })
         .collect();
     // As in an election (Raft paper §5.4.1).
-    let (&replica, &(node, group, tip)) =
+    let (&replica, &(node, tip)) =
         sound.iter().max_by_key(|(_, (.., tip))| (tip.last.term, tip.last.index))?;
     let left = |voters: &BTreeSet<ReplicaId>| {
         (voters.iter().filter(|id| sound.contains_key(id)).count(), voters.len())
@@ -169,7 +175,6 @@ fn save(survivors: &BTreeMap<u64, Survivor>, map: &ClusterMap, shard: u64) -> Op
         time_ms: LogTime(tip.stamp).millis(),
         undecided: through.saturating_sub(commit),
         gap: commit.saturating_sub(through),
-        sessions: group.sessions.unwrap_or(0),
         replica,
         tip: tip.clone(),
     })

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::v1::{ClusterMap, MapMove, MapNodeState, MapReplica, MapReplicaRole};
 
-use crate::outlook::outlook;
+use crate::outlook::outlook_within;
 use crate::planner::{Change, Step, Why};
 use crate::survey::{Survey, named};
 
@@ -18,7 +18,8 @@ pub const MOVES_PER_NODE: usize = 2;
 
 /// Begins what can begin, and ends the decommissions and the balancing that are complete.
 pub fn advance(map: &mut ClusterMap, survey: &Survey) {
-    let ahead = outlook(map, survey);
+    // All of them take half a second when a node joins three with 4,096 shards.
+    let ahead = outlook_within(map, survey, 8 * MOVES_PER_NODE);
     let parties = |map: &ClusterMap, shard, to| {
         let leader = survey.leader(map, shard).map_or(0, |(_, node)| node);
         BTreeSet::from([leader, to]).into_iter().filter(|node| *node != 0)

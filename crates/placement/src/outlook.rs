@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_proto::v1::{ClusterMap, MapNode, MapNodeState, MapPolicy, MapReplica};
 
 use crate::first_map::META_VOTERS_MAX;
-use crate::planner::{Change, Cluster, Node, NodeState, Shard, Step, Stuck, Why, plan};
+use crate::planner::{Change, Cluster, Node, NodeState, Shard, Step, Stuck, Why, plan_within};
 use crate::resharding::{alignment, hindrance, kind, obstacle};
 use crate::survey::{Survey, named};
 
@@ -21,10 +21,15 @@ pub struct Outlook {
 /// Plans for a cluster. No step needs or leaves a group without a majority of sound replicas.
 #[must_use]
 pub fn outlook(map: &ClusterMap, survey: &Survey) -> Outlook {
+    outlook_within(map, survey, usize::MAX)
+}
+
+/// As [`outlook`], with at most `of_node` moves for the balance of each node.
+pub(crate) fn outlook_within(map: &ClusterMap, survey: &Survey, of_node: usize) -> Outlook {
     let policy = map.policy.clone().unwrap_or_default();
     let nodes = map.nodes.iter().map(|node| place(node, survey, &policy.replica_zones)).collect();
     let scene = Scene { map, survey, policy, nodes, groups: map.groups().collect() };
-    let (mut steps, mut stuck) = scene.steps();
+    let (mut steps, mut stuck) = scene.steps(of_node);
     steps.retain(|step| match scene.check(step) {
         Ok(()) => true,
         Err(why) => {
@@ -85,7 +90,7 @@ impl Scene<'_> {
             && nodes.all(|(of, node)| of.is_gone() || node.state != NodeState::Silent)
     }
 
-    fn steps(&self) -> (Vec<Step>, Vec<(u64, Stuck)>) {
+    fn steps(&self, of_node: usize) -> (Vec<Step>, Vec<(u64, Stuck)>) {
         let (mut steps, mut stuck, mut shards) = (Vec::new(), Vec::new(), Vec::new());
         for (&id, replicas) in &self.groups {
             let moves = self.map.move_of(id);
@@ -112,7 +117,7 @@ impl Scene<'_> {
         let (meta, balances) = (self.meta(shards.remove(0)), self.balances());
         let replicas = self.map.replicas_wanted as usize;
         for cluster in [meta, Cluster { nodes: self.nodes.clone(), shards, replicas }] {
-            let plan = plan(&cluster, usize::MAX);
+            let plan = plan_within(&cluster, usize::MAX, of_node);
             steps.extend(plan.steps.into_iter().filter(|step| match (step.why, step.change) {
                 (_, Change::Lead(node)) if !self.may_lead(node) => false,
                 (Why::Balance, _) => balances && step.shard != 0,

@@ -173,10 +173,15 @@ pub enum Stuck {
 /// If a shard names a node that is not in the cluster.
 #[must_use]
 pub fn plan(cluster: &Cluster, steps_max: usize) -> Plan {
+    plan_within(cluster, steps_max, usize::MAX)
+}
+
+/// As [`plan`], with at most `of_node` moves for the balance of each node: each takes a search.
+pub(crate) fn plan_within(cluster: &Cluster, steps_max: usize, of_node: usize) -> Plan {
     let mut draft = Draft::new(cluster, steps_max);
     draft.repair();
     draft.spread();
-    draft.balance();
+    draft.balance(of_node);
     draft.balance_leaders();
     draft.plan
 }

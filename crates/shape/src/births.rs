@@ -29,8 +29,8 @@ const SLICE: Duration = Duration::from_millis(40);
 pub(crate) struct Births {
     shared: Arc<Shared>,
     database: Database,
-    /// By their first children, each with its beginning.
-    copies: BTreeMap<u64, (Offspring, Instant)>,
+    /// By their first children, each with its beginning and the bytes of its parents then.
+    copies: BTreeMap<u64, (Offspring, Instant, u64)>,
 }
 
 impl Births {
@@ -58,7 +58,7 @@ impl Births {
 
     /// Whether a copy under way writes to this tree.
     pub(crate) fn fills(&self, tree: &Remains) -> bool {
-        self.copies.values().any(|(copy, _)| copy.fills(tree))
+        self.copies.values().any(|(copy, ..)| copy.fills(tree))
     }
 
     fn missing(&self, child: &MapShard) -> Option<ShardInit> {
@@ -120,31 +120,38 @@ impl Births {
         parents: &[Arc<Shard>],
         missing: Vec<ShardInit>,
     ) -> Result<(), ApplyError> {
+        let size: u64 = parents.iter().map(|it| it.reader.status().counts.bytes).sum();
         let mut entry = match self.copies.entry(id) {
             Entry::Occupied(entry) => entry,
             Entry::Vacant(entry) => {
                 info!(shard = id, "copy: started");
                 let readers = parents.iter().map(|parent| parent.reader.clone()).collect();
                 let copy = Offspring::begin(&self.database, readers, missing, key_hash)?;
-                entry.insert_entry((copy, Instant::now()))
+                entry.insert_entry((copy, Instant::now(), size))
             }
         };
         let applied = |it: &Arc<Shard>| it.seal().filter(|seal| it.gate.applied() >= seal.at.index);
         let seals: Vec<Seal> = parents.iter().filter_map(applied).collect();
-        let ((copy, begun), config, now) = (entry.get_mut(), &self.shared.config, Instant::now());
+        let ((copy, begun, first_size), config, now) =
+            (entry.get_mut(), &self.shared.config, Instant::now());
         let allowed = (begun.elapsed() + SLICE).as_secs_f64() * config.move_rate.0 as f64;
+        // Or a shard that grows faster than that would never be split.
+        let allowed = allowed as u64 + size.saturating_sub(*first_size);
         let mut bytes = copy.bytes();
+        if bytes >= allowed && seals.is_empty() {
+            return Ok(());
+        }
         let is_near = copy.copy(|row| {
             bytes += row as u64;
             match seals[..] {
-                [] => now.elapsed() < SLICE && bytes < allowed as u64,
+                [] => now.elapsed() < SLICE && bytes < allowed,
                 _ => now.elapsed() < SLICE * 10,
             }
         })?;
         crash_point(if seals.is_empty() { Step::RowsCopied } else { Step::SealApplied });
         note(parents, copy.bytes(), if is_near { id } else { 0 });
         if is_near && seals.len() == parents.len() {
-            let (copy, _) = entry.remove();
+            let (copy, ..) = entry.remove();
             self.deliver(copy, parents, &seals)?;
         }
         Ok(())

@@ -12,13 +12,14 @@ use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, NodePhase};
 use quorate_raft::{GroupId, Membership, ReplicaId};
 use quorate_service::shared::Shared;
-use quorate_storage::{Database, HashRange, Remains, ShardInit, StorageError, Users};
+use quorate_storage::{Database, DiskLevel, HashRange, Remains, ShardInit, StorageError, Users};
 use tracing::{error, info};
 
 use crate::births::Births;
 
-/// How long rows are deleted before the map is looked at again.
-const DELETE_SLICE: Duration = Duration::from_millis(20);
+/// How long rows are deleted before the map is looked at again: a tenth of the time, and half of
+/// it while the disk is short of room.
+const DELETE_SLICE: Duration = Duration::from_millis(4);
 
 /// The replicas of this node.
 pub struct Holdings {
@@ -29,6 +30,8 @@ pub struct Holdings {
     founding: (usize, u64),
     /// Replicas that have ended, and whose state may still be read.
     ending: BTreeMap<GroupId, Users>,
+    /// The tree that is being deleted, and the key that this has come to.
+    deleting: Option<(Remains, Vec<u8>)>,
 }
 
 impl Holdings {
@@ -48,6 +51,7 @@ impl Holdings {
             births,
             founding: (replicas, next_replica_id),
             ending: BTreeMap::new(),
+            deleting: None,
         }
     }
 
@@ -167,7 +171,7 @@ impl Holdings {
 
     /// Deletes some rows of replicas that have ended; returns whether none is due. They are kept
     /// until their group is whole again, so a damaged copy outlasts its repair.
-    fn delete_remains(&self, map: &ClusterMap) -> Result<bool, StorageError> {
+    fn delete_remains(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
         let here = self.shared.engine.shards().all();
         let is_empty = |id| here.get(&GroupId(id)).is_some_and(|it| it.reader.applied().0 == 0);
         let is_due = |remains: &Remains| {
@@ -185,7 +189,10 @@ impl Holdings {
             return Ok(!map.lineage.iter().any(|line| is_empty(line.child)));
         };
         let begun = Instant::now();
-        remains.delete(&self.database, || begun.elapsed() < DELETE_SLICE)?;
+        let slice = DELETE_SLICE * if self.shared.disk.level() == DiskLevel::Ok { 1 } else { 10 };
+        self.deleting.take_if(|(tree, _)| *tree != remains);
+        let (_, from) = self.deleting.get_or_insert((remains, Vec::new()));
+        remains.delete(&self.database, from, || begun.elapsed() < slice)?;
         Ok(false)
     }
 }

@@ -90,6 +90,7 @@ async fn round(site: &Site, known: &ClusterMap, balances: bool) -> Result<(), Fa
         let map = site.confirmed_map().await?;
         let map = map.proto();
         seals::drive(site, &survey, map).await;
+        seals::note_copies(site, &survey, map);
         let driven = join_all(map.moves.iter().map(|one| drive(site, &survey, map, one))).await;
         stages.extend(
             map.moves.iter().cloned().zip(driven.into_iter().map(Option::unwrap_or_default)),

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
 use crate::site::{Site, no_leader, unknown};
-use crate::{proofs, survey};
+use crate::{proofs, seals, survey};
 
 /// The pause before the leader is looked for again.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(50);
@@ -137,7 +137,7 @@ fn report(site: &Site, map: &ClusterMap, survey: &Survey, sentence: String) -> S
             ..MoveStatus::default()
         }
     });
-    let resharded = map.reshardings.iter().map(|one| status_of_resharding(map, survey, one));
+    let resharded = map.reshardings.iter().map(|one| status_of_resharding(site, map, survey, one));
     let moves = map
         .moves
         .iter()
@@ -165,10 +165,6 @@ fn status(site: &Site, map: &ClusterMap, survey: &Survey, one: &MapMove) -> Move
     };
     let bytes = if to_node_id == 0 { 0 } else { survey.bytes(shard, map.replicas_of(shard)) };
     let copied_bytes = survey::copied(survey, map, one).min(bytes);
-    let rate = progress.and_then(|progress| {
-        let (since, before) = progress.first;
-        (copied_bytes.saturating_sub(before) * 1000).checked_div(since.elapsed().as_millis() as u64)
-    });
     MoveStatus {
         shard,
         from_node_id,
@@ -178,20 +174,32 @@ fn status(site: &Site, map: &ClusterMap, survey: &Survey, one: &MapMove) -> Move
         stage: stage.into(),
         bytes,
         copied_bytes,
-        bytes_per_second: rate.unwrap_or(0),
+        bytes_per_second: progress.map_or(0, |progress| rate(progress.first, copied_bytes)),
         children: Vec::new(),
     }
 }
 
-fn status_of_resharding(map: &ClusterMap, survey: &Survey, one: &MapResharding) -> MoveStatus {
+/// Bytes per second since a time at which some were copied already.
+fn rate((since, before): (std::time::Instant, u64), copied: u64) -> u64 {
+    copied.saturating_sub(before) * 1000 / (since.elapsed().as_millis() as u64).max(1)
+}
+
+fn status_of_resharding(
+    site: &Site,
+    map: &ClusterMap,
+    survey: &Survey,
+    one: &MapResharding,
+) -> MoveStatus {
     let shard = one.parents[0];
     let bytes = one.parents.iter().map(|id| survey.bytes(*id, map.replicas_of(*id))).sum();
-    let held = map.replicas_of(shard).iter().filter_map(|replica| survey.held(shard, replica));
-    let (stage, copied_bytes) = match held.map(|held| held.copied_bytes).min() {
-        _ if !one.has_begun() => (MoveStage::Planned, 0),
-        _ if resharding::is_sealed(map, survey, one) => (MoveStage::Switching, bytes),
-        least => (MoveStage::Copying, least.unwrap_or(0).min(bytes)),
+    let (stage, copied_bytes) = if !one.has_begun() {
+        (MoveStage::Planned, 0)
+    } else if resharding::is_sealed(map, survey, one) {
+        (MoveStage::Switching, bytes)
+    } else {
+        (MoveStage::Copying, seals::copied(survey, map, one).min(bytes))
     };
+    let first = site.notes.lock().copies.get(&one.id()).copied();
     let (why, children) = (resharding::kind(one).to_owned(), one.children.clone());
     MoveStatus {
         shard,
@@ -199,6 +207,7 @@ fn status_of_resharding(map: &ClusterMap, survey: &Survey, one: &MapResharding) 
         stage: stage.into(),
         bytes,
         copied_bytes,
+        bytes_per_second: first.map_or(0, |first| rate(first, copied_bytes)),
         children,
         ..MoveStatus::default()
     }

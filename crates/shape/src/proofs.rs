@@ -23,7 +23,7 @@ use crate::survey;
 
 /// The pause between two rounds of audits.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(4);
-/// After an audit the node rests this many times as long as it took.
+/// After an audit of all rows the node rests this many times as long as it took.
 const AUDIT_REST: u32 = 200;
 /// Larger replicas would push all else out of the cache: the daily scrub reads those.
 const AUDITED_BYTES_MAX: u64 = 16 << 20;
@@ -86,9 +86,25 @@ pub(crate) fn read_rows(engine: &Engine, shard: &Shard) -> bool {
     true
 }
 
-/// Has small replicas that are in use read their rows, again and again, until the node ends.
+/// Audits the replicas that are in use, again and again, until the node ends: the deltas of all,
+/// which have a budget together, and all rows of small ones.
 pub async fn keep(site: Arc<Site>) {
-    let (engine, mut audited) = (&site.shared.engine, BTreeMap::new());
+    let deltas = audit_in_turn(&site.shared.engine, 0, |_, shard| {
+        if let Err(error) = shard.reader.audit_delta() {
+            shard.set_damaged(&error.to_string());
+        }
+    });
+    let rows = audit_in_turn(&site.shared.engine, AUDIT_REST, |engine, shard| {
+        if shard.reader.status().counts.bytes <= AUDITED_BYTES_MAX {
+            read_rows(engine, shard);
+        }
+    });
+    tokio::join!(deltas, rows);
+}
+
+/// After each audit it rests `rest` times as long as that took.
+async fn audit_in_turn(engine: &Arc<Engine>, rest: u32, audit: fn(&Engine, &Shard)) {
+    let mut audited = BTreeMap::new();
     loop {
         sleep(AUDIT_INTERVAL).await;
         let groups: Vec<GroupId> = engine.shards().all().keys().copied().collect();
@@ -97,14 +113,13 @@ pub async fn keep(site: Arc<Site>) {
             let Some(shard) = engine.shards().get(group).filter(|shard| shard.serves()) else {
                 continue;
             };
-            let (state, engine, begun) = (shard.reader.status(), engine.clone(), Instant::now());
-            let used = (state.applied, shard.stats.reads.load(Ordering::Relaxed));
-            if audited.insert(group, used).is_some_and(|before| before != used)
-                && state.counts.bytes <= AUDITED_BYTES_MAX
-            {
+            let used = (shard.reader.applied().0, shard.stats.reads.load(Ordering::Relaxed));
+            // What was applied before the first round may be from before the node started.
+            if audited.insert(group, used).unwrap_or((used.0, 0)) != used {
+                let (engine, begun) = (engine.clone(), Instant::now());
                 // It fails only when the node ends.
-                let _ = tokio::task::spawn_blocking(move || read_rows(&engine, &shard)).await;
-                sleep(begun.elapsed() * AUDIT_REST).await;
+                let _ = tokio::task::spawn_blocking(move || audit(&engine, &shard)).await;
+                sleep(begun.elapsed() * rest).await;
             }
         }
     }

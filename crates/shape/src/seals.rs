@@ -8,7 +8,7 @@ use quorate_engine::{Claim, Proposal};
 use quorate_machine::command::encode_seal;
 use quorate_placement::{Survey, resharding};
 use quorate_proto::raft::v1::SealRequest;
-use quorate_proto::v1::ClusterMap;
+use quorate_proto::v1::{ClusterMap, MapResharding};
 use quorate_raft::GroupId;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -56,4 +56,20 @@ pub(crate) fn overdue(site: &Site, survey: &Survey, map: &ClusterMap) -> Vec<(u6
         overdue.extend((since.elapsed() >= PATIENCE).then(|| (one.id(), why)));
     }
     overdue
+}
+
+/// The bytes that the slowest node has copied.
+pub(crate) fn copied(survey: &Survey, map: &ClusterMap, one: &MapResharding) -> u64 {
+    let shard = one.parents[0];
+    let held = map.replicas_of(shard).iter().filter_map(|replica| survey.held(shard, replica));
+    held.map(|held| held.copied_bytes).min().unwrap_or(0)
+}
+
+/// Notes the copies that have begun, for their rates.
+pub(crate) fn note_copies(site: &Site, survey: &Survey, map: &ClusterMap) {
+    let copies = &mut site.notes.lock().copies;
+    copies.retain(|id, _| map.resharding_of(*id).is_some());
+    for one in map.reshardings.iter().filter(|one| one.has_begun()) {
+        copies.entry(one.id()).or_insert_with(|| (Instant::now(), copied(survey, map, one)));
+    }
 }

@@ -62,6 +62,8 @@ pub(crate) struct Notes {
     pub audited: BTreeMap<u64, u64>,
     /// Since when something is in the way of splits and merges, by their first children.
     pub stalled: BTreeMap<u64, Instant>,
+    /// When the copy of each of them was first seen here, and its bytes by then.
+    pub copies: BTreeMap<u64, (Instant, u64)>,
     /// The moves, by their shards and epochs.
     pub moves: BTreeMap<(u64, u64), Progress>,
 }

@@ -30,6 +30,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_bugs::crash_point;
 use quorate_config::Config;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::NodeId;
@@ -213,7 +214,9 @@ pub async fn enter(
     loop {
         match joiner.knock().await {
             join::Verdict::Member(formed, map) => {
+                crash_point(quorate_bugs::Step::NodeAdmitted);
                 identity.set_joined(formed.clone(), map.epoch)?;
+                crash_point(quorate_bugs::Step::NodeJoined);
                 return Ok((formed, Some(*map)));
             }
             join::Verdict::Refused(sentence) => return Err(BootstrapError::Refused(sentence)),

@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
+use quorate_bugs::{Step, crash_point};
 use quorate_config::Config;
 use quorate_proto::ids::{ClusterId, Incarnation};
 use quorate_raft::NodeId;
@@ -460,6 +461,7 @@ impl Identity {
                 fs::rename(&path, place.join(name)).map_err(IdentityError::io("move", &path))?;
                 sync_dir(&place)?;
                 sync_dir(dir)?;
+                crash_point(Step::PartSetAside);
             }
         }
         Ok(place)

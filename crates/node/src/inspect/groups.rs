@@ -1,8 +1,10 @@
 //! One group of a data directory: its part of the log and its state, read as far as they can be.
 
+use std::collections::BTreeMap;
+
 use quorate_engine::quarantine::guarded;
 use quorate_engine::{load_machine, restored};
-use quorate_machine::LogTime;
+use quorate_machine::{CommandBrief, LogTime, SessionId};
 use quorate_raft::{Entry, EntryKind, GroupId, Index, LogId, Membership, ReplicaId, Restored};
 use quorate_storage::{RecoveredGroup, ShardHeader, ShardReader, ShardStore, StorageError};
 
@@ -16,6 +18,8 @@ pub(super) struct GroupParts {
     pub(super) state: Option<ShardReader>,
     pub(super) problems: Vec<Problem>,
     pub(super) tip: Option<Tip>,
+    /// The sessions of its state, until they become those of the tip.
+    sessions: BTreeMap<SessionId, u64>,
     /// The epoch of the map in the state of group 0.
     pub(super) map_epoch: Option<u64>,
 }
@@ -28,14 +32,26 @@ pub(crate) struct Tip {
     pub stamp: u64,
     /// The members in force there.
     pub members: Membership,
+    /// The sessions of the state and of the entries after it, each with its highest sequence.
+    pub sessions: BTreeMap<SessionId, u64>,
 }
 
 impl Tip {
-    fn of(Restored { entries, applied, stamp, membership, .. }: Restored) -> Option<Self> {
+    fn of(
+        Restored { entries, applied, stamp, membership, .. }: Restored,
+        mut sessions: BTreeMap<SessionId, u64>,
+    ) -> Option<Self> {
         let (last, stamp) = entries.last().map_or((applied, stamp), |last| (last.id(), last.stamp));
         let change = entries.iter().rfind(|entry| entry.kind == EntryKind::Membership);
         let members = change.map_or(Ok(membership), |entry| Membership::decode(&entry.payload));
-        Some(Self { last, stamp, members: members.ok()? })
+        let commands =
+            entries.iter().filter(|it| it.kind == EntryKind::Command && it.index > applied.index);
+        let session = |it: &Entry| CommandBrief::read(it.index.0, it.payload.clone()).ok()?.session;
+        for (id, sequence) in commands.filter_map(session) {
+            let highest = sessions.entry(id).or_default();
+            *highest = sequence.max(*highest);
+        }
+        Some(Self { last, stamp, members: members.ok()?, sessions })
     }
 }
 
@@ -60,6 +76,7 @@ impl Found {
             state: None,
             problems: Vec::new(),
             tip: None,
+            sessions: BTreeMap::new(),
             map_epoch: None,
         };
         let store = match store {
@@ -170,6 +187,7 @@ impl GroupParts {
         match guarded(|| load_machine(store)) {
             Ok(Ok(machine)) => {
                 self.group.sessions = Some(machine.sessions().map_or(0, |all| all.len() as u64));
+                self.sessions.extend(machine.sessions().into_iter().flat_map(|all| all.highest()));
                 self.map_epoch = machine.map().map(|map| map.epoch);
             }
             _ if is_known => {}
@@ -193,7 +211,7 @@ impl GroupParts {
         // Entries of another history are dropped even where the rest is not whole.
         if let Some(header) = header {
             match restored(header, &mut recovered) {
-                Ok(restored) => self.tip = Tip::of(restored),
+                Ok(restored) => self.tip = Tip::of(restored, std::mem::take(&mut self.sessions)),
                 Err(error) if log_is_whole => {
                     self.note(&header.tree_name(), &error, (&error).into());
                 }

@@ -231,11 +231,14 @@ impl SnapshotSink for Receiving {
         let shard =
             shard.filter(|it| it.replica == self.header.to).ok_or("the replica has ended")?;
         shard.stats.received_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
-        // A voter that is behind is needed as soon as can be.
-        if shard.leadership().is_outside {
-            std::thread::sleep(self.pace.after(chunk.len(), Instant::now()));
-        }
-        let written = self.installer()?.write(&chunk);
+        // A voter that is behind is needed as soon as can be. A learner that needs a second
+        // snapshot was outrun by the writes, and at the same pace would be again.
+        let written = if shard.leadership().is_outside && shard.reader.applied().0 == 0 {
+            let pace = self.pace.clone();
+            self.installer()?.write_paced(&chunk, |bytes| pace.after(bytes, Instant::now()))
+        } else {
+            self.installer()?.write(&chunk)
+        };
         written.map_err(|error| {
             if error.is_fatal() {
                 crate::exit::end_for_storage(&error);

@@ -147,10 +147,12 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Brings nodes that are far from their share back to it.
-    pub fn balance(&mut self) {
+    /// Brings nodes that are far from their share back to it, each with at most `moves_max`.
+    pub fn balance(&mut self, moves_max: usize) {
         for node in self.scale.far_off() {
+            let before = self.plan.steps.len();
             while self.state(node) == NodeState::Serves
+                && self.plan.steps.len() - before < moves_max
                 && let Some((shard, from, to)) = self.best_move(node)
             {
                 self.step(shard, Some(from), Some(to), Why::Balance);

@@ -18,7 +18,7 @@ pub const SLED_VALUE_BYTES_MAX: usize = 6_000;
 /// between two barriers.
 const REMOVE_BYTES: u64 = 1 << 10;
 
-/// A range looks a key up once more for each so many bytes that it reads. Each of the 256 parts of
+/// The bytes that a range reads between two further lookups of its keys. Each of the 256 parts of
 /// the database's cache evicts only at every 64th access, and a range is one access to each page:
 /// 16,384 pages, half a GiB, would be in memory beyond the cache. This makes it 16 MiB.
 const BYTES_PER_ACCESS: usize = 1 << 10;

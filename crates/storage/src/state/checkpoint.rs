@@ -65,6 +65,8 @@ impl CheckpointJob {
     pub fn run(mut self) -> Result<Finished> {
         clean::clean(&self.shared)?;
         let garbage = self.write_versions()?;
+        // Afterwards: a row that had changed by then got a valid checksum on the disk.
+        self.layer.audit()?;
         let bugs = self.shared.database.bugs();
         let applied = || Index(self.shared.applied.load(Ordering::Acquire));
         if bugs.when(Bug::ReplayBeginsTooLate, || applied() > self.header.applied().index) {

@@ -11,10 +11,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::{RwLock, RwLockReadGuard};
 use quorate_raft::SMALL_BYTES;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::budget::{DeltaBudget, Grown};
 use super::header::Frontier;
 use super::versions::{PAGE_BYTES, PAGE_ROWS, Page, Span};
+use crate::error::{Result, StorageError};
 use crate::keys::RowKey;
 
 /// The overhead in bytes of the first version of a row: its slot in the map (at a usual fill), the
@@ -31,6 +33,13 @@ const VISITED_MAX: usize = 512;
 struct Version {
     index: u64,
     record: Option<Bytes>,
+    /// The checksum of key and record, from when they were applied.
+    sum: u64,
+}
+
+fn checksum(key: &RowKey, record: Option<&[u8]>) -> u64 {
+    let of_key = xxh3_64(key.as_bytes());
+    record.map_or(of_key, |record| xxh3_64_with_seed(record, of_key))
 }
 
 impl Version {
@@ -157,6 +166,22 @@ impl Rows {
         page
     }
 
+    /// Returns where the next page begins.
+    fn audit_page(&self, from: Bound<&RowKey>) -> Result<Option<RowKey>> {
+        let mut bytes = 0;
+        for (key, Chain { newest, .. }) in self.map.range::<RowKey, _>((from, Bound::Unbounded)) {
+            if bytes >= PAGE_BYTES as u64 {
+                return Ok(Some(key.clone()));
+            }
+            if newest.sum != checksum(key, newest.record.as_deref()) {
+                let what = format!("a row that entry {} wrote has changed in memory", newest.index);
+                return Err(StorageError::damaged(what));
+            }
+            bytes += newest.bytes() + ROW_OVERHEAD;
+        }
+        Ok(None)
+    }
+
     /// All rows with their newest record, in order.
     pub(crate) fn all(&self) -> impl Iterator<Item = (&RowKey, Option<&Bytes>)> {
         self.map.iter().map(|(key, chain)| (key, chain.newest.record.as_ref()))
@@ -181,7 +206,7 @@ impl Rows {
         let index = frontier.applied.index.0;
         let mut grown = Grown::default();
         for (key, record) in writes {
-            let version = Version { index, record };
+            let version = Version { index, sum: checksum(&key, record.as_deref()), record };
             match self.map.entry(key) {
                 Entry::Occupied(mut chain) => {
                     let by = chain.get_mut().push(version, pins);
@@ -227,6 +252,15 @@ impl Layer {
     /// The bytes that this layer counts against the budget.
     pub(crate) fn bytes(&self) -> u64 {
         self.rows.read().bytes
+    }
+
+    /// Compares the newest version of each row with its checksum. Apply waits for a page at most.
+    pub(crate) fn audit(&self) -> Result<()> {
+        let mut next = self.read().audit_page(Bound::Unbounded)?;
+        while let Some(key) = next {
+            next = self.read().audit_page(Bound::Included(&key))?;
+        }
+        Ok(())
     }
 
     /// Applies the writes of one entry, which become visible atomically. `pins` is called for the

@@ -149,6 +149,17 @@ impl ShardReader {
         )))
     }
 
+    /// Compares the rows that are in no checkpoint yet with their checksums, in memory.
+    ///
+    /// # Errors
+    /// [`StorageError::Damaged`] if one differs.
+    pub fn audit_delta(&self) -> Result<()> {
+        let view = self.shared.view.load();
+        let layers = [view.frozen.clone(), Some(view.active.clone())];
+        drop(view);
+        layers.iter().flatten().try_for_each(|layer| layer.audit())
+    }
+
     /// The status of the state, all figures at one index.
     #[must_use]
     pub fn status(&self) -> ShardStatus {

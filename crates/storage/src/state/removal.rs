@@ -8,10 +8,12 @@ use quorate_raft::GroupId;
 
 use super::generation::Generation;
 use super::intent::{HEADERS, aside_key, header_key, intent_key};
-use super::versions;
 use super::view::Shared;
 use crate::database::Database;
 use crate::error::Result;
+
+/// The keys that are deleted in one go.
+const DELETED_KEYS: usize = 32;
 
 /// The store, readers, jobs and installs of a shard. By default there are none.
 #[derive(Debug, Default)]
@@ -80,23 +82,30 @@ impl Remains {
         Ok(all)
     }
 
-    /// Deletes rows while `goes_on`, and after the last one the tree. Row by row, because the
-    /// database reads a tree that it drops into memory as a whole.
+    /// Deletes rows while it `continues`, and after the last one the tree. Row by row, because the
+    /// database reads a tree that it drops into memory as a whole. `from` is where the last call
+    /// for this tree has ended, and empty before the first and after the last one.
     ///
     /// # Errors
     /// A failure of the database.
-    pub fn delete(self, database: &Database, mut goes_on: impl FnMut() -> bool) -> Result<()> {
+    pub fn delete(
+        self,
+        database: &Database,
+        from: &mut Vec<u8>,
+        continues: impl Fn() -> bool,
+    ) -> Result<()> {
         let name = Generation::tree_name(self.group, self.generation);
         let tree = database.tree(&name)?;
-        let mut from = Some(Vec::new());
-        while let Some(at) = from {
-            if !goes_on() {
+        loop {
+            let page: Vec<_> = tree.range(&from[..]..).take(DELETED_KEYS).collect::<Result<_>>()?;
+            page.iter().try_for_each(|(key, _)| tree.remove(key))?;
+            let Some((last, _)) = page.get(DELETED_KEYS - 1) else { break };
+            *from = last.to_vec();
+            if !continues() {
                 return Ok(());
             }
-            let (keys, next) = versions::key_page(&tree, &at)?;
-            keys.iter().try_for_each(|key| tree.remove(key))?;
-            from = next;
         }
+        from.clear();
         // The mark goes first: it must not meet a later tree of this name.
         database.tree(HEADERS)?.remove(&self.key())?;
         database.barrier()?;

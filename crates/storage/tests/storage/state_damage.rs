@@ -363,7 +363,7 @@ fn what_is_set_aside_stays_until_it_is_deleted() {
     assert_eq!(fixture.entries(), rows, "neither an opening nor a successor touches it");
 
     let [remains] = Remains::all(database).unwrap()[..] else { panic!("one tree is aside") };
-    remains.delete(database, || true).unwrap();
+    remains.delete(database, &mut Vec::new(), || true).unwrap();
     assert!(!database.tree_names().contains(&b"s7/1".to_vec()));
     fixture.open().reader().scrub(|_| ()).expect("the successor is whole");
 }

@@ -4,6 +4,7 @@
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use quorate_raft::{Index, LogId, Membership, SnapshotMeta, Term};
@@ -21,6 +22,8 @@ use crate::state::{Counts, Frontier, ShardHeader};
 
 /// The checkpoint number that the rows of a snapshot get in their new tree.
 const NUMBER: u64 = 1;
+/// The bytes after which a paced install may pause.
+const PACED_BYTES: usize = 32 << 10;
 
 /// An install in progress: writes the chunks of a snapshot, on any thread, while the shard keeps
 /// its state. Dropping it before it has finished leaves nothing.
@@ -116,13 +119,28 @@ impl Installer {
     /// snapshot than the one announced; or a failed write. After any of them the installer cannot
     /// be used.
     pub fn write(&mut self, chunk: &[u8]) -> Result<()> {
+        self.write_paced(chunk, |_| Duration::ZERO)
+    }
+
+    /// As [`Installer::write`], with the `pause` that is due after a number of bytes. Pauses are
+    /// used for barriers: syncs of the log wait for less behind many small ones than behind few
+    /// large ones.
+    ///
+    /// # Errors
+    /// As [`Installer::write`].
+    pub fn write_paced(&mut self, chunk: &[u8], pause: impl Fn(usize) -> Duration) -> Result<()> {
         let stage = std::mem::replace(&mut self.stage, Stage::Failed);
-        self.stage = self.next(stage, chunk)?;
+        self.stage = self.next(stage, chunk, pause)?;
         self.sequence += 1;
         Ok(())
     }
 
-    fn next(&mut self, stage: Stage, chunk: &[u8]) -> Result<Stage> {
+    fn next(
+        &mut self,
+        stage: Stage,
+        chunk: &[u8],
+        pause: impl Fn(usize) -> Duration,
+    ) -> Result<Stage> {
         if chunk.len() > CHUNK_BYTES {
             return Err(bad(format!("has a chunk of {} bytes", chunk.len())));
         }
@@ -140,7 +158,14 @@ impl Installer {
         match (stage, Part::from_u8(part[0])) {
             (Stage::Head, Some(Part::Head)) => Ok(Stage::Rows(Box::new(self.head(payload)?))),
             (Stage::Rows(header), Some(Part::Rows)) => {
-                self.rows(payload)?;
+                for slice in payload.chunks(PACED_BYTES) {
+                    self.rows(slice)?;
+                    let (pause, begun) = (pause(slice.len()), Instant::now());
+                    if !pause.is_zero() {
+                        self.shared.database.barrier()?;
+                        std::thread::sleep(pause.saturating_sub(begun.elapsed()));
+                    }
+                }
                 Ok(Stage::Rows(header))
             }
             (Stage::Rows(header), Some(Part::Tail)) => {
