@@ -121,6 +121,12 @@ fn log_is_over(limits: &Limits, longest: u64, all: u64, stored: u64) -> bool {
         || (stored > limits.log_node && all > limits.log_node / 4)
 }
 
+/// Whether a checkpoint would shorten the log. An empty delta does not say: entries may have changed
+/// nothing, or deleted what others before them created.
+fn is_past_checkpoint(shard: &Shard) -> bool {
+    shard.reader.applied() > shard.reader.header().applied().index
+}
+
 impl Checkpointer {
     /// Checkpoints the shards that are due until it is stopped, then all shards once more.
     pub(super) fn run(self) {
@@ -201,7 +207,7 @@ impl Checkpointer {
     /// removes them from the tree.
     fn make_room(&self) {
         for (group, shard) in self.shards.all().iter() {
-            if shard.stats.delta_bytes.load(Ordering::Relaxed) > 0 && self.has_space_for(shard) {
+            if is_past_checkpoint(shard) && self.has_space_for(shard) {
                 self.checkpoint(*group);
             }
             let Some(job) = shard.serves().then(|| shard.reader.clean()).flatten() else {
@@ -272,8 +278,8 @@ impl Checkpointer {
             }
         }
         let log: u64 = all.values().map(|shard| shard.own_log_bytes()).sum();
-        // A checkpoint shortens the log only by what was applied since the last one.
-        let longest = shards().filter(|s| delta(s) > 0).max_by_key(|s| s.own_log_bytes())?;
+        let longest =
+            shards().filter(|s| is_past_checkpoint(s)).max_by_key(|s| s.own_log_bytes())?;
         let stored = self.progress.stored_bytes();
         log_is_over(&self.limits, longest.own_log_bytes(), log, stored).then_some(longest.group)
     }

@@ -226,6 +226,17 @@ fn delete(group: GroupId, key: &str) -> Bytes {
     command::encode(&mut command::write(vec![operation], None), group.0, 1)
 }
 
+#[test]
+fn a_log_whose_entries_leave_no_row_is_shortened() {
+    let node = small();
+    let shard = node.lead(GROUP, 1);
+    let absent = "k".repeat(4_000);
+    let answers = (0..20).map(|_| node.propose(GROUP, delete(GROUP, &absent)).blocking_recv());
+    assert_eq!(answers.filter(|answer| matches!(answer, Ok(Answer::Applied { .. }))).count(), 20);
+    wait("a checkpoint covers them", || shard.reader.header().applied().index > Index(1));
+    node.engine.stop();
+}
+
 /// A disk of 1 GiB with only the database's file on it, which has `bytes` free above the reserve.
 fn disk_with(bytes: u64) -> DatabaseOptions {
     let space = move |dir: &std::path::Path| {
