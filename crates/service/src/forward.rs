@@ -304,7 +304,8 @@ impl Forwarder {
         let operation = streams.then(|| message.operation()).flatten();
         let forwarded = match operation {
             Some(operation) => self.pass_in_lane::<R>(context, node, address, operation).await,
-            None => self.call(context, node, address, message).await,
+            // Boxed, or every write would have room for all that a call needs.
+            None => Box::pin(self.call(context, node, address, message)).await,
         };
         let forwarded = forwarded.unwrap_or_else(|refused| refused);
         match &forwarded {

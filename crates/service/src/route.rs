@@ -165,6 +165,17 @@ pub async fn pass_to_replicas<R: Forward>(
     request: &R,
     give_up: Instant,
 ) -> Result<R::Response, Failure> {
+    // Boxed, because most calls are not passed on so, and each would be that much larger.
+    Box::pin(try_replicas(shared, context, owner, request, give_up)).await
+}
+
+async fn try_replicas<R: Forward>(
+    shared: &Arc<Shared>,
+    context: &Context,
+    owner: &MapShard,
+    request: &R,
+    give_up: Instant,
+) -> Result<R::Response, Failure> {
     let mut last = None;
     let may_repeat = request.subject() != Subject::Write;
     let mut lost = None;

@@ -107,9 +107,8 @@ async fn write_to<R: Forward>(
     loop {
         let now = *leadership.borrow_and_update();
         if now.is_outside {
-            // Boxed, because it is rare and would make every write larger.
             let passed = route::pass_to_replicas(shared, context, owner, request, give_up);
-            return Box::pin(passed).await.map(Written::Elsewhere);
+            return passed.await.map(Written::Elsewhere);
         }
         let place = route::leader_of(shard, now);
         let missing = match place {
