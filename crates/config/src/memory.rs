@@ -76,13 +76,13 @@ impl MemoryPlan {
     /// Divides `total` bytes.
     #[must_use]
     pub fn new(total: u64) -> Self {
-        // Beyond these caps more does not help: 64 MiB of delta and 512 MiB of log hold several
+        // Beyond these caps more does not help: 128 MiB of delta and 512 MiB of log hold several
         // seconds of writes at the full rate, so a large node uses the rest for caches.
         let log_node = (total / 4).min(512 << 20);
         Self {
             total,
-            engine_cache: total / 32 * 5,
-            delta: (total / 16).min(64 << 20),
+            engine_cache: total / 32 * 3,
+            delta: (total / 16).min(128 << 20),
             log_node,
             log_group: (log_node / 2).min(64 << 20),
             value_cache: total / 16,
@@ -223,7 +223,7 @@ mod tests {
             total += total / 3;
         }
         let plan = MemoryPlan::new(MEMORY_DEFAULT_MAX);
-        assert_eq!((plan.delta, plan.log_group, plan.log_node), (64 << 20, 64 << 20, 512 << 20));
+        assert_eq!((plan.delta, plan.log_group, plan.log_node), (128 << 20, 64 << 20, 512 << 20));
     }
 
     #[test]

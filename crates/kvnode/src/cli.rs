@@ -12,7 +12,6 @@ use quorate_config::{
 use quorate_node::{Fatal, Migrated, secret};
 use quorate_proto::version::VERSION;
 
-use crate::allocator;
 use crate::dev::{self, DevArgs};
 use crate::health_probe::{self, Question};
 use crate::inspect::{self, InspectArgs};
@@ -132,10 +131,7 @@ pub fn main() -> ExitCode {
 fn run(cli: Cli) -> Result<u8, Fatal> {
     match cli.command {
         Command::Dev(args) => dev::run(&args),
-        Command::Start(args) => {
-            allocator::give_back_large();
-            start(*args).map(|()| 0)
-        }
+        Command::Start(args) => start(*args).map(|()| 0),
         Command::Health(args) => health(args),
         Command::Inspect(args) => inspect::run(args),
         Command::MigrateLog(args) => migrate_log(&args).map(|()| 0),

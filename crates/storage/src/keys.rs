@@ -24,13 +24,16 @@
 
 use std::fmt;
 
-use bytes::Bytes;
+use smallvec::SmallVec;
 
 /// The longest user key, in bytes.
 pub const ROW_KEY_BYTES_MAX: usize = 4096;
 
 /// The bytes before the user key in a [`RowKey`]: kind and keyspace.
 pub const ROW_PREFIX_BYTES: usize = 5;
+
+/// A [`RowKey`] of up to this many bytes needs no allocation: enough for the row of a session.
+const INLINE_BYTES: usize = 40;
 
 /// The bytes of a group, without its marker.
 const GROUP: usize = 8;
@@ -68,29 +71,29 @@ impl RowKind {
 /// The name of a row: kind, keyspace and user key in one buffer, ordered as these three are.
 ///
 /// It owns its bytes: making one copies the user key, so that a key never holds the buffer it was
-/// received in. Cloning is a reference count.
+/// received in. A short one lies within this value, so a search in a map follows no pointer to it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RowKey {
-    bytes: Bytes,
+    bytes: SmallVec<[u8; INLINE_BYTES]>,
 }
 
 impl RowKey {
     /// The row of this kind, keyspace and user key.
     #[must_use]
     pub fn new(kind: RowKind, keyspace: u32, key: &[u8]) -> RowKey {
-        let mut bytes = Vec::with_capacity(ROW_PREFIX_BYTES + key.len());
+        let mut bytes = SmallVec::with_capacity(ROW_PREFIX_BYTES + key.len());
         bytes.push(kind as u8);
         bytes.extend_from_slice(&keyspace.to_be_bytes());
         bytes.extend_from_slice(key);
-        RowKey { bytes: bytes.into() }
+        RowKey { bytes }
     }
 
     /// The row key with these bytes, or `None` if they are not `kind ‖ keyspace ‖ user key`.
     #[must_use]
-    pub fn from_bytes(bytes: Bytes) -> Option<RowKey> {
+    pub fn from_bytes(bytes: &[u8]) -> Option<RowKey> {
         let kind = *bytes.first()?;
         RowKind::from_u8(kind)?;
-        (bytes.len() >= ROW_PREFIX_BYTES).then_some(RowKey { bytes })
+        (bytes.len() >= ROW_PREFIX_BYTES).then(|| RowKey { bytes: SmallVec::from_slice(bytes) })
     }
 
     /// A bound after all rows of a keyspace. It is not the key of a row itself.
@@ -103,7 +106,7 @@ impl RowKey {
 
     /// A bound after all rows of a kind. It is not the key of a row itself.
     pub(crate) fn after_kind(kind: RowKind) -> RowKey {
-        RowKey { bytes: vec![kind as u8 + 1].into() }
+        RowKey { bytes: SmallVec::from_slice(&[kind as u8 + 1]) }
     }
 
     /// The kind of the row.
@@ -127,12 +130,6 @@ impl RowKey {
     #[must_use]
     pub fn key(&self) -> &[u8] {
         &self.bytes[ROW_PREFIX_BYTES..]
-    }
-
-    /// The user key, sharing the buffer of this row key.
-    #[must_use]
-    pub fn key_bytes(&self) -> Bytes {
-        self.bytes.slice(ROW_PREFIX_BYTES..)
     }
 
     /// `kind ‖ keyspace ‖ user key`.
@@ -198,7 +195,7 @@ impl VersionKey {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<VersionKey> {
         let (row, length) = unescape(bytes)?;
-        let row = RowKey::from_bytes(row.into())?;
+        let row = RowKey::from_bytes(&row)?;
         let (number, piece) = split_suffix(bytes.get(length..)?)?;
         Some(VersionKey { row, number, piece })
     }
@@ -300,7 +297,7 @@ mod tests {
         for number in 4..=9 {
             assert_eq!(RowKind::from_u8(number), None, "{number}");
             let key = [&[number], &b"\0\0\0\0key"[..]].concat();
-            assert_eq!(RowKey::from_bytes(key.into()), None, "{number}");
+            assert_eq!(RowKey::from_bytes(&key), None, "{number}");
         }
     }
 

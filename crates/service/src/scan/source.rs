@@ -122,7 +122,7 @@ fn row(shard: &Shard, key: &RowKey, record: Bytes, keys_only: bool) -> Result<Sc
         Failure::of(Reason::ReplicaDamaged, damaged.to_string())
     })?;
     Ok(ScanRow {
-        key: key.key_bytes(),
+        key: Bytes::copy_from_slice(key.key()),
         value: if keys_only { Bytes::new() } else { record.value },
         revision: record.revision,
         create_revision: record.create_revision,

@@ -72,6 +72,9 @@ type Freed = Place;
 impl Replica {
     /// Drops the entries `first..=last` and returns the position in `spans` for a new span of them.
     fn drop_entries(&mut self, first: u64, last: u64, freed: &mut Vec<Freed>) -> usize {
+        if self.spans.back().is_none_or(|span| span.last < first) {
+            return self.spans.len();
+        }
         let start = self.spans.partition_point(|span| span.last < first);
         let end = self.spans.partition_point(|span| span.first <= last);
         if start >= end {

@@ -72,7 +72,7 @@ impl ValueCache {
 
     /// The cached row: `Some(None)` is a row known to be absent.
     pub(crate) fn get(&self, id: CacheId, key: &RowKey) -> Option<Option<Bytes>> {
-        // The pair must be owned to look it up; cloning the key is a reference count.
+        // The pair must be owned to look it up.
         let pair = (id, key.clone());
         let mut stripe = self.stripe(&pair).lock();
         if let Some(record) = stripe.young.get(&pair) {

@@ -95,7 +95,7 @@ impl<'a> Cleaning<'a> {
             let (plain, _) = keys::unescape(prefix).ok_or_else(|| {
                 StorageError::damaged("a row of the state has an unrecognised key")
             })?;
-            left.rows.extend(RowKey::from_bytes(plain.into()));
+            left.rows.extend(RowKey::from_bytes(&plain));
         } else {
             self.bare.extend(bare);
         }

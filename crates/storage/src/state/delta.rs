@@ -19,14 +19,24 @@ use super::versions::{PAGE_BYTES, PAGE_ROWS, Page, Span};
 use crate::error::{Result, StorageError};
 use crate::keys::RowKey;
 
-/// The overhead in bytes of the first version of a row: its slot in the map (at a usual fill), the
-/// chain, and the headers of two buffers.
+/// The overhead in bytes of the first version of a row: its slot in the map (at a usual fill), with
+/// key and chain, and the header of its record.
 const ROW_OVERHEAD: u64 = 240;
 /// The overhead in bytes of each further version of a row.
 const VERSION_OVERHEAD: u64 = 112;
 
 /// The most rows that one page visits while it holds the layer's lock.
 const VISITED_MAX: usize = 512;
+
+/// What an entry does to one row.
+#[derive(Debug)]
+pub(crate) struct Write {
+    pub(crate) key: RowKey,
+    /// `None` deletes it.
+    pub(crate) record: Option<Bytes>,
+    /// Whether the row did not exist before the entry.
+    pub(crate) creates: bool,
+}
 
 /// A row's record as an entry left it; `None` is a deletion.
 #[derive(Clone, Debug)]
@@ -59,6 +69,8 @@ struct Chain {
     newest: Version,
     /// Versions that a pinned reader still needs, oldest first. Empty unless there are pins.
     older: Vec<Version>,
+    /// Whether the row does not exist below this layer, so that a deletion has nothing to hide.
+    is_new: bool,
 }
 
 impl Chain {
@@ -77,7 +89,7 @@ impl Chain {
         let top = next.index;
         assert!(top > self.newest.index, "version {top} written on top of {}", self.newest.index);
         if pins.is_empty() {
-            *self = Chain { newest: next, older: Vec::new() };
+            (self.newest, self.older) = (next, Vec::new());
             return self.grown(before);
         }
         self.older.push(std::mem::replace(&mut self.newest, next));
@@ -199,27 +211,32 @@ impl Rows {
     /// can pin this layer while its lock is held for writing.
     fn apply(
         &mut self,
-        writes: impl Iterator<Item = (RowKey, Option<Bytes>)>,
+        writes: impl Iterator<Item = Write>,
         frontier: Frontier,
         pins: &[u64],
     ) -> Grown {
         let index = frontier.applied.index.0;
         let mut grown = Grown::default();
-        for (key, record) in writes {
+        for Write { key, record, creates } in writes {
             let version = Version { index, sum: checksum(&key, record.as_deref()), record };
-            match self.map.entry(key) {
-                Entry::Occupied(mut chain) => {
-                    let by = chain.get_mut().push(version, pins);
-                    grown.all += by.all;
-                    grown.large += by.large;
+            let slot = (key.as_bytes().len() as u64 + ROW_OVERHEAD) as i64;
+            let by = match self.map.entry(key) {
+                // Most answers of sessions end so, and would fill the layer with tombstones.
+                Entry::Occupied(row)
+                    if version.record.is_none() && row.get().is_new && pins.is_empty() =>
+                {
+                    let chain = row.remove();
+                    Grown { all: -slot - chain.bytes() as i64, large: -(chain.large() as i64) }
                 }
+                Entry::Occupied(mut row) => row.get_mut().push(version, pins),
                 Entry::Vacant(row) => {
-                    let bytes = row.key().as_bytes().len() as u64 + version.bytes();
-                    grown.all += (bytes + ROW_OVERHEAD) as i64;
-                    grown.large += version.large() as i64;
-                    row.insert(Chain { newest: version, older: Vec::new() });
+                    let chain = Chain { newest: version, older: Vec::new(), is_new: creates };
+                    let by = row.insert(chain).grown((0, 0));
+                    Grown { all: slot + by.all, ..by }
                 }
-            }
+            };
+            grown.all += by.all;
+            grown.large += by.large;
         }
         self.frontier = frontier;
         for (count, by) in [(&mut self.bytes, grown.all), (&mut self.large, grown.large)] {
@@ -267,7 +284,7 @@ impl Layer {
     /// pinned indexes while no reader can pin this layer.
     pub(crate) fn apply(
         &self,
-        writes: impl Iterator<Item = (RowKey, Option<Bytes>)>,
+        writes: impl Iterator<Item = Write>,
         frontier: Frontier,
         pins: impl FnOnce() -> Vec<u64>,
     ) {

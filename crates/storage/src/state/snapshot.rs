@@ -257,7 +257,7 @@ fn take_row(stream: &mut BytesMut) -> Result<Option<(RowKey, Bytes)>> {
         return Ok(None);
     }
     let row = stream.split_to(length).freeze();
-    let key = Bytes::copy_from_slice(&row[ROW_HEAD_BYTES..ROW_HEAD_BYTES + key_len]);
+    let key = &row[ROW_HEAD_BYTES..ROW_HEAD_BYTES + key_len];
     let key = RowKey::from_bytes(key).ok_or_else(|| bad("has a row of an unknown kind"))?;
     Ok(Some((key, row.slice(ROW_HEAD_BYTES + key_len..))))
 }

@@ -14,7 +14,7 @@ use quorate_raft::{GroupId, Index, LogId, Membership, ReplicaId, SnapshotMeta};
 use super::budget::DeltaBudget;
 use super::checkpoint::{CheckpointJob, Finished};
 use super::clean::CleanJob;
-use super::delta::Layer;
+use super::delta::{Layer, Write};
 use super::digest::{Digest, Marks};
 use super::garbage::Garbage;
 use super::generation::Generation;
@@ -292,14 +292,14 @@ impl ShardStore {
 
     pub(super) fn apply(
         &mut self,
-        writes: impl Iterator<Item = (RowKey, Option<Bytes>)>,
+        writes: impl Iterator<Item = Write>,
         frontier: Frontier,
         membership: Option<Membership>,
     ) {
         // Held until the rows are visible: who takes a key from the list reads its new record.
         let mut written = self.shared.written.lock();
         let writes =
-            writes.inspect(|(key, _)| written.iter_mut().for_each(|all| all.push(key.clone())));
+            writes.inspect(|it| written.iter_mut().for_each(|all| all.push(it.key.clone())));
         self.view.active.apply(writes, frontier, || self.shared.pins.lock().indexes());
         drop(written);
         self.frontier = frontier;

@@ -6,6 +6,7 @@ use std::collections::btree_map;
 use bytes::Bytes;
 use quorate_raft::{LogId, Membership};
 
+use super::delta::Write;
 use super::header::Frontier;
 use super::store::ShardStore;
 use super::versions::RECORD_BYTES_MAX;
@@ -140,8 +141,8 @@ impl<'a> Transaction<'a> {
         let frontier = Frontier { applied: at, log_time, counts, digest: digest.sum() };
         // Deleting a row that does not exist writes nothing.
         let writes = slots.into_iter().filter_map(|(key, slot)| {
-            let new = slot.new?;
-            (new.is_some() || slot.old.is_some()).then_some((key, new))
+            let (record, creates) = (slot.new?, slot.old.is_none());
+            (record.is_some() || !creates).then_some(Write { key, record, creates })
         });
         store.apply(writes, frontier, membership);
     }

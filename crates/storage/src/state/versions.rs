@@ -229,7 +229,7 @@ pub(crate) fn page(tree: &Tree, span: &Span, number: u64, reverse: bool) -> Resu
 fn row_of(prefix: &[u8]) -> Result<RowKey> {
     keys::unescape(prefix)
         .filter(|(_, length)| *length == prefix.len())
-        .and_then(|(plain, _)| RowKey::from_bytes(plain.into()))
+        .and_then(|(plain, _)| RowKey::from_bytes(&plain))
         .ok_or_else(|| damaged("has an unrecognised key"))
 }
 

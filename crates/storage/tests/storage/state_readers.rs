@@ -266,6 +266,33 @@ fn the_delta_keeps_versions_for_pins_only() {
 }
 
 #[test]
+fn a_row_that_is_created_and_deleted_in_one_layer_leaves_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = open_database(dir.path());
+    let budget = Arc::new(DeltaBudget::default());
+    let mut store = create(&database, 1, &budget);
+    let (reader, row) = (store.reader(), user("row"));
+    let delete = |store: &mut _, index| apply_to_store(store, index, &[Write::Delete(user("row"))]);
+    overwritten(&mut store, 1..=2);
+    delete(&mut store, 3);
+    assert_eq!((budget.used(), reader.get(&row).unwrap()), (0, None));
+
+    overwritten(&mut store, 4..=4);
+    let pin = reader.pin().unwrap();
+    delete(&mut store, 5);
+    assert_eq!(number(&pin.get(&row).unwrap().unwrap()), 4, "a pin still needs it");
+    drop(pin);
+
+    overwritten(&mut store, 6..=6);
+    checkpoint(&mut store);
+    for index in [7, 9] {
+        overwritten(&mut store, index..=index);
+        delete(&mut store, index + 1);
+        assert_eq!(reader.get(&row).unwrap(), None, "the row of the tree stays hidden");
+    }
+}
+
+#[test]
 fn pins_are_limited_and_can_be_released() {
     let dir = tempfile::tempdir().unwrap();
     let database = open_database(dir.path());
