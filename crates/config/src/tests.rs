@@ -73,7 +73,7 @@ fn every_setting_is_shown_once_in_order() {
     assert_eq!(keys, Key::ALL);
     let table = table(&resolved);
     assert!(table.contains("\nshards                    64                default\n"), "{table}");
-    assert!(table.contains("\ndelta             64MiB   3%\n"), "{table}");
+    assert!(table.contains("\ndelta             128MiB  6%\n"), "{table}");
 }
 
 #[test]
