@@ -121,8 +121,8 @@ fn log_is_over(limits: &Limits, longest: u64, all: u64, stored: u64) -> bool {
         || (stored > limits.log_node && all > limits.log_node / 4)
 }
 
-/// Whether a checkpoint would shorten the log. An empty delta does not say: entries may have changed
-/// nothing, or deleted what others before them created.
+/// Whether a checkpoint would shorten the log. An empty delta does not say: entries may have
+/// changed nothing, or deleted what others before them created.
 fn is_past_checkpoint(shard: &Shard) -> bool {
     shard.reader.applied() > shard.reader.header().applied().index
 }

@@ -3,7 +3,7 @@
 use quorate_engine::testing::{Node, store};
 use quorate_raft::{GroupId, Message};
 
-/// Ten thousand take no more each, but creating their storage takes minutes.
+/// Unless `QUORATE_GROUPS` says otherwise: creating the storage of ten thousand takes minutes.
 const GROUPS: u64 = 1_000;
 
 /// The bytes of this process that are in memory, without its code.
@@ -16,10 +16,11 @@ fn resident() -> u64 {
 
 #[test]
 fn a_group_that_rests_takes_at_most_16_kib_beside_its_storage() {
+    let count = std::env::var("QUORATE_GROUPS").map_or(GROUPS, |it| it.parse().expect("a number"));
     let node = Node::start();
     node.do_not_record(|message| !matches!(message, Message::Pulse { .. }));
     let store = |group| store(&node.sled, &node.budget, GroupId(group), 3);
-    let stores: Vec<_> = (1..=GROUPS).map(store).collect();
+    let stores: Vec<_> = (1..=count).map(store).collect();
     let before = resident();
     for store in stores {
         let group = store.header().group;
@@ -27,11 +28,11 @@ fn a_group_that_rests_takes_at_most_16_kib_beside_its_storage() {
         node.engine.campaign(group);
     }
     let rest = |message: &Message| match message {
-        Message::Pulse { groups, .. } => groups.count == GROUPS,
+        Message::Pulse { groups, .. } => groups.count == count,
         _ => false,
     };
     node.wait_sent(|envelope| rest(&envelope.message));
-    let each = (resident() - before) / GROUPS;
+    let each = (resident() - before) / count;
     println!("{each} bytes each");
     assert!(each <= 16 << 10, "{each} bytes each");
 }
