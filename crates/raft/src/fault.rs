@@ -23,6 +23,16 @@ pub enum Fault {
         /// The leader's entry at the same index.
         theirs: LogId,
     },
+    /// A leader has sent an entry with the index and term of one here, and other content. A leader
+    /// makes one entry for each (Log Matching, Raft paper §5.3), so one of the two is forged or
+    /// damaged, and it may be ours.
+    #[error("{leader} has sent the entry {entry} with other content than it has here")]
+    Twin {
+        /// The leader.
+        leader: ReplicaId,
+        /// The position of both.
+        entry: LogId,
+    },
     /// The leader sent a membership that this build cannot read. It would be in force as soon as it
     /// is in the log, so the replica cannot even vote without knowing it.
     #[error("the membership entry at {index} cannot be read, a newer build may: {source}")]

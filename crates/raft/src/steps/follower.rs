@@ -58,6 +58,14 @@ impl Raft {
         if let Some(fork) = positions.filter_map(|id| self.fork(from, id)).next() {
             return self.stop(fork);
         }
+        let has_twin = |theirs: &&Entry| {
+            self.log
+                .get(theirs.index)
+                .is_some_and(|ours| ours.term == theirs.term && ours != *theirs)
+        };
+        if let Some(twin) = entries.iter().find(has_twin) {
+            return self.stop(Fault::Twin { leader: from.id, entry: twin.id() });
+        }
         self.record_echo(&timing);
         let last = Index(prev.index.0.saturating_add(entries.len() as u64));
         if prev.index < self.commit {
