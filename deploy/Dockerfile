@@ -1,4 +1,4 @@
-# One image with both programs, kvnode and kvctl, and nothing else.
+# One image with both programs, kvnode and kvctl, the list of what they are made of, and nothing else.
 #
 #   docker build -f deploy/Dockerfile -t quorate .
 #
@@ -29,6 +29,7 @@ RUN set -e; \
     mkdir -p /out/bin /out/data /out/secret /out/etc; \
     cp "target/$target/$PROFILE/kvnode" "target/$target/$PROFILE/kvctl" /out/bin/; \
     strip /out/bin/kvnode /out/bin/kvctl; \
+    deploy/sbom.sh > /out/sbom.json; \
     rm -rf target "${CARGO_HOME:-$HOME/.cargo}/registry"; \
     echo 'quorate:x:10001:10001::/data:/sbin/nologin' > /out/etc/passwd; \
     echo 'quorate:x:10001:' > /out/etc/group
@@ -36,6 +37,7 @@ RUN set -e; \
 FROM scratch
 COPY --from=build /out/bin/ /usr/local/bin/
 COPY --from=build /out/etc/ /etc/
+COPY --from=build /out/sbom.json /usr/share/quorate/
 # A new volume takes over the owner of the directory it is mounted on.
 COPY --from=build --chown=10001:10001 /out/data/ /data/
 COPY --from=build --chown=10001:10001 /out/secret/ /secret/

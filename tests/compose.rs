@@ -21,6 +21,7 @@ use quorate_tests::until;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rustix::fs::{FlockOperation, flock};
+use serde_json::Value;
 use tempfile::TempDir;
 
 /// The project's name, always the same: so the engine's layers are found again by the next run, and
@@ -52,6 +53,8 @@ fn the_cluster_of_containers() {
     project.compare(&stored);
     project.suffer();
     project.load(&mut stored, "last", 100);
+    project.remove();
+    project.with_tls();
     project.remove();
     assert_eq!(project.leftovers(), "", "everything is removed");
     eprintln!("all of it took {:?}", began.elapsed());
@@ -195,6 +198,14 @@ impl Project {
         assert!(shown.contains("environment QUORATE_SHARDS"), "{shown}");
         let user = docker(&["inspect", "--format", "{{.Config.User}}", &self.container(1)]);
         assert_eq!(user, "10001:10001");
+        let facts = "{{.HostConfig.ReadonlyRootfs}} {{.HostConfig.CapDrop}} {{.HostConfig.CapAdd}}";
+        assert_eq!(docker(&["inspect", "--format", facts, &self.container(1)]), "true [ALL] []");
+        let file = self.directory.path().join("sbom.json");
+        let inside = format!("{}:/usr/share/quorate/sbom.json", self.container(1));
+        docker(&["cp", &inside, &file.display().to_string()]);
+        let sbom: Value = fs::read_to_string(file).expect("a copy").parse().expect("JSON");
+        let parts = sbom["components"].as_array().expect("components");
+        assert!(parts.iter().any(|part| part["purl"] == "pkg:cargo/sled@0.34.7"), "{sbom}");
         let published = docker(&["port", &self.container(1)]);
         assert!(published.lines().all(|line| line.contains("127.0.0.1:")), "{published}");
     }
@@ -305,6 +316,18 @@ impl Project {
         run("docker-compose exec node1 kvctl node decommission 5");
         run("docker-compose --profile five rm --stop --force node4 node5");
         self.wait_healthy();
+    }
+
+    /// The commands of deploy/README.md for a cluster with TLS.
+    fn with_tls(&self) {
+        let page = fs::read_to_string(repository().join("deploy/README.md")).expect("the page");
+        let (_, section) = page.split_once("### With TLS").expect("the section");
+        let script = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh"));
+        let script = script.expect("its commands").replace(" exec ", " exec -T ");
+        let said = output_of(&mut self.command("sh", &["-ec", &script]));
+        assert!(said.contains("\nroot\n"), "{said}");
+        let refused = self.kvctl(&["get", "k"]).output().expect("kvctl starts");
+        assert!(text_of(&refused).contains("needs TLS"), "{}", text_of(&refused));
     }
 
     /// Clients whose history is checked use it while docker kills, pauses and cuts off the nodes.

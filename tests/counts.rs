@@ -118,6 +118,7 @@ async fn unreadable(sent: &mut Sent, channel: &Channel) {
             let writes =
                 ["Put", "Delete", "CompareAndSet", "Increment", "Batch", "Pipeline", "Cancel"];
             let is_order = method.starts_with("Set")
+                || method.starts_with("Change")
                 || method.ends_with("Node")
                 || ["Decommission", "CancelMove", "SplitShard", "MergeShards"]
                     .contains(&method.as_str());

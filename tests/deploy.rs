@@ -191,7 +191,8 @@ async fn every_metric_of_rules_alerts_and_dashboard_is_on_a_nodes_page() {
     client.put(key_in(1, 2, "a"), "b").await.expect("a put");
     let recorded: BTreeSet<String> =
         rules(RULES).iter().map(|rule| text(rule, "record").to_owned()).collect();
-    let mut known = BTreeMap::new();
+    // Only a node with TLS has this one; the suite `security` looks for it there.
+    let mut known = BTreeMap::from([("quorate_certificate_expiry_seconds".into(), [].into())]);
     let mut left = Vec::new();
     // The gauges are set once a second, and a peer's clock is known after its first heartbeat.
     until("the pages have every metric that is named", TIMEOUT, || {

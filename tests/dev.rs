@@ -53,6 +53,21 @@ fn run(line: &str) -> String {
     String::from_utf8(output.stdout).expect("the output is text")
 }
 
+#[test]
+fn with_tls_the_printed_lines_get_in_and_no_others() {
+    let (home, ports) = (tempfile::tempdir().expect("a directory"), lease_at(&DISTANCES));
+    let mut dev = Watched::spawn(dev(home.path(), &ports).arg("--tls"));
+    let exports = [(); 3].map(|()| copied(&mut dev, &["export KVCTL_"])).join("; ");
+    let put = copied(&mut dev, &["put greeting hello"]);
+    dev.line(&["ready: 8 of 8 shards have leaders"]);
+    run(&format!("{exports}; {put}"));
+    let refused = sh(&put);
+    assert_eq!(refused.status.code(), Some(5));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("this node needs TLS"));
+    dev.signal(Signal::TERM);
+    assert_eq!(dev.wait_end(), Exit::Code(0));
+}
+
 /// Asks the program for the status until the line of a node, and the count of shards with leaders,
 /// say this.
 fn until_status(dev: &mut Watched, node: &str, said: &str, led: &str) {

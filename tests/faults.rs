@@ -23,6 +23,8 @@ async fn every_workload_bears_faults_and_every_fault_takes_hold() {
     eprintln!("QUORATE_SEED={seed}");
     let mut kinds = Kind::ALL.to_vec();
     kinds.retain(|kind| !kind.name().starts_with("kill-in"));
+    // It is in the suite `security`.
+    kinds.retain(|kind| *kind != Kind::Rotate);
     if !met("every_workload_bears_faults_and_every_fault_takes_hold", Need::ControlGroups) {
         kinds.retain(|kind| ![Kind::Memory, Kind::Cpu].contains(kind));
     }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use quorate_client::Order;
 use quorate_proto::raft::v1::AskRequest;
 use quorate_proto::raft::v1::peer_client::PeerClient;
+use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{
     BatchRequest, CancelRequest, CompareAndSetRequest, DeleteRequest, GetRequest, IncrementRequest,
@@ -25,7 +26,14 @@ use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 6] = [
+const CONSTANT: [(&str, &str); 13] = [
+    ("quorate_auth_unauthenticated", "callers are not checked here, as in the suite `security`"),
+    ("quorate_auth_denied", "the same; a test of the guard counts it"),
+    ("quorate_auth_limited", "the same"),
+    ("quorate_auth_unconfirmed", "the same"),
+    ("quorate_audit_lines", "there is no audit log here; a test of it counts both"),
+    ("quorate_audit_missed", "the same"),
+    ("quorate_certificate_expiry_seconds", "there is no TLS here; the suite `security` has it"),
     ("quorate_moves", "nothing moves here; the suite `shape` looks at it"),
     ("quorate_shards_under_replicated", "no node is lost here; the suite `shape` looks at it"),
     ("quorate_build", "the version of the program"),
@@ -49,6 +57,7 @@ fn registered() -> BTreeSet<String> {
     let read = |file: &str| fs::read_to_string(repository().join(file)).expect("a source file");
     let mut names = BTreeSet::new();
     for file in [
+        "crates/auth/src/metrics.rs",
         "crates/engine/src/metrics.rs",
         "crates/service/src/metrics.rs",
         "crates/service/src/metrics/requests.rs",
@@ -198,6 +207,11 @@ async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
     ] {
         let _ = client.order(order).await;
     }
+    cluster.change_auth(Change::AddRole("role".into())).await;
+    let _ = client.change_grant(Default::default()).await;
+    let _ = client.change_password(Default::default()).await;
+    let _ = client.login("user", "password").await;
+    let _ = tokio::join!(client.auth(), client.who_am_i(), client.audit_anchor(1));
     cluster.status(1).await.expect("the status");
     client.put("session", "1").await.expect("a write of a session");
 }

@@ -29,6 +29,7 @@ mod reads;
 mod real_input;
 mod resharding;
 mod restarts;
+mod security;
 mod shape;
 mod small_disk;
 mod smoke;

@@ -7,8 +7,12 @@ use std::{env, fs};
 use prost::Message;
 
 /// The client API; reflection shows only these files.
-const CLIENT_FILES: [&str; 3] =
-    ["quorate/v1/common.proto", "quorate/v1/kv.proto", "quorate/v1/cluster.proto"];
+const CLIENT_FILES: [&str; 4] = [
+    "quorate/v1/common.proto",
+    "quorate/v1/kv.proto",
+    "quorate/v1/cluster.proto",
+    "quorate/v1/auth.proto",
+];
 
 /// The contract between nodes, and the content of their logs.
 const NODE_FILES: &str = "quorate/raft/v1";

@@ -230,3 +230,34 @@ groups:
             They learn and change nothing. A node with another secret, or a program
             that should not reach this port.
           runbook: "deploy/RUNBOOK.md#quoratestrangers"
+      - alert: QuorateCertificateExpires
+        expr: quorate_certificate_expiry_seconds - time() < 14 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.file }} of {{ $labels.instance }} expires within two weeks
+          description: >-
+            Connections end when the certificate that they began with does.
+          runbook: "deploy/RUNBOOK.md#quoratecertificateexpires"
+      - alert: QuorateAuditIncomplete
+        expr: increase(quorate_audit_missed_total[5m]) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            The audit log of {{ $labels.instance }} has no room for calls
+          description: >-
+            They are served without a line, or refused, as audit-full says.
+          runbook: "deploy/RUNBOOK.md#quorateauditincomplete"
+      - alert: QuorateAuthUnconfirmed
+        expr: rate(quorate_auth_unconfirmed_total[5m]) > 0
+        for: 6m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            {{ $labels.instance }} refuses calls: its users are not confirmed
+          description: >-
+            It has not reached a majority of the meta group within auth-lease.
+          runbook: "deploy/RUNBOOK.md#quorateauthunconfirmed"

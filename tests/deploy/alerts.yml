@@ -327,3 +327,54 @@ tests:
               ALERTS{alertname="QuorateStrangers", alertstate="firing",
               instance="bad", job="quorate", severity="warning"}
             value: 1
+  - name: QuorateCertificateExpires
+    interval: 1m
+    input_series:
+      - series: 'quorate_certificate_expiry_seconds{job="quorate", instance="bad"}'
+        values: '1210200+0x60'
+      - series: 'quorate_certificate_expiry_seconds{job="quorate", instance="good"}'
+        values: '9000000+0x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 9m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 11m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateCertificateExpires", alertstate="firing",
+              instance="bad", job="quorate", severity="warning"}
+            value: 1
+  - name: QuorateAuditIncomplete
+    interval: 1m
+    input_series:
+      - series: 'quorate_audit_missed_total{job="quorate", instance="bad"}'
+        values: '0+0x9 1+1x50'
+      - series: 'quorate_audit_missed_total{job="quorate", instance="good"}'
+        values: '0+0x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 9m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 12m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateAuditIncomplete", alertstate="firing",
+              instance="bad", job="quorate", severity="critical"}
+            value: 1
+  - name: QuorateAuthUnconfirmed
+    interval: 1m
+    input_series:
+      - series: 'quorate_auth_unconfirmed_total{job="quorate", instance="bad"}'
+        values: '0+1x60'
+      - series: 'quorate_auth_unconfirmed_total{job="quorate", instance="good"}'
+        values: '0+0x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 5m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateAuthUnconfirmed", alertstate="firing",
+              instance="bad", job="quorate", severity="critical"}
+            value: 1

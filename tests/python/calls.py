@@ -5,6 +5,7 @@ import argparse
 import queue
 import sys
 import time
+import uuid
 
 from google.protobuf.message_factory import GetMessageClass
 
@@ -16,6 +17,7 @@ REFLECTION = [
     f"grpc.reflection.{version}.ServerReflection.ServerReflectionInfo"
     for version in ("v1", "v1alpha")
 ]
+AUTH = "Login ChangePassword WhoAmI GetAuth ChangeAuth ChangeGrant GetAuditAnchor".split()
 # Of a service that is well, in answers of the health service.
 SERVING = 1
 
@@ -373,6 +375,23 @@ def reflection(at):
         }, services
         said.append((services, list(described.file_descriptor_response.file_descriptor_proto)))
     assert said[0] == said[1] and said[0][1], "both versions say the same"
+
+
+@case(*(f"Auth.{name}" for name in AUTH), once=True)
+def users(at):
+    """Callers are not checked here; the suite `security` has that."""
+    node, message = at.node, at.cluster.api.message
+    name, password = f"user-{uuid.uuid4()}", "correct horse"
+    node.call("Auth.ChangeAuth", add_role=name)
+    grant = message("Grant")(right="RIGHT_READ", start=b"a", end=b"b")
+    node.call("Auth.ChangeGrant", role=name, grants=[grant])
+    node.call("Auth.ChangeAuth", add_user={"user": name, "password": "at first"})
+    node.call("Auth.ChangePassword", user=name, password="at first", new_password=password)
+    assert next(at.others).call("Auth.Login", user=name, password=password).token
+    roles = {role.name: role for role in node.call("Auth.GetAuth").state.roles}
+    assert list(roles[name].grants) == [grant], roles
+    assert node.call("Auth.WhoAmI").principal == ""
+    assert node.call("Auth.GetAuditAnchor", node_id=node.number).anchor.line == 0
 
 
 def lacking_features(cluster):

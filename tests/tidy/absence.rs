@@ -86,8 +86,8 @@ fn prost_types_are_derived_in_proto_alone() {
 
 #[test]
 fn statuses_stay_at_the_edge() {
-    // The services of peers and the listeners are gRPC as well; the probe is a client of the health
-    // service; the proto crate owns the mapping of failures; the nodes of the testkit serve,
+    // The services of peers and the listeners are gRPC as well; the probes are clients of a
+    // node; the proto crate owns the mapping of failures; the nodes of the testkit serve,
     // and processes of the harness are clients; kvbench has a server that does nothing.
     let edge = [
         "crates/service/src",
@@ -95,6 +95,7 @@ fn statuses_stay_at_the_edge() {
         "crates/shape/src/orders.rs",
         "crates/transport/src",
         "crates/node/src/net/",
+        "crates/kvnode/src/dev/probe.rs",
         "crates/kvnode/src/health_probe.rs",
         "crates/bench/src/bin/kvbench/noop.rs",
         "crates/client/",

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::sources::{assert_none, sources};
 
 /// The crates whose background work is in the table.
-const CRATES: [&str; 6] = ["engine", "node", "service", "shape", "storage", "transport"];
+const CRATES: [&str; 7] = ["auth", "engine", "node", "service", "shape", "storage", "transport"];
 
 /// The period that a constant's expression gives, as the table writes it; `None` for another form.
 fn period(expression: &str) -> Option<String> {

@@ -30,6 +30,8 @@ fn crates_use_only_those_below_them() {
         ("crates/metrics", &[]),
         ("crates/checker", &[]),
         ("crates/ports", &[]),
+        ("crates/tls", &[]),
+        ("crates/auth", &["quorate-metrics", "quorate-proto", "quorate-tls"]),
         ("crates/placement", &["quorate-proto"]),
         ("crates/storage", &["quorate-bugs", "quorate-raft"]),
         ("crates/machine", &["quorate-bugs", "quorate-raft", "quorate-storage", "quorate-proto"]),
@@ -43,7 +45,7 @@ fn crates_use_only_those_below_them() {
                 "quorate-metrics",
             ],
         ),
-        ("crates/transport", &["quorate-raft", "quorate-proto"]),
+        ("crates/transport", &["quorate-raft", "quorate-proto", "quorate-tls"]),
         ("crates/config", &["quorate-bugs", "quorate-raft", "quorate-proto"]),
         ("crates/pipeline", &["quorate-proto"]),
         (
@@ -58,6 +60,8 @@ fn crates_use_only_those_below_them() {
                 "quorate-metrics",
                 "quorate-config",
                 "quorate-pipeline",
+                "quorate-auth",
+                "quorate-tls",
             ],
         ),
         (
@@ -75,7 +79,7 @@ fn crates_use_only_those_below_them() {
             ],
         ),
         ("crates/testkit", &["quorate-proto"]),
-        ("crates/client", &["quorate-proto", "quorate-pipeline"]),
+        ("crates/client", &["quorate-proto", "quorate-pipeline", "quorate-tls"]),
         (
             "crates/node",
             &[
@@ -90,15 +94,20 @@ fn crates_use_only_those_below_them() {
                 "quorate-config",
                 "quorate-service",
                 "quorate-shape",
+                "quorate-auth",
+                "quorate-tls",
                 "quorate-transport",
             ],
         ),
-        ("crates/kvnode", &["quorate-bugs", "quorate-node", "quorate-config", "quorate-proto"]),
+        (
+            "crates/kvnode",
+            &["quorate-bugs", "quorate-node", "quorate-config", "quorate-proto", "quorate-tls"],
+        ),
         ("crates/bench", &["quorate-client", "quorate-ports"]),
-        ("crates/kvctl", &["quorate-client", "quorate-bench"]),
+        ("crates/kvctl", &["quorate-client", "quorate-bench", "quorate-auth", "quorate-tls"]),
         (
             "crates/harness",
-            &["quorate-checker", "quorate-client", "quorate-ports", "quorate-proto"],
+            &["quorate-checker", "quorate-client", "quorate-ports", "quorate-proto", "quorate-tls"],
         ),
         ("tests", &["quorate-checker", "quorate-client", "quorate-harness", "quorate-proto"]),
     ]);

@@ -140,6 +140,11 @@ impl AttemptError {
         self.failure.as_ref().is_some_and(|failure| failure.only_this_node)
     }
 
+    /// Whether the node has refused the call for who made it.
+    pub fn is_of_caller(&self) -> bool {
+        matches!(self.code, Code::Unauthenticated | Code::PermissionDenied)
+    }
+
     /// Whether the request itself is invalid, see [`Error::Invalid`].
     pub fn is_invalid(&self) -> bool {
         matches!(self.code, Code::InvalidArgument | Code::OutOfRange)

@@ -32,7 +32,7 @@ impl Client {
     /// Creates a client that fetches the cluster map at its first call.
     #[must_use]
     pub fn new(config: ClientConfig) -> Client {
-        let pool = Pool::new(config.connect_timeout);
+        let pool = Pool::new(&config);
         let seeds = config.endpoints.iter().map(|e| pool.at(e.address()));
         let router = Router::new(seeds.collect());
         Client { inner: Inner::new(config, pool, router) }

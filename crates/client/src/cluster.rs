@@ -11,10 +11,10 @@ use quorate_proto::v1::{
     ClusterMap, GetInfoRequest, GetInfoResponse, GetStatusRequest, GetStatusResponse, Reason,
     TransferLeaderRequest, TransferLeaderResponse,
 };
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::attempt::AttemptError;
+use crate::channel::Channel;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::inner::cluster;
@@ -260,14 +260,16 @@ async fn ask_node<T, F>(
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
-    attempt(connection, deadline, ask).await.map_err(|error| error.into_error(""))
+    attempt(connection, deadline, |node| ask(cluster(node)))
+        .await
+        .map_err(|error| error.into_error(""))
 }
 
 /// Makes one call to one node.
 pub(crate) async fn attempt<T, F>(
     connection: &Arc<Connection>,
     deadline: Instant,
-    ask: impl FnOnce(ClusterClient<Channel>) -> F,
+    ask: impl FnOnce(Channel) -> F,
 ) -> Result<T, AttemptError>
 where
     F: Future<Output = Result<Response<T>, Status>>,
@@ -276,7 +278,7 @@ where
     let asked = async {
         let (channel, generation) =
             connection.channel().await.map_err(AttemptError::unreachable)?;
-        ask(cluster(channel)).await.map_err(|status| {
+        ask(channel).await.map_err(|status| {
             let error = AttemptError::of_status(&status);
             if error.broken {
                 connection.broken(generation);

@@ -7,8 +7,11 @@ use std::time::Duration;
 
 use quorate_proto::limits;
 use quorate_proto::v1::{ReadLevel, Reason};
+use quorate_tls::{Certificates, Dialer, Files};
 
 use crate::error::{Error, Result};
+
+const NO_AUTHORITY: &str = "TLS needs the authority of the nodes' certificates (--cacert)";
 
 /// Configuration of a client: its endpoints and the defaults of its calls.
 #[derive(Clone, Debug)]
@@ -31,6 +34,8 @@ pub struct ClientConfig {
     /// Whether operations on keys travel together on one stream per node, where the node serves
     /// streams; otherwise each is a call of its own.
     pub pipelined: bool,
+    /// How connections are opened; see [`ClientConfig::tls`].
+    pub(crate) dialer: Dialer,
 }
 
 impl ClientConfig {
@@ -58,7 +63,29 @@ impl ClientConfig {
             sessions: true,
             retries: true,
             pipelined: true,
+            dialer: Dialer::default(),
         })
+    }
+
+    /// Uses TLS with every node. Its certificate must be of the authorities in `files`, and for the
+    /// host in its address, or for `server_name` instead. The files are read again for each
+    /// connection.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] with the file that cannot be used, or when no authorities are named.
+    pub fn tls(self, files: Files, server_name: Option<&str>) -> Result<Self> {
+        let dialer = match files.authorities {
+            Some(_) => Certificates::read(files).and_then(|it| Dialer::of_client(it, server_name)),
+            None => Err(NO_AUTHORITY.to_owned()),
+        };
+        Ok(Self { dialer: dialer.map_err(|why| Error::invalid(Reason::BadRequest, why))?, ..self })
+    }
+
+    /// Why no endpoint is called: one is written with `https://`, and there is no TLS.
+    #[must_use]
+    pub fn lack(&self) -> Option<&'static str> {
+        let wants_tls = self.endpoints.iter().any(|endpoint| endpoint.wants_tls);
+        (wants_tls && !self.dialer.has_tls()).then_some(NO_AUTHORITY)
     }
 
     /// Sets the timeout of a call with all its retries.
@@ -113,11 +140,12 @@ impl ClientConfig {
     }
 }
 
-/// The address of a node: `host:port`, `[v6]:port`, either with an optional `http://` in front, in
-/// any case.
+/// The address of a node: `host:port`, `[v6]:port`, either with an optional `http://` or
+/// `https://` in front, in any case. The second insists on [`ClientConfig::tls`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Endpoint {
     address: String,
+    wants_tls: bool,
 }
 
 impl Endpoint {
@@ -143,14 +171,12 @@ impl FromStr for Endpoint {
             let message = format!("the endpoint `{text}` {why}");
             Err(Error::invalid(Reason::BadRequest, message))
         };
-        let address = match text.trim().split_once("://") {
-            None => text.trim(),
-            Some((scheme, address)) if scheme.eq_ignore_ascii_case("http") => address,
-            Some((scheme, _)) if scheme.eq_ignore_ascii_case("https") => {
-                return wrong("asks for TLS, which is not offered yet");
-            }
+        let (address, wants_tls) = match text.trim().split_once("://") {
+            None => (text.trim(), false),
+            Some((scheme, address)) if scheme.eq_ignore_ascii_case("http") => (address, false),
+            Some((scheme, address)) if scheme.eq_ignore_ascii_case("https") => (address, true),
             Some(_) => {
-                return wrong("has a scheme other than http; expected host:port");
+                return wrong("has a scheme other than http and https; expected host:port");
             }
         };
         let address = address.strip_suffix('/').unwrap_or(address);
@@ -164,7 +190,7 @@ impl FromStr for Endpoint {
             if v6.parse::<Ipv6Addr>().is_err() {
                 return wrong("has an invalid IPv6 address between its brackets");
             }
-            return Ok(Endpoint { address: address.to_owned() });
+            return Ok(Endpoint { address: address.to_owned(), wants_tls });
         }
         if host.parse::<Ipv6Addr>().is_ok() {
             return wrong("is an IPv6 address without brackets; expected [address]:port");
@@ -173,7 +199,7 @@ impl FromStr for Endpoint {
         if host.is_empty() || host.contains(bad) {
             return wrong("has an invalid host; expected host:port");
         }
-        Ok(Endpoint { address: address.to_owned() })
+        Ok(Endpoint { address: address.to_owned(), wants_tls })
     }
 }
 
@@ -219,8 +245,6 @@ mod tests {
             ("::1:80", "expected [address]:port"),
             ("a b:80", "an invalid host"),
             ("a/b:80", "an invalid host"),
-            ("https://a:1", "TLS"),
-            ("HTTPS://a:1", "TLS"),
             ("grpc://a:1", "has a scheme other than http"),
             ("a:b:80", "an invalid host"),
             ("[a]:80", "an invalid IPv6 address between its brackets"),
@@ -229,6 +253,7 @@ mod tests {
             assert!(error.to_string().contains(part), "{text}: {error}");
             assert!(matches!(error, Error::Invalid(_)));
         }
+        assert_eq!(ClientConfig::new(["a:1", "HTTPS://b:1"]).unwrap().lack(), Some(NO_AUTHORITY));
         let none: [&str; 0] = [];
         assert!(ClientConfig::new(none).is_err());
     }

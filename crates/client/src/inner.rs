@@ -9,10 +9,10 @@ use futures::stream::FuturesUnordered;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::v1::GetMapRequest;
 use quorate_proto::v1::cluster_client::ClusterClient;
-use tonic::transport::Channel;
 
 use crate::attempt::AttemptError;
 use crate::budget::RetryBudget;
+use crate::channel::Channel;
 use crate::clusters::Clusters;
 use crate::config::ClientConfig;
 use crate::error::{Detail, Error, Result};
@@ -171,7 +171,7 @@ impl Inner {
                         until.get_or_insert_with(|| Instant::now() + CLUSTERS_TIMEOUT);
                     }
                 }
-                Err(error) => last = Some(error),
+                Err(error) => last = last.filter(AttemptError::is_of_caller).or(Some(error)),
             }
         }
         if newer_than == 0 {
@@ -181,6 +181,7 @@ impl Inner {
             }
         }
         match last {
+            Some(error) if !answered && error.is_of_caller() => Err(error.into_error("")),
             Some(error) if !answered => {
                 let detail = error.detail("");
                 let asked: Vec<_> = everyone.iter().map(|(_, c)| c.address()).collect();

@@ -60,6 +60,9 @@
 //! the timeout passes first, [`Error::Unknown`] contains the [`WriteId`] for a later retry. A write
 //! without a session is sent once.
 //!
+//! **Who calls.** [`ClientConfig::tls`] names the authority of the nodes, and a certificate of the
+//! client. A token counts instead of that: [`Client::login`], [`Client::set_token`].
+//!
 //! **Answers** are the messages of the API itself ([`api`]), with the receipt that says what was
 //! guaranteed. An absent key and a false condition are answers. The variants of [`Error`] differ in
 //! what is known about the effect.
@@ -67,8 +70,10 @@
 #![warn(clippy::must_use_candidate)]
 
 mod attempt;
+mod auth;
 mod budget;
 mod call;
+mod channel;
 mod client;
 mod cluster;
 mod clusters;
@@ -104,6 +109,12 @@ pub use quorate_proto::v1 as api;
 
 /// The requests about the cluster's shape, for [`Client::order`].
 pub use quorate_proto::order::Order;
+
+/// The files of TLS, for [`ClientConfig::tls`].
+pub use quorate_tls::Files as TlsFiles;
+
+/// Rights and grants, as they are made and shown.
+pub use quorate_proto::grant;
 
 /// The read levels: names, guarantees, and which of them this version offers.
 pub use quorate_proto::level;

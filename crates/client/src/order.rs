@@ -5,13 +5,14 @@ use std::time::{Duration, Instant};
 use quorate_proto::order::Order;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{GetInfoRequest, ShapeReport};
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::attempt::Effect;
+use crate::channel::Channel;
 use crate::client::Client;
 use crate::cluster::attempt;
 use crate::error::{Error, Result};
+use crate::inner::cluster;
 
 impl Client {
     /// Changes the nodes of the cluster or the placement of its replicas, or asks what moves.
@@ -22,6 +23,20 @@ impl Client {
     /// cluster could not bear, [`Error::NotApplied`] while the meta group has no leader, and
     /// [`Error::Unknown`] when the answer is lost: the order may then be given again.
     pub async fn order(&self, order: Order) -> Result<ShapeReport> {
+        let send = |channel, time| send(cluster(channel), order.clone(), time);
+        Ok(self.at_any_node(!order.changes_nothing(), send).await?.unwrap_or_default())
+    }
+
+    /// Makes a call that any node carries out, with the time that is left. One that `changes`
+    /// something is not made again once it may have arrived.
+    pub(crate) async fn at_any_node<T, F>(
+        &self,
+        changes: bool,
+        send: impl Fn(Channel, Duration) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
         let deadline = self.inner.deadline(None);
         self.inner.need_map(deadline).await;
         self.check_endpoints()?;
@@ -31,10 +46,12 @@ impl Client {
             .iter()
             .map(|(_, connection)| {
                 Box::pin(async move {
-                    let ask = async |mut node: ClusterClient<_>| {
-                        node.get_info(GetInfoRequest::default()).await
-                    };
-                    attempt(connection, deadline, ask).await.map(|_| connection)
+                    let ask = async |node| cluster(node).get_info(GetInfoRequest::default()).await;
+                    match attempt(connection, deadline, ask).await {
+                        // A refusal is an answer, and the call itself may need no right.
+                        Err(error) if !error.is_of_caller() => Err(error),
+                        _ => Ok(connection),
+                    }
                 })
             })
             .collect();
@@ -46,12 +63,11 @@ impl Client {
                 Err(error) => return Err(last.unwrap_or(error).into_error("")),
             };
             let left = deadline.saturating_duration_since(Instant::now());
-            let error =
-                match attempt(connection, deadline, |node| send(node, order.clone(), left)).await {
-                    Ok(report) => return Ok(report.unwrap_or_default()),
-                    Err(error) => error,
-                };
-            if error.effect == Effect::Maybe && !order.changes_nothing() {
+            let error = match attempt(connection, deadline, |node| send(node, left)).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error,
+            };
+            if error.effect == Effect::Maybe && changes {
                 return Err(Error::Unknown { detail: Box::new(error.detail("")), write: None });
             }
             let of_node =

@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_pipeline::Lane;
-use tonic::metadata::MetadataMap;
-use tonic::transport::{Channel, Endpoint};
+use quorate_tls::Dialer;
+use tonic::transport::Endpoint;
 
+use crate::channel::{Bearer, Channel};
+use crate::config::ClientConfig;
 use crate::flow::Flow;
 use crate::rpc;
 
@@ -30,12 +32,24 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(crate) struct Pool {
     connect_timeout: Duration,
+    /// Why nothing is called, if an endpoint asks for TLS and there is none.
+    dialer: Result<Dialer, &'static str>,
+    bearer: Bearer,
     all: Mutex<HashMap<String, Arc<Connection>>>,
 }
 
 impl Pool {
-    pub fn new(connect_timeout: Duration) -> Pool {
-        Pool { connect_timeout, all: Mutex::default() }
+    pub fn new(config: &ClientConfig) -> Pool {
+        let (connect_timeout, bearer) = (config.connect_timeout, Bearer::default());
+        let dialer = config.lack().map_or_else(|| Ok(config.dialer.clone()), Err);
+        Pool { connect_timeout, dialer, bearer, all: Mutex::default() }
+    }
+
+    /// Replaces the token. Streams have the old one, so new operations get new streams.
+    pub fn set_token(&self, token: &str) -> crate::error::Result<()> {
+        self.bearer.set(token)?;
+        self.all.lock().values().for_each(|connection| connection.state.lock().lane = None);
+        Ok(())
     }
 
     /// The connection to an address, which need not be open yet.
@@ -44,7 +58,7 @@ impl Pool {
         if let Some(connection) = all.get(address) {
             return Arc::clone(connection);
         }
-        let connection = Arc::new(Connection::new(address, self.connect_timeout));
+        let connection = Arc::new(Connection::new(address, self));
         all.insert(address.to_owned(), Arc::clone(&connection));
         connection
     }
@@ -64,7 +78,8 @@ pub(crate) enum Fitness {
 #[derive(Debug)]
 pub(crate) struct Connection {
     address: String,
-    endpoint: Result<Endpoint, String>,
+    endpoint: Result<(Endpoint, Dialer), String>,
+    bearer: Bearer,
     state: Mutex<State>,
     /// Held while one task connects, so that the others wait for its result instead of connecting
     /// too.
@@ -97,20 +112,22 @@ struct Failed {
 }
 
 impl Connection {
-    fn new(address: &str, connect_timeout: Duration) -> Connection {
+    fn new(address: &str, pool: &Pool) -> Connection {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .and_then(|e| {
-                e.connect_timeout(connect_timeout)
+                e.connect_timeout(pool.connect_timeout)
                     .tcp_nodelay(true)
                     .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
                     .keep_alive_timeout(KEEPALIVE_TIMEOUT)
                     .keep_alive_while_idle(true)
                     .user_agent(concat!("quorate-client/", env!("CARGO_PKG_VERSION")))
             })
-            .map_err(|e| format!("`{address}` is not an address: {e}"));
+            .map_err(|e| format!("`{address}` is not an address: {e}"))
+            .and_then(|endpoint| Ok((endpoint, pool.dialer.clone()?)));
         Connection {
             address: address.to_owned(),
             endpoint,
+            bearer: pool.bearer.clone(),
             state: Mutex::default(),
             connecting: tokio::sync::Mutex::default(),
             probing: AtomicBool::new(false),
@@ -126,7 +143,7 @@ impl Connection {
     /// Timeout of opening the connection.
     pub fn connect_timeout(&self) -> Duration {
         let endpoint = self.endpoint.as_ref().ok();
-        endpoint.and_then(Endpoint::get_connect_timeout).unwrap_or_default()
+        endpoint.and_then(|(endpoint, _)| endpoint.get_connect_timeout()).unwrap_or_default()
     }
 
     /// Whether to choose it now. A failed connection is retried in the background after its wait,
@@ -153,7 +170,7 @@ impl Connection {
         if let Some(open) = self.open_channel() {
             return Ok(open);
         }
-        let endpoint = self.endpoint.as_ref().map_err(String::clone)?;
+        let (endpoint, dialer) = self.endpoint.as_ref().map_err(String::clone)?;
         let begun = Instant::now();
         let _one = self.connecting.lock().await;
         if let Some(open) = self.open_channel() {
@@ -162,8 +179,8 @@ impl Connection {
         if let Some(error) = self.failed_since(begun) {
             return Err(error);
         }
-        match endpoint.connect().await {
-            Ok(channel) => Ok(self.connected(channel)),
+        match dialer.connect(endpoint).await {
+            Ok(bare) => Ok(self.connected(Channel { bare, bearer: self.bearer.clone() })),
             Err(error) => Err(self.connect_failed(&error)),
         }
     }
@@ -179,7 +196,7 @@ impl Connection {
         if let Some((_, lane)) = known {
             return Some(lane.clone());
         }
-        let lane = Lane::open(rpc::kv(channel.clone()), MetadataMap::new());
+        let lane = Lane::open(rpc::kv(channel.bare.clone()), self.bearer.metadata());
         state.lane = Some((generation, lane.clone()));
         Some(lane)
     }

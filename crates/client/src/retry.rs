@@ -56,9 +56,11 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> Next {
         return next_without_reason(error);
     };
     match reason {
-        Reason::Starting | Reason::Draining | Reason::StorageFailed | Reason::ReplicaDamaged => {
-            Next::Elsewhere
-        }
+        Reason::Starting
+        | Reason::Draining
+        | Reason::StorageFailed
+        | Reason::ReplicaDamaged
+        | Reason::AuthUnconfirmed => Next::Elsewhere,
         Reason::NoLeader
         | Reason::NoQuorum
         | Reason::ReadTimeout
@@ -72,7 +74,10 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> Next {
             None => Next::GiveUp,
         },
         Reason::WrongShard => Next::RefreshMap,
-        Reason::SessionExpired | Reason::SequencePast | Reason::SessionFromFuture
+        Reason::SessionExpired
+        | Reason::SequencePast
+        | Reason::SessionFromFuture
+        | Reason::SessionForeign
             if class == RetryClass::Sessioned =>
         {
             Next::NewSession
@@ -99,6 +104,9 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> Next {
         | Reason::NotOffered
         | Reason::NotTransferred
         | Reason::ChangeRefused
+        | Reason::Unauthenticated
+        | Reason::PermissionDenied
+        | Reason::SessionForeign
         | Reason::Internal => Next::GiveUp,
         Reason::Unspecified => next_without_reason(error),
     }
@@ -187,6 +195,7 @@ mod tests {
                 Reason::Starting
                 | Reason::Draining
                 | Reason::StorageFailed
+                | Reason::AuthUnconfirmed
                 | Reason::ReplicaDamaged => (Next::Elsewhere, Next::Elsewhere, Next::Elsewhere),
                 Reason::NoLeader
                 | Reason::NoQuorum
@@ -196,7 +205,7 @@ mod tests {
                 Reason::SessionFromFuture => (Next::Wait, Next::NewSession, Next::Wait),
                 Reason::OutcomeUnknown => (Next::Wait, Next::Wait, Next::GiveUp),
                 Reason::WrongShard => (Next::RefreshMap, Next::RefreshMap, Next::RefreshMap),
-                Reason::SessionExpired | Reason::SequencePast => {
+                Reason::SessionExpired | Reason::SequencePast | Reason::SessionForeign => {
                     (Next::GiveUp, Next::NewSession, Next::GiveUp)
                 }
                 _ => (Next::GiveUp, Next::GiveUp, Next::GiveUp),

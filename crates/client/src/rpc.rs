@@ -15,8 +15,11 @@ use quorate_proto::v1::{
     OpenSessionResponse, PutRequest, PutResponse, Receipt, RouteHint, ScanRequest, ScanResponse,
     SessionToken, WriteSession,
 };
-use tonic::transport::Channel;
+use tonic::body::Body;
+use tonic::client::GrpcService;
 use tonic::{Request, Response, Status, Streaming};
+
+use crate::channel::Channel;
 
 /// A request of the `Kv` service that is retried until it is answered.
 pub(crate) trait Rpc: prost::Message + Clone {
@@ -61,7 +64,10 @@ pub(crate) trait Answer: Send {
 }
 
 /// A `Kv` client of one connection with this crate's limits.
-pub(crate) fn kv(channel: Channel) -> KvClient<Channel> {
+pub(crate) fn kv<C>(channel: C) -> KvClient<C>
+where
+    C: GrpcService<Body, ResponseBody = Body, Error = tonic::transport::Error>,
+{
     // The size of requests is checked before a call begins: if the library rejected one while
     // sending, the broken stream would look like a lost answer.
     KvClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)

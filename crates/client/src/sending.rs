@@ -7,10 +7,10 @@ use std::time::Instant;
 use quorate_pipeline::{Answer, Unanswered};
 use quorate_proto::v1::PipelineOperation;
 use tonic::metadata::{Ascii, MetadataValue};
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::attempt::{AttemptError, Effect};
+use crate::channel::Channel;
 use crate::pool::Connection;
 use crate::rpc::{self, Rpc};
 

@@ -54,9 +54,10 @@ pub(super) fn value_size(key: Key, size: &Size) -> Result<(), ConfigError> {
     within(1..=VALUE_BYTES_CEILING)(key, &size.0)
 }
 
-/// Any slower, and a sender would take the receiver for one that stands still.
-pub(super) fn move_rate(key: Key, rate: &Size) -> Result<(), ConfigError> {
-    if rate.0 < 1 << 20 { reject(key, rate, "must be at least 1MiB") } else { Ok(()) }
+/// With a slower move a sender would take the receiver for one that stands still; a smaller audit
+/// log is gone before it is read.
+pub(super) fn large_enough(key: Key, size: &Size) -> Result<(), ConfigError> {
+    if size.0 < 1 << 20 { reject(key, size, "must be at least 1MiB") } else { Ok(()) }
 }
 
 /// Whether a missing data directory is an error.
@@ -72,8 +73,13 @@ pub(super) fn validate(config: &Config, data_dir: DataDir) -> Result<(), ConfigE
         if data_dir == DataDir::Needed { check_data_dir(config) } else { Ok(()) },
         check_names(config),
     ];
-    let then =
-        [check_timing(config), check_addresses(config), check_secret(config), check_join(config)];
+    let then = [
+        check_timing(config),
+        check_addresses(config),
+        check_secret(config),
+        check_join(config),
+        check_needed(config),
+    ];
     let mut errors: Vec<_> = first.into_iter().filter_map(Result::err).collect();
     errors.extend(config.errors());
     errors.extend(then.into_iter().filter_map(Result::err));
@@ -224,20 +230,44 @@ fn check_join(config: &Config) -> Result<(), ConfigError> {
     reject(Key::Join, config.join.written(), reason)
 }
 
+/// Settings that do nothing, or less than they seem to, without another.
+fn check_needed(config: &Config) -> Result<(), ConfigError> {
+    let Config { cert, key, client_ca, peer_cert, peer_key, peer_ca, crl, .. } = config;
+    let serves_peers = config.peer_listen.is_some() && peer_cert.is_some();
+    let needs = [
+        (cert.is_some(), Key::Cert, key.is_some(), Key::CertKey),
+        (key.is_some(), Key::CertKey, cert.is_some(), Key::Cert),
+        (client_ca.is_some(), Key::ClientCa, cert.is_some(), Key::Cert),
+        (peer_ca.is_some(), Key::PeerCa, peer_cert.is_some(), Key::PeerCert),
+        (peer_cert.is_some(), Key::PeerCert, peer_key.is_some(), Key::PeerKey),
+        (serves_peers, Key::PeerCert, peer_ca.is_some(), Key::PeerCa),
+        (crl.is_some(), Key::Crl, client_ca.is_some() || peer_ca.is_some(), Key::ClientCa),
+        (config.tls_migrate.is_some(), Key::TlsMigrate, peer_cert.is_some(), Key::Cert),
+        (config.jwks_file.is_some(), Key::JwksFile, config.jwt_issuer.is_some(), Key::JwtIssuer),
+    ];
+    match needs.into_iter().find(|(is_set, _, has_other, _)| *is_set && !has_other) {
+        Some((_, set, _, other)) => Err(ConfigError::Refused(format!(
+            "{other} is not set, and {set} needs it (--{other} or {})",
+            other.env()
+        ))),
+        None => Ok(()),
+    }
+}
+
 fn check_listeners(config: &Config) -> Result<(), ConfigError> {
     let listeners = [
-        (Key::Listen, Some(config.listen)),
-        (Key::PeerListen, config.peer_listen),
-        (Key::MetricsListen, config.metrics_listen),
+        (Key::Listen, Some(config.listen), &config.cert),
+        (Key::PeerListen, config.peer_listen, &config.peer_ca),
+        (Key::MetricsListen, config.metrics_listen, &config.cert),
     ];
-    for (key, address) in listeners {
+    for (key, address, tls) in listeners {
         let Some(address) = address else { continue };
-        if !address.ip().is_loopback() && !config.insecure {
+        if !address.ip().is_loopback() && tls.is_none() && !config.insecure {
             return reject(
                 key,
                 address,
-                "there is no TLS yet, so anyone who reaches it can read and change everything; \
-                 listen on loopback, or allow it with --insecure",
+                "it has no TLS, so anyone who reaches it can read and change everything; give \
+                 --cert, --key and --peer-ca, listen on loopback, or allow it with --insecure",
             );
         }
     }

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use quorate_raft::NodeId;
 
+use super::audit::{AuditFull, AuditKeys, AuditLevels};
 use super::log::{LogFilter, LogFormat};
 use super::memory::MemoryPlan;
 use super::value::{self, FilePath, HostPort, LogStore, Size};
@@ -70,6 +71,13 @@ values! {
     Duration, "DURATION", value::parse_duration, |time: &Duration| value::format_duration(*time);
     LogFilter, "LEVEL", str::parse, LogFilter::to_string;
     LogFormat, "FORMAT", str::parse, LogFormat::to_string;
+    SystemTime, "TIME",
+        |text| humantime::parse_rfc3339(text)
+            .map_err(|_| "expected a time in UTC, such as 2027-01-31T18:00:00Z".to_owned()),
+        |time: &SystemTime| humantime::format_rfc3339_seconds(*time).to_string();
+    AuditLevels, "VERB=LEVEL,…", str::parse, AuditLevels::to_string;
+    AuditKeys, "FORM", str::parse, AuditKeys::to_string;
+    AuditFull, "POLICY", str::parse, AuditFull::to_string;
 }
 
 impl Value for bool {

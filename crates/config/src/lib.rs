@@ -9,6 +9,7 @@
 //! a value means for the node is decided where it is used.
 
 mod args;
+mod audit;
 mod check;
 mod error;
 mod key;
@@ -28,16 +29,17 @@ mod tests;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use quorate_bugs::Bugs;
 use quorate_proto::limits::SHARDS_MAX;
 use quorate_raft::NodeId;
 
-use check::{LIFETIME, enough_memory, move_rate, replica_count, value_size, within};
+use check::{LIFETIME, enough_memory, large_enough, replica_count, value_size, within};
 use resolve::Reader;
 
 pub use args::ConfigArgs;
+pub use audit::{AuditFull, AuditKeys, AuditLevel, AuditLevels};
 pub use error::ConfigError;
 pub use layers::{CONFIG_VARIABLE, Environment, Layers, utf8_text};
 pub use log::{LogFilter, LogFormat};
@@ -186,7 +188,7 @@ rows::settings! {
         RepairAfter "repair-after" repair_after: Duration = Duration::from_secs(10 * 60);
 
         /// Bytes per second at which this node receives the snapshots of its new replicas
-        MoveRate "move-rate" move_rate: Size = Size(16 << 20), check move_rate;
+        MoveRate "move-rate" move_rate: Size = Size(16 << 20), check large_enough;
 
         /// Size of keys and values above which a shard is split; 0B = never
         ShardSplitBytes "shard-split-bytes" shard_split_bytes: Size = Size(512 << 20);
@@ -196,6 +198,82 @@ rows::settings! {
 
         /// Allow listening on addresses other than loopback without encryption
         Insecure "insecure" insecure: bool = false;
+
+        /// PEM file with this node's certificate; with it clients and /metrics need TLS. Like all
+        /// files of TLS it is read again when it changes [default: no TLS]
+        Cert "cert" cert: Option<FilePath> => (None, "none");
+
+        /// PEM file with the private key of --cert
+        CertKey "key" key: Option<FilePath> => (None, "none");
+
+        /// PEM file with the authorities of client certificates; a client then needs one, or a
+        /// token once auth is enabled [default: none is asked for]
+        ClientCa "client-ca" client_ca: Option<FilePath> => (None, "none");
+
+        /// PEM file with the certificate that names this node to the others [default: --cert]
+        PeerCert "peer-cert" peer_cert: Option<FilePath> => (cert.clone(), "as cert");
+
+        /// PEM file with the private key of --peer-cert [default: --key]
+        PeerKey "peer-key" peer_key: Option<FilePath> => (key.clone(), "as key");
+
+        /// PEM file with the authorities of the nodes' certificates; with it nodes need TLS
+        /// [default: no TLS between nodes]
+        PeerCa "peer-ca" peer_ca: Option<FilePath> => (None, "none");
+
+        /// PEM file with revocation lists, for clients and nodes alike [default: none]
+        Crl "crl" crl: Option<FilePath> => (None, "none");
+
+        /// Time until which clients and nodes may still do without TLS, such as
+        /// 2027-01-31T18:00:00Z: for a cluster that gets TLS while it runs [default: never]
+        TlsMigrate "tls-migrate" tls_migrate: Option<SystemTime> => (None, "none");
+
+        /// Time for which the node serves after the meta group has last confirmed users and roles
+        ///
+        /// A revocation holds everywhere within it.
+        AuthLease "auth-lease" auth_lease: Duration = Duration::from_secs(10),
+            check within(Duration::from_secs(1)..=Duration::from_secs(60));
+
+        /// Time for which the token of a login is valid
+        LoginTtl "login-ttl" login_ttl: Duration = Duration::from_secs(60 * 60),
+            check within(Duration::from_secs(1)..=Duration::from_secs(12 * 60 * 60));
+
+        /// File with the public keys of an identity provider, whose JWTs are then tokens; read
+        /// again when it changes [default: no JWTs]
+        JwksFile "jwks-file" jwks_file: Option<FilePath> => (None, "none");
+
+        /// What the claim `iss` of a JWT must be
+        JwtIssuer "jwt-issuer" jwt_issuer: Option<String> => (None, "none");
+
+        /// What the claim `aud` of a JWT must have
+        JwtAudience "jwt-audience" jwt_audience: String = "quorate".to_owned();
+
+        /// Claim of a JWT with the name of its user
+        JwtUserClaim "jwt-user-claim" jwt_user_claim: String = "sub".to_owned();
+
+        /// Claim of a JWT with its roles
+        JwtRolesClaim "jwt-roles-claim" jwt_roles_claim: String = "roles".to_owned();
+
+        /// Directory for this node's audit log [default: no audit log]
+        AuditDir "audit-dir" audit_dir: Option<PathBuf> => (None, "none");
+
+        /// Calls in the audit log: for each of read, write, admin and login none, denied or all
+        AuditLevel "audit-level" audit_level: AuditLevels = AuditLevels::default();
+
+        /// Keys in the audit log: plain, or hash for the first 16 bytes of their SHA-256
+        AuditKeys "audit-keys" audit_keys: AuditKeys = AuditKeys::Plain;
+
+        /// Calls whose lines the audit log cannot take: drop-and-count serves them, block refuses
+        /// them until it can
+        AuditFull "audit-full" audit_full: AuditFull = AuditFull::DropAndCount;
+
+        /// Size of the audit log, in eight files; the oldest is deleted
+        AuditSize "audit-size" audit_size: Size = Size(1 << 30), check large_enough;
+
+        /// Describe the API to tools such as grpcurl
+        Reflection "reflection" reflection: bool = true;
+
+        /// Allow core dumps, which hold keys, values and secrets
+        CoreDumps "core-dumps" core_dumps: bool = false;
 
         /// Least severe log line written, or a filter such as info,quorate_raft=debug
         /// [env: QUORATE_LOG]

@@ -1,5 +1,7 @@
 //! Tests of layers, sources, and the sentence of every error.
 
+mod corpus;
+
 use std::path::Path;
 
 use super::*;
@@ -72,7 +74,8 @@ fn every_setting_is_shown_once_in_order() {
     let keys: Vec<_> = resolved.settings.iter().map(|setting| setting.key).collect();
     assert_eq!(keys, Key::ALL);
     let table = table(&resolved);
-    assert!(table.contains("\nshards                    64                default\n"), "{table}");
+    let shards = format!("\nshards                    {:43}default\n", "64");
+    assert!(table.contains(&shards), "{table}");
     assert!(table.contains("\ndelta             128MiB  6%\n"), "{table}");
 }
 
@@ -396,21 +399,25 @@ fn errors_of_limits_and_combinations_name_the_flag() {
         ),
         (
             &[(Key::Listen, "0.0.0.0:7401")],
-            "listen is 0.0.0.0:7401, but there is no TLS yet, so anyone who reaches it can read \
-             and change everything; listen on loopback, or allow it with --insecure (--listen or \
-             QUORATE_LISTEN)",
+            "listen is 0.0.0.0:7401, but it has no TLS, so anyone who reaches it can \
+             read and change everything; give --cert, --key and --peer-ca, listen on loopback, or \
+             allow it with --insecure (--listen or QUORATE_LISTEN)",
+        ),
+        (
+            &[(Key::ClientCa, "ca.crt")],
+            "cert is not set, and client-ca needs it (--cert or QUORATE_CERT)",
         ),
         (
             &[(Key::PeerListen, "0.0.0.0:7501")],
-            "peer-listen is 0.0.0.0:7501, but there is no TLS yet, so anyone who reaches it can \
-             read and change everything; listen on loopback, or allow it with --insecure \
-             (--peer-listen or QUORATE_PEER_LISTEN)",
+            "peer-listen is 0.0.0.0:7501, but it has no TLS, so anyone who reaches it can \
+             read and change everything; give --cert, --key and --peer-ca, listen on loopback, or \
+             allow it with --insecure (--peer-listen or QUORATE_PEER_LISTEN)",
         ),
         (
             &[(Key::MetricsListen, "0.0.0.0:7451")],
-            "metrics-listen is 0.0.0.0:7451, but there is no TLS yet, so anyone who reaches it can \
-             read and change everything; listen on loopback, or allow it with --insecure \
-             (--metrics-listen or QUORATE_METRICS_LISTEN)",
+            "metrics-listen is 0.0.0.0:7451, but it has no TLS, so anyone who reaches it can \
+             read and change everything; give --cert, --key and --peer-ca, listen on loopback, or \
+             allow it with --insecure (--metrics-listen or QUORATE_METRICS_LISTEN)",
         ),
         (
             &[

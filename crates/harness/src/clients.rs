@@ -15,14 +15,18 @@ mod native;
 mod pages;
 mod plain;
 
-use quorate_checker::{Answer, Request};
-use quorate_client::{Client, ClientConfig};
-use tonic::transport::{Channel, Endpoint};
+use std::time::Duration;
 
-use crate::cluster::CALL;
+use quorate_checker::{Answer, Request};
+use quorate_client::{Client, ClientConfig, TlsFiles};
+use quorate_tls::{Certificates, Dialer};
+use tonic::transport::{Channel, Endpoint};
 
 pub(crate) use native::Native;
 pub(crate) use plain::Plain;
+
+/// No raw call waits longer than this without having said so.
+pub const CALL: Duration = Duration::from_secs(10);
 
 /// How a client reaches the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,23 +69,39 @@ impl Sender {
     }
 }
 
-/// A native client of these nodes.
+/// What the certificates of nodes are checked for, whatever their addresses are.
+const SERVER_NAME: Option<&str> = Some("localhost");
+
+/// The settings of a client of these nodes.
 ///
 /// # Panics
-/// If an address is none.
-pub(crate) fn native(endpoints: &[String], way: Way, timeout: std::time::Duration) -> Client {
-    let config = ClientConfig::new(endpoints).expect("addresses are endpoints").timeout(timeout);
+/// If an address is none, or the files of TLS cannot be read.
+pub(crate) fn config(endpoints: &[String], tls: Option<&TlsFiles>) -> ClientConfig {
+    let config = ClientConfig::new(endpoints).expect("addresses are endpoints");
+    match tls {
+        Some(files) => config.tls(files.clone(), SERVER_NAME).expect("the files of TLS"),
+        None => config,
+    }
+}
+
+/// A native client with these settings.
+pub(crate) fn native(config: ClientConfig, way: Way) -> Client {
     Client::new(if way == Way::Unary { config.unary() } else { config })
 }
 
-/// A channel to each node.
+/// A channel to a node.
 ///
 /// # Panics
-/// If an address is none.
-pub(crate) fn channels(endpoints: &[String]) -> Vec<Channel> {
-    let channel = |address: &String| {
-        let endpoint = Endpoint::from_shared(format!("http://{address}"));
-        endpoint.expect("an address is an endpoint").connect_timeout(CALL).connect_lazy()
-    };
-    endpoints.iter().map(channel).collect()
+/// As [`config`].
+pub(crate) fn channel(address: &str, tls: Option<&TlsFiles>, patience: Duration) -> Channel {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
+    let dialer =
+        tls.map(|files| Dialer::of_client(Certificates::read(files.clone())?, SERVER_NAME));
+    let dialer = dialer.transpose().expect("the files of TLS").unwrap_or_default();
+    dialer.connect_lazy(&endpoint.connect_timeout(patience))
+}
+
+/// A channel to each node.
+pub(crate) fn channels(endpoints: &[String], tls: Option<&TlsFiles>) -> Vec<Channel> {
+    endpoints.iter().map(|address| channel(address, tls, CALL)).collect()
 }

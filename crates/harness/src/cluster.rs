@@ -2,6 +2,7 @@
 
 mod members;
 mod reach;
+mod secure;
 mod state;
 
 use std::fs::{self, File};
@@ -23,7 +24,8 @@ use crate::namespaces::{Home, Namespaces};
 use crate::ports::{Port, lease};
 use crate::wait::until;
 
-pub use reach::CALL;
+pub use crate::clients::CALL;
+pub use secure::{ADMIN, Certificates};
 pub(crate) use state::leaders;
 
 /// How long a cluster may take to do what it should within a second or two: these machines are
@@ -145,6 +147,7 @@ pub struct Cluster {
     /// The id of the newest node that there was.
     last_id: u64,
     links: Links,
+    certificates: Option<Certificates>,
     directory: TempDir,
 }
 
@@ -175,6 +178,7 @@ impl Cluster {
             options,
             nodes,
             links,
+            certificates: None,
             directory,
         };
         make_secret(&cluster.secret_file());
@@ -289,6 +293,7 @@ impl Cluster {
             // It listens on more than loopback, in a network that only the harness reaches.
             arguments.push("--insecure".to_owned());
         }
+        arguments.extend(self.certificates.iter().flat_map(|it| it.arguments(id)));
         arguments.extend(self.options.arguments.iter().cloned());
         arguments
     }

@@ -131,6 +131,9 @@ kinds! {
     Split "split",
     /// Two shards are merged.
     Merge "merge",
+    /// All certificates and their authority are replaced. A run with it has TLS, and its clients
+    /// are a user with rights for their prefix alone; not beside upgrade.
+    Rotate "rotate",
     /// The disk of a node is full.
     DiskFull "disk-full",
     /// Every sync of a node's disk takes half a second.
@@ -334,12 +337,26 @@ impl Stage<'_> {
             | Kind::Wipe
             | Kind::Rollback => self.change_members(kind).await,
             Kind::Split | Kind::Merge => self.reshard(kind).await,
+            Kind::Rotate => self.rotate().await,
             Kind::DiskFull => self.fill_disk().await,
             Kind::DiskSlow => self.slow_disk_down().await,
             Kind::Memory => self.take_memory().await,
             Kind::Cpu => self.take_processor().await,
             Kind::Storm => unreachable!("a storm consists of the others"),
         }
+    }
+
+    /// In half of the cases a node is down meanwhile, and starts with what it finds.
+    async fn rotate(&mut self) -> Result<Fault, String> {
+        let mut fault = match self.random.random() {
+            true => self.kill(Kind::KillOne).await,
+            false => Fault::new(Kind::Rotate, "no node", Undo::Start),
+        };
+        (fault.kind, fault.target) = (Kind::Rotate, format!("while {} is down", fault.target));
+        if let Err(why) = self.cluster.rotate_authority().await {
+            self.wrong.push(why);
+        }
+        Ok(fault)
     }
 
     /// One fault of each family. They are installed in this order, and undone in the other: none

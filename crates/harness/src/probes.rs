@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorate_client::{Client, ClientConfig};
+use quorate_client::{Client, TlsFiles};
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{GetStatusRequest, ReplicaHealth, ReplicaRole};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-use crate::clients::channels;
+use crate::clients::{channels, config};
 
 /// The pause between two writes to a shard, which is how exact its times are.
 const INTERVAL: Duration = Duration::from_millis(20);
@@ -47,10 +47,9 @@ impl Probes {
     ///
     /// # Panics
     /// If an address is none, or the cluster does not serve.
-    pub async fn start(endpoints: &[String], shards: u32) -> Probes {
+    pub async fn start(endpoints: &[String], shards: u32, tls: Option<&TlsFiles>) -> Probes {
         let shared = Arc::new(Shared::default());
-        let config = ClientConfig::new(endpoints).expect("addresses are endpoints");
-        let client = Client::new(config.timeout(PATIENCE));
+        let client = Client::new(config(endpoints, tls).timeout(PATIENCE));
         let mut tasks = Vec::new();
         for number in 0.. {
             let key = format!("{PREFIX}{number}");
@@ -65,7 +64,7 @@ impl Probes {
                 break;
             }
         }
-        for (id, channel) in (1..).zip(channels(endpoints)) {
+        for (id, channel) in (1..).zip(channels(endpoints, tls)) {
             tasks.push(tokio::spawn(observe(id, channel, shared.clone())));
         }
         Probes { shared, tasks }

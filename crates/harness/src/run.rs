@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use quorate_checker::{Finding, Header, History, Options, Report, Verdict, check};
-use quorate_proto::v1::GetStatusResponse;
+use quorate_proto::v1::{GetStatusResponse, Grant, Right};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -39,6 +39,9 @@ const ANSWERED: usize = 100;
 
 /// The search for an order of operations gets as long.
 const BUDGET: Duration = Duration::from_secs(60);
+
+/// The user that clients are in a run with TLS.
+const WORKER: &str = "worker";
 
 /// What a run does.
 #[derive(Clone, Debug)]
@@ -82,6 +85,10 @@ impl Plan {
         // The seed decides their order, and how they were given does not.
         faults.sort_unstable();
         faults.dedup();
+        if faults.contains(&Kind::Upgrade) {
+            // The older version has no TLS.
+            faults.retain(|kind| *kind != Kind::Rotate);
+        }
         let load = Load::new(workload, seed);
         Plan {
             workload,
@@ -233,15 +240,27 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
             cluster.set_variable(id, "QUORATE_SEEDED_BUG", bug);
         }
     }
+    let is_secure = plan.faults.contains(&Kind::Rotate);
+    if is_secure {
+        cluster.secure();
+    }
     let places = Places::prepare(&mut cluster, &plan.faults, plan.older.as_deref());
     let mut ground = Ground { cluster, places };
     ground.cluster.start_all().await;
     let ids = ground.cluster.ids();
     let direct: Vec<String> = ids.iter().map(|id| ground.cluster.endpoint(*id)).collect();
     let linked = ids.iter().map(|id| ground.cluster.linked_endpoint(*id)).collect();
-    let probes = Probes::start(&direct, plan.shards).await;
+    let mut load = plan.load();
+    if is_secure {
+        let rights =
+            [Right::Read, Right::Write].map(|it| Grant::of_prefix(it, load.prefix.as_bytes()));
+        ground.cluster.add_user(WORKER, rights.into()).await;
+        ground.cluster.enable_auth().await;
+        load.tls = Some(ground.cluster.certificates().of_user(WORKER));
+    }
+    let probes = Probes::start(&direct, plan.shards, ground.cluster.admin().as_ref()).await;
     let history = directory.join("history.jsonl");
-    let work = Work::start(linked, plan.load(), &plan.header(), &history)?;
+    let work = Work::start(linked, load, &plan.header(), &history)?;
     progress.watch(work.counter());
 
     let mut running = Running { ground, probes, work, random, wrong: Vec::new(), progress };
@@ -476,6 +495,7 @@ impl Stage<'_> {
             | Kind::Wipe
             | Kind::Split
             | Kind::Merge
+            | Kind::Rotate
             | Kind::Rollback => 0.0,
             Kind::KillInCheckpoint | Kind::KillInSnapshot | Kind::KillInStart => {
                 self.random.random_range(0.0..1.0)

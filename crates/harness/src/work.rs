@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_checker::{FaultState, Header, History, Recorder, Request, Scan, Step};
+use quorate_client::TlsFiles;
 use tokio::task::JoinHandle;
 use tokio::time::Interval;
 
-use crate::clients::{End, Native, Plain, Sender, Way, channels, native};
+use crate::clients::{End, Native, Plain, Sender, Way, channels, config, native};
 use crate::cluster::TIMEOUT;
 use crate::wait::reached;
 use crate::workload::{PROCESSES_MAX, Script, Workload};
@@ -67,6 +68,8 @@ pub struct Load {
     pub ways: Vec<Way>,
     /// What all keys begin with. No key with it may be there.
     pub prefix: String,
+    /// The files of TLS with which they call; `None` = without.
+    pub tls: Option<TlsFiles>,
 }
 
 impl Load {
@@ -81,6 +84,7 @@ impl Load {
             timeout: Duration::from_secs(4),
             ways: workload.ways().to_vec(),
             prefix: "w/".to_owned(),
+            tls: None,
         }
     }
 }
@@ -172,9 +176,11 @@ impl Work {
         });
         let mut work =
             Work { shared, tasks: Vec::new(), endpoints, load, path: history.to_owned() };
-        let (ways, nodes) = (work.load.ways.clone(), channels(&work.endpoints));
+        let (ways, nodes) =
+            (work.load.ways.clone(), channels(&work.endpoints, work.load.tls.as_ref()));
         // Sessions are those of clients, so there each process has its own.
-        let connect = |way| native(&work.endpoints, way, work.load.timeout);
+        let config = config(&work.endpoints, work.load.tls.as_ref()).timeout(work.load.timeout);
+        let connect = |way| native(config.clone(), way);
         let stream = connect(Way::Pipeline);
         let alone = work.load.workload == Workload::Session;
         // Of many processes several have a client together: an open load is not for connections.
@@ -260,8 +266,10 @@ impl Work {
 
     /// Reads every key: page by page, and one by one where a page does not show it.
     async fn read_all(&self) {
-        let client = native(&self.endpoints, Way::Pipeline, Duration::from_secs(30));
-        let nodes = channels(&self.endpoints);
+        let tls = self.load.tls.as_ref();
+        let client =
+            native(config(&self.endpoints, tls).timeout(Duration::from_secs(30)), Way::Pipeline);
+        let nodes = channels(&self.endpoints, tls);
         let reader = |number: u64| Process {
             number: PROCESSES_MAX + number,
             sender: Sender::Native(Native::new(client.clone(), nodes.clone(), false)),

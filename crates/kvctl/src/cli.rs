@@ -13,11 +13,16 @@ use crate::duration;
 use crate::encoding::Encoding;
 use crate::wire::ReadLevel;
 
+mod auth;
 mod bench;
 mod bulk;
 mod kv;
 mod shape;
 
+pub use auth::{
+    AuditCommand, AuthCommand, CertCommand, GrantArgs, ModeCommand, RoleCommand, TokenCommand,
+    UserCommand,
+};
 pub use bench::{BenchArgs, BenchCommand, Distribution};
 pub use bulk::{DumpArgs, LoadArgs, RecordFormat, ScanArgs};
 pub use kv::{BatchArgs, CasArgs, DelArgs, GetArgs, IncrArgs, LocateArgs, PutArgs};
@@ -108,15 +113,15 @@ pub struct Global {
     #[arg(default_value = "2s")]
     pub connect_timeout: Duration,
 
-    /// Certificate authority of the nodes (TLS is not offered yet)
+    #[arg(help = "Use TLS, and trust the authorities in this PEM file [env: KVCTL_CACERT]")]
     #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
     pub cacert: Option<PathBuf>,
 
-    /// Certificate of this client (TLS is not offered yet)
+    #[arg(help = "Certificate of this client; its common name is the user [env: KVCTL_CERT]")]
     #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
     pub cert: Option<PathBuf>,
 
-    /// Private key of this client (TLS is not offered yet)
+    #[arg(help = "Private key of that certificate [env: KVCTL_KEY]")]
     #[arg(
         long = "key",
         id = "tls_key",
@@ -126,20 +131,45 @@ pub struct Global {
     )]
     pub tls_key: Option<PathBuf>,
 
-    /// Name in the nodes' certificate (TLS is not offered yet)
+    /// Name that the nodes' certificates must have, in place of their hosts
     #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
     pub server_name: Option<String>,
+
+    #[arg(help = "File with a token or a JWT, which counts instead of a login or a certificate \
+        [env: KVCTL_TOKEN, the token itself]")]
+    #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
+    pub bearer_file: Option<PathBuf>,
 }
 
 impl Global {
     /// Fills in the endpoints if the command line names none: from the environment, else those of
-    /// `kvnode dev`.
+    /// `kvnode dev`. So for the files of TLS.
     pub fn settle(&mut self) {
+        let Global { cacert, cert, tls_key, .. } = self;
+        for (file, variable) in
+            [(cacert, "KVCTL_CACERT"), (cert, "KVCTL_CERT"), (tls_key, "KVCTL_KEY")]
+        {
+            let named = std::env::var_os(variable).filter(|named| !named.is_empty());
+            *file = file.take().or(named.map(PathBuf::from));
+        }
         if self.endpoints.is_empty() {
             let named = std::env::var(ENDPOINTS_VARIABLE).ok().filter(|named| !named.is_empty());
             let named = named.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
             self.endpoints = named.split(',').map(str::to_owned).collect();
         }
+    }
+
+    /// The flags by which another command calls as this one does.
+    pub fn caller_flags(&self) -> Vec<String> {
+        let shown = |file: &Option<PathBuf>| file.as_ref().map(|file| file.display().to_string());
+        let flags = [
+            ("cacert", shown(&self.cacert)),
+            ("cert", shown(&self.cert)),
+            ("key", shown(&self.tls_key)),
+            ("server-name", self.server_name.clone()),
+            ("bearer-file", shown(&self.bearer_file)),
+        ];
+        flags.into_iter().filter_map(|(flag, value)| Some(format!("--{flag}={}", value?))).collect()
     }
 }
 
@@ -241,6 +271,8 @@ pub enum Command {
     },
     #[command(flatten)]
     Shape(ShapeCommand),
+    #[command(flatten)]
+    Auth(AuthCommand),
     /// Print the versions of kvctl and of the nodes that answer
     Version,
     /// Print a completion script for a shell
@@ -273,6 +305,7 @@ impl Command {
             Command::Bench(_) => "bench",
             Command::Transfer { .. } => "transfer",
             Command::Shape(command) => command.name(),
+            Command::Auth(command) => command.name(),
             Command::Version => "version",
             Command::Completion { .. } => "completion",
         }
@@ -287,6 +320,7 @@ impl Command {
                 | Command::Nodes(_)
                 | Command::Health
                 | Command::Shape(_)
+                | Command::Auth(_)
                 | Command::Version
         )
     }
@@ -311,6 +345,7 @@ impl Command {
             | Command::Bench(_)
             | Command::Transfer { .. }
             | Command::Shape(_)
+            | Command::Auth(_)
             | Command::Version
             | Command::Completion { .. } => false,
         }

@@ -8,6 +8,7 @@ use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 
+mod auth;
 mod batch;
 mod bench;
 mod bulk;
@@ -22,11 +23,12 @@ mod shape;
 /// rejects one over its limit with its own error.
 const INPUT_BYTES_MAX: u64 = 16 << 20;
 
-/// Reads the file or the standard input of a command that needs the whole of it for its request.
+/// Reads the file, the standard input or the passwords that a command needs for its request.
 pub fn input(command: &Command) -> Result<Vec<u8>> {
     let file = match command {
         Command::Put(args) if args.value.is_none() => args.file.as_deref(),
         Command::Batch(args) => Some(args.file.as_path()),
+        Command::Auth(command) => return auth::passwords(command),
         _ => return Ok(Vec::new()),
     };
     let file = file.unwrap_or(Path::new("-"));
@@ -61,6 +63,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
         Command::Version => cluster::version(context).await,
         Command::Transfer { shard, node } => cluster::transfer(context, shard, node).await,
         Command::Shape(command) => shape::run(context, command).await,
+        Command::Auth(command) => auth::run(context, command).await,
         Command::Bench(args) => bench::bench(context, args).await,
         Command::Completion { shell } => completion(context, shell),
     }

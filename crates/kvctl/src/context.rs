@@ -5,12 +5,12 @@ use std::future::Future;
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
-use quorate_client::{Client, ClientConfig, WriteId};
+use quorate_client::{Client, ClientConfig, TlsFiles, WriteId};
 
-use crate::cli::{Command, Format, Global};
-use crate::exit::Exit;
+use crate::cli::{AuthCommand, Command, Format, Global};
 use crate::failure::{Failure, Result};
 use crate::interrupt::Interrupt;
+use crate::login;
 use crate::output::{self, Output, describe, json, note, waiting};
 use crate::token_file::TokenFile;
 use crate::view::node_names;
@@ -55,14 +55,13 @@ impl Context {
         check(global, command)?;
         let long = takes_long(command);
         let timeout = global.timeout.unwrap_or(if long { TIMEOUT_EACH } else { TIMEOUT });
-        let mut config = ClientConfig::new(&global.endpoints)?
-            .timeout(timeout)
-            .connect_timeout(global.connect_timeout)
-            .level(global.consistency.level());
-        if !long {
-            config = config.unary();
-        }
-        let client = Client::new(config);
+        // `cert` makes the files that the environment may name already.
+        let config = match command {
+            Command::Auth(AuthCommand::Cert { .. }) => ClientConfig::new(&global.endpoints)?,
+            _ => config_of(global)?,
+        };
+        let config = config.timeout(timeout).level(global.consistency.level());
+        let client = client_of(global, if long { config } else { config.unary() })?;
         let token_file = global.token_file.as_deref().map(TokenFile::new);
         if let Some(file) = &token_file {
             file.check()?;
@@ -204,11 +203,30 @@ impl Context {
     }
 }
 
-/// Rejects flags that cannot be combined, or that this version does not offer.
+/// How the flags say that the cluster is reached.
+pub fn config_of(global: &Global) -> Result<ClientConfig> {
+    let mut config = ClientConfig::new(&global.endpoints)?.connect_timeout(global.connect_timeout);
+    let identity = global.cert.clone().zip(global.tls_key.clone());
+    let files = TlsFiles { identity, authorities: global.cacert.clone(), revoked: None };
+    if files != TlsFiles::default() || global.server_name.is_some() {
+        config = config.tls(files, global.server_name.as_deref())?;
+    }
+    config.lack().map_or(Ok(config), |why| Err(Failure::usage(why)))
+}
+
+/// A client with the token that the flags, the environment or a login give.
+pub fn client_of(global: &Global, config: ClientConfig) -> Result<Client> {
+    let client = Client::new(config);
+    if let Some(token) = login::token(global)? {
+        client.set_token(&token)?;
+    }
+    Ok(client)
+}
+
+/// Rejects flags that cannot be combined.
 fn check(global: &Global, command: &Command) -> Result<()> {
-    let tls = [&global.cacert, &global.cert, &global.tls_key].iter().any(|file| file.is_some());
-    if tls || global.server_name.is_some() {
-        return Err(Failure::of(Exit::Refused, "TLS is not offered yet"));
+    if global.cert.is_some() != global.tls_key.is_some() {
+        return Err(Failure::usage("--cert and --key need each other"));
     }
     let bounded = global.consistency.level() == ReadLevel::Bounded;
     if bounded && global.max_staleness.is_none() {
@@ -232,6 +250,7 @@ fn takes_long(command: &Command) -> bool {
         Command::Scan(_) | Command::Load(_) | Command::Dump(_) | Command::Bench(_) => true,
         Command::Del(args) => args.prefix.is_some(),
         Command::Shape(command) => command.takes_long(),
+        Command::Auth(AuthCommand::Audit(_)) => true,
         Command::Status(args) | Command::Shards(args) | Command::Nodes(args) => {
             args.watch.is_some()
         }

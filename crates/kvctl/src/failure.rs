@@ -250,6 +250,9 @@ mod tests {
             NotANumber,
             NotOffered,
             ReplicaDamaged,
+            Unauthenticated,
+            PermissionDenied,
+            SessionForeign,
         ];
         let usage = [
             SequenceReused,
@@ -276,6 +279,7 @@ mod tests {
             Quota,
             DiskFull,
             SessionsFull,
+            AuthUnconfirmed,
         ];
         let expected = [
             (Exit::Refused, &refused[..]),

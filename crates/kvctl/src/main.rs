@@ -13,6 +13,7 @@ mod encoding;
 mod exit;
 mod failure;
 mod interrupt;
+mod login;
 mod output;
 mod records;
 mod token_file;

@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::cli::Format;
 use crate::output::table::{Align, Column, Table, Tone};
 
+mod auth;
 pub mod cluster;
 pub mod describe;
 pub mod json;

@@ -230,4 +230,6 @@ pub fn write_pair(
 }
 
 #[cfg(test)]
+mod corpus;
+#[cfg(test)]
 mod tests;

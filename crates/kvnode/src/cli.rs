@@ -43,6 +43,9 @@ enum Command {
     Recover(RecoverCommand),
     /// Make the secret that the nodes of a cluster prove to each other
     Secret(SecretArgs),
+    /// Get into a cluster again whose administrators are locked out
+    #[command(subcommand)]
+    Auth(AuthCommand),
     /// Show the configuration
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -86,6 +89,16 @@ struct SecretArgs {
     /// Keep the file if there is one with a secret
     #[arg(long, requires = "out")]
     if_absent: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum AuthCommand {
+    /// Mark a stopped node; once a majority of the meta group runs with the mark, auth is disabled
+    Reset {
+        /// Data directory of a node that is stopped
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -140,6 +153,15 @@ fn run(cli: Cli) -> Result<u8, Fatal> {
             Ok(0)
         }
         Command::Secret(args) => secret(&args).map(|()| 0),
+        Command::Auth(AuthCommand::Reset { data_dir }) => {
+            let node = quorate_node::auth_file::mark_reset(&data_dir)?;
+            print(&format!(
+                "node {node} is marked; start it again. Once a majority of the nodes with a \
+                 replica of the meta group runs with the mark, auth is disabled and every caller \
+                 that TLS lets in may do everything. Users and roles stay.\n"
+            ));
+            Ok(0)
+        }
         Command::Config(ConfigCommand::Show(args)) => show(*args),
         Command::Version => {
             print(&format!("kvnode {VERSION}\n"));

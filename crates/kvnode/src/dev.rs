@@ -13,6 +13,7 @@ mod log;
 mod place;
 mod probe;
 mod supervisor;
+mod tls;
 
 #[cfg(test)]
 mod tests;
@@ -31,6 +32,7 @@ use quorate_node::Fatal;
 
 use place::Place;
 use supervisor::Supervisor;
+use tls::DevTls;
 
 /// Metrics are served this far above the port of the node.
 const METRICS_OFFSET: u16 = 50;
@@ -66,6 +68,9 @@ pub struct DevArgs {
     /// Delete the data of earlier runs first
     #[arg(long, conflicts_with = "ephemeral")]
     fresh: bool,
+    /// Make certificates, and let in only who has one; prints the lines that kvctl needs
+    #[arg(long)]
+    tls: bool,
     /// Show what the nodes log, each line behind the name of its node; it is in files in any case
     #[arg(long)]
     logs: bool,
@@ -102,7 +107,9 @@ pub fn run(args: &DevArgs) -> Result<u8, Fatal> {
     let args = &DevArgs { base_port, ..args.clone() };
     check_ports(args)?;
     let place = Place::open(args)?;
-    let plans = plans(args, &place);
+    let tls = args.tls.then(|| DevTls::make(place.directory(), args.nodes));
+    let tls = tls.transpose().map_err(Fatal::Usage)?;
+    let plans = plans(args, &place, tls.as_ref());
     // One thread, and it is the one that starts the children and waits for them.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -110,7 +117,7 @@ pub fn run(args: &DevArgs) -> Result<u8, Fatal> {
         .map_err(|error| Fatal::Bug(format!("cannot start the runtime: {error}")))?;
     let interactive = std::io::stdin().is_terminal();
     let commands = interactive.then(console::read_commands);
-    let supervisor = Supervisor::new(program, plans, args.shards, args.logs);
+    let supervisor = Supervisor::new(program, plans, args.shards, args.logs, tls);
     let result = runtime.block_on(supervisor.run(&place, commands));
     place.close();
     result
@@ -144,7 +151,7 @@ fn check_ports(args: &DevArgs) -> Result<(), Fatal> {
     Ok(())
 }
 
-fn plans(args: &DevArgs, place: &Place) -> Vec<NodePlan> {
+fn plans(args: &DevArgs, place: &Place, tls: Option<&DevTls>) -> Vec<NodePlan> {
     let nodes: Vec<String> =
         (1..=args.nodes).map(|id| format!("{id}={}", addresses(args, id)[2])).collect();
     // The nodes share one machine, and with it what one node would take of it.
@@ -172,7 +179,8 @@ fn plans(args: &DevArgs, place: &Place) -> Vec<NodePlan> {
             (Key::LogFormat, "text".to_owned()),
         ];
         let log = (args.logs && unfiltered).then(|| (Key::LogLevel, CALM.to_owned()));
-        let flags = settings.into_iter().chain(log).map(|(key, value)| format!("--{key}={value}"));
+        let settings = settings.into_iter().chain(tls.into_iter().flat_map(|tls| tls.settings(id)));
+        let flags = settings.chain(log).map(|(key, value)| format!("--{key}={value}"));
         let first = ["start".to_owned(), "--exit-with-parent".to_owned()];
         NodePlan {
             id,

@@ -148,6 +148,7 @@ mod tests {
             quorate_service::health::Health::new(quorate_service::shared::SharedCell::default());
         runtime.spawn(quorate_node::serve_metrics(
             listener,
+            quorate_tls::Acceptor::default(),
             metrics,
             std::sync::Arc::new(health),
             std::future::pending(),

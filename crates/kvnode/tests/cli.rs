@@ -85,6 +85,28 @@ move-rate 16MiB default
 shard-split-bytes 512MiB default
 shard-split-load 50000 default
 insecure false default
+cert - default: none
+key - default: none
+client-ca - default: none
+peer-cert - default: as cert
+peer-key - default: as key
+peer-ca - default: none
+crl - default: none
+tls-migrate - default: none
+auth-lease 10s default
+login-ttl 1h default
+jwks-file - default: none
+jwt-issuer - default: none
+jwt-audience quorate default
+jwt-user-claim sub default
+jwt-roles-claim roles default
+audit-dir - default: none
+audit-level read=denied,write=all,admin=all,login=all default
+audit-keys plain default
+audit-full drop-and-count default
+audit-size 1GiB default
+reflection true default
+core-dumps false default
 log-level info default
 log-format auto default
 
@@ -106,7 +128,7 @@ beside these 100MiB 9%";
 fn config_show_shows_first_and_refuses_then() {
     let variables = [("QUORATE_SHARD", "1")];
     let (code, out, err) = kvnode(&variables, &["config", "show", "--data-dir=d", "--replicas=2"]);
-    assert!(out.contains("\nreplicas                  2                 flag\n"), "{out}");
+    assert!(out.lines().any(|it| it.split_whitespace().eq(["replicas", "2", "flag"])), "{out}");
     assert_eq!(
         err,
         "kvnode: the environment variable QUORATE_SHARD is unknown and ignored; did you mean \
@@ -329,16 +351,8 @@ fn the_sample_file_has_every_setting_with_its_default() {
     let defaults = resolved(None);
     for (shown, default) in shown.settings.iter().zip(&defaults.settings) {
         assert!(matches!(shown.source, Source::File(..)), "{} is missing", shown.key);
-        // These have no default; the file shows an example.
-        let examples = [
-            Key::DataDir,
-            Key::PeerListen,
-            Key::MetricsListen,
-            Key::SecretFile,
-            Key::LogStore,
-            Key::Locality,
-        ];
-        if !examples.contains(&shown.key) {
+        // Where there is no default, the file shows an example.
+        if !default.value.is_empty() {
             assert_eq!(shown.value, default.value, "{}", shown.key);
         }
     }

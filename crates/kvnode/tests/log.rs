@@ -188,7 +188,7 @@ async fn logged(more: &[&str]) -> String {
     let mut node = Node::start(&home.path().join("data"), more);
     let mut kv = node.kv().await;
     put(&mut kv).await;
-    for key in ["KEY".to_owned(), "KEY".repeat(5_000)] {
+    for key in ["KEY\nFORGED".to_owned(), "KEY".repeat(5_000)] {
         let put = PutRequest { key: key.into(), value: "VALUE".into(), ..PutRequest::default() };
         // The second is too long.
         let _ = kv.put(put).await;
@@ -215,6 +215,12 @@ async fn lines_are_objects_or_text_and_never_name_keys_or_values() {
         assert!(log.contains("node: serving") && log.contains("node: stopped"), "{log}");
         assert!(!log.contains("KEY") && !log.contains("VALUE"), "{log}");
     }
+}
+
+#[tokio::test]
+async fn at_no_level_does_a_key_begin_a_line_or_a_value_show() {
+    let log = logged(&["--log-format=text", "--log-level=info,quorate=trace"]).await;
+    assert!(log.contains("DEBUG") && !log.contains("\nFORGED") && !log.contains("VALUE"), "{log}");
 }
 
 #[tokio::test]

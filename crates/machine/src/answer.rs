@@ -143,6 +143,8 @@ pub enum Refusal {
         /// The shard's log time.
         log_time: LogTime,
     },
+    /// The session belongs to another principal, or to none.
+    SessionForeign,
     /// The sequence is below those that the client reported as answered.
     SequencePast {
         /// The sequence of the command.
@@ -190,6 +192,7 @@ impl Refusal {
             Refusal::WrongShard { .. } => Reason::WrongShard,
             Refusal::SessionExpired { .. } => Reason::SessionExpired,
             Refusal::SessionFromFuture { .. } => Reason::SessionFromFuture,
+            Refusal::SessionForeign => Reason::SessionForeign,
             Refusal::SequencePast { .. }
             | Refusal::SessionEnded { .. }
             | Refusal::SequenceBarred { .. } => Reason::SequencePast,
@@ -206,6 +209,7 @@ impl Refusal {
     pub fn outcome(&self) -> Outcome {
         match self {
             Refusal::SessionExpired { .. }
+            | Refusal::SessionForeign
             | Refusal::SequencePast { .. }
             | Refusal::SessionEnded { .. }
             | Refusal::SequenceReused { .. } => Outcome::AttemptNotApplied,
@@ -240,6 +244,9 @@ impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Refusal::WrongShard { detail } => write!(f, "{detail}; fetch the cluster map again"),
+            Refusal::SessionForeign => {
+                write!(f, "the session was begun by another principal, or by none; open a new one")
+            }
             Refusal::SessionExpired { log_time } => write!(
                 f,
                 "the session is past its time to live by the shard's log time, {log_time}; open \

@@ -7,7 +7,7 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1 | format: 1 of level 1, 2 of level 2; 3 is kept for a write with a principal |
+//! | 1 | format: 1 of level 1, 2 from level 2 on, 3 of a command with a principal |
 //! | 1 | flags: 1 the session ended with this write · 2 barred by Cancel · 4 applied · 8 refused |
 //! | 8 | in format 1: content hash; 0 when barred |
 //! | 16, 16 | in formats 2 and 3: content digest, zeros when barred; tag of the client |
@@ -37,8 +37,7 @@
 //! | var, n | with flag 16: its length and bytes |
 //! | 8 | with flag 32: the number |
 //!
-//! This version neither writes nor reads format 3. A write without a principal stays in format 2,
-//! so that no row has to be written anew when principals come.
+//! A write without a principal stays in format 2.
 //!
 //! The values of gets are not stored, and the previous values of one answer only up to 1 KiB
 //! together.
@@ -53,6 +52,7 @@ use quorate_storage::{RowKey, RowKind};
 
 use super::{
     answer::{Done, NotANumber, OperationResult, Previous, ReadValue},
+    command::PrincipalTag,
     error::Damaged,
     reader::{Reader, put_bytes, put_varint},
     stamp::LogTime,
@@ -61,6 +61,7 @@ use crate::{session_id::SessionId, session_key::ClientTag};
 
 const FORMAT_1: u8 = 1;
 const FORMAT_2: u8 = 2;
+const FORMAT_3: u8 = 3;
 
 mod row_flag {
     pub const LAST: u8 = 1;
@@ -103,12 +104,14 @@ pub enum Mark {
         /// The [`content_hash`] of the operations; 0 for a Cancel.
         content: u64,
     },
-    /// Of level 2.
+    /// From level 2 on.
     Sha256 {
         /// The [`content_digest`] of the operations; zeros for a Cancel.
         content: [u8; CONTENT_DIGEST_BYTES],
         /// The client whose share of the table the row takes.
         client: ClientTag,
+        /// The principal that the session belongs to.
+        principal: Option<PrincipalTag>,
     },
 }
 
@@ -118,6 +121,14 @@ impl Mark {
         match self {
             Mark::Xxh3 { .. } => None,
             Mark::Sha256 { client, .. } => Some(*client),
+        }
+    }
+
+    /// The principal; `None` = the write had none.
+    pub fn principal(&self) -> Option<PrincipalTag> {
+        match self {
+            Mark::Xxh3 { .. } => None,
+            Mark::Sha256 { principal, .. } => *principal,
         }
     }
 
@@ -140,8 +151,8 @@ impl Mark {
     pub fn barred(self) -> Mark {
         match self {
             Mark::Xxh3 { .. } => Mark::Xxh3 { content: 0 },
-            Mark::Sha256 { client, .. } => {
-                Mark::Sha256 { content: [0; CONTENT_DIGEST_BYTES], client }
+            Mark::Sha256 { client, principal, .. } => {
+                Mark::Sha256 { content: [0; CONTENT_DIGEST_BYTES], client, principal }
             }
         }
     }
@@ -193,8 +204,8 @@ impl AnswerRow {
     pub fn decode(row: Bytes) -> Result<Self, Damaged> {
         let mut reader = Reader::new(row, "a session row");
         let format = reader.u8()?;
-        if format != FORMAT_1 && format != FORMAT_2 {
-            return Err(reader.damaged("its format is neither 1 nor 2"));
+        if !(FORMAT_1..=FORMAT_3).contains(&format) {
+            return Err(reader.damaged("its format is not 1, 2 or 3"));
         }
         let flags = reader.u8()?;
         let decision = flags & (row_flag::BARRED | row_flag::APPLIED | row_flag::REFUSED);
@@ -206,6 +217,7 @@ impl AnswerRow {
             _ => Mark::Sha256 {
                 content: reader.array()?,
                 client: ClientTag::from_bytes(reader.array()?),
+                principal: (format == FORMAT_3).then(|| reader.array()).transpose()?,
             },
         };
         let answered_below = reader.u64()?;
@@ -234,10 +246,11 @@ pub(super) fn encode_row(last: bool, mark: &Mark, answered_below: u64, stored: &
             out.extend_from_slice(&[FORMAT_1, flags]);
             out.extend_from_slice(&content.to_le_bytes());
         }
-        Mark::Sha256 { content, client } => {
-            out.extend_from_slice(&[FORMAT_2, flags]);
+        Mark::Sha256 { content, client, principal } => {
+            out.extend_from_slice(&[if principal.is_some() { FORMAT_3 } else { FORMAT_2 }, flags]);
             out.extend_from_slice(content);
             out.extend_from_slice(client.as_bytes());
+            out.extend(principal.iter().flatten());
         }
     }
     out.extend_from_slice(&answered_below.to_le_bytes());

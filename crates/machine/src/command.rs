@@ -6,13 +6,17 @@
 use bytes::Bytes;
 use prost::Message;
 use quorate_proto::content::{content_digest, content_hash};
+use quorate_proto::limits::PRINCIPAL_TAG_BYTES;
 use quorate_proto::raft::v1::{
     CancelWrite, ChangeMap, Command, CommandSession, SealShard, Write, command::Action,
 };
-use quorate_proto::v1::{ClusterMap, MapChange};
-use quorate_proto::version::SHAPE_LEVEL;
+use quorate_proto::v1::{ClusterMap, Condition, MapChange, condition::Expect};
+use quorate_proto::version::{AUTH_LEVEL, SHAPE_LEVEL};
 
 pub use quorate_proto::raft::v1::{CommandOperation, command_operation::Kind};
+
+/// The tag of a principal.
+pub type PrincipalTag = [u8; PRINCIPAL_TAG_BYTES];
 
 /// The format of [`Command`] that this version writes, and the only one that it reads.
 pub const COMMAND_VERSION: u32 = 1;
@@ -22,9 +26,6 @@ const PLAIN_LEVEL: u32 = 1;
 
 /// The level from which on a session's write has a digest of its content, and its client a share.
 pub(crate) const DIGEST_LEVEL: u32 = 2;
-
-/// The last level whose commands have no principal: one that has is malformed.
-pub(crate) const WITHOUT_PRINCIPAL_LEVEL: u32 = 3;
 
 /// A write, all or nothing, not yet bound to a shard; [`encode`] binds it.
 #[must_use]
@@ -67,6 +68,30 @@ pub fn encode_seal(shard: u64) -> Bytes {
     Command { feature_level: SHAPE_LEVEL, shard, ..seal }.encode_to_vec().into()
 }
 
+/// The bytes of a command that replaces a key of the meta group if it has this revision; 0 = if it
+/// is absent. The cluster version must be [`AUTH_LEVEL`] or more.
+#[must_use]
+pub fn encode_swap(key: Bytes, revision: u64, value: Bytes) -> Bytes {
+    let condition = Some(Condition { expect: Some(Expect::Revision(revision)) });
+    let put =
+        CommandOperation { key, condition, kind: Some(Kind::Put(value)), ..Default::default() };
+    Command { feature_level: AUTH_LEVEL, ..write(vec![put], None) }.encode_to_vec().into()
+}
+
+/// Makes a command of a session that of a principal; one without a session has nothing to own.
+/// There are principals only in a cluster of [`AUTH_LEVEL`].
+pub fn give_principal(command: &mut Command, principal: &PrincipalTag) {
+    if command.session.is_none() {
+        return;
+    }
+    command.feature_level = AUTH_LEVEL;
+    command.principal = Bytes::copy_from_slice(principal);
+    if let Some(Action::Write(write)) = &mut command.action {
+        let digest = content_digest(&write.operations, Some(principal));
+        write.content_digest = Bytes::copy_from_slice(&digest);
+    }
+}
+
 /// Gives a command a level that every node of a cluster of this version reads. While one of them is
 /// old, sessions are checked as it checks them.
 ///
@@ -75,7 +100,8 @@ pub fn encode_seal(shard: u64) -> Bytes {
 /// command is refused before, as a feature that the cluster does not have yet.
 pub fn fit(command: &mut Command, cluster_version: u32) {
     let level = command.feature_level;
-    if level <= cluster_version.max(PLAIN_LEVEL) {
+    // A principal shows the version, of which the map of this node may not know yet.
+    if level <= cluster_version.max(PLAIN_LEVEL) || !command.principal.is_empty() {
         return;
     }
     assert!(level == DIGEST_LEVEL, "a command of level {level} has no form of an older one");

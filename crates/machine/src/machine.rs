@@ -10,7 +10,7 @@ use quorate_proto::{
     hash::key_hash,
     raft::v1::{Command, CommandSession, Write, command::Action},
     v1::ClusterMap,
-    version::{SHAPE_LEVEL, feature_level},
+    version::{AUTH_LEVEL, SHAPE_LEVEL, feature_level},
 };
 use quorate_raft::{Entry, EntryKind, Membership};
 use quorate_storage::{RowKey, StorageError};
@@ -18,7 +18,7 @@ use quorate_storage::{RowKey, StorageError};
 use super::{
     answer::{Done, Refusal, WriteAnswer},
     answer_row::{Mark, Stored},
-    command::{COMMAND_VERSION, DIGEST_LEVEL, WITHOUT_PRINCIPAL_LEVEL},
+    command::{COMMAND_VERSION, DIGEST_LEVEL, PrincipalTag},
     error::{ApplyError, Damaged},
     execute::{self, EntryPlace},
     meta::MapState,
@@ -218,14 +218,23 @@ impl StateMachine {
         if matches!(action, Action::Seal(_)) && level < SHAPE_LEVEL {
             return Err(unknown(place.index, "it is a seal, which its level does not have"));
         }
-        if level <= WITHOUT_PRINCIPAL_LEVEL && !command.principal.is_empty() {
-            let detail = format!("it has a principal, which level {level} does not know");
+        let principal = PrincipalTag::try_from(&command.principal[..]).ok();
+        if !command.principal.is_empty() && (level < AUTH_LEVEL || principal.is_none()) {
+            let detail = format!("it has a principal that level {level} does not know");
             return Ok(WriteAnswer::Refused(Refusal::Malformed { detail }));
         }
         match (&mut self.owned, action) {
             (Owned::Map(state), Action::ChangeMap(change)) => state.change(change, rows),
+            (Owned::Map(_), Action::Write(write))
+                if level >= AUTH_LEVEL && shard == 0 && session.is_none() =>
+            {
+                Ok(match execute::check(&write, place.index)? {
+                    Ok(()) => answer_of(execute::execute(&write, place, rows, bugs)?.into()),
+                    Err(refusal) => WriteAnswer::Refused(refusal),
+                })
+            }
             (Owned::Map(_), Action::Write(_) | Action::Cancel(_) | Action::Seal(_)) => {
-                let detail = "this is the meta group, which owns no keys".to_owned();
+                let detail = "this is the meta group, which owns no keys of clients".to_owned();
                 Ok(WriteAnswer::Refused(Refusal::WrongShard { detail }))
             }
             (Owned::Keys { ownership, .. }, Action::ChangeMap(_)) => {
@@ -243,13 +252,29 @@ impl StateMachine {
                 Ok(ownership.sealed())
             }
             (Owned::Keys { ownership, sessions }, Action::Write(write)) => {
-                let command =
-                    ShardCommand { ownership, sessions, shard_epoch, level, place, rows, bugs };
+                let command = ShardCommand {
+                    ownership,
+                    sessions,
+                    shard_epoch,
+                    level,
+                    principal,
+                    place,
+                    rows,
+                    bugs,
+                };
                 command.write(&write, session.as_ref())
             }
             (Owned::Keys { ownership, sessions }, Action::Cancel(_)) => {
-                let command =
-                    ShardCommand { ownership, sessions, shard_epoch, level, place, rows, bugs };
+                let command = ShardCommand {
+                    ownership,
+                    sessions,
+                    shard_epoch,
+                    level,
+                    principal,
+                    place,
+                    rows,
+                    bugs,
+                };
                 command.cancel(session.as_ref())
             }
         }
@@ -285,6 +310,7 @@ struct ShardCommand<'a, R> {
     shard_epoch: u64,
     /// The feature level, whose rules apply: replicas of all versions decide alike.
     level: u32,
+    principal: Option<PrincipalTag>,
     place: EntryPlace,
     rows: &'a mut R,
     bugs: Bugs,
@@ -299,7 +325,8 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         if let Err(refusal) = execute::check(write, self.place.index)? {
             return Ok(WriteAnswer::Refused(refusal));
         }
-        let session = session.map(|session| session_use(self.level, session, Some(write)));
+        let session =
+            session.map(|session| session_use(self.level, self.principal, session, Some(write)));
         let session = match session.transpose() {
             Ok(session) => session,
             Err(refusal) => return Ok(WriteAnswer::Refused(refusal)),
@@ -335,14 +362,15 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     }
 
     fn cancel(self, session: Option<&CommandSession>) -> Result<WriteAnswer, ApplyError> {
-        let session = match session.map(|session| session_use(self.level, session, None)) {
-            Some(Ok(session)) => session,
-            Some(Err(refusal)) => return Ok(WriteAnswer::Refused(refusal)),
-            None => {
-                let detail = "a Cancel names no session".to_owned();
-                return Ok(WriteAnswer::Refused(Refusal::Malformed { detail }));
-            }
-        };
+        let session =
+            match session.map(|session| session_use(self.level, self.principal, session, None)) {
+                Some(Ok(session)) => session,
+                Some(Err(refusal)) => return Ok(WriteAnswer::Refused(refusal)),
+                None => {
+                    let detail = "a Cancel names no session".to_owned();
+                    return Ok(WriteAnswer::Refused(Refusal::Malformed { detail }));
+                }
+            };
         let admission = self.sessions.admit(&session, self.place.log_time);
         if admission == Admission::Duplicate {
             let decided = self.sessions.replay(&session, self.rows)?;
@@ -394,6 +422,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
 /// The use of a session by a command of this level; `write` is `None` for a Cancel.
 fn session_use<'a>(
     level: u32,
+    principal: Option<PrincipalTag>,
     session: &CommandSession,
     write: Option<&'a Write>,
 ) -> Result<SessionUse<'a>, Refusal> {
@@ -410,7 +439,7 @@ fn session_use<'a>(
             Some(digest) => (&digest[..]).try_into().map_err(|_| bad("content digest", digest))?,
             None => [0; CONTENT_DIGEST_BYTES],
         };
-        Mark::Sha256 { content, client }
+        Mark::Sha256 { content, client, principal }
     };
     let CommandSession { sequence, answered_below, last, .. } = *session;
     let operations = write.map(|write| &write.operations[..]);

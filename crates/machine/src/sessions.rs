@@ -14,6 +14,8 @@
 //!   only when another row says that its sequence is answered, so the greatest is never lost.
 //! - *The end.* A write marked `last` removes all other rows of its session; its own stays as a
 //!   tombstone. Every other sequence is then past.
+//! - *The owner.* All rows of a session have the principal of its first, or none: a command of
+//!   another is rejected, and learns nothing of them.
 //! - *Full.* With [`SessionLimits::unanswered_max`] sequences in a session, or
 //!   [`SessionLimits::bytes_max`] in the table, new sequences are rejected; no live row is evicted.
 //! - *Shares.* From feature level 2 on a client may take more only while its rows have less than
@@ -307,6 +309,10 @@ impl SessionTable {
             return past(1);
         }
         if let Some(session) = self.sessions.get(&id) {
+            let owner = session.rows.front().and_then(|row| row.mark.principal());
+            if owner != command.mark.principal() {
+                return Admission::Refused(Refusal::SessionForeign);
+            }
             if let Ok(at) = session.position(sequence) {
                 return duplicate(&session.rows[at], command);
             }

@@ -12,6 +12,7 @@
 //! | `checkpointer` | nothing; writes frozen deltas | the disk |
 //! | `peer-memory` | the positions that peers have reported | the disk |
 //! | `watchdog` | nothing; checks for barriers that hang | nothing |
+//! | `audit` | the files of the audit log, if there is one | the disk |
 //! | `log` | nothing; writes the lines of the log | the reader of standard error |
 //! | blocking pools of both | nothing; 16 tree reads, 8 scans, snapshots, names | the disk, DNS |
 //!
@@ -44,6 +45,8 @@
 //! | clients, per listener | connections | `--max-connections` | rejected |
 //! | peers, per listener | connections | 192 | rejected |
 //! | new connections, per listener | connections | 256, each for 10 s | the oldest is closed |
+//! | lines of the audit log | bytes | 16 MiB, half of it for refusals | as `--audit-full` says |
+//! | passwords to be hashed | calls | one runs, in 19 MiB; 64 wait | rejected |
 //! | log lines | bytes | 1 MiB, and 64 KiB for errors | lost, counted and reported |
 //! | bodies of calls | bytes | the share `bodies`, 10 s and 30 s | rejected; a stream waits |
 //! | calls, per connection | streams | `--max-calls-per-connection` | the client waits |
@@ -75,6 +78,11 @@
 //! | transfer on request: looks at its target | 50 ms | `transfer::LOOK_INTERVAL` | engine loops |
 //! | disk: measures the space | 1 s | `disk::POLL_INTERVAL` | the disk, engine loops |
 //! | gauges: sets them, checks the peers' clocks | 1 s | `gauges::POLL_INTERVAL` | engine loops |
+//! | TLS, JWKS: reads the files, and their ends | 1 s | `security::RELOAD_INTERVAL` | the disk |
+//! | auth state: is confirmed | a fifth of `--auth-lease` | – | group 0, the disk |
+//! | auth state: the same, after a failure | 100 ms | `confirm::RETRY_INTERVAL` | group 0 |
+//! | audit log: writes and syncs | 50 ms | `audit::WRITE_INTERVAL` | the disk |
+//! | audit log: is anchored, if it has grown | 2 s | `anchor::ANCHOR_INTERVAL` | group 0 |
 //! | health: updates the gRPC health service | 200 ms | `health::REPORT_INTERVAL` | nothing |
 //! | service manager: notified of changes | 100 ms | `notify::LOOK_INTERVAL` | nothing |
 //! | engine loop: runs without input | 500 ms | `turns::TURN_INTERVAL` | its inbox |
@@ -101,6 +109,7 @@
 //! | scan, unread: checks the room of writes | 20 ms | `merge::ROOM_INTERVAL` | nothing |
 //! | forwarding: pings an idle connection | 5 s | `forward::KEEPALIVE_INTERVAL` | nothing |
 
+pub mod auth_file;
 mod background;
 mod cluster;
 mod exit;
@@ -116,6 +125,7 @@ mod peers;
 pub mod recover;
 mod replicas;
 pub mod secret;
+mod security;
 
 pub use exit::{Fatal, install_panic_hook};
 pub use metrics::Metrics;

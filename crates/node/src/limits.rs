@@ -1,7 +1,7 @@
 //! Limits of the operating system, checked before the node starts.
 
 use quorate_config::{Config, Key, LogStore};
-use rustix::process::{Resource, getrlimit, setrlimit};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::exit::Fatal;
 use crate::net::{http, places};
@@ -54,4 +54,17 @@ pub fn raise_open_files(config: &Config) -> Result<(), Fatal> {
     limit.current = Some(needed);
     setrlimit(Resource::Nofile, limit)
         .map_err(|error| Fatal::Usage(format!("cannot raise the limit of open files: {error}")))
+}
+
+/// Forbids core dumps, unless the settings allow them: one would hold the secret, the private keys
+/// and the data.
+///
+/// # Errors
+/// The system refuses to lower the limit.
+pub fn forbid_core_dumps(config: &Config) -> Result<(), Fatal> {
+    if config.core_dumps {
+        return Ok(());
+    }
+    setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })
+        .map_err(|error| Fatal::Usage(format!("cannot forbid core dumps: {error} (--core-dumps)")))
 }

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::SystemTime;
 
 use prometheus_client::encoding::{EncodeLabelSet, text};
 use prometheus_client::metrics::counter::Counter;
@@ -10,6 +11,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
+use quorate_auth::AuthMetrics;
 use quorate_engine::EngineMetrics;
 use quorate_metrics::{metrics, process, registered};
 use quorate_proto::version::VERSION;
@@ -51,7 +53,7 @@ metrics! {
         connections: gauge,
         /// Requests rejected at the limit of connections, and connections closed without a request.
         connections_refused: counter,
-        /// Streams and calls on the peer listener whose caller did not prove the cluster's secret.
+        /// Streams and calls on the peer listener whose caller did not prove to be a node.
         peer_calls_unproven: counter,
         /// Requests and answers refused because the bytes of all bodies had no room for them.
         bodies_refused: counter,
@@ -79,8 +81,11 @@ pub struct Metrics {
     pub engine: Arc<EngineMetrics>,
     /// Metrics of the services.
     pub service: Arc<ServiceMetrics>,
+    /// Metrics of the guard and the audit log.
+    pub auth: AuthMetrics,
     /// Metrics that the node itself sets.
     pub node: NodeMetrics,
+    expiries: Family<FileLabel, Gauge>,
     connections_closed: Family<ReasonLabel, Counter>,
     queues: QueueFamilies,
     peers: PeerFamilies,
@@ -89,6 +94,11 @@ pub struct Metrics {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ReasonLabel {
     reason: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct FileLabel {
+    file: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -143,10 +153,14 @@ impl Metrics {
             "Connections of clients asked to close: idle, aged, or yielded to another client";
         let dropped = "Lines of the log that did not reach standard error: repeated, or unread";
         registered(r, "log_lines_dropped", dropped, log::dropped());
+        let expiry =
+            "Unix time at which the certificate in a file expires; of authorities, the last";
         Self {
             engine: Arc::new(EngineMetrics::register(r)),
             service: Arc::new(ServiceMetrics::register(r)),
+            auth: AuthMetrics::register(r),
             node: NodeMetrics::register(r),
+            expiries: registered(r, "certificate_expiry_seconds", expiry, Family::default()),
             connections_closed: registered(r, "connections_closed", closed, Family::default()),
             queues: QueueFamilies::register(r),
             peers: PeerFamilies::register(r),
@@ -158,6 +172,13 @@ impl Metrics {
     #[must_use]
     pub fn connections_closed(&self, reason: &'static str) -> Counter {
         self.connections_closed.get_or_create_owned(&ReasonLabel { reason })
+    }
+
+    /// Sets when the certificate in a file expires.
+    pub fn set_expiry(&self, file: &str, at: SystemTime) {
+        let seconds = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        let file = file.replace(['"', '\\', '\n'], "?");
+        self.expiries.get_or_create(&FileLabel { file }).set(seconds.cast_signed());
     }
 
     /// The handles of a queue, by the name it has in the table of queues; keep them.

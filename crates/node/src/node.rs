@@ -18,6 +18,8 @@ use quorate_proto::secret::ClusterSecret;
 use quorate_proto::v1::{ClusterMap, NodePhase};
 use quorate_proto::version::feature_level;
 use quorate_service::admission::Admissions;
+use quorate_service::auth::confirm::AuthCopy;
+use quorate_service::auth::{AuthService, anchor};
 use quorate_service::call::Calls;
 use quorate_service::cluster::ClusterService;
 use quorate_service::draft::RequestRules;
@@ -28,7 +30,7 @@ use quorate_service::kv::KvService;
 use quorate_service::shared::{Shared, SharedCell};
 use quorate_shape::{Fetcher, ShapeService, Site, keep_auditing, keep_moving};
 use quorate_storage::{DeltaBudget, NodeRecords};
-use quorate_transport::{LocalNode, PeerService, ProofKey, Transport, TransportConfig};
+use quorate_transport::{Credentials, LocalNode, PeerService, Transport, TransportConfig};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -43,12 +45,14 @@ use crate::exit::{Fatal, end_for_storage};
 use crate::limits;
 use crate::metrics::Metrics;
 use crate::net::bodies::Budget;
+use crate::net::door::Door;
 use crate::net::http;
 use crate::net::listener::{self, Services};
 use crate::notify::Manager;
 use crate::peers::{self, Connections, Incoming, Outgoing, Pace, Peers, send_snapshots};
 use crate::replicas::{self, OpenFailed, Storage};
 use crate::secret;
+use crate::security::{self, Tls};
 
 /// Threads that may wait for the disk on behalf of reads.
 const READ_THREADS: usize = 16;
@@ -70,6 +74,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 /// The reason that the process ends with, and its exit code.
 pub fn run(config: Config) -> Result<(), Fatal> {
+    limits::forbid_core_dumps(&config)?;
     limits::raise_open_files(&config)?;
     let runtime = |name: &'static str| {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
@@ -97,6 +102,10 @@ struct Node {
     health: Health,
     metrics: Arc<Metrics>,
     secret: ClusterSecret,
+    tls: Tls,
+    /// How it proves to its peers that it is one of them.
+    credentials: Credentials,
+    auth: AuthCopy,
     peer_service: PeerService,
     shape: ShapeService,
     /// What all listeners hold of requests and answers.
@@ -113,15 +122,17 @@ impl Node {
         let config = Arc::new(config);
         let ended = wait_for_signal()?;
         tokio::pin!(ended);
+        let tls = Tls::of_config(&config)?;
         let identity = Identity::of_config(&config)?;
         let plan = Plan::of_config(&config)?;
         let secret = secret::of_config(&config)?;
-        let cell = SharedCell::default();
+        let credentials = Credentials::of(&secret).with_dialer(tls.dialer());
+        let metrics = Arc::new(Metrics::new());
+        let (cell, auth) = security::open(&config, &identity, &metrics)?;
         let health = Health::new(cell.clone());
         let shape = ShapeService::default();
         let answers = Arc::new(AskAnswers::new(identity.clone(), &plan, shape.clone()));
-        let peer_service = PeerService::new(answers, ProofKey::of(&secret));
-        let metrics = Arc::new(Metrics::new());
+        let peer_service = PeerService::new(answers, credentials.clone());
         let bodies = Arc::new(Budget::new(config.memory.bodies, &metrics));
         let node = Node {
             config,
@@ -129,6 +140,9 @@ impl Node {
             health,
             metrics,
             secret,
+            tls,
+            credentials,
+            auth,
             peer_service,
             bodies,
             peers,
@@ -181,7 +195,9 @@ impl Node {
             self.shape.orders(),
         );
         let services = Services {
-            kv: KvService::new(calls),
+            kv: KvService::new(calls.clone()),
+            auth: AuthService::new(calls, self.auth.clone()),
+            records: self.auth.clone(),
             cluster,
             peer: self.peer_service.clone(),
             shape: self.shape.clone(),
@@ -194,23 +210,25 @@ impl Node {
             let (services, config) = (services.clone(), config.clone());
             let (metrics, stop) = (self.metrics.clone(), self.stop.clone());
             let bodies = bodies.clone();
+            let door = Door::of_peers(self.tls.for_peers(), self.peer_service.clone());
             self.peers.spawn(async move {
-                listener::serve_peers(peers, services, &config, bodies, metrics, stop).await;
+                listener::serve_peers(peers, door, services, &config, bodies, metrics, stop).await;
             });
         }
         if let Some(address) = config.metrics_listen {
             let listener = http::bind(address).await?;
             let (metrics, health) = (self.metrics.clone(), Arc::new(self.health.clone()));
-            let stop = self.stop.clone();
-            tokio::spawn(async move {
-                served(http::serve(listener, metrics, health, stop.cancelled_owned()).await);
-            });
+            let (tls, stop) = (self.tls.for_clients(), self.stop.clone().cancelled_owned());
+            tokio::spawn(http::serve(listener, tls, metrics, health, stop));
         }
         tokio::spawn(self.health.clone().report(reporter));
         let (config, metrics) = (config.clone(), self.metrics.clone());
         let stop = self.stop.clone();
+        let (guard, health) = (self.cell.guard.clone(), self.health.clone());
+        tokio::spawn(security::watch(self.tls.clone(), guard, health, metrics.clone()));
+        let door = Door::of_clients(self.tls.for_clients(), self.cell.clone());
         let clients = tokio::spawn(async move {
-            listener::serve_clients(clients, services, &config, bodies, metrics, stop).await;
+            listener::serve_clients(clients, door, services, &config, bodies, metrics, stop).await;
         });
         let config = &self.config;
         let (node, listen) = (config.node_id.0, config.listen);
@@ -227,8 +245,11 @@ impl Node {
             life.enter(NodePhase::Forming, sentence);
             info!("cluster: {sentence}");
         };
-        let key = ProofKey::of(&self.secret);
-        let (formed, map) = cluster::enter(&self.config, &self.identity, plan, &key, say).await?;
+        let key = &self.credentials;
+        let (formed, map) = cluster::enter(&self.config, &self.identity, plan, key, say).await?;
+        if map.is_some() {
+            self.cell.guard.await_state();
+        }
         info!(cluster = %formed.cluster_id, name = formed.cluster_name, "cluster: member");
         self.cell.life.enter(NodePhase::Starting, "opening the storage");
         let started = Instant::now();
@@ -256,7 +277,7 @@ impl Node {
     /// Once the cluster has let go of a storage that did not open, sets it aside and runs this
     /// program again in this process, which then joins. Returns only why that failed.
     async fn begin_anew(&self) -> Fatal {
-        cluster::until_released(&self.config, &self.identity, &ProofKey::of(&self.secret)).await;
+        cluster::until_released(&self.config, &self.identity, &self.credentials).await;
         match self.identity.set_aside() {
             Ok(place) => {
                 warn!(place = %place.display(), "storage: set aside; the node begins anew");
@@ -331,7 +352,7 @@ impl Node {
             cluster_id: formed.cluster_id,
             cluster_name: formed.cluster_name.clone(),
             feature_level: feature_level(),
-            key: ProofKey::of(&self.secret),
+            key: self.credentials.clone(),
         };
         let transport = {
             let _entered = self.peers.enter();
@@ -369,7 +390,7 @@ impl Node {
             removed: self.removed.clone(),
         };
         tokio::spawn(keeper.run(holdings));
-        let (incarnation, key) = (self.identity.incarnation(), ProofKey::of(&self.secret));
+        let (incarnation, key) = (self.identity.incarnation(), self.credentials.clone());
         let site = Arc::new(Site::new(shared.clone(), transport.clone(), incarnation, key));
         self.shape.attach(&site);
         tokio::spawn(Fetcher { site: site.clone(), sighting: inbound.sighting.clone() }.run());
@@ -379,7 +400,11 @@ impl Node {
         let (metrics, service) = (self.metrics.clone(), self.peer_service.clone());
         tokio::spawn(gauges::keep(shared.clone(), metrics, transport.clone(), service));
         tokio::spawn(disk::keep(shared.clone(), self.metrics.clone(), self.health.clone(), sled));
-        tokio::spawn(readiness::become_ready(shared.clone()));
+        tokio::spawn(self.auth.clone().keep(shared.clone()));
+        if let Some(audit) = self.cell.guard.audit() {
+            tokio::spawn(anchor::keep(shared.clone(), audit.clone()));
+        }
+        tokio::spawn(readiness::become_ready(shared.clone(), self.cell.guard.clone()));
         Ok(Serving { shared, transport, records })
     }
 
@@ -398,7 +423,10 @@ impl Node {
             cluster_id: formed.cluster_id.to_bytes().to_vec().into(),
             engine: inbound.engine.clone(),
             map: map.clone(),
-            forward: Forwarder::new(Box::new(move |node, call| transport.prove_call(node, call))),
+            forward: Forwarder::new(
+                Box::new(move |node, call| transport.prove_call(node, call)),
+                self.tls.dialer(),
+            ),
             departs: Box::new(move |node| peers.departs(node)),
             read_threads: Arc::new(Semaphore::new(READ_THREADS)),
             scan_threads: Arc::new(Semaphore::new(SCAN_THREADS)),
@@ -455,6 +483,11 @@ impl Node {
         if timeout(CLOSE_TIMEOUT, clients).await.is_err() {
             info!("node: some clients did not close their connections");
         }
+        if let Some(audit) = self.cell.guard.audit()
+            && timeout(CLOSE_TIMEOUT, audit.written()).await.is_err()
+        {
+            warn!("audit log: its last lines were not written");
+        }
         match ended {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return Err(Fatal::from(&error)),
@@ -470,12 +503,6 @@ struct Serving {
     shared: Arc<Shared>,
     transport: Transport,
     records: Arc<NodeRecords>,
-}
-
-fn served<E: std::fmt::Display>(ended: Result<(), E>) {
-    if let Err(error) = ended {
-        Fatal::Bug(format!("a listener failed: {error}")).end_process();
-    }
 }
 
 /// Resolves with the name of the signal that asks the node to end.

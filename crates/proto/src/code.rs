@@ -29,6 +29,12 @@ pub const fn code_name(code: Code) -> &'static str {
     }
 }
 
+/// The name of the code with this number; UNKNOWN for one that gRPC does not have.
+#[must_use]
+pub fn name_of_number(code: i32) -> &'static str {
+    code_name(Code::from(code))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -25,7 +25,7 @@ const fn row(reason: Reason, code: Code, outcome: Outcome) -> ReasonRow {
 /// The error table, in the order of the reasons' numbers.
 ///
 /// An unknown outcome is never UNAVAILABLE: clients and service meshes retry that by themselves.
-pub const REASONS: [ReasonRow; 35] = [
+pub const REASONS: [ReasonRow; 39] = [
     row(Reason::NoLeader, Code::Unavailable, Outcome::NotApplied),
     row(Reason::NoQuorum, Code::Unavailable, Outcome::NotApplied),
     row(Reason::Starting, Code::Unavailable, Outcome::NotApplied),
@@ -61,6 +61,10 @@ pub const REASONS: [ReasonRow; 35] = [
     row(Reason::StorageFailed, Code::Unavailable, Outcome::NotApplied),
     row(Reason::NotTransferred, Code::Unavailable, Outcome::NotApplied),
     row(Reason::ChangeRefused, Code::FailedPrecondition, Outcome::NotApplied),
+    row(Reason::Unauthenticated, Code::Unauthenticated, Outcome::NotApplied),
+    row(Reason::PermissionDenied, Code::PermissionDenied, Outcome::NotApplied),
+    row(Reason::AuthUnconfirmed, Code::Unavailable, Outcome::NotApplied),
+    row(Reason::SessionForeign, Code::PermissionDenied, Outcome::AttemptNotApplied),
 ];
 
 impl Reason {

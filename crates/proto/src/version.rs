@@ -7,10 +7,14 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The highest feature level of this program: of the commands that it applies, and what it names in
 /// a Hello. Commands of a level are proposed once the cluster version of the map has reached it.
-pub const FEATURE_LEVEL: u32 = 3;
+pub const FEATURE_LEVEL: u32 = 4;
 
 /// The feature level from which on a cluster changes its nodes and moves its replicas.
 pub const SHAPE_LEVEL: u32 = 3;
+
+/// The feature level from which on the meta group has keys, such as that of the auth state, and
+/// sessions have principals.
+pub const AUTH_LEVEL: u32 = 4;
 
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 

@@ -97,6 +97,13 @@ impl Admissions {
             | Method::TransferLeader
             | Method::ListMoves
             | Method::VerifyShard
+            | Method::Login
+            | Method::ChangePassword
+            | Method::WhoAmI
+            | Method::GetAuth
+            | Method::ChangeAuth
+            | Method::ChangeGrant
+            | Method::GetAuditAnchor
             | Method::AddNode
             | Method::Decommission
             | Method::RemoveNode

@@ -1,13 +1,12 @@
 //! Calls: the one wrapper that every call of every service goes through, in every phase of the
 //! node.
 //!
-//! It reads the call's context, asks the lifecycle whether calls are served and the admission
-//! whether there is room for one more, counts the call once when it ends (however it ends, a caller
-//! that leaves included), logs slow ones, completes failures, states what a failure means for a
-//! write, and makes the gRPC status. Handlers return bare failures. Authentication of callers
-//! belongs here.
+//! It reads the call's context, asks the guard whether its caller may make it, the lifecycle
+//! whether calls are served and the admission whether there is room for one more, counts the call
+//! once when it ends (however it ends, a caller that leaves included), logs slow ones, completes
+//! failures, states what a failure means for a write, and makes the gRPC status. Handlers return
+//! bare failures.
 
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,15 +14,17 @@ use std::task::{self, Poll};
 use std::time::{Duration, Instant};
 
 use futures::Stream;
+use prost::Message;
+use quorate_auth::{Ask, Caller, Guard, Pass};
 use quorate_bugs::Bugs;
 use quorate_machine::Map;
 use quorate_proto::limits::VALUE_BYTES_CEILING;
-use quorate_proto::v1::{Failure, ReadLevel};
+use quorate_proto::v1::{Failure, ReadLevel, Reason};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
 use crate::admission::Admitted;
-use crate::context::{Answers, Context};
+use crate::context::{Answers, Context, UNKNOWN};
 use crate::metrics::{Method, ServiceMetrics, Shed};
 use crate::operation::{Kind, Operation};
 use crate::outcome::{HasOutcome, Subject, check_features};
@@ -38,10 +39,6 @@ pub struct Calls {
     cell: SharedCell,
     metrics: Arc<ServiceMetrics>,
 }
-
-/// The address that a call came from, which its listener puts into the extensions of the request.
-#[derive(Clone, Copy, Debug)]
-pub struct CallerAddress(pub IpAddr);
 
 /// The connection that a call came on, as its listener knows it.
 pub trait Connection: Send + Sync {
@@ -73,6 +70,12 @@ impl Calls {
         &self.cell.life
     }
 
+    /// What checks its calls.
+    #[must_use]
+    pub fn guard(&self) -> &Arc<Guard> {
+        &self.cell.guard
+    }
+
     /// A call with one answer, served once the node is ready; stale reads as soon as the storage is
     /// open.
     ///
@@ -86,6 +89,7 @@ impl Calls {
     ) -> Result<Response<T>, Status>
     where
         R: HasOutcome,
+        T: Message,
         F: Future<Output = Result<T, Failure>>,
     {
         let (call, shared, _under_way) = self.admit(kind, &request)?;
@@ -116,11 +120,12 @@ impl Calls {
         request: R,
     ) -> (Result<R::Response, Failure>, Option<Arc<CallGuard>>) {
         let kind = request.kind();
-        let mut call = self.call(kind, context.clone(), &request);
-        let (shared, (guard, place)) = match self.enter(kind, &context, &request) {
+        let mut call = self.call(kind, context, &request);
+        let (shared, (guard, place)) = match self.enter(&mut call, &request) {
             Ok(entered) => entered,
             Err(failure) => return (Err(call.report(failure)), None),
         };
+        let context = call.context.clone();
         // It may be given back before the end.
         match &context.in_stream {
             Some(stream) => stream.keep_place(place),
@@ -129,6 +134,7 @@ impl Calls {
         let result = match request.carry_out(shared, context).await {
             Ok(answer) => {
                 call.code = Code::Ok as i32;
+                call.pass.charge(|| answer.encoded_len());
                 Ok(answer)
             }
             Err(failure) => Err(call.report(failure)),
@@ -183,13 +189,15 @@ impl Calls {
     ) -> Result<Response<Answers<T>>, Status>
     where
         R: HasOutcome,
-        T: 'static,
+        T: Message + 'static,
         S: Stream<Item = Result<T, Failure>> + Send + 'static,
     {
-        let call = self.begin(kind, &request);
-        if let Err(failure) = self.enter(kind, &call.context, request.get_ref()) {
+        let mut call = self.begin(kind, &request);
+        if let Err(failure) = self.enter(&mut call, request.get_ref()) {
             return Err(call.fail(failure));
         }
+        // What comes on it has passes of its own.
+        std::mem::take(&mut call.pass).end(Code::Ok as i32, Reason::Unspecified);
         let answers = run(call.context.clone(), request.into_inner());
         Ok(counted(call, answers, None))
     }
@@ -207,7 +215,7 @@ impl Calls {
     ) -> Result<Response<Answers<T>>, Status>
     where
         R: HasOutcome,
-        T: 'static,
+        T: Message + 'static,
         S: Stream<Item = Result<T, Failure>> + Send + 'static,
         F: Future<Output = Result<S, Failure>>,
     {
@@ -231,10 +239,13 @@ impl Calls {
     ) -> Result<Response<T>, Status>
     where
         R: HasOutcome,
+        T: Message,
         F: Future<Output = Result<T, Failure>>,
     {
-        let call = self.begin(kind, &request);
-        if let Err(failure) = check_features(request.get_ref().required_features()) {
+        let mut call = self.begin(kind, &request);
+        let allowed = self.authorize(&mut call, request.get_ref());
+        let features = request.get_ref().required_features();
+        if let Err(failure) = allowed.and_then(|()| check_features(features)) {
             return Err(call.fail(failure));
         }
         match run(self.cell.get(), request.into_inner()).await {
@@ -247,12 +258,33 @@ impl Calls {
         if let Some(arrival) = request.extensions().get::<Arc<Arrival>>() {
             arrival.handled.store(true, Ordering::Relaxed);
         }
-        self.call(kind, Context::of(request.metadata()), request.get_ref())
+        let connection = request.extensions().get::<CallerConnection>();
+        let caller = match connection.is_some_and(|connection| connection.0.is_of_node()) {
+            true => None,
+            false => Some(request.extensions().get::<Arc<Caller>>().unwrap_or(&UNKNOWN).clone()),
+        };
+        self.call(kind, Context::of_caller(request.metadata(), caller), request.get_ref())
     }
 
     fn call<R: HasOutcome>(&self, kind: Kind, context: Context, request: &R) -> Call {
         let subject = request.subject();
-        Call { context, kind, subject, calls: self.clone(), code: Code::Cancelled as i32 }
+        let (code, reason, pass) = (Code::Cancelled as i32, Reason::Unspecified, Pass::default());
+        Call { context, kind, subject, calls: self.clone(), code, reason, pass }
+    }
+
+    /// Has the guard let a call in, unless that of the node which passes it on has.
+    fn authorize<R: HasOutcome>(&self, call: &mut Call, request: &R) -> Result<(), Failure> {
+        let Some(caller) = &call.context.caller else { return Ok(()) };
+        call.pass = self.cell.guard.admit(Ask {
+            caller,
+            rule: call.kind.method.rule(),
+            request: request.needs(),
+            request_id: &call.context.request_id,
+            map_epoch: self.cell.map_epoch(),
+        })?;
+        call.pass.charge(|| request.bytes() as usize);
+        call.context.principal = call.pass.principal.as_ref().map(|principal| principal.tag);
+        Ok(())
     }
 
     /// Begins a call that needs an open storage or a ready node.
@@ -264,8 +296,8 @@ impl Calls {
         kind: Kind,
         request: &Request<R>,
     ) -> Result<(Call, Arc<Shared>, UnderWay), Status> {
-        let call = self.begin(kind, request);
-        match self.enter(kind, &call.context, request.get_ref()) {
+        let mut call = self.begin(kind, request);
+        match self.enter(&mut call, request.get_ref()) {
             Ok((shared, under_way)) => {
                 if let Some(arrival) = request.extensions().get::<Arc<Arrival>>() {
                     // It is given once; a second one would only be dropped earlier.
@@ -281,14 +313,15 @@ impl Calls {
     /// The guard is taken before the phase is read, so that a drain that begins later sees it.
     ///
     /// # Errors
-    /// The failure of a request before the node is ready, while it drains, that requires more than
-    /// this version has, or comes when there is too much to do.
+    /// The failure of a request that is not allowed, comes before the node is ready or while it
+    /// drains, requires more than this version has, or comes when there is too much to do.
     fn enter<R: HasOutcome>(
         &self,
-        kind: Kind,
-        context: &Context,
+        call: &mut Call,
         request: &R,
     ) -> Result<(Arc<Shared>, UnderWay), Failure> {
+        self.authorize(call, request)?;
+        let Call { kind, ref context, .. } = *call;
         let guard = Arc::new(self.cell.life.call());
         let shared = self.admitted(kind)?;
         check_features(request.required_features())?;
@@ -378,10 +411,13 @@ struct Call {
     subject: Subject,
     calls: Calls,
     code: i32,
+    reason: Reason,
+    pass: Pass,
 }
 
 impl Call {
-    fn answer<T>(mut self, answer: T) -> Response<T> {
+    fn answer<T: Message>(mut self, answer: T) -> Response<T> {
+        self.pass.charge(|| answer.encoded_len());
         self.code = Code::Ok as i32;
         let mut response = Response::new(answer);
         self.context.sign(response.metadata_mut());
@@ -399,13 +435,14 @@ impl Call {
             Some(shared) => shared.complete(failure),
             None => failure,
         };
-        self.code = failure.code;
+        (self.code, self.reason) = (failure.code, failure.reason());
         self.subject.report(failure)
     }
 }
 
 impl Drop for Call {
     fn drop(&mut self) {
+        std::mem::take(&mut self.pass).end(self.code, self.reason);
         let took = self.context.started.elapsed();
         let Kind { method, level } = self.kind;
         self.calls.metrics.requests.observe(method, self.code, level, took);
@@ -420,7 +457,7 @@ impl Drop for Call {
 }
 
 /// The response of a call that is answered with a stream; its end is that of the call.
-fn counted<T: 'static>(
+fn counted<T: Message + 'static>(
     call: Call,
     answers: impl Stream<Item = Result<T, Failure>> + Send + 'static,
     under_way: Option<Arc<CallGuard>>,
@@ -439,13 +476,16 @@ struct Counted<S> {
     call: Option<(Call, Option<Arc<CallGuard>>)>,
 }
 
-impl<T, S: Stream<Item = Result<T, Failure>>> Stream for Counted<S> {
+impl<T: Message, S: Stream<Item = Result<T, Failure>>> Stream for Counted<S> {
     type Item = Result<T, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Self::Item>> {
         match self.answers.as_mut().poll_next(cx) {
             Poll::Pending => Poll::Pending,
-            Poll::Ready(Some(Ok(answer))) => Poll::Ready(Some(Ok(answer))),
+            Poll::Ready(Some(Ok(answer))) => {
+                self.call.iter().for_each(|(call, _)| call.pass.charge(|| answer.encoded_len()));
+                Poll::Ready(Some(Ok(answer)))
+            }
             Poll::Ready(Some(Err(failure))) => {
                 let call = self.call.take();
                 Poll::Ready(call.map(|(call, _under_way)| Err(call.fail(failure))))

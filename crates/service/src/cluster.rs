@@ -122,6 +122,7 @@ impl ClusterService {
             pid: std::process::id(),
             clock_ms: quorate_engine::clock::Clock.unix_millis(),
             disk: self.health.disk(),
+            warnings: self.health.warnings(),
             ..GetStatusResponse::default()
         };
         if let Some(shared) = shared {

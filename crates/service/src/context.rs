@@ -1,10 +1,12 @@
 //! The context of a call: its deadline, its request id, its hops, and its status at the end.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_auth::Caller;
+use quorate_machine::command::PrincipalTag;
 use quorate_proto::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use quorate_proto::v1::{Failure, PipelineOperation, Reason};
 use tokio::time::Instant;
@@ -22,6 +24,9 @@ pub const REQUEST_ID: &str = "x-request-id";
 pub const TRACEPARENT: &str = "traceparent";
 /// The number of nodes that have forwarded the call. Only nodes set it.
 pub const HOPS: &str = "quorate-hops";
+/// The tag of the principal that a forwarded call was let in for, in hexadecimal. It counts only
+/// from a node.
+pub const PRINCIPAL: &str = "quorate-principal";
 /// The greatest number of times that a call is forwarded.
 pub const HOPS_MAX: u32 = 2;
 /// The part of the client's time that is reserved for sending the answer back.
@@ -31,6 +36,9 @@ const REQUEST_ID_MAX: usize = 128;
 
 /// Stages of a call that are kept; a call over many shards passes more.
 const STAGES_MAX: usize = 8;
+
+/// A caller that has shown nothing.
+pub(crate) static UNKNOWN: LazyLock<Arc<Caller>> = LazyLock::new(Arc::default);
 
 /// A call as its handlers see it.
 #[derive(Clone, Debug)]
@@ -46,6 +54,10 @@ pub struct Context {
     /// How often it was forwarded before it arrived here, at most [`HOPS_MAX`]. Clients can set it
     /// as well, to any number.
     pub hops: u32,
+    /// Who has made it, if that is to be checked here; `None` = a node has, and passes it on.
+    pub caller: Option<Arc<Caller>>,
+    /// Whose sessions it may use; `None` = callers are not checked.
+    pub principal: Option<PrincipalTag>,
     /// What it has as an operation of a Pipeline; `None` = it is a call of its own.
     pub in_stream: Option<Arc<InStream>>,
     /// What it has passed here, and how long after its arrival: shown if it is slow.
@@ -69,9 +81,19 @@ impl Context {
             deadline: started + timeout,
             started,
             hops: text(HOPS).and_then(|hops| hops.parse().ok()).unwrap_or(0).min(HOPS_MAX),
+            caller: Some(UNKNOWN.clone()),
+            principal: None,
             in_stream: None,
             stages: Arc::default(),
         }
+    }
+
+    /// The context of a call from this caller; `None` = from a node.
+    #[must_use]
+    pub fn of_caller(metadata: &MetadataMap, caller: Option<Arc<Caller>>) -> Self {
+        let tag = metadata.get(PRINCIPAL).filter(|_| caller.is_none());
+        let principal = tag.and_then(|tag| hex::decode(tag).ok()?.try_into().ok());
+        Self { caller, principal, ..Self::of(metadata) }
     }
 
     /// The context of an operation that came on the stream with this one, just now.
@@ -94,6 +116,8 @@ impl Context {
             deadline: started + time_for(given.filter(|given| !given.is_zero())),
             started,
             hops: self.hops,
+            caller: self.caller.clone(),
+            principal: operation.principal[..].try_into().ok().filter(|_| self.caller.is_none()),
             in_stream: Some(Arc::new(in_stream)),
             stages: Arc::default(),
         }
@@ -136,6 +160,9 @@ impl Context {
         insert_unique(metadata, REQUEST_ID, &self.request_id);
         if let Some(traceparent) = &self.traceparent {
             insert_unique(metadata, TRACEPARENT, traceparent);
+        }
+        if let Some(principal) = &self.principal {
+            insert_unique(metadata, PRINCIPAL, &hex::encode(principal));
         }
         Ok(())
     }
@@ -247,6 +274,21 @@ mod tests {
             let refused = refused.expect_err("it was passed on often enough");
             assert_eq!(refused.reason(), Reason::NoLeader, "{too_often}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_principal_is_taken_from_nodes_alone() {
+        let mut metadata = MetadataMap::new();
+        let context = Context { principal: Some([7; 16]), ..Context::of(&metadata) };
+        context.forward_into(&mut metadata).expect("it is passed on");
+        let operation = PipelineOperation { principal: vec![8; 16].into(), ..Default::default() };
+        let tags = |caller| {
+            let call = Context::of_caller(&metadata, caller);
+            let stream = InStream::new(Arc::new(tokio::sync::Semaphore::new(1)));
+            (call.principal, call.of_operation(&operation, stream).principal)
+        };
+        assert_eq!(tags(None), (Some([7; 16]), Some([8; 16])));
+        assert_eq!(tags(Some(Arc::default())), (None, None));
     }
 
     #[test]

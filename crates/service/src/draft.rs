@@ -7,12 +7,11 @@
 
 mod check;
 
-use std::fmt;
-
 use bytes::Bytes;
 use prost::Message;
 use quorate_machine::{SessionId, SessionKey, WriteKey, command};
 use quorate_proto::{
+    grant::ShownKey,
     hash::{hash_tag, key_hash, owner},
     limits::{BATCH_OPERATIONS_MAX, REQUEST_BYTES_MAX},
     raft::v1::{
@@ -32,9 +31,6 @@ use check::{
 };
 
 pub use check::{check_key, keyspace_id};
-
-/// How much of a key a sentence shows.
-const SHOWN_KEY_BYTES: usize = 48;
 
 /// What requests are checked against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,17 +82,6 @@ impl Invalid {
             config_key: self.config_key.to_owned(),
             ..Failure::of(self.reason, self.message.clone())
         }
-    }
-}
-
-/// A key in a sentence: escaped, and cut where it is long.
-pub struct ShownKey<'a>(pub &'a [u8]);
-
-impl fmt::Display for ShownKey<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown = &self.0[..self.0.len().min(SHOWN_KEY_BYTES)];
-        let more = if shown.len() < self.0.len() { "…" } else { "" };
-        write!(f, "\"{}{more}\"", shown.escape_ascii())
     }
 }
 
@@ -228,6 +213,11 @@ impl CommandDraft {
         let is_write = matches!(self.command.action, Some(Action::Write(_)));
         let id = SessionId::from_slice(&session.id).filter(|_| is_write)?;
         Some(id.write_key(session.sequence))
+    }
+
+    /// Makes it a command of this principal.
+    pub fn give_principal(&mut self, principal: &command::PrincipalTag) {
+        command::give_principal(&mut self.command, principal);
     }
 
     /// Makes it another write than the one that was sent: a mistake.

@@ -18,12 +18,13 @@ use quorate_proto::v1::{
     TransferLeaderResponse,
 };
 use quorate_raft::{NodeId, SMALL_BYTES};
+use quorate_tls::Dialer;
 use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
-use super::context::{Context, REQUEST_ID, TRACEPARENT};
+use super::context::{Context, PRINCIPAL, REQUEST_ID, TRACEPARENT};
 use crate::known::KnownNodes;
 use crate::outcome::HasOutcome;
 
@@ -163,6 +164,7 @@ pub struct Forwarder {
     /// The places of scans with shards on other nodes.
     pub scans: Arc<Semaphore>,
     prove: Prove,
+    dialer: Dialer,
 }
 
 /// Puts into the metadata of a call to a node the proof that a node of the cluster passes it on.
@@ -228,13 +230,14 @@ pub fn serves_nothing(failure: &Failure) -> bool {
 impl Forwarder {
     /// Without connections so far.
     #[must_use]
-    pub fn new(prove: Prove) -> Self {
+    pub fn new(prove: Prove, dialer: Dialer) -> Self {
         Self {
             channels: Mutex::default(),
             lanes: Mutex::default(),
             known: KnownNodes::default(),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
             prove,
+            dialer,
         }
     }
 
@@ -280,7 +283,8 @@ impl Forwarder {
         let channel = match channels.get(&(node, purpose)) {
             Some((known, channel)) if known == address => channel.clone(),
             _ => {
-                let channel = connect(purpose, address)?;
+                let channel =
+                    self.dialer.to_node(node.0).connect_lazy(&endpoint(purpose, address)?);
                 channels.insert((node, purpose), (address.to_owned(), channel.clone()));
                 channel
             }
@@ -351,6 +355,7 @@ impl Forwarder {
         let operation = PipelineOperation {
             request_id: context.request_id.clone(),
             traceparent: context.traceparent.clone().unwrap_or_default(),
+            principal: context.principal.map(|tag| tag.to_vec().into()).unwrap_or_default(),
             operation: Some(operation),
             ..PipelineOperation::default()
         };
@@ -394,6 +399,7 @@ impl Forwarder {
         // Each operation has its own.
         metadata.remove(REQUEST_ID);
         metadata.remove(TRACEPARENT);
+        metadata.remove(PRINCIPAL);
         self.prove(node, &mut metadata).map_err(Forwarded::NotSent)?;
         let client = self.client(node, Purpose::Operations, address);
         let lane = Lane::open(client.map_err(Forwarded::NotSent)?, metadata);
@@ -455,7 +461,7 @@ fn lost(loss: Loss, timed_out: bool, node: NodeId, why: &str) -> Failure {
     }
 }
 
-fn connect(purpose: Purpose, address: &str) -> Result<Channel, Failure> {
+fn endpoint(purpose: Purpose, address: &str) -> Result<Endpoint, Failure> {
     let (stream_window, connection_window) = match purpose {
         Purpose::Calls | Purpose::Operations => (1 << 20, 8 << 20),
         Purpose::Scans(_) => {
@@ -473,7 +479,7 @@ fn connect(purpose: Purpose, address: &str) -> Result<Channel, Failure> {
         .keep_alive_while_idle(true)
         .initial_stream_window_size(stream_window)
         .initial_connection_window_size(connection_window);
-    Ok(endpoint.connect_lazy())
+    Ok(endpoint)
 }
 
 #[cfg(test)]
@@ -500,7 +506,7 @@ mod tests {
             panic!("another replica may be asked");
         };
         assert!(failure.message.contains("has not proved the secret"), "{failure:?}");
-        let forwarder = Forwarder::new(Box::new(|_, _| false));
+        let forwarder = Forwarder::new(Box::new(|_, _| false), Default::default());
         let context = Context::of(&MetadataMap::new());
         let passed =
             forwarder.pass(&context, NodeId(2), "127.0.0.1:1", &PutRequest::default()).await;
@@ -513,7 +519,7 @@ mod tests {
     async fn a_write_that_waited_to_be_sent_when_its_connection_ended_was_not_sent() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("its address").to_string();
-        let forwarder = Arc::new(Forwarder::new(Box::new(|_, _| true)));
+        let forwarder = Arc::new(Forwarder::new(Box::new(|_, _| true), Default::default()));
         let pass = || {
             let (forwarder, address) = (forwarder.clone(), address.clone());
             tokio::spawn(async move {

@@ -29,6 +29,7 @@ pub struct Health {
     life: Arc<Lifecycle>,
     peers: Arc<ArcSwapOption<Box<dyn PeerSource>>>,
     disk: Arc<ArcSwap<Option<DiskStatus>>>,
+    warnings: Arc<ArcSwap<Vec<String>>>,
 }
 
 impl Health {
@@ -36,7 +37,7 @@ impl Health {
     #[must_use]
     pub fn new(cell: SharedCell) -> Self {
         let life = cell.life.clone();
-        Self { cell, life, peers: Arc::default(), disk: Arc::default() }
+        Self { cell, life, peers: Arc::default(), disk: Arc::default(), warnings: Arc::default() }
     }
 
     /// From now on the peers are known.
@@ -59,6 +60,17 @@ impl Health {
     #[must_use]
     pub fn disk(&self) -> Option<DiskStatus> {
         *self.disk.load_full()
+    }
+
+    /// Notes what the operator should see to, as sentences.
+    pub fn set_warnings(&self, warnings: Vec<String>) {
+        self.warnings.store(Arc::new(warnings));
+    }
+
+    /// What was last noted of that.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        self.warnings.load().to_vec()
     }
 
     /// Whether the engine's loops and the disk move.

@@ -18,7 +18,7 @@ use quorate_proto::v1::{
 use quorate_raft::GroupId;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::call::{CallerAddress, CallerConnection, Calls};
+use super::call::{CallerConnection, Calls};
 use super::context::{Answers, Context};
 use super::operation::{Kind, level, refused};
 use super::write::{Written, write};
@@ -96,9 +96,9 @@ impl Kv for KvService {
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
         let kind = Kind::of(Method::OpenSession);
-        let caller = request.extensions().get::<CallerAddress>().map(|caller| caller.0);
         self.calls
-            .unary(kind, request, |shared, _, request| async move {
+            .unary(kind, request, |shared, context, request| async move {
+                let caller = context.caller.and_then(|caller| caller.address);
                 Ok(open_session(&shared, caller, &request))
             })
             .await

@@ -1,5 +1,5 @@
-//! The gRPC services of a node, Kv and Cluster: they check, convert and route requests. What a
-//! command does to the data is decided below them.
+//! The gRPC services of a node, Kv, Cluster and Auth: they check, convert and route requests. What
+//! a command does to the data is decided below them.
 //!
 //! | module | what it is |
 //! |---|---|
@@ -7,6 +7,7 @@
 //! | [`admission`] | which calls are taken when there are more than the node can do |
 //! | [`kv`] | the Kv service |
 //! | [`cluster`] | the Cluster service: each node's facts about itself |
+//! | [`auth`] | the Auth service, and the copy of the auth state that each node has |
 //! | [`operation`] | what a call and an operation of a Pipeline have in common |
 //! | `pipeline`, `in_stream`, `turns` | many operations over one stream, in their order |
 //! | [`context`] | a call's deadline, request id and hops |
@@ -28,6 +29,7 @@
 //! nodes; a gRPC status is made here and nowhere below.
 
 pub mod admission;
+pub mod auth;
 pub mod call;
 pub mod cluster;
 pub mod context;

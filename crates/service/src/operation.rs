@@ -47,7 +47,7 @@ impl Kind {
 /// A request that Pipeline carries too.
 pub trait Operation: HasOutcome + Send + Sized + 'static {
     /// The answer.
-    type Response: Send + 'static;
+    type Response: prost::Message + 'static;
 
     /// What kind of a call it is.
     fn kind(&self) -> Kind;

@@ -8,6 +8,7 @@
 //! of it.
 
 use prost::Message;
+use quorate_auth::Needs;
 use quorate_proto::v1::{
     self as wire, BatchRequest, CancelRequest, CompareAndSetRequest, DeleteRequest, Failure,
     Feature, GetInfoRequest, GetMapRequest, GetRequest, GetStatusRequest, IncrementRequest,
@@ -51,7 +52,11 @@ impl Subject {
             | Method::GetStatus
             | Method::TransferLeader
             | Method::ListMoves
-            | Method::VerifyShard => Self::Read,
+            | Method::VerifyShard
+            | Method::Login
+            | Method::WhoAmI
+            | Method::GetAuth
+            | Method::GetAuditAnchor => Self::Read,
             Method::AddNode
             | Method::Decommission
             | Method::RemoveNode
@@ -62,7 +67,10 @@ impl Subject {
             | Method::SetBalance
             | Method::SplitShard
             | Method::MergeShards
-            | Method::CancelMove => Self::Write,
+            | Method::CancelMove
+            | Method::ChangePassword
+            | Method::ChangeAuth
+            | Method::ChangeGrant => Self::Write,
         }
     }
 
@@ -94,6 +102,9 @@ pub trait HasOutcome {
 
     /// The features without which it must not be carried out.
     fn required_features(&self) -> &[u32];
+
+    /// The rights without which it must not.
+    fn needs(&self) -> &dyn Needs;
 }
 
 /// Whether this node has all required features.
@@ -129,6 +140,10 @@ macro_rules! has_outcome {
             fn required_features(&self) -> &[u32] {
                 &self.required_features
             }
+
+            fn needs(&self) -> &dyn Needs {
+                self
+            }
         }
     )*};
 }
@@ -155,6 +170,13 @@ has_outcome! {
     wire::SplitShardRequest => |_order| Subject::Write;
     wire::MergeShardsRequest => |_order| Subject::Write;
     wire::CancelMoveRequest => |_order| Subject::Write;
+    wire::LoginRequest => |_read| Subject::Read;
+    wire::WhoAmIRequest => |_read| Subject::Read;
+    wire::GetAuthRequest => |_read| Subject::Read;
+    wire::GetAuditAnchorRequest => |_read| Subject::Read;
+    wire::ChangePasswordRequest => |_change| Subject::Write;
+    wire::ChangeAuthRequest => |_change| Subject::Write;
+    wire::ChangeGrantRequest => |_change| Subject::Write;
     PutRequest => |write| of_write(write.session.as_ref()), bytes encoded_len;
     DeleteRequest => |write| of_write(write.session.as_ref()), bytes encoded_len;
     CompareAndSetRequest => |write| of_write(write.session.as_ref()), bytes encoded_len;
@@ -172,6 +194,10 @@ impl HasOutcome for Streaming<PipelineRequest> {
 
     fn required_features(&self) -> &[u32] {
         &[]
+    }
+
+    fn needs(&self) -> &dyn Needs {
+        &()
     }
 }
 

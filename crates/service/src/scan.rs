@@ -30,6 +30,7 @@ use crate::metrics::Shed;
 use crate::shared::{Shared, retry_after};
 
 use merge::Merge;
+pub use page_token::{Origin, PageToken};
 pub(crate) use plan::Plan;
 pub(crate) use source::{Source, There};
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_auth::Guard;
 use quorate_config::Config;
 use quorate_engine::MapCell;
 use quorate_engine::clock::Clock;
@@ -376,9 +377,23 @@ pub struct SharedCell {
     shared: Arc<ArcSwap<Option<Arc<Shared>>>>,
     /// The lifecycle of the node, from the start of the process on.
     pub life: Arc<Lifecycle>,
+    /// What checks its calls, from then on too.
+    pub guard: Arc<Guard>,
 }
 
 impl SharedCell {
+    /// The cell of a node that has just begun.
+    #[must_use]
+    pub fn new(guard: Arc<Guard>) -> Self {
+        Self { shared: Arc::default(), life: Arc::default(), guard }
+    }
+
+    /// The epoch of the node's map; 0 = it has none.
+    #[must_use]
+    pub fn map_epoch(&self) -> u64 {
+        Option::as_ref(&self.shared.load()).map_or(0, |shared| shared.map.epoch())
+    }
+
     /// Makes the shared state available to all services.
     pub fn set(&self, shared: Arc<Shared>) {
         self.shared.store(Arc::new(Some(shared)));

@@ -1,6 +1,7 @@
 //! Reads and refused writes over the services of a node alone, without listeners and peers.
 
 mod calls;
+mod corpus;
 mod multi_get;
 mod pages;
 mod pipeline;
@@ -184,7 +185,7 @@ impl Node {
             cluster_id: CLUSTER.to_vec().into(),
             engine,
             map,
-            forward: Forwarder::new(Box::new(|_, _| true)),
+            forward: Forwarder::new(Box::new(|_, _| true), Default::default()),
             departs: Box::new(|_| false),
             read_threads: Arc::new(Semaphore::new(16)),
             scan_threads: Arc::new(Semaphore::new(SCAN_THREADS)),
@@ -238,7 +239,7 @@ fn changed(node: &Node, change: impl FnOnce(&mut Shared)) -> KvService {
         cluster_id: shared.cluster_id.clone(),
         engine: shared.engine.clone(),
         map: shared.map.clone(),
-        forward: Forwarder::new(Box::new(|_, _| true)),
+        forward: Forwarder::new(Box::new(|_, _| true), Default::default()),
         departs: Box::new(|_| false),
         read_threads: shared.read_threads.clone(),
         scan_threads: shared.scan_threads.clone(),

@@ -39,6 +39,9 @@ pub async fn write<R: Forward>(
     mut draft: CommandDraft,
     is_delete: bool,
 ) -> Result<Written<R::Response>, Failure> {
+    if let Some(principal) = &context.principal {
+        draft.give_principal(principal);
+    }
     loop {
         let map = shared.map()?;
         let owner = map.shard_of(draft.key_hash());
@@ -153,7 +156,7 @@ impl Drop for Withdraws {
 }
 
 /// Proposes once; `None` = it was certainly not proposed, and asking the new leader is safe.
-async fn propose(
+pub(crate) async fn propose(
     shared: &Shared,
     context: &Context,
     shard: &Shard,

@@ -17,7 +17,7 @@ use quorate_proto::version::SHAPE_LEVEL;
 use quorate_raft::{GroupId, NodeId};
 use quorate_service::forward::Purpose;
 use quorate_service::shared::Shared;
-use quorate_transport::{ProofKey, Transport};
+use quorate_transport::{Credentials, Transport};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 use tonic::Request;
@@ -41,7 +41,7 @@ pub struct Site {
     pub(crate) shared: Arc<Shared>,
     pub(crate) transport: Transport,
     pub(crate) incarnation: Incarnation,
-    pub(crate) key: ProofKey,
+    pub(crate) key: Credentials,
     pub(crate) notes: Arc<Mutex<Notes>>,
     /// The leader of the meta group has named a newer map.
     pub(crate) is_behind: Notify,
@@ -85,7 +85,7 @@ impl Site {
         shared: Arc<Shared>,
         transport: Transport,
         incarnation: Incarnation,
-        key: ProofKey,
+        key: Credentials,
     ) -> Self {
         let (notes, is_behind, auditing, changing) = Default::default();
         Self { shared, transport, incarnation, key, notes, is_behind, auditing, changing }

@@ -6,7 +6,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
 use super::gate::{Entrance, Gate};
-use super::proof::{Claim, ProofKey, nonce};
+use super::proof::{Claim, Credentials, nonce};
 use super::{Greeter, PEER_MESSAGE_BYTES_MAX, dial};
 
 /// Messages of a question in either direction: the claim and the proof, the challenge and the
@@ -20,11 +20,11 @@ pub(super) const MESSAGES: usize = 2;
 pub async fn ask(
     address: &str,
     request: wire::AskRequest,
-    key: &ProofKey,
+    key: &Credentials,
 ) -> Result<wire::AskResponse, String> {
     let request = wire::AskRequest { nonce: nonce(), proof: None, ..request };
     let claim = Claim::of_ask(&request);
-    let channel = dial::connect(address).await.map_err(|error| error.sentence)?;
+    let channel = dial::connect(key.dialer(), address).await.map_err(|error| error.sentence)?;
     let mut client = wire::peer_client::PeerClient::new(channel)
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
     let (questions, stream) = mpsc::channel(MESSAGES);
@@ -63,7 +63,8 @@ pub(super) async fn answer(
     let _ = answers.try_send(Ok(wire::AskResponse { challenge, ..Default::default() }));
     let proof = questions.message().await.ok().flatten().and_then(|second| second.proof);
     gate.prove(node, &pending, proof).map_err(Status::unauthenticated)?;
-    entrance.enter().map_err(Status::resource_exhausted)?;
+    entrance.check(node).map_err(Status::unauthenticated)?;
+    entrance.enter(node).map_err(Status::resource_exhausted)?;
     let _ = answers.try_send(Ok(greeter.answer(question).await));
     Ok(())
 }

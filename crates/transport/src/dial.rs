@@ -4,6 +4,7 @@ use std::error::Error;
 use std::io;
 use std::time::Duration;
 
+use quorate_tls::Dialer;
 use tonic::transport::{Channel, Endpoint, Server};
 
 /// How long a connection may take, from resolving the name to the end of the HTTP/2 handshake.
@@ -29,7 +30,7 @@ pub struct DialError {
 ///
 /// # Errors
 /// [`DialError`], within two seconds.
-pub async fn connect(address: &str) -> Result<Channel, DialError> {
+pub async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, DialError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| DialError { sentence: error_sentence(&error), refused: false })?
         .connect_timeout(CONNECT_DEADLINE)
@@ -39,7 +40,7 @@ pub async fn connect(address: &str) -> Result<Channel, DialError> {
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);
-    match tokio::time::timeout(CONNECT_DEADLINE, endpoint.connect()).await {
+    match tokio::time::timeout(CONNECT_DEADLINE, dialer.connect(&endpoint)).await {
         Ok(Ok(channel)) => Ok(channel),
         Ok(Err(error)) => {
             Err(DialError { sentence: error_sentence(&error), refused: is_refused(&error) })

@@ -14,18 +14,25 @@ use tracing::warn;
 use super::admission::Connection;
 use super::peer::Peer;
 use super::presence::Refused;
-use super::proof::{Claim, Pending, ProofKey, Strangers, unproven};
+use super::proof::{Claim, Credentials, Pending, Strangers, unproven};
 use super::{PeerHello, Shared, passed};
 
 /// What a listener does for the connection of a stream whose caller has proved the secret: it gives
 /// it a place among those of nodes. In the extensions of the request; without it nothing is done.
 #[derive(Clone, Default)]
-pub struct Entrance(Option<Arc<dyn Fn() -> Result<(), String> + Send + Sync>>);
+pub struct Entrance {
+    certified: Option<u64>,
+    enter: Option<Arc<dyn Fn() -> Result<(), String> + Send + Sync>>,
+}
 
 impl Entrance {
-    /// `enter` gets the place, or says why there is none. It is called for each stream.
-    pub fn new(enter: impl Fn() -> Result<(), String> + Send + Sync + 'static) -> Self {
-        Self(Some(Arc::new(enter)))
+    /// `certified` is the node that the certificate of the connection names, if it has one. `enter`
+    /// gets the place, or says why there is none; it is called for each stream.
+    pub fn new(
+        certified: Option<u64>,
+        enter: impl Fn() -> Result<(), String> + Send + Sync + 'static,
+    ) -> Self {
+        Self { certified, enter: Some(Arc::new(enter)) }
     }
 
     /// The one that came with a request.
@@ -33,12 +40,24 @@ impl Entrance {
         request.extensions().get::<Self>().cloned().unwrap_or_default()
     }
 
-    /// Gets the place.
-    ///
-    /// # Errors
-    /// Why there is none, in a sentence.
-    pub fn enter(&self) -> Result<(), String> {
-        self.0.as_ref().map_or(Ok(()), |enter| enter())
+    /// Whether the caller may say that it is this node.
+    pub(super) fn check(&self, node: u64) -> Result<(), String> {
+        check_certified(self.certified, node)
+    }
+
+    /// Gets the place for a caller that says it is this node, or says why it gets none.
+    pub(super) fn enter(&self, node: u64) -> Result<(), String> {
+        self.check(node)?;
+        self.enter.as_ref().map_or(Ok(()), |enter| enter())
+    }
+}
+
+fn check_certified(certified: Option<u64>, node: u64) -> Result<(), String> {
+    match certified.filter(|certified| *certified != node) {
+        Some(other) => Err(format!(
+            "a caller says it is node {node}, and has the certificate of node {other} (--peer-cert)"
+        )),
+        None => Ok(()),
     }
 }
 
@@ -47,14 +66,14 @@ const REFUSALS_MAX: usize = 64;
 
 /// The gate of a node.
 pub(super) struct Gate {
-    key: ProofKey,
+    key: Credentials,
     /// The last sentences to nodes that have proved the secret.
     refusals: Mutex<BTreeMap<u64, String>>,
     strangers: Strangers,
 }
 
 impl Gate {
-    pub fn new(key: ProofKey) -> Self {
+    pub fn new(key: Credentials) -> Self {
         Self { key, refusals: Mutex::default(), strangers: Strangers::default() }
     }
 
@@ -69,7 +88,7 @@ impl Gate {
     }
 
     /// What the called side proves with.
-    pub fn key(&self) -> &ProofKey {
+    pub fn key(&self) -> &Credentials {
         &self.key
     }
 
@@ -77,8 +96,14 @@ impl Gate {
     ///
     /// # Errors
     /// A sentence, when it has not.
-    pub fn check_call(&self, shared: &Shared, metadata: &MetadataMap) -> Result<(), String> {
+    pub fn check_call(
+        &self,
+        shared: &Shared,
+        metadata: &MetadataMap,
+        certified: Option<u64>,
+    ) -> Result<(), String> {
         let checked = passed::check(&self.key, shared.local.node, shared.start, metadata);
+        let checked = checked.and_then(|from| check_certified(certified, from));
         checked.inspect_err(|sentence| self.strangers.note(sentence))
     }
 

@@ -72,7 +72,7 @@ pub use gate::Entrance;
 pub use hello::{PeerHello, WIRE_VERSION_MAX, WIRE_VERSION_MIN};
 pub use memory::{Memories, MemoryStore, Recollection, Remembered, SAVE_INTERVAL, StartId};
 pub use passed::CALL_PROOF;
-pub use proof::ProofKey;
+pub use proof::Credentials;
 pub use service::PeerService;
 pub use snapshot::{
     CHUNK_BYTES_MAX, SnapshotError, SnapshotHeader, SnapshotSink, SnapshotSource, SnapshotTurn,
@@ -247,7 +247,7 @@ pub struct LocalNode {
     /// The feature level of its program.
     pub feature_level: u32,
     /// How it proves to its peers that it knows the cluster's secret.
-    pub key: ProofKey,
+    pub key: Credentials,
 }
 
 /// What a node answers to those that ask who it is, before and after it has formed.

@@ -170,7 +170,8 @@ impl<Q: Queue> Link<Q> {
 
     /// One connection, from dialling to its end. `in_place`: that is where the peer was last.
     async fn connection_to(&self, target: &PeerTarget, in_place: bool) -> End {
-        let channel = match dial::connect(&target.address).await {
+        let dialer = self.shared.local.key.dialer().to_node(self.peer.node.0);
+        let channel = match dial::connect(&dialer, &target.address).await {
             Ok(channel) => channel,
             Err(error) => return End::Unreachable(error),
         };

@@ -22,7 +22,7 @@ use quorate_raft::NodeId;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 use super::memory::StartId;
-use super::proof::{ProofKey, unproven};
+use super::proof::{Credentials, unproven};
 
 /// The header with the proof: the sending node, the start id of the called process in hexadecimal,
 /// and the MAC in hexadecimal, with spaces between them.
@@ -36,22 +36,27 @@ const MISSING: &str = "this listener takes calls of nodes alone, and this one do
 pub(super) type CallProof = MetadataValue<Ascii>;
 
 /// The proof of a call from one node to a process of another. It always fits into a header.
-pub(super) fn prove(key: &ProofKey, from: NodeId, to: NodeId, start: StartId) -> Option<CallProof> {
+pub(super) fn prove(
+    key: &Credentials,
+    from: NodeId,
+    to: NodeId,
+    start: StartId,
+) -> Option<CallProof> {
     let mac = secret::mac(key.calls(), &parts(&numbers(from.0, to, start)));
     let (from, start, mac) = (from.0, start.0, hex::encode(mac));
     format!("{from} {start:016x} {mac}").parse().ok()
 }
 
-/// Checks the proof of a call to a process of a node.
+/// Checks the proof of a call to a process of a node; returns the node that has made it.
 ///
 /// # Errors
 /// A sentence about what is wrong with it.
 pub(super) fn check(
-    key: &ProofKey,
+    key: &Credentials,
     to: NodeId,
     start: StartId,
     metadata: &MetadataMap,
-) -> Result<(), String> {
+) -> Result<u64, String> {
     let given = metadata.get(CALL_PROOF).ok_or(MISSING)?;
     let given = given.to_str().ok().and_then(parse);
     let (from, for_start, mac) =
@@ -63,7 +68,7 @@ pub(super) fn check(
         ));
     }
     match secret::verify(key.calls(), &parts(&numbers(from, to, start)), &mac) {
-        true => Ok(()),
+        true => Ok(from),
         false => Err(unproven(from)),
     }
 }
@@ -92,11 +97,11 @@ mod tests {
 
     use super::*;
 
-    fn key(byte: u8) -> ProofKey {
-        ProofKey::of(&ClusterSecret::from_bytes([byte; 32]))
+    fn key(byte: u8) -> Credentials {
+        Credentials::of(&ClusterSecret::from_bytes([byte; 32]))
     }
 
-    fn checked(text: &str) -> Result<(), String> {
+    fn checked(text: &str) -> Result<u64, String> {
         let mut metadata = MetadataMap::new();
         metadata.insert(CALL_PROOF, text.parse().unwrap());
         check(&key(1), NodeId(2), StartId(7), &metadata)
@@ -110,7 +115,7 @@ mod tests {
     #[test]
     fn a_proof_is_for_one_pair_of_nodes_and_one_process() {
         let good = proof(1, 1, 2, 7);
-        assert_eq!(checked(&good), Ok(()));
+        assert_eq!(checked(&good), Ok(1));
         let lacking = |text: &str| checked(text).unwrap_err().contains("has not proved");
         assert!(lacking(&proof(2, 1, 2, 7)), "another secret");
         assert!(lacking(&proof(1, 1, 3, 7)), "for another node");

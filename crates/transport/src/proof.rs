@@ -21,6 +21,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::raft::v1 as wire;
 use quorate_proto::secret::{self, CALL_LABEL, ClusterSecret, PEER_LABEL};
+use quorate_tls::Dialer;
 use tracing::warn;
 
 /// Characters that are shown of what a called node says that has proved nothing.
@@ -34,18 +35,33 @@ const FOREIGN: &str = "it does not know the secret of this node's cluster: its -
 /// listener can be one.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The keys by which a node proves to its peers that it knows the secret of the cluster.
-#[derive(Clone, PartialEq, Eq)]
-pub struct ProofKey {
+/// How a node proves to its peers that it belongs to the cluster: by keys that follow from the
+/// secret, and where there is TLS by its certificate.
+#[derive(Clone)]
+pub struct Credentials {
     streams: [u8; 32],
     calls: [u8; 32],
+    dialer: Dialer,
 }
 
-impl ProofKey {
+impl Credentials {
     /// The keys that follow from the secret of the cluster.
     #[must_use]
     pub fn of(secret: &ClusterSecret) -> Self {
-        Self { streams: secret.derive(PEER_LABEL), calls: secret.derive(CALL_LABEL) }
+        let (streams, calls) = (secret.derive(PEER_LABEL), secret.derive(CALL_LABEL));
+        Self { streams, calls, dialer: Dialer::default() }
+    }
+
+    /// The same for a node that calls with this dialer.
+    #[must_use]
+    pub fn with_dialer(self, dialer: Dialer) -> Self {
+        Self { dialer, ..self }
+    }
+
+    /// How the node calls others.
+    #[must_use]
+    pub fn dialer(&self) -> &Dialer {
+        &self.dialer
     }
 
     /// The key of the proofs that open streams.
@@ -59,9 +75,9 @@ impl ProofKey {
     }
 }
 
-impl std::fmt::Debug for ProofKey {
+impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ProofKey")
+        f.write_str("Credentials")
     }
 }
 
@@ -136,7 +152,7 @@ impl Claim {
     }
 
     /// The called side: what it answers, and what it expects then.
-    pub fn challenge(self, key: &ProofKey) -> (wire::Challenge, Pending) {
+    pub fn challenge(self, key: &Credentials) -> (wire::Challenge, Pending) {
         let mine = nonce();
         let proof = secret::mac(key.streams(), &self.parts(Side::Called, &mine));
         let challenge =
@@ -151,7 +167,7 @@ impl Claim {
     /// A sentence, when it has not.
     pub fn answer(
         &self,
-        key: &ProofKey,
+        key: &Credentials,
         challenge: &wire::Challenge,
     ) -> Result<wire::Proof, String> {
         let theirs = &challenge.nonce;
@@ -172,7 +188,7 @@ impl Claim {
 
 /// A challenge that was sent.
 pub(crate) struct Pending {
-    key: ProofKey,
+    key: Credentials,
     claim: Claim,
     nonce: Bytes,
 }
@@ -235,8 +251,8 @@ mod tests {
         wire::Hello { from_node: 1, to_node: 2, start_id: 7, nonce: nonce(), ..Default::default() }
     }
 
-    fn key(byte: u8) -> ProofKey {
-        ProofKey::of(&ClusterSecret::from_bytes([byte; 32]))
+    fn key(byte: u8) -> Credentials {
+        Credentials::of(&ClusterSecret::from_bytes([byte; 32]))
     }
 
     #[test]

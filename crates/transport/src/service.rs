@@ -21,7 +21,7 @@ use super::gate::{Entrance, Gate};
 use super::hello::HELLO_DEADLINE;
 use super::peer::Peer;
 use super::presence::Refused;
-use super::proof::{Pending, ProofKey};
+use super::proof::{Credentials, Pending};
 use super::{Greeter, Lane, PEER_MESSAGE_BYTES_MAX, Shared, Transport, convert, dial, snapshot};
 
 /// How often frames are acknowledged, at most.
@@ -54,7 +54,7 @@ impl std::fmt::Debug for PeerService {
 
 impl PeerService {
     /// A service that only answers questions so far.
-    pub fn new(greeter: Arc<dyn Greeter>, key: ProofKey) -> Self {
+    pub fn new(greeter: Arc<dyn Greeter>, key: Credentials) -> Self {
         let (transport, gate) = (ArcSwapOption::empty(), Gate::new(key));
         Self { inner: Arc::new(Inner { greeter, transport, gate }) }
     }
@@ -64,19 +64,25 @@ impl PeerService {
         self.inner.gate.unproven()
     }
 
-    /// Checks the proof of a call that another node passes on, from its metadata. The caller has to
-    /// be refused before anything is done for it; it is counted in [`Self::unproven`].
+    /// Counts a caller that its listener has refused for its certificate; why is for the log.
+    pub fn refused(&self, sentence: &str) {
+        self.inner.gate.stranger(sentence);
+    }
+
+    /// Checks the proof of a call that another node passes on, from its metadata, and that this is
+    /// the node which the certificate of the connection names, if it has one. The caller has to be
+    /// refused before anything is done for it; it is counted in [`Self::unproven`].
     ///
     /// # Errors
     /// UNAUTHENTICATED, with a sentence about what is wrong. So it is until [`Self::attach`], when
     /// nothing can be proved to this process yet; that is not counted.
-    pub fn check_call(&self, metadata: &MetadataMap) -> Result<(), Status> {
+    pub fn check_call(&self, metadata: &MetadataMap, certified: Option<u64>) -> Result<(), Status> {
         let Some(shared) = self.inner.transport.load_full() else {
             let node = self.inner.greeter.node().0;
             let sentence = format!("node {node} is starting, and takes no calls of nodes yet");
             return Err(Status::unauthenticated(sentence));
         };
-        self.inner.gate.check_call(&shared, metadata).map_err(Status::unauthenticated)
+        self.inner.gate.check_call(&shared, metadata, certified).map_err(Status::unauthenticated)
     }
 
     /// Accepts streams of peers from now on.
@@ -222,7 +228,7 @@ impl Opening {
             _ => None,
         };
         let proven = service.inner.gate.prove(hello.from_node, &pending, proof);
-        let admitted = match proven.and_then(|()| entrance.enter()) {
+        let admitted = match proven.and_then(|()| entrance.enter(hello.from_node)) {
             // Admission may wait, and a caller that has left meanwhile must not displace its own
             // next connection.
             Ok(()) => tokio::select! {

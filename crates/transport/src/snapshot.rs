@@ -138,7 +138,8 @@ impl SnapshotTurn {
         source: impl SnapshotSource,
     ) -> Result<u64, SnapshotError> {
         let target = self.peer.target();
-        let channel = dial::connect(&target.address)
+        let dialer = self.shared.local.key.dialer().to_node(self.peer.node.0);
+        let channel = dial::connect(&dialer, &target.address)
             .await
             .map_err(|error| SnapshotError::Broke(error.sentence))?;
         let hello = self.shared.hello(self.peer.node, target.incarnation, wire::Lane::Snapshot);
@@ -378,7 +379,7 @@ pub(super) async fn receive(
         _ => None,
     };
     let proven = gate.prove(hello.from_node, &pending, proof);
-    if let Err(sentence) = proven.and_then(|()| entrance.enter()) {
+    if let Err(sentence) = proven.and_then(|()| entrance.enter(hello.from_node)) {
         return Ok(Err(sentence));
     }
     // No other process may be accepted in its place before the transfer is over.

@@ -3,17 +3,14 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Command, Output, Stdio};
-use std::time::Duration;
 
-use quorate_client::{Client, ClientConfig};
+use quorate_client::Client;
 use quorate_proto::v1::kv_client::KvClient;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-use super::Cluster;
+use super::{Certificates, Cluster};
 use crate::binaries;
-
-/// No raw call waits longer than this without having said so.
-pub const CALL: Duration = Duration::from_secs(10);
+use crate::clients::{CALL, config};
 
 impl Cluster {
     /// The client addresses of all nodes, separated by commas.
@@ -53,10 +50,7 @@ impl Cluster {
     /// A raw channel to one node, without routing or retries.
     #[must_use]
     pub fn channel(&self, id: u64) -> Channel {
-        Endpoint::from_shared(format!("http://{}", self.endpoint(id)))
-            .expect("an address is an endpoint")
-            .connect_timeout(Duration::from_secs(2))
-            .connect_lazy()
+        Self::channel_to(&self.endpoint(id), self.admin().as_ref())
     }
 
     /// Runs kvctl against all nodes.
@@ -70,6 +64,7 @@ impl Cluster {
     pub fn kvctl_with_input(&self, arguments: &[&str], input: &[u8]) -> Output {
         let mut process = Command::new(binaries::path("kvctl"))
             .args(["--endpoints", &self.endpoints()])
+            .args(self.admin().iter().flat_map(Certificates::flags))
             .args(arguments)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -92,8 +87,8 @@ impl Cluster {
     /// A client that knows only these nodes.
     #[must_use]
     pub fn client_of(&self, ids: &[u64]) -> Client {
-        let endpoints = ids.iter().map(|id| self.endpoint(*id));
-        Client::new(ClientConfig::new(endpoints).expect("addresses are endpoints"))
+        let endpoints: Vec<_> = ids.iter().map(|id| self.endpoint(*id)).collect();
+        Client::new(config(&endpoints, self.admin().as_ref()))
     }
 
     /// The status code and body of a page of a node's metrics listener.

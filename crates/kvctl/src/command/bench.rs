@@ -4,11 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_bench::{Kind, OperationReport, Plan, Progress, Report};
-use quorate_client::{Client, ClientConfig};
 use serde_json::Value;
 
 use crate::cli::{self, BenchArgs, BenchCommand, Format};
-use crate::context::Context;
+use crate::context::{Context, client_of, config_of};
 use crate::duration;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
@@ -41,16 +40,15 @@ pub async fn bench(context: &mut Context, args: BenchArgs) -> Result<Exit> {
     };
     let timeout = context.global.timeout.unwrap_or(Duration::from_secs(30));
     let connections = shape.connections.unwrap_or(shape.clients.div_ceil(CLIENTS_PER_CONNECTION));
-    let mut config = ClientConfig::new(&context.global.endpoints)?
-        .timeout(timeout)
-        .connect_timeout(context.global.connect_timeout);
+    let mut config = config_of(&context.global)?.timeout(timeout);
     if shape.no_retries {
         config = config.without_retries();
     }
     if shape.unary {
         config = config.unary();
     }
-    let clients: Vec<Client> = (0..connections).map(|_| Client::new(config.clone())).collect();
+    let clients = (0..connections).map(|_| client_of(&context.global, config.clone()));
+    let clients = clients.collect::<Result<Vec<_>>>()?;
     let plan = Plan {
         kind,
         clients: shape.clients,

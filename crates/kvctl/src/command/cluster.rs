@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::hash;
+use quorate_client::{Code, hash};
 use serde_json::{Value, json};
 
 use super::kv::decode;
@@ -79,6 +79,12 @@ pub async fn health(context: &mut Context) -> Result<Exit> {
 async fn look(context: &Context) -> Result<View> {
     let asked = context.wait_for("the nodes' status", context.client.status(TIMEOUT)).await;
     context.client.check_endpoints()?;
+    // Then there is nothing to show, and the cluster may be well.
+    let mut errors = asked.iter().filter_map(|node| node.status.as_ref().err());
+    let is_unanswered = asked.iter().all(|node| node.status.is_err());
+    if let Some(error) = errors.find(|error| is_unanswered && is_of_caller(error)) {
+        return Err(error.clone().into());
+    }
     let answers = asked.into_iter().map(|node| Answer {
         id: node.node_id,
         refused: node.status.as_ref().is_err_and(refuses),
@@ -88,9 +94,13 @@ async fn look(context: &Context) -> Result<View> {
     Ok(View::of(answers.collect(), context.client.known_map()))
 }
 
-/// Whether the node answered, and has no place for this client.
+/// Whether the node answered, and has no place for this client or does not let it in.
 fn refuses(error: &quorate_client::Error) -> bool {
-    error.detail().code == quorate_client::Code::ResourceExhausted
+    error.detail().code == Code::ResourceExhausted || is_of_caller(error)
+}
+
+fn is_of_caller(error: &quorate_client::Error) -> bool {
+    matches!(error.detail().code, Code::Unauthenticated | Code::PermissionDenied)
 }
 
 /// Why a node does not answer, without the address, which its row already shows, and without the

@@ -265,9 +265,9 @@ async fn remove(
                 let failure = Failure::from(error);
                 exit = exit.and(failure.exit);
                 let endpoints = &context.global.endpoints;
-                let again = failure
-                    .write()
-                    .map(|write| again::delete_line(endpoints, &flags_of(&condition), &key, write));
+                let flags = [context.global.caller_flags(), flags_of(&condition)].concat();
+                let again =
+                    failure.write().map(|write| again::delete_line(endpoints, &flags, &key, write));
                 report_item(context, &key, &failure, again.as_deref());
             }
         }

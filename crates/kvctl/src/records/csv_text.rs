@@ -59,10 +59,10 @@ pub fn fields(text: &[u8], delimiter: u8) -> Result<Vec<Vec<u8>>, String> {
 }
 
 /// Writes one record. Quotes fields if necessary, and all fields if the record begins with a byte
-/// order mark, which a reader would drop at the beginning of a file.
+/// order mark, which a reader would drop or refuse at the beginning of a file.
 pub fn write(output: &mut impl Write, fields: &[&[u8]]) -> io::Result<()> {
     let quote = match fields.first() {
-        Some(first) if first.starts_with(mark::UTF_8) => csv::QuoteStyle::Always,
+        Some(first) if mark::begins(first) => csv::QuoteStyle::Always,
         _ => csv::QuoteStyle::Necessary,
     };
     let mut writer =

@@ -12,6 +12,11 @@ const OTHERS: [(&[u8], &str); 4] = [
     (b"\xfe\xff", "UTF-16"),
 ];
 
+/// Whether a file that begins with these bytes would be taken to have a mark.
+pub fn begins(bytes: &[u8]) -> bool {
+    bytes.starts_with(UTF_8) || OTHERS.iter().any(|(mark, _)| bytes.starts_with(mark))
+}
+
 /// Removes the mark from the first line of a file.
 ///
 /// # Errors

@@ -95,6 +95,9 @@ impl View {
             }
         }
         problems.extend(self.clock_problems());
+        for status in self.nodes.iter().filter_map(|node| node.status.as_ref().ok()) {
+            problems.extend(status.warnings.iter().map(|it| format!("n{} {it}", status.node_id)));
+        }
         for shard in &self.shards {
             for (node, ailment) in &shard.ailing {
                 problems.push(format!("the replica of {} on n{node} {ailment}", shard.name()));

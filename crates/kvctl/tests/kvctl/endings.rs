@@ -102,11 +102,6 @@ fn a_signal_ends_a_command_that_reads_its_input() {
 #[test]
 fn what_is_not_offered_is_5() {
     let fake = FakeCluster::single();
-    for flag in ["--cacert", "--cert", "--key", "--server-name"] {
-        let tls = call(&fake, &["get", "k", flag, "ca.pem"]);
-        assert_eq!(tls.stderr, "kvctl: TLS is not offered yet\n", "{flag}");
-        tls.ends(5);
-    }
     fake.script(1, [Step::Refuse(Reason::NotOffered)]);
     let refused = call(&fake, &["get", "k", "-o", "json"]);
     assert_eq!(

@@ -6,10 +6,15 @@ use std::time::Duration;
 
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{GetStatusRequest, GetStatusResponse, NodePhase, ReplicaRole};
+use quorate_tls::Dialer;
+use tonic::Code;
 use tonic::transport::Endpoint;
 
 /// How long one node may take to answer; it is on this machine.
 const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The phase of a node that shows its status only to users, of which this process is none.
+pub(super) const LOCKED: &str = "checks its callers";
 
 /// One node's answer, reduced to what dev shows.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,19 +28,27 @@ pub(super) struct Report {
 }
 
 /// Asks a node how it stands; `None` if it does not answer.
-pub(super) async fn ask(node: SocketAddr) -> Option<Report> {
+pub(super) async fn ask(dialer: &Dialer, node: SocketAddr) -> Option<Report> {
     let question = async {
-        let channel = Endpoint::from_shared(format!("http://{node}")).ok()?.connect().await.ok()?;
-        let request = GetStatusRequest::default();
-        let response = ClusterClient::new(channel).get_status(request).await.ok()?;
-        Some(report(&response.into_inner()))
+        let endpoint = Endpoint::from_shared(format!("http://{node}")).ok()?;
+        let mut client = ClusterClient::new(dialer.connect(&endpoint).await.ok()?);
+        match client.get_status(GetStatusRequest::default()).await {
+            Ok(response) => Some(report(response.get_ref())),
+            Err(it) if matches!(it.code(), Code::Unauthenticated | Code::PermissionDenied) => {
+                Some(Report { phase: LOCKED, ready: false, leads: BTreeSet::new() })
+            }
+            Err(_) => None,
+        }
     };
     tokio::time::timeout(TIMEOUT, question).await.ok().flatten()
 }
 
 /// Asks all nodes at once.
-pub(super) async fn ask_all(nodes: impl IntoIterator<Item = SocketAddr>) -> Vec<Option<Report>> {
-    futures::future::join_all(nodes.into_iter().map(ask)).await
+pub(super) async fn ask_all(
+    dialer: &Dialer,
+    nodes: impl IntoIterator<Item = SocketAddr>,
+) -> Vec<Option<Report>> {
+    futures::future::join_all(nodes.into_iter().map(|node| ask(dialer, node))).await
 }
 
 /// How many shards have a leader. Each counts once, even when a deposed leader does not know it

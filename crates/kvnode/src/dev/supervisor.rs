@@ -10,6 +10,7 @@ use futures::FutureExt;
 use futures::future::select_all;
 use quorate_config::DEFAULT_PORT;
 use quorate_node::Fatal;
+use quorate_tls::Dialer;
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::sync::mpsc;
@@ -17,6 +18,7 @@ use tokio::sync::mpsc;
 use super::child::{Node, State};
 use super::console::{Command, HELP};
 use super::place::Place;
+use super::tls::DevTls;
 use super::{NodePlan, console, probe, say};
 
 /// How long the nodes may take to end in order: longer than a drain (5 s to hand over leaderships,
@@ -31,6 +33,7 @@ pub(super) struct Supervisor {
     nodes: Vec<Node>,
     shards: u32,
     shows_logs: bool,
+    tls: Option<DevTls>,
 }
 
 impl Supervisor {
@@ -39,9 +42,10 @@ impl Supervisor {
         plans: Vec<NodePlan>,
         shards: u32,
         shows_logs: bool,
+        tls: Option<DevTls>,
     ) -> Self {
         let nodes = plans.into_iter().map(Node::new).collect();
-        Self { program, nodes, shards, shows_logs }
+        Self { program, nodes, shards, shows_logs, tls }
     }
 
     /// Starts all nodes and runs until `quit`, a signal, or the end of the terminal; then ends
@@ -62,7 +66,7 @@ impl Supervisor {
         }
         self.introduce(place, commands.is_some());
         let clients = self.nodes.iter().map(|node| node.plan.client).collect();
-        let mut ready = std::pin::pin!(until_ready(clients, self.shards).fuse());
+        let mut ready = std::pin::pin!(until_ready(self.dialer(), clients, self.shards).fuse());
         loop {
             tokio::select! {
                 (at, status) = next_end(&mut self.nodes) => {
@@ -92,6 +96,10 @@ impl Supervisor {
         Ok(0)
     }
 
+    fn dialer(&self) -> Dialer {
+        self.tls.as_ref().map(|tls| tls.dialer.clone()).unwrap_or_default()
+    }
+
     fn all_stopped(&self) -> bool {
         self.nodes.iter().all(|node| node.state() == State::Stopped)
     }
@@ -101,8 +109,9 @@ impl Supervisor {
         for node in &self.nodes {
             let (State::Running(pid) | State::Paused(pid)) = node.state() else { continue };
             let NodePlan { id, client, metrics, .. } = &node.plan;
+            let scheme = if self.tls.is_some() { "https" } else { "http" };
             say(&format!(
-                "n{id}  pid {pid}  clients and nodes {client}  metrics http://{metrics}/metrics"
+                "n{id}  pid {pid}  clients and nodes {client}  metrics {scheme}://{metrics}/metrics"
             ));
         }
         let fate = if place.is_ephemeral() { " (deleted at the end)" } else { "" };
@@ -120,6 +129,7 @@ impl Supervisor {
         let clients: Vec<_> = self.nodes.iter().map(|node| node.plan.client).collect();
         let kvctl = kvctl_words(&clients);
         say("try");
+        self.tls.iter().flat_map(DevTls::exports).for_each(|line| say(&format!("  {line}")));
         say(&format!("  {kvctl} put greeting hello"));
         say(&format!("  {kvctl} get greeting"));
         say(&format!("  {kvctl} status"));
@@ -200,7 +210,8 @@ impl Supervisor {
     }
 
     async fn show_status(&self) {
-        let reports = probe::ask_all(self.nodes.iter().map(|node| node.plan.client)).await;
+        let reports =
+            probe::ask_all(&self.dialer(), self.nodes.iter().map(|node| node.plan.client)).await;
         for (node, report) in self.nodes.iter().zip(&reports) {
             let state = match node.state() {
                 State::Running(pid) => format!("running, pid {pid}"),
@@ -277,9 +288,12 @@ async fn next_command(commands: &mut Option<mpsc::Receiver<Command>>) -> Command
 }
 
 /// Asks until every node is ready and every shard has a leader; the result is the sentence to say.
-async fn until_ready(clients: Vec<SocketAddr>, shards: u32) -> String {
+async fn until_ready(dialer: Dialer, clients: Vec<SocketAddr>, shards: u32) -> String {
     loop {
-        let reports = probe::ask_all(clients.iter().copied()).await;
+        let reports = probe::ask_all(&dialer, clients.iter().copied()).await;
+        if reports.iter().all(|it| it.as_ref().is_some_and(|node| node.phase == probe::LOCKED)) {
+            return "started: auth is enabled, so `kvctl status` as a user shows more".to_owned();
+        }
         let led = probe::led_shards(&reports);
         let all_ready = reports.iter().all(|report| report.as_ref().is_some_and(|node| node.ready));
         if all_ready && u32::try_from(led) == Ok(shards) {

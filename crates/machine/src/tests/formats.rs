@@ -155,7 +155,7 @@ fn the_bytes_of_a_row_are_fixed() {
 /// Format 2 beside format 1: only what the row is known by is another.
 #[test]
 fn the_bytes_of_a_row_of_format_2_are_fixed() {
-    let mark = Mark::Sha256 { content: [0xab; 16], client: client(0xcd) };
+    let mark = Mark::Sha256 { content: [0xab; 16], client: client(0xcd), principal: None };
     let (content, tag) = ("ab".repeat(16), "cd".repeat(16));
     let rest_of = |row: &AnswerRow, from: usize| hex::encode(&row.encode()[from..]);
     let row = golden(mark);
@@ -189,8 +189,19 @@ fn rows_are_in_the_order_of_birth_session_and_sequence() {
 }
 
 #[test]
+fn an_answer_row_with_a_principal_has_its_tag_after_that_of_the_client() {
+    let row =
+        |principal| golden(Mark::Sha256 { content: [0xab; 16], client: client(0xcd), principal });
+    let (without, with) = (row(None).encode(), row(Some([0xef; 16])));
+    assert_eq!(with.encode(), [&[3], &without[1..34], &[0xef; 16], &without[34..]].concat());
+    assert_eq!(AnswerRow::decode(with.encode().into()).unwrap().mark, with.mark);
+}
+
+#[test]
 fn a_cut_or_longer_row_is_damaged() {
-    for mark in [OF_LEVEL_1, Mark::Sha256 { content: [0xab; 16], client: client(0xcd) }] {
+    for mark in
+        [OF_LEVEL_1, Mark::Sha256 { content: [0xab; 16], client: client(0xcd), principal: None }]
+    {
         let row = golden(mark).encode();
         for len in 0..row.len() {
             let cut = AnswerRow::decode(Bytes::copy_from_slice(&row[..len]));
@@ -201,7 +212,7 @@ fn a_cut_or_longer_row_is_damaged() {
     let mut longer = row.clone();
     longer.push(0);
     assert!(AnswerRow::decode(longer.into()).is_err());
-    for (at, byte) in [(0, 0), (0, 3), (1, 16), (1, 7), (1, 13), (29, 0x80), (29, 0x10)] {
+    for (at, byte) in [(0, 0), (0, 4), (1, 16), (1, 7), (1, 13), (29, 0x80), (29, 0x10)] {
         let mut broken = row.clone();
         broken[at] = byte;
         assert!(AnswerRow::decode(broken.into()).is_err(), "byte {at} = {byte:#x}");
@@ -210,7 +221,7 @@ fn a_cut_or_longer_row_is_damaged() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_a_row_or_damage(mut bytes: Vec<u8>, format in 1..3u8, begin in 0..4u8) {
+    fn any_bytes_are_a_row_or_damage(mut bytes: Vec<u8>, format in 1..4u8, begin in 0..4u8) {
         if begin > 0 && bytes.len() > 2 {
             (bytes[0], bytes[1]) = (format, 1 << begin);
         }

@@ -224,11 +224,9 @@ fn a_feature_of_a_newer_version_stops_the_replica() {
     for command in [
         Command { version: 2, ..plain.clone() },
         Command { version: 0, ..plain.clone() },
-        Command { feature_level: 4, ..plain.clone() },
+        Command { feature_level: 5, ..plain.clone() },
         Command { feature_level: 0, ..plain.clone() },
         Command { action: None, ..plain.clone() },
-        // At level 4, so that no replica carries it out as if there were no principal.
-        Command { feature_level: 4, principal: Bytes::from_static(&[1; 16]), ..plain.clone() },
         write(vec![unknown_kind]),
         write(vec![unknown_condition]),
     ] {
@@ -264,6 +262,7 @@ fn a_malformed_command_is_rejected_and_a_broken_payload_stops_the_replica() {
         write_of(vec![put("k", "v")], Bytes::new()),
         write_of(vec![put("k", "v")], Bytes::from_static(&[1; 17])),
         cancel(),
+        Command { feature_level: 4, principal: "short".into(), ..write(vec![put("k", "v")]) },
         with_principal(write(vec![put("k", "v")])),
         with_principal(within(write(vec![put("k", "v")]), session(0), 1, 0)),
         with_principal(within(cancel(), session(0), 1, 0)),
@@ -277,6 +276,29 @@ fn a_malformed_command_is_rejected_and_a_broken_payload_stops_the_replica() {
         Entry { payload: Bytes::from_static(b"\xff\xff"), ..entry(1, START_MS, &cancel()) };
     let error = shard.machine.apply_entry(&broken, &mut shard.rows).unwrap_err();
     assert!(matches!(error, ApplyError::Damaged(_)), "{error}");
+}
+
+#[test]
+fn a_session_belongs_to_the_principal_of_its_first_write() {
+    let by = |principal: Option<u8>, command, sequence| {
+        let mut command = within(command, session(0), sequence, 0);
+        principal.inspect(|tag| crate::command::give_principal(&mut command, &[*tag; 16]));
+        command
+    };
+    let put = || write(vec![and_previous(put("k", "v"))]);
+    for (owner, other) in [(Some(1), Some(2)), (Some(1), None), (None, Some(1))] {
+        let mut shard = shard();
+        assert!(matches!(shard.apply(&by(owner, put(), 1)), WriteAnswer::Done(_)));
+        let rows = shard.rows.clone();
+        for (command, sequence) in [(put(), 1), (put(), 2), (cancel(), 1), (cancel(), 2)] {
+            let answer = shard.apply(&by(other, command, sequence));
+            assert_eq!(refusal(answer), Refusal::SessionForeign);
+        }
+        assert_eq!(shard.rows, rows);
+        let again = shard.apply(&by(owner, put(), 1));
+        assert!(matches!(again, WriteAnswer::Done(done) if done.replayed));
+        assert_eq!(shard.apply(&by(owner, cancel(), 2)), WriteAnswer::Barred);
+    }
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorate_auth::Guard;
 use quorate_proto::v1::NodePhase;
 use quorate_raft::GroupId;
 use tracing::info;
@@ -16,12 +17,15 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits until the node has caught up once with every shard that has a leader, then makes it ready.
-pub async fn become_ready(shared: Arc<Shared>) {
+pub async fn become_ready(shared: Arc<Shared>, guard: Arc<Guard>) {
     let started = Instant::now();
     let mut said = 0;
     while !matches!(shared.life.phase(), NodePhase::Draining | NodePhase::StorageFailed) {
         let waiting = match caught_up(&shared).await {
             None => "the cluster map is not known yet".to_owned(),
+            Some(_) if !guard.is_confirmed() && started.elapsed() < CATCH_UP_TIMEOUT => {
+                "the meta group has not confirmed users and roles yet".to_owned()
+            }
             Some((have, all)) => {
                 // One shard without a quorum must not keep the node from serving the others.
                 let patient = started.elapsed() < CATCH_UP_TIMEOUT;

@@ -34,7 +34,7 @@ use quorate_bugs::crash_point;
 use quorate_config::Config;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::NodeId;
-use quorate_transport::ProofKey;
+use quorate_transport::Credentials;
 use tokio::time::Instant;
 
 use crate::cluster::identity::{Formed, Identity, IdentityError};
@@ -200,7 +200,7 @@ pub async fn enter(
     config: &Config,
     identity: &Arc<Identity>,
     plan: &Plan,
-    key: &ProofKey,
+    key: &Credentials,
     mut say: impl FnMut(&str),
 ) -> Result<(Formed, Option<ClusterMap>), BootstrapError> {
     let mut joiner = join::Joiner::new(config, identity, key);
@@ -232,7 +232,7 @@ pub async fn enter(
 
 /// Waits, after the storage did not open, until the cluster needs nothing of this directory. That
 /// takes a majority of every group without it, so nodes that all fail keep all that they have.
-pub async fn until_released(config: &Config, identity: &Identity, key: &ProofKey) {
+pub async fn until_released(config: &Config, identity: &Identity, key: &Credentials) {
     let mut joiner = join::Joiner::new(config, identity, key);
     let mut said = String::new();
     while let Err(why) = joiner.report_failure(identity).await {
@@ -256,7 +256,7 @@ pub async fn until_released(config: &Config, identity: &Identity, key: &ProofKey
 pub async fn run(
     identity: &Arc<Identity>,
     plan: &Plan,
-    key: &ProofKey,
+    key: &Credentials,
     mut say: impl FnMut(&str),
 ) -> Result<Formed, BootstrapError> {
     let mut formation = Formation::new(Arc::clone(identity), plan.clone(), key.clone());
@@ -306,13 +306,13 @@ enum Step {
 struct Formation {
     identity: Arc<Identity>,
     plan: Plan,
-    key: ProofKey,
+    key: Credentials,
     /// The agreement that the last round would have formed.
     seen: Option<Formed>,
 }
 
 impl Formation {
-    fn new(identity: Arc<Identity>, plan: Plan, key: ProofKey) -> Self {
+    fn new(identity: Arc<Identity>, plan: Plan, key: Credentials) -> Self {
         Self { identity, plan, key, seen: None }
     }
 

@@ -27,7 +27,8 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::exit::Fatal;
 
-use file::{read_identity, replace, sync_dir};
+pub(crate) use file::replace;
+use file::{read_identity, sync_dir};
 pub use record::Record;
 
 /// The name of the identity file in the data directory.

@@ -99,7 +99,7 @@ mod tests {
         let end = newer_than_known(&map(FEATURE_LEVEL + 1)).expect("it is newer");
         assert_eq!(end.code(), 12);
         assert!(
-            end.to_string().starts_with("the cluster has version 4, and this program"),
+            end.to_string().starts_with("the cluster has version 5, and this program"),
             "{end}"
         );
     }

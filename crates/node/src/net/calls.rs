@@ -1,14 +1,14 @@
 //! Calls in flight: each call of a connection is counted until the last byte of its answer is sent.
 
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
-use quorate_service::call::{Arrival, CallerAddress, CallerConnection, Connection};
+use quorate_auth::Caller;
+use quorate_service::call::{Arrival, CallerConnection, Connection};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tonic::body::Body;
@@ -18,6 +18,7 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::service::Routes;
 
 use super::bodies::{Budget, Call, Received, Sent};
+use super::door::Door;
 use super::places::{InFlight, Place};
 
 /// The path of streams of operations.
@@ -45,21 +46,23 @@ impl Connection for Placed {
 pub(super) struct Calls {
     routes: Routes,
     place: Arc<Place>,
-    caller: CallerAddress,
+    door: Arc<Door>,
+    caller: Arc<Caller>,
     connection: CallerConnection,
     bodies: Arc<Budget>,
 }
 
 impl Calls {
-    /// The routes, for the connection of this place, from this address.
+    /// The routes, for the connection of this place, whose caller has come through this door.
     pub(super) fn new(
         routes: Routes,
         place: Arc<Place>,
-        caller: IpAddr,
+        door: Arc<Door>,
+        caller: Arc<Caller>,
         bodies: Arc<Budget>,
     ) -> Self {
         let connection = CallerConnection(Arc::new(Placed(place.clone())));
-        Self { routes, place, caller: CallerAddress(caller), connection, bodies }
+        Self { routes, place, door, caller, connection, bodies }
     }
 }
 
@@ -72,14 +75,23 @@ impl Service<Request<Incoming>> for Calls {
         Service::<Request<Body>>::poll_ready(&mut self.routes, context)
     }
 
-    fn call(&mut self, mut request: Request<Incoming>) -> Self::Future {
+    fn call(&mut self, request: Request<Incoming>) -> Self::Future {
+        let (head, body) = request.into_parts();
+        let arrival = Arrival::of(head.uri.path(), self.place.metrics());
+        let caller = match self.door.screen(&head, &self.caller) {
+            Ok(caller) => caller,
+            Err(status) => {
+                arrival.inspect(|arrival| arrival.answered(status.code() as i32));
+                return Box::pin(std::future::ready(Ok(status.into_http())));
+            }
+        };
+        let mut request = Request::from_parts(head, body);
         // A stream of operations counts its operations itself.
         let call = (request.uri().path() != PIPELINE).then(|| self.place.begin());
         // Where the interceptor of each service finds it.
         request.extensions_mut().insert(self.place.clone());
-        request.extensions_mut().insert(self.caller);
+        request.extensions_mut().insert(caller);
         request.extensions_mut().insert(self.connection.clone());
-        let arrival = Arrival::of(request.uri().path(), self.place.metrics());
         if let Some(arrival) = &arrival {
             request.extensions_mut().insert(arrival.clone());
         }

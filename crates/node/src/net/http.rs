@@ -1,21 +1,26 @@
 //! The HTTP listener of `/metrics`, `/livez` and `/readyz`.
 
 use std::future::Future;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::serve::Listener;
+use axum::{Extension, Router};
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
 use quorate_service::health::Health;
+use quorate_tls::{Acceptor, Standing};
 use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
-use super::bounded::BoundedListener;
 use crate::exit::Fatal;
 use crate::metrics::Metrics;
 
@@ -70,17 +75,16 @@ pub async fn bind(address: SocketAddr) -> Result<TcpListener, Fatal> {
     })
 }
 
-/// Serves until `stop` is done.
-///
-/// # Errors
-/// The listener failed.
+/// Serves until `stop` is done. The metrics need what a client needs: TLS, and a certificate where
+/// one is asked for. The verdicts are for everyone.
 pub async fn serve(
     listener: TcpListener,
+    tls: Acceptor,
     metrics: Arc<Metrics>,
     health: Arc<dyn HealthSource>,
     stop: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<()> {
-    let loopback = listener.local_addr()?.ip().is_loopback();
+) {
+    let loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
     let shared = Arc::new(Shared { metrics, health, loopback });
     let router = Router::new()
         .route("/metrics", get(scrape))
@@ -88,11 +92,44 @@ pub async fn serve(
         .route("/readyz", get(ready))
         .layer(middleware::from_fn_with_state(shared.clone(), refuse_foreign_host))
         .with_state(shared);
-    let listener = BoundedListener::new(listener, CONNECTIONS, LIFETIME);
-    axum::serve(listener, router).with_graceful_shutdown(stop).await
+    tokio::select! {
+        () = stop => {}
+        () = serve_bounded(listener, tls.for_pages(), router, CONNECTIONS, LIFETIME) => {}
+    }
 }
 
-async fn scrape(State(shared): State<Arc<Shared>>) -> Response {
+/// Caps the number of connections and the lifetime of each, so that a slow or silent client costs
+/// little. A scraper opens a new connection when its old one was closed between two scrapes.
+async fn serve_bounded(
+    mut listener: TcpListener,
+    tls: Acceptor,
+    router: Router,
+    connections: usize,
+    lifetime: Duration,
+) {
+    let mut served = JoinSet::new();
+    loop {
+        if served.len() >= connections {
+            served.join_next().await;
+        }
+        let (stream, _) = Listener::accept(&mut listener).await;
+        let (tls, router) = (tls.clone(), router.clone());
+        served.spawn(timeout(lifetime, async move {
+            let (stream, standing) = tls.accept(stream).await.ok()?;
+            let pages = TowerToHyperService::new(router.layer(Extension(standing)));
+            http1::Builder::new().serve_connection(TokioIo::new(stream), pages).await.ok()
+        }));
+    }
+}
+
+async fn scrape(
+    State(shared): State<Arc<Shared>>,
+    Extension(caller): Extension<Standing>,
+) -> Response {
+    if !matches!(caller, Standing::Unasked | Standing::Certified(_)) {
+        let why = "the metrics need TLS, and with --client-ca a valid certificate\n";
+        return (StatusCode::FORBIDDEN, why).into_response();
+    }
     const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     // Set here, because a node that does not start yet has nothing else that sets them.
     let node = &shared.metrics.node;
@@ -180,6 +217,28 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn silent_clients_block_it_only_for_their_lifetime() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let router = Router::new().route("/", axum::routing::get(|| async { "here" }));
+        let lifetime = Duration::from_millis(200);
+        tokio::spawn(serve_bounded(listener, Acceptor::default(), router, 2, lifetime));
+        let mut silent = Vec::new();
+        for _ in 0..2 {
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            stream.write_all(b"GET / HT").await.unwrap();
+            silent.push(stream);
+        }
+        assert_eq!(get(address, "/", "localhost").await, (200, "here".to_owned()));
+        // It was answered because the others were closed.
+        for mut stream in silent {
+            let closed =
+                timeout(Duration::from_secs(10), stream.read_to_end(&mut Vec::new())).await;
+            assert!(closed.is_ok(), "a silent connection is still open");
+        }
+    }
+
+    #[tokio::test]
     async fn it_serves_metrics_and_verdicts_to_its_own_machine() {
         let metrics = Arc::new(Metrics::new());
         let node = Arc::new(Node::default());
@@ -187,9 +246,10 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel::<()>();
         let health: Arc<dyn HealthSource> = node.clone();
-        let server = tokio::spawn(serve(listener, metrics.clone(), health, async {
-            let _ = stopped.await;
-        }));
+        let server =
+            tokio::spawn(serve(listener, Acceptor::default(), metrics.clone(), health, async {
+                let _ = stopped.await;
+            }));
 
         metrics.service.requests.observe(Method::Put, 0, None, Duration::from_millis(1));
         metrics.queue("inbox").bytes.set(3);
@@ -220,7 +280,7 @@ mod tests {
         assert_eq!(get(address, "/metrics", "evil.example").await.0, 403);
 
         stop.send(()).unwrap();
-        server.await.unwrap().unwrap();
+        server.await.unwrap();
         let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let refused = bind(taken.local_addr().unwrap()).await.unwrap_err();
         assert_eq!(refused.code(), 13);

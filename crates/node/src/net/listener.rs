@@ -16,10 +16,14 @@ use hyper_util::service::TowerToHyperService;
 use quorate_config::Config;
 use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::limits::DECODE_BYTES_MAX;
+use quorate_proto::v1::auth_server::AuthServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
 use quorate_proto::v1::kv_server::KvServer;
+use quorate_service::auth::AuthService;
+use quorate_service::auth::confirm::AuthCopy;
 use quorate_service::cluster::ClusterService;
 use quorate_service::kv::KvService;
+use quorate_tls::Stream;
 use quorate_transport::PeerService;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -36,6 +40,7 @@ use crate::metrics::Metrics;
 
 use super::bodies::{Budget, Tasks};
 use super::calls::Calls;
+use super::door::Door;
 use super::places::{self, Caller, Limits, Place, Places};
 
 /// Interval of pings to a client without traffic.
@@ -47,6 +52,11 @@ const PENDING_RESETS_PER_CALL: usize = 2;
 /// The bytes of one answer that wait for the socket although its reader has left room for them.
 const SEND_BUFFER_BYTES: usize = 32 << 10;
 
+/// The largest request about users. Callers that are not known may send one.
+const AUTH_REQUEST_BYTES_MAX: usize = 64 << 10;
+/// The headers of a call, with a JWT among them.
+const HEADER_BYTES_MAX: u32 = 16 << 10;
+
 /// The services of a listener.
 #[derive(Clone)]
 pub struct Services {
@@ -54,6 +64,10 @@ pub struct Services {
     pub kv: KvService,
     /// Map and status of the cluster.
     pub cluster: ClusterService,
+    /// Users and roles.
+    pub auth: AuthService,
+    /// What other nodes ask about these.
+    pub records: AuthCopy,
     /// Messages of other nodes.
     pub peer: PeerService,
     /// Their questions about the cluster's shape.
@@ -76,6 +90,7 @@ pub async fn bind(address: SocketAddr, flag: &str) -> Result<TcpListener, Fatal>
 /// here.
 pub async fn serve_clients(
     listener: TcpListener,
+    door: Door,
     services: Services,
     config: &Config,
     bodies: Arc<Budget>,
@@ -87,22 +102,27 @@ pub async fn serve_clients(
     routes
         .add_service(of(Caller::Client, kv(services.kv)))
         .add_service(of(Caller::Client, cluster(services.cluster)))
+        .add_service(of(Caller::Client, auth(services.auth)))
         .add_service(of(
             Caller::Probe,
             tonic_health::pb::health_server::HealthServer::new(
                 tonic_health::server::HealthService::from_health_reporter(services.health),
             ),
-        ))
-        .add_service(of(Caller::Client, reflection_v1()))
-        .add_service(of(Caller::Client, reflection_v1alpha()));
+        ));
+    if config.reflection {
+        routes
+            .add_service(of(Caller::Client, reflection_v1()))
+            .add_service(of(Caller::Client, reflection_v1alpha()));
+    }
     let calls_max = config.max_calls_per_connection;
-    serve(listener, calls_max, routes.routes(), places, bodies, stop).await;
+    serve(listener, door, calls_max, routes.routes(), places, bodies, stop).await;
 }
 
 /// Serves peers, and calls that they pass on with a proof of the secret, until `stop`; then
 /// finishes the calls in flight.
 pub async fn serve_peers(
     listener: TcpListener,
+    door: Door,
     services: Services,
     config: &Config,
     bodies: Arc<Budget>,
@@ -117,10 +137,11 @@ pub async fn serve_peers(
     routes
         .add_service(InterceptedService::new(services.peer.into_server(), places::admit_proven()))
         .add_service(InterceptedService::new(services.shape.into_server(), passed_on.clone()))
+        .add_service(InterceptedService::new(services.records.into_server(), passed_on.clone()))
         .add_service(InterceptedService::new(kv(services.kv), passed_on.clone()))
         .add_service(InterceptedService::new(cluster(services.cluster), passed_on));
     let calls_max = config.max_calls_per_connection;
-    serve(listener, calls_max, routes.routes(), places, bodies, stop).await;
+    serve(listener, door, calls_max, routes.routes(), places, bodies, stop).await;
 }
 
 /// A service whose callers take places of this kind.
@@ -132,6 +153,10 @@ fn kv(service: KvService) -> KvServer<KvService> {
     KvServer::new(service)
         .max_decoding_message_size(DECODE_BYTES_MAX)
         .max_encoding_message_size(DECODE_BYTES_MAX)
+}
+
+fn auth(service: AuthService) -> AuthServer<AuthService> {
+    AuthServer::new(service).max_decoding_message_size(AUTH_REQUEST_BYTES_MAX)
 }
 
 fn cluster(service: ClusterService) -> ClusterServer<ClusterService> {
@@ -147,6 +172,7 @@ fn server(calls_max: u32, bodies: Arc<Budget>) -> Server {
     server
         .timer(TokioTimer::new())
         .max_concurrent_streams(calls_max)
+        .max_header_list_size(HEADER_BYTES_MAX)
         .max_pending_accept_reset_streams(Some(calls_max as usize * PENDING_RESETS_PER_CALL))
         .keep_alive_interval(Some(KEEPALIVE_INTERVAL))
         .keep_alive_timeout(Duration::from_secs(10))
@@ -186,13 +212,14 @@ pub const HEALTH_SERVICES: [&str; 2] = [READY_SERVICE, LIVE_SERVICE];
 /// connection is new at first; see [`places`].
 async fn serve(
     listener: TcpListener,
+    door: Door,
     calls_max: u32,
     routes: Routes,
     places: Arc<Places>,
     bodies: Arc<Budget>,
     stop: CancellationToken,
 ) {
-    let routes = routes.prepare();
+    let (routes, door) = (routes.prepare(), Arc::new(door));
     let server = server(calls_max, bodies.clone());
     let mut served = JoinSet::new();
     // In the order of their deadlines; some are no longer new.
@@ -210,7 +237,7 @@ async fn serve(
             Some(_) = served.join_next(), if !served.is_empty() => continue,
             stream = accept(&listener) => stream,
         };
-        let Some((stream, caller)) = stream else { continue };
+        let Some((stream, address)) = stream else { continue };
         if newest.len() >= places::NEW_MAX {
             newest.retain(|place| place.is_new());
         }
@@ -221,9 +248,23 @@ async fn serve(
         }
         let place = places.enter();
         newest.push_back(place.clone());
-        let calls = Calls::new(routes.clone(), place.clone(), caller, bodies.clone());
-        let connection = Placed::new(stream, place.clone());
-        served.spawn(serve_one(server.clone(), calls, connection, place, stop.clone()));
+        let (routes, door, bodies) = (routes.clone(), door.clone(), bodies.clone());
+        let (server, stop, held) = (server.clone(), stop.clone(), Held(place.clone()));
+        served.spawn(async move {
+            // It is a new connection meanwhile, with the time and the room of those.
+            let accepted = tokio::select! {
+                accepted = door.accept(stream, address) => accepted,
+                () = place.closed().cancelled() => return,
+                () = stop.cancelled() => return,
+            };
+            match accepted {
+                Ok((stream, caller)) => {
+                    let calls = Calls::new(routes, place.clone(), door, caller, bodies);
+                    serve_one(server, calls, Placed::new(stream, held), place, stop).await;
+                }
+                Err(error) => debug!(%error, "connection: its handshake failed"),
+            }
+        });
     }
     drop(listener);
     while served.join_next().await.is_some() {}
@@ -291,23 +332,26 @@ async fn serve_one(
     }
 }
 
+/// A place, which is freed when this is dropped.
+struct Held(Arc<Place>);
+
 /// A connection that frees its place when it ends, and ends when its place is closed.
 struct Placed {
-    stream: TcpStream,
-    place: Arc<Place>,
+    stream: Stream,
+    _place: Held,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
 impl Placed {
-    fn new(stream: TcpStream, place: Arc<Place>) -> Self {
-        let closed = Box::pin(place.closed().clone().cancelled_owned());
-        Self { stream, place, closed }
+    fn new(stream: Stream, place: Held) -> Self {
+        let closed = Box::pin(place.0.closed().clone().cancelled_owned());
+        Self { stream, _place: place, closed }
     }
 }
 
-impl Drop for Placed {
+impl Drop for Held {
     fn drop(&mut self) {
-        self.place.leave();
+        self.0.leave();
     }
 }
 

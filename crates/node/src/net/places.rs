@@ -453,6 +453,14 @@ pub(super) fn admit(
     }
 }
 
+/// The node that the certificate of a call's connection names.
+fn certified(request: &Request<()>) -> Option<u64> {
+    match request.extensions().get::<Arc<quorate_auth::Caller>>()?.standing {
+        quorate_tls::Standing::Certified(quorate_tls::Name::Node(node)) => Some(node),
+        _ => None,
+    }
+}
+
 /// The interceptor of the service for streams of nodes: a connection gets a place among those of
 /// nodes once its caller has proved the secret. Until then it is a new one, which has little time
 /// and yields to newer ones: strangers keep no place from a node.
@@ -464,7 +472,8 @@ pub(super) fn admit_proven()
                 let taken = place.take(Caller::Peer);
                 taken.inspect_err(|sentence| place.places.refused(sentence))
             };
-            request.extensions_mut().insert(Entrance::new(enter));
+            let entrance = Entrance::new(certified(&request), enter);
+            request.extensions_mut().insert(entrance);
         }
         Ok(request)
     }
@@ -480,7 +489,7 @@ pub(super) fn admit_passed_on(
         let given = request.metadata().get(CALL_PROOF);
         let known = place.and_then(|place| place.proven.get());
         if known.is_none() || known != given {
-            gate.check_call(request.metadata())?;
+            gate.check_call(request.metadata(), certified(&request))?;
         }
         if let Some(place) = place {
             if let Some(given) = given {

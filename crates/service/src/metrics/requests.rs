@@ -1,6 +1,6 @@
 //! Requests by method, code and level.
 
-use std::sync::OnceLock;
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use prometheus_client::encoding::EncodeLabelSet;
@@ -8,6 +8,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 
+use quorate_auth::{RULES, Rule};
 use quorate_metrics::Histogram;
 use quorate_proto::code::{CODES, code_name};
 use quorate_proto::level::LEVELS;
@@ -70,6 +71,28 @@ methods! {
     CancelMove,
     ListMoves,
     VerifyShard,
+    Login,
+    ChangePassword,
+    WhoAmI,
+    GetAuth,
+    ChangeAuth,
+    ChangeGrant,
+    GetAuditAnchor,
+}
+
+impl Method {
+    /// Who may call it.
+    ///
+    /// # Panics
+    /// If a method has no rule, which a test excludes.
+    #[must_use]
+    pub fn rule(self) -> &'static Rule {
+        static OF_METHODS: LazyLock<Vec<&Rule>> = LazyLock::new(|| {
+            let of = |method: &Method| RULES.iter().find(|rule| rule.method() == method.name());
+            Method::ALL.iter().map(|method| of(method).expect("it has a rule")).collect()
+        });
+        OF_METHODS[self as usize]
+    }
 }
 
 /// The label of a level: its place and its name; what reads nothing has the first.
@@ -173,6 +196,7 @@ mod tests {
     fn positions_follow_the_declared_order() {
         for (place, method) in Method::ALL.iter().enumerate() {
             assert_eq!(*method as usize, place, "{method:?}");
+            assert!(method.rule().path.starts_with("/quorate.v1."), "{method:?}");
         }
         let levels = LEVELS.iter().map(|row| level_label(Some(row.level)).0);
         let mut places: Vec<usize> = levels.chain([level_label(None).0]).collect();

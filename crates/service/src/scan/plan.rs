@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_proto::limits::SCAN_ROWS_MAX;
-use quorate_proto::v1::{Failure, Reason, ScanRequest};
+use quorate_proto::v1::{Failure, Grant, Reason, ScanRequest};
 use quorate_storage::{RowKind, ScanRange};
 
 use super::page_token::{Origin, PageToken};
@@ -33,16 +33,9 @@ impl Plan {
         if !request.prefix.is_empty() && bounded {
             return bad("a scan takes a prefix, or start and end, not both");
         }
-        let mut range = ScanRange {
-            kind: RowKind::User,
-            keyspace,
-            start: request.start.clone(),
-            end: (!request.end.is_empty()).then(|| request.end.clone()),
-        };
-        if !request.prefix.is_empty() {
-            range.start = request.prefix.clone();
-            range.end = after_prefix(&request.prefix);
-        }
+        let Grant { start, end, .. } = quorate_auth::scanned(request);
+        let end = (!end.is_empty()).then_some(end);
+        let mut range = ScanRange { kind: RowKind::User, keyspace, start, end };
         if range.end.as_ref().is_some_and(|end| *end <= range.start) {
             return bad(
                 "the scan's end is not after its start; start is the lesser also in reverse",
@@ -57,10 +50,16 @@ impl Plan {
             };
             token = token.resume(&request.page_token).map_err(bad)?;
             rows_left = token.rows_left;
-            if request.reverse {
-                range.end = Some(token.last_key.clone());
-            } else {
-                range.start = after_key(&token.last_key);
+            // Anyone can make a token, and rights were checked for the range of the request.
+            match &token.last_key {
+                last if last.is_empty() => {}
+                last if *last < range.start
+                    || range.end.as_ref().is_some_and(|end| last >= end) =>
+                {
+                    return Err(bad("the page token is outside the range of the scan".to_owned()));
+                }
+                last if request.reverse => range.end = Some(last.clone()),
+                last => range.start = after_key(last),
             }
         }
         token.map_epoch = shared.map.epoch();
@@ -89,29 +88,9 @@ fn origin(shared: &Shared) -> Origin {
     Origin { cluster_id: id(&shared.cluster_id), history: id(&history.unwrap_or_default()) }
 }
 
-/// The first key behind all keys with this prefix; none for a prefix of 0xff bytes alone.
-fn after_prefix(prefix: &[u8]) -> Option<Bytes> {
-    let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    Some(end.into())
-}
-
 /// The first key after this one.
 fn after_key(key: &[u8]) -> Bytes {
     let mut next = key.to_vec();
     next.push(0);
     next.into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_end_of_a_prefix() {
-        assert_eq!(after_prefix(b"ab"), Some(Bytes::from_static(b"ac")));
-        assert_eq!(after_prefix(b"a\xff\xff"), Some(Bytes::from_static(b"b")));
-        assert_eq!(after_prefix(b"\xff\xff"), None);
-    }
 }

@@ -148,6 +148,27 @@ fn a_token_of_another_history_is_refused_by_its_field() {
     });
 }
 
+/// Rights are checked for the range of the request, and a token has no secret.
+#[test]
+fn a_forged_token_does_not_lead_out_of_the_range() {
+    run(|node| async {
+        for key in ["a", "b1", "b2", "b3", "c"] {
+            node.put(key, vec![1]).await;
+        }
+        for (reverse, outside) in [(false, "0"), (true, "d"), (false, "")] {
+            let scan = ScanRequest { prefix: "b".into(), reverse, ..ScanRequest::default() };
+            let mut token = Plan::of(&node.shared, &scan).expect("a plan").token;
+            token.last_key = outside.into();
+            let forged = ScanRequest { page_token: token.encode(), ..scan };
+            match Plan::of(&node.shared, &forged) {
+                Ok(plan) => assert_eq!((&plan.range.start[..], outside), (&b"b"[..], "")),
+                Err(failure) => assert_eq!(failure.reason(), Reason::BadPageToken),
+            }
+        }
+        node.stop();
+    });
+}
+
 /// Options that no read takes, with the reason and the field that the refusal names.
 pub(super) fn bad_options() -> Vec<(ReadOptions, Reason, &'static str)> {
     let session = |shards: &[u64]| ReadOptions {

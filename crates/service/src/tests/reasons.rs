@@ -92,6 +92,21 @@ fn row(reason: Reason) -> Row {
             "tests/shape.rs",
             "what_the_cluster_could_not_bear_is_refused_in_a_sentence",
         ),
+        Reason::Unauthenticated | Reason::PermissionDenied => elsewhere(
+            "a listener and the meta group are needed",
+            "tests/security/calls.rs",
+            "every_call_is_refused_to_who_may_not_make_it",
+        ),
+        Reason::AuthUnconfirmed => elsewhere(
+            "a node has to be cut off from the others",
+            "tests/security/users.rs",
+            "a_revocation_holds_within_the_lease_on_a_node_that_is_cut_off",
+        ),
+        Reason::SessionForeign => elsewhere(
+            "it takes two principals",
+            "tests/security/users.rs",
+            "a_session_is_of_no_use_to_another_principal_at_any_node",
+        ),
         Reason::NotTransferred => elsewhere(
             "TransferLeader alone gives it, about a node that is stopped",
             "tests/transfer.rs",

@@ -5,7 +5,6 @@ use quorate_proto::v1::{OpenSessionRequest, Outcome};
 use tonic::Code;
 
 use super::*;
-use crate::call::CallerAddress;
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -133,7 +132,10 @@ fn an_id_names_the_client_that_it_was_opened_for() {
             let mut request = Request::new(OpenSessionRequest::default());
             let address = address.map(|address| address.parse().expect("an address"));
             if let Some(address) = address {
-                request.extensions_mut().insert(CallerAddress(address));
+                request.extensions_mut().insert(Arc::new(quorate_auth::Caller {
+                    address: Some(address),
+                    ..Default::default()
+                }));
             }
             let kv = node.kv.clone();
             async move {

@@ -4,6 +4,7 @@
 
 mod collect_crash;
 mod contract;
+mod corpus;
 mod database_damage;
 mod log_crash;
 mod log_damage;

@@ -80,7 +80,7 @@ impl Caller {
         requests: Vec<wire::LinkRequest>,
     ) -> Result<(mpsc::Sender<wire::LinkRequest>, Answers), Status> {
         self.runtime.block_on(async {
-            let channel = dial::connect(&self.address).await.unwrap();
+            let channel = dial::connect(key().dialer(), &self.address).await.unwrap();
             let (sender, stream) = mpsc::channel(16);
             for request in requests {
                 sender.send(request).await.unwrap();

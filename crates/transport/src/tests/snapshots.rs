@@ -226,7 +226,7 @@ fn send_raw(ground: &Ground, receiver: &Node, contents: Vec<Content>) -> String 
 
 fn send_raw_from(start: wire::SnapshotStart, receiver: &Node, contents: Vec<Content>) -> String {
     receiver.runtime().block_on(async {
-        let channel = dial::connect(&receiver.address.to_string()).await.unwrap();
+        let channel = dial::connect(key().dialer(), &receiver.address.to_string()).await.unwrap();
         let (sender, stream) = mpsc::channel(16);
         let say = async |content| {
             sender.send(wire::SnapshotRequest { content: Some(content) }).await.unwrap();

@@ -19,8 +19,8 @@ use super::support::*;
 use crate::proof::Claim;
 use crate::*;
 
-fn other_key() -> ProofKey {
-    ProofKey::of(&ClusterSecret::from_bytes([8; 32]))
+fn other_key() -> Credentials {
+    Credentials::of(&ClusterSecret::from_bytes([8; 32]))
 }
 
 /// A vote for node 2 at a term near the end of all terms.
@@ -154,7 +154,7 @@ fn a_recorded_stream_says_nothing_when_it_is_played_again() {
 /// What a stranger gets of a question, sentence and all.
 fn ask_unproven(caller: &Caller, request: wire::AskRequest) -> (Vec<wire::AskResponse>, Status) {
     caller.runtime.block_on(async {
-        let channel = dial::connect(caller.address()).await.unwrap();
+        let channel = dial::connect(key().dialer(), caller.address()).await.unwrap();
         let (questions, stream) = mpsc::channel(2);
         questions.try_send(request).unwrap();
         let mut answers =
@@ -181,7 +181,7 @@ fn a_question_is_answered_to_who_knows_the_secret_alone() {
     let node = lone_node(&ground, "127.0.0.1:1");
     let caller = Caller::new(&node);
     let question = || wire::AskRequest { from_node: 2, to_node: 1, ..Default::default() };
-    let ask = |key: &ProofKey| caller.runtime.block_on(ask(caller.address(), question(), key));
+    let ask = |key: &Credentials| caller.runtime.block_on(ask(caller.address(), question(), key));
     assert_eq!(ask(&key()).map(|answer| answer.node_id), Ok(1));
     let why = ask(&other_key()).unwrap_err();
     assert!(why.contains("does not know the secret"), "{why}");
@@ -205,8 +205,17 @@ fn passed_on(from: &Node, to: u64) -> Option<MetadataMap> {
 
 /// The codes with which these nodes answer the call.
 fn answers(call: &MetadataMap, nodes: &[Node]) -> Vec<Option<Code>> {
-    let check = |node: &Node| node.service.check_call(call).err().map(|status| status.code());
+    let check = |node: &Node| node.service.check_call(call, None).err().map(|status| status.code());
     nodes.iter().map(check).collect()
+}
+
+#[test]
+fn a_call_that_is_passed_on_is_of_the_node_in_its_certificate() {
+    let (_ground, nodes) = cluster(2);
+    let call = passed_on(&nodes[0], 2).unwrap();
+    assert!(nodes[1].service.check_call(&call, Some(1)).is_ok());
+    let refused = nodes[1].service.check_call(&call, Some(3)).unwrap_err();
+    assert!(refused.message().contains("has the certificate of node 3"), "{refused:?}");
 }
 
 #[test]
@@ -238,7 +247,7 @@ fn a_call_that_is_passed_on_is_taken_by_the_process_that_it_is_for() {
     let alone = lone_node(&alone, "127.0.0.1:1");
     assert!(passed_on(&alone, 2).is_none());
     let starting = PeerService::new(ground.identities[1].clone(), key());
-    let status = starting.check_call(&call).unwrap_err();
+    let status = starting.check_call(&call, None).unwrap_err();
     assert!(status.message().contains("node 2 is starting"), "{status:?}");
     assert_eq!((status.code(), starting.unproven()), (Code::Unauthenticated, 0));
 }

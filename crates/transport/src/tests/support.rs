@@ -217,8 +217,8 @@ impl SnapshotSink for RecordingSink {
 }
 
 /// What the nodes of these tests prove to each other.
-pub fn key() -> ProofKey {
-    ProofKey::of(&quorate_proto::secret::ClusterSecret::from_bytes([7; 32]))
+pub fn key() -> Credentials {
+    Credentials::of(&quorate_proto::secret::ClusterSecret::from_bytes([7; 32]))
 }
 
 /// A node: its directory, its listener, its transport.
@@ -442,7 +442,7 @@ impl Ground {
     /// As [`Ground::start_on`], with another secret than the others have.
     pub fn start_with(
         &self,
-        secret: &ProofKey,
+        secret: &Credentials,
         identity: Place,
         log_sequence: u64,
         listener: std::net::TcpListener,

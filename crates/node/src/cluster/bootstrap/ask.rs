@@ -10,7 +10,7 @@ use quorate_proto::ids::{ClusterId, Incarnation};
 use quorate_proto::raft::v1 as wire;
 use quorate_raft::NodeId;
 use quorate_shape::ShapeService;
-use quorate_transport::{Greeter, ProofKey};
+use quorate_transport::{Credentials, Greeter};
 
 use super::{Answer, Plan};
 use crate::cluster::identity::{Formed, Identity};
@@ -59,7 +59,7 @@ impl Greeter for AskAnswers {
 pub(super) async fn ask_all(
     identity: &Identity,
     plan: &Plan,
-    key: &ProofKey,
+    key: &Credentials,
 ) -> BTreeMap<NodeId, Answer> {
     let peers = plan.initial_cluster.iter().filter(|(node, _)| **node != plan.me);
     join_all(peers.map(|(&node, address)| async move {
@@ -80,7 +80,7 @@ async fn ask(
     identity: &Identity,
     plan: &Plan,
     node: NodeId,
-    key: &ProofKey,
+    key: &Credentials,
 ) -> Result<wire::AskResponse, String> {
     let request = wire::AskRequest {
         from_node: plan.me.0,

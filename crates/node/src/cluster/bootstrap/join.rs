@@ -11,7 +11,7 @@ use quorate_proto::v1::{ClusterMap, MapNode, MapNodeState};
 use quorate_proto::version::feature_level;
 use quorate_shape::check_fetched;
 use quorate_storage::Space;
-use quorate_transport::ProofKey;
+use quorate_transport::Credentials;
 
 use super::ask::formed_from_wire;
 use crate::cluster::identity::{Formed, Identity};
@@ -30,14 +30,14 @@ pub(super) enum Verdict {
 /// A node without a storage, and so without a map of its own.
 pub(super) struct Joiner<'a> {
     config: &'a Config,
-    key: &'a ProofKey,
+    key: &'a Credentials,
     me: MapNode,
     /// The cluster, with the newest of its maps so far.
     known: Option<(Formed, ClusterMap)>,
 }
 
 impl<'a> Joiner<'a> {
-    pub(super) fn new(config: &'a Config, identity: &Identity, key: &'a ProofKey) -> Self {
+    pub(super) fn new(config: &'a Config, identity: &Identity, key: &'a Credentials) -> Self {
         Self { config, key, me: as_announced(config, identity), known: None }
     }
 

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use quorate_proto::ids::Incarnation;
 use quorate_proto::secret::ClusterSecret;
 use quorate_raft::NodeId;
-use quorate_transport::{PeerService, ProofKey};
+use quorate_transport::{Credentials, PeerService};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
@@ -19,8 +19,8 @@ use crate::exit::Fatal;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn key() -> ProofKey {
-    ProofKey::of(&ClusterSecret::from_bytes([7; 32]))
+fn key() -> Credentials {
+    Credentials::of(&ClusterSecret::from_bytes([7; 32]))
 }
 
 fn plan(me: u64, addresses: &[SocketAddr]) -> Plan {

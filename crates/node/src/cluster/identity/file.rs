@@ -37,7 +37,7 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<Record>, IdentityError>
 
 /// Writes `bytes` to `dir/name`: temporary file, fsync, rename, fsync of the directory. Overwrites
 /// a temporary file that an earlier crash left.
-pub(super) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), IdentityError> {
+pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), IdentityError> {
     let temporary = dir.join(format!("{name}.tmp"));
     let write = || -> io::Result<()> {
         let mut file = OpenOptions::new()

@@ -174,7 +174,15 @@ async fn serve_with(
         .add_service(of(Caller::Client, bodies::Large))
         .add_service(of(Caller::Client, bodies::Streams));
     let stop = CancellationToken::new();
-    tokio::spawn(super::serve(listener, calls_max, routes.routes(), places, bodies, stop));
+    tokio::spawn(super::serve(
+        listener,
+        Door::open(),
+        calls_max,
+        routes.routes(),
+        places,
+        bodies,
+        stop,
+    ));
     address
 }
 

@@ -1,0 +1,99 @@
+//! Slows down the guessing of passwords, by user and by address, in a fixed amount of memory.
+
+use std::hash::{BuildHasher, Hash, RandomState};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use crate::quota::Bucket;
+
+/// Wrong passwords that may come at once, and in each second after that.
+const BURST: f64 = 10.0;
+const PER_SECOND: f64 = 1.0;
+/// Users and addresses share this number of buckets, by a hash that callers cannot foresee.
+const BUCKETS: usize = 1 << 14;
+
+/// The attempts of all callers. Each counts as wrong until it is known to be right, so that many at
+/// once gain nothing.
+pub(crate) struct Attempts {
+    hasher: RandomState,
+    buckets: Vec<Bucket>,
+    /// Hashes of a user with an address that it has logged in from. There its own bucket does not
+    /// count, or anyone could lock it out by guessing.
+    familiar: Vec<u64>,
+}
+
+/// An attempt under way.
+#[derive(Debug)]
+pub(crate) struct Attempt {
+    buckets: Vec<usize>,
+    pair: u64,
+}
+
+impl Attempts {
+    pub fn new(now: Instant) -> Self {
+        let buckets = vec![Bucket::full(PER_SECOND, BURST, now); BUCKETS];
+        Self { hasher: RandomState::new(), buckets, familiar: vec![0; BUCKETS] }
+    }
+
+    /// Begins an attempt, or says how long it has to wait.
+    pub fn begin(
+        &mut self,
+        user: &str,
+        address: Option<IpAddr>,
+        now: Instant,
+    ) -> Result<Attempt, Duration> {
+        // One caller easily has all addresses of an IPv6 network of 64 bits.
+        let network = address.map(|address| match address.to_canonical() {
+            IpAddr::V4(address) => u128::from(address.to_bits()),
+            IpAddr::V6(address) => address.to_bits() >> 64 << 64,
+        });
+        let pair = self.hasher.hash_one((user, network));
+        let mut buckets = vec![self.place(network)];
+        if self.familiar[pair as usize % BUCKETS] != pair {
+            buckets.push(self.place(user));
+        }
+        if let Some(wait) = buckets.iter().filter_map(|at| self.buckets[*at].wait(now)).max() {
+            return Err(wait);
+        }
+        buckets.iter().for_each(|at| self.buckets[*at].take(1.0, now));
+        Ok(Attempt { buckets, pair })
+    }
+
+    /// The password was right.
+    pub fn succeeded(&mut self, attempt: &Attempt, now: Instant) {
+        attempt.buckets.iter().for_each(|at| self.buckets[*at].take(-1.0, now));
+        self.familiar[attempt.pair as usize % BUCKETS] = attempt.pair;
+    }
+
+    fn place(&self, of: impl Hash) -> usize {
+        self.hasher.hash_one(of) as usize % BUCKETS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(last: u8) -> Option<IpAddr> {
+        Some([10, 0, 0, last].into())
+    }
+
+    #[test]
+    fn guesses_are_slow_for_a_user_and_for_an_address_and_lock_no_user_out() {
+        let now = Instant::now();
+        let mut attempts = Attempts::new(now);
+        for _ in 0..100 {
+            let right = attempts.begin("ada", address(1), now).unwrap();
+            attempts.succeeded(&right, now);
+        }
+        let of_user = (2..100).filter(|at| attempts.begin("ada", address(*at), now).is_ok());
+        // Fewer if an address shares the bucket of the user.
+        assert!((9..=11).contains(&of_user.count()));
+        assert!(attempts.begin("ada", address(1), now).is_ok(), "she was here before");
+        let users = (0..100).map(|number| format!("user-{number}"));
+        let of_address = users.filter(|user| attempts.begin(user, address(200), now).is_ok());
+        assert!((9..=11).contains(&of_address.count()));
+        let wait = attempts.begin("bob", address(200), now).unwrap_err();
+        assert!(attempts.begin("bob", address(200), now + wait).is_ok());
+    }
+}

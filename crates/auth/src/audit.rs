@@ -1,0 +1,283 @@
+//! The audit log of a node: a line of JSON for each call, each with the hash of the one before.
+//!
+//! A call takes the room of its line before it is carried out, and the line is written when it has
+//! ended, by a thread of its own. The meta group keeps the number and hash of a recent line, the
+//! *anchor*, so that [`verify`] also sees a log that was cut off or written anew.
+
+mod chain;
+mod files;
+#[cfg(test)]
+mod tests;
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
+use quorate_proto::code::name_of_number;
+use quorate_proto::v1::{AuditAnchor, Failure, Reason};
+use serde::Serialize;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tracing::{info, warn};
+
+use crate::ask::Ask;
+use crate::metrics::AuthMetrics;
+use crate::needs::Need;
+use crate::policy::Principal;
+use crate::token::digest;
+pub use chain::{Verified, verify};
+use files::Files;
+
+/// The pause between two writes, each with one sync. A crash loses the lines of this time.
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
+/// Bytes of lines that are not written yet. Refusals, which anyone can cause, get half.
+const ROOM_BYTES: usize = 16 << 20;
+/// What a line has beside its keys and texts.
+const LINE_BYTES: usize = 400;
+/// Characters that are kept of what a request is about.
+const ABOUT_MAX: usize = 1_024;
+
+/// Which calls of a kind are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Level {
+    /// None.
+    None,
+    /// Those that were refused for who made them.
+    Denied,
+    /// All.
+    All,
+}
+
+/// How an audit log is kept.
+#[derive(Clone, Debug)]
+pub struct AuditSettings {
+    /// The directory of its files.
+    pub directory: PathBuf,
+    /// The node.
+    pub node: u64,
+    /// The level of each [`Verb`](crate::Verb), in their order.
+    pub levels: [Level; 4],
+    /// Whether a key is written as the first 16 bytes of its SHA-256.
+    pub hashes_keys: bool,
+    /// Whether calls are refused while their lines cannot be written, instead of left out.
+    pub blocks: bool,
+    /// The bytes of all files; beyond them the oldest is deleted.
+    pub bytes_max: u64,
+}
+
+/// An audit log. Its thread ends after it is dropped.
+#[derive(Clone)]
+pub struct Audit(Arc<Shared>);
+
+struct Shared {
+    settings: AuditSettings,
+    room: Arc<Semaphore>,
+    /// Lines without their place in the chain.
+    waiting: Mutex<Vec<(String, OwnedSemaphorePermit)>>,
+    is_failing: AtomicBool,
+    /// Lines that were left out, and that no line has counted yet.
+    dropped: AtomicU64,
+    durable: Mutex<AuditAnchor>,
+    metrics: AuthMetrics,
+}
+
+/// The line of a call that is under way.
+pub(crate) struct Entry {
+    log: Arc<Shared>,
+    line: Line,
+    level: Level,
+    room: OwnedSemaphorePermit,
+}
+
+#[derive(Serialize)]
+struct Line {
+    time: String,
+    node: u64,
+    principal: Option<String>,
+    address: Option<IpAddr>,
+    call: &'static str,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    keys: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    about: Option<String>,
+    outcome: &'static str,
+    request_id: String,
+    map_epoch: u64,
+    auth_revision: u64,
+}
+
+impl Audit {
+    /// Continues the log in its directory, or begins one.
+    ///
+    /// # Errors
+    /// A sentence that names the directory.
+    pub fn open(settings: AuditSettings, metrics: AuthMetrics) -> Result<Self, String> {
+        let directory = settings.directory.display().to_string();
+        let failed = |error| format!("the audit log in {directory} cannot be opened: {error}");
+        let files = Files::open(&settings.directory, settings.bytes_max).map_err(failed)?;
+        let (waiting, is_failing, dropped) = Default::default();
+        let (room, durable) = (Arc::new(Semaphore::new(ROOM_BYTES)), Mutex::new(files.anchor()));
+        let log =
+            Arc::new(Shared { settings, room, waiting, is_failing, dropped, durable, metrics });
+        let weak = Arc::downgrade(&log);
+        let thread = std::thread::Builder::new().name("audit".to_owned());
+        thread.spawn(move || keep_writing(&weak, files)).map_err(failed)?;
+        Ok(Self(log))
+    }
+
+    /// Its directory.
+    #[must_use]
+    pub fn directory(&self) -> &Path {
+        &self.0.settings.directory
+    }
+
+    /// The last line that is durable.
+    #[must_use]
+    pub fn durable(&self) -> AuditAnchor {
+        self.0.durable.lock().clone()
+    }
+
+    /// Waits until no call and no line is left, which is never while the log cannot be written.
+    pub async fn written(&self) {
+        // It is never closed.
+        let _ = self.0.room.acquire_many(ROOM_BYTES as u32).await;
+    }
+
+    /// The line of a call that is let in; `None` if it gets none.
+    pub(crate) fn begin(
+        &self,
+        ask: Ask<'_>,
+        principal: Option<&Principal>,
+        revision: u64,
+    ) -> Result<Option<Box<Entry>>, Failure> {
+        // After it is let in, a call is refused for who made it only by its password.
+        let level = self.0.settings.levels[ask.rule.verb as usize];
+        let has_password = ask.rule.access == crate::Access::Password;
+        if level == Level::None || (level == Level::Denied && !has_password) {
+            return Ok(None);
+        }
+        let reserve = if has_password { ROOM_BYTES / 2 } else { 0 };
+        let entry = self.entry(ask, principal, revision, reserve);
+        if entry.is_none() && self.0.settings.blocks {
+            let message = "the audit log takes no line now, and no call is served without one \
+                           (--audit-full)";
+            let retry_after = Duration::from_secs(1).try_into().ok();
+            return Err(Failure { retry_after, ..Failure::of(Reason::Overloaded, message) });
+        }
+        Ok(entry.map(Box::new))
+    }
+
+    /// Writes the line of a call that is not let in.
+    pub(crate) fn refusal(
+        &self,
+        ask: Ask<'_>,
+        who: Option<&Principal>,
+        revision: u64,
+        why: &Failure,
+    ) {
+        if self.0.settings.levels[ask.rule.verb as usize] != Level::None
+            && let Some(entry) = self.entry(ask, who, revision, ROOM_BYTES / 2)
+        {
+            entry.end(why.code, why.reason());
+        }
+    }
+
+    fn entry(
+        &self,
+        ask: Ask<'_>,
+        principal: Option<&Principal>,
+        auth_revision: u64,
+        reserve: usize,
+    ) -> Option<Entry> {
+        let log = &self.0;
+        let mut keys: Vec<String> = Vec::new();
+        ask.request.needs(&mut |need| {
+            keys.push(match need {
+                Need::Key(_, key) => log.shown(key),
+                Need::Range(it) => format!("{}..{}", log.shown(&it.start), log.shown(&it.end)),
+            });
+        });
+        keys.dedup();
+        let about = ask.request.about().map(|it| it.chars().take(ABOUT_MAX).collect::<String>());
+        let bytes = LINE_BYTES + keys.iter().chain(&about).map(|it| it.len() + 32).sum::<usize>();
+        let fits = !log.is_failing.load(Ordering::Acquire)
+            && log.room.available_permits() >= bytes + reserve;
+        let room = fits.then(|| log.room.clone().try_acquire_many_owned(bytes as u32).ok());
+        let Some(room) = room.flatten() else {
+            log.metrics.audit_missed.inc();
+            log.dropped.fetch_add(1, Ordering::Relaxed);
+            return None;
+        };
+        let line = Line {
+            time: now(),
+            node: log.settings.node,
+            principal: principal.map(|it| it.name.clone()),
+            address: ask.caller.address,
+            call: ask.rule.method(),
+            keys,
+            about,
+            outcome: "",
+            request_id: ask.request_id.to_owned(),
+            map_epoch: ask.map_epoch,
+            auth_revision,
+        };
+        let level = log.settings.levels[ask.rule.verb as usize];
+        Some(Entry { log: log.clone(), line, level, room })
+    }
+}
+
+impl Shared {
+    fn shown(&self, key: &[u8]) -> String {
+        match self.settings.hashes_keys && !key.is_empty() {
+            true => hex::encode(&digest(key)[..16]),
+            false => key.escape_ascii().to_string(),
+        }
+    }
+}
+
+impl Entry {
+    pub(crate) fn end(mut self, code: i32, reason: Reason) {
+        let is_denied = matches!(reason, Reason::Unauthenticated | Reason::PermissionDenied);
+        if self.level != Level::All && !is_denied {
+            return;
+        }
+        self.line.outcome = match reason {
+            Reason::Unspecified => name_of_number(code),
+            reason => reason.name(),
+        };
+        // Strings and numbers are always written.
+        let text = serde_json::to_string(&self.line).unwrap_or_default();
+        self.log.waiting.lock().push((text, self.room));
+    }
+}
+
+fn now() -> String {
+    humantime::format_rfc3339_micros(SystemTime::now()).to_string()
+}
+
+/// Lines that cannot be written are kept, and tried again.
+fn keep_writing(log: &Weak<Shared>, mut files: Files) {
+    let (mut lines, mut dropped) = (Vec::new(), 0);
+    while let Some(log) = log.upgrade() {
+        lines.append(&mut log.waiting.lock());
+        dropped += log.dropped.swap(0, Ordering::Relaxed);
+        let gap = (dropped > 0).then(|| format!(r#"{{"time":"{}","missed":{dropped}}}"#, now()));
+        if gap.is_some() || !lines.is_empty() {
+            let written = files.append(lines.iter().map(|(text, _)| text).chain(&gap));
+            match (&written, log.is_failing.swap(written.is_err(), Ordering::AcqRel)) {
+                (Err(error), false) => warn!(%error, "audit log: cannot be written"),
+                (Ok(()), true) => info!("audit log: written again"),
+                _ => {}
+            }
+            if written.is_ok() {
+                log.metrics.audit_lines.inc_by(lines.len() as u64);
+                *log.durable.lock() = files.anchor();
+                (lines, dropped) = (Vec::new(), 0);
+            }
+        }
+        drop(log);
+        std::thread::sleep(WRITE_INTERVAL);
+    }
+}

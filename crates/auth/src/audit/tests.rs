@@ -1,0 +1,137 @@
+//! Logs that are written, tampered with, and cannot be written.
+
+use std::fs;
+
+use quorate_proto::v1::PutRequest;
+
+use super::chain::{Link, file_of, firsts};
+use super::*;
+use crate::{Caller, GuardParts, Rule};
+
+/// A log of 20 lines in one file, with its anchor.
+fn log() -> (tempfile::TempDir, AuditAnchor) {
+    let directory = tempfile::tempdir().unwrap();
+    let mut files = Files::open(directory.path(), 1 << 20).unwrap();
+    let calls: Vec<_> = (3..=20).map(|line| format!(r#"{{"call":"Put{line}"}}"#)).collect();
+    files.append(&calls).unwrap();
+    (directory, files.anchor())
+}
+
+#[test]
+fn verification_names_the_line_that_was_altered_or_is_missing() {
+    type Edit = fn(&mut Vec<String>);
+    let cases: [(Edit, &str); 7] = [
+        (|lines| lines[6] = lines[6].replace("Put", "Get"), "line 7 was altered"),
+        (|lines| drop(lines.remove(6)), "line 7 is missing"),
+        (|lines| drop(lines.drain(..2)), "lines 1 to 2 are missing"),
+        (|lines| lines.insert(7, lines[6].clone()), "line 7 is there again"),
+        (|lines| lines.truncate(17), "lines 18 to 20 are missing: the end was cut off"),
+        (|lines| rewrite(lines, 6..7), "line 7 was altered, or the one after it"),
+        (|lines| rewrite(lines, 6..20), "line 20 is not the anchored one"),
+    ];
+    for (edit, expected) in cases {
+        let (directory, anchor) = log();
+        let whole = Verified { first: 1, last: 20, node: None };
+        assert_eq!(verify(directory.path(), &anchor), Ok(whole));
+        let file = file_of(directory.path(), 1);
+        let text = fs::read_to_string(&file).unwrap();
+        let mut lines = text.split_inclusive('\n').map(str::to_owned).collect();
+        edit(&mut lines);
+        fs::write(&file, lines.concat()).unwrap();
+        let found = verify(directory.path(), &anchor).unwrap_err();
+        assert!(found.starts_with(expected), "{found}");
+    }
+}
+
+/// Replaces lines by others with the right hashes.
+fn rewrite(lines: &mut [String], places: std::ops::Range<usize>) {
+    let mut link = Link::read(lines[places.start - 1].as_bytes()).unwrap();
+    for line in &mut lines[places] {
+        line.clear();
+        link.write(r#"{"call":"Get"}"#, line);
+    }
+}
+
+#[test]
+fn the_chain_continues_over_restarts_torn_lines_and_files() {
+    let (directory, anchor) = log();
+    let (directory, call) = (directory.path(), r#"{"call":"Put"}"#.to_owned());
+    let file = file_of(directory, 1);
+    fs::write(&file, fs::read_to_string(&file).unwrap() + r#"{"line":21,"ca"#).unwrap();
+    for _ in 0..3 {
+        let mut files = Files::open(directory, 8 << 10).unwrap();
+        (0..30).for_each(|_| files.append([&call]).unwrap());
+        assert_eq!(verify(directory, &anchor).unwrap().last, files.anchor().line);
+    }
+    let kept = firsts(directory).unwrap();
+    assert!(kept.len() == 8 && kept[0] > 20, "{kept:?}");
+    fs::remove_file(file_of(directory, kept[0])).unwrap();
+    let expected = format!("lines {} to {} are missing", kept[0], kept[1] - 1);
+    assert_eq!(verify(directory, &anchor), Err(expected));
+}
+
+fn open(directory: &Path, blocks: bool, hashes_keys: bool) -> Audit {
+    let (directory, levels) = (directory.to_owned(), [Level::All; 4]);
+    let settings =
+        AuditSettings { directory, node: 1, levels, hashes_keys, blocks, bytes_max: 1 << 20 };
+    Audit::open(settings, GuardParts::default().metrics).unwrap()
+}
+
+/// Whether the put gets a line.
+fn put(audit: &Audit) -> Result<bool, Failure> {
+    let request = PutRequest { key: "a\nb".into(), value: "hunter2".into(), ..Default::default() };
+    let (caller, rule) = (&Caller::default(), Rule::of_path("/quorate.v1.Kv/Put").unwrap());
+    let ask = Ask { caller, rule, request: &request, request_id: "r", map_epoch: 1 };
+    let entry = audit.begin(ask, None, 1)?;
+    Ok(entry.map(|entry| entry.end(0, Reason::Unspecified)).is_some())
+}
+
+#[tokio::test]
+async fn a_line_has_the_key_or_its_hash_and_never_the_value() {
+    for (hashes, key) in [(false, r"a\\nb".to_owned()), (true, hex::encode(&digest(b"a\nb")[..16]))]
+    {
+        let directory = tempfile::tempdir().unwrap();
+        let audit = open(directory.path(), false, hashes);
+        put(&audit).unwrap();
+        audit.written().await;
+        let text = fs::read_to_string(file_of(directory.path(), 1)).unwrap();
+        let expected = format!(r#""call":"Put","keys":["{key}"],"outcome":"OK""#);
+        assert!(text.contains(&expected) && !text.contains("hunter2"), "{text}");
+        assert_eq!(verify(directory.path(), &audit.durable()).unwrap().last, 3);
+    }
+}
+
+#[tokio::test]
+async fn a_log_that_cannot_be_written_refuses_or_counts_calls_and_continues() {
+    for blocks in [true, false] {
+        let home = tempfile::tempdir().unwrap();
+        let (directory, away) = (home.path().join("audit"), home.path().join("away"));
+        let audit = open(&directory, blocks, false);
+        fs::rename(&directory, &away).unwrap();
+        let mut taken = 0;
+        let missed = loop {
+            match put(&audit) {
+                Ok(true) => taken += 1,
+                other => break other.map_err(|failure| failure.reason()),
+            }
+            tokio::time::sleep(WRITE_INTERVAL).await;
+        };
+        assert_eq!(missed, if blocks { Err(Reason::Overloaded) } else { Ok(false) });
+        fs::rename(&away, &directory).unwrap();
+        audit.written().await;
+        let text = fs::read_to_string(file_of(&directory, 1)).unwrap();
+        assert_eq!(text.matches(r#""call":"Put""#).count(), taken);
+        assert!(text.contains(r#""missed":1,"#), "{text}");
+        let AuthMetrics { audit_lines, audit_missed, .. } = &audit.0.metrics;
+        assert_eq!((audit_lines.get(), audit_missed.get()), (taken as u64, 1));
+        assert_eq!(put(&audit), Ok(true));
+    }
+}
+
+#[test]
+fn the_text_of_a_line_is_fixed() {
+    let mut text = String::new();
+    chain::Link::default().write(r#"{"call":"Put"}"#, &mut text);
+    let hash = "71eb1d8b0e087c6d6494b26354e4f7fecf17fb73df3e571a93a40b60e8262e46";
+    assert_eq!(text, format!(r#"{{"line":1,"call":"Put","prev":"","hash":"{hash}"}}"#) + "\n");
+}

@@ -1,0 +1,219 @@
+//! Changes of the auth state. Each edits a copy; [`seal`] then checks the whole and gives it its
+//! revision. After an error the copy is to be dropped.
+
+use std::time::{Duration, SystemTime};
+
+use prost::Message;
+use quorate_proto::grant::ROOT;
+use quorate_proto::limits::KEY_BYTES_MAX;
+use quorate_proto::v1::change_auth_request::Change;
+use quorate_proto::v1::{
+    AuthMode, AuthState, ChangeGrantRequest, ChangeToken, Failure, Grant, PasswordHash, Reason,
+    Right, Role, SigningKey, StaticToken, User,
+};
+
+use crate::needs::Need;
+use crate::policy::rights_of;
+use crate::rights::Rights;
+use crate::token;
+
+/// The largest state, in bytes: it is one record, which every node fetches when it changes.
+const STATE_BYTES_MAX: usize = 1 << 20;
+const NAME_BYTES_MAX: usize = 64;
+const TOKEN_TTL_MAX: Duration = Duration::from_secs(3_653 * 24 * 3_600);
+/// The age at which a signing key gets a successor. It then lasts as long again, which is longer
+/// than any login.
+const KEY_AGE: Duration = Duration::from_secs(24 * 3_600);
+
+/// Carries out a change, with the hash of the password in it. Enabling only begins here. Returns
+/// the token that was made, or nothing.
+///
+/// # Errors
+/// BAD_REQUEST for a name that is malformed, taken or unknown.
+pub fn apply(
+    state: &mut AuthState,
+    change: &Change,
+    password: Option<PasswordHash>,
+    now: SystemTime,
+) -> Result<String, Failure> {
+    match change {
+        Change::AddUser(new) => {
+            check_name("user", &new.user, state.users.iter().any(|it| it.name == new.user))?;
+            let tag = rand::random::<[u8; 16]>().to_vec().into();
+            state.users.push(User { name: new.user.clone(), password, tag, ..User::default() });
+            change_roles(state, &new.user, &new.roles, &[])?;
+        }
+        Change::RemoveUser(name) => {
+            user(state, name)?;
+            state.users.retain(|user| user.name != *name);
+        }
+        Change::SetPassword(it) => user(state, &it.user)?.password = password,
+        Change::ChangeRoles(it) => change_roles(state, &it.user, &it.add, &it.remove)?,
+        Change::AddRole(name) => {
+            check_name("role", name, name == ROOT || role(state, name).is_ok())?;
+            state.roles.push(Role { name: name.clone(), grants: Vec::new() });
+        }
+        Change::RemoveRole(name) => {
+            role(state, name)?;
+            state.roles.retain(|role| role.name != *name);
+            state.users.iter_mut().for_each(|user| user.roles.retain(|role| role != name));
+        }
+        Change::SetLimits(it) if it.user.is_empty() => state.limits = it.limits,
+        Change::SetLimits(it) => user(state, &it.user)?.limits = it.limits,
+        Change::CreateToken(it) => return create_token(user(state, &it.user)?, it, now),
+        Change::RevokeToken(it) => {
+            let tokens = &mut user(state, &it.user)?.tokens;
+            let at = tokens.iter().position(|token| token.name == it.name);
+            tokens
+                .remove(at.ok_or_else(|| bad(format!("{} has no token {:?}", it.user, it.name)))?);
+        }
+        Change::Enable(true) if state.mode() == AuthMode::Enabled => {}
+        Change::Enable(true) => {
+            state.set_mode(AuthMode::Enabling);
+            state.enabled_at = state.revision + 1;
+        }
+        Change::Enable(false) => state.set_mode(AuthMode::Unspecified),
+        Change::RotateKey(_) => state.keys.clear(),
+    }
+    Ok(String::new())
+}
+
+/// Gives a role rights, or takes them.
+///
+/// # Errors
+/// BAD_REQUEST for a role that is unknown or built in, and for a malformed grant.
+pub fn grant(state: &mut AuthState, request: &ChangeGrantRequest) -> Result<(), Failure> {
+    if request.grants.is_empty() {
+        return Err(bad("no right is named".to_owned()));
+    }
+    request.grants.iter().try_for_each(check_grant)?;
+    let role = role(state, &request.role)?;
+    let (had, named) = (std::mem::take(&mut role.grants), &request.grants);
+    let rights = match request.revoke {
+        true => named.iter().fold(Rights::of(had), Rights::without),
+        false => Rights::of(had.into_iter().chain(named.iter().cloned())),
+    };
+    role.grants = rights.grants().to_vec();
+    Ok(())
+}
+
+/// Whether the signing key is to be replaced, which [`seal`] does.
+#[must_use]
+pub fn is_key_due(state: &AuthState, now: SystemTime) -> bool {
+    let made = state.keys.last().and_then(|key| SystemTime::try_from(key.made?).ok());
+    made.is_none_or(|made| made + KEY_AGE <= now)
+}
+
+/// Makes an edited state the next revision.
+///
+/// # Errors
+/// CHANGE_REFUSED when no user could administer it any more, TOO_LARGE when it is.
+pub fn seal(state: &mut AuthState, now: SystemTime) -> Result<(), Failure> {
+    state.revision += 1;
+    state.users.sort_by(|one, other| one.name.cmp(&other.name));
+    state.roles.sort_by(|one, other| one.name.cmp(&other.name));
+    if is_key_due(state, now) {
+        state.keys.drain(..state.keys.len().saturating_sub(1));
+        let secret = rand::random::<[u8; 32]>().to_vec().into();
+        state.keys.push(SigningKey { secret, made: Some(now.into()) });
+    }
+    let security = Need::Range(Grant::of(Right::Security));
+    let administers = |user: &User| rights_of(state, &user.roles).allow(&security);
+    if state.mode() != AuthMode::Unspecified && !state.users.iter().any(administers) {
+        let message = "no user would have the right `security`, so that none could change users or \
+                       roles; add one first (kvctl user add NAME --role root)";
+        return Err(Failure::of(Reason::ChangeRefused, message));
+    }
+    if state.encoded_len() > STATE_BYTES_MAX {
+        let message = format!("users and roles would have more than {STATE_BYTES_MAX} bytes");
+        let limit = STATE_BYTES_MAX as u64;
+        return Err(Failure { limit, ..Failure::of(Reason::TooLarge, message) });
+    }
+    Ok(())
+}
+
+/// The state as clients see it.
+#[must_use]
+pub fn without_secrets(mut state: AuthState) -> AuthState {
+    state.keys.iter_mut().for_each(|key| key.secret.clear());
+    for user in &mut state.users {
+        user.tokens.iter_mut().for_each(|token| token.digest.clear());
+        if let Some(password) = &mut user.password {
+            password.salt.clear();
+            password.hash.clear();
+        }
+    }
+    state
+}
+
+fn change_roles(
+    state: &mut AuthState,
+    name: &str,
+    add: &[String],
+    remove: &[String],
+) -> Result<(), Failure> {
+    for name in add.iter().chain(remove).filter(|name| *name != ROOT) {
+        role(state, name)?;
+    }
+    let roles = &mut user(state, name)?.roles;
+    roles.extend_from_slice(add);
+    roles.retain(|role| !remove.contains(role));
+    roles.sort();
+    roles.dedup();
+    Ok(())
+}
+
+fn create_token(user: &mut User, new: &ChangeToken, now: SystemTime) -> Result<String, Failure> {
+    check_name("token", &new.name, user.tokens.iter().any(|token| token.name == new.name))?;
+    let ttl = new.ttl.and_then(|ttl| Duration::try_from(ttl).ok());
+    let ttl = ttl.filter(|ttl| !ttl.is_zero() && *ttl <= TOKEN_TTL_MAX);
+    let ttl =
+        ttl.ok_or_else(|| bad("a token needs a time to live of up to ten years".to_owned()))?;
+    let token = token::draw();
+    let digest = token::digest(token.as_bytes()).to_vec().into();
+    let expires = Some((now + ttl).into());
+    user.tokens.push(StaticToken { name: new.name.clone(), expires, digest });
+    Ok(token)
+}
+
+fn check_grant(grant: &Grant) -> Result<(), Failure> {
+    let Grant { start, end, .. } = grant;
+    let why = match grant.right() {
+        Right::Unspecified => format!("{} is not a right that this version knows", grant.right),
+        right if !right.is_about_keys() && *grant != Grant::of(right) => {
+            format!("the right `{}` is about the cluster, and takes no keys", right.name())
+        }
+        _ if start.len().max(end.len()) > KEY_BYTES_MAX + 1 => {
+            format!("the keys of a grant have {KEY_BYTES_MAX} bytes at most")
+        }
+        _ if !end.is_empty() && end <= start => "the end of a range is not after its start".into(),
+        _ => return Ok(()),
+    };
+    Err(bad(why))
+}
+
+fn check_name(kind: &str, name: &str, is_taken: bool) -> Result<(), Failure> {
+    let is_legal = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_legal) {
+        return Err(bad(format!(
+            "the name of a {kind} is 1 to {NAME_BYTES_MAX} of a-z A-Z 0-9 - _ . @, not {name:?}"
+        )));
+    }
+    if is_taken { Err(bad(format!("there is a {kind} {name} already"))) } else { Ok(()) }
+}
+
+fn user<'a>(state: &'a mut AuthState, name: &str) -> Result<&'a mut User, Failure> {
+    let found = state.users.iter_mut().find(|user| user.name == name);
+    found.ok_or_else(|| bad(format!("there is no user {name:?} (kvctl user add)")))
+}
+
+fn role<'a>(state: &'a mut AuthState, name: &str) -> Result<&'a mut Role, Failure> {
+    state.roles.iter_mut().find(|role| role.name == name).ok_or_else(|| match name {
+        ROOT => bad(format!("the role {ROOT} is built in, and cannot be changed")),
+        _ => bad(format!("there is no role {name:?} (kvctl role add)")),
+    })
+}
+
+fn bad(message: String) -> Failure {
+    Failure::of(Reason::BadRequest, message)
+}

@@ -1,0 +1,379 @@
+//! The check of a call.
+//!
+//! While callers are checked a node serves on a lease: from the time at which it began to ask the
+//! meta group for the auth state, for `--auth-lease`. So a change holds everywhere after that time,
+//! also on a node that is cut off.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use quorate_proto::v1::{AuthMode, AuthState, Failure, Grant, PasswordHash, Reason, Right, User};
+use quorate_tls::{Name, Standing};
+
+use crate::ask::{Ask, Caller};
+use crate::attempts::Attempts;
+use crate::audit::{Audit, Entry};
+use crate::jwt::Jwt;
+use crate::metrics::AuthMetrics;
+use crate::needs::Need;
+use crate::password::{MEMORY_KIB, Passwords};
+use crate::policy::{Policy, Principal};
+use crate::quota::{Quotas, Share};
+use crate::rules::Access;
+
+/// A call that was let in. It counts for its principal until it is dropped.
+#[derive(Default)]
+pub struct Pass {
+    /// Its principal; `None` while callers are not checked.
+    pub principal: Option<Arc<Principal>>,
+    share: Option<Share>,
+    entry: Option<Box<Entry>>,
+}
+
+impl Pass {
+    /// Counts a request or an answer, of which `bytes` gives the length if that is needed.
+    pub fn charge(&self, bytes: impl FnOnce() -> usize) {
+        if let Some(share) = &self.share {
+            share.charge(bytes() as u64, Instant::now());
+        }
+    }
+
+    /// Ends the call with this gRPC code, and the reason of its failure.
+    pub fn end(self, code: i32, reason: Reason) {
+        self.entry.into_iter().for_each(|entry| entry.end(code, reason));
+    }
+}
+
+/// What a guard is made of.
+pub struct GuardParts {
+    /// The auth state that the node has kept; `None` = it has joined, and has none yet.
+    pub state: Option<AuthState>,
+    /// How long the node serves after it began to confirm that state.
+    pub lease: Duration,
+    /// The verifier of JWTs, if they are accepted.
+    pub jwt: Option<Jwt>,
+    /// The audit log, if there is one.
+    pub audit: Option<Audit>,
+    /// Where refusals are counted.
+    pub metrics: AuthMetrics,
+}
+
+/// Checks the calls of a node.
+pub struct Guard {
+    policy: ArcSwap<Policy>,
+    is_known: AtomicBool,
+    lease: Duration,
+    /// The end of the lease, in milliseconds after `born`.
+    confirmed_until: AtomicU64,
+    born: Instant,
+    /// Held while the policy is replaced.
+    quotas: Mutex<Arc<Quotas>>,
+    jwt: Option<Jwt>,
+    audit: Option<Audit>,
+    pub(crate) passwords: Passwords,
+    attempts: Mutex<Option<Attempts>>,
+    metrics: AuthMetrics,
+}
+
+/// That of a node without users, JWTs and audit log.
+impl Default for Guard {
+    fn default() -> Self {
+        Self::new(GuardParts::default())
+    }
+}
+
+/// Those of such a node, whose metrics are not exported.
+impl Default for GuardParts {
+    fn default() -> Self {
+        let (state, lease) = (Some(AuthState::default()), Duration::from_secs(10));
+        let metrics = AuthMetrics::register(&mut Default::default());
+        Self { state, lease, jwt: None, audit: None, metrics }
+    }
+}
+
+impl Guard {
+    /// A guard without a lease so far.
+    #[must_use]
+    pub fn new(GuardParts { state, lease, jwt, audit, metrics }: GuardParts) -> Self {
+        let (quotas, is_known) = (Arc::new(Quotas::default()), AtomicBool::new(state.is_some()));
+        let state = Arc::new(state.unwrap_or_default());
+        metrics.auth_revision.set(state.revision.cast_signed());
+        Self {
+            policy: ArcSwap::from_pointee(Policy::new(state, quotas.clone())),
+            is_known,
+            lease,
+            confirmed_until: AtomicU64::new(0),
+            born: Instant::now(),
+            quotas: Mutex::new(quotas),
+            jwt,
+            audit,
+            passwords: Passwords::new(MEMORY_KIB),
+            attempts: Mutex::default(),
+            metrics,
+        }
+    }
+
+    /// The state that calls are checked by; `None` = the node has none yet.
+    #[must_use]
+    pub fn state(&self) -> Option<Arc<AuthState>> {
+        self.is_known.load(Ordering::Acquire).then(|| self.policy.load().state.clone())
+    }
+
+    /// The node has just joined a cluster, so its empty state says nothing of that: no call is let
+    /// in until one is adopted.
+    pub fn await_state(&self) {
+        self.is_known.store(false, Ordering::Release);
+    }
+
+    /// Checks calls by this state from now on.
+    pub fn adopt(&self, state: AuthState) {
+        self.metrics.auth_revision.set(state.revision.cast_signed());
+        let quotas = self.quotas.lock();
+        self.policy.store(Arc::new(Policy::new(Arc::new(state), quotas.clone())));
+        self.is_known.store(true, Ordering::Release);
+    }
+
+    /// Renews the lease: the state has every change that was committed before `asked`.
+    pub fn confirm(&self, asked: Instant) {
+        let until = (asked + self.lease).saturating_duration_since(self.born);
+        self.confirmed_until.fetch_max(until.as_millis() as u64, Ordering::Release);
+    }
+
+    /// Whether the node may serve by its state.
+    #[must_use]
+    pub fn is_confirmed(&self) -> bool {
+        self.is_known.load(Ordering::Acquire)
+            && (self.policy.load().state.mode() == AuthMode::Unspecified || self.has_lease())
+    }
+
+    fn has_lease(&self) -> bool {
+        (self.born.elapsed().as_millis() as u64) < self.confirmed_until.load(Ordering::Acquire)
+    }
+
+    /// The audit log, if there is one.
+    #[must_use]
+    pub fn audit(&self) -> Option<&Audit> {
+        self.audit.as_ref()
+    }
+
+    /// Reads the keys of JWTs again; whether they have changed.
+    ///
+    /// # Errors
+    /// A sentence that names the file; the old keys stay.
+    pub fn reload_jwks(&self) -> Result<bool, String> {
+        let has_changed = self.jwt.as_ref().map_or(Ok(false), Jwt::reload)?;
+        if has_changed {
+            // What an old key has signed is verified again.
+            let quotas = self.quotas.lock();
+            let state = self.policy.load().state.clone();
+            self.policy.store(Arc::new(Policy::new(state, quotas.clone())));
+        }
+        Ok(has_changed)
+    }
+
+    /// Refuses early, before the body of a call is read, what [`Self::admit`] would refuse whatever
+    /// the body is.
+    ///
+    /// # Errors
+    /// As [`Self::admit`].
+    pub fn screen(&self, ask: Ask<'_>) -> Result<(), Failure> {
+        let (policy, mut principal) = (self.policy.load(), None);
+        let decided = self.identify_for(&policy, ask, &mut principal);
+        decided.inspect_err(|failure| self.refused(&policy, ask, principal.as_deref(), failure))
+    }
+
+    /// Lets a call in.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, PERMISSION_DENIED with the right that is missing, AUTH_UNCONFIRMED,
+    /// STARTING, or OVERLOADED at a limit of the principal or of the audit log.
+    pub fn admit(&self, ask: Ask<'_>) -> Result<Pass, Failure> {
+        let (policy, mut pass) = (self.policy.load(), Pass::default());
+        match self.decide(&policy, ask, &mut pass) {
+            Ok(()) => Ok(pass),
+            Err(failure) => {
+                self.refused(&policy, ask, pass.principal.as_deref(), &failure);
+                Err(failure)
+            }
+        }
+    }
+
+    fn decide(&self, policy: &Policy, ask: Ask<'_>, pass: &mut Pass) -> Result<(), Failure> {
+        self.identify_for(policy, ask, &mut pass.principal)?;
+        if let Some(principal) = &pass.principal {
+            let mut allowed = Ok(());
+            ask.request.needs(&mut |need| {
+                if allowed.is_ok() {
+                    allowed = require(principal, &need);
+                }
+            });
+            allowed?;
+            require(principal, &Need::Range(Grant::of(Right::Discover)))?;
+            if let Some(quota) = &principal.quota {
+                let share = quota.take(&principal.name, Instant::now());
+                pass.share = Some(share.inspect_err(|_| _ = self.metrics.auth_limited.inc())?);
+            }
+        }
+        if let Some(audit) = &self.audit {
+            pass.entry = audit.begin(ask, pass.principal.as_deref(), policy.state.revision)?;
+        }
+        Ok(())
+    }
+
+    /// All that depends on the caller and the method alone.
+    fn identify_for(
+        &self,
+        policy: &Policy,
+        Ask { caller, rule, map_epoch, .. }: Ask<'_>,
+        principal: &mut Option<Arc<Principal>>,
+    ) -> Result<(), Failure> {
+        let mode = policy.state.mode();
+        let is_fact = match rule.access {
+            Access::Everyone => return Ok(()),
+            Access::Nodes => return Err(unknown("this call is for nodes, on their own listener")),
+            access => matches!(access, Access::Facts(_)),
+        };
+        check_standing(&caller.standing, mode)?;
+        // A node that has no map has nothing to show but how far it has come.
+        if !self.is_known.load(Ordering::Acquire) && (!is_fact || map_epoch > 0) {
+            let message = "the node is starting: it waits for the users of its cluster";
+            return Err(Failure::of(Reason::Starting, message));
+        }
+        if mode != AuthMode::Unspecified && !is_fact && !self.has_lease() {
+            let message = format!(
+                "the meta group has not confirmed this node's users and roles for {:?} \
+                 (--auth-lease); ask another node",
+                self.lease
+            );
+            return Err(Failure::of(Reason::AuthUnconfirmed, message));
+        }
+        if mode != AuthMode::Enabled || rule.access == Access::Password {
+            return Ok(());
+        }
+        let principal = principal.insert(self.identify_by(policy, caller)?);
+        match rule.access {
+            Access::Facts(right) | Access::Right(right) => {
+                require(principal, &Need::Range(Grant::of(right)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Who a caller is, whether callers are checked or not.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED.
+    pub fn identify(&self, caller: &Caller) -> Result<Arc<Principal>, Failure> {
+        self.identify_by(&self.policy.load(), caller)
+    }
+
+    fn identify_by(&self, policy: &Policy, caller: &Caller) -> Result<Arc<Principal>, Failure> {
+        match (&caller.token, &caller.standing) {
+            (Some(token), _) => policy
+                .of_token(token, self.jwt.as_ref(), SystemTime::now())
+                .map_err(|why| unknown(format!("the token {why}"))),
+            (None, Standing::Certified(Name::User(name))) => {
+                policy.of_name(name).ok_or_else(|| {
+                    unknown(format!("the certificate names {name:?}, which is not a user here"))
+                })
+            }
+            (None, _) => Err(unknown(
+                "the call has neither a token nor a client certificate; log in (kvctl login), or \
+                 give a certificate (--cert, --key)",
+            )),
+        }
+    }
+
+    fn refused(&self, policy: &Policy, ask: Ask<'_>, who: Option<&Principal>, failure: &Failure) {
+        let counter = match failure.reason() {
+            Reason::Unauthenticated => &self.metrics.auth_unauthenticated,
+            Reason::PermissionDenied => &self.metrics.auth_denied,
+            Reason::AuthUnconfirmed => &self.metrics.auth_unconfirmed,
+            _ => return,
+        };
+        counter.inc();
+        if let Some(audit) =
+            self.audit.as_ref().filter(|_| failure.reason() != Reason::AuthUnconfirmed)
+        {
+            audit.refusal(ask, who, policy.state.revision, failure);
+        }
+    }
+
+    /// What is kept of a new password.
+    ///
+    /// # Errors
+    /// BAD_REQUEST for one of a wrong length, OVERLOADED while too many wait.
+    pub async fn hash(&self, password: &str) -> Result<PasswordHash, Failure> {
+        self.passwords.hash(password).await
+    }
+
+    /// The user, if this is its password.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, alike for a user that does not exist; OVERLOADED after many of these.
+    pub async fn verify(&self, caller: &Caller, user: &str, given: &str) -> Result<User, Failure> {
+        let now = Instant::now();
+        let begin = |all: &mut Option<Attempts>| {
+            all.get_or_insert_with(|| Attempts::new(now)).begin(user, caller.address, now)
+        };
+        let attempt = begin(&mut self.attempts.lock()).map_err(|wait| {
+            self.metrics.auth_wrong_passwords.inc();
+            let message = "too many passwords were wrong for this user or from this address";
+            let retry_after = wait.try_into().ok();
+            Failure { retry_after, ..Failure::of(Reason::Overloaded, message) }
+        })?;
+        let policy = self.policy.load_full();
+        let found = policy.user(user);
+        let is_right =
+            self.passwords.verify(found.and_then(|it| it.password.as_ref()), given).await?;
+        let Some(found) = found.filter(|_| is_right) else {
+            self.metrics.auth_wrong_passwords.inc();
+            return Err(unknown("the user or the password is wrong"));
+        };
+        self.attempts.lock().iter_mut().for_each(|all| all.succeeded(&attempt, Instant::now()));
+        Ok(found.clone())
+    }
+
+    /// The token of a user that [`Self::verify`] has returned.
+    ///
+    /// # Errors
+    /// INTERNAL if the state has no signing key.
+    pub fn sign(&self, user: &User, ttl: Duration) -> Result<String, Failure> {
+        let token = self.policy.load().sign(user, SystemTime::now(), ttl);
+        token.ok_or_else(|| Failure::of(Reason::Internal, "there is no key to sign tokens with"))
+    }
+}
+
+fn check_standing(standing: &Standing, mode: AuthMode) -> Result<(), Failure> {
+    Err(match standing {
+        Standing::Unasked | Standing::Certified(Name::User(_)) => return Ok(()),
+        // It may have a token.
+        Standing::Uncertified if mode == AuthMode::Enabled => return Ok(()),
+        Standing::Uncertified => unknown("this node needs a client certificate (--cert, --key)"),
+        Standing::Plain => unknown("this node needs TLS; name its authority with --cacert"),
+        Standing::Rejected(why) => unknown(format!("the client certificate is refused: {why}")),
+        Standing::Certified(node) => {
+            unknown(format!("the certificate is that of {node}, and serves no client"))
+        }
+    })
+}
+
+/// The sentence depends on the request and on the rights alone, never on what is stored.
+fn require(principal: &Principal, need: &Need<'_>) -> Result<(), Failure> {
+    if principal.rights.allow(need) {
+        return Ok(());
+    }
+    let missing = match need {
+        Need::Key(right, key) => Grant::of_key(*right, key),
+        Need::Range(grant) => grant.clone(),
+    };
+    let message = format!("{} lacks the right {missing} (kvctl grant)", principal.name);
+    Err(Failure::of(Reason::PermissionDenied, message))
+}
+
+fn unknown(message: impl Into<String>) -> Failure {
+    Failure::of(Reason::Unauthenticated, message)
+}

@@ -1,0 +1,157 @@
+//! Tokens that an identity provider has signed (RFC 7519), with its keys in a file (RFC 7517).
+
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
+use jsonwebtoken::errors::{Error, ErrorKind};
+use jsonwebtoken::jwk::JwkSet;
+use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Validation};
+use parking_lot::RwLock;
+use ring::signature as rings;
+use serde_json::{Map, Value};
+
+/// The longest name of a user.
+const USER_BYTES_MAX: usize = 256;
+
+/// Which tokens are accepted, and what their claims mean.
+#[derive(Clone, Debug)]
+pub struct JwtSettings {
+    /// The file with the public keys of the provider.
+    pub keys: PathBuf,
+    /// What the claim `iss` must be.
+    pub issuer: String,
+    /// What the claim `aud` must have.
+    pub audience: String,
+    /// The claim with the name of the user.
+    pub user_claim: String,
+    /// The claim with its roles: one name, or a list.
+    pub roles_claim: String,
+}
+
+/// The verifier of such tokens.
+pub struct Jwt {
+    settings: JwtSettings,
+    keys: RwLock<JwkSet>,
+}
+
+/// What a valid token says.
+pub(crate) struct Claims {
+    pub user: String,
+    pub roles: Vec<String>,
+    pub end: SystemTime,
+}
+
+impl Jwt {
+    /// Reads the keys.
+    ///
+    /// # Errors
+    /// A sentence that names the file.
+    pub fn read(settings: JwtSettings) -> Result<Self, String> {
+        // It is there already if this is called twice.
+        let _ = PROVIDER.install_default();
+        let jwt = Self { settings, keys: RwLock::new(JwkSet { keys: Vec::new() }) };
+        jwt.reload().map(|_| jwt)
+    }
+
+    /// Reads the keys again; whether they have changed. After an error the old ones stay.
+    pub(crate) fn reload(&self) -> Result<bool, String> {
+        let file = &self.settings.keys;
+        let text = std::fs::read(file).map_err(|error| error.to_string());
+        let keys = text.and_then(|text| serde_json::from_slice(&text).map_err(|it| it.to_string()));
+        let keys: JwkSet =
+            keys.map_err(|why| format!("{} is not a JWKS: {why}", file.display()))?;
+        Ok(std::mem::replace(&mut *self.keys.write(), keys.clone()) != keys)
+    }
+
+    /// The claims of a token, or what is wrong with it, to follow "the token".
+    pub(crate) fn verify(&self, token: &str) -> Result<Claims, String> {
+        let header = jsonwebtoken::decode_header(token).map_err(|_| "cannot be read")?;
+        let keys = self.keys.read();
+        let key = match (&header.kid, &keys.keys[..]) {
+            (Some(id), _) => keys.find(id),
+            (None, [only]) => Some(only),
+            (None, _) => None,
+        };
+        let key = key.and_then(|key| DecodingKey::from_jwk(key).ok());
+        let key = key.ok_or("names no key of --jwks-file")?;
+        let mut validation = Validation::new(header.alg);
+        validation.set_issuer(&[&self.settings.issuer]);
+        validation.set_audience(&[&self.settings.audience]);
+        validation.set_required_spec_claims(&["exp", "iss", "aud"]);
+        validation.validate_nbf = true;
+        let decoded = jsonwebtoken::decode::<Map<String, Value>>(token, &key, &validation);
+        let claims = decoded.map_err(|error| sentence(&error))?.claims;
+        let name = |value: &Value| value.as_str().map(str::to_owned);
+        let user = claims.get(&self.settings.user_claim).and_then(name);
+        let user = user.filter(|user| (1..=USER_BYTES_MAX).contains(&user.len()));
+        let roles = match claims.get(&self.settings.roles_claim) {
+            Some(Value::Array(roles)) => roles.iter().filter_map(name).collect(),
+            one => one.and_then(name).into_iter().collect(),
+        };
+        let end = claims.get("exp").and_then(Value::as_f64).unwrap_or(0.0) as u32;
+        Ok(Claims {
+            user: user.ok_or_else(|| format!("has no user in {:?}", self.settings.user_claim))?,
+            roles,
+            end: SystemTime::UNIX_EPOCH + Duration::from_secs(end.into()),
+        })
+    }
+}
+
+fn sentence(error: &Error) -> String {
+    match error.kind() {
+        ErrorKind::ExpiredSignature => "has expired".into(),
+        ErrorKind::ImmatureSignature => "is not valid yet".into(),
+        ErrorKind::InvalidIssuer => "is not of --jwt-issuer".into(),
+        ErrorKind::InvalidAudience => "is not for --jwt-audience".into(),
+        ErrorKind::MissingRequiredClaim(claim) => format!("lacks the claim {claim:?}"),
+        _ => "is not signed by a key of --jwks-file".into(),
+    }
+}
+
+/// Signatures are checked by ring, which TLS has already. There is no HMAC here: with it a public
+/// key could be taken for a shared secret.
+static PROVIDER: CryptoProvider = CryptoProvider {
+    signer_factory: |_, _| Err(ErrorKind::InvalidAlgorithm.into()),
+    verifier_factory: |algorithm, key| match algorithm.family() == key.family()
+        && key.family() != AlgorithmFamily::Hmac
+    {
+        true => Ok(Box::new(Verifier(*algorithm, key.clone()))),
+        false => Err(ErrorKind::InvalidAlgorithm.into()),
+    },
+    key_utils: KeyUtils::new_unimplemented(),
+};
+
+struct Verifier(Algorithm, DecodingKey);
+
+impl JwtVerifier for Verifier {
+    fn algorithm(&self) -> Algorithm {
+        self.0
+    }
+}
+
+impl jsonwebtoken::signature::Verifier<Vec<u8>> for Verifier {
+    fn verify(&self, signed: &[u8], by: &Vec<u8>) -> Result<(), jsonwebtoken::signature::Error> {
+        let rsa = |kind| match self.1.kind() {
+            DecodingKeyKind::RsaModulusExponent { n, e } => {
+                rings::RsaPublicKeyComponents { n, e }.verify(kind, signed, by).is_ok()
+            }
+            DecodingKeyKind::SecretOrDer(_) => false,
+        };
+        let curve = |kind: &'static dyn rings::VerificationAlgorithm| {
+            let key = self.1.try_get_as_bytes().unwrap_or_default();
+            rings::UnparsedPublicKey::new(kind, key).verify(signed, by).is_ok()
+        };
+        let is_valid = match self.0 {
+            Algorithm::RS256 => rsa(&rings::RSA_PKCS1_2048_8192_SHA256),
+            Algorithm::RS384 => rsa(&rings::RSA_PKCS1_2048_8192_SHA384),
+            Algorithm::RS512 => rsa(&rings::RSA_PKCS1_2048_8192_SHA512),
+            Algorithm::PS256 => rsa(&rings::RSA_PSS_2048_8192_SHA256),
+            Algorithm::ES256 => curve(&rings::ECDSA_P256_SHA256_FIXED),
+            Algorithm::ES384 => curve(&rings::ECDSA_P384_SHA384_FIXED),
+            Algorithm::EdDSA => curve(&rings::ED25519),
+            _ => false,
+        };
+        is_valid.then_some(()).ok_or_else(Default::default)
+    }
+}

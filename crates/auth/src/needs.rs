@@ -1,0 +1,138 @@
+//! What each request needs beside the rule of its method. A condition, a previous value and a sum
+//! show what a key holds, so they are reads.
+
+use quorate_proto::v1::batch_operation::Action;
+use quorate_proto::v1::change_auth_request::Change;
+use quorate_proto::v1::{self as wire, Grant, Right};
+
+/// A right that a request needs.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Need<'a> {
+    /// For one key.
+    Key(Right, &'a [u8]),
+    /// For all keys of a range, or for the cluster.
+    Range(Grant),
+}
+
+/// A request, as far as rights and the audit log go.
+pub trait Needs {
+    /// Calls `each` with all that it needs.
+    fn needs(&self, _each: &mut dyn FnMut(Need<'_>)) {}
+
+    /// What it asks for, where keys do not say that; never a secret.
+    fn about(&self) -> Option<String> {
+        None
+    }
+}
+
+/// A request that is not read yet.
+impl Needs for () {}
+
+fn write(key: &[u8], reads: bool, each: &mut dyn FnMut(Need<'_>)) {
+    each(Need::Key(Right::Write, key));
+    if reads {
+        each(Need::Key(Right::Read, key));
+    }
+}
+
+/// The keys that a scan may return, whatever its page token says.
+#[must_use]
+pub fn scanned(request: &wire::ScanRequest) -> Grant {
+    match request.prefix.is_empty() {
+        true => {
+            let (start, end) = (request.start.clone(), request.end.clone());
+            Grant { right: Right::Read.into(), start, end }
+        }
+        false => Grant::of_prefix(Right::Read, &request.prefix),
+    }
+}
+
+macro_rules! needs {
+    ($($request:ident => |$it:ident, $each:ident| $needs:expr;)+) => {$(
+        impl Needs for wire::$request {
+            fn needs(&self, $each: &mut dyn FnMut(Need<'_>)) {
+                let $it = self;
+                $needs;
+            }
+        }
+    )+};
+}
+
+needs! {
+    GetRequest => |it, each| each(Need::Key(Right::Read, &it.key));
+    MultiGetRequest => |it, each| it.keys.iter().for_each(|key| each(Need::Key(Right::Read, key)));
+    ScanRequest => |it, each| each(Need::Range(scanned(it)));
+    PutRequest => |it, each| write(&it.key, it.condition.is_some() || it.return_previous, each);
+    DeleteRequest => |it, each| write(&it.key, it.condition.is_some() || it.return_previous, each);
+    CompareAndSetRequest => |it, each| write(&it.key, true, each);
+    IncrementRequest => |it, each| write(&it.key, true, each);
+    // Its answer is that of a write of the same principal.
+    CancelRequest => |it, each| write(&it.key, false, each);
+    BatchRequest => |it, each| for one in &it.operations {
+        let reads = one.condition.is_some() || one.return_previous;
+        match one.action {
+            Some(Action::Get(_) | Action::Check(_)) => each(Need::Key(Right::Read, &one.key)),
+            Some(Action::Put(_) | Action::Delete(_)) => write(&one.key, reads, each),
+            Some(Action::Increment(_)) | None => write(&one.key, true, each),
+        }
+    };
+}
+
+impl Needs for wire::ChangeGrantRequest {
+    fn needs(&self, each: &mut dyn FnMut(Need<'_>)) {
+        for grant in &self.grants {
+            each(Need::Range(match grant.right().is_about_keys() {
+                true => Grant { right: Right::Admin.into(), ..grant.clone() },
+                false => Grant::of(Right::Security),
+            }));
+        }
+    }
+
+    fn about(&self) -> Option<String> {
+        let grants: Vec<String> = self.grants.iter().map(Grant::to_string).collect();
+        let verb = if self.revoke { "revoke" } else { "grant" };
+        Some(format!("{verb} role {}: {}", self.role, grants.join(", ")))
+    }
+}
+
+impl Needs for wire::ChangeAuthRequest {
+    fn about(&self) -> Option<String> {
+        Some(match self.change.as_ref()? {
+            Change::AddUser(it) => format!("add user {} with the roles {:?}", it.user, it.roles),
+            Change::RemoveUser(user) => format!("remove user {user}"),
+            Change::SetPassword(it) => format!("set the password of {}", it.user),
+            Change::ChangeRoles(it) => {
+                format!("give {} the roles {:?}, take {:?}", it.user, it.add, it.remove)
+            }
+            Change::AddRole(role) => format!("add role {role}"),
+            Change::RemoveRole(role) => format!("remove role {role}"),
+            Change::SetLimits(it) => format!("{it:?}"),
+            Change::CreateToken(it) => format!("create token {} of {}", it.name, it.user),
+            Change::RevokeToken(it) => format!("revoke token {} of {}", it.name, it.user),
+            Change::Enable(true) => "enable".to_owned(),
+            Change::Enable(false) => "disable".to_owned(),
+            Change::RotateKey(_) => "rotate the signing key".to_owned(),
+        })
+    }
+}
+
+macro_rules! about {
+    ($($($request:ident)|+ => |$it:ident| $about:expr;)+) => {$($(
+        impl Needs for wire::$request {
+            fn about(&self) -> Option<String> {
+                let $it = self;
+                $about
+            }
+        }
+    )+)+};
+}
+
+about! {
+    LoginRequest | ChangePasswordRequest => |it| Some(format!("user {}", it.user));
+    TransferLeaderRequest | AddNodeRequest | DecommissionRequest | RemoveNodeRequest
+        | ReplaceNodeRequest | LabelNodeRequest | SetReplicasRequest | SetZonesRequest
+        | SetBalanceRequest | SplitShardRequest | MergeShardsRequest | CancelMoveRequest
+        | VerifyShardRequest => |it| Some(format!("{it:?}"));
+    OpenSessionRequest | GetInfoRequest | GetMapRequest | GetStatusRequest | ListMovesRequest
+        | WhoAmIRequest | GetAuthRequest | GetAuditAnchorRequest => |_it| None;
+}

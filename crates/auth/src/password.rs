@@ -1,0 +1,105 @@
+//! Passwords: Argon2id (RFC 9106), on a few threads, so that its memory is bounded.
+
+use std::sync::Arc;
+
+use argon2::{Algorithm, Argon2, Params, Version};
+use quorate_proto::secret;
+use quorate_proto::v1::{Failure, PasswordHash, Reason};
+use tokio::sync::Semaphore;
+
+/// The least that OWASP recommends for two passes, in KiB: some 30 ms.
+pub(crate) const MEMORY_KIB: u32 = 19 << 10;
+const PASSES: u32 = 2;
+/// Hashes that are computed at the same time, and that may wait for it.
+const AT_ONCE: usize = 1;
+const WAITING_MAX: usize = 64;
+const LENGTHS: std::ops::RangeInclusive<usize> = 8..=1_024;
+
+/// The pool in which hashes are computed.
+pub(crate) struct Passwords {
+    memory_kib: u32,
+    running: Arc<Semaphore>,
+    waiting: Semaphore,
+}
+
+impl Passwords {
+    pub fn new(memory_kib: u32) -> Self {
+        let running = Arc::new(Semaphore::new(AT_ONCE));
+        Self { memory_kib, running, waiting: Semaphore::new(WAITING_MAX) }
+    }
+
+    /// What is kept of a new password.
+    pub async fn hash(&self, password: &str) -> Result<PasswordHash, Failure> {
+        if !LENGTHS.contains(&password.len()) {
+            let message = format!("a password has {} to {} bytes", LENGTHS.start(), LENGTHS.end());
+            return Err(Failure::of(Reason::BadRequest, message));
+        }
+        let unfilled = self.unfilled();
+        let hash = self.compute(&unfilled, password).await?.to_vec().into();
+        Ok(PasswordHash { hash, ..unfilled })
+    }
+
+    /// Whether a password is the one that is kept. It takes as long where none is.
+    pub async fn verify(&self, kept: Option<&PasswordHash>, given: &str) -> Result<bool, Failure> {
+        let none = self.unfilled();
+        let kept = kept.unwrap_or(&none);
+        let hash = self.compute(kept, given).await?;
+        // Compared as MACs, in a time that does not depend on where they differ.
+        let blind = rand::random();
+        Ok(secret::verify(&blind, &[&hash], &secret::mac(&blind, &[&kept.hash])))
+    }
+
+    fn unfilled(&self) -> PasswordHash {
+        let salt = rand::random::<[u8; 16]>().to_vec().into();
+        PasswordHash { memory_kib: self.memory_kib, passes: PASSES, salt, ..Default::default() }
+    }
+
+    async fn compute(&self, like: &PasswordHash, password: &str) -> Result<[u8; 32], Failure> {
+        let Ok(_waiting) = self.waiting.try_acquire() else {
+            let message = format!("{WAITING_MAX} passwords wait to be checked; try again");
+            let retry_after = std::time::Duration::from_secs(1).try_into().ok();
+            return Err(Failure { retry_after, ..Failure::of(Reason::Overloaded, message) });
+        };
+        // It ends with the work, which may outlast its call.
+        let running = self.running.clone().acquire_owned().await;
+        let (like, password) = (like.clone(), password.to_owned());
+        let work = tokio::task::spawn_blocking(move || {
+            let (_running, mut hash) = (running, [0; 32]);
+            let params = Params::new(like.memory_kib, like.passes, 1, None).ok()?;
+            let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
+            argon2.hash_password_into(password.as_bytes(), &like.salt, &mut hash).ok()?;
+            Some(hash)
+        });
+        let failed = || Failure::of(Reason::Internal, "the hash of the password was not computed");
+        work.await.ok().flatten().ok_or_else(failed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+
+    /// With `QUORATE_FULL_COST=1` at the cost that nodes have, which takes half a minute.
+    #[tokio::test]
+    async fn the_time_of_an_answer_does_not_show_whether_the_user_exists() {
+        let is_full = std::env::var_os("QUORATE_FULL_COST").is_some();
+        let passwords = Passwords::new(if is_full { MEMORY_KIB } else { 512 });
+        let kept = passwords.hash("correct horse").await.unwrap();
+        assert!(passwords.verify(Some(&kept), "correct horse").await.unwrap());
+        let mut times = [Vec::new(), Vec::new()];
+        for _ in 0..1_000 {
+            let (exists, began) = (rand::random::<bool>(), Instant::now());
+            assert!(!passwords.verify(exists.then_some(&kept), "battery staple").await.unwrap());
+            times[usize::from(exists)].push(began.elapsed());
+        }
+        let [unknown, known] = times.map(|mut times| {
+            times.sort();
+            let part = |tenths: usize| times[times.len() * tenths / 10];
+            (part(5), part(9) - part(1))
+        });
+        println!("median and spread: unknown {unknown:?}, known {known:?}");
+        assert!(unknown.0.abs_diff(known.0) < unknown.1.min(known.1), "{unknown:?} {known:?}");
+    }
+}

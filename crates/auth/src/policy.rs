@@ -1,0 +1,157 @@
+//! The auth state as the check of calls uses it: principals by name and by token.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
+use quorate_proto::grant::{ROOT, root_grants};
+use quorate_proto::limits::PRINCIPAL_TAG_BYTES;
+use quorate_proto::v1::{AuthState, Grant, PrincipalLimits, Right, User};
+
+use crate::jwt::Jwt;
+use crate::needs::Need;
+use crate::quota::{Quota, Quotas};
+use crate::rights::Rights;
+use crate::token::{self, Login};
+
+/// Tokens that are remembered as verified; one more, and all are forgotten.
+const VERIFIED_MAX: usize = 4_096;
+/// A new key signs after this time, when every node that serves has it.
+const KEY_SPREADS: Duration = Duration::from_secs(120);
+/// It does not say whether a user exists.
+const NOT_VALID: &str = "is not valid here: it is revoked, or of another cluster";
+
+/// A caller that is known.
+#[derive(Debug)]
+pub struct Principal {
+    /// The user, or `jwt:` and the user of a JWT.
+    pub name: String,
+    /// What its sessions belong to.
+    pub tag: [u8; PRINCIPAL_TAG_BYTES],
+    pub(crate) rights: Rights,
+    pub(crate) quota: Option<Arc<Quota>>,
+}
+
+impl Principal {
+    /// Its rights, with those that they include.
+    #[must_use]
+    pub fn grants(&self) -> &[Grant] {
+        self.rights.grants()
+    }
+
+    /// Whether it has a right for the whole cluster.
+    #[must_use]
+    pub fn has(&self, right: Right) -> bool {
+        self.rights.allow(&Need::Range(Grant::of(right)))
+    }
+}
+
+/// Whom a token names, and until when.
+type Bearer = (Arc<Principal>, SystemTime);
+
+/// One revision of the auth state.
+pub(crate) struct Policy {
+    pub state: Arc<AuthState>,
+    quotas: Arc<Quotas>,
+    users: HashMap<String, Arc<Principal>>,
+    /// Static tokens, by their digests.
+    tokens: HashMap<Vec<u8>, Bearer>,
+    verified: Mutex<HashMap<String, Bearer>>,
+}
+
+/// The rights of these roles; one that does not exist has none.
+pub(crate) fn rights_of(state: &AuthState, roles: &[String]) -> Rights {
+    let named = state.roles.iter().filter(|role| roles.contains(&role.name));
+    let built_in = roles.iter().filter(|role| *role == ROOT).flat_map(|_| root_grants());
+    Rights::with_included(named.flat_map(|role| role.grants.clone()).chain(built_in))
+}
+
+impl Policy {
+    pub fn new(state: Arc<AuthState>, quotas: Arc<Quotas>) -> Self {
+        let (users, tokens, verified) = Default::default();
+        let mut policy = Self { state, quotas, users, tokens, verified };
+        for user in &policy.state.users {
+            let principal =
+                policy.principal(user.name.clone(), &user.tag, &user.roles, user.limits);
+            for token in &user.tokens {
+                let end = token.expires.and_then(|end| end.try_into().ok());
+                let bearer = (principal.clone(), end.unwrap_or(SystemTime::UNIX_EPOCH));
+                policy.tokens.insert(token.digest.to_vec(), bearer);
+            }
+            policy.users.insert(user.name.clone(), principal);
+        }
+        policy
+    }
+
+    fn principal(
+        &self,
+        name: String,
+        tag: &[u8],
+        roles: &[String],
+        limits: Option<PrincipalLimits>,
+    ) -> Arc<Principal> {
+        let quota = self.quotas.of(&name, limits.or(self.state.limits));
+        let tag = tag.first_chunk().copied().unwrap_or_default();
+        Arc::new(Principal { name, tag, rights: rights_of(&self.state, roles), quota })
+    }
+
+    pub fn user(&self, name: &str) -> Option<&User> {
+        let at = self.state.users.binary_search_by(|user| user.name.as_str().cmp(name));
+        self.state.users.get(at.ok()?)
+    }
+
+    pub fn of_name(&self, name: &str) -> Option<Arc<Principal>> {
+        self.users.get(name).cloned()
+    }
+
+    /// Whom a token names, or what is wrong with it, to follow "the token".
+    pub fn of_token(
+        &self,
+        token: &str,
+        jwt: Option<&Jwt>,
+        now: SystemTime,
+    ) -> Result<Arc<Principal>, String> {
+        let known = self.verified.lock().get(token).cloned();
+        let (principal, end) = match known {
+            Some(bearer) => bearer,
+            None => {
+                let bearer = self.verify(token, jwt)?;
+                let mut verified = self.verified.lock();
+                if verified.len() >= VERIFIED_MAX {
+                    verified.clear();
+                }
+                verified.insert(token.to_owned(), bearer.clone());
+                bearer
+            }
+        };
+        if now < end { Ok(principal) } else { Err("has expired".to_owned()) }
+    }
+
+    fn verify(&self, token: &str, jwt: Option<&Jwt>) -> Result<Bearer, String> {
+        if let Some(login) = Login::read(token) {
+            // A user that does not exist takes as long.
+            let none = User::default();
+            let is_signed = login.is_of(self.user(login.user).unwrap_or(&none), &self.state.keys);
+            let principal = self.of_name(login.user).filter(|_| is_signed).ok_or(NOT_VALID)?;
+            return Ok((principal, login.end()));
+        }
+        if token.starts_with(token::STATIC) {
+            let bearer = self.tokens.get(&token::digest(token.as_bytes())[..]);
+            return Ok(bearer.ok_or(NOT_VALID)?.clone());
+        }
+        let claims = jwt.ok_or("is none of ours, and JWTs need --jwks-file")?.verify(token)?;
+        let name = format!("jwt:{}", claims.user);
+        let tag = token::digest(name.as_bytes());
+        Ok((self.principal(name, &tag, &claims.roles, None), claims.end))
+    }
+
+    /// The token of a user that has just given its password.
+    pub fn sign(&self, user: &User, now: SystemTime, ttl: Duration) -> Option<String> {
+        let keys = &self.state.keys;
+        let has_spread = |made: SystemTime| made + KEY_SPREADS <= now;
+        let spread =
+            keys.iter().rfind(|key| key.made.is_some_and(|it| it.try_into().is_ok_and(has_spread)));
+        Login::sign(user, spread.or(keys.first())?, now + ttl)
+    }
+}

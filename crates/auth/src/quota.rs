@@ -1,0 +1,161 @@
+//! What one principal may ask of a node: token buckets, and a count of what is under way.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quorate_proto::v1::{Failure, PrincipalLimits, Reason};
+
+/// The wait that is suggested where no rate says how long it takes.
+const IN_FLIGHT_WAIT: Duration = Duration::from_millis(10);
+
+/// A token bucket, which may be in debt.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Bucket {
+    /// Tokens a second, and how many it holds at most.
+    rate: f64,
+    depth: f64,
+    tokens: f64,
+    filled: Instant,
+}
+
+impl Bucket {
+    pub fn full(rate: f64, depth: f64, now: Instant) -> Self {
+        Self { rate, depth, tokens: depth, filled: now }
+    }
+
+    /// How long it takes until there is a token; `None` = there is one.
+    pub fn wait(&mut self, now: Instant) -> Option<Duration> {
+        self.take(0.0, now);
+        (self.tokens < 1.0).then(|| Duration::from_secs_f64((1.0 - self.tokens) / self.rate))
+    }
+
+    /// Takes tokens, also those that it does not have; less than none are given back.
+    pub fn take(&mut self, tokens: f64, now: Instant) {
+        let gained = now.saturating_duration_since(self.filled).as_secs_f64() * self.rate;
+        self.tokens = (self.tokens + gained).min(self.depth) - tokens;
+        self.filled = self.filled.max(now);
+    }
+}
+
+/// What a principal has used of its limits.
+#[derive(Debug)]
+pub(crate) struct Quota {
+    limits: PrincipalLimits,
+    used: Mutex<Used>,
+}
+
+#[derive(Debug)]
+struct Used {
+    requests: Option<Bucket>,
+    bytes: Option<Bucket>,
+    in_flight: u64,
+}
+
+/// A call under way, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Share(Arc<Quota>);
+
+impl Quota {
+    /// Takes a call.
+    pub fn take(self: &Arc<Self>, who: &str, now: Instant) -> Result<Share, Failure> {
+        let mut used = self.used.lock();
+        let PrincipalLimits { requests_per_second, bytes_per_second, in_flight } = self.limits;
+        let wait = |bucket: &mut Option<Bucket>| bucket.as_mut()?.wait(now);
+        let is_full = in_flight > 0 && used.in_flight >= in_flight;
+        let waits = [
+            (wait(&mut used.requests), requests_per_second, "requests a second"),
+            (wait(&mut used.bytes), bytes_per_second, "bytes a second"),
+            (is_full.then_some(IN_FLIGHT_WAIT), in_flight, "calls under way"),
+        ];
+        if let Some((Some(wait), limit, unit)) = waits.into_iter().max().filter(|it| it.0.is_some())
+        {
+            drop(used);
+            let message = format!("{who} is at its limit of {limit} {unit} (kvctl user limit)");
+            let retry_after = wait.try_into().ok();
+            return Err(Failure { limit, retry_after, ..Failure::of(Reason::Overloaded, message) });
+        }
+        used.requests.iter_mut().for_each(|bucket| bucket.take(1.0, now));
+        used.in_flight += 1;
+        Ok(Share(self.clone()))
+    }
+}
+
+impl Share {
+    /// Counts bytes of the call. What they exceed the limit by, later calls wait for.
+    pub fn charge(&self, bytes: u64, now: Instant) {
+        self.0.used.lock().bytes.iter_mut().for_each(|bucket| bucket.take(bytes as f64, now));
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.0.used.lock().in_flight -= 1;
+    }
+}
+
+/// The quotas of all principals, by name: they outlast tokens and changes of the auth state.
+#[derive(Debug, Default)]
+pub(crate) struct Quotas(Mutex<HashMap<String, Arc<Quota>>>);
+
+impl Quotas {
+    /// The quota of a principal; `None` = it has no limit.
+    pub fn of(&self, who: &str, limits: Option<PrincipalLimits>) -> Option<Arc<Quota>> {
+        let limits = limits.filter(|limits| *limits != PrincipalLimits::default())?;
+        let mut all = self.0.lock();
+        if let Some(known) = all.get(who).filter(|known| known.limits == limits) {
+            return Some(known.clone());
+        }
+        if all.len() == all.capacity() {
+            all.retain(|_, quota| Arc::strong_count(quota) > 1);
+        }
+        let bucket =
+            |rate| (rate > 0).then(|| Bucket::full(rate as f64, rate as f64, Instant::now()));
+        let (requests, bytes) =
+            (bucket(limits.requests_per_second), bucket(limits.bytes_per_second));
+        let used = Mutex::new(Used { requests, bytes, in_flight: 0 });
+        let quota = Arc::new(Quota { limits, used });
+        all.insert(who.to_owned(), quota.clone());
+        Some(quota)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn quota(requests_per_second: u64, bytes_per_second: u64, in_flight: u64) -> Arc<Quota> {
+        let limits = PrincipalLimits { requests_per_second, bytes_per_second, in_flight };
+        Quotas::default().of("ada", Some(limits)).unwrap()
+    }
+
+    #[test]
+    fn ten_times_the_share_gets_the_share() {
+        let (quota, start) = (quota(100, 0, 0), Instant::now());
+        let at = |tick| start + Duration::from_millis(tick);
+        let taken = (0..10_000).filter(|tick| quota.take("ada", at(*tick)).is_ok()).count();
+        assert!((1_095..=1_100).contains(&taken), "ten seconds and one burst: {taken}");
+    }
+
+    #[test]
+    fn a_large_answer_is_paid_by_waiting() {
+        let (quota, now) = (quota(0, 1_000, 0), Instant::now());
+        quota.take("ada", now).unwrap().charge(3_999, now);
+        let refused = quota.take("ada", now).unwrap_err();
+        assert_eq!(refused.retry_after, (3 * SECOND).try_into().ok());
+        assert!(refused.message.contains("1000 bytes a second"), "{refused:?}");
+        assert!(quota.take("ada", now + 3 * SECOND).is_ok());
+    }
+
+    #[test]
+    fn a_call_that_ends_leaves_its_place() {
+        let (quota, now) = (quota(0, 0, 1), Instant::now());
+        let first = quota.take("ada", now).unwrap();
+        assert_eq!(quota.take("ada", now).unwrap_err().reason(), Reason::Overloaded);
+        drop(first);
+        assert!(quota.take("ada", now).is_ok());
+    }
+}

@@ -1,0 +1,300 @@
+//! The guard with users of every kind.
+
+mod corpus;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use proptest::prelude::*;
+use quorate_proto::v1::batch_operation::Action;
+use quorate_proto::v1::change_auth_request::Change;
+use quorate_proto::v1::*;
+use quorate_tls::{Name, Standing};
+use ring::signature::{Ed25519KeyPair, KeyPair};
+use serde_json::{Value, json};
+
+use super::password::Passwords;
+use super::policy::Policy;
+use super::*;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+fn edit(state: &mut AuthState, change: &Change) -> Result<String, Failure> {
+    let token = change::apply(state, change, None, SystemTime::now())?;
+    change::seal(state, SystemTime::now()).map(|()| token)
+}
+
+/// `root`, and `ada` who reads `r/`, writes `w/`, does both with `b/`, and administers `b/x`.
+fn state() -> AuthState {
+    let mut state = AuthState::default();
+    edit(&mut state, &Change::AddRole("app".into())).unwrap();
+    let rights = [(Right::Read, "r/"), (Right::Write, "w/"), (Right::Admin, "b/x")];
+    let rights = rights.into_iter().chain([(Right::Read, "b/"), (Right::Write, "b/")]);
+    let grants = rights.map(|(right, prefix)| Grant::of_prefix(right, prefix.as_bytes())).collect();
+    let request = ChangeGrantRequest { role: "app".into(), grants, ..Default::default() };
+    change::grant(&mut state, &request).unwrap();
+    for (user, role) in [("root", "root"), ("ada", "app")] {
+        let user = AddUser { user: user.into(), roles: vec![role.into()], ..Default::default() };
+        edit(&mut state, &Change::AddUser(user)).unwrap();
+    }
+    AuthState { mode: AuthMode::Enabled.into(), ..state }
+}
+
+fn guard(state: AuthState, jwt: Option<Jwt>) -> Guard {
+    let parts = GuardParts { state: Some(state), lease: HOUR, jwt, ..GuardParts::default() };
+    let mut guard = Guard::new(parts);
+    guard.passwords = Passwords::new(64);
+    guard.confirm(Instant::now());
+    guard
+}
+
+fn certified(user: &str) -> Caller {
+    Caller { standing: Standing::Certified(Name::User(user.into())), ..Caller::default() }
+}
+
+fn bearer(token: &str) -> Caller {
+    Caller { token: Some(token.into()), ..Caller::default() }
+}
+
+fn ask(guard: &Guard, caller: &Caller, method: &str, request: &dyn Needs) -> Result<(), Failure> {
+    let rule = RULES.iter().find(|rule| rule.method() == method).unwrap();
+    guard.admit(Ask { caller, rule, request, request_id: "", map_epoch: 1 }).map(drop)
+}
+
+fn name(guard: &Guard, token: &str) -> Result<String, String> {
+    guard.identify(&bearer(token)).map(|it| it.name.clone()).map_err(|it| it.message)
+}
+
+#[test]
+fn what_shows_a_value_is_a_read_and_every_part_is_checked() {
+    let guard = guard(state(), None);
+    let check = |method, request: &dyn Needs, missing: &str| {
+        let said = ask(&guard, &certified("ada"), method, request).err().map(|it| it.message);
+        let expected = format!("ada lacks the right {missing} (kvctl grant)");
+        assert_eq!(said, (!missing.is_empty()).then_some(expected), "{method}");
+    };
+    let put = |key: &'static str| PutRequest { key: key.into(), ..Default::default() };
+    let (condition, unread) = (Some(Condition::default()), r#"read on the key "w/1""#);
+    check("Put", &put("w/1"), "");
+    check("Put", &put("r/1"), r#"write on the key "r/1""#);
+    check("Put", &PutRequest { return_previous: true, ..put("w/1") }, unread);
+    check("Put", &PutRequest { condition: condition.clone(), ..put("w/1") }, unread);
+    check("Put", &PutRequest { condition: condition.clone(), ..put("b/1") }, "");
+    let delete = DeleteRequest { key: "w/1".into(), return_previous: true, ..Default::default() };
+    check("Delete", &delete, unread);
+    check("Increment", &IncrementRequest { key: "w/1".into(), ..Default::default() }, unread);
+    let swap = CompareAndSetRequest { key: "w/1".into(), ..Default::default() };
+    check("CompareAndSet", &swap, unread);
+    let keys = vec!["r/1".into(), "w/1".into()];
+    check("MultiGet", &MultiGetRequest { keys, ..Default::default() }, unread);
+    let (stores, reads) = (Action::Put(Default::default()), Action::Get(Default::default()));
+    for (action, condition, missing) in [
+        (stores.clone(), None, ""),
+        (stores, condition, unread),
+        (reads, None, unread),
+        (Action::Increment(Default::default()), None, unread),
+    ] {
+        let action = Some(action);
+        let last = BatchOperation { key: "w/1".into(), condition, action, return_previous: false };
+        let operations = vec![BatchOperation { key: "b/1".into(), ..last.clone() }, last];
+        check("Batch", &BatchRequest { operations, ..Default::default() }, missing);
+    }
+    let scan = |start: &'static str, end: &'static str| ScanRequest {
+        start: start.into(),
+        end: end.into(),
+        ..Default::default()
+    };
+    check("Scan", &ScanRequest { prefix: "r/".into(), ..Default::default() }, "");
+    check("Scan", &scan("r/a", "r0"), "");
+    check("Scan", &scan("r/a", "r1"), r#"read on the keys from "r/a" to "r1""#);
+    check("Scan", &scan("b/", "r0"), r#"read on the keys from "b/" to "r0""#);
+    check("Scan", &scan("", ""), "read on all keys");
+    let grant = |grant| ChangeGrantRequest { grants: vec![grant], ..Default::default() };
+    check("ChangeGrant", &grant(Grant::of_prefix(Right::Read, b"b/x/")), "");
+    let beyond = Grant::of_prefix(Right::Read, b"b/");
+    check("ChangeGrant", &grant(beyond), r#"admin on the prefix "b/""#);
+    check("ChangeGrant", &grant(Grant::of(Right::Backup)), "security");
+    check("GetMap", &(), "");
+    check("GetStatus", &(), "monitor");
+    check("AddNode", &(), "cluster");
+}
+
+#[test]
+fn without_a_lease_a_node_shows_its_facts_and_nothing_else() {
+    let guard = Guard::new(GuardParts { state: Some(state()), ..GuardParts::default() });
+    let reason =
+        |user, method| ask(&guard, &certified(user), method, &()).map_err(|it| it.reason());
+    assert_eq!(reason("root", "Get"), Err(Reason::AuthUnconfirmed));
+    assert_eq!(reason("root", "Login"), Err(Reason::AuthUnconfirmed));
+    assert_eq!(reason("root", "GetStatus"), Ok(()));
+    assert_eq!(reason("ada", "GetStatus"), Err(Reason::PermissionDenied));
+    guard.confirm(Instant::now() - Duration::from_secs(10));
+    assert_eq!(reason("root", "Get"), Err(Reason::AuthUnconfirmed), "it counts from the question");
+    guard.confirm(Instant::now());
+    assert_eq!(reason("root", "Get"), Ok(()));
+
+    let joined = Guard::new(GuardParts { state: None, ..GuardParts::default() });
+    for method in ["Get", "GetMap"] {
+        let refused = ask(&joined, &Caller::default(), method, &()).unwrap_err();
+        assert_eq!(refused.reason(), Reason::Starting);
+    }
+}
+
+#[test]
+fn each_kind_of_refusal_is_counted() {
+    let mut state = state();
+    state.limits = Some(PrincipalLimits { requests_per_second: 1, ..Default::default() });
+    let parts = GuardParts { state: Some(state), lease: HOUR, ..GuardParts::default() };
+    let (metrics, guard) = (parts.metrics.clone(), Guard::new(parts));
+    let asked = |user, method| ask(&guard, &certified(user), method, &()).is_ok();
+    assert!(!asked("ada", "Get"));
+    guard.confirm(Instant::now());
+    assert!(!asked("eve", "Get") && !asked("ada", "AddNode"));
+    while asked("ada", "Get") {}
+    assert!(asked("root", "Get"), "each has a bucket of its own");
+    let AuthMetrics { auth_unconfirmed, auth_unauthenticated, auth_denied, auth_limited, .. } =
+        metrics;
+    let counts = [auth_unconfirmed, auth_unauthenticated, auth_denied, auth_limited];
+    assert_eq!(counts.map(|counter| counter.get()), [1; 4]);
+}
+
+#[tokio::test]
+async fn a_login_lasts_until_its_end_its_password_or_its_key() {
+    let (mut state, guard, now) = (state(), guard(state(), None), SystemTime::now());
+    state.users[0].password = Some(guard.hash("correct horse").await.unwrap());
+    guard.adopt(state.clone());
+    let login = async |user, password| guard.verify(&Caller::default(), user, password).await;
+    let wrong = login("ada", "battery staple").await.unwrap_err();
+    assert_eq!(login("eve", "correct horse").await, Err(wrong.clone()));
+    assert_eq!(login("root", "").await, Err(wrong), "it has no password");
+    let ada = login("ada", "correct horse").await.unwrap();
+    let token = guard.sign(&ada, HOUR).unwrap();
+    assert_eq!(name(&guard, &token), Ok("ada".into()));
+    assert!(name(&guard, &token.replace(".ada", ".root")).is_err());
+    assert!(name(&guard, &token.replacen(".1", ".2", 1)).is_err(), "its end is signed");
+    let by = |state: &AuthState, now| {
+        Policy::new(Arc::new(state.clone()), Arc::default()).of_token(&token, None, now).is_ok()
+    };
+    assert!(!by(&state, now + 2 * HOUR));
+    let mut changed = state.clone();
+    changed.users[0].password = Some(guard.hash("correct horse").await.unwrap());
+    assert!(!by(&changed, now));
+    let mut rotated = state.clone();
+    edit(&mut rotated, &Change::RotateKey(RotateKey {})).unwrap();
+    assert!(!by(&rotated, now));
+    change::seal(&mut state, now + 25 * HOUR).unwrap();
+    assert!(by(&state, now) && state.keys.len() == 2, "the key before the newest counts");
+    change::seal(&mut state, now + 50 * HOUR).unwrap();
+    assert!(!by(&state, now));
+}
+
+#[test]
+fn the_last_administrator_stays_and_no_secret_is_shown() {
+    let remove = vec!["root".to_owned()];
+    let roles = Change::ChangeRoles(ChangeRoles { user: "root".into(), add: vec![], remove });
+    for change in [roles, Change::RemoveUser("root".into())] {
+        assert_eq!(edit(&mut state(), &change).unwrap_err().reason(), Reason::ChangeRefused);
+    }
+    let alone = edit(&mut AuthState::default(), &Change::Enable(true)).unwrap_err();
+    assert_eq!(alone.reason(), Reason::ChangeRefused);
+    let (mut state, ttl) = (state(), HOUR.try_into().ok());
+    let new = ChangeToken { user: "ada".into(), name: "job".into(), ttl };
+    edit(&mut state, &Change::CreateToken(new)).unwrap();
+    let kept = PasswordHash { salt: "salt".into(), hash: "hash".into(), ..Default::default() };
+    state.users[0].password = Some(kept);
+    let shown = change::without_secrets(state);
+    assert_eq!(shown.users[0].password, Some(PasswordHash::default()));
+    assert!(shown.keys[0].secret.is_empty() && shown.users[0].tokens[0].digest.is_empty());
+}
+
+/// An identity provider with one key.
+struct Provider {
+    key: Ed25519KeyPair,
+    file: tempfile::NamedTempFile,
+}
+
+impl Provider {
+    fn new(seed: u8) -> Self {
+        let key = Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap();
+        let (file, x) = (tempfile::NamedTempFile::new().unwrap(), BASE64.encode(key.public_key()));
+        let keys = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": x}]});
+        std::fs::write(&file, keys.to_string()).unwrap();
+        Self { key, file }
+    }
+
+    fn guard(&self) -> Guard {
+        let settings = JwtSettings {
+            keys: self.file.path().to_owned(),
+            issuer: "idp".into(),
+            audience: "quorate".into(),
+            user_claim: "email".into(),
+            roles_claim: "groups".into(),
+        };
+        guard(state(), Some(Jwt::read(settings).unwrap()))
+    }
+
+    /// A valid token, but for one claim.
+    fn sign(&self, algorithm: &str, claim: &str, value: Value) -> String {
+        let mut claims = json!({"iss": "idp", "aud": "quorate", "exp": 4_000_000_000_u32});
+        (claims["email"], claims["groups"]) = (json!("root"), json!(["app", "other"]));
+        claims[claim] = value;
+        let part = |part: Value| BASE64.encode(part.to_string());
+        let signed = format!("{}.{}", part(json!({"alg": algorithm, "kid": "k"})), part(claims));
+        let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, self.key.public_key().as_ref());
+        let signature = match algorithm {
+            "EdDSA" => BASE64.encode(self.key.sign(signed.as_bytes())),
+            "HS256" => BASE64.encode(ring::hmac::sign(&secret, signed.as_bytes())),
+            _ => String::new(),
+        };
+        format!("{signed}.{signature}")
+    }
+}
+
+#[test]
+fn a_jwt_has_the_roles_of_its_claim_while_its_key_is_in_the_file() {
+    let (provider, other) = (Provider::new(1), Provider::new(2));
+    let (guard, token) = (provider.guard(), provider.sign("EdDSA", "sub", json!("x")));
+    assert_eq!(name(&guard, &token), Ok("jwt:root".into()));
+    let get = |key: &'static str| GetRequest { key: key.into(), ..Default::default() };
+    assert!(ask(&guard, &bearer(&token), "Get", &get("r/1")).is_ok());
+    assert!(ask(&guard, &bearer(&token), "Get", &get("x")).is_err(), "it is not the user root");
+    for (token, why) in [
+        (provider.sign("EdDSA", "exp", json!(1)), "has expired"),
+        (provider.sign("EdDSA", "exp", json!("never")), ""),
+        (provider.sign("EdDSA", "nbf", json!(3_999_999_999_u32)), "is not valid yet"),
+        (provider.sign("EdDSA", "iss", json!("other")), "--jwt-issuer"),
+        (provider.sign("EdDSA", "aud", json!("other")), "--jwt-audience"),
+        (provider.sign("EdDSA", "aud", Value::Null), ""),
+        (provider.sign("EdDSA", "email", json!(7)), "has no user"),
+        (provider.sign("HS256", "sub", json!("x")), "is not signed"),
+        (provider.sign("none", "sub", json!("x")), "cannot be read"),
+        (other.sign("EdDSA", "sub", json!("x")), "is not signed"),
+    ] {
+        let said = name(&guard, &token).unwrap_err();
+        assert!(said.contains(why), "{said}");
+    }
+    std::fs::copy(&other.file, &provider.file).unwrap();
+    assert_eq!(guard.reload_jwks(), Ok(true));
+    assert!(name(&guard, &token).is_err());
+}
+
+proptest! {
+    #[test]
+    fn no_token_with_another_character_is_valid(at: prop::sample::Index, other in "[ -~]") {
+        let (provider, mut state) = (Provider::new(1), state());
+        let new = ChangeToken { user: "ada".into(), name: "job".into(), ttl: HOUR.try_into().ok() };
+        let fixed = edit(&mut state, &Change::CreateToken(new)).unwrap();
+        state.users[0].password = Some(PasswordHash::default());
+        let guard = provider.guard();
+        guard.adopt(state.clone());
+        let login = guard.sign(&state.users[0], HOUR).unwrap();
+        for token in [fixed, login, provider.sign("EdDSA", "sub", json!("x"))] {
+            prop_assert!(name(&guard, &token).is_ok());
+            let (mut forged, at) = (token.clone(), at.index(token.len()));
+            forged.replace_range(at..=at, &other);
+            prop_assert!(forged.eq_ignore_ascii_case(&token) || name(&guard, &forged).is_err());
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! A channel whose calls carry the client's token.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use parking_lot::RwLock;
+use quorate_proto::grant::AUTHORIZATION;
+use quorate_proto::v1::Reason;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::{HeaderMap, HeaderValue, Request};
+use tonic::metadata::MetadataMap;
+use tonic::transport;
+
+use crate::error::{Error, Result};
+
+/// The token of all calls of a client, if it has one. It is shown nowhere.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Bearer(Arc<RwLock<Option<HeaderValue>>>);
+
+impl Bearer {
+    pub fn set(&self, token: &str) -> Result<()> {
+        let mut value = HeaderValue::try_from(format!("Bearer {token}")).map_err(|_| {
+            Error::invalid(Reason::BadRequest, "the token has characters that no token has")
+        })?;
+        value.set_sensitive(true);
+        *self.0.write() = Some(value);
+        Ok(())
+    }
+
+    pub fn metadata(&self) -> MetadataMap {
+        let mut headers = HeaderMap::new();
+        self.sign(&mut headers);
+        MetadataMap::from_headers(headers)
+    }
+
+    fn sign(&self, headers: &mut HeaderMap) {
+        if let Some(value) = &*self.0.read() {
+            headers.insert(AUTHORIZATION, value.clone());
+        }
+    }
+}
+
+/// A connection to a node.
+#[derive(Clone, Debug)]
+pub(crate) struct Channel {
+    pub bare: transport::Channel,
+    pub bearer: Bearer,
+}
+
+impl Service<Request<Body>> for Channel {
+    type Response = <transport::Channel as Service<Request<Body>>>::Response;
+    type Error = transport::Error;
+    type Future = <transport::Channel as Service<Request<Body>>>::Future;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.bare.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        self.bearer.sign(request.headers_mut());
+        self.bare.call(request)
+    }
+}

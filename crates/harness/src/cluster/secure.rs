@@ -1,0 +1,275 @@
+//! Clusters with TLS and users.
+//!
+//! Each holder has one file with its certificate and its key, so that both change at once.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use quorate_client::api::change_auth_request::Change;
+use quorate_client::api::{AddUser, ChangeGrantRequest, GetInfoRequest, Grant, Reason};
+use quorate_client::{Client, TlsFiles};
+use quorate_proto::v1::cluster_client::ClusterClient;
+use quorate_tls::issue::Authority;
+use tonic::transport::Channel;
+
+use super::{Cluster, TIMEOUT};
+use crate::clients::{channel, config};
+use crate::wait::reached;
+
+const VALID: Duration = Duration::from_secs(365 * 24 * 3_600);
+
+/// The user as which the harness looks at a cluster.
+pub const ADMIN: &str = "root";
+
+/// The certificates of a cluster.
+#[derive(Debug)]
+pub struct Certificates {
+    directory: PathBuf,
+    /// The number of the authority that issues.
+    generation: u32,
+}
+
+impl Certificates {
+    fn home(&self, generation: u32) -> PathBuf {
+        self.directory.join(format!("authority-{generation}"))
+    }
+
+    /// The authority that issues now.
+    ///
+    /// # Panics
+    /// If its files are gone.
+    #[must_use]
+    pub fn authority(&self) -> Authority {
+        Authority::open(&self.home(self.generation)).expect("it was made")
+    }
+
+    fn begin_authority(&mut self) {
+        self.generation += 1;
+        let made = Authority::create(&self.home(self.generation), SystemTime::now() + VALID);
+        made.and_then(|it| it.revoke(&[])).expect("an authority");
+    }
+
+    /// Writes the files one after the other into one, which is replaced at once.
+    fn join(&self, name: &str, files: impl IntoIterator<Item = PathBuf>) -> PathBuf {
+        let (file, beside) = (self.directory.join(name), self.directory.join("new"));
+        let parts = files.into_iter().flat_map(|file| fs::read(file).expect("a file of TLS"));
+        fs::write(&beside, parts.collect::<Vec<u8>>()).expect("it can be written");
+        fs::rename(&beside, &file).expect("it can be renamed");
+        file
+    }
+
+    /// Makes nodes and clients trust the authorities from this one on, and what these have revoked.
+    fn trust_from(&self, first: u32) {
+        for name in ["ca.crt", "ca.crl"] {
+            self.join(name, (first..=self.generation).map(|it| self.home(it).join(name)));
+        }
+    }
+
+    /// Gives a node a new certificate, which is valid for this time.
+    ///
+    /// # Panics
+    /// If it cannot be written.
+    pub fn renew_node(&self, id: u64, valid: Duration) {
+        let issued = self.authority().node(id, &[], SystemTime::now() + valid);
+        self.keep(&format!("node-{id}"), issued.expect("a certificate"));
+    }
+
+    fn renew_user(&self, user: &str) {
+        let issued = self.authority().client(user, SystemTime::now() + VALID);
+        self.keep(&format!("user-{user}"), issued.expect("a certificate"));
+    }
+
+    fn keep(&self, holder: &str, issued: TlsFiles) {
+        let (certificate, key) = issued.identity.expect("it was issued");
+        self.join(&format!("{holder}.pem"), [certificate, key]);
+    }
+
+    fn files(&self, holder: &str) -> TlsFiles {
+        let own = self.directory.join(format!("{holder}.pem"));
+        let authorities = Some(self.directory.join("ca.crt"));
+        TlsFiles { identity: Some((own.clone(), own)), authorities, revoked: None }
+    }
+
+    /// The files of a user, whose certificate is made if it has none.
+    #[must_use]
+    pub fn of_user(&self, user: &str) -> TlsFiles {
+        if !self.directory.join(format!("user-{user}.pem")).exists() {
+            self.renew_user(user);
+        }
+        self.files(&format!("user-{user}"))
+    }
+
+    /// The same of a node.
+    #[must_use]
+    pub fn of_node(&self, id: u64) -> TlsFiles {
+        if !self.directory.join(format!("node-{id}.pem")).exists() {
+            self.renew_node(id, VALID);
+        }
+        self.files(&format!("node-{id}"))
+    }
+
+    /// Revokes the certificate of these files.
+    ///
+    /// # Panics
+    /// If the newest authority has not issued it.
+    pub fn revoke(&self, files: TlsFiles) {
+        let certificates = Vec::from_iter(files.identity.map(|(certificate, _)| certificate));
+        self.authority().revoke(&certificates).expect("it is revoked");
+        self.trust_from(self.generation);
+    }
+
+    /// The flags that name these files, as `kvctl` takes them.
+    #[must_use]
+    pub fn flags(files: &TlsFiles) -> Vec<String> {
+        let identity = files.identity.iter().flat_map(|(cert, key)| [("cert", cert), ("key", key)]);
+        let all = files.authorities.iter().map(|file| ("cacert", file)).chain(identity);
+        all.map(|(flag, file)| format!("--{flag}={}", file.display())).collect()
+    }
+
+    pub(super) fn arguments(&self, id: u64) -> Vec<String> {
+        let own = Self::flags(&TlsFiles { authorities: None, ..self.of_node(id) });
+        let shared = [("client-ca", "ca.crt"), ("peer-ca", "ca.crt"), ("crl", "ca.crl")];
+        let flag = |(flag, name)| format!("--{flag}={}", self.directory.join(name).display());
+        own.into_iter().chain(shared.map(flag)).collect()
+    }
+
+    fn renew_all(&self) {
+        for entry in fs::read_dir(&self.directory).expect("it is there").flatten() {
+            let path = entry.path();
+            let holder = Path::file_stem(&path).and_then(|stem| stem.to_str()?.split_once('-'));
+            match holder {
+                Some(("node", id)) => self.renew_node(id.parse().expect("an id"), VALID),
+                Some(("user", user)) => self.renew_user(user),
+                _ => {}
+            }
+        }
+    }
+}
+
+impl Cluster {
+    /// Gives the nodes TLS from their next start on, and asks every client for a certificate. The
+    /// harness calls as [`ADMIN`] from now on.
+    pub fn secure(&mut self) {
+        let mut certificates =
+            Certificates { directory: self.directory().join("certs"), generation: 0 };
+        certificates.begin_authority();
+        certificates.trust_from(1);
+        self.certificates = Some(certificates);
+        self.nodes.iter_mut().for_each(|node| drop(node.observed.take()));
+    }
+
+    /// The certificates of a cluster that was made [secure](Cluster::secure).
+    ///
+    /// # Panics
+    /// If it was not.
+    #[must_use]
+    pub fn certificates(&self) -> &Certificates {
+        self.certificates.as_ref().expect("the cluster has TLS")
+    }
+
+    /// The files of [`ADMIN`]; `None` without TLS.
+    #[must_use]
+    pub fn admin(&self) -> Option<TlsFiles> {
+        self.certificates.as_ref().map(|it| it.of_user(ADMIN))
+    }
+
+    /// A client of all nodes with these files of TLS.
+    #[must_use]
+    pub fn client_with(&self, tls: Option<&TlsFiles>) -> Client {
+        let endpoints: Vec<_> = self.ids().into_iter().map(|id| self.endpoint(id)).collect();
+        Client::new(config(&endpoints, tls))
+    }
+
+    /// A raw channel to an address with these files of TLS.
+    #[must_use]
+    pub fn channel_to(address: &str, tls: Option<&TlsFiles>) -> Channel {
+        channel(address, tls, Duration::from_secs(2))
+    }
+
+    /// Makes a change of users or roles, once the cluster has the version for that. Returns the
+    /// token that it has made.
+    ///
+    /// # Panics
+    /// If it is not made.
+    pub async fn change_auth(&self, change: Change) -> String {
+        let client = self.client();
+        let changed = reached(TIMEOUT, || async {
+            match client.change_auth(change.clone()).await {
+                Err(it)
+                    if matches!(it.reason(), Some(Reason::ChangeRefused | Reason::NoLeader)) =>
+                {
+                    None
+                }
+                changed => Some(changed),
+            }
+        });
+        let changed = changed.await.unwrap_or_else(|| panic!("{change:?} is refused"));
+        changed.unwrap_or_else(|error| panic!("{change:?}: {error}")).token
+    }
+
+    /// Adds a user with a role of its own name that has these rights.
+    ///
+    /// # Panics
+    /// If that fails.
+    pub async fn add_user(&self, user: &str, grants: Vec<Grant>) {
+        self.change_auth(Change::AddRole(user.to_owned())).await;
+        if !grants.is_empty() {
+            let request = ChangeGrantRequest { role: user.into(), grants, ..Default::default() };
+            self.client().change_grant(request).await.expect("the rights are granted");
+        }
+        let new = AddUser { user: user.into(), roles: vec![user.into()], ..AddUser::default() };
+        self.change_auth(Change::AddUser(new)).await;
+    }
+
+    /// Adds [`ADMIN`], and has callers checked from now on.
+    pub async fn enable_auth(&self) {
+        let admin =
+            AddUser { user: ADMIN.into(), roles: vec!["root".into()], ..AddUser::default() };
+        self.change_auth(Change::AddUser(admin)).await;
+        self.change_auth(Change::Enable(true)).await;
+    }
+
+    /// Replaces the authority as an operator does: both are trusted, all get certificates of the
+    /// new one, the old one is dropped. Each step waits until every running node is seen to have
+    /// it.
+    ///
+    /// # Errors
+    /// The step that a node has not taken, or that the cluster has no TLS.
+    pub async fn rotate_authority(&mut self) -> Result<(), String> {
+        let certificates = self.certificates.as_mut().ok_or("the cluster has no TLS")?;
+        let end = SystemTime::now() + VALID;
+        let old = certificates.authority().client(ADMIN, end)?;
+        certificates.begin_authority();
+        let (certificates, both) =
+            (self.certificates(), self.admin().and_then(|it| it.authorities));
+        let new = certificates.authority().client(ADMIN, end)?;
+        certificates.trust_from(certificates.generation - 1);
+        let of_new = TlsFiles { authorities: both.clone(), ..new.clone() };
+        self.until_each("accepts clients of the new authority", &of_new, None).await?;
+        certificates.renew_all();
+        self.until_each("has a certificate of the new authority", &new, None).await?;
+        certificates.trust_from(certificates.generation);
+        let (of_old, refused) =
+            (TlsFiles { authorities: both, ..old }, tonic::Code::Unauthenticated);
+        self.until_each("refuses clients of the old authority", &of_old, Some(refused)).await
+    }
+
+    /// Waits until every running node answers a call with these files, or refuses it so.
+    async fn until_each(
+        &self,
+        what: &str,
+        tls: &TlsFiles,
+        code: Option<tonic::Code>,
+    ) -> Result<(), String> {
+        for id in self.ids().into_iter().filter(|id| self.runs(*id)) {
+            let seen = reached(TIMEOUT, || async {
+                let mut node = ClusterClient::new(Self::channel_to(&self.endpoint(id), Some(tls)));
+                let answer = node.get_info(GetInfoRequest::default()).await;
+                (answer.err().map(|status| status.code()) == code).then_some(())
+            });
+            seen.await.ok_or_else(|| format!("n{id} never {what}"))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,242 @@
+//! The commands about certificates, users, rights and the audit log.
+
+use std::ffi::OsString;
+use std::io::{self, IsTerminal as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use quorate_client::api::change_auth_request::Change;
+use quorate_client::api::{self, AuthMode, AuthReport, Grant, PrincipalLimits};
+use quorate_tls::issue::Authority;
+
+use crate::cli::{
+    AuditCommand, AuthCommand, CertCommand, GrantArgs, ModeCommand, RoleCommand, TokenCommand,
+    UserCommand,
+};
+use crate::context::Context;
+use crate::exit::Exit;
+use crate::failure::{Failure, Result};
+use crate::output::json::Object;
+use crate::view::node_names;
+use crate::wire::std_duration;
+use crate::{duration, login};
+
+/// The passwords that a command needs, a line each.
+pub fn passwords(command: &AuthCommand) -> Result<Vec<u8>> {
+    let (old, new) = match command {
+        AuthCommand::Login { .. } => (true, false),
+        AuthCommand::Passwd { .. } => (true, true),
+        AuthCommand::User(UserCommand::Add { password, .. }) => (false, *password),
+        AuthCommand::User(UserCommand::Password { none, .. }) => (false, !none),
+        _ => (false, false),
+    };
+    let is_typed = io::stdin().is_terminal();
+    let ask = |prompt: &str| {
+        let read = match is_typed {
+            true => rpassword::prompt_password(prompt),
+            false => io::stdin().lines().next().unwrap_or_else(|| Ok(String::new())),
+        };
+        let given = read.ok().filter(|password| !password.is_empty());
+        given.ok_or_else(|| Failure::usage("a password is needed: typed, or as a line of input"))
+    };
+    let mut lines = Vec::from_iter(old.then(|| ask("Password: ")).transpose()?);
+    if new {
+        let password = ask("New password: ")?;
+        if is_typed && ask("New password again: ")? != password {
+            return Err(Failure::usage("the two passwords differ"));
+        }
+        lines.push(password);
+    }
+    Ok(lines.join("\n").into_bytes())
+}
+
+pub async fn run(context: &mut Context, command: AuthCommand) -> Result<Exit> {
+    let input = String::from_utf8_lossy(&context.input).into_owned();
+    let mut passwords = input.split('\n').map(str::to_owned);
+    let mut password = || passwords.next().unwrap_or_default();
+    let client = context.client.clone();
+    match command {
+        AuthCommand::Cert { dir, what } => {
+            let made = cert(&dir, what).map_err(Failure::usage)?;
+            context.output.done(&format!("wrote {made}"), Object::new())?;
+        }
+        AuthCommand::Login { user } => {
+            let answer = client.login(&user, &password()).await?;
+            let ttl = answer.ttl.as_ref().map(std_duration).unwrap_or_default();
+            login::keep(&context.global, &answer.token, ttl)?;
+            let sentence = format!("logged in as {user} for {}", duration::show_rough(ttl));
+            context.output.done(&sentence, Object::new())?;
+        }
+        AuthCommand::Logout => login::forget(&context.global)?,
+        AuthCommand::Whoami => context.output.who(&client.who_am_i().await?)?,
+        AuthCommand::Passwd { user } => {
+            let (password, new_password) = (password(), password());
+            let request =
+                api::ChangePasswordRequest { user, password, new_password, ..Default::default() };
+            let report = client.change_password(request).await?;
+            login::forget(&context.global)?;
+            changed(context, "the password is changed; log in again", &report)?;
+        }
+        AuthCommand::Users => context.output.users(&client.auth().await?)?,
+        AuthCommand::Roles => context.output.roles(&client.auth().await?)?,
+        AuthCommand::User(command) => change(context, of_user(command, password())).await?,
+        AuthCommand::Role(RoleCommand::Add { role }) => {
+            change(context, (format!("role {role} is added"), Change::AddRole(role))).await?;
+        }
+        AuthCommand::Role(RoleCommand::Remove { role }) => {
+            change(context, (format!("role {role} is removed"), Change::RemoveRole(role))).await?;
+        }
+        AuthCommand::Grant(args) => grant(context, args, false).await?,
+        AuthCommand::Revoke(args) => grant(context, args, true).await?,
+        AuthCommand::Token(TokenCommand::Create { user, name, valid }) => {
+            let new = api::ChangeToken { user, name, ttl: valid.try_into().ok() };
+            let answer = client.change_auth(Change::CreateToken(new)).await?;
+            context.output.token(&answer.token)?;
+        }
+        AuthCommand::Token(TokenCommand::Revoke { user, name }) => {
+            let sentence = format!("token {name} of {user} is revoked");
+            let old = api::ChangeToken { user, name, ttl: None };
+            change(context, (sentence, Change::RevokeToken(old))).await?;
+        }
+        AuthCommand::Auth(command) => return mode(context, command).await,
+        AuthCommand::Audit(AuditCommand::Verify { dir, node, .. }) => {
+            return verify(context, &dir, node).await;
+        }
+    }
+    Ok(Exit::Done)
+}
+
+/// Returns the files that were written.
+fn cert(directory: &Path, what: CertCommand) -> Result<String, String> {
+    let now = SystemTime::now();
+    let open = || Authority::open(directory).map_err(|why| format!("{why} (kvctl cert ca, --dir)"));
+    let issued = match what {
+        CertCommand::Ca { valid } => {
+            Authority::create(directory, now + valid)?.revoke(&[])?;
+            return Ok(format!("ca.crt, ca.key and ca.crl in {}", directory.display()));
+        }
+        CertCommand::Revoke { files } => return Ok(open()?.revoke(&files)?.display().to_string()),
+        CertCommand::Node { node: 0, .. } => return Err("expected a node, as n2 or 2".to_owned()),
+        CertCommand::Node { node, host, valid } => open()?.node(node, &host, now + valid)?,
+        CertCommand::Client { user, valid } => open()?.client(&user, now + valid)?,
+    };
+    let (certificate, key) = issued.identity.unwrap_or_default();
+    Ok(format!("{} and {}", certificate.display(), key.display()))
+}
+
+fn of_user(command: UserCommand, password: String) -> (String, Change) {
+    match command {
+        UserCommand::Add { user, role: roles, .. } => (
+            format!("user {user} is added"),
+            Change::AddUser(api::AddUser { user, password, roles }),
+        ),
+        UserCommand::Remove { user } => {
+            (format!("user {user} is removed"), Change::RemoveUser(user))
+        }
+        UserCommand::Password { user, none } => (
+            format!("{user} has {} password", if none { "no" } else { "a new" }),
+            Change::SetPassword(api::SetPassword { user, password }),
+        ),
+        UserCommand::Roles { user, add, remove } => (
+            format!("the roles of {user} are changed"),
+            Change::ChangeRoles(api::ChangeRoles { user, add, remove }),
+        ),
+        UserCommand::Limit { user, requests, bytes, in_flight, .. } => {
+            let limits = requests.or(bytes).or(in_flight).map(|_| PrincipalLimits {
+                requests_per_second: requests.unwrap_or(0),
+                bytes_per_second: bytes.unwrap_or(0),
+                in_flight: in_flight.unwrap_or(0),
+            });
+            let set = api::SetLimits { user: user.unwrap_or_default(), limits };
+            ("the limits are set".to_owned(), Change::SetLimits(set))
+        }
+    }
+}
+
+async fn change(context: &mut Context, (sentence, change): (String, Change)) -> Result<()> {
+    let answer = context.client.change_auth(change).await?;
+    changed(context, &sentence, &answer.report.unwrap_or_default())
+}
+
+fn changed(context: &mut Context, sentence: &str, report: &AuthReport) -> Result<()> {
+    let silent = &report.silent_node_ids;
+    if !silent.is_empty() {
+        context.explain(format!(
+            "not confirmed by {}; while auth is enabled, a node without the change stops serving \
+             within its --auth-lease",
+            node_names(silent)
+        ));
+    }
+    let more = Object::new().with("revision", report.revision).with("silent_node_ids", &silent[..]);
+    Ok(context.output.done(sentence, more)?)
+}
+
+async fn grant(context: &mut Context, args: GrantArgs, revoke: bool) -> Result<()> {
+    let key = |key: &OsString| Bytes::copy_from_slice(key.as_bytes());
+    let of = |right: &api::Right| match (&args.prefix, &args.range[..], &args.exact) {
+        (Some(prefix), ..) => Ok(Grant::of_prefix(*right, prefix.as_bytes())),
+        (_, [start, end], _) => Ok(Grant { start: key(start), end: key(end), ..Grant::of(*right) }),
+        (.., Some(key)) => Ok(Grant::of_key(*right, key.as_bytes())),
+        _ if args.range.is_empty() && (args.all_keys || !right.is_about_keys()) => {
+            Ok(Grant::of(*right))
+        }
+        _ => Err(Failure::usage(format!(
+            "the right {} needs one of --prefix, --range, --exact and --all-keys",
+            right.name()
+        ))),
+    };
+    let grants: Vec<Grant> = args.rights.iter().map(of).collect::<Result<_>>()?;
+    let named: Vec<String> = grants.iter().map(Grant::to_string).collect();
+    let has = if revoke { "no longer has" } else { "has" };
+    let sentence = format!("role {} {has} {}", args.role, named.join(", "));
+    let request = api::ChangeGrantRequest { role: args.role, grants, revoke, ..Default::default() };
+    let report = context.client.change_grant(request).await?;
+    changed(context, &sentence, &report)
+}
+
+async fn mode(context: &mut Context, command: ModeCommand) -> Result<Exit> {
+    let (sentence, wanted) = match command {
+        ModeCommand::Enable => ("auth is enabled", Change::Enable(true)),
+        ModeCommand::Disable => ("auth is disabled", Change::Enable(false)),
+        ModeCommand::RotateKey => ("all logins have ended", Change::RotateKey(api::RotateKey {})),
+        ModeCommand::Status => {
+            let (sentence, is_enabled) = match context.client.who_am_i().await?.mode() {
+                AuthMode::Enabled => ("auth is enabled", true),
+                AuthMode::Enabling => {
+                    ("enabling has not ended; run `kvctl auth enable` again", false)
+                }
+                AuthMode::Unspecified => ("auth is disabled", false),
+            };
+            context.output.done(sentence, Object::new().with("enabled", is_enabled))?;
+            return Ok(if is_enabled { Exit::Done } else { Exit::No });
+        }
+    };
+    change(context, (sentence.to_owned(), wanted)).await.map(|()| Exit::Done)
+}
+
+async fn verify(context: &mut Context, directory: &Path, node: Option<u64>) -> Result<Exit> {
+    std::fs::read_dir(directory).map_err(|error| Failure::file(directory, &error))?;
+    // Before the files are read, which have then come at least as far.
+    let anchor = match node {
+        Some(node) => context.client.audit_anchor(node).await?,
+        None => api::AuditAnchor::default(),
+    };
+    let (is_whole, sentence) = match quorate_auth::audit::verify(directory, &anchor) {
+        Err(why) => (false, why),
+        Ok(_) if !anchor.faults.is_empty() => {
+            (false, format!("the node found at a start: {}", anchor.faults.join("; ")))
+        }
+        Ok(log) if log.first == 0 => (false, format!("{} has no audit log", directory.display())),
+        Ok(log) => {
+            let anchored = match anchor.line {
+                0 => "not compared with an anchor".to_owned(),
+                line => format!("anchored through line {line}"),
+            };
+            (true, format!("lines {} to {} are whole, {anchored}", log.first, log.last))
+        }
+    };
+    context.output.done(&sentence, Object::new().with("whole", is_whole))?;
+    Ok(if is_whole { Exit::Done } else { Exit::No })
+}

@@ -1,0 +1,78 @@
+//! The token of a login, kept between commands in the user's state directory.
+//!
+//! There is a file for each endpoint, with the end of the login in Unix seconds and the token. It
+//! is sent only to endpoints that all have it, and without TLS only if it was given without.
+
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use etcetera::BaseStrategy;
+use quorate_client::Endpoint;
+
+use crate::cli::Global;
+use crate::failure::{Failure, Result};
+
+/// Environment variable with a token.
+const TOKEN_VARIABLE: &str = "KVCTL_TOKEN";
+
+fn files(global: &Global) -> Result<Vec<PathBuf>> {
+    let home = etcetera::choose_base_strategy();
+    let home = home.map_err(|error| Failure::usage(format!("no place for logins: {error}")))?;
+    let directory = home.state_dir().unwrap_or_else(|| home.data_dir()).join("quorate/logins");
+    let scheme = if global.cacert.is_some() { "https" } else { "http" };
+    let file =
+        |text: &String| Ok(directory.join(format!("{scheme}-{}", text.parse::<Endpoint>()?)));
+    global.endpoints.iter().map(file).collect()
+}
+
+fn now() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// The token of this command: that of `--bearer-file`, of the environment, or of a login.
+pub fn token(global: &Global) -> Result<Option<String>> {
+    if let Some(file) = &global.bearer_file {
+        let text = fs::read_to_string(file).map_err(|error| Failure::file(file, &error))?;
+        return Ok(Some(text.trim().to_owned()));
+    }
+    if let Some(token) = std::env::var(TOKEN_VARIABLE).ok().filter(|token| !token.is_empty()) {
+        return Ok(Some(token));
+    }
+    let kept = || {
+        let mut texts = files(global).ok()?.into_iter().map(|file| fs::read_to_string(file).ok());
+        let text = texts.next()??;
+        let (end, token) = text.trim().split_once(' ')?;
+        let is_valid = end.parse().is_ok_and(|end: u64| now().as_secs() < end);
+        (is_valid && texts.all(|other| other.as_ref() == Some(&text))).then(|| token.to_owned())
+    };
+    Ok(kept())
+}
+
+/// Keeps the token of a login, for its owner alone.
+pub fn keep(global: &Global, token: &str, ttl: Duration) -> Result<()> {
+    let text = format!("{} {token}\n", (now() + ttl).as_secs());
+    for file in files(global)? {
+        let write = || {
+            let directory = file.parent().unwrap_or(&file);
+            DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+            // One that is there may have another mode.
+            let _ = fs::remove_file(&file);
+            let mut new =
+                OpenOptions::new().create_new(true).write(true).mode(0o600).open(&file)?;
+            new.write_all(text.as_bytes())
+        };
+        write().map_err(|error| Failure::file(&file, &error))?;
+    }
+    Ok(())
+}
+
+/// Forgets it.
+pub fn forget(global: &Global) -> Result<()> {
+    files(global)?.iter().try_for_each(|file| match fs::remove_file(file) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Failure::file(file, &error)),
+        _ => Ok(()),
+    })
+}

@@ -1,0 +1,53 @@
+//! The certificates of a dev cluster: an authority that stays, and new ones of it at each start.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use quorate_config::Key;
+use quorate_tls::issue::Authority;
+use quorate_tls::{Certificates, Dialer};
+
+const YEAR: Duration = Duration::from_secs(365 * 24 * 3_600);
+
+/// What was made.
+pub(super) struct DevTls {
+    directory: PathBuf,
+    /// Calls as the user `root`.
+    pub(super) dialer: Dialer,
+}
+
+impl DevTls {
+    /// Makes the certificates of these nodes and of the user `root` in the data of the cluster.
+    pub(super) fn make(data: &Path, nodes: u16) -> Result<Self, String> {
+        let (directory, now) = (data.join("certs"), SystemTime::now());
+        let authority = match directory.join("ca.crt").exists() {
+            true => Authority::open(&directory)?,
+            false => Authority::create(&directory, now + 10 * YEAR)?,
+        };
+        for id in 1..=nodes {
+            authority.node(id.into(), &[], now + YEAR)?;
+        }
+        let root = Certificates::read(authority.client("root", now + YEAR)?)?;
+        Ok(Self { directory, dialer: Dialer::of_client(root, None)? })
+    }
+
+    fn file(&self, name: &str) -> String {
+        self.directory.join(name).display().to_string()
+    }
+
+    /// The settings of a node.
+    pub(super) fn settings(&self, id: u16) -> [(Key, String); 4] {
+        [
+            (Key::Cert, self.file(&format!("node-{id}.crt"))),
+            (Key::CertKey, self.file(&format!("node-{id}.key"))),
+            (Key::ClientCa, self.file("ca.crt")),
+            (Key::PeerCa, self.file("ca.crt")),
+        ]
+    }
+
+    /// The lines that make kvctl call as `root`.
+    pub(super) fn exports(&self) -> [String; 3] {
+        [("CACERT", "ca.crt"), ("CERT", "client-root.crt"), ("KEY", "client-root.key")]
+            .map(|(name, file)| format!("export KVCTL_{name}='{}'", self.file(file)))
+    }
+}

@@ -1,0 +1,118 @@
+//! The door of a listener: the handshake of each connection, and the refusal of calls by their
+//! headers, before a body is read or a place is taken.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use hyper::http::request::Parts;
+use quorate_auth::{Access, Ask, Caller, Rule};
+use quorate_proto::grant::AUTHORIZATION;
+use quorate_service::context::{Context, REQUEST_ID};
+use quorate_service::metrics::Method;
+use quorate_service::outcome::Subject;
+use quorate_service::shared::SharedCell;
+use quorate_tls::{Acceptor, Name, Standing, Stream};
+use quorate_transport::PeerService;
+use tokio::net::TcpStream;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+/// Who is let through to the services of a listener.
+#[derive(Clone)]
+pub struct Door {
+    acceptor: Acceptor,
+    side: Side,
+}
+
+#[derive(Clone)]
+enum Side {
+    Clients(SharedCell),
+    Peers(PeerService),
+    /// For services that have no rules.
+    #[cfg(test)]
+    Open,
+}
+
+impl Door {
+    /// That of clients, whose calls the guard of this cell checks.
+    pub fn of_clients(acceptor: Acceptor, cell: SharedCell) -> Self {
+        Self { acceptor, side: Side::Clients(cell) }
+    }
+
+    /// That of nodes, which then prove the secret to this service.
+    pub fn of_peers(acceptor: Acceptor, service: PeerService) -> Self {
+        Self { acceptor, side: Side::Peers(service) }
+    }
+
+    #[cfg(test)]
+    pub(super) fn open() -> Self {
+        Self { acceptor: Acceptor::default(), side: Side::Open }
+    }
+
+    /// The connection after its handshake, and what that has shown of the caller.
+    pub(super) async fn accept(
+        &self,
+        stream: TcpStream,
+        address: IpAddr,
+    ) -> std::io::Result<(Stream, Arc<Caller>)> {
+        let (stream, standing) = self.acceptor.accept(stream).await?;
+        Ok((stream, Arc::new(Caller { address: Some(address), standing, token: None })))
+    }
+
+    /// The caller of a call on a connection. A method without a rule is not served, whatever the
+    /// listener has.
+    pub(super) fn screen(&self, call: &Parts, on: &Arc<Caller>) -> Result<Arc<Caller>, Status> {
+        let unknown = || Status::unimplemented("this listener has no such method");
+        let rule = Rule::of_path(call.uri.path()).ok_or_else(unknown);
+        match &self.side {
+            Side::Clients(cell) => match rule? {
+                Rule { access: Access::Nodes, .. } => Err(unknown()),
+                rule => screen_client(cell, rule, call, on),
+            },
+            Side::Peers(service) => {
+                let refusal = refusal_of_peer(&on.standing).inspect(|why| service.refused(why));
+                refusal.map_or(rule, |why| Err(Status::unauthenticated(why))).map(|_| on.clone())
+            }
+            #[cfg(test)]
+            Side::Open => Ok(on.clone()),
+        }
+    }
+}
+
+fn screen_client(
+    cell: &SharedCell,
+    rule: &'static Rule,
+    call: &Parts,
+    on: &Arc<Caller>,
+) -> Result<Arc<Caller>, Status> {
+    let text = |name| call.headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let caller = text(AUTHORIZATION).map_or_else(
+        || on.clone(),
+        |given| {
+            // What is not a bearer token is a wrong one, and never means the certificate.
+            let bearer = given.split_once(' ').filter(|it| it.0.eq_ignore_ascii_case("bearer"));
+            let token = Some(bearer.unwrap_or_default().1.trim().to_owned());
+            Arc::new(Caller { token, ..Caller::clone(on) })
+        },
+    );
+    let (request_id, map_epoch) = (text(REQUEST_ID).unwrap_or_default(), cell.map_epoch());
+    let request_id = request_id.get(..128).unwrap_or(request_id);
+    let screened =
+        cell.guard.screen(Ask { caller: &caller, rule, request: &(), request_id, map_epoch });
+    screened.map(|()| caller).map_err(|failure| {
+        let subject = Method::named(rule.method()).map_or(Subject::Read, Subject::of_unread);
+        let context = Context::of(&MetadataMap::from_headers(call.headers.clone()));
+        context.status(&subject.report(failure))
+    })
+}
+
+fn refusal_of_peer(standing: &Standing) -> Option<String> {
+    let has = match standing {
+        Standing::Unasked | Standing::Certified(Name::Node(_)) => return None,
+        Standing::Plain => "no TLS".to_owned(),
+        Standing::Uncertified => "no certificate".to_owned(),
+        Standing::Rejected(why) => format!("a certificate that is refused: {why}"),
+        Standing::Certified(client) => format!("the certificate of {client}"),
+    };
+    Some(format!("this listener is for nodes with TLS (--peer-cert), and the caller has {has}"))
+}

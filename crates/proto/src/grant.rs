@@ -1,0 +1,99 @@
+//! Rights and grants, as nodes and tools make and show them.
+
+use std::fmt;
+
+use bytes::Bytes;
+
+use crate::v1::{Grant, Right};
+
+/// The role that is built in.
+pub const ROOT: &str = "root";
+
+/// The metadata with the token of a call: `Bearer TOKEN`.
+pub const AUTHORIZATION: &str = "authorization";
+
+/// How much of a key a sentence shows.
+const SHOWN_KEY_BYTES: usize = 48;
+
+/// The rights of [`ROOT`]: all.
+pub fn root_grants() -> impl Iterator<Item = Grant> {
+    (1..).map_while(|number| Right::try_from(number).ok()).map(Grant::of)
+}
+
+impl Right {
+    /// The name for people: `read` of RIGHT_READ.
+    #[must_use]
+    pub fn name(self) -> String {
+        self.as_str_name().trim_start_matches("RIGHT_").to_lowercase()
+    }
+
+    /// Whether it is given for a range of keys.
+    #[must_use]
+    pub fn is_about_keys(self) -> bool {
+        matches!(self, Self::Read | Self::Write | Self::Watch | Self::Admin)
+    }
+}
+
+impl Grant {
+    /// A right for the cluster, or for all keys.
+    #[must_use]
+    pub fn of(right: Right) -> Self {
+        Self { right: right.into(), ..Self::default() }
+    }
+
+    /// A right for one key.
+    #[must_use]
+    pub fn of_key(right: Right, key: &[u8]) -> Self {
+        let (start, end) = (Bytes::copy_from_slice(key), [key, &[0]].concat().into());
+        Self { right: right.into(), start, end }
+    }
+
+    /// A right for the keys that begin with a prefix.
+    #[must_use]
+    pub fn of_prefix(right: Right, prefix: &[u8]) -> Self {
+        let mut end = prefix.to_vec();
+        while end.pop_if(|byte| *byte == 0xff).is_some() {}
+        end.last_mut().into_iter().for_each(|last| *last += 1);
+        Self { right: right.into(), start: Bytes::copy_from_slice(prefix), end: end.into() }
+    }
+}
+
+/// As in `read on the prefix "a/"`.
+impl fmt::Display for Grant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (right, start, end) = (self.right(), ShownKey(&self.start), ShownKey(&self.end));
+        f.write_str(&right.name())?;
+        match self {
+            _ if !right.is_about_keys() => Ok(()),
+            _ if *self == Self::of(right) => write!(f, " on all keys"),
+            _ if *self == Self::of_key(right, &self.start) => write!(f, " on the key {start}"),
+            _ if *self == Self::of_prefix(right, &self.start) => {
+                write!(f, " on the prefix {start}")
+            }
+            _ if self.end.is_empty() => write!(f, " on the keys from {start}"),
+            _ => write!(f, " on the keys from {start} to {end}"),
+        }
+    }
+}
+
+/// A key in a sentence: escaped, and cut where it is long.
+pub struct ShownKey<'a>(pub &'a [u8]);
+
+impl fmt::Display for ShownKey<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shown = &self.0[..self.0.len().min(SHOWN_KEY_BYTES)];
+        let more = if shown.len() < self.0.len() { "…" } else { "" };
+        write!(f, "\"{}{more}\"", shown.escape_ascii())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_a_prefix() {
+        let end = |prefix| Grant::of_prefix(Right::Read, prefix).end;
+        assert_eq!([end(b"ab"), end(b"a\xff\xff"), end(b"\xff\xff")], ["ac", "b", ""]);
+    }
+}

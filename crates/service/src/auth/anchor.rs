@@ -1,0 +1,65 @@
+//! The anchor of a node's audit log: its last durable line, as a record of the meta group.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message;
+use quorate_auth::audit::{self, Audit};
+use quorate_proto::v1::{AuditAnchor, Failure};
+use quorate_proto::version::AUTH_LEVEL;
+use tonic::metadata::MetadataMap;
+use tracing::error;
+
+use super::records;
+use crate::context::Context;
+use crate::shared::Shared;
+
+/// How often a log that has grown is anchored. Lines that are younger can be cut off unseen.
+const ANCHOR_INTERVAL: Duration = Duration::from_secs(2);
+const FAULTS_MAX: usize = 16;
+
+/// The key of a node's anchor.
+pub(super) fn key(node: u64) -> String {
+    format!("audit/{node}")
+}
+
+/// Anchors the log until the node ends.
+pub async fn keep(shared: Arc<Shared>, log: Audit) {
+    let mut anchored = None;
+    loop {
+        let is_possible = shared.map.get().is_some_and(|map| map.cluster_version() >= AUTH_LEVEL);
+        let durable = log.durable();
+        if is_possible && anchored != Some(durable.line) {
+            let line = durable.line;
+            if advance(&shared, &log, durable, anchored.is_none()).await == Ok(true) {
+                anchored = Some(line);
+            }
+        }
+        tokio::time::sleep(ANCHOR_INTERVAL).await;
+    }
+}
+
+/// Replaces the anchor. The first of a process would hide what was done to the log while the node
+/// was stopped, so the log is verified by the old one, and what is wrong with it stays in the new.
+async fn advance(
+    shared: &Arc<Shared>,
+    log: &Audit,
+    durable: AuditAnchor,
+    is_first: bool,
+) -> Result<bool, Failure> {
+    let (key, context) = (key(shared.node.0), || Context::of(&MetadataMap::new()));
+    let (revision, old) = records::read::<AuditAnchor>(shared, &context(), &key, 0).await?;
+    let mut faults = old.faults.clone();
+    if is_first {
+        let directory = log.directory().to_owned();
+        let verified = tokio::task::spawn_blocking(move || audit::verify(&directory, &old)).await;
+        if let Ok(Err(why)) = verified {
+            error!(why, "audit log: not as it was anchored");
+            if faults.len() < FAULTS_MAX && !faults.contains(&why) {
+                faults.push(why);
+            }
+        }
+    }
+    let anchor = AuditAnchor { faults, ..durable }.encode_to_vec();
+    records::swap(shared, &context(), &key, revision, anchor.into()).await
+}

@@ -1,0 +1,167 @@
+//! The cluster's own records: keys of the meta group, which any node reads and swaps.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_machine::WriteAnswer;
+use quorate_machine::command::encode_swap;
+use quorate_proto::map::voters;
+use quorate_proto::raft::v1::records_client::RecordsClient;
+use quorate_proto::raft::v1::{
+    ReadRecordRequest, ReadRecordResponse, SwapRecordRequest, SwapRecordResponse,
+};
+use quorate_proto::sent::never_left;
+use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::{GroupId, NodeId};
+use quorate_storage::{RowKey, RowKind};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::transport::Channel;
+use tonic::{Code, Request};
+
+use crate::context::Context;
+use crate::forward::Purpose;
+use crate::read::{self, Level, Ready};
+use crate::route::{self, ATTEMPT_PAUSE, LeaderLocation};
+use crate::shared::Shared;
+use crate::write::propose;
+
+/// The key of the auth state.
+pub const AUTH_KEY: &str = "auth";
+pub(super) const META: GroupId = GroupId(0);
+/// How long one voter may take to read, before another is asked.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A call to a node of the map, with its proof.
+pub(super) fn call<T>(
+    shared: &Shared,
+    node: u64,
+    message: T,
+) -> Option<(RecordsClient<Channel>, Request<T>)> {
+    let (node, mut request, map) = (NodeId(node), Request::new(message), shared.map.get()?);
+    shared.forward.prove(node, request.metadata_mut()).ok()?;
+    let channel = shared.forward.channel(node, Purpose::Calls, &map.node(node)?.peer_address);
+    Some((RecordsClient::new(channel.ok()?), request))
+}
+
+/// The nodes with a voter of the meta group: this one first, the others in any order, so that one
+/// which is silent does not delay every call.
+pub(super) fn meta_voters(shared: &Shared) -> Vec<u64> {
+    let Some(map) = shared.map.get() else { return Vec::new() };
+    let mut nodes: Vec<u64> = voters(&map.proto().meta_replicas).map(|it| it.node_id).collect();
+    nodes.sort_by_cached_key(|node| (*node != shared.node.0, rand::random::<u8>()));
+    nodes
+}
+
+fn no_leader() -> Failure {
+    Failure::of(Reason::NoLeader, "the meta group, which keeps users and roles, has no leader now")
+}
+
+/// Waits for the next round of attempts.
+async fn pause(context: &Context) -> Result<(), Failure> {
+    if Instant::now() + ATTEMPT_PAUSE >= context.deadline {
+        return Err(no_leader());
+    }
+    sleep(ATTEMPT_PAUSE).await;
+    Ok(())
+}
+
+/// The revision and the value of a record, with all that was committed before this call. One that
+/// is absent, or has the `known` revision, has the default value.
+pub(super) async fn read<T: Message + Default>(
+    shared: &Arc<Shared>,
+    context: &Context,
+    key: &str,
+    known: u64,
+) -> Result<(u64, T), Failure> {
+    let request = ReadRecordRequest { key: key.to_owned(), known };
+    let at = async |node: u64| {
+        if node == shared.node.0 {
+            return read_here(shared, context, &request).await.ok();
+        }
+        let (mut client, request) = call(shared, node, request.clone())?;
+        let answer = client.read_record(request).await.ok()?.into_inner();
+        answer.failure.is_none().then_some(answer)
+    };
+    loop {
+        for node in meta_voters(shared) {
+            if let Ok(Some(answer)) = timeout(READ_TIMEOUT.min(context.left()), at(node)).await {
+                let damaged =
+                    |error| Failure::of(Reason::Internal, format!("record {key}: {error}"));
+                return Ok((answer.revision, T::decode(answer.value).map_err(damaged)?));
+            }
+        }
+        pause(context).await?;
+    }
+}
+
+pub(super) async fn read_here(
+    shared: &Arc<Shared>,
+    context: &Context,
+    request: &ReadRecordRequest,
+) -> Result<ReadRecordResponse, Failure> {
+    let meta = shared.engine.shards().get(META).filter(|it| it.serves()).ok_or_else(no_leader)?;
+    let Ready::Here(receipt) = read::ready(shared, context, &meta, &Level::Linearizable).await?
+    else {
+        return Err(no_leader());
+    };
+    let key = RowKey::new(RowKind::User, 0, request.key.as_bytes());
+    let row = read::row(shared, context, &meta, key).await?;
+    let found = read::respond(shared, &meta, receipt, row)?;
+    let value = if found.revision == request.known { Bytes::new() } else { found.value };
+    Ok(ReadRecordResponse { revision: found.revision, value, failure: None })
+}
+
+/// Replaces a record if it has this revision; whether it had.
+pub(super) async fn swap(
+    shared: &Shared,
+    context: &Context,
+    key: &str,
+    revision: u64,
+    value: Bytes,
+) -> Result<bool, Failure> {
+    let request = SwapRecordRequest { key: key.to_owned(), revision, value };
+    let at = async |node: u64| {
+        if node == shared.node.0 {
+            return swap_here(shared, context, &request).await;
+        }
+        let (mut client, request) = call(shared, node, request.clone()).ok_or_else(no_leader)?;
+        match timeout_at(context.deadline, client.swap_record(request)).await {
+            Ok(Ok(answer)) => {
+                let SwapRecordResponse { swapped, failure } = answer.into_inner();
+                failure.map_or(Ok(swapped), Err)
+            }
+            Ok(Err(it)) if never_left(&it) || it.code() == Code::Unauthenticated => {
+                Err(no_leader())
+            }
+            _ => Err(Failure::of(Reason::OutcomeUnknown, "the change may have been made")),
+        }
+    };
+    loop {
+        let leader = shared.engine.shards().get(META).and_then(|meta| meta.leadership().leader);
+        for node in leader.map_or_else(|| meta_voters(shared), |leader| vec![leader.0]) {
+            match at(node).await {
+                Err(failure) if failure.reason() == Reason::NoLeader => {}
+                decided => return decided,
+            }
+        }
+        pause(context).await?;
+    }
+}
+
+pub(super) async fn swap_here(
+    shared: &Shared,
+    context: &Context,
+    request: &SwapRecordRequest,
+) -> Result<bool, Failure> {
+    let meta = shared.engine.shards().get(META);
+    let meta = meta.filter(|it| route::leader_of(it, it.leadership()) == LeaderLocation::Here);
+    let SwapRecordRequest { key, revision, value } = request.clone();
+    let command = encode_swap(key.into(), revision, value);
+    match propose(shared, context, &*meta.ok_or_else(no_leader)?, command, None).await? {
+        Some((_, WriteAnswer::Done(done))) => Ok(done.applied),
+        Some((_, other)) => Err(crate::operation::refused(other, false)),
+        None => Err(no_leader()),
+    }
+}

@@ -1,0 +1,172 @@
+//! The calling side of a connection.
+
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::SystemTime;
+
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tonic::codegen::{BoxFuture, Service};
+use tonic::transport::{Channel, Endpoint, Uri};
+
+use crate::certificates::Certificates;
+use crate::name::Name;
+use crate::stream::{Stream, Term};
+use crate::verify::sentence;
+
+/// Opens connections. The default one has no TLS.
+#[derive(Clone, Debug, Default)]
+pub struct Dialer(Option<Connector>);
+
+#[derive(Clone, Debug)]
+struct Connector {
+    certificates: Arc<Certificates>,
+    called: Called,
+}
+
+/// Whose certificate the other end must have.
+#[derive(Clone, Debug)]
+enum Called {
+    /// That of the host in the address, or of this name instead.
+    Host(Option<ServerName<'static>>),
+    /// That of a node, or of this one. Until that time a node without TLS is called without.
+    Node { id: Option<u64>, plain_until: Option<SystemTime> },
+}
+
+impl Dialer {
+    /// For a client. It checks the called host, or `server_name` instead, and reads its files again
+    /// for each connection.
+    ///
+    /// # Errors
+    /// `server_name` is neither a DNS name nor an IP address.
+    pub fn of_client(
+        certificates: Arc<Certificates>,
+        server_name: Option<&str>,
+    ) -> Result<Self, String> {
+        let called = Called::Host(server_name.map(server).transpose()?);
+        Ok(Self(Some(Connector { certificates, called })))
+    }
+
+    /// For a node, which calls nodes alone; until `plain_until` also those without TLS.
+    #[must_use]
+    pub fn of_node(certificates: Arc<Certificates>, plain_until: Option<SystemTime>) -> Self {
+        Self(Some(Connector { certificates, called: Called::Node { id: None, plain_until } }))
+    }
+
+    /// The dialer of a node for calls to this node alone.
+    #[must_use]
+    pub fn to_node(&self, node: u64) -> Self {
+        let mut dialer = self.clone();
+        if let Some(Connector { called: Called::Node { id, .. }, .. }) = &mut dialer.0 {
+            *id = Some(node);
+        }
+        dialer
+    }
+
+    /// Whether it uses TLS.
+    #[must_use]
+    pub fn has_tls(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Connects to an endpoint, whose scheme is `http` with TLS too.
+    ///
+    /// # Errors
+    /// The connection or the handshake failed; the innermost cause is a sentence.
+    pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
+        match &self.0 {
+            Some(connector) => endpoint.connect_with_connector(connector.clone()).await,
+            None => endpoint.connect().await,
+        }
+    }
+
+    /// The same at the first call.
+    #[must_use]
+    pub fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
+        match &self.0 {
+            Some(connector) => endpoint.connect_with_connector_lazy(connector.clone()),
+            None => endpoint.connect_lazy(),
+        }
+    }
+}
+
+impl Connector {
+    async fn open(self, address: Uri) -> io::Result<Stream> {
+        let host = address.host().unwrap_or_default().trim_matches(['[', ']']);
+        let dial = async || {
+            let stream = TcpStream::connect((host, address.port_u16().unwrap_or(443))).await?;
+            stream.set_nodelay(true).map(|()| stream)
+        };
+        let (id, plain_until) = match &self.called {
+            Called::Host(name) => return self.to_host(dial().await?, name.as_ref(), host).await,
+            Called::Node { id, plain_until } => (*id, *plain_until),
+        };
+        let tls = TlsConnector::from(self.certificates.loaded().to_node.clone());
+        // The name is only said to the called side.
+        let name = server("quorate.internal").map_err(io::Error::other)?;
+        let stream = match (tls.connect(name, dial().await?).await, plain_until) {
+            (Ok(stream), _) => stream,
+            (Err(_), Some(until)) if SystemTime::now() < until => {
+                return Ok(Stream::plain(dial().await?, Term::Migration(until)));
+            }
+            (Err(error), _) => return Err(failed(&error)),
+        };
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        match Term::of_chain(&self.certificates, chain) {
+            Ok((Name::Node(found), term)) if id.is_none_or(|id| id == found) => {
+                Ok(Stream::tls(stream, term))
+            }
+            Ok((name, _)) => Err(rejected(&format!("it is that of {name}"))),
+            Err(why) => Err(rejected(&why)),
+        }
+    }
+
+    async fn to_host(
+        &self,
+        stream: TcpStream,
+        name: Option<&ServerName<'static>>,
+        host: &str,
+    ) -> io::Result<Stream> {
+        // Files that are being replaced are read next time.
+        let _ = self.certificates.reload();
+        let config = self.certificates.loaded().to_host.clone();
+        let config = config.ok_or_else(|| rejected("no authority is trusted here"))?;
+        let name = name.cloned().map_or_else(|| server(host), Ok).map_err(io::Error::other)?;
+        let stream = TlsConnector::from(config).connect(name, stream).await;
+        Ok(Stream::tls(stream.map_err(|error| failed(&error))?, Term::Unlimited))
+    }
+}
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<Stream>;
+    type Error = io::Error;
+    type Future = BoxFuture<Self::Response, io::Error>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, address: Uri) -> Self::Future {
+        let connector = self.clone();
+        Box::pin(async move { connector.open(address).await.map(TokioIo::new) })
+    }
+}
+
+fn server(name: &str) -> Result<ServerName<'static>, String> {
+    let parsed = ServerName::try_from(name.to_owned());
+    parsed.map_err(|_| format!("{name:?} is neither a DNS name nor an IP address"))
+}
+
+fn rejected(why: &str) -> io::Error {
+    io::Error::other(format!("its certificate is not accepted: {why}"))
+}
+
+fn failed(error: &io::Error) -> io::Error {
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(cause @ rustls::Error::InvalidCertificate(_)) => rejected(&sentence(cause)),
+        _ => io::Error::other(format!("the TLS handshake failed; it may have no TLS ({error})")),
+    }
+}

@@ -1,0 +1,74 @@
+//! Whom a certificate names.
+
+use std::fmt;
+use std::time::{Duration, SystemTime};
+
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
+
+/// What follows `node-3` in the DNS name of a node. The domain `internal` is never delegated, so no
+/// public authority signs such a name.
+const NODE_SUFFIX: &str = ".quorate.internal";
+
+/// Whom a certificate names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Name {
+    /// A node: among the alternative names is `node-3.quorate.internal`, or the SPIFFE id
+    /// `spiffe://DOMAIN/quorate/node-3`.
+    Node(u64),
+    /// A client, by its common name; empty if it has none.
+    User(String),
+}
+
+impl Name {
+    /// The name in a certificate, in DER, which this does not verify.
+    pub(crate) fn of(certificate: &[u8]) -> Result<Self, String> {
+        let certificate = parse(certificate)?;
+        let others = certificate.subject_alternative_name().map_err(|error| error.to_string())?;
+        let mut nodes = others.iter().flat_map(|all| &all.value.general_names).filter_map(node_of);
+        let Some(node) = nodes.next() else {
+            let common = certificate.subject().iter_common_name().next();
+            let common = common.and_then(|name| name.as_str().ok());
+            return Ok(Self::User(common.unwrap_or_default().to_owned()));
+        };
+        match nodes.find(|other| *other != node) {
+            Some(other) => Err(format!("it names two nodes, {node} and {other}")),
+            None => Ok(Self::Node(node)),
+        }
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Node(id) => write!(f, "node {id}"),
+            Self::User(name) => write!(f, "the client {name:?}"),
+        }
+    }
+}
+
+/// The DNS name of a node.
+pub(crate) fn of_node(id: u64) -> String {
+    format!("node-{id}{NODE_SUFFIX}")
+}
+
+fn node_of(name: &GeneralName<'_>) -> Option<u64> {
+    let node = match name {
+        GeneralName::DNSName(name) => name.strip_suffix(NODE_SUFFIX)?,
+        GeneralName::URI(id) => {
+            id.strip_prefix("spiffe://")?.split_once('/')?.1.strip_prefix("quorate/")?
+        }
+        _ => return None,
+    };
+    node.strip_prefix("node-")?.parse().ok()
+}
+
+pub(crate) fn parse(certificate: &[u8]) -> Result<X509Certificate<'_>, String> {
+    let parsed = X509Certificate::from_der(certificate);
+    parsed.map(|(_, it)| it).map_err(|error| format!("it is not a certificate: {error}"))
+}
+
+/// When a certificate expires.
+pub(crate) fn end_of(certificate: &[u8]) -> Result<SystemTime, String> {
+    let seconds = parse(certificate)?.validity().not_after.timestamp();
+    Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.try_into().unwrap_or(0)))
+}

@@ -1,0 +1,136 @@
+//! A connection, with or without TLS, that lasts no longer than the reason to trust it.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::SystemTime;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsStream;
+
+use crate::certificates::Certificates;
+use crate::name::Name;
+use crate::verify::Chain;
+
+/// A connection. Once the certificate of its other end has expired, is revoked or has lost its
+/// authority, it fails before another byte is read or written.
+#[derive(Debug)]
+pub struct Stream {
+    wire: Wire,
+    term: Term,
+}
+
+#[derive(Debug)]
+enum Wire {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>),
+}
+
+/// How long a connection may last.
+#[derive(Debug)]
+pub(crate) enum Term {
+    Unlimited,
+    /// Until the end of a migration to TLS.
+    Migration(SystemTime),
+    /// While this chain is valid: it was by this generation of the certificates, until then.
+    Certified {
+        by: Arc<Certificates>,
+        chain: Chain,
+        generation: u64,
+        until: SystemTime,
+    },
+}
+
+impl Term {
+    /// Whom the chain of the other end names, and the term of its connection.
+    pub fn of_chain(by: &Arc<Certificates>, chain: Chain) -> Result<(Name, Self), String> {
+        let generation = by.generation();
+        let (name, until) = by.verify(&chain)?;
+        Ok((name, Self::Certified { by: by.clone(), chain, generation, until }))
+    }
+
+    fn check(&mut self) -> io::Result<()> {
+        let why = match self {
+            Self::Unlimited => return Ok(()),
+            Self::Migration(until) if SystemTime::now() < *until => return Ok(()),
+            Self::Migration(_) => "the time for connections without TLS is over".to_owned(),
+            Self::Certified { by, chain, generation, until } => {
+                let now = by.generation();
+                if now == *generation && SystemTime::now() < *until {
+                    return Ok(());
+                }
+                let Err(why) = by.verify(chain) else {
+                    *generation = now;
+                    return Ok(());
+                };
+                format!("the certificate of the other end is no longer accepted: {why}")
+            }
+        };
+        Err(io::Error::new(io::ErrorKind::ConnectionAborted, why))
+    }
+}
+
+impl Stream {
+    pub(crate) fn plain(stream: TcpStream, term: Term) -> Self {
+        Self { wire: Wire::Plain(stream), term }
+    }
+
+    pub(crate) fn tls(stream: impl Into<TlsStream<TcpStream>>, term: Term) -> Self {
+        Self { wire: Wire::Tls(Box::new(stream.into())), term }
+    }
+}
+
+/// Calls a method of either kind of wire.
+macro_rules! on_wire {
+    ($stream:ident.$method:ident($($argument:expr),*)) => {
+        match &mut $stream.wire {
+            Wire::Plain(wire) => Pin::new(wire).$method($($argument),*),
+            Wire::Tls(wire) => Pin::new(wire).$method($($argument),*),
+        }
+    };
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.term.check()?;
+        on_wire!(self.poll_read(context, buffer))
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.term.check()?;
+        on_wire!(self.poll_write(context, bytes))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.term.check()?;
+        on_wire!(self.poll_write_vectored(context, bytes))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        on_wire!(self.poll_flush(context))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        on_wire!(self.poll_shutdown(context))
+    }
+}

@@ -1,0 +1,48 @@
+# Adds TLS to ../docker-compose.yml; README.md, "With TLS", has the commands. The certificates are in the
+# volume of the secret, where every node can read all keys, that of the authority too. That will do on one
+# machine; on several, give each node its own files alone.
+
+x-tls: &tls
+  QUORATE_INSECURE: "false"
+  QUORATE_CLIENT_CA: /secret/certs/ca.crt
+  QUORATE_PEER_CA: /secret/certs/ca.crt
+  QUORATE_CRL: /secret/certs/ca.crl
+  # kvctl inside a container is the user root.
+  KVCTL_CACERT: /secret/certs/ca.crt
+  KVCTL_CERT: /secret/certs/client-root.crt
+  KVCTL_KEY: /secret/certs/client-root.key
+
+services:
+  # `kvctl cert` keeps its files in certs/ of the working directory.
+  secret:
+    working_dir: /secret
+
+  node1:
+    environment:
+      <<: *tls
+      QUORATE_CERT: /secret/certs/node-1.crt
+      QUORATE_KEY: /secret/certs/node-1.key
+
+  node2:
+    environment:
+      <<: *tls
+      QUORATE_CERT: /secret/certs/node-2.crt
+      QUORATE_KEY: /secret/certs/node-2.key
+
+  node3:
+    environment:
+      <<: *tls
+      QUORATE_CERT: /secret/certs/node-3.crt
+      QUORATE_KEY: /secret/certs/node-3.key
+
+  node4:
+    environment:
+      <<: *tls
+      QUORATE_CERT: /secret/certs/node-4.crt
+      QUORATE_KEY: /secret/certs/node-4.key
+
+  node5:
+    environment:
+      <<: *tls
+      QUORATE_CERT: /secret/certs/node-5.crt
+      QUORATE_KEY: /secret/certs/node-5.key

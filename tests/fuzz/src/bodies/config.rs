@@ -1,0 +1,18 @@
+//! What an operator writes.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::config::{Environment, Layers, resolve, table, utf8_text};
+
+/// A file of settings: it is shown, or refused with a sentence.
+pub fn config(data: &[u8]) {
+    let Ok(text) = utf8_text(data.to_vec()) else { return };
+    let file = Some((Path::new("node.toml"), &text[..]));
+    let layers = Layers::new(BTreeMap::new(), &Environment::from_pairs([]), file);
+    let shown = layers.and_then(|layers| resolve(&layers, 1 << 30)).and_then(|resolved| {
+        resolved.config.validate_shown()?;
+        Ok(table(&resolved))
+    });
+    assert!(!shown.unwrap_or_else(|error| error.to_string()).is_empty());
+}

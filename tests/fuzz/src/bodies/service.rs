@@ -1,0 +1,68 @@
+//! What a client sends.
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_auth::{Need, Needs};
+use quorate_machine::*;
+use quorate_proto::v1::*;
+use quorate_raft::{Entry, EntryKind, Index, Term};
+
+use super::service::draft::{CommandDraft, Invalid, RequestRules};
+use super::service::scan::{Origin, PageToken};
+
+/// Writes, each a byte for its kind and a request with its length before it. One that passes the
+/// checks names each of its keys to the guard, and is applied without an error.
+pub fn request(mut data: &[u8]) {
+    let ownership = Ownership { shard: 1, shard_epoch: 1, first: 0, last: u64::MAX };
+    let mut machine = StateMachine::load_shard(ownership, SessionLimits::LEVEL_1, []).expect("new");
+    let (mut rows, mut index) = (MemoryRows::default(), Index(0));
+    while let [kind, rest @ ..] = data {
+        data = rest;
+        let draft = match kind % 6 {
+            0 => checked(&mut data, CommandDraft::put),
+            1 => checked(&mut data, CommandDraft::delete),
+            2 => checked(&mut data, CommandDraft::compare_and_set),
+            3 => checked(&mut data, CommandDraft::increment),
+            4 => checked(&mut data, CommandDraft::batch),
+            _ => checked(&mut data, CommandDraft::cancel),
+        };
+        let Some(mut draft) = draft else { continue };
+        index = index.next();
+        let payload = draft.encode(1, 1, quorate_proto::version::FEATURE_LEVEL);
+        // A session whose id is all ones is born at this time.
+        let stamp = u64::from_be_bytes([1; 8]);
+        let entry = Entry { term: Term(1), index, kind: EntryKind::Command, stamp, payload };
+        machine.apply_entry(&entry, &mut rows).expect("it is applied");
+    }
+}
+
+fn checked<R: Message + Default + Needs>(
+    data: &mut &[u8],
+    draft: fn(&R, &RequestRules) -> Result<CommandDraft, Invalid>,
+) -> Option<CommandDraft> {
+    let rules = RequestRules { value_bytes_max: 100, session_key: SessionKey::from_bytes([7; 32]) };
+    let request = R::decode_length_delimited(data).ok()?;
+    let draft = draft(&request, &rules).map_err(|invalid| invalid.failure()).ok()?;
+    let mut named = Vec::new();
+    request.needs(&mut |need| {
+        if let Need::Key(_, key) = need {
+            named.push(key.to_vec());
+        }
+    });
+    for operation in draft.operations() {
+        assert!(named.contains(&operation.key.to_vec()), "the guard does not see {operation:?}");
+    }
+    Some(draft)
+}
+
+/// A page token, with a checksum that fits as a forger would give it. One that is taken is the
+/// same when it is written again.
+pub fn page_token(data: &[u8]) {
+    let first = PageToken::first(Origin::default(), &ScanRequest::default());
+    let sealed = Bytes::from([data, &xxhash_rust::xxh3::xxh3_64(data).to_be_bytes()].concat());
+    for bytes in [Bytes::copy_from_slice(data), sealed] {
+        if let Ok(token) = first.resume(&bytes) {
+            assert_eq!(token.encode(), bytes);
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Hands the bytes of libFuzzer to the body that `QUORATE_FUZZ` names. The tests of each crate run
+//! its bodies too, by `replay.rs`; so a body finds what it needs in the module above it.
+
+#![no_main]
+#![allow(unused, reason = "the crates whose files these are use the rest")]
+
+use std::sync::LazyLock;
+
+use kvctl::{encoding, records};
+
+mod bodies {
+    use {
+        quorate_auth as auth, quorate_config as config, quorate_service as service,
+        quorate_storage as storage, quorate_transport as transport,
+    };
+
+    use crate::private::{convert, proof};
+    use crate::{steps, support};
+
+    #[path = "auth.rs"]
+    pub mod of_auth;
+    #[path = "config.rs"]
+    pub mod of_config;
+    #[path = "kvctl.rs"]
+    pub mod of_kvctl;
+    #[path = "service.rs"]
+    pub mod of_service;
+    #[path = "storage.rs"]
+    pub mod of_storage;
+    #[path = "transport.rs"]
+    pub mod of_transport;
+}
+
+#[path = "../../../crates/transport/src"]
+mod private {
+    pub mod convert;
+    pub mod proof;
+}
+#[path = "../../../crates/kvctl/src"]
+mod kvctl {
+    pub mod encoding;
+    pub mod records;
+}
+/// What `records` needs of kvctl's command line.
+mod cli {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum RecordFormat {
+        Tsv,
+        Csv,
+        Jsonl,
+    }
+}
+#[path = "../../../crates/raft/tests/core/steps.rs"]
+mod steps;
+#[path = "../../../crates/raft/tests/core/support.rs"]
+mod support;
+
+static BODY: LazyLock<fn(&[u8])> = LazyLock::new(|| {
+    use bodies::*;
+    match &std::env::var("QUORATE_FUZZ").unwrap_or_default()[..] {
+        "config" => of_config::config,
+        "jwt" => of_auth::jwt,
+        "link" => of_transport::link,
+        "load_file" => of_kvctl::load_file,
+        "message" => of_transport::message,
+        "page_token" => of_service::page_token,
+        "request" => of_service::request,
+        "snapshot" => of_storage::snapshot,
+        "step" => of_transport::step,
+        "token" => of_auth::token,
+        other => panic!("QUORATE_FUZZ is {other:?}; expected the name of a file in corpus/"),
+    }
+});
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| BODY(data));

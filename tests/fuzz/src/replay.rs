@@ -1,0 +1,43 @@
+//! What `cargo test` does with a body: the inputs that libFuzzer has found worth keeping, each of
+//! which reaches something that the others do not, and then changes of them drawn from a seed.
+
+use std::hash::{BuildHasher, DefaultHasher, Hasher, RandomState};
+use std::panic::catch_unwind;
+
+/// Changed inputs for each body.
+const DRAWN: usize = 1_000;
+
+/// Runs a body on `tests/fuzz/corpus/NAME.txt`, which has a line of hexadecimal digits for each
+/// input, and then on drawn ones. `QUORATE_SEED` draws the same again.
+pub fn replay(name: &str, body: fn(&[u8])) {
+    let file = format!("{}/../../tests/fuzz/corpus/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+    let byte = |line: &str, at| u8::from_str_radix(&line[at..at + 2], 16).expect("digits");
+    let input = |line: &str| (0..line.len()).step_by(2).map(|at| byte(line, at)).collect();
+    let text = std::fs::read_to_string(file).expect("the corpus");
+    let corpus: Vec<Vec<u8>> = text.lines().map(input).collect();
+    assert!(!corpus.is_empty(), "inputs are missing");
+
+    let given = std::env::var("QUORATE_SEED").ok().and_then(|seed| seed.parse().ok());
+    let seed = given.unwrap_or_else(|| RandomState::new().hash_one(0));
+    let mut state = DefaultHasher::new();
+    let mut below = |bound: usize| {
+        state.write_u64(seed);
+        state.finish() as usize % bound
+    };
+    // A piece of one input gives way to a piece of another, or to one byte.
+    let drawn = (0..DRAWN).map(|_| {
+        let (mut input, other) =
+            (corpus[below(corpus.len())].clone(), &corpus[below(corpus.len())]);
+        let (at, from, length) = (below(input.len() + 1), below(other.len() + 1), below(8));
+        let piece = match length {
+            0..4 => vec![below(256) as u8],
+            _ => other[from..].iter().copied().take(below(32)).collect(),
+        };
+        input.splice(at..input.len().min(at + length % 4), piece);
+        input
+    });
+    for input in corpus.iter().cloned().chain(drawn) {
+        let outcome = catch_unwind(|| body(&input));
+        assert!(outcome.is_ok(), "QUORATE_SEED={seed}: {name} fails on {input:02x?}");
+    }
+}
