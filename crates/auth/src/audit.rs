@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 use quorate_proto::code::name_of_number;
@@ -26,6 +26,7 @@ use crate::ask::Ask;
 use crate::metrics::AuthMetrics;
 use crate::needs::Need;
 use crate::policy::Principal;
+use crate::quota::Bucket;
 use crate::token::digest;
 pub use chain::{Verified, verify};
 use files::Files;
@@ -38,6 +39,15 @@ const ROOM_BYTES: usize = 16 << 20;
 const LINE_BYTES: usize = 400;
 /// Characters that are kept of what a request is about.
 const ABOUT_MAX: usize = 1_024;
+/// Bytes of a key that are written; the hash of all of it follows them.
+const KEY_BYTES_MAX: usize = 128;
+/// The text of the keys of a call that is let in, and of one that is not. More are only counted.
+const KEYS_BYTES_MAX: usize = 256 << 10;
+const REFUSED_KEYS_BYTES_MAX: usize = 1 << 10;
+/// Lines of refusals in a second, and at once. More are only counted, or anyone could push the
+/// other lines out of the log.
+const REFUSALS_PER_SECOND: f64 = 20.0;
+const REFUSALS_AT_ONCE: f64 = 1_000.0;
 
 /// Which calls of a kind are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +89,7 @@ struct Shared {
     is_failing: AtomicBool,
     /// Lines that were left out, and that no line has counted yet.
     dropped: AtomicU64,
+    refusals: Mutex<Bucket>,
     durable: Mutex<AuditAnchor>,
     metrics: AuthMetrics,
 }
@@ -88,6 +99,7 @@ pub(crate) struct Entry {
     log: Arc<Shared>,
     line: Line,
     level: Level,
+    has_password: bool,
     room: OwnedSemaphorePermit,
 }
 
@@ -100,6 +112,8 @@ struct Line {
     call: &'static str,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     keys: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    more_keys: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     about: Option<String>,
     outcome: &'static str,
@@ -119,8 +133,10 @@ impl Audit {
         let files = Files::open(&settings.directory, settings.bytes_max).map_err(failed)?;
         let (waiting, is_failing, dropped) = Default::default();
         let (room, durable) = (Arc::new(Semaphore::new(ROOM_BYTES)), Mutex::new(files.anchor()));
+        let refusals = Bucket::full(REFUSALS_PER_SECOND, REFUSALS_AT_ONCE, Instant::now()).into();
         let log =
-            Arc::new(Shared { settings, room, waiting, is_failing, dropped, durable, metrics });
+            Shared { settings, room, waiting, is_failing, dropped, refusals, durable, metrics };
+        let log = Arc::new(log);
         let weak = Arc::downgrade(&log);
         let thread = std::thread::Builder::new().name("audit".to_owned());
         thread.spawn(move || keep_writing(&weak, files)).map_err(failed)?;
@@ -158,8 +174,7 @@ impl Audit {
         if level == Level::None || (level == Level::Denied && !has_password) {
             return Ok(None);
         }
-        let reserve = if has_password { ROOM_BYTES / 2 } else { 0 };
-        let entry = self.entry(ask, principal, revision, reserve);
+        let entry = self.entry(ask, principal, revision, has_password);
         if entry.is_none() && self.0.settings.blocks {
             let message = "the audit log takes no line now, and no call is served without one \
                            (--audit-full)";
@@ -178,7 +193,7 @@ impl Audit {
         why: &Failure,
     ) {
         if self.0.settings.levels[ask.rule.verb as usize] != Level::None
-            && let Some(entry) = self.entry(ask, who, revision, ROOM_BYTES / 2)
+            && let Some(entry) = self.entry(ask, who, revision, true)
         {
             entry.end(why.code, why.reason());
         }
@@ -189,25 +204,34 @@ impl Audit {
         ask: Ask<'_>,
         principal: Option<&Principal>,
         auth_revision: u64,
-        reserve: usize,
+        is_of_anyone: bool,
     ) -> Option<Entry> {
         let log = &self.0;
-        let mut keys: Vec<String> = Vec::new();
+        let (reserve, keys_bytes_max) = match is_of_anyone {
+            true => (ROOM_BYTES / 2, REFUSED_KEYS_BYTES_MAX),
+            false => (0, KEYS_BYTES_MAX),
+        };
+        let (mut keys, mut keys_bytes, mut more_keys) = (Vec::new(), 0, None);
         ask.request.needs(&mut |need| {
-            keys.push(match need {
+            if keys_bytes >= keys_bytes_max {
+                return *more_keys.get_or_insert(0) += 1;
+            }
+            let key = match need {
                 Need::Key(_, key) => log.shown(key),
                 Need::Range(it) => format!("{}..{}", log.shown(&it.start), log.shown(&it.end)),
-            });
+            };
+            if keys.last() != Some(&key) {
+                keys_bytes += key.len() + 3;
+                keys.push(key);
+            }
         });
-        keys.dedup();
         let about = ask.request.about().map(|it| it.chars().take(ABOUT_MAX).collect::<String>());
         let bytes = LINE_BYTES + keys.iter().chain(&about).map(|it| it.len() + 32).sum::<usize>();
         let fits = !log.is_failing.load(Ordering::Acquire)
             && log.room.available_permits() >= bytes + reserve;
         let room = fits.then(|| log.room.clone().try_acquire_many_owned(bytes as u32).ok());
         let Some(room) = room.flatten() else {
-            log.metrics.audit_missed.inc();
-            log.dropped.fetch_add(1, Ordering::Relaxed);
+            log.miss();
             return None;
         };
         let line = Line {
@@ -217,6 +241,7 @@ impl Audit {
             address: ask.caller.address,
             call: ask.rule.method(),
             keys,
+            more_keys,
             about,
             outcome: "",
             request_id: ask.request_id.to_owned(),
@@ -224,16 +249,25 @@ impl Audit {
             auth_revision,
         };
         let level = log.settings.levels[ask.rule.verb as usize];
-        Some(Entry { log: log.clone(), line, level, room })
+        let has_password = ask.rule.access == crate::Access::Password;
+        Some(Entry { log: log.clone(), line, level, has_password, room })
     }
 }
 
 impl Shared {
     fn shown(&self, key: &[u8]) -> String {
-        match self.settings.hashes_keys && !key.is_empty() {
-            true => hex::encode(&digest(key)[..16]),
-            false => key.escape_ascii().to_string(),
+        let hash = || hex::encode(&digest(key)[..16]);
+        match key.len() {
+            1.. if self.settings.hashes_keys => hash(),
+            0..=KEY_BYTES_MAX => key.escape_ascii().to_string(),
+            _ => format!("{}…{}", key[..KEY_BYTES_MAX].escape_ascii(), hash()),
         }
+    }
+
+    /// Counts a call without a line.
+    fn miss(&self) {
+        self.metrics.audit_missed.inc();
+        self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -242,6 +276,13 @@ impl Entry {
         let is_denied = matches!(reason, Reason::Unauthenticated | Reason::PermissionDenied);
         if self.level != Level::All && !is_denied {
             return;
+        }
+        if is_denied || (self.has_password && reason != Reason::Unspecified) {
+            let (mut refusals, now) = (self.log.refusals.lock(), Instant::now());
+            if refusals.wait(now).is_some() {
+                return self.log.miss();
+            }
+            refusals.take(1.0, now);
         }
         self.line.outcome = match reason {
             Reason::Unspecified => name_of_number(code),

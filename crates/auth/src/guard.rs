@@ -14,11 +14,11 @@ use quorate_proto::v1::{AuthMode, AuthState, Failure, Grant, PasswordHash, Reaso
 use quorate_tls::{Name, Standing};
 
 use crate::ask::{Ask, Caller};
-use crate::attempts::Attempts;
+use crate::attempts::{Attempt, Attempts};
 use crate::audit::{Audit, Entry};
 use crate::jwt::Jwt;
 use crate::metrics::AuthMetrics;
-use crate::needs::Need;
+use crate::needs::{Need, Needs};
 use crate::password::{MEMORY_KIB, Passwords};
 use crate::policy::{Policy, Principal};
 use crate::quota::{Quotas, Share};
@@ -53,6 +53,8 @@ pub struct GuardParts {
     pub state: Option<AuthState>,
     /// How long the node serves after it began to confirm that state.
     pub lease: Duration,
+    /// Whether other machines are refused while callers are not checked.
+    pub is_local_until_enabled: bool,
     /// The verifier of JWTs, if they are accepted.
     pub jwt: Option<Jwt>,
     /// The audit log, if there is one.
@@ -69,6 +71,7 @@ pub struct Guard {
     /// The end of the lease, in milliseconds after `born`.
     confirmed_until: AtomicU64,
     born: Instant,
+    is_local_until_enabled: bool,
     /// Held while the policy is replaced.
     quotas: Mutex<Arc<Quotas>>,
     jwt: Option<Jwt>,
@@ -90,14 +93,15 @@ impl Default for GuardParts {
     fn default() -> Self {
         let (state, lease) = (Some(AuthState::default()), Duration::from_secs(10));
         let metrics = AuthMetrics::register(&mut Default::default());
-        Self { state, lease, jwt: None, audit: None, metrics }
+        Self { state, lease, is_local_until_enabled: false, jwt: None, audit: None, metrics }
     }
 }
 
 impl Guard {
     /// A guard without a lease so far.
     #[must_use]
-    pub fn new(GuardParts { state, lease, jwt, audit, metrics }: GuardParts) -> Self {
+    pub fn new(parts: GuardParts) -> Self {
+        let GuardParts { state, lease, is_local_until_enabled, jwt, audit, metrics } = parts;
         let (quotas, is_known) = (Arc::new(Quotas::default()), AtomicBool::new(state.is_some()));
         let state = Arc::new(state.unwrap_or_default());
         metrics.auth_revision.set(state.revision.cast_signed());
@@ -107,6 +111,7 @@ impl Guard {
             lease,
             confirmed_until: AtomicU64::new(0),
             born: Instant::now(),
+            is_local_until_enabled,
             quotas: Mutex::new(quotas),
             jwt,
             audit,
@@ -204,18 +209,12 @@ impl Guard {
     fn decide(&self, policy: &Policy, ask: Ask<'_>, pass: &mut Pass) -> Result<(), Failure> {
         self.identify_for(policy, ask, &mut pass.principal)?;
         if let Some(principal) = &pass.principal {
-            let mut allowed = Ok(());
-            ask.request.needs(&mut |need| {
-                if allowed.is_ok() {
-                    allowed = require(principal, &need);
-                }
-            });
-            allowed?;
-            require(principal, &Need::Range(Grant::of(Right::Discover)))?;
+            // First, so that what is refused counts too.
             if let Some(quota) = &principal.quota {
                 let share = quota.take(&principal.name, Instant::now());
                 pass.share = Some(share.inspect_err(|_| _ = self.metrics.auth_limited.inc())?);
             }
+            require_all(principal, Right::Discover, ask.request)?;
         }
         if let Some(audit) = &self.audit {
             pass.entry = audit.begin(ask, pass.principal.as_deref(), policy.state.revision)?;
@@ -236,7 +235,7 @@ impl Guard {
             Access::Nodes => return Err(unknown("this call is for nodes, on their own listener")),
             access => matches!(access, Access::Facts(_)),
         };
-        check_standing(&caller.standing, mode)?;
+        self.check_standing(caller, mode)?;
         // A node that has no map has nothing to show but how far it has come.
         if !self.is_known.load(Ordering::Acquire) && (!is_fact || map_epoch > 0) {
             let message = "the node is starting: it waits for the users of its cluster";
@@ -260,6 +259,45 @@ impl Guard {
             }
             _ => Ok(()),
         }
+    }
+
+    fn check_standing(&self, caller: &Caller, mode: AuthMode) -> Result<(), Failure> {
+        let is_remote = || caller.address.is_some_and(|it| !it.to_canonical().is_loopback());
+        if self.is_local_until_enabled && mode != AuthMode::Enabled && is_remote() {
+            return Err(unknown(
+                "this node asks for no client certificate (--client-ca), so it serves only its own \
+                 machine until `kvctl auth enable`, or with --insecure",
+            ));
+        }
+        check_standing(&caller.standing, mode)
+    }
+
+    /// Whether a caller gets no further than the calls that are open to everyone.
+    #[must_use]
+    pub fn is_stranger(&self, caller: &Caller) -> bool {
+        let policy = self.policy.load();
+        let mode = policy.state.mode();
+        self.check_standing(caller, mode).is_err()
+            || (mode == AuthMode::Enabled && self.identify_by(&policy, caller).is_err())
+    }
+
+    /// Checks a change of the auth state again, by the state that it is made to: its caller may
+    /// have lost `right`, or what the request needs, since it was let in.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, PERMISSION_DENIED.
+    pub fn check_by(
+        &self,
+        state: &AuthState,
+        caller: &Caller,
+        right: Right,
+        request: &dyn Needs,
+    ) -> Result<(), Failure> {
+        if state.mode() != AuthMode::Enabled {
+            return Ok(());
+        }
+        let policy = Policy::new(Arc::new(state.clone()), Arc::default());
+        require_all(&*self.identify_by(&policy, caller)?, right, request)
     }
 
     /// Who a caller is, whether callers are checked or not.
@@ -315,6 +353,31 @@ impl Guard {
     /// # Errors
     /// UNAUTHENTICATED, alike for a user that does not exist; OVERLOADED after many of these.
     pub async fn verify(&self, caller: &Caller, user: &str, given: &str) -> Result<User, Failure> {
+        let (user, attempt) = self.attempt(caller, user, given).await?;
+        self.attempts.lock().iter_mut().for_each(|all| all.succeeded(&attempt, Instant::now()));
+        Ok(user)
+    }
+
+    /// The same before a change of the password. That is work for every node, so it is as slow as
+    /// guessing also with the right one.
+    ///
+    /// # Errors
+    /// As [`Self::verify`].
+    pub async fn verify_slowly(
+        &self,
+        caller: &Caller,
+        user: &str,
+        given: &str,
+    ) -> Result<User, Failure> {
+        Ok(self.attempt(caller, user, given).await?.0)
+    }
+
+    async fn attempt(
+        &self,
+        caller: &Caller,
+        user: &str,
+        given: &str,
+    ) -> Result<(User, Attempt), Failure> {
         let now = Instant::now();
         let begin = |all: &mut Option<Attempts>| {
             all.get_or_insert_with(|| Attempts::new(now)).begin(user, caller.address, now)
@@ -333,8 +396,7 @@ impl Guard {
             self.metrics.auth_wrong_passwords.inc();
             return Err(unknown("the user or the password is wrong"));
         };
-        self.attempts.lock().iter_mut().for_each(|all| all.succeeded(&attempt, Instant::now()));
-        Ok(found.clone())
+        Ok((found.clone(), attempt))
     }
 
     /// The token of a user that [`Self::verify`] has returned.
@@ -359,6 +421,16 @@ fn check_standing(standing: &Standing, mode: AuthMode) -> Result<(), Failure> {
             unknown(format!("the certificate is that of {node}, and serves no client"))
         }
     })
+}
+
+fn require_all(principal: &Principal, right: Right, request: &dyn Needs) -> Result<(), Failure> {
+    let mut allowed = Ok(());
+    request.needs(&mut |need| {
+        if allowed.is_ok() {
+            allowed = require(principal, &need);
+        }
+    });
+    allowed.and_then(|()| require(principal, &Need::Range(Grant::of(right))))
 }
 
 /// The sentence depends on the request and on the rights alone, never on what is stored.

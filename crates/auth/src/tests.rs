@@ -143,6 +143,27 @@ fn without_a_lease_a_node_shows_its_facts_and_nothing_else() {
 }
 
 #[test]
+fn a_change_is_checked_by_the_state_that_it_is_made_to() {
+    let (guard, mut newer) = (guard(state(), None), state());
+    let check = |state: &_| guard.check_by(state, &certified("root"), Right::Security, &());
+    assert_eq!(check(&newer), Ok(()));
+    newer.users[1].roles.clear();
+    assert_eq!(check(&newer).unwrap_err().reason(), Reason::PermissionDenied);
+}
+
+#[test]
+fn without_client_certificates_other_machines_wait_until_auth_is_enabled() {
+    let guard = Guard::new(GuardParts { is_local_until_enabled: true, ..GuardParts::default() });
+    let from = |address: &str| Caller { address: address.parse().ok(), ..Caller::default() };
+    assert_eq!(ask(&guard, &from("::ffff:127.0.0.1"), "ChangeAuth", &()), Ok(()));
+    let refused = ask(&guard, &from("192.0.2.1"), "ChangeAuth", &()).unwrap_err();
+    assert!(refused.message.contains("only its own machine"), "{refused:?}");
+    guard.adopt(state());
+    guard.confirm(Instant::now());
+    assert_eq!(ask(&guard, &from("192.0.2.1"), "Login", &()), Ok(()));
+}
+
+#[test]
 fn each_kind_of_refusal_is_counted() {
     let mut state = state();
     state.limits = Some(PrincipalLimits { requests_per_second: 1, ..Default::default() });

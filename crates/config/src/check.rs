@@ -267,7 +267,8 @@ fn check_listeners(config: &Config) -> Result<(), ConfigError> {
                 key,
                 address,
                 "it has no TLS, so anyone who reaches it can read and change everything; give \
-                 --cert, --key and --peer-ca, listen on loopback, or allow it with --insecure",
+                 --cert, --key, --client-ca and --peer-ca, listen on loopback, or allow it with \
+                 --insecure",
             );
         }
     }

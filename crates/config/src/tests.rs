@@ -400,8 +400,9 @@ fn errors_of_limits_and_combinations_name_the_flag() {
         (
             &[(Key::Listen, "0.0.0.0:7401")],
             "listen is 0.0.0.0:7401, but it has no TLS, so anyone who reaches it can \
-             read and change everything; give --cert, --key and --peer-ca, listen on loopback, or \
-             allow it with --insecure (--listen or QUORATE_LISTEN)",
+             read and change everything; give --cert, --key, --client-ca and --peer-ca, listen on \
+             loopback, or allow it with --insecure \
+             (--listen or QUORATE_LISTEN)",
         ),
         (
             &[(Key::ClientCa, "ca.crt")],
@@ -410,14 +411,16 @@ fn errors_of_limits_and_combinations_name_the_flag() {
         (
             &[(Key::PeerListen, "0.0.0.0:7501")],
             "peer-listen is 0.0.0.0:7501, but it has no TLS, so anyone who reaches it can \
-             read and change everything; give --cert, --key and --peer-ca, listen on loopback, or \
-             allow it with --insecure (--peer-listen or QUORATE_PEER_LISTEN)",
+             read and change everything; give --cert, --key, --client-ca and --peer-ca, listen on \
+             loopback, or allow it with --insecure \
+             (--peer-listen or QUORATE_PEER_LISTEN)",
         ),
         (
             &[(Key::MetricsListen, "0.0.0.0:7451")],
             "metrics-listen is 0.0.0.0:7451, but it has no TLS, so anyone who reaches it can \
-             read and change everything; give --cert, --key and --peer-ca, listen on loopback, or \
-             allow it with --insecure (--metrics-listen or QUORATE_METRICS_LISTEN)",
+             read and change everything; give --cert, --key, --client-ca and --peer-ca, listen on \
+             loopback, or allow it with --insecure \
+             (--metrics-listen or QUORATE_METRICS_LISTEN)",
         ),
         (
             &[

@@ -131,6 +131,10 @@ pub struct Global {
     )]
     pub tls_key: Option<PathBuf>,
 
+    #[arg(help = "Refuse nodes whose certificates are in this revocation list [env: KVCTL_CRL]")]
+    #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
+    pub crl: Option<PathBuf>,
+
     /// Name that the nodes' certificates must have, in place of their hosts
     #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
     pub server_name: Option<String>,
@@ -145,10 +149,13 @@ impl Global {
     /// Fills in the endpoints if the command line names none: from the environment, else those of
     /// `kvnode dev`. So for the files of TLS.
     pub fn settle(&mut self) {
-        let Global { cacert, cert, tls_key, .. } = self;
-        for (file, variable) in
-            [(cacert, "KVCTL_CACERT"), (cert, "KVCTL_CERT"), (tls_key, "KVCTL_KEY")]
-        {
+        let Global { cacert, cert, tls_key, crl, .. } = self;
+        for (file, variable) in [
+            (cacert, "KVCTL_CACERT"),
+            (cert, "KVCTL_CERT"),
+            (tls_key, "KVCTL_KEY"),
+            (crl, "KVCTL_CRL"),
+        ] {
             let named = std::env::var_os(variable).filter(|named| !named.is_empty());
             *file = file.take().or(named.map(PathBuf::from));
         }
@@ -166,6 +173,7 @@ impl Global {
             ("cacert", shown(&self.cacert)),
             ("cert", shown(&self.cert)),
             ("key", shown(&self.tls_key)),
+            ("crl", shown(&self.crl)),
             ("server-name", self.server_name.clone()),
             ("bearer-file", shown(&self.bearer_file)),
         ];

@@ -207,7 +207,8 @@ impl Context {
 pub fn config_of(global: &Global) -> Result<ClientConfig> {
     let mut config = ClientConfig::new(&global.endpoints)?.connect_timeout(global.connect_timeout);
     let identity = global.cert.clone().zip(global.tls_key.clone());
-    let files = TlsFiles { identity, authorities: global.cacert.clone(), revoked: None };
+    let files =
+        TlsFiles { identity, authorities: global.cacert.clone(), revoked: global.crl.clone() };
     if files != TlsFiles::default() || global.server_name.is_some() {
         config = config.tls(files, global.server_name.as_deref())?;
     }

@@ -148,6 +148,9 @@ pub fn open(
     let cell = SharedCell::new(Arc::new(Guard::new(GuardParts {
         state,
         lease: config.auth_lease,
+        is_local_until_enabled: config.cert.is_some()
+            && config.client_ca.is_none()
+            && !config.insecure,
         jwt: jwt.map(Jwt::read).transpose().map_err(usage("jwks-file"))?,
         audit: audit.transpose().map_err(usage("audit-dir"))?,
         metrics: metrics.auth.clone(),

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use prost::Message;
-use quorate_auth::change;
+use quorate_auth::{Needs, change};
 use quorate_proto::v1::auth_server::Auth;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{self as wire, AuthMode, AuthReport, AuthState, Failure, Reason, Right};
@@ -43,6 +43,17 @@ impl AuthService {
     #[must_use]
     pub fn new(calls: Calls, copy: AuthCopy) -> Self {
         Self { calls, copy }
+    }
+
+    fn check(
+        &self,
+        state: &AuthState,
+        context: &Context,
+        right: Right,
+        request: &dyn Needs,
+    ) -> Result<(), Failure> {
+        let caller = context.caller.clone().unwrap_or_default();
+        self.calls.guard().check_by(state, &caller, right, request)
     }
 
     /// Commits an edit, and has every node take it.
@@ -75,8 +86,10 @@ impl AuthService {
             Change::Enable(true) => return self.enable(shared, context).await,
             _ => None,
         };
-        let apply =
-            |state: &mut _| change::apply(state, &change, password.clone(), SystemTime::now());
+        let apply = |state: &mut AuthState| {
+            self.check(state, context, Right::Security, &())?;
+            change::apply(state, &change, password.clone(), SystemTime::now())
+        };
         let (report, token) = self.publish(shared, context, apply).await?;
         Ok(wire::ChangeAuthResponse { report: Some(report), token })
     }
@@ -164,7 +177,7 @@ impl Auth for AuthService {
         let guard = self.calls.guard();
         let run = async |shared: Arc<Shared>, context: Context, it: wire::ChangePasswordRequest| {
             let caller = context.caller.clone().unwrap_or_default();
-            let known = guard.verify(&caller, &it.user, &it.password).await?;
+            let known = guard.verify_slowly(&caller, &it.user, &it.password).await?;
             let new = guard.hash(&it.new_password).await?;
             let replace = |state: &mut AuthState| {
                 // The copy that it was verified by may be older than this state.
@@ -216,8 +229,11 @@ impl Auth for AuthService {
         call: Request<wire::ChangeGrantRequest>,
     ) -> Answer<wire::ChangeGrantResponse> {
         let run = async |shared: Arc<Shared>, context: Context, it: wire::ChangeGrantRequest| {
-            let (report, ()) =
-                self.publish(&shared, &context, |state| change::grant(state, &it)).await?;
+            let grant = |state: &mut AuthState| {
+                self.check(state, &context, Right::Discover, &it)?;
+                change::grant(state, &it)
+            };
+            let (report, ()) = self.publish(&shared, &context, grant).await?;
             Ok(wire::ChangeGrantResponse { report: Some(report) })
         };
         self.calls.unary(Kind::of(Method::ChangeGrant), call, run).await

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use rustls::client::Resumption;
+use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
@@ -143,7 +143,7 @@ impl Loaded {
             reason = "it lacks post-quantum key exchange, and builds with cc alone"
         )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let (mut expiries, mut roots, mut trust, mut identity) = (Vec::new(), None, None, None);
+        let (mut expiries, mut hosts, mut trust, mut identity) = (Vec::new(), None, None, None);
         if let Some((file, key)) = &files.identity {
             let own = certified_key(file, key, &provider)?;
             let at = name::end_of(&own.cert[0]).map_err(in_file(file))?;
@@ -159,9 +159,11 @@ impl Loaded {
             expiries.push(Expiry { file: file.clone(), at });
             let revoked = files.revoked.as_ref().map(|file| all_in(file, "revocation list"));
             let (store, revoked) = (Arc::new(store), revoked.transpose()?.unwrap_or_default());
-            let made = Trust::new(store.clone(), revoked, provider.clone());
+            let made = Trust::new(store.clone(), revoked.clone(), provider.clone());
             trust = Some(made.map_err(in_file(files.revoked.as_ref().unwrap_or(file)))?);
-            roots = Some(store);
+            let verifier = WebPkiServerVerifier::builder_with_provider(store, provider.clone());
+            let verifier = verifier.with_crls(revoked).allow_unknown_revocation_status();
+            hosts = Some(verifier.build().map_err(in_file(file))?);
         }
         let possession = Arc::new(Possession(provider.clone()));
         let client = ClientConfig::builder_with_provider(provider.clone());
@@ -175,7 +177,7 @@ impl Loaded {
         let as_client = |builder| client_config(builder, identity.clone());
         Ok(Self {
             server: identity.clone().map(|own| server_config(server, own)),
-            to_host: roots.map(|roots| as_client(client.clone().with_root_certificates(roots))),
+            to_host: hosts.map(|hosts| as_client(client.clone().with_webpki_verifier(hosts))),
             to_node: as_client(client.dangerous().with_custom_certificate_verifier(possession)),
             trust,
             own: identity.map_or_else(Vec::new, |own| own.cert.clone()),

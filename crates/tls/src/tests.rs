@@ -110,7 +110,12 @@ async fn a_caller_checks_whom_it_has_reached() {
     assert!(meet(&node, &peer.to_node(2)).await.is_ok());
     assert!(meet(&node, &named("db.example").unwrap()).await.is_ok());
     let impostor = at(foreign.node(2, &[], later()).unwrap());
+    let stolen = ours.node(4, &[], later()).unwrap();
+    let revoked = Some(ours.revoke(&[certificate(&stolen)]).unwrap());
+    let wary = as_client(Files { revoked, ..ours.client("ada", later()).unwrap() });
+    assert!(meet(&node, &wary).await.is_ok());
     let cases = [
+        (&at(stolen), wary, "it is revoked"),
         (&node, peer.to_node(3), "it is that of node 2"),
         (&at(ours.client("eve", later()).unwrap()), peer.clone(), "it is that of the client"),
         (&impostor, peer.to_node(2), "not signed by an authority"),

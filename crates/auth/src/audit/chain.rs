@@ -117,6 +117,8 @@ pub fn verify(directory: &Path, anchor: &AuditAnchor) -> Result<Verified, String
         });
         read.map_err(|why: io::Error| format!("{why} ({}:{place})", file.display()))?;
     }
+    // What the log says of its own beginning may be forged with it.
+    let kept_from = if anchor.line > 0 { kept_from.min(anchor.first) } else { kept_from };
     match seen {
         _ if seen.first > kept_from => Err(missing(kept_from, seen.first - 1)),
         _ if seen.last < anchor.line => {

@@ -21,6 +21,9 @@ pub(super) struct Files {
     last: Link,
     /// The oldest line that was not deleted here.
     kept_from: u64,
+    /// What that becomes with the next file. Anchors have this, so that one which is a little old
+    /// still fits.
+    next_from: u64,
 }
 
 impl Files {
@@ -28,9 +31,11 @@ impl Files {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let (directory, file_bytes) = (directory.to_owned(), bytes_max / FILES);
         let last = Link::default();
-        let mut files = Self { directory, file_bytes, newest: 1, length: 0, last, kept_from: 1 };
+        let (all, kept_from, next_from) = (firsts(&directory)?, 1, 1);
+        let mut files =
+            Self { directory, file_bytes, newest: 1, length: 0, last, kept_from, next_from };
         // A crash may have left the newest without a line.
-        for first in firsts(&files.directory)?.into_iter().rev() {
+        for first in all.iter().copied().rev() {
             let mut last = Vec::new();
             read_lines(&file_of(&files.directory, first), |line| {
                 if files.length == 0 {
@@ -48,13 +53,15 @@ impl Files {
                 break;
             }
         }
+        files.next_from = first_of_newest(&all, FILES - 1).unwrap_or(files.kept_from);
         // That the log can be written is known before the node serves.
         files.append([&format!(r#"{{"time":"{}","started":true}}"#, super::now())])?;
         Ok(files)
     }
 
     pub fn anchor(&self) -> AuditAnchor {
-        AuditAnchor { line: self.last.line, hash: self.last.hash.clone(), faults: Vec::new() }
+        let (line, hash) = (self.last.line, self.last.hash.clone());
+        AuditAnchor { line, hash, faults: Vec::new(), first: self.next_from }
     }
 
     /// Appends these JSON objects durably. After an error none of them counts, and the next call
@@ -62,15 +69,14 @@ impl Files {
     pub fn append<'a>(&mut self, objects: impl IntoIterator<Item = &'a String>) -> io::Result<()> {
         let (mut last, mut text, mut old) = (self.last.clone(), String::new(), Vec::new());
         let (mut newest, mut length, mut kept_from) = (self.newest, self.length, self.kept_from);
+        let mut next_from = self.next_from;
         if length == 0 || length >= self.file_bytes {
             (newest, length) = (last.line + 1, 0);
             old = firsts(&self.directory)?;
             old.retain(|first| *first < newest);
-            let surplus = old.len().saturating_sub(FILES as usize - 1);
-            if surplus > 0 {
-                kept_from = old[surplus];
-            }
-            old.truncate(surplus);
+            kept_from = first_of_newest(&old, FILES - 1).unwrap_or(kept_from);
+            next_from = first_of_newest(&old, FILES - 2).unwrap_or(kept_from);
+            old.retain(|first| *first < kept_from);
             last.write(&format!(r#"{{"first":{kept_from}}}"#), &mut text);
         }
         objects.into_iter().for_each(|object| last.write(object, &mut text));
@@ -86,11 +92,16 @@ impl Files {
             File::open(&self.directory)?.sync_all()?;
         }
         (self.newest, self.length) = (newest, length + text.len() as u64);
-        (self.last, self.kept_from) = (last, kept_from);
+        (self.last, self.kept_from, self.next_from) = (last, kept_from, next_from);
         for first in old {
             // One that stays is deleted with the next.
             let _ = fs::remove_file(file_of(&self.directory, first));
         }
         Ok(())
     }
+}
+
+/// The first line of the newest `count` files; `None` if there are no older ones.
+fn first_of_newest(firsts: &[u64], count: u64) -> Option<u64> {
+    firsts.len().checked_sub(count as usize).filter(|older| *older > 0).map(|older| firsts[older])
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorate_proto::v1::PutRequest;
+use quorate_proto::v1::{MultiGetRequest, PutRequest};
 
 use super::chain::{Link, file_of, firsts};
 use super::*;
@@ -43,6 +43,36 @@ fn verification_names_the_line_that_was_altered_or_is_missing() {
     }
 }
 
+#[test]
+fn a_new_log_that_begins_after_the_anchor_is_not_whole() {
+    let (directory, anchor) = log();
+    let file = file_of(directory.path(), 1);
+    let (old, mut new) = (fs::read_to_string(&file).unwrap(), String::new());
+    let mut last = Link::read(old.split_inclusive('\n').next_back().unwrap().as_bytes()).unwrap();
+    last.write(r#"{"first":21}"#, &mut new);
+    fs::remove_file(file).unwrap();
+    fs::write(file_of(directory.path(), 21), new).unwrap();
+    assert_eq!(verify(directory.path(), &anchor), Err("lines 1 to 20 are missing".to_owned()));
+}
+
+#[tokio::test]
+async fn refusals_and_long_keys_push_little_out_of_the_log() {
+    let directory = tempfile::tempdir().unwrap();
+    let audit = open(directory.path(), false, false);
+    let keys = (0..100).map(|number| vec![number; 4_000].into()).collect();
+    let request = MultiGetRequest { keys, ..Default::default() };
+    let (caller, rule) = (&Caller::default(), Rule::of_path("/quorate.v1.Kv/MultiGet").unwrap());
+    let ask = Ask { caller, rule, request: &request, request_id: "r", map_epoch: 1 };
+    let denied = Failure::of(Reason::PermissionDenied, "");
+    audit.refusal(ask, None, 1, &denied);
+    audit.written().await;
+    let text = fs::read_to_string(file_of(directory.path(), 1)).unwrap();
+    assert!(text.len() < 4_000 && text.contains(r#""more_keys":98"#), "{text}");
+    (0..5_000).for_each(|_| audit.refusal(Ask { request: &(), ..ask }, None, 1, &denied));
+    assert!(audit.0.metrics.audit_missed.get() > 2_000);
+    assert_eq!(put(&audit), Ok(true));
+}
+
 /// Replaces lines by others with the right hashes.
 fn rewrite(lines: &mut [String], places: std::ops::Range<usize>) {
     let mut link = Link::read(lines[places.start - 1].as_bytes()).unwrap();
@@ -54,14 +84,17 @@ fn rewrite(lines: &mut [String], places: std::ops::Range<usize>) {
 
 #[test]
 fn the_chain_continues_over_restarts_torn_lines_and_files() {
-    let (directory, anchor) = log();
+    let (directory, mut anchor) = log();
     let (directory, call) = (directory.path(), r#"{"call":"Put"}"#.to_owned());
     let file = file_of(directory, 1);
     fs::write(&file, fs::read_to_string(&file).unwrap() + r#"{"line":21,"ca"#).unwrap();
     for _ in 0..3 {
         let mut files = Files::open(directory, 8 << 10).unwrap();
-        (0..30).for_each(|_| files.append([&call]).unwrap());
-        assert_eq!(verify(directory, &anchor).unwrap().last, files.anchor().line);
+        for _ in 0..30 {
+            anchor = files.anchor();
+            files.append([&call]).unwrap();
+            assert_eq!(verify(directory, &anchor).unwrap().last, files.anchor().line);
+        }
     }
     let kept = firsts(directory).unwrap();
     assert!(kept.len() == 8 && kept[0] > 20, "{kept:?}");

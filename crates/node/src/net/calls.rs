@@ -89,7 +89,9 @@ impl Service<Request<Incoming>> for Calls {
         // A stream of operations counts its operations itself.
         let call = (request.uri().path() != PIPELINE).then(|| self.place.begin());
         // Where the interceptor of each service finds it.
-        request.extensions_mut().insert(self.place.clone());
+        if self.door.gives_place(request.uri().path(), &caller) {
+            request.extensions_mut().insert(self.place.clone());
+        }
         request.extensions_mut().insert(caller);
         request.extensions_mut().insert(self.connection.clone());
         if let Some(arrival) = &arrival {

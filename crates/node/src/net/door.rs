@@ -59,6 +59,15 @@ impl Door {
         Ok((stream, Arc::new(Caller { address: Some(address), standing, token: None })))
     }
 
+    /// Whether a call that is let through earns its connection a place. One that is open to
+    /// everyone does not by itself, or strangers could keep all places.
+    pub(super) fn gives_place(&self, path: &str, caller: &Caller) -> bool {
+        let Side::Clients(cell) = &self.side else { return true };
+        let access = Rule::of_path(path).map(|rule| rule.access);
+        !matches!(access, Some(Access::Everyone | Access::Password))
+            || !cell.guard.is_stranger(caller)
+    }
+
     /// The caller of a call on a connection. A method without a rule is not served, whatever the
     /// listener has.
     pub(super) fn screen(&self, call: &Parts, on: &Arc<Caller>) -> Result<Arc<Caller>, Status> {

@@ -1,5 +1,6 @@
 //! The HTTP listener of `/metrics`, `/livez` and `/readyz`.
 
+use std::collections::VecDeque;
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use hyper_util::service::TowerToHyperService;
 use quorate_service::health::Health;
 use quorate_tls::{Acceptor, Standing};
 use tokio::net::TcpListener;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
 use crate::exit::Fatal;
@@ -99,7 +100,8 @@ pub async fn serve(
 }
 
 /// Caps the number of connections and the lifetime of each, so that a slow or silent client costs
-/// little. A scraper opens a new connection when its old one was closed between two scrapes.
+/// little; the oldest yields to a new one. A scraper opens a new connection when its old one was
+/// closed between two scrapes.
 async fn serve_bounded(
     mut listener: TcpListener,
     tls: Acceptor,
@@ -107,18 +109,21 @@ async fn serve_bounded(
     connections: usize,
     lifetime: Duration,
 ) {
-    let mut served = JoinSet::new();
+    let (mut served, mut open) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
     loop {
-        if served.len() >= connections {
+        let (stream, _) = Listener::accept(&mut listener).await;
+        open.retain(|connection| !connection.is_finished());
+        open.drain(..(open.len() + 1).saturating_sub(connections)).for_each(|old| old.abort());
+        // Their files are closed when they have ended.
+        while served.len() > open.len() {
             served.join_next().await;
         }
-        let (stream, _) = Listener::accept(&mut listener).await;
         let (tls, router) = (tls.clone(), router.clone());
-        served.spawn(timeout(lifetime, async move {
+        open.push_back(served.spawn(timeout(lifetime, async move {
             let (stream, standing) = tls.accept(stream).await.ok()?;
             let pages = TowerToHyperService::new(router.layer(Extension(standing)));
             http1::Builder::new().serve_connection(TokioIo::new(stream), pages).await.ok()
-        }));
+        })));
     }
 }
 
@@ -217,12 +222,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn silent_clients_block_it_only_for_their_lifetime() {
+    async fn silent_clients_yield_to_new_ones() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let router = Router::new().route("/", axum::routing::get(|| async { "here" }));
-        let lifetime = Duration::from_millis(200);
-        tokio::spawn(serve_bounded(listener, Acceptor::default(), router, 2, lifetime));
+        tokio::spawn(serve_bounded(listener, Acceptor::default(), router, 2, LIFETIME));
         let mut silent = Vec::new();
         for _ in 0..2 {
             let mut stream = TcpStream::connect(address).await.unwrap();
@@ -230,12 +234,8 @@ mod tests {
             silent.push(stream);
         }
         assert_eq!(get(address, "/", "localhost").await, (200, "here".to_owned()));
-        // It was answered because the others were closed.
-        for mut stream in silent {
-            let closed =
-                timeout(Duration::from_secs(10), stream.read_to_end(&mut Vec::new())).await;
-            assert!(closed.is_ok(), "a silent connection is still open");
-        }
+        let closed = timeout(Duration::from_secs(10), silent[0].read_to_end(&mut Vec::new())).await;
+        assert!(closed.is_ok(), "the oldest is still open");
     }
 
     #[tokio::test]

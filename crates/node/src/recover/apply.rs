@@ -8,7 +8,7 @@ use quorate_engine::clock::Clock;
 use quorate_engine::{replica_init, restored, settle_log};
 use quorate_machine::{Record, rows_of_map, voters_of};
 use quorate_placement::moves::{give_up, rebalance};
-use quorate_proto::v1::{AuthState, ClusterMap, MapNodeState, MapReplica};
+use quorate_proto::v1::{AuthMode, AuthState, ClusterMap, MapNodeState, MapReplica};
 use quorate_proto::version::SHAPE_LEVEL;
 use quorate_raft::{
     Entry, EntryKind, GroupId, HardState, Index, LogId, Membership, NodeId, Replica, Term,
@@ -50,7 +50,12 @@ impl Recovery {
         let map = self.new_map();
         let copies = self.survivors.values().map(|it| auth_file::read(&it.path));
         let copies: Vec<_> = copies.collect::<Result<_, _>>().map_err(Fatal::Storage)?;
-        let auth = copies.into_iter().filter_map(|it| it?.state).max_by_key(|it| it.revision);
+        let mut auth = copies.into_iter().filter_map(|it| it?.state).max_by_key(|it| it.revision);
+        if let Some(auth) = auth.as_mut().filter(|it| it.mode() == AuthMode::Enabling) {
+            // The lost nodes may have taken the second step.
+            auth.set_mode(AuthMode::Enabled);
+            auth.revision += 1;
+        }
         self.survivors
             .iter()
             .try_for_each(|(id, it)| self.write(NodeId(*id), &it.path, &map, auth.as_ref()))
