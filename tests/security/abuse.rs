@@ -1,12 +1,31 @@
-//! A hostile client without a certificate (`python/abuse.py`), while an honest one is served.
+//! Hostile clients without a certificate, while an honest one is served.
 
 use std::time::Duration;
 
-use quorate_tests::ClusterOptions;
+use bytes::Bytes;
 use quorate_tests::needs::{Need, met};
 use quorate_tests::python::python;
+use quorate_tests::raw::RawCodec;
+use quorate_tests::{Cluster, ClusterOptions};
+use tonic::Request;
+use tonic::client::Grpc;
 
 use super::start_with;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn strangers_that_watch_the_health_keep_no_client_out() {
+    let cluster = start_with(ClusterOptions::of(1, 1, &["--max-connections=8"])).await;
+    let mut watches = Vec::new();
+    for _ in 0..16 {
+        let mut grpc = Grpc::new(Cluster::channel_to(&cluster.endpoint(1), None));
+        grpc.ready().await.expect("a connection");
+        let path = "/grpc.health.v1.Health/Watch".parse().expect("a path");
+        let watch = grpc.server_streaming(Request::new(Bytes::new()), path, RawCodec).await;
+        watches.push((grpc, watch.expect("everyone may")));
+    }
+    let admin = cluster.client_with(cluster.admin().as_ref());
+    admin.put("k", "v").await.expect("it gets a place");
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn floods_bombs_and_silence_cost_a_node_little() {

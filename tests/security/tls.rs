@@ -73,7 +73,7 @@ async fn a_new_certificate_drops_no_connection_and_a_revoked_one_all() {
     // Its connections have the certificate before.
     assert_eq!(cluster.stop(3), Exit::Code(0));
     cluster.start_node(3);
-    assert_eq!(cluster.wait_end(3), Exit::Code(2));
+    assert_eq!(cluster.wait_end_within(3, TIMEOUT), Exit::Code(2));
     assert_has(&cluster.log(3), "would refuse the certificate of node 3: it is revoked");
     cluster.certificates().renew_node(3, 1_000 * HOUR);
     cluster.start_all().await;
