@@ -110,7 +110,8 @@ impl MemoryPlan {
     #[must_use]
     pub fn with_all_beside(&self, nodes: u64, calls: u64) -> u64 {
         let beside: u64 = BESIDE.iter().map(|(_, bytes)| bytes).sum();
-        self.total + beside + nodes.saturating_sub(1) * BESIDE_EACH_PEER + calls * BESIDE_EACH_CALL
+        let each = nodes.saturating_sub(1) * BESIDE_EACH_PEER + calls * BESIDE_EACH_CALL;
+        self.total.saturating_add(beside + each)
     }
 
     /// The shares with their names, to show.

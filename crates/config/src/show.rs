@@ -17,7 +17,7 @@ pub fn table(resolved: &Resolved) -> String {
     let nodes = resolved.config.initial_cluster.len() as u64;
     let beside = ("beside these", plan.with_all_beside(nodes, 0) - plan.total);
     let shares = plan.shares().into_iter().chain([beside]).map(|(name, bytes)| {
-        let percent = format!("{}%", bytes * 100 / plan.total.max(1));
+        let percent = format!("{}%", u128::from(bytes) * 100 / u128::from(plan.total.max(1)));
         [name.to_owned(), format_bytes(bytes), percent]
     });
     text.push_str(&aligned(["MEMORY", "SHARE", "OF ALL"], shares.collect()));
