@@ -324,7 +324,7 @@ impl Project {
         let (_, section) = page.split_once("### With TLS").expect("the section");
         let script = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh"));
         let script = script.expect("its commands").replace(" exec ", " exec -T ");
-        let said = output_of(&mut self.command("sh", &["-ec", &script]));
+        let said = output_of(&mut self.command("timeout", &["600", "sh", "-ec", &script]));
         assert!(said.contains("\nroot\n"), "{said}");
         let refused = self.kvctl(&["get", "k"]).output().expect("kvctl starts");
         assert!(text_of(&refused).contains("needs TLS"), "{}", text_of(&refused));
