@@ -27,6 +27,7 @@ use crate::metrics::AuthMetrics;
 use crate::needs::Need;
 use crate::policy::Principal;
 use crate::quota::Bucket;
+use crate::rules::{Access, Rule};
 use crate::token::digest;
 pub use chain::{Verified, verify};
 use files::Files;
@@ -98,8 +99,7 @@ struct Shared {
 pub(crate) struct Entry {
     log: Arc<Shared>,
     line: Line,
-    level: Level,
-    has_password: bool,
+    rule: &'static Rule,
     room: OwnedSemaphorePermit,
 }
 
@@ -169,8 +169,7 @@ impl Audit {
         revision: u64,
     ) -> Result<Option<Box<Entry>>, Failure> {
         // After it is let in, a call is refused for who made it only by its password.
-        let level = self.0.settings.levels[ask.rule.verb as usize];
-        let has_password = ask.rule.access == crate::Access::Password;
+        let (level, has_password) = (self.0.level(ask.rule), ask.rule.access == Access::Password);
         if level == Level::None || (level == Level::Denied && !has_password) {
             return Ok(None);
         }
@@ -192,7 +191,7 @@ impl Audit {
         revision: u64,
         why: &Failure,
     ) {
-        if self.0.settings.levels[ask.rule.verb as usize] != Level::None
+        if self.0.level(ask.rule) != Level::None
             && let Some(entry) = self.entry(ask, who, revision, true)
         {
             entry.end(why.code, why.reason());
@@ -248,13 +247,15 @@ impl Audit {
             map_epoch: ask.map_epoch,
             auth_revision,
         };
-        let level = log.settings.levels[ask.rule.verb as usize];
-        let has_password = ask.rule.access == crate::Access::Password;
-        Some(Entry { log: log.clone(), line, level, has_password, room })
+        Some(Entry { log: log.clone(), line, rule: ask.rule, room })
     }
 }
 
 impl Shared {
+    fn level(&self, rule: &Rule) -> Level {
+        self.settings.levels[rule.verb as usize]
+    }
+
     fn shown(&self, key: &[u8]) -> String {
         let hash = || hex::encode(&digest(key)[..16]);
         match key.len() {
@@ -274,10 +275,10 @@ impl Shared {
 impl Entry {
     pub(crate) fn end(mut self, code: i32, reason: Reason) {
         let is_denied = matches!(reason, Reason::Unauthenticated | Reason::PermissionDenied);
-        if self.level != Level::All && !is_denied {
+        if self.log.level(self.rule) != Level::All && !is_denied {
             return;
         }
-        if is_denied || (self.has_password && reason != Reason::Unspecified) {
+        if is_denied || (self.rule.access == Access::Password && reason != Reason::Unspecified) {
             let (mut refusals, now) = (self.log.refusals.lock(), Instant::now());
             if refusals.wait(now).is_some() {
                 return self.log.miss();

@@ -269,7 +269,17 @@ impl Guard {
                  machine until `kvctl auth enable`, or with --insecure",
             ));
         }
-        check_standing(&caller.standing, mode)
+        Err(unknown(match &caller.standing {
+            Standing::Unasked | Standing::Certified(Name::User(_)) => return Ok(()),
+            // It may have a token.
+            Standing::Uncertified if mode == AuthMode::Enabled => return Ok(()),
+            Standing::Uncertified => "this node needs a client certificate (--cert, --key)".into(),
+            Standing::Plain => "this node needs TLS; name its authority with --cacert".into(),
+            Standing::Rejected(why) => format!("the client certificate is refused: {why}"),
+            Standing::Certified(node) => {
+                format!("the certificate is that of {node}, and serves no client")
+            }
+        }))
     }
 
     /// Whether a caller gets no further than the calls that are open to everyone.
@@ -407,20 +417,6 @@ impl Guard {
         let token = self.policy.load().sign(user, SystemTime::now(), ttl);
         token.ok_or_else(|| Failure::of(Reason::Internal, "there is no key to sign tokens with"))
     }
-}
-
-fn check_standing(standing: &Standing, mode: AuthMode) -> Result<(), Failure> {
-    Err(match standing {
-        Standing::Unasked | Standing::Certified(Name::User(_)) => return Ok(()),
-        // It may have a token.
-        Standing::Uncertified if mode == AuthMode::Enabled => return Ok(()),
-        Standing::Uncertified => unknown("this node needs a client certificate (--cert, --key)"),
-        Standing::Plain => unknown("this node needs TLS; name its authority with --cacert"),
-        Standing::Rejected(why) => unknown(format!("the client certificate is refused: {why}")),
-        Standing::Certified(node) => {
-            unknown(format!("the certificate is that of {node}, and serves no client"))
-        }
-    })
 }
 
 fn require_all(principal: &Principal, right: Right, request: &dyn Needs) -> Result<(), Failure> {

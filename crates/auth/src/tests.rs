@@ -182,6 +182,22 @@ fn each_kind_of_refusal_is_counted() {
 }
 
 #[tokio::test]
+async fn the_right_password_logs_in_at_will_but_is_changed_only_slowly() {
+    let (mut state, guard, caller) = (state(), guard(state(), None), Caller::default());
+    state.users[0].password = Some(guard.hash("correct horse").await.unwrap());
+    guard.adopt(state);
+    for _ in 0..20 {
+        guard.verify(&caller, "ada", "correct horse").await.unwrap();
+    }
+    for _ in 0..100 {
+        if let Err(refused) = guard.verify_slowly(&caller, "ada", "correct horse").await {
+            return assert_eq!(refused.reason(), Reason::Overloaded);
+        }
+    }
+    panic!("a hundred changes were let in");
+}
+
+#[tokio::test]
 async fn a_login_lasts_until_its_end_its_password_or_its_key() {
     let (mut state, guard, now) = (state(), guard(state(), None), SystemTime::now());
     state.users[0].password = Some(guard.hash("correct horse").await.unwrap());

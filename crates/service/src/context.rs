@@ -32,7 +32,7 @@ pub const HOPS_MAX: u32 = 2;
 /// The part of the client's time that is reserved for sending the answer back.
 const MARGIN: Duration = Duration::from_millis(20);
 /// The longest request id that is kept; a longer one is replaced.
-const REQUEST_ID_MAX: usize = 128;
+pub const REQUEST_ID_MAX: usize = 128;
 
 /// Stages of a call that are kept; a call over many shards passes more.
 const STAGES_MAX: usize = 8;

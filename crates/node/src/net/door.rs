@@ -7,7 +7,7 @@ use std::sync::Arc;
 use hyper::http::request::Parts;
 use quorate_auth::{Access, Ask, Caller, Rule};
 use quorate_proto::grant::AUTHORIZATION;
-use quorate_service::context::{Context, REQUEST_ID};
+use quorate_service::context::{Context, REQUEST_ID, REQUEST_ID_MAX};
 use quorate_service::metrics::Method;
 use quorate_service::outcome::Subject;
 use quorate_service::shared::SharedCell;
@@ -105,7 +105,7 @@ fn screen_client(
         },
     );
     let (request_id, map_epoch) = (text(REQUEST_ID).unwrap_or_default(), cell.map_epoch());
-    let request_id = request_id.get(..128).unwrap_or(request_id);
+    let request_id = request_id.get(..REQUEST_ID_MAX).unwrap_or(request_id);
     let screened =
         cell.guard.screen(Ask { caller: &caller, rule, request: &(), request_id, map_epoch });
     screened.map(|()| caller).map_err(|failure| {
