@@ -13,7 +13,10 @@ use quorate_harness::workload::Workload;
 use quorate_proto::ids::{ClusterId, Incarnation};
 use quorate_proto::raft::v1::AskRequest;
 use quorate_proto::secret::ClusterSecret;
-use quorate_raft::{Envelope, GroupId, NodeId, ReplicaId};
+use quorate_raft::{
+    Envelope, GroupId, Index, LogId, Membership, NodeId, Replica, ReplicaId, ReplicationSession,
+    SnapshotMeta, Term,
+};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::{Cluster, ClusterOptions, Exit, until, until_async};
 use quorate_tls::{Certificates, Dialer};
@@ -163,6 +166,12 @@ impl Inbound for Deaf {
     }
 }
 
+impl SnapshotSource for Deaf {
+    fn next_chunk(&mut self) -> Result<Option<bytes::Bytes>, String> {
+        Ok(None)
+    }
+}
+
 impl MemoryStore for Deaf {
     fn keep(&self, _: &Memories) {}
 }
@@ -203,6 +212,15 @@ async fn the_secret_and_the_certificate_of_one_node_do_not_speak_for_another() {
         seen.detail.contains("has the certificate of node 3").then_some(())
     })
     .await;
+    let replica = |id| Replica { id: ReplicaId(id), node: NodeId(id) };
+    let (from, to, term) = (replica(2), replica(1), Term(1 << 20));
+    let membership = Membership::of_voters([from]);
+    let meta = SnapshotMeta { last: LogId::new(term, Index(1 << 20)), stamp: 1, membership };
+    let session = ReplicationSession { term, counter: 1 };
+    let header = SnapshotHeader { group: GroupId(0), from, to, term, session, meta };
+    let turn = impostor.snapshot_turn(NodeId(1)).await.expect("node 1 is its peer");
+    let refused = turn.send(&header, Deaf).await.expect_err("nor is its snapshot taken");
+    assert_has(&refused.to_string(), "has the certificate of node 3");
     impostor.stop();
     // Nothing of what it said is held against the true one.
     cluster.start_all().await;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use quorate_client::api::change_auth_request::Change;
 use quorate_client::api::kv_client::KvClient;
 use quorate_client::api::*;
+use quorate_client::{Client, ClientConfig};
 use quorate_tests::cluster::{ADMIN, TIMEOUT};
 use quorate_tests::raw::{at, failure};
 use quorate_tests::{Cluster, ClusterOptions, Exit, Network, binaries, until_async};
@@ -253,6 +254,7 @@ async fn a_node_that_joins_or_is_recovered_is_never_open() {
     until_served(&cluster, joined).await;
 
     cluster.kill_all();
+    assert_has(&kvnode(&cluster, 1, &["recover", "plan"]), "Auth is enabled. Users and roles are");
     assert_has(&kvnode(&cluster, 1, &["recover", "apply", "--accept-loss"]), "Done.");
     // The new meta group has the users too.
     std::fs::write(cluster.node(1).data.join("AUTH"), "damaged").expect("it is written");
@@ -289,7 +291,7 @@ async fn a_reset_needs_the_disks_of_a_majority() {
 }
 
 /// The 99th percentile of gets that follow each other.
-async fn slowest(client: &quorate_client::Client) -> Duration {
+async fn slowest(client: &Client) -> Duration {
     let mut times = Vec::new();
     for _ in 0..1_000 {
         let began = Instant::now();
@@ -298,6 +300,19 @@ async fn slowest(client: &quorate_client::Client) -> Duration {
     }
     times.sort();
     times[times.len() * 99 / 100]
+}
+
+/// The time that ten refused calls take together, of calls that follow each other.
+async fn time_of_ten_refusals(is_served: impl AsyncFn() -> bool) -> Duration {
+    let (mut times, start) = (Vec::new(), Instant::now());
+    while times.len() < 10 {
+        let began = Instant::now();
+        if !is_served().await {
+            times.push(began.elapsed());
+        }
+        assert!(start.elapsed() < TIMEOUT, "{} were refused", times.len());
+    }
+    times.into_iter().sum()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -339,6 +354,22 @@ async fn a_principal_at_ten_times_its_share_gets_its_share_and_slows_no_other() 
     assert!(served > 0 && served as f64 <= f64::from(SHARE) * (time.as_secs_f64() + 1.0));
     let refused = failure(ends.iter().flatten().next().expect("some are refused"));
     assert!(refused.reason() == Reason::Overloaded && refused.retry_after.is_some(), "{refused:?}");
+
+    // A caller that asks again at once gets ten refusals a second.
+    let unary = async || {
+        let put = PutRequest { key: "a/2".into(), ..Default::default() };
+        kv.clone().put(put).await.is_ok()
+    };
+    let config = ClientConfig::new([cluster.endpoint(1)]).expect("an endpoint").without_retries();
+    let client = Client::new(config.tls(hog, Some("localhost")).expect("the files of TLS"));
+    let pipelined = async || client.put("a/2", "").await.is_ok();
+    let limits = PrincipalLimits { requests_per_second: 10, ..Default::default() };
+    cluster
+        .change_auth(Change::SetLimits(SetLimits { user: "hog".into(), limits: Some(limits) }))
+        .await;
+    for took in [time_of_ten_refusals(unary).await, time_of_ten_refusals(pipelined).await] {
+        assert!(took >= Duration::from_secs(1), "{took:?}");
+    }
     // Ten times the bound of twice, and never less than what tests beside this one cost.
     assert!(beside < (alone * 20).max(Duration::from_millis(200)));
 }

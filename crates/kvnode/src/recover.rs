@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use comfy_table::{Table, presets};
 use quorate_node::Fatal;
 use quorate_node::recover::{Recovery, Saved};
+use quorate_proto::v1::{AuthMode, AuthState};
 
 /// The two steps.
 #[derive(Debug, Subcommand)]
@@ -72,10 +73,20 @@ pub fn run(command: &RecoverCommand) -> Result<String, Fatal> {
     let lost = if lost.is_empty() { "none".to_owned() } else { lost.join(" ") };
     let sessions = if survivors.sessions { sessions(&recovery) } else { String::new() };
     Ok(format!(
-        "{}\n\n{sessions}{}\nNodes that are given up: {lost}.\n{next}\n",
+        "{}\n\n{sessions}{}\n{}Nodes that are given up: {lost}.\n{next}\n",
         table.trim_fmt(),
-        verdict(&recovery)
+        verdict(&recovery),
+        recovery.auth.as_ref().filter(|auth| auth.revision > 0).map(users).unwrap_or_default()
     ))
+}
+
+fn users(auth: &AuthState) -> String {
+    let mode = if auth.mode() == AuthMode::Enabled { "enabled" } else { "disabled" };
+    format!(
+        "Auth is {mode}. Users and roles are kept as of revision {}: later changes, revocations \
+         too, have to be made again.\n",
+        auth.revision
+    )
 }
 
 fn row(shard: u64, saved: Option<&Saved>) -> Vec<String> {

@@ -12,9 +12,10 @@ use std::path::{Path, PathBuf};
 use quorate_machine::{LogTime, SessionId};
 use quorate_placement::resharding;
 use quorate_proto::ids::Incarnation;
-use quorate_proto::v1::ClusterMap;
+use quorate_proto::v1::{AuthMode, AuthState, ClusterMap};
 use quorate_raft::ReplicaId;
 
+use crate::auth_file;
 use crate::cluster::newer_than_known;
 use crate::exit::Fatal;
 use crate::inspect::{self, CopyPlace, Health, Report, Source, Tip};
@@ -26,6 +27,8 @@ const RECOVERED: &str = "the cluster was recovered from its survivors, with a ne
 pub struct Recovery {
     /// The shards in order of their ranges, each with what is left of it.
     pub shards: Vec<(u64, Option<Saved>)>,
+    /// The users and roles that are kept; `None` = no survivor has any.
+    pub auth: Option<AuthState>,
     survivors: BTreeMap<u64, Survivor>,
     /// The newest map that one of them has.
     map: ClusterMap,
@@ -95,7 +98,10 @@ impl Recovery {
             map.shards.iter().map(|shard| (shard.id, save(&survivors, &map, shard.id))).collect();
         let parents = shards.iter_mut().filter(|(id, _)| undecided.contains(id));
         parents.flat_map(|(_, saved)| saved).for_each(|saved| saved.is_complete = false);
-        Ok(Self { shards, survivors, map })
+        let copies = survivors.values().map(|survivor| auth_file::read(&survivor.path));
+        let copies: Vec<_> = copies.collect::<Result<_, _>>().map_err(Fatal::Storage)?;
+        let auth = auth_to_keep(copies.into_iter().filter_map(|copy| copy?.state));
+        Ok(Self { shards, auth, survivors, map })
     }
 
     /// The members that are not among the survivors: their directories are given up.
@@ -104,6 +110,17 @@ impl Recovery {
         let members = self.map.nodes.iter().filter(|node| !node.is_gone()).map(|node| node.id);
         members.filter(|id| !self.survivors.contains_key(id)).collect()
     }
+}
+
+/// The newest of the survivors' copies of the users and roles.
+fn auth_to_keep(copies: impl Iterator<Item = AuthState>) -> Option<AuthState> {
+    let mut auth = copies.max_by_key(|copy| copy.revision)?;
+    if auth.mode() == AuthMode::Enabling {
+        // The lost nodes may have taken the second step.
+        auth.set_mode(AuthMode::Enabled);
+        auth.revision += 1;
+    }
+    Some(auth)
 }
 
 /// Keeps the children of each split and merge if all have survived or no parent has. Returns the
@@ -178,4 +195,25 @@ fn save(survivors: &BTreeMap<u64, Survivor>, map: &ClusterMap, shard: u64) -> Op
         replica,
         tip: tip.clone(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_users_are_kept_and_half_enabled_counts_as_enabled() {
+        let kept = |copies: &[(u64, AuthMode)]| {
+            let copy = |&(revision, mode): &(u64, AuthMode)| AuthState {
+                revision,
+                mode: mode.into(),
+                ..AuthState::default()
+            };
+            auth_to_keep(copies.iter().map(copy)).map(|auth| (auth.revision, auth.mode()))
+        };
+        let (off, half, on) = (AuthMode::Unspecified, AuthMode::Enabling, AuthMode::Enabled);
+        assert_eq!(kept(&[]), None);
+        assert_eq!(kept(&[(7, off), (6, on)]), Some((7, off)));
+        assert_eq!(kept(&[(3, off), (4, half)]), Some((5, on)));
+    }
 }

@@ -28,10 +28,15 @@ use crate::context::{Answers, Context, UNKNOWN};
 use crate::metrics::{Method, ServiceMetrics, Shed};
 use crate::operation::{Kind, Operation};
 use crate::outcome::{HasOutcome, Subject, check_features};
-use crate::shared::{AnswerBudget, CallGuard, Lifecycle, Shared, SharedCell};
+use crate::shared::{AnswerBudget, CallGuard, Lifecycle, Shared, SharedCell, duration};
 
 /// Calls that take longer than this are logged.
 const SLOW: Duration = Duration::from_secs(1);
+
+/// How long a refusal at a limit of a principal, or of the audit log, is held back. Meanwhile the
+/// call keeps its place in its connection, so a flood stops itself. Buckets hold a second, so
+/// nothing of a rate is lost by it.
+const REFUSAL_DELAY: Duration = Duration::from_millis(100);
 
 /// The shared state of the calls of all services.
 #[derive(Clone)]
@@ -92,7 +97,11 @@ impl Calls {
         T: Message,
         F: Future<Output = Result<T, Failure>>,
     {
-        let (call, shared, _under_way) = self.admit(kind, &request)?;
+        let mut call = self.begin(kind, &request);
+        let (shared, _under_way) = match self.admit(&mut call, &request) {
+            Ok(admitted) => admitted,
+            Err(failure) => return Err(call.refuse(request, failure).await),
+        };
         match run(shared, call.context.clone(), request.into_inner()).await {
             Ok(answer) => Ok(call.answer(answer)),
             Err(failure) => Err(call.fail(failure)),
@@ -123,7 +132,11 @@ impl Calls {
         let mut call = self.call(kind, context, &request);
         let (shared, (guard, place)) = match self.enter(&mut call, &request) {
             Ok(entered) => entered,
-            Err(failure) => return (Err(call.report(failure)), None),
+            Err(failure) => {
+                call.context.in_stream.iter().for_each(|stream| stream.handed_over());
+                let failure = call.delayed(request, failure).await;
+                return (Err(call.report(failure)), None);
+            }
         };
         let context = call.context.clone();
         // It may be given back before the end.
@@ -194,7 +207,7 @@ impl Calls {
     {
         let mut call = self.begin(kind, &request);
         if let Err(failure) = self.enter(&mut call, request.get_ref()) {
-            return Err(call.fail(failure));
+            return Err(call.refuse(request, failure).await);
         }
         // What comes on it has passes of its own.
         std::mem::take(&mut call.pass).end(Code::Ok as i32, Reason::Unspecified);
@@ -219,7 +232,11 @@ impl Calls {
         S: Stream<Item = Result<T, Failure>> + Send + 'static,
         F: Future<Output = Result<S, Failure>>,
     {
-        let (call, shared, (guard, place)) = self.admit(kind, &request)?;
+        let mut call = self.begin(kind, &request);
+        let (shared, (guard, place)) = match self.admit(&mut call, &request) {
+            Ok(admitted) => admitted,
+            Err(failure) => return Err(call.refuse(request, failure).await),
+        };
         match run(shared, call.context.clone(), place, request.into_inner()).await {
             Ok(answers) => Ok(counted(call, answers, Some(guard))),
             Err(failure) => Err(call.fail(failure)),
@@ -246,7 +263,7 @@ impl Calls {
         let allowed = self.authorize(&mut call, request.get_ref());
         let features = request.get_ref().required_features();
         if let Err(failure) = allowed.and_then(|()| check_features(features)) {
-            return Err(call.fail(failure));
+            return Err(call.refuse(request, failure).await);
         }
         match run(self.cell.get(), request.into_inner()).await {
             Ok(answer) => Ok(call.answer(answer)),
@@ -269,44 +286,37 @@ impl Calls {
     fn call<R: HasOutcome>(&self, kind: Kind, context: Context, request: &R) -> Call {
         let subject = request.subject();
         let (code, reason, pass) = (Code::Cancelled as i32, Reason::Unspecified, Pass::default());
-        Call { context, kind, subject, calls: self.clone(), code, reason, pass }
+        Call { context, kind, subject, calls: self.clone(), code, reason, pass, is_limited: false }
     }
 
     /// Has the guard let a call in, unless that of the node which passes it on has.
     fn authorize<R: HasOutcome>(&self, call: &mut Call, request: &R) -> Result<(), Failure> {
         let Some(caller) = &call.context.caller else { return Ok(()) };
-        call.pass = self.cell.guard.admit(Ask {
+        let pass = self.cell.guard.admit(Ask {
             caller,
             rule: call.kind.method.rule(),
             request: request.needs(),
             request_id: &call.context.request_id,
             map_epoch: self.cell.map_epoch(),
-        })?;
+        });
+        call.pass = pass.inspect_err(|it| call.is_limited = it.reason() == Reason::Overloaded)?;
         call.pass.charge(|| request.bytes() as usize);
         call.context.principal = call.pass.principal.as_ref().map(|principal| principal.tag);
         Ok(())
     }
 
-    /// Begins a call that needs an open storage or a ready node.
-    ///
-    /// # Errors
-    /// The status of a call before the node is ready, while it drains, or has too much to do.
+    /// As [`Self::enter`], for a call whose listener makes the drain wait until its answer is sent.
     fn admit<R: HasOutcome>(
         &self,
-        kind: Kind,
+        call: &mut Call,
         request: &Request<R>,
-    ) -> Result<(Call, Arc<Shared>, UnderWay), Status> {
-        let mut call = self.begin(kind, request);
-        match self.enter(&mut call, request.get_ref()) {
-            Ok((shared, under_way)) => {
-                if let Some(arrival) = request.extensions().get::<Arc<Arrival>>() {
-                    // It is given once; a second one would only be dropped earlier.
-                    let _ = arrival.guard.set(under_way.0.clone());
-                }
-                Ok((call, shared, under_way))
-            }
-            Err(failure) => Err(call.fail(failure)),
+    ) -> Result<(Arc<Shared>, UnderWay), Failure> {
+        let (shared, under_way) = self.enter(call, request.get_ref())?;
+        if let Some(arrival) = request.extensions().get::<Arc<Arrival>>() {
+            // It is given once; a second one would only be dropped earlier.
+            let _ = arrival.guard.set(under_way.0.clone());
         }
+        Ok((shared, under_way))
     }
 
     /// Whether the node takes the request: with what a drain waits for, and the request's place.
@@ -413,9 +423,31 @@ struct Call {
     code: i32,
     reason: Reason,
     pass: Pass,
+    /// Whether the guard has refused it as too much.
+    is_limited: bool,
 }
 
 impl Call {
+    /// The status of a call that is not let in.
+    async fn refuse<R>(self, request: R, failure: Failure) -> Status {
+        let failure = self.delayed(request, failure).await;
+        self.fail(failure)
+    }
+
+    /// A refusal, when it is due: that of a limit after [`REFUSAL_DELAY`], but in time for the
+    /// caller, which would otherwise not know that its write was not applied.
+    async fn delayed<R>(&self, request: R, failure: Failure) -> Failure {
+        drop(request);
+        if !self.is_limited {
+            return failure;
+        }
+        let left = self.context.deadline.saturating_duration_since(tokio::time::Instant::now());
+        let delay = REFUSAL_DELAY.min(left / 2);
+        tokio::time::sleep(delay).await;
+        let wait = failure.retry_after.and_then(|wait| Duration::try_from(wait).ok());
+        Failure { retry_after: wait.map(|wait| duration(wait.saturating_sub(delay))), ..failure }
+    }
+
     fn answer<T: Message>(mut self, answer: T) -> Response<T> {
         self.pass.charge(|| answer.encoded_len());
         self.code = Code::Ok as i32;

@@ -8,7 +8,7 @@ use quorate_engine::clock::Clock;
 use quorate_engine::{replica_init, restored, settle_log};
 use quorate_machine::{Record, rows_of_map, voters_of};
 use quorate_placement::moves::{give_up, rebalance};
-use quorate_proto::v1::{AuthMode, AuthState, ClusterMap, MapNodeState, MapReplica};
+use quorate_proto::v1::{ClusterMap, MapNodeState, MapReplica};
 use quorate_proto::version::SHAPE_LEVEL;
 use quorate_raft::{
     Entry, EntryKind, GroupId, HardState, Index, LogId, Membership, NodeId, Replica, Term,
@@ -20,7 +20,6 @@ use quorate_storage::{
 };
 
 use super::{RECOVERED, Recovery};
-use crate::auth_file;
 use crate::cluster::{MAP_RECORD, look};
 use crate::exit::Fatal;
 use crate::migrate::fatal;
@@ -48,17 +47,9 @@ impl Recovery {
             locks.push(lock);
         }
         let map = self.new_map();
-        let copies = self.survivors.values().map(|it| auth_file::read(&it.path));
-        let copies: Vec<_> = copies.collect::<Result<_, _>>().map_err(Fatal::Storage)?;
-        let mut auth = copies.into_iter().filter_map(|it| it?.state).max_by_key(|it| it.revision);
-        if let Some(auth) = auth.as_mut().filter(|it| it.mode() == AuthMode::Enabling) {
-            // The lost nodes may have taken the second step.
-            auth.set_mode(AuthMode::Enabled);
-            auth.revision += 1;
-        }
         self.survivors
             .iter()
-            .try_for_each(|(id, it)| self.write(NodeId(*id), &it.path, &map, auth.as_ref()))
+            .try_for_each(|(id, it)| self.write(NodeId(*id), &it.path, &map))
             .map_err(fatal)
     }
 
@@ -94,14 +85,7 @@ impl Recovery {
         }
     }
 
-    /// `auth` is the newest copy of the users and roles that a survivor has.
-    fn write(
-        &self,
-        node: NodeId,
-        path: &Path,
-        map: &ClusterMap,
-        auth: Option<&AuthState>,
-    ) -> Result<(), StorageError> {
+    fn write(&self, node: NodeId, path: &Path, map: &ClusterMap) -> Result<(), StorageError> {
         let database = Database::open(&path.join("sled"), DatabaseOptions::default())?;
         let budget = Arc::new(DeltaBudget::new(BUDGET_BYTES));
         self.make_only_voters(node, path, &database, &budget)?;
@@ -126,7 +110,7 @@ impl Recovery {
         if let Some(mut meta) = create(0, &map.meta_replicas, HashRange::ALL, 1)? {
             let mut rows = meta.begin(LogId { term: Term(1), index: Index(1) }, 1);
             rows_of_map(map).iter().try_for_each(|(key, row)| rows.put(key, row))?;
-            if let Some(auth) = auth {
+            if let Some(auth) = &self.auth {
                 let value = auth.encode_to_vec().into();
                 let record =
                     Record { create_revision: 1, revision: 1, log_time: 1, expiry: None, value };
