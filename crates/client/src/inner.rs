@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_proto::limits::DECODE_BYTES_MAX;
-use quorate_proto::v1::GetMapRequest;
+use quorate_proto::map::CHANGES_KNOWN;
 use quorate_proto::v1::cluster_client::ClusterClient;
+use quorate_proto::v1::{ClusterMap, GetMapRequest, GetMapResponse};
 
 use crate::attempt::AttemptError;
 use crate::budget::RetryBudget;
@@ -135,12 +136,13 @@ impl Inner {
     /// no map is known yet, it waits up to [`CLUSTERS_TIMEOUT`] longer for the clusters of the
     /// other endpoints.
     async fn ask_for_map(&self, deadline: Instant) -> Result<()> {
-        let newer_than = self.router.epoch();
+        let table = self.router.table();
+        let (known, newer_than) = (&table.map, table.map.epoch);
         let everyone = self.router.everyone();
         let mut asked: FuturesUnordered<_> = everyone
             .iter()
             .map(|(_, connection)| async move {
-                (connection.address(), get_map(connection, newer_than, deadline).await)
+                (connection.address(), whole_map(connection, known, deadline).await)
             })
             .collect();
         let mut answered = false;
@@ -195,17 +197,36 @@ impl Inner {
     }
 }
 
+/// The answer of a node with the whole of its map, if that is newer than `known`. It travels as
+/// changes where the node still has `known` too.
+async fn whole_map(
+    connection: &Arc<Connection>,
+    known: &ClusterMap,
+    deadline: Instant,
+) -> Result<GetMapResponse, AttemptError> {
+    let question = |changes_known| GetMapRequest {
+        newer_than: known.epoch,
+        changes_known,
+        ..GetMapRequest::default()
+    };
+    let mut answer = get_map(connection, question(CHANGES_KNOWN), deadline).await?;
+    answer.map = answer.take_map(known);
+    if answer.map.is_none() && answer.changes_from != 0 {
+        return get_map(connection, question(0), deadline).await;
+    }
+    Ok(answer)
+}
+
 async fn get_map(
     connection: &Arc<Connection>,
-    newer_than: u64,
+    question: GetMapRequest,
     deadline: Instant,
-) -> Result<quorate_proto::v1::GetMapResponse, AttemptError> {
+) -> Result<GetMapResponse, AttemptError> {
     let deadline = deadline.min(Instant::now() + MAP_TIMEOUT + connection.connect_timeout());
     let ask = async {
         let (channel, generation) =
             connection.channel().await.map_err(AttemptError::unreachable)?;
-        let answer =
-            cluster(channel).get_map(GetMapRequest { newer_than, ..Default::default() }).await;
+        let answer = cluster(channel).get_map(question).await;
         answer.map_err(|status| {
             let error = AttemptError::of_status(&status);
             if error.broken {

@@ -99,7 +99,9 @@ impl ClusterService {
         let theirs = shared_if_known.and_then(|shared| shared.map.earlier(newer_than));
         let changes =
             theirs.zip(map.as_ref()).map(|(old, new)| old.proto().changes_to(new.proto()));
+        let changed = map.as_ref().filter(|_| changes.is_some());
         GetMapResponse {
+            cluster_id: changed.map(|map| map.proto().cluster_id.clone()).unwrap_or_default(),
             map: map.filter(|_| newer && changes.is_none()).map(|map| map.proto().clone()),
             map_epoch: epoch,
             node_id: self.config.node_id.0,

@@ -407,8 +407,20 @@ impl Cluster for Node {
     }
 
     async fn get_map(&self, call: Request<GetMapRequest>) -> Answer<GetMapResponse> {
-        let newer_than = call.into_inner().newer_than;
+        let GetMapRequest { newer_than, changes_known, .. } = call.into_inner();
         let state = self.shared.state.lock();
+        if let Some((old, new)) = &state.changed
+            && old.epoch == newer_than
+            && changes_known > 0
+        {
+            return Ok(Response::new(GetMapResponse {
+                map_epoch: new.epoch,
+                changes: old.changes_to(new),
+                changes_from: old.epoch,
+                cluster_id: new.cluster_id.clone(),
+                ..GetMapResponse::default()
+            }));
+        }
         let shards = state.map.iter().flat_map(|map| &map.shards).filter(|_| state.leader != 0);
         let leader =
             |shard: &MapShard| ShardLeader { shard: shard.id, node_id: state.leader, term: TERM };

@@ -81,6 +81,8 @@ pub struct SeenWrite {
 pub struct State {
     /// The map that every node has, if there is one.
     pub map: Option<ClusterMap>,
+    /// An earlier map, and one that is sent as changes of it to who has it and takes changes.
+    pub changed: Option<(ClusterMap, ClusterMap)>,
     /// The node that leads every shard, as receipts, maps and status say; 0 = none is known.
     pub leader: u64,
     /// Rows and sessions.
@@ -127,6 +129,7 @@ impl State {
     pub(crate) fn new(addresses: &[String]) -> State {
         State {
             map: Some(map_of(addresses, 1, 1)),
+            changed: None,
             leader: 0,
             store: Store::default(),
             session_ttl: Duration::from_secs(600),

@@ -206,6 +206,21 @@ async fn a_newer_epoch_in_a_receipt_refreshes_the_map_in_the_background() {
 }
 
 #[tokio::test]
+async fn a_map_comes_as_changes_and_whole_where_those_are_of_another_cluster() {
+    let fake = FakeCluster::start(3);
+    let client = client(&fake).await;
+    let (first, second) = (client.map().await.unwrap(), fake.map_of(2, 4));
+    fake.state().changed = Some((first, second.clone()));
+    assert_eq!(client.map().await.unwrap(), second, "no node sends it whole");
+
+    let (mut foreign, third) = (fake.map_of(9, 2), fake.map_of(3, 8));
+    foreign.cluster_id = "another-cluster!".into();
+    fake.state().changed = Some((second, foreign));
+    fake.state().map = Some(third.clone());
+    assert_eq!(client.map().await.unwrap(), third);
+}
+
+#[tokio::test]
 async fn a_map_of_another_cluster_is_ignored() {
     let fake = FakeCluster::start(3);
     let client = client(&fake).await;

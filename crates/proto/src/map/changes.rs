@@ -18,6 +18,9 @@ impl GetMapResponse {
         if self.changes_from == 0 || self.changes_from != known.epoch {
             return self.map.take();
         }
+        if self.cluster_id != known.cluster_id {
+            return None;
+        }
         let map = known.changed_by(std::mem::take(&mut self.changes))?;
         Some(ClusterMap { epoch: self.map_epoch, ..map })
     }
