@@ -342,6 +342,49 @@ async fn a_slow_move_shows_its_progress_and_is_cancelled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn copies_give_way_to_clients_and_repairs_do_not() {
+    const MIB: u32 = 24;
+    let flags = ["--memory=128MiB", "--move-rate=1GiB", "--move-rate-busy=1MiB"];
+    let mut cluster = start(3, 1, &flags).await;
+    let client = cluster.client();
+    for number in 0..MIB * 8 {
+        let put = client.put(format!("large-{number}"), vec![number as u8; 128 << 10]);
+        put.timeout(TIMEOUT).await.expect("a put");
+    }
+    kvctl(&cluster, "balance off", 0);
+    cluster.join().await;
+    let mut readers = JoinSet::new();
+    for client in std::iter::repeat_n(client, 8) {
+        readers.spawn(async move {
+            let mut turns = tokio::time::interval(Duration::from_millis(10));
+            loop {
+                turns.tick().await;
+                // Nodes come and go; only the load counts.
+                let _ = client.get("none").await;
+            }
+        });
+    }
+    for change in ["shard split 1", "node decommission 3"] {
+        kvctl(&cluster, &format!("{change} --no-wait"), 0);
+        let rate = until("a part is copied", TIMEOUT, || {
+            let report: serde_json::Value =
+                serde_json::from_str(&kvctl(&cluster, "moves -o json", 0)).ok()?;
+            let one = report["moves"].as_array()?.iter().find(|one| one["shard"] == 1)?;
+            (one["copied_bytes"].as_u64()? > 3 << 20).then_some(one["bytes_per_second"].as_u64()?)
+        });
+        assert!((1..2 << 20).contains(&rate), "{change}: {rate} bytes a second");
+        kvctl(&cluster, "move cancel 1", 0);
+    }
+    kvctl(&cluster, "node admit 3", 0);
+    map_where(&cluster, "all stay", |map| holders(map) == [1, 2, 3]).await;
+    cluster.kill(3);
+    let begun = Instant::now();
+    kvctl(&cluster, "node remove 3", 0);
+    map_where(&cluster, "it is repaired", |map| holders(map) == [1, 2, 4]).await;
+    assert!(begun.elapsed().as_secs() < u64::from(MIB - 2), "{:?}", begun.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_failed_storage_is_set_aside_only_when_the_others_do_without_it() {
     let mut cluster = start(3, 2, &["--repair-after=1s"]).await;
     let data: Vec<_> = cluster.ids().into_iter().map(|id| cluster.node(id).data.clone()).collect();

@@ -190,6 +190,14 @@ rows::settings! {
         /// Bytes per second at which this node receives the snapshots of its new replicas
         MoveRate "move-rate" move_rate: Size = Size(16 << 20), check large_enough;
 
+        /// The same while clients use the cluster [default: an eighth of --move-rate, at least
+        /// 1MiB]
+        ///
+        /// Repairs keep --move-rate, and so does a shard whose writes would outrun its move.
+        MoveRateBusy "move-rate-busy" move_rate_busy: Size =>
+            (Size((move_rate.0 / 8).max(1 << 20)), "an eighth of move-rate, at least 1MiB"),
+            check large_enough;
+
         /// Size of keys and values above which a shard is split; 0B = never
         ShardSplitBytes "shard-split-bytes" shard_split_bytes: Size = Size(512 << 20);
 

@@ -260,7 +260,7 @@ impl Checkpointer {
     }
 
     /// The shard whose checkpoint would free the most of the scarcest resource (delta memory, then
-    /// log), skipping `refused`; `None` if nothing is scarce.
+    /// log), or one that wants it, skipping `refused`; `None` if there is none.
     fn most_urgent(&self, refused: &BTreeSet<GroupId>) -> Option<GroupId> {
         let all = self.shards.all();
         let shards = || all.values().filter(|shard| !refused.contains(&shard.group));
@@ -276,6 +276,10 @@ impl Checkpointer {
             if let Some(shard) = fullest {
                 return Some(shard.group);
             }
+        }
+        let wants = |it: &&Arc<Shard>| it.stats.wants_checkpoint.swap(false, Ordering::Relaxed);
+        if let Some(shard) = shards().find(wants) {
+            return Some(shard.group);
         }
         let log: u64 = all.values().map(|shard| shard.own_log_bytes()).sum();
         let longest =

@@ -167,8 +167,12 @@ impl EventLoop {
                 self.with(group, |group| group.raft.on_install_failed(now));
             }
             Input::SnapshotBegins { group, to, session, last, needed } => {
-                let group = self.touch(group);
-                let is = group.is_some_and(|g| g.raft.snapshot_begins(now, to, session, last));
+                let found = self.touch(group);
+                let is = found.is_some_and(|g| g.raft.snapshot_begins(now, to, session, last));
+                if is {
+                    // What came before was kept for the receiver while it waited.
+                    self.compact(group, last);
+                }
                 // Its sender may have ended; ignore it.
                 let _ = needed.send(is);
             }

@@ -50,6 +50,8 @@ pub struct ShardStats {
     pub copied_for: AtomicU64,
     /// Reads that it was asked for.
     pub reads: AtomicU64,
+    /// Set to have a checkpoint written soon, also if none is due.
+    pub wants_checkpoint: AtomicBool,
 }
 
 /// One replica on this node.

@@ -28,7 +28,7 @@ use quorate_service::health::Health;
 use quorate_service::kept::Transfers;
 use quorate_service::kv::KvService;
 use quorate_service::shared::{Shared, SharedCell};
-use quorate_shape::{Fetcher, ShapeService, Site, keep_auditing, keep_moving};
+use quorate_shape::{Fetcher, Pace, ShapeService, Site, keep_auditing, keep_moving};
 use quorate_storage::{DeltaBudget, NodeRecords};
 use quorate_transport::{Credentials, LocalNode, PeerService, Transport, TransportConfig};
 use tokio::runtime::Handle;
@@ -49,7 +49,7 @@ use crate::net::door::Door;
 use crate::net::http;
 use crate::net::listener::{self, Services};
 use crate::notify::Manager;
-use crate::peers::{self, Connections, Incoming, Outgoing, Pace, Peers, send_snapshots};
+use crate::peers::{self, Connections, Incoming, Outgoing, Peers, send_snapshots};
 use crate::replicas::{self, OpenFailed, Storage};
 use crate::secret;
 use crate::security::{self, Tls};
@@ -301,10 +301,12 @@ impl Node {
         let outgoing = Arc::new(Outgoing::default());
         let (orders, owed) = mpsc::channel(SNAPSHOT_ORDERS);
         let incarnation = self.identity.incarnation().0;
+        let raft = replicas::raft_config(config, formed.shards, nodes, promised);
+        let log_room = raft.receiver_retain_bytes;
         let engine = Engine::start(Parts {
             node: config.node_id,
             seed: (incarnation as u64) ^ self.identity.boot_counter().rotate_left(32),
-            raft: replicas::raft_config(config, formed.shards, nodes, promised),
+            raft,
             limits: Limits {
                 log_node: config.memory.log_node,
                 log_group: config.memory.log_group,
@@ -333,7 +335,7 @@ impl Node {
             clocks: Arc::default(),
             map: map_cell.clone(),
             sighting: Arc::default(),
-            pace: Arc::new(Pace::new(config.move_rate.0)),
+            pace: Arc::new(Pace::new(config.move_rate.0, config.move_rate_busy.0)),
             life: self.cell.life.clone(),
         });
         let targets = match map_cell.get() {
@@ -378,7 +380,8 @@ impl Node {
             tokio::task::spawn_blocking(move || scrub::scrub_before_service(&engine, &waiting));
         }
         tokio::spawn(scrub::keep(engine.clone(), last_run));
-        tokio::spawn(send_snapshots(engine.clone(), transport.clone(), self.metrics.clone(), owed));
+        let metrics = self.metrics.clone();
+        tokio::spawn(send_snapshots(shared.clone(), transport.clone(), log_room, metrics, owed));
         let holdings = replicas::holdings(&shared, &sled, &formed);
         let keeper = Keeper {
             shared: shared.clone(),

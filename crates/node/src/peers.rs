@@ -4,11 +4,11 @@
 mod bridge;
 mod clock_watch;
 mod memory;
-mod pace;
+mod sender;
 mod targets;
 
-pub(crate) use bridge::{Connections, Incoming, Outgoing, Peers, send_snapshots};
+pub(crate) use bridge::{Connections, Incoming, Outgoing, Peers};
 pub(crate) use clock_watch::{ClockWatch, Finding};
 pub(crate) use memory::{load as load_memories, recollection};
-pub(crate) use pace::Pace;
+pub(crate) use sender::send_snapshots;
 pub(crate) use targets::{founders, targets, transport_config};

@@ -20,22 +20,35 @@ use quorate_storage::{
 };
 use tracing::{info, warn};
 
+use crate::pace::Traffic;
 use crate::proofs::read_rows;
 
 /// How long rows are copied before the map is looked at again; ten times that while calls wait.
 const SLICE: Duration = Duration::from_millis(40);
 
+/// A copy gives way only until this many of its rows are outdated: their keys are held in memory.
+const OUTDATED_MAX: usize = 50_000;
+
 /// The copies under way.
 pub(crate) struct Births {
     shared: Arc<Shared>,
     database: Database,
-    /// By their first children, each with its beginning and the bytes of its parents then.
-    copies: BTreeMap<u64, (Offspring, Instant, u64)>,
+    traffic: Traffic,
+    /// By their first children.
+    copies: BTreeMap<u64, Birth>,
+}
+
+struct Birth {
+    copy: Offspring,
+    /// The bytes of its parents at its beginning.
+    first_size: u64,
+    /// The bytes that its rate has allowed so far, and until when.
+    allowed: (f64, Instant),
 }
 
 impl Births {
     pub(crate) fn new(shared: Arc<Shared>, database: Database) -> Self {
-        Self { shared, database, copies: BTreeMap::new() }
+        Self { shared, database, traffic: Traffic::default(), copies: BTreeMap::new() }
     }
 
     /// Takes a step for each split and merge of a map that is durable here.
@@ -58,7 +71,7 @@ impl Births {
 
     /// Whether a copy under way writes to this tree.
     pub(crate) fn fills(&self, tree: &Remains) -> bool {
-        self.copies.values().any(|(copy, ..)| copy.fills(tree))
+        self.copies.values().any(|birth| birth.copy.fills(tree))
     }
 
     fn missing(&self, child: &MapShard) -> Option<ShardInit> {
@@ -127,16 +140,24 @@ impl Births {
                 info!(shard = id, "copy: started");
                 let readers = parents.iter().map(|parent| parent.reader.clone()).collect();
                 let copy = Offspring::begin(&self.database, readers, missing, key_hash)?;
-                entry.insert_entry((copy, Instant::now(), size))
+                entry.insert_entry(Birth { copy, first_size: size, allowed: (0.0, Instant::now()) })
             }
         };
         let applied = |it: &Arc<Shard>| it.seal().filter(|seal| it.gate.applied() >= seal.at.index);
         let seals: Vec<Seal> = parents.iter().filter_map(applied).collect();
-        let ((copy, begun, first_size), config, now) =
-            (entry.get_mut(), &self.shared.config, Instant::now());
-        let allowed = (begun.elapsed() + SLICE).as_secs_f64() * config.move_rate.0 as f64;
+        let (Birth { copy, first_size, allowed: (allowed, until) }, now) =
+            (entry.get_mut(), Instant::now());
+        // What was written meanwhile is copied at the full rate, or it might never be caught up.
+        let gives_way = copy.bytes() < *first_size
+            && copy.outdated() < OUTDATED_MAX
+            && self.traffic.is_busy(self.shared.engine.shards());
+        let (rate, busy_rate) =
+            (self.shared.config.move_rate.0, self.shared.config.move_rate_busy.0);
+        let rate = if gives_way { busy_rate.min(rate) } else { rate };
+        *allowed += (now + SLICE - *until).as_secs_f64() * rate as f64;
+        *until = now + SLICE;
         // Or a shard that grows faster than that would never be split.
-        let allowed = allowed as u64 + size.saturating_sub(*first_size);
+        let allowed = *allowed as u64 + size.saturating_sub(*first_size);
         let mut bytes = copy.bytes();
         if bytes >= allowed && seals.is_empty() {
             return Ok(());
@@ -151,7 +172,7 @@ impl Births {
         crash_point(if seals.is_empty() { Step::RowsCopied } else { Step::SealApplied });
         note(parents, copy.bytes(), if is_near { id } else { 0 });
         if is_near && seals.len() == parents.len() {
-            let (copy, ..) = entry.remove();
+            let copy = entry.remove().copy;
             self.deliver(copy, parents, &seals)?;
         }
         Ok(())

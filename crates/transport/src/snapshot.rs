@@ -64,16 +64,22 @@ pub trait SnapshotSource: Send + 'static {
     /// # Errors
     /// A sentence; the transfer ends as failed.
     fn next_chunk(&mut self) -> Result<Option<Bytes>, String>;
+
+    /// Whether the receiver is asked to take the last chunk slowly, for the sake of clients.
+    fn gives_way(&self) -> bool {
+        false
+    }
 }
 
 /// Where the chunks of an incoming snapshot go. Called on a blocking thread, and ended by exactly
 /// one of [`SnapshotSink::finish`] and [`SnapshotSink::abort`].
 pub trait SnapshotSink: Send {
-    /// The next chunk, whose checksum was right.
+    /// The next chunk, whose checksum was right, and whether its source
+    /// [gives way](SnapshotSource::gives_way).
     ///
     /// # Errors
     /// A sentence, which the sender receives; `abort` follows.
-    fn write(&mut self, chunk: Bytes) -> Result<(), String>;
+    fn write(&mut self, chunk: Bytes, gives_way: bool) -> Result<(), String>;
 
     /// All chunks have come and the digest of the whole is right. `Ok` = durably received.
     ///
@@ -209,7 +215,8 @@ impl Drop for Waiting {
 
 /// A step of the source, as it waits for the stream.
 enum Step {
-    Chunk(Bytes),
+    /// With whether it gives way.
+    Chunk(Bytes, bool),
     /// The source is at its end. Without it the stream ends unfinished.
     End,
 }
@@ -219,7 +226,7 @@ fn read_source(mut source: impl SnapshotSource, chunks: &mpsc::Sender<Step>) -> 
     loop {
         let step = match source.next_chunk()? {
             Some(chunk) if chunk.is_empty() => continue,
-            Some(chunk) => Step::Chunk(chunk),
+            Some(chunk) => Step::Chunk(chunk, source.gives_way()),
             None => Step::End,
         };
         let last = matches!(step, Step::End);
@@ -261,6 +268,7 @@ struct Outgoing {
     waiting: WaitingSteps,
     /// What is left of a chunk that was too large.
     rest: Bytes,
+    gives_way: bool,
     chunks: u64,
     bytes: u64,
     digest: Xxh3,
@@ -277,7 +285,18 @@ impl Outgoing {
     ) -> Self {
         let (start, proof) = (Some(start), Some(proof));
         let (rest, digest) = (Bytes::new(), Xxh3::new());
-        Self { start, proof, waiting, rest, chunks: 0, bytes: 0, digest, ended: false, progress }
+        Self {
+            start,
+            proof,
+            waiting,
+            rest,
+            gives_way: false,
+            chunks: 0,
+            bytes: 0,
+            digest,
+            ended: false,
+            progress,
+        }
     }
 
     fn chunk(&mut self) -> Content {
@@ -287,7 +306,8 @@ impl Outgoing {
         self.progress.bytes.store(self.bytes, Ordering::Relaxed);
         self.digest.update(&data);
         let crc32c = crc32c::crc32c(&data);
-        Content::Chunk(wire::SnapshotChunk { number: self.chunks, data, crc32c })
+        let (number, gives_way) = (self.chunks, self.gives_way);
+        Content::Chunk(wire::SnapshotChunk { number, data, crc32c, gives_way })
     }
 
     fn poll_content(&mut self, cx: &mut Context<'_>) -> Poll<Option<Content>> {
@@ -309,7 +329,9 @@ impl Outgoing {
             let waiting = self.waiting.lock().as_mut().map(|waiting| waiting.poll_recv(cx));
             match waiting.unwrap_or(Poll::Ready(None)) {
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(Some(Step::Chunk(chunk))) => self.rest = chunk,
+                Poll::Ready(Some(Step::Chunk(chunk, gives_way))) => {
+                    (self.rest, self.gives_way) = (chunk, gives_way);
+                }
                 Poll::Ready(Some(Step::End)) => {
                     self.ended = true;
                     self.progress.ended.store(true, Ordering::Relaxed);
@@ -341,7 +363,7 @@ impl Stream for Outgoing {
 
 /// Messages from the stream to the blocking thread that owns the sink.
 enum Feed {
-    Chunk(Bytes),
+    Chunk(wire::SnapshotChunk),
     Finish,
     Abort(String),
 }
@@ -480,7 +502,7 @@ async fn take(
                 check_chunk(&chunk, chunks)?;
                 bytes += chunk.data.len() as u64;
                 digest.update(&chunk.data);
-                if feed.send(Feed::Chunk(chunk.data)).await.is_err() {
+                if feed.send(Feed::Chunk(chunk)).await.is_err() {
                     return Err("it could not be written".into());
                 }
             }
@@ -526,7 +548,7 @@ fn write_sink(
     loop {
         match fed.blocking_recv() {
             Some(Feed::Chunk(chunk)) => {
-                if let Err(why) = sink.write(chunk) {
+                if let Err(why) = sink.write(chunk.data, chunk.gives_way) {
                     sink.abort(&why);
                     return Err(why);
                 }

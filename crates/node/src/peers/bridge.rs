@@ -11,21 +11,16 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_engine::clock::Clock;
 use quorate_engine::clock_offset::{self, ClockOffsets};
-use quorate_engine::{Engine, InstallError, MapCell, Outbox, Shard, SnapshotOrder};
+use quorate_engine::{Engine, InstallError, MapCell, Outbox};
 use quorate_proto::v1::{NodePhase, PeerStatus};
 use quorate_raft::{Envelope, GroupId, Message, NodeId, ReplicaId};
 use quorate_service::health::PeerSource;
 use quorate_service::shared::{Lifecycle, duration};
-use quorate_shape::Sighting;
-use quorate_storage::{Disk, DiskLevel, Installer, SnapshotSource as StoredSnapshot};
-use quorate_transport::{
-    Inbound, Lane, PeerHello, SnapshotHeader, SnapshotSink, SnapshotSource, Transport,
-};
-use tokio::sync::{mpsc, oneshot, watch};
-use tracing::{debug, error, info, warn};
-
-use super::pace::Pace;
-use crate::metrics::Metrics;
+use quorate_shape::{Pace, Sighting};
+use quorate_storage::{Disk, DiskLevel, Installer};
+use quorate_transport::{Inbound, Lane, PeerHello, SnapshotHeader, SnapshotSink, Transport};
+use tokio::sync::{oneshot, watch};
+use tracing::{debug, error, info};
 
 /// The outbox of the engine. The transport is started after the engine and attached then; messages
 /// sent before that are lost, as on a network.
@@ -226,7 +221,7 @@ impl Receiving {
 }
 
 impl SnapshotSink for Receiving {
-    fn write(&mut self, chunk: Bytes) -> Result<(), String> {
+    fn write(&mut self, chunk: Bytes, gives_way: bool) -> Result<(), String> {
         let shard = self.engine.shards().get(self.header.group);
         let shard =
             shard.filter(|it| it.replica == self.header.to).ok_or("the replica has ended")?;
@@ -235,7 +230,8 @@ impl SnapshotSink for Receiving {
         // snapshot was outrun by the writes, and at the same pace would be again.
         let written = if shard.leadership().is_outside && shard.reader.applied().0 == 0 {
             let pace = self.pace.clone();
-            self.installer()?.write_paced(&chunk, |bytes| pace.after(bytes, Instant::now()))
+            let pause = |bytes| pace.after(bytes, gives_way, Instant::now());
+            self.installer()?.write_paced(&chunk, pause)
         } else {
             self.installer()?.write(&chunk)
         };
@@ -265,87 +261,9 @@ impl SnapshotSink for Receiving {
     }
 }
 
-/// Sends the snapshots that the leaders of this node order, until the engine ends.
-pub async fn send_snapshots(
-    engine: Arc<Engine>,
-    transport: Transport,
-    metrics: Arc<Metrics>,
-    mut orders: mpsc::Receiver<SnapshotOrder>,
-) {
-    while let Some(SnapshotOrder { group, from, order }) = orders.recv().await {
-        let (engine, transport, metrics) = (engine.clone(), transport.clone(), metrics.clone());
-        // One task per order, of which a core has at most one per follower; the turn of the peer
-        // allows one transfer at a time.
-        tokio::spawn(async move {
-            let to = order.to;
-            let sent = send_snapshot(&engine, &transport, group, from, &order).await;
-            match &sent {
-                Ok(bytes) => {
-                    metrics.node.snapshots_sent.inc();
-                    info!(shard = group.0, peer = to.node.0, bytes, "snapshot: sent");
-                }
-                Err(why) => warn!(shard = group.0, peer = to.node.0, why, "snapshot: not sent"),
-            }
-            engine.snapshot_sent(group, to.id, order.session, sent.is_ok());
-        });
-    }
-}
-
-async fn send_snapshot(
-    engine: &Engine,
-    transport: &Transport,
-    group: GroupId,
-    from: quorate_raft::Replica,
-    order: &quorate_raft::SnapshotSend,
-) -> Result<u64, String> {
-    let turn = transport.snapshot_turn(order.to.node).await.map_err(|error| error.to_string())?;
-    let source = engine.pin_snapshot(group).await.map_err(|error| error.to_string())?;
-    let meta = source.meta();
-    if meta.last.index < order.at_least {
-        return Err(format!(
-            "the checkpoint ends at {}, before the first entry the leader still has",
-            meta.last
-        ));
-    }
-    if !engine.snapshot_begins(group, order.to.id, order.session, meta.last.index).await {
-        return Err(format!("its receiver needs no checkpoint that ends at {}", meta.last));
-    }
-    let header = SnapshotHeader {
-        group,
-        from,
-        to: order.to,
-        term: order.term,
-        session: order.session,
-        meta,
-    };
-    let shard = engine.shards().get(group);
-    turn.send(&header, Chunks { source, shard }).await.map_err(|error| error.to_string())
-}
-
-/// The chunks of a checkpoint, read while they are sent.
-struct Chunks {
-    source: StoredSnapshot,
-    /// The owner of the checkpoint: damage found in it is damage of that replica.
-    shard: Option<Arc<Shard>>,
-}
-
-impl SnapshotSource for Chunks {
-    fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
-        self.source.next_chunk().map_err(|error| {
-            if error.is_fatal() {
-                crate::exit::end_for_storage(&error);
-            }
-            if let Some(shard) = self.shard.as_ref().filter(|_| error.is_damage()) {
-                shard.set_damaged(&error.to_string());
-            }
-            error.to_string()
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use quorate_engine::testing::{self, GROUP, Node, replica, wait};
+    use quorate_engine::testing::{GROUP, Node, replica, wait};
     use quorate_raft::{
         HardState, Index, LogId, Replica, ReplicationSession, SnapshotMeta, Term, Timing,
     };
@@ -353,12 +271,13 @@ mod tests {
 
     use super::*;
     use crate::background::gauges;
+    use crate::metrics::Metrics;
 
     fn incoming(node: &Node) -> Incoming {
         Incoming {
             map: MapCell::default(),
             sighting: Arc::default(),
-            pace: Arc::new(Pace::new(1 << 20)),
+            pace: Arc::new(Pace::new(1 << 20, 1 << 20)),
             engine: node.engine.clone(),
             peers: Arc::default(),
             disk: Arc::default(),
@@ -392,20 +311,6 @@ mod tests {
         let receive = |counter| incoming.begin_snapshot(NodeId(2), header(counter))?.finish();
         assert_eq!(receive(1), Ok(()));
         wait("the next one may come", || receive(2).is_ok());
-        node.engine.stop();
-    }
-
-    #[test]
-    fn damage_found_while_a_snapshot_is_sent_marks_its_replica_damaged() {
-        let node = testing::small();
-        let shard = node.lead(GROUP, 1);
-        testing::checkpoint(&node, &shard);
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let pinned = runtime.block_on(node.engine.pin_snapshot(GROUP));
-        let mut chunks = Chunks { source: pinned.unwrap(), shard: Some(shard.clone()) };
-        testing::damage(&node, GROUP);
-        let mut ended = std::iter::from_fn(|| chunks.next_chunk().transpose());
-        assert!(ended.any(|chunk| chunk.is_err()) && shard.is_damaged());
         node.engine.stop();
     }
 

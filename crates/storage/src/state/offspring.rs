@@ -93,6 +93,12 @@ impl Offspring {
         self.children.all.iter().map(|child| child.counts.bytes).sum()
     }
 
+    /// The number of rows that were written after their copy, and wait for another.
+    #[must_use]
+    pub fn outdated(&self) -> usize {
+        self.parents.iter().map(|parent| parent.outdated.len()).sum()
+    }
+
     /// Whether these remains are the tree of a child.
     #[must_use]
     pub fn fills(&self, tree: &Remains) -> bool {

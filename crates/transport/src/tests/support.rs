@@ -190,7 +190,7 @@ struct RecordingSink {
 }
 
 impl SnapshotSink for RecordingSink {
-    fn write(&mut self, chunk: Bytes) -> Result<(), String> {
+    fn write(&mut self, chunk: Bytes, _: bool) -> Result<(), String> {
         self.writes += 1;
         let mode = *self.recorder.sink_mode.lock();
         if mode == SinkMode::FailSecondWrite && self.writes == 2 {

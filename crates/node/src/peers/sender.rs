@@ -1,0 +1,195 @@
+//! The snapshots that the leaders of this node send.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use quorate_engine::{Shard, SnapshotOrder};
+use quorate_raft::{GroupId, NodeId};
+use quorate_service::shared::Shared;
+use quorate_shape::{Traffic, can_wait, is_ahead_of_log};
+use quorate_storage::SnapshotSource as StoredSnapshot;
+use quorate_transport::{SnapshotHeader, SnapshotSource, Transport};
+use tokio::sync::mpsc;
+use tracing::{info, warn};
+
+use crate::metrics::Metrics;
+
+/// With this part of a receiver's room in the log, a snapshot that is to give way waits for a new
+/// checkpoint; at most for this time.
+const LOGGED_MAX: f64 = 0.125;
+const CHECKPOINT_WAIT: Duration = Duration::from_secs(10);
+
+/// What the transfers from this node share.
+struct Sender {
+    shared: Arc<Shared>,
+    transport: Transport,
+    traffic: Traffic,
+    /// Bytes of a group's log that are kept for the receiver of a snapshot.
+    log_room: u64,
+    /// Transfers to voters, which may be waiting for the turn that a move has.
+    to_voters: AtomicUsize,
+}
+
+impl Sender {
+    /// Whether a snapshot of this shard is to give way, as far as its log allows.
+    fn would_give_way(&self, shard: &Shard) -> bool {
+        let Self { shared, transport, traffic, to_voters, .. } = self;
+        let is_up = |node| {
+            node == shared.node.0 || transport.peer(NodeId(node)).is_some_and(|it| it.connected)
+        };
+        traffic.is_busy(shared.engine.shards())
+            && to_voters.load(Ordering::Relaxed) == 0
+            && shard.seal().is_none()
+            && shared.map.get().is_some_and(|map| can_wait(map.proto(), shard.group.0, is_up))
+    }
+
+    /// The part of the room for a receiver that the log of a shard takes.
+    fn logged(&self, shard: &Shard) -> f64 {
+        shard.log_bytes() as f64 / self.log_room as f64
+    }
+
+    /// Has a checkpoint written if the log since the last one leaves little time to give way.
+    async fn make_time(&self, shard: &Shard) {
+        if self.logged(shard) < LOGGED_MAX || !self.would_give_way(shard) {
+            return;
+        }
+        let (applied, begun) = (shard.reader.applied(), Instant::now());
+        shard.stats.wants_checkpoint.store(true, Ordering::Relaxed);
+        while shard.reader.header().applied().index < applied && begun.elapsed() < CHECKPOINT_WAIT {
+            tokio::time::sleep(CHECKPOINT_WAIT / 100).await;
+        }
+    }
+}
+
+/// Sends the snapshots that the leaders of this node order, until the engine ends. They keep
+/// `log_room` bytes of log for a receiver.
+pub async fn send_snapshots(
+    shared: Arc<Shared>,
+    transport: Transport,
+    log_room: u64,
+    metrics: Arc<Metrics>,
+    mut orders: mpsc::Receiver<SnapshotOrder>,
+) {
+    let (traffic, to_voters) = Default::default();
+    let sender = Arc::new(Sender { shared, transport, traffic, log_room, to_voters });
+    while let Some(SnapshotOrder { group, from, order }) = orders.recv().await {
+        let (sender, metrics) = (sender.clone(), metrics.clone());
+        // One task per order, of which a core has at most one per follower; the turn of the peer
+        // allows one transfer at a time.
+        tokio::spawn(async move {
+            let to = order.to;
+            let shard = sender.shared.engine.shards().get(group);
+            let voters = usize::from(shard.is_some_and(|it| it.members().is_voter(to.id)));
+            sender.to_voters.fetch_add(voters, Ordering::Relaxed);
+            let sent = send_snapshot(&sender, group, from, &order).await;
+            sender.to_voters.fetch_sub(voters, Ordering::Relaxed);
+            match &sent {
+                Ok(bytes) => {
+                    metrics.node.snapshots_sent.inc();
+                    info!(shard = group.0, peer = to.node.0, bytes, "snapshot: sent");
+                }
+                Err(why) => warn!(shard = group.0, peer = to.node.0, why, "snapshot: not sent"),
+            }
+            sender.shared.engine.snapshot_sent(group, to.id, order.session, sent.is_ok());
+        });
+    }
+}
+
+async fn send_snapshot(
+    sender: &Arc<Sender>,
+    group: GroupId,
+    from: quorate_raft::Replica,
+    order: &quorate_raft::SnapshotSend,
+) -> Result<u64, String> {
+    let (engine, transport) = (&sender.shared.engine, &sender.transport);
+    let turn = transport.snapshot_turn(order.to.node).await.map_err(|error| error.to_string())?;
+    let shard = engine.shards().get(group).ok_or("the replica has ended")?;
+    sender.make_time(&shard).await;
+    let source = engine.pin_snapshot(group).await.map_err(|error| error.to_string())?;
+    let meta = source.meta();
+    if meta.last.index < order.at_least {
+        return Err(format!(
+            "the checkpoint ends at {}, before the first entry the leader still has",
+            meta.last
+        ));
+    }
+    if !engine.snapshot_begins(group, order.to.id, order.session, meta.last.index).await {
+        return Err(format!("its receiver needs no checkpoint that ends at {}", meta.last));
+    }
+    let header = SnapshotHeader {
+        group,
+        from,
+        to: order.to,
+        term: order.term,
+        session: order.session,
+        meta,
+    };
+    let chunks = Transfer { sender: sender.clone(), chunks: Chunks { source, shard }, sent: 0 };
+    turn.send(&header, chunks).await.map_err(|error| error.to_string())
+}
+
+/// The chunks of a checkpoint, read while they are sent.
+struct Chunks {
+    source: StoredSnapshot,
+    /// The owner of the checkpoint: damage found in it is damage of that replica.
+    shard: Arc<Shard>,
+}
+
+impl Chunks {
+    fn read(&mut self) -> Result<Option<Bytes>, String> {
+        self.source.next_chunk().map_err(|error| {
+            if error.is_fatal() {
+                crate::exit::end_for_storage(&error);
+            }
+            if error.is_damage() {
+                self.shard.set_damaged(&error.to_string());
+            }
+            error.to_string()
+        })
+    }
+}
+
+/// A snapshot under way.
+struct Transfer {
+    sender: Arc<Sender>,
+    chunks: Chunks,
+    /// Bytes that were read.
+    sent: u64,
+}
+
+impl SnapshotSource for Transfer {
+    fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
+        let chunk = self.chunks.read()?;
+        self.sent += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
+        Ok(chunk)
+    }
+
+    fn gives_way(&self) -> bool {
+        let Self { sender, chunks: Chunks { source, shard }, sent } = self;
+        let sent = *sent as f64 / source.header().frontier.counts.bytes.max(1) as f64;
+        sender.would_give_way(shard) && is_ahead_of_log(sent, sender.logged(shard))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_engine::testing::{self, GROUP};
+
+    use super::*;
+
+    #[test]
+    fn damage_found_while_a_snapshot_is_sent_marks_its_replica_damaged() {
+        let node = testing::small();
+        let shard = node.lead(GROUP, 1);
+        testing::checkpoint(&node, &shard);
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let pinned = runtime.block_on(node.engine.pin_snapshot(GROUP));
+        let mut chunks = Chunks { source: pinned.unwrap(), shard: shard.clone() };
+        testing::damage(&node, GROUP);
+        let mut ended = std::iter::from_fn(|| chunks.read().transpose());
+        assert!(ended.any(|chunk| chunk.is_err()) && shard.is_damaged());
+        node.engine.stop();
+    }
+}
