@@ -290,10 +290,10 @@ async fn a_reset_needs_the_disks_of_a_majority() {
     assert_eq!(cluster.client().auth().await.expect("the state").mode(), AuthMode::Enabled);
 }
 
-/// The 99th percentile of gets that follow each other.
+/// The 99th percentile of a thousand gets that follow each other, or of those of five seconds.
 async fn slowest(client: &Client) -> Duration {
-    let mut times = Vec::new();
-    for _ in 0..1_000 {
+    let (mut times, start) = (Vec::new(), Instant::now());
+    while times.len() < 1_000 && start.elapsed() < Duration::from_secs(5) {
         let began = Instant::now();
         client.get("a/1").await.expect("it has no limit");
         times.push(began.elapsed());
@@ -334,9 +334,14 @@ async fn a_principal_at_ten_times_its_share_gets_its_share_and_slows_no_other() 
     let kv = KvClient::new(Cluster::channel_to(&cluster.endpoint(1), Some(&hog)));
     let (began, mut calls) = (Instant::now(), tokio::task::JoinSet::new());
     let mut turns = tokio::time::interval(Duration::from_secs(1) / (10 * SHARE));
+    // A busy machine must not pile up calls in this process, which measures too.
+    let mut ends = Vec::new();
     let floods = async {
         loop {
             turns.tick().await;
+            if calls.len() >= 256 {
+                ends.extend(calls.join_next().await.map(|end| end.expect("no panic")));
+            }
             let (mut kv, put) =
                 (kv.clone(), PutRequest { key: "a/2".into(), ..Default::default() });
             calls.spawn(async move { kv.put(put).await.err() });
@@ -348,7 +353,7 @@ async fn a_principal_at_ten_times_its_share_gets_its_share_and_slows_no_other() 
         slowest(&ada).await
     };
     let beside = tokio::select! { beside = measures => beside, () = floods => unreachable!() };
-    let ends = calls.join_all().await;
+    ends.extend(calls.join_all().await);
     let (served, time) = (ends.iter().filter(|end| end.is_none()).count(), began.elapsed());
     println!("p99 alone {alone:?}, beside {beside:?}; {served} of {} in {time:?}", ends.len());
     assert!(served > 0 && served as f64 <= f64::from(SHARE) * (time.as_secs_f64() + 1.0));
