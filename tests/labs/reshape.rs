@@ -10,7 +10,6 @@ use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::named::{check, fill};
 use quorate_tests::raw::key_in;
 use quorate_tests::{Cluster, ClusterOptions, Exit, Network, until_async};
-use tokio::sync::Mutex;
 use tokio::task::block_in_place;
 
 use super::{UNRELIABLE, answered, check_all, clients, partition, reset, set_all};
@@ -89,9 +88,6 @@ async fn strike(cluster: &mut Cluster, fate: Fate, links: Link) {
 }
 
 async fn join_and_leave(count: usize, clerks: u64, links: Link, fate: Fate) {
-    // The proxies of two clusters of eleven nodes can be too slow for their Hellos.
-    static LARGE: Mutex<()> = Mutex::const_new(());
-    let _alone = if count >= 8 { Some(LARGE.lock().await) } else { None };
     let mut cluster = start().await;
     let work = (clerks > 0).then(|| clients(&cluster, clerks, 1));
     // Shards then move from a moment that the test knows.

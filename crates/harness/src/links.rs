@@ -25,9 +25,10 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 
 use crate::namespaces::Namespaces;
-use crate::sockets;
+use crate::sockets::Callers;
 
 pub use crate::link::{CLIENTS, Link};
 
@@ -42,17 +43,11 @@ pub struct Links {
 
 #[derive(Debug, Default)]
 struct Shared {
-    state: Mutex<State>,
+    callers: Callers,
+    /// By (from, to); those that are not here are open.
+    links: Mutex<BTreeMap<(u64, u64), watch::Sender<Link>>>,
     /// How often something that was sent met a link that was not open.
     hindered: AtomicU64,
-}
-
-#[derive(Debug, Default)]
-struct State {
-    /// The process of each node.
-    processes: BTreeMap<u64, u32>,
-    /// By (from, to); those that are not here are open.
-    links: BTreeMap<(u64, u64), watch::Sender<Link>>,
 }
 
 impl Default for Links {
@@ -97,7 +92,7 @@ impl Links {
 
     /// Notes the process of a node.
     pub fn set_process(&self, node: u64, pid: u32) {
-        self.shared.state.lock().processes.insert(node, pid);
+        self.shared.callers.set_process(node, pid);
     }
 
     /// Changes what the link from one node to another does.
@@ -124,7 +119,7 @@ impl Links {
         if let Some(namespaces) = &self.namespaces {
             namespaces.lock().heal();
         }
-        for link in self.shared.state.lock().links.values() {
+        for link in self.shared.links.lock().values() {
             link.send_replace(Link::Open);
         }
     }
@@ -174,7 +169,10 @@ impl Links {
                 let Ok((stream, caller)) = listener.accept().await else { continue };
                 let shared = shared.clone();
                 tokio::spawn(async move {
-                    if let Some(from) = who(&shared, caller, listen) {
+                    // Not on this thread, on which all links wait.
+                    let asked = shared.clone();
+                    let from = spawn_blocking(move || who(&asked, caller, listen)).await;
+                    if let Ok(Some(from)) = from {
                         connect(&shared, shared.link(from, node).subscribe(), target, stream).await;
                     }
                 });
@@ -195,7 +193,7 @@ impl Drop for Links {
 
 impl Shared {
     fn link(&self, from: u64, to: u64) -> watch::Sender<Link> {
-        self.state.lock().links.entry((from, to)).or_default().clone()
+        self.links.lock().entry((from, to)).or_default().clone()
     }
 
     fn hinder(&self) {
@@ -207,8 +205,7 @@ impl Shared {
         let (SocketAddr::V4(caller), SocketAddr::V4(listen)) = (caller, listen) else {
             return None;
         };
-        let processes = self.state.lock().processes.clone();
-        sockets::caller(&processes, caller, listen).expect("the kernel has inet_diag")
+        self.callers.find(caller, listen).expect("the kernel has inet_diag")
     }
 }
 

@@ -6,6 +6,7 @@ use std::fs;
 use std::io;
 use std::net::SocketAddrV4;
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
@@ -53,7 +54,8 @@ fn socket(from: SocketAddrV4, to: SocketAddrV4) -> io::Result<Option<u64>> {
     recv(&kernel, &mut answer, RecvFlags::empty())?;
     let number = |at: usize| answer[at..at + 4].try_into().map_or(0, u32::from_ne_bytes);
     if u16::from_ne_bytes([answer[4], answer[5]]) != NLMSG_ERROR {
-        return Ok(Some(number(INODE).into()));
+        // One that its process has closed has no number.
+        return Ok(Some(number(INODE).into()).filter(|number| *number != 0));
     }
     match Errno::from_raw_os_error(number(HEADER).cast_signed().abs()) {
         Errno::NOENT => Ok(None),
@@ -61,23 +63,47 @@ fn socket(from: SocketAddrV4, to: SocketAddrV4) -> io::Result<Option<u64>> {
     }
 }
 
-/// Which of these processes has called from one address to another; none if none of them has, or
-/// not any more.
-///
-/// # Errors
-/// The kernel cannot say it.
-pub(crate) fn caller(
-    processes: &BTreeMap<u64, u32>,
-    from: SocketAddrV4,
-    to: SocketAddrV4,
-) -> io::Result<Option<u64>> {
-    let Some(socket) = socket(from, to)? else { return Ok(None) };
-    let link = format!("socket:[{socket}]");
-    let has_it = |pid: &u32| {
-        let mut open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        open.any(|file| fs::read_link(file.path()).is_ok_and(|to| *to == *link))
-    };
-    Ok(processes.iter().find(|(_, pid)| has_it(pid)).map(|(node, _)| *node))
+/// The numbers of the sockets that a process has open; none if it has ended.
+fn sockets_of(pid: u32) -> impl Iterator<Item = u64> {
+    let open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    open.filter_map(|file| {
+        let link = fs::read_link(file.path()).ok()?;
+        link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+    })
+}
+
+/// The processes of the nodes, and their sockets.
+#[derive(Debug, Default)]
+pub(crate) struct Callers {
+    /// The process of each node.
+    processes: Mutex<BTreeMap<u64, u32>>,
+    /// The node of each socket at the last look. A look takes milliseconds and eleven nodes open
+    /// hundreds of connections at once, so it serves all that have come while the one before ran.
+    owners: Mutex<BTreeMap<u64, u64>>,
+}
+
+impl Callers {
+    /// Notes the process of a node.
+    pub(crate) fn set_process(&self, node: u64, pid: u32) {
+        self.processes.lock().insert(node, pid);
+    }
+
+    /// Which node has called from one address to another; none if none has, or not any more.
+    /// This blocks.
+    ///
+    /// # Errors
+    /// The kernel cannot say it.
+    pub(crate) fn find(&self, from: SocketAddrV4, to: SocketAddrV4) -> io::Result<Option<u64>> {
+        let mut owners = self.owners.lock();
+        // Only now, so that no look is taken for a caller that has given up meanwhile.
+        let Some(socket) = socket(from, to)? else { return Ok(None) };
+        if !owners.contains_key(&socket) {
+            let processes = self.processes.lock().clone();
+            let of_node = |(node, pid)| sockets_of(pid).map(move |socket| (socket, node));
+            *owners = processes.into_iter().flat_map(of_node).collect();
+        }
+        Ok(owners.get(&socket).copied())
+    }
 }
 
 #[cfg(test)]
@@ -92,16 +118,25 @@ mod tests {
         let SocketAddr::V4(to) = listener.local_addr().expect("its address") else {
             panic!("IPv4")
         };
-        let stream = TcpStream::connect(to).expect("a connection");
-        let SocketAddr::V4(from) = stream.local_addr().expect("its address") else {
-            panic!("IPv4")
+        let call = || {
+            let stream = TcpStream::connect(to).expect("a connection");
+            let SocketAddr::V4(from) = stream.local_addr().expect("its address") else {
+                panic!("IPv4")
+            };
+            (stream, from)
         };
+        let (callers, calls) = (Callers::default(), [call(), call()]);
+        let find = |from| callers.find(from, to).expect("an answer");
         // Process 1 is another one, whose files may be hidden.
-        let processes = BTreeMap::from([(4, 1), (7, std::process::id())]);
-        assert_eq!(caller(&processes, from, to).expect("an answer"), Some(7));
-        let others = BTreeMap::from([(4, 1)]);
-        assert_eq!(caller(&others, from, to).expect("an answer"), None);
-        let other = SocketAddrV4::new(*from.ip(), 1);
-        assert_eq!(caller(&processes, other, to).expect("an answer"), None);
+        callers.set_process(4, 1);
+        assert_eq!(find(calls[0].1), None);
+        callers.set_process(7, std::process::id());
+        assert_eq!(find(calls[0].1), Some(7));
+        assert_eq!(find(SocketAddrV4::new(*to.ip(), 1)), None);
+
+        callers.set_process(7, 1);
+        assert_eq!(find(calls[1].1), Some(7), "the look for the first call has seen the second");
+        let later = call();
+        assert_eq!(find(later.1), None, "a later one takes a new look");
     }
 }
