@@ -260,7 +260,7 @@ impl Checkpointer {
     }
 
     /// The shard whose checkpoint would free the most of the scarcest resource (delta memory, then
-    /// log), or one that wants it, skipping `refused`; `None` if there is none.
+    /// log), or one that is awaited, skipping `refused`; `None` if there is none.
     fn most_urgent(&self, refused: &BTreeSet<GroupId>) -> Option<GroupId> {
         let all = self.shards.all();
         let shards = || all.values().filter(|shard| !refused.contains(&shard.group));
@@ -277,8 +277,7 @@ impl Checkpointer {
                 return Some(shard.group);
             }
         }
-        let wants = |it: &&Arc<Shard>| it.stats.wants_checkpoint.swap(false, Ordering::Relaxed);
-        if let Some(shard) = shards().find(wants) {
+        if let Some(shard) = shards().find(|shard| shard.is_checkpoint_awaited()) {
             return Some(shard.group);
         }
         let log: u64 = all.values().map(|shard| shard.own_log_bytes()).sum();
@@ -292,7 +291,8 @@ impl Checkpointer {
     fn checkpoint(&self, group: GroupId) -> bool {
         let started = Instant::now();
         // While it is held, no other replica of the group begins here.
-        let Some(_shard) = self.shards.get(group) else { return false };
+        let Some(shard) = self.shards.get(group) else { return false };
+        let _waiters = shard.take_checkpoint_waiters();
         let (reply, frozen) = oneshot::channel();
         self.apply.push(group, ApplyInput::Freeze { group, reply });
         let Ok(Some(job)) = frozen.blocking_recv() else { return false };

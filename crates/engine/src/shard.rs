@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use quorate_machine::Seal;
 use quorate_raft::{GroupId, Index, Membership, NodeId, Replica, Term, Ticks};
 use quorate_storage::{HashRange, ShardReader};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tracing::error;
 
 use super::gate::Gate;
@@ -50,8 +50,6 @@ pub struct ShardStats {
     pub copied_for: AtomicU64,
     /// Reads that it was asked for.
     pub reads: AtomicU64,
-    /// Set to have a checkpoint written soon, also if none is due.
-    pub wants_checkpoint: AtomicBool,
 }
 
 /// One replica on this node.
@@ -84,6 +82,8 @@ pub struct Shard {
     damaged: OnceLock<String>,
     /// The state is being compared with its header, and is not read until that is done.
     scrubbing: AtomicBool,
+    /// Those that wait for a checkpoint which has not begun.
+    awaits_checkpoint: Mutex<Vec<oneshot::Sender<()>>>,
 }
 
 impl Shard {
@@ -113,6 +113,7 @@ impl Shard {
             freshness: Mutex::new(None),
             damaged: OnceLock::new(),
             scrubbing: AtomicBool::new(false),
+            awaits_checkpoint: Mutex::default(),
         }
     }
 
@@ -248,6 +249,23 @@ impl Shard {
     #[must_use]
     pub fn log_bytes(&self) -> u64 {
         self.stats.log_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Has a checkpoint of all that is applied written, also if none is due, and waits until it is
+    /// written or given up. That is never if the replica or the engine ends first.
+    pub async fn checkpoint(&self) {
+        let (waiter, ended) = oneshot::channel();
+        self.awaits_checkpoint.lock().push(waiter);
+        let _ = ended.await;
+    }
+
+    pub(super) fn is_checkpoint_awaited(&self) -> bool {
+        !self.awaits_checkpoint.lock().is_empty()
+    }
+
+    /// Those that wait for the checkpoint that begins now; to be dropped at its end.
+    pub(super) fn take_checkpoint_waiters(&self) -> Vec<oneshot::Sender<()>> {
+        std::mem::take(&mut self.awaits_checkpoint.lock())
     }
 }
 

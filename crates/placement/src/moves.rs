@@ -16,12 +16,6 @@ use crate::survey::{Survey, named};
 /// Moves in which one node takes part at a time, as the receiver or as the leader that sends.
 pub const MOVES_PER_NODE: usize = 2;
 
-/// Whether a move gives its shard a replica that it lacks, so that it cannot wait.
-#[must_use]
-pub fn is_repair(one: &MapMove) -> bool {
-    [Why::Lost, Why::Damaged, Why::TooFew].iter().any(|why| one.why == why.words())
-}
-
 /// Begins what can begin, and ends the decommissions and the balancing that are complete.
 pub fn advance(map: &mut ClusterMap, survey: &Survey) {
     // All of them take half a second when a node joins three with 4,096 shards.
@@ -84,6 +78,7 @@ fn begin(map: &mut ClusterMap, step: &Step) {
         remove_replica_id: old.map_or(0, |old| old.replica_id),
         why: step.why.words().to_owned(),
         map_epoch: map.epoch + 1,
+        repairs: matches!(step.why, Why::Lost | Why::Damaged | Why::TooFew),
         ..MapMove::default()
     };
     if to != 0 {

@@ -170,6 +170,19 @@ fn damage_is_repaired_only_from_a_sound_majority() {
 }
 
 #[test]
+fn a_move_says_whether_it_repairs() {
+    let begun = |mut world: World| {
+        let survey = world.survey();
+        moves::advance(&mut world.map, &survey);
+        world.map.moves.first().map(|one| one.repairs)
+    };
+    let (mut damaged, mut emptied) = (World::new(3, 1), World::new(4, 4));
+    damaged.damaged = vec![damaged.map.shards[0].replicas[1].replica_id];
+    emptied.leave(1);
+    assert_eq!([damaged, emptied].map(begun), [Some(true), Some(false)]);
+}
+
+#[test]
 fn only_a_majority_at_the_same_index_outvotes_a_replica() {
     let world = World::new(3, 1);
     let all = &world.map.meta_replicas;

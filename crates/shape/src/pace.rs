@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_engine::Shards;
-use quorate_placement::moves::is_repair;
 use quorate_proto::v1::{ClusterMap, MapReplica};
 
 use crate::site::META;
@@ -96,7 +95,7 @@ impl Traffic {
 pub fn can_wait(map: &ClusterMap, shard: u64, is_up: impl Fn(u64) -> bool) -> bool {
     let mut replicas = map.groups().flat_map(|(_, replicas)| replicas);
     map.move_of(shard).is_some()
-        && !map.moves.iter().any(is_repair)
+        && !map.moves.iter().any(|one| one.repairs)
         && !replicas.any(MapReplica::is_lost)
         && map.nodes.iter().all(|node| node.is_gone() || is_up(node.id))
 }
@@ -111,7 +110,6 @@ pub fn is_ahead_of_log(sent: f64, logged: f64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quorate_placement::Why;
     use quorate_proto::v1::{MapMove, MapNode, MapReplicaRole};
 
     use super::*;
@@ -139,16 +137,16 @@ mod tests {
     #[test]
     fn a_repair_does_not_wait_nor_a_move_that_is_in_its_way() {
         let voter = |node_id| MapReplica { replica_id: node_id, node_id, role: 0 };
-        let map = |why: Why| ClusterMap {
+        let map = |repairs| ClusterMap {
             nodes: (1..=4).map(|id| MapNode { id, ..MapNode::default() }).collect(),
             meta_replicas: vec![voter(1), voter(2), voter(3)],
-            moves: vec![MapMove { why: why.words().into(), ..MapMove::default() }],
+            moves: vec![MapMove { repairs, ..MapMove::default() }],
             ..ClusterMap::default()
         };
-        assert!(can_wait(&map(Why::Balance), 0, |_| true));
-        assert!(!can_wait(&map(Why::Balance), 0, |node| node != 4));
-        assert!(!can_wait(&map(Why::Lost), 0, |_| true));
-        let mut degraded = map(Why::Balance);
+        assert!(can_wait(&map(false), 0, |_| true));
+        assert!(!can_wait(&map(false), 0, |node| node != 4));
+        assert!(!can_wait(&map(true), 0, |_| true));
+        let mut degraded = map(false);
         degraded.meta_replicas[1].set_role(MapReplicaRole::Lost);
         assert!(!can_wait(&degraded, 0, |_| true));
     }

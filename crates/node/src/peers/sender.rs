@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_engine::{Shard, SnapshotOrder};
@@ -52,13 +52,9 @@ impl Sender {
 
     /// Has a checkpoint written if the log since the last one leaves little time to give way.
     async fn make_time(&self, shard: &Shard) {
-        if self.logged(shard) < LOGGED_MAX || !self.would_give_way(shard) {
-            return;
-        }
-        let (applied, begun) = (shard.reader.applied(), Instant::now());
-        shard.stats.wants_checkpoint.store(true, Ordering::Relaxed);
-        while shard.reader.header().applied().index < applied && begun.elapsed() < CHECKPOINT_WAIT {
-            tokio::time::sleep(CHECKPOINT_WAIT / 100).await;
+        if self.logged(shard) >= LOGGED_MAX && self.would_give_way(shard) {
+            // The last one serves too.
+            let _ = tokio::time::timeout(CHECKPOINT_WAIT, shard.checkpoint()).await;
         }
     }
 }
@@ -178,6 +174,19 @@ mod tests {
     use quorate_engine::testing::{self, GROUP};
 
     use super::*;
+
+    #[test]
+    fn a_checkpoint_that_is_not_due_is_written_for_who_awaits_it() {
+        let node = testing::small();
+        let shard = node.lead(GROUP, 1);
+        node.propose(GROUP, testing::put(GROUP, "key", 1)).blocking_recv().unwrap();
+        let applied = shard.reader.applied();
+        assert!(shard.reader.header().applied().index < applied);
+        let awaited = async { tokio::time::timeout(CHECKPOINT_WAIT, shard.checkpoint()).await };
+        tokio::runtime::Runtime::new().unwrap().block_on(awaited).unwrap();
+        assert_eq!(shard.reader.header().applied().index, applied);
+        node.engine.stop();
+    }
 
     #[test]
     fn damage_found_while_a_snapshot_is_sent_marks_its_replica_damaged() {
