@@ -3,6 +3,8 @@
 //! The map is a routing hint. Group 0 decides the target; a group's own state is authoritative for
 //! its ownership, and apply checks it again.
 
+use std::collections::BTreeMap;
+
 use quorate_proto::hash::owner;
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapNode, MapReplica, MapShard};
@@ -12,6 +14,8 @@ use quorate_raft::{GroupId, NodeId, Replica, ReplicaId};
 #[derive(Debug, PartialEq)]
 pub struct Map {
     proto: ClusterMap,
+    /// Where each shard is among those of the map, by its id.
+    places: BTreeMap<u64, usize>,
 }
 
 impl Map {
@@ -19,7 +23,8 @@ impl Map {
     /// cover the hash space.
     #[must_use]
     pub fn new(proto: ClusterMap) -> Self {
-        Self { proto }
+        let places = proto.shards.iter().map(|shard| shard.id).zip(0..).collect();
+        Self { proto, places }
     }
 
     /// The map as it is stored and sent.
@@ -55,7 +60,7 @@ impl Map {
     /// The shard with this id.
     #[must_use]
     pub fn shard(&self, id: GroupId) -> Option<&MapShard> {
-        self.proto.shards.iter().find(|shard| shard.id == id.0)
+        self.places.get(&id.0).map(|at| &self.proto.shards[*at])
     }
 
     /// The shards in the order of their ranges.

@@ -18,7 +18,7 @@ pub const MOVES_PER_NODE: usize = 2;
 
 /// Begins what can begin, and ends the decommissions and the balancing that are complete.
 pub fn advance(map: &mut ClusterMap, survey: &Survey) {
-    // All of them take half a second when a node joins three with 4,096 shards.
+    // Not all of them: that is three thousand searches when a node joins three with 4,096 shards.
     let ahead = outlook_within(map, survey, 8 * MOVES_PER_NODE);
     let parties = |map: &ClusterMap, shard, to| {
         let leader = survey.leader(map, shard).map_or(0, |(_, node)| node);

@@ -1,9 +1,10 @@
 //! Orders of operators: from any node to the leader of the meta group, and into the map.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_placement::orders::carry_out;
-use quorate_placement::{Change, Survey, moves, outlook, resharding};
+use quorate_placement::{Change, Outlook, Survey, moves, outlook, resharding};
 use quorate_proto::map::voters;
 use quorate_proto::order::Order;
 use quorate_proto::raft::v1::{AuditRequest, OrderRequest, OrderResponse, ReshapeStage};
@@ -14,6 +15,7 @@ use quorate_proto::v1::{
 use quorate_proto::version::SHAPE_LEVEL;
 use quorate_service::context::Context;
 use quorate_service::route::LEADER_TIMEOUT;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
@@ -99,7 +101,10 @@ pub(crate) async fn here(site: &Site, order: &Order) -> Result<ShapeReport, Fail
         sentence = site.change(|map| carry_out(map, &survey, order)).await?;
         map = site.shared.map()?.proto().clone();
     }
-    Ok(report(site, &map, &survey, sentence))
+    // A plan of thousands of moves takes long, and this may be the thread of the heartbeats.
+    let planned = spawn_blocking(move || (outlook(&map, &survey), map, survey));
+    let (ahead, map, survey) = planned.await.map_err(|_| lost(order))?;
+    Ok(ShapeReport { sentence, ..report(site, &map, &survey, ahead) })
 }
 
 /// The cluster version waits for every node, and a lost one never comes. So an order that gives up
@@ -121,8 +126,8 @@ fn check_version(
     map.nodes.iter().map(|node| node.id).find(is_old).map_or(Ok(()), |id| Err(too_old(id)))
 }
 
-fn report(site: &Site, map: &ClusterMap, survey: &Survey, sentence: String) -> ShapeReport {
-    let ahead = outlook(map, survey);
+fn report(site: &Site, map: &ClusterMap, survey: &Survey, ahead: Outlook) -> ShapeReport {
+    let groups: BTreeMap<_, _> = map.groups().collect();
     let planned = ahead.steps.iter().map(|step| {
         let (shard, (from_node_id, to_node_id)) = (step.shard, step.change.ends());
         let copies = matches!(step.change, Change::Add(_) | Change::Replace(..));
@@ -133,7 +138,7 @@ fn report(site: &Site, map: &ClusterMap, survey: &Survey, sentence: String) -> S
             of_leader: matches!(step.change, Change::Lead(_)),
             why: step.why.words().to_owned(),
             stage: MoveStage::Planned.into(),
-            bytes: if copies { survey.bytes(shard, map.replicas_of(shard)) } else { 0 },
+            bytes: if copies { survey.bytes(shard, groups[&shard]) } else { 0 },
             ..MoveStatus::default()
         }
     });
@@ -146,11 +151,10 @@ fn report(site: &Site, map: &ClusterMap, survey: &Survey, sentence: String) -> S
         .chain(planned)
         .collect();
     ShapeReport {
-        sentence,
         map_epoch: map.epoch,
         moves,
         obstacles: ahead.obstacles,
-        checks: Vec::new(),
+        ..ShapeReport::default()
     }
 }
 

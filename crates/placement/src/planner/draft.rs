@@ -170,8 +170,9 @@ impl<'a> Draft<'a> {
         let into = full.into_iter().map(|from| (from, node));
         let (mut most, mut best) = (LEAST_GAIN, None);
         for (from, to) in out.chain(into).filter(|(from, to)| from != to) {
+            let gain_of = self.scale.gain(from, to);
             for &shard in &self.held[from] {
-                let gain = self.scale.gain(from, to, self.weights[shard]);
+                let gain = gain_of(self.weights[shard]);
                 if gain > most && self.may_move((shard, from, to)) {
                     (most, best) = (gain, Some((shard, from, to)));
                 }
@@ -191,9 +192,13 @@ impl<'a> Draft<'a> {
         let mut full: Vec<_> = full.collect();
         full.sort_unstable_by(|a, b| b.cmp(a));
         full.truncate(ENDS);
-        let nodes = |ends: Vec<&(i64, usize)>| ends.into_iter().map(|(_, node)| *node).collect();
         empty.extend(own.iter().take(ENDS_IN_ZONE));
         full.extend(own.iter().rev().take(ENDS_IN_ZONE));
+        // Each once: it is tried with all shards.
+        let nodes = |ends: Vec<&(i64, usize)>| {
+            let mut seen = BTreeSet::new();
+            ends.into_iter().map(|(_, node)| *node).filter(|node| seen.insert(*node)).collect()
+        };
         (nodes(empty), nodes(full))
     }
 
@@ -252,7 +257,7 @@ impl<'a> Draft<'a> {
         for &shard in self.held[node].iter().filter(|&&shard| !self.settled[shard]) {
             let from = self.on[shard][0];
             for &to in self.on[shard][1..].iter().filter(|&&to| from == node || to == node) {
-                let gain = leaders.gain(from, to, weights[shard]);
+                let gain = leaders.gain(from, to)(weights[shard]);
                 if gain > most && self.state(to) == NodeState::Serves {
                     (most, best) = (gain, Some((shard, from, to)));
                 }

@@ -108,15 +108,17 @@ impl Scale {
     }
 
     /// By how much the squares of the distances of both nodes from their shares fall if a weight
-    /// moves.
-    pub fn gain(&self, from: usize, to: usize, weight: Weight) -> f64 {
-        let of_part = |part: usize| {
-            let moved = weight[part];
-            let left = moved * (2.0 * self.excess[from][part] - moved);
-            let came = moved * (2.0 * self.excess[to][part] + moved);
-            left / self.slack[from][part].powi(2) - came / self.slack[to][part].powi(2)
-        };
-        (0..3).map(of_part).sum()
+    /// moves. The divisions are made once, for all the weights that a search tries.
+    pub fn gain(&self, from: usize, to: usize) -> impl Fn(Weight) -> f64 + use<> {
+        let factors = [0, 1, 2].map(|part| {
+            let [left, came] = [from, to].map(|node| self.slack[node][part].powi(-2));
+            let slope = 2.0 * (self.excess[from][part] * left - self.excess[to][part] * came);
+            (slope, left + came)
+        });
+        move |weight| {
+            let parts = weight.iter().zip(factors);
+            parts.map(|(moved, (slope, bend))| moved * (slope - moved * bend)).sum()
+        }
     }
 
     /// An order of the nodes by what they hold beyond their shares.
