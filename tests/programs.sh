@@ -20,9 +20,10 @@ build() {
             ! -name '*quorate*' \( -type d -o -name '*.rlib' -o -name '*.rmeta' -o -name '*.so' -o -name '*.d' \) \
             -exec cp -a -t "$out/debug/$part" {} +
     done
-    # An example, the smallest, gives the packages the features that the tests need.
+    # An example, the smallest, gives the packages the features that the tests need. It is never run.
     ${CARGO:-cargo} build --manifest-path "$source/Cargo.toml" --target-dir "$out" \
-        --workspace --bin kvnode --example check --locked "$@" >&2
+        --workspace --bin kvnode --example check --locked "$@" \
+        --config profile.dev.package.quorate-checker.opt-level=0 >&2
     echo "$out/debug"
 }
 
