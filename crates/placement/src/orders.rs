@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 
 use quorate_proto::limits::REPLICAS_MAX;
 use quorate_proto::order::Order;
-use quorate_proto::v1::{BalanceOrder, ClusterMap, Failure, MapNode, MapNodeState, Reason};
+use quorate_proto::v1::{
+    BalanceOrder, ClusterMap, Failure, MapNode, MapNodeState, MapReplica, Reason,
+};
 
 use crate::moves::{cancel, give_up, groups_on, rebalance};
 use crate::outlook::is_in;
@@ -136,12 +138,13 @@ fn check_enough(map: &ClusterMap) -> Result<(), Failure> {
 /// A group that loses its majority for good can never change again. During a move either set of
 /// voters may be in force.
 fn check_majorities(map: &ClusterMap, survey: &Survey, id: u64) -> Result<(), Failure> {
-    let mut groups = groups_on(map, id);
-    groups.retain(|&group| {
+    let needs_it = |&(group, replicas): &(u64, &[MapReplica])| {
         let ids = map.move_of(group).map_or([0, 0], |it| [it.add_replica_id, it.remove_replica_id]);
-        let without = |id| map.replicas_of(group).iter().filter(move |it| it.replica_id != id);
-        !ids.into_iter().all(|id| survey.has_majority(group, without(id)))
-    });
+        let without = |id| replicas.iter().filter(move |it| it.replica_id != id);
+        replicas.iter().any(|it| it.node_id == id)
+            && !ids.into_iter().all(|id| survey.has_majority(group, without(id)))
+    };
+    let groups: Vec<u64> = map.groups().filter(needs_it).map(|(group, _)| group).collect();
     if groups.is_empty() {
         return Ok(());
     }

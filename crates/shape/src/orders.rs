@@ -102,7 +102,11 @@ pub(crate) async fn here(site: &Site, order: &Order) -> Result<ShapeReport, Fail
         map = site.shared.map()?.proto().clone();
     }
     // A plan of thousands of moves takes long, and this may be the thread of the heartbeats.
-    let planned = spawn_blocking(move || (outlook(&map, &survey), map, survey));
+    let turn = site.planning.clone().lock_owned().await;
+    let planned = spawn_blocking(move || {
+        let _turn = turn;
+        (outlook(&map, &survey), map, survey)
+    });
     let (ahead, map, survey) = planned.await.map_err(|_| lost(order))?;
     Ok(ShapeReport { sentence, ..report(site, &map, &survey, ahead) })
 }

@@ -47,6 +47,8 @@ pub struct Site {
     pub(crate) is_behind: Notify,
     /// Held while a replica reads all its rows.
     pub(crate) auditing: Arc<tokio::sync::Mutex<()>>,
+    /// Held while a whole plan is made, so that those who ask for one take one processor at most.
+    pub(crate) planning: Arc<tokio::sync::Mutex<()>>,
     /// Held from reading the map until its change is applied, so that changes here do not collide.
     changing: tokio::sync::Mutex<()>,
 }
@@ -87,8 +89,8 @@ impl Site {
         incarnation: Incarnation,
         key: Credentials,
     ) -> Self {
-        let (notes, is_behind, auditing, changing) = Default::default();
-        Self { shared, transport, incarnation, key, notes, is_behind, auditing, changing }
+        let (notes, is_behind, auditing, planning, changing) = Default::default();
+        Self { shared, transport, incarnation, key, notes, is_behind, auditing, planning, changing }
     }
 
     pub(crate) fn me(&self) -> u64 {

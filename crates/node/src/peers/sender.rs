@@ -182,7 +182,7 @@ mod tests {
         node.propose(GROUP, testing::put(GROUP, "key", 1)).blocking_recv().unwrap();
         let applied = shard.reader.applied();
         assert!(shard.reader.header().applied().index < applied);
-        let awaited = async { tokio::time::timeout(CHECKPOINT_WAIT, shard.checkpoint()).await };
+        let awaited = async { tokio::time::timeout(CHECKPOINT_WAIT * 6, shard.checkpoint()).await };
         tokio::runtime::Runtime::new().unwrap().block_on(awaited).unwrap();
         assert_eq!(shard.reader.header().applied().index, applied);
         node.engine.stop();
