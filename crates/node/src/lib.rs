@@ -14,7 +14,7 @@
 //! | `watchdog` | nothing; checks for barriers that hang | nothing |
 //! | `audit` | the files of the audit log, if there is one | the disk |
 //! | `log` | nothing; writes the lines of the log | the reader of standard error |
-//! | blocking pools of both | nothing; 16 tree reads, 8 scans, snapshots, names, a plan | the disk, DNS |
+//! | blocking pools | nothing; 16 tree reads, 8 scans, snapshots, names, a plan | the disk, DNS |
 //!
 //! # Queues
 //!
