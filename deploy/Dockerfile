@@ -10,9 +10,9 @@ FROM ${RUST_BASE} AS build
 ARG PROFILE=dist
 # How much the compiler optimises; less makes the build faster and the programs slower.
 ARG OPT_LEVEL=3
-# For the profile "release": whether the parts of a crate are optimised together ("false", as cargo
-# calls it) or not ("off").
-ARG LTO=false
+# For the profile "release": the parts of a crate that are compiled side by side. 1 builds in less
+# time where there are few processors.
+ARG CODEGEN_UNITS=16
 
 WORKDIR /src
 COPY . .
@@ -23,7 +23,7 @@ COPY . .
 RUN set -e; \
     target="$(rustc -vV | sed -n 's/^host: //p')"; \
     export RUSTFLAGS="-C target-feature=+crt-static" CARGO_PROFILE_RELEASE_DEBUG=0 \
-        CARGO_PROFILE_RELEASE_OPT_LEVEL="$OPT_LEVEL" CARGO_PROFILE_RELEASE_LTO="$LTO" \
+        CARGO_PROFILE_RELEASE_OPT_LEVEL="$OPT_LEVEL" CARGO_PROFILE_RELEASE_CODEGEN_UNITS="$CODEGEN_UNITS" \
         CARGO_INCREMENTAL=0; \
     cargo build --profile "$PROFILE" --locked --target "$target" --bin kvnode --bin kvctl; \
     mkdir -p /out/bin /out/data /out/secret /out/etc; \
