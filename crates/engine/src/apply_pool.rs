@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use quorate_bugs::{Bug, Step, crash_point};
 use quorate_machine::SessionLimits;
 use quorate_machine::{Applied, ApplyError, Map, Ownership, Seal, StateMachine};
 use quorate_raft::{GroupId, Index, Install, LogId, Membership, ReplicationSession, SnapshotMeta};
 use quorate_storage::{
-    CheckpointJob, DeltaBudget, DeltaLevel, Finished, Installer, RowKind, ShardStore,
+    CheckpointJob, DeltaBudget, DeltaLevel, Finished, Installer, RowKey, RowKind, ShardStore,
     SnapshotSource, StorageError,
 };
 use tokio::sync::oneshot;
@@ -418,10 +419,18 @@ fn step_to(members: &Membership) -> Step {
 /// # Errors
 /// Rows that do not decode, or a failure to read them.
 pub fn load_machine(store: &ShardStore) -> Result<StateMachine, ApplyError> {
-    let header = store.header();
-    if header.group == GroupId(0) {
+    if store.header().group == GroupId(0) {
         return StateMachine::load_meta(store.rows(RowKind::Meta)?);
     }
+    load_shard_machine(store, store.rows(RowKind::Session)?)
+}
+
+/// As [`load_machine`], for a shard that has these session rows.
+pub(super) fn load_shard_machine(
+    store: &ShardStore,
+    sessions: impl Iterator<Item = Result<(RowKey, Bytes), StorageError>>,
+) -> Result<StateMachine, ApplyError> {
+    let header = store.header();
     let ownership = Ownership {
         shard: header.group.0,
         shard_epoch: header.shard_epoch,
@@ -429,7 +438,7 @@ pub fn load_machine(store: &ShardStore) -> Result<StateMachine, ApplyError> {
         last: header.range.last,
     };
     let bugs = store.bugs();
-    let rows = store.rows(RowKind::Session)?.filter(|_| !bugs.is(Bug::ForgetsSessions));
+    let rows = sessions.filter(|_| !bugs.is(Bug::ForgetsSessions));
     let seal = store.reader().get(&Seal::key())?.map(Seal::decode).transpose()?;
     let machine = StateMachine::load_shard(ownership, SessionLimits::LEVEL_1, rows)?;
     Ok(machine.with_seal(seal.filter(|_| !bugs.is(Bug::ForgetsSeal))).with_bugs(bugs))
@@ -437,7 +446,6 @@ pub fn load_machine(store: &ShardStore) -> Result<StateMachine, ApplyError> {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use quorate_raft::{Entry, EntryKind, Index, Membership, NodeId, Replica, ReplicaId, Term};
     use quorate_storage::{Database, DatabaseOptions, HashRange, ShardInit};
 

@@ -7,20 +7,25 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::limits::Limits;
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use quorate_machine::StateMachine;
 use quorate_raft::{
     Config as RaftConfig, Envelope, GroupId, Index, Liveness, Message, NodeId, Raft, Replica,
     ReplicaId, ReplicationSession, SnapshotMeta, Status, Term, TransferError,
 };
 use quorate_storage::{
-    DeltaBudget, Installer, RecordLog, RecoveredGroup, ShardStore, SnapshotSource, StorageError,
+    DeltaBudget, Installer, RecordLog, RecoveredGroup, RowKey, ShardStore, SnapshotSource,
+    StorageError,
 };
 use tokio::sync::{mpsc, oneshot};
 use tracing::info;
 
 use super::Outbox;
-use super::apply_pool::{Applier, ApplyInput, ApplyPool, ApplyThread, load_machine};
+use super::apply_pool::{
+    Applier, ApplyInput, ApplyPool, ApplyThread, load_machine, load_shard_machine,
+};
 use super::checkpointer::{CheckpointControl, Checkpointer};
 use super::event_loop::{EventLoop, Outputs, State};
 use super::group::Group;
@@ -225,6 +230,30 @@ impl Engine {
         scrub: bool,
     ) -> Result<Arc<Shard>, OpenReplicaError> {
         let machine = load_machine(&store)?;
+        self.start_replica(store, machine, recovered, scrub)
+    }
+
+    /// Adds the child of a split or a merge. Calls wait for it, so its session rows are not read
+    /// again.
+    ///
+    /// # Errors
+    /// As [`Engine::add`].
+    pub fn add_child(
+        &self,
+        store: ShardStore,
+        sessions: &[(RowKey, Bytes)],
+    ) -> Result<Arc<Shard>, OpenReplicaError> {
+        let machine = load_shard_machine(&store, sessions.iter().cloned().map(Ok))?;
+        self.start_replica(store, machine, None, false)
+    }
+
+    fn start_replica(
+        &self,
+        store: ShardStore,
+        machine: StateMachine,
+        recovered: Option<RecoveredGroup>,
+        scrub: bool,
+    ) -> Result<Arc<Shard>, OpenReplicaError> {
         let header = store.header();
         let group = header.group;
         let replica = Replica { id: header.replica, node: self.node };

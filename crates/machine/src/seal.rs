@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_proto::limits::SESSION_ID_BYTES;
 use quorate_raft::{Index, LogId, Term};
-use quorate_storage::{RowKey, RowKind, StorageError};
+use quorate_storage::{RowKey, RowKind};
 
 use crate::answer_row::{AnswerRow, Stored, answer_row_key, read_answer_row_key};
 use crate::error::{ApplyError, Damaged};
 use crate::reader::Reader;
-use crate::session_id::SessionId;
 
 const FORMAT: u8 = 1;
 
@@ -60,7 +60,7 @@ impl Seal {
     }
 }
 
-/// The session rows of a child, given those of its parents, one after the other.
+/// The session rows of a child, in order, given those of each parent.
 ///
 /// - A sequence that two parents remember alike, as after an earlier split, is remembered once.
 /// - What one parent knows to be answered, or ended, is so in the child.
@@ -70,15 +70,44 @@ impl Seal {
 ///   gets all their answers, and takes no new one until it is below that; so does the table.
 ///
 /// # Errors
-/// A failed read, or a row that does not decode.
+/// A row that does not decode, of a session about which the parents differ.
 pub fn inherit_sessions(
-    rows: impl IntoIterator<Item = Result<(RowKey, Bytes), StorageError>>,
+    parents: &[BTreeMap<RowKey, Bytes>],
 ) -> Result<Vec<(RowKey, Bytes)>, ApplyError> {
-    let mut sessions: BTreeMap<SessionId, BTreeMap<u64, AnswerRow>> = BTreeMap::new();
-    for row in rows {
-        let (key, row) = row?;
-        let ((id, sequence), row) = (read_answer_row_key(&key)?, AnswerRow::decode(row)?);
-        let session = sessions.entry(id).or_default();
+    let of_each = parents.iter().enumerate();
+    let mut rows: Vec<_> =
+        of_each.flat_map(|(parent, rows)| rows.iter().map(move |row| (parent, row))).collect();
+    rows.sort_by_key(|(_, (key, _))| *key);
+    rows.dedup_by_key(|(_, row)| *row);
+    let mut inherited = Vec::with_capacity(rows.len());
+    for session in
+        rows.chunk_by(|(_, (one, _)), (_, (next, _))| session_of(one) == session_of(next))
+    {
+        let rows = session.iter().map(|(_, (key, row))| ((*key).clone(), (*row).clone()));
+        // Calls wait meanwhile, and of most sessions one parent knows all there is.
+        if session.iter().all(|(parent, _)| *parent == session[0].0) {
+            inherited.extend(rows);
+        } else {
+            let (id, _) = read_answer_row_key(session[0].1.0)?;
+            let joined = join_session(rows)?.into_iter();
+            inherited
+                .extend(joined.map(|(at, row)| (answer_row_key(&id, at), row.encode().into())));
+        }
+    }
+    Ok(inherited)
+}
+
+fn session_of(key: &RowKey) -> Option<&[u8]> {
+    key.key().get(..SESSION_ID_BYTES)
+}
+
+/// The rows that stay of a session that two parents remember, by their sequences.
+fn join_session(
+    rows: impl Iterator<Item = (RowKey, Bytes)>,
+) -> Result<BTreeMap<u64, AnswerRow>, ApplyError> {
+    let mut session = BTreeMap::new();
+    for (key, row) in rows {
+        let ((_, sequence), row) = (read_answer_row_key(&key)?, AnswerRow::decode(row)?);
         let known = session.entry(sequence).or_insert_with(|| row.clone());
         known.answered_below = known.answered_below.max(row.answered_below);
         known.last |= row.last;
@@ -88,12 +117,9 @@ pub fn inherit_sessions(
                 .insert(u64::MAX, AnswerRow { last: true, mark, answered_below: u64::MAX, stored });
         }
     }
-    let mut inherited = Vec::new();
-    for (id, rows) in sessions {
-        let floor = rows.values().map(|row| row.answered_below).max().unwrap_or(0);
-        let end = rows.iter().rfind(|(_, row)| row.last).map(|(sequence, _)| *sequence);
-        let kept = rows.range(end.map_or(floor..=u64::MAX, |end| end..=end));
-        inherited.extend(kept.map(|(at, row)| (answer_row_key(&id, *at), row.encode().into())));
-    }
-    Ok(inherited)
+    let floor = session.values().map(|row| row.answered_below).max().unwrap_or(0);
+    let end = session.iter().rfind(|(_, row)| row.last).map(|(sequence, _)| *sequence);
+    let kept = end.map_or(floor..=u64::MAX, |end| end..=end);
+    session.retain(|sequence, _| kept.contains(sequence));
+    Ok(session)
 }

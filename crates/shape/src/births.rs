@@ -16,7 +16,7 @@ use quorate_proto::v1::{ClusterMap, MapReplica, MapResharding, MapShard};
 use quorate_raft::{GroupId, Index, NodeId, Replica, ReplicaId};
 use quorate_service::shared::Shared;
 use quorate_storage::{
-    Database, DiskLevel, HashRange, Offspring, Remains, RowKind, ShardInit, StorageError,
+    Database, DiskLevel, HashRange, Offspring, Remains, ShardInit, StorageError,
 };
 use tracing::{info, warn};
 
@@ -173,18 +173,13 @@ impl Births {
         note(parents, copy.bytes(), if is_near { id } else { 0 });
         if is_near && seals.len() == parents.len() {
             let copy = entry.remove().copy;
-            self.deliver(copy, parents, &seals)?;
+            self.deliver(copy, &seals)?;
         }
         Ok(())
     }
 
     /// Makes the children durable, and starts them.
-    fn deliver(
-        &self,
-        copy: Offspring,
-        parents: &[Arc<Shard>],
-        seals: &[Seal],
-    ) -> Result<(), ApplyError> {
+    fn deliver(&self, copy: Offspring, seals: &[Seal]) -> Result<(), ApplyError> {
         let Shared { budget, config, damaged, engine, .. } = &*self.shared;
         let Seal { mut at, log_time } = seals.iter().copied().fold(seals[0], Seal::join);
         if config.bugs.is(Bug::ChildIndexRestarts) {
@@ -192,14 +187,15 @@ impl Births {
         } else if at.index > seals[0].at.index && config.bugs.is(Bug::MergeTakesFirstIndex) {
             at.index = seals[0].at.index;
         }
-        let rows = parents.iter().map(|parent| parent.reader.rows(RowKind::Session));
-        let mut rows = rows.collect::<Result<Vec<_>, _>>()?;
+        let mut rows = copy.sessions();
         let loses = if rows.len() == 1 { Bug::SplitLosesSessions } else { Bug::MergeLosesSessions };
-        rows.pop_if(|_| config.bugs.is(loses));
-        let sessions = inherit_sessions(rows.into_iter().flatten())?;
+        if config.bugs.is(loses) {
+            rows = &rows[..rows.len() - 1];
+        }
+        let sessions = inherit_sessions(rows)?;
         for store in copy.finish((at, log_time), &sessions, budget)? {
             let (group, replica) = (store.header().group, store.header().replica);
-            if let Err(error) = engine.add(store, None, false) {
+            if let Err(error) = engine.add_child(store, &sessions) {
                 warn!(shard = group.0, %error, "replica: not opened, damaged");
                 damaged.lock().insert(group, replica);
             }

@@ -16,8 +16,12 @@ fn shard_after(commands: impl IntoIterator<Item = Command>) -> Shard {
 
 fn child_of(parents: &[&Shard]) -> Shard {
     let mut child = Shard::new(parents[0].machine.sessions().unwrap().limits());
-    let rows = parents.iter().flat_map(|parent| parent.rows.of_kind(RowKind::Session));
-    inherit_sessions(rows).unwrap().iter().for_each(|(key, row)| child.rows.put(key, row).unwrap());
+    let of = |parent: &&Shard| parent.rows.of_kind(RowKind::Session).map(Result::unwrap).collect();
+    let rows: Vec<_> = parents.iter().map(of).collect();
+    inherit_sessions(&rows)
+        .unwrap()
+        .iter()
+        .for_each(|(key, row)| child.rows.put(key, row).unwrap());
     child.machine = child.reloaded();
     child
 }

@@ -1,12 +1,16 @@
-//! The children of a split or a merge: new trees that get the user rows of their parents while
-//! those still take writes.
+//! The children of a split or a merge: new trees that get the rows of their parents while those
+//! still take writes.
 //!
 //! A tree is in the order of keys and a shard is a range of hashes, so no tree can be cut in two.
 //! All rows are copied once, then those that were written meanwhile, again and again; when the
 //! parents end, few are left. Until it has its header a tree counts as [`Remains`],
 //! so a crash or a change of mind leaves nothing for good.
+//!
+//! A user row goes to one child and a session row to each. Which session rows a child keeps is
+//! decided at the end, while calls wait: so they are held in memory too, and only those are written
+//! then that differ.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -44,6 +48,8 @@ pub struct Offspring {
 
 #[derive(Debug)]
 struct Parent {
+    /// Its place among the parents.
+    number: usize,
     reader: ShardReader,
     /// Its tree when the copy began.
     generation: u64,
@@ -59,6 +65,9 @@ struct Children {
     hash: fn(&[u8]) -> u64,
     /// Whether every row so far had its child: after a crash one of two may exist already.
     have_all: bool,
+    /// The session rows of each parent. The trees have them all, and of two with one key the first;
+    /// counts and digests have none of them.
+    sessions: Vec<BTreeMap<RowKey, Bytes>>,
 }
 
 #[derive(Debug)]
@@ -82,15 +91,26 @@ impl Offspring {
         hash: fn(&[u8]) -> u64,
     ) -> Result<Self> {
         let all = children.into_iter().map(|init| Child::new(database, init));
-        let children = Children { all: all.collect::<Result<_>>()?, hash, have_all: true };
-        let parents = parents.into_iter().map(Parent::new).collect();
+        let children = Children {
+            all: all.collect::<Result<_>>()?,
+            hash,
+            have_all: true,
+            sessions: vec![BTreeMap::new(); parents.len()],
+        };
+        let parents = parents.into_iter().enumerate().map(Parent::new).collect();
         Ok(Self { database: database.clone(), parents, children, behind: usize::MAX })
     }
 
-    /// The bytes of the keys and records that the children have.
+    /// The bytes of the user rows that the children have.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.children.all.iter().map(|child| child.counts.bytes).sum()
+    }
+
+    /// The session rows of each parent, as of the last [`copy`](Offspring::copy).
+    #[must_use]
+    pub fn sessions(&self) -> &[BTreeMap<RowKey, Bytes>] {
+        &self.children.sessions
     }
 
     /// The number of rows that were written after their copy, and wait for another.
@@ -128,22 +148,22 @@ impl Offspring {
         Ok(behind <= FEW_ROWS || behind >= before)
     }
 
-    /// Makes the children shards, durably, once no row of the parents changes any more. Each gets
-    /// `rows` of other kinds too, and has applied `at`.
+    /// Makes the children shards, durably, once no row of the parents changes any more. Each keeps
+    /// the session rows `sessions`, which are in order, and has applied `at`.
     ///
     /// # Errors
     /// As [`Offspring::copy`]; it is damage if the rows do not have the digest of the parents.
     pub fn finish(
         mut self,
         (at, log_time): (LogId, u64),
-        rows: &[(RowKey, Bytes)],
+        sessions: &[(RowKey, Bytes)],
         budget: &Arc<DeltaBudget>,
     ) -> Result<Vec<ShardStore>> {
         self.copy(|_| true)?;
         self.check_digests()?;
         let (database, headers) = (&self.database, self.database.tree(HEADERS)?);
-        for child in &mut self.children.all {
-            rows.iter().try_for_each(|(key, row)| child.add(key, row))?;
+        self.children.keep_sessions(sessions)?;
+        for child in &self.children.all {
             headers.remove(&aside_key(child.init.group, child.generation))?;
         }
         // A header may only reference durable rows.
@@ -183,9 +203,10 @@ impl Offspring {
     /// Damage of a parent must not get a valid digest by being copied.
     fn check_digests(&self) -> Result<()> {
         let mut expected = 0_u128;
-        for Parent { reader, .. } in &self.parents {
+        for (Parent { reader, .. }, sessions) in self.parents.iter().zip(self.sessions()) {
             let mut digest = Digest::from_sum(reader.status().digest);
-            for row in reader.rows(RowKind::Session)?.chain(reader.rows(RowKind::Meta)?) {
+            sessions.iter().for_each(|(key, record)| digest.subtract(key, record));
+            for row in reader.rows(RowKind::Meta)? {
                 let (key, record) = row?;
                 digest.subtract(&key, &record);
             }
@@ -202,15 +223,15 @@ impl Offspring {
 }
 
 impl Parent {
-    fn new(reader: ShardReader) -> Self {
+    fn new((number, reader): (usize, ShardReader)) -> Self {
         let (generation, next) = (reader.header().generation, RowKey::new(RowKind::User, 0, b""));
         *reader.shared.written.lock() = Some(Vec::new());
-        Self { reader, generation, next: Some(next), outdated: BTreeSet::new() }
+        Self { number, reader, generation, next: Some(next), outdated: BTreeSet::new() }
     }
 
     fn note_writes(&mut self) {
         let written = self.reader.shared.written.lock().replace(Vec::new()).unwrap_or_default();
-        let end = self.next.clone().unwrap_or_else(|| RowKey::after_kind(RowKind::User));
+        let end = self.next.clone().unwrap_or_else(|| RowKey::after_kind(RowKind::Session));
         self.outdated.extend(written.into_iter().filter(|key| *key < end));
     }
 
@@ -221,7 +242,7 @@ impl Parent {
         continues: &mut impl FnMut(usize) -> bool,
     ) -> Result<()> {
         let Some(next) = self.next.clone() else { return Ok(()) };
-        let span = Span::new(next, Some(RowKey::after_kind(RowKind::User)));
+        let span = Span::new(next, Some(RowKey::after_kind(RowKind::Session)));
         let mut has_time = true;
         for row in Scan::over(self.reader.pin()?, &span, false) {
             let (key, record) = row?;
@@ -229,8 +250,13 @@ impl Parent {
                 self.next = Some(key);
                 return Ok(());
             }
-            children.of(&key).map_or(Ok(()), |child| child.add(&key, &record))?;
-            has_time = continues(key.key().len() + record.len());
+            let bytes = key.key().len() + record.len();
+            if key.kind() == RowKind::Session {
+                children.set_session(self.number, &key, Some(record))?;
+            } else if let Some(child) = children.of(&key) {
+                child.add(&key, &record)?;
+            }
+            has_time = continues(bytes);
         }
         self.next = None;
         Ok(())
@@ -239,7 +265,11 @@ impl Parent {
     fn copy_again(&mut self, children: &mut Children) -> Result<()> {
         let bugs = self.reader.shared.database.bugs();
         for key in std::mem::take(&mut self.outdated) {
-            if let Some(child) = children.of(&key).filter(|_| !bugs.is(Bug::CopyMissesWrites)) {
+            if key.kind() == RowKind::Session {
+                children.set_session(self.number, &key, self.reader.get(&key)?)?;
+            } else if let Some(child) = children.of(&key)
+                && !bugs.is(Bug::CopyMissesWrites)
+            {
                 child.remove(&key)?;
                 self.reader.get(&key)?.map_or(Ok(()), |record| child.add(&key, &record))?;
             }
@@ -265,6 +295,47 @@ impl Children {
         self.have_all &= child.is_some();
         child
     }
+
+    /// The session row that the trees have.
+    fn session(&self, key: &RowKey) -> Option<&Bytes> {
+        self.sessions.iter().find_map(|rows| rows.get(key))
+    }
+
+    /// Follows a session row of a parent; `None` = it has none with this key.
+    fn set_session(&mut self, parent: usize, key: &RowKey, record: Option<Bytes>) -> Result<()> {
+        let before = self.session(key).cloned();
+        match record {
+            Some(record) => self.sessions[parent].insert(key.clone(), record),
+            None => self.sessions[parent].remove(key),
+        };
+        self.rewrite(key, before.as_ref(), self.session(key))
+    }
+
+    /// Leaves these session rows in the trees, and counts them.
+    fn keep_sessions(&mut self, kept: &[(RowKey, Bytes)]) -> Result<()> {
+        assert!(kept.is_sorted_by(|(one, _), (next, _)| one < next), "session rows out of order");
+        let mut written = BTreeMap::new();
+        self.sessions.iter_mut().rev().for_each(|rows| written.append(rows));
+        let mut written = written.into_iter().peekable();
+        for (key, record) in kept {
+            while let Some((gone, old)) = written.next_if(|(other, _)| other < key) {
+                self.rewrite(&gone, Some(&old), None)?;
+            }
+            let old = written.next_if(|(other, _)| other == key).map(|(_, old)| old);
+            self.rewrite(key, old.as_ref(), Some(record))?;
+            self.all.iter_mut().for_each(|child| child.count(key, record));
+        }
+        written.try_for_each(|(gone, old)| self.rewrite(&gone, Some(&old), None))
+    }
+
+    /// Replaces a row in all trees.
+    fn rewrite(&self, key: &RowKey, old: Option<&Bytes>, new: Option<&Bytes>) -> Result<()> {
+        for child in self.all.iter().filter(|_| old != new) {
+            old.map_or(Ok(()), |_| child.erase(key))?;
+            new.map_or(Ok(()), |new| versions::write(&child.tree, key, NUMBER, Some(new)))?;
+        }
+        Ok(())
+    }
 }
 
 impl Child {
@@ -275,9 +346,13 @@ impl Child {
         Ok(Self { init, generation, tree, counts: Counts::default(), digest: Digest::default() })
     }
 
-    fn add(&mut self, key: &RowKey, record: &[u8]) -> Result<()> {
+    fn count(&mut self, key: &RowKey, record: &[u8]) {
         self.counts.add(key, record);
         self.digest.add(key, record);
+    }
+
+    fn add(&mut self, key: &RowKey, record: &[u8]) -> Result<()> {
+        self.count(key, record);
         versions::write(&self.tree, key, NUMBER, Some(record))
     }
 
@@ -287,6 +362,11 @@ impl Child {
         };
         self.counts.subtract(key, &record);
         self.digest.subtract(key, &record);
+        self.erase(key)
+    }
+
+    /// Takes a row out of the tree alone.
+    fn erase(&self, key: &RowKey) -> Result<()> {
         let pieces = versions::row_pieces(&self.tree, &keys::row_prefix(key))?;
         pieces.iter().try_for_each(|piece| self.tree.remove(&piece.key))
     }

@@ -14,5 +14,6 @@ mod model;
 mod state_contract;
 mod state_crash;
 mod state_damage;
+mod state_offspring;
 mod state_readers;
 mod support;
