@@ -6,7 +6,9 @@
 //! values of 1 MiB, which are the worst: the program at rest; buffers of whole segments in the
 //! storage engine; its cache, which has 256 parts and in each keeps the page used last, however
 //! small the share is; the record that is being written to the log, as its sections and whole; and
-//! what peers send and receive, 2 MiB for each lane of a connection to another node.
+//! what peers send and receive, 2 MiB for each lane of a connection to another node. Not listed are
+//! the storage engine's table of pages, which grows with the rows, and the session rows of a shard
+//! while it is split or merged.
 //!
 //! # Connections of clients
 //!
@@ -52,7 +54,9 @@ const BESIDE_EACH_CALL: u64 = 16 << 10;
 pub struct MemoryPlan {
     /// The total, as configured.
     pub total: u64,
-    /// Page cache of the storage engine.
+    /// Page cache of the storage engine. It keeps whatever passes, also the rows of a snapshot, and
+    /// the operating system has the same pages once more: so it is small unless a node is given
+    /// more than any gets by default.
     pub engine_cache: u64,
     /// Applied state that is not yet checkpointed, over all shards. At this size proposals are
     /// rejected; a follower stops applying at twice this size, so it counts twice in the sum.
@@ -61,7 +65,7 @@ pub struct MemoryPlan {
     pub log_node: u64,
     /// Raft log in memory of one group; more forces a checkpoint of its shard.
     pub log_group: u64,
-    /// Recently read values.
+    /// Rows that clients have read or written of late.
     pub value_cache: u64,
     /// Queued messages to all peers.
     pub transport_queue: u64,
@@ -81,11 +85,11 @@ impl MemoryPlan {
         let log_node = (total / 4).min(512 << 20);
         Self {
             total,
-            engine_cache: total / 32 * 3,
+            engine_cache: (total / 256).max(4 << 20) + total.saturating_sub(MEMORY_DEFAULT_MAX) / 8,
             delta: (total / 16).min(128 << 20),
             log_node,
             log_group: (log_node / 2).min(64 << 20),
-            value_cache: total / 16,
+            value_cache: total / 8,
             transport_queue: (total / 16).min(64 << 20),
             request_queue: (total / 16).min(128 << 20),
             bodies: (total / 16).min(128 << 20),
@@ -225,6 +229,8 @@ mod tests {
         }
         let plan = MemoryPlan::new(MEMORY_DEFAULT_MAX);
         assert_eq!((plan.delta, plan.log_group, plan.log_node), (128 << 20, 64 << 20, 512 << 20));
+        let engine_caches = [2, 4].map(|gib| MemoryPlan::new(gib << 30).engine_cache >> 20);
+        assert_eq!(engine_caches, [8, 272]);
     }
 
     #[test]

@@ -112,11 +112,11 @@ log-level info default
 log-format auto default
 
 MEMORY SHARE OF ALL
-engine cache 96MiB 9%
+engine cache 4MiB 0%
 delta 64MiB 6%
 log, node 256MiB 25%
 log, each group 64MiB 6%
-value cache 64MiB 6%
+value cache 128MiB 12%
 transport queues 64MiB 6%
 request queues 64MiB 6%
 bodies 64MiB 6%

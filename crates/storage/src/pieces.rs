@@ -39,6 +39,12 @@ pub struct Joiner {
 }
 
 impl Joiner {
+    /// For a record of this length, which then takes no more memory than that.
+    #[must_use]
+    pub fn with_capacity(bytes: usize) -> Self {
+        Self { bytes: Vec::with_capacity(bytes), ..Self::default() }
+    }
+
     /// Adds the piece `number`. Pieces out of order, or a short piece that is not the last, break
     /// the record.
     pub fn push(&mut self, number: u16, piece: &[u8]) {

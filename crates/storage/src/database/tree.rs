@@ -18,9 +18,9 @@ pub const SLED_VALUE_BYTES_MAX: usize = 6_000;
 /// between two barriers.
 const REMOVE_BYTES: u64 = 1 << 10;
 
-/// The bytes that a range reads between two further lookups of its keys. Each of the 256 parts of
-/// the database's cache evicts only at every 64th access, and a range is one access to each page:
-/// 16,384 pages, half a GiB, would be in memory beyond the cache. This makes it 16 MiB.
+/// The bytes that are read or inserted for each further lookup of their key. Each of the 256 parts
+/// of the database's cache evicts only at every 64th access, and a range is one access to each
+/// page: 16,384 pages, half a GiB, would be in memory beyond the cache. This makes it 16 MiB.
 const BYTES_PER_ACCESS: usize = 1 << 10;
 
 /// A named, ordered set of keys and values inside a [`Database`]. Clones share it.
@@ -65,8 +65,8 @@ impl Tree {
     /// inserted since the last.
     ///
     /// # Errors
-    /// [`StorageError::TooLarge`] over the caps, otherwise a failure of the database, which closes
-    /// it.
+    /// [`StorageError::TooLarge`] over the caps, a failed read of what was inserted, otherwise a
+    /// failure of the database, which closes it.
     pub fn insert(&self, key: &[u8], value: &[u8]) -> Result<()> {
         check_len("a key", key.len(), SLED_KEY_BYTES_MAX)?;
         check_len("a value", value.len(), SLED_VALUE_BYTES_MAX)?;
@@ -76,7 +76,7 @@ impl Tree {
         let name = self.tree.name();
         self.database.write("insert a value into", &name, || self.tree.insert(key, value))?;
         self.database.written(bytes);
-        Ok(())
+        read("read a value of", &name, || access(&self.tree, key, bytes as usize))
     }
 
     /// Removes; durable after the next barrier. The replacement of the value must be durable
@@ -103,6 +103,11 @@ impl Tree {
     }
 }
 
+/// Looks a key up as often as these bytes of its page need; see [`BYTES_PER_ACCESS`].
+fn access(tree: &sled::Tree, key: &[u8], bytes: usize) -> sled::Result<()> {
+    (0..bytes / BYTES_PER_ACCESS).try_for_each(|_| tree.contains_key(key).map(drop))
+}
+
 fn check_len(what: &'static str, len: usize, limit: usize) -> Result<()> {
     if len > limit { Err(StorageError::TooLarge { what, len, limit }) } else { Ok(()) }
 }
@@ -124,9 +129,7 @@ impl Iterator for TreeRange {
         let next = read("read a range of", &self.tree.name(), || {
             let Some((key, value)) = pairs.next().transpose()? else { return Ok(None) };
             self.unaccessed += key.len() + value.len();
-            for _ in 0..self.unaccessed / BYTES_PER_ACCESS {
-                self.tree.contains_key(&key)?;
-            }
+            access(&self.tree, &key, self.unaccessed)?;
             self.unaccessed %= BYTES_PER_ACCESS;
             Ok(Some((key, value)))
         });

@@ -19,8 +19,10 @@ use crate::keys::RowKey;
 const STRIPES: usize = 16;
 /// The overhead of an entry in bytes: table slot and the headers of two buffers.
 const ENTRY_OVERHEAD: u64 = 160;
-/// Longer records are not cached: one of them would evict thousands of others.
-const CACHED_RECORD_BYTES_MAX: usize = 64 << 10;
+/// A longer record is cached only if [`RECORDS_MIN`] of its length fit into a generation: else it
+/// would evict too much for what it saves.
+const SHORT_RECORD_BYTES: u64 = 64 << 10;
+const RECORDS_MIN: u64 = 8;
 
 /// The state to which a cached row belongs: one tree of one shard, in one run of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -102,10 +104,10 @@ impl ValueCache {
             return;
         }
         self.forget(&mut stripe, &pair);
-        if self.half == 0 || record.is_some_and(|record| record.len() > CACHED_RECORD_BYTES_MAX) {
+        let cost = cost(key, record);
+        if self.half == 0 || cost > SHORT_RECORD_BYTES.max(self.half / RECORDS_MIN) {
             return;
         }
-        let cost = cost(key, record);
         stripe.young.insert(pair, record.cloned());
         stripe.young_bytes += cost;
         self.used.fetch_add(cost, Ordering::Relaxed);
@@ -181,8 +183,9 @@ mod tests {
     fn a_record_too_long_to_cache_still_drops_the_cached_one() {
         let cache = ValueCache::new(64 << 20);
         let id = cache.new_id();
-        cache.put(id, &key(1), Some(&Bytes::from_static(b"short")), || true);
-        cache.put(id, &key(1), Some(&Bytes::from(vec![0; CACHED_RECORD_BYTES_MAX + 1])), || true);
+        cache.put(id, &key(1), Some(&Bytes::from(vec![0; 255 << 10])), || true);
+        assert!(cache.get(id, &key(1)).is_some());
+        cache.put(id, &key(1), Some(&Bytes::from(vec![0; 256 << 10])), || true);
         assert_eq!(cache.get(id, &key(1)), None);
         assert_eq!(cache.used(), 0);
     }

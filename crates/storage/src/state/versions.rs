@@ -99,7 +99,8 @@ impl Assembly {
         let (number, piece) =
             keys::version_of(prefix, key).ok_or_else(|| damaged("has an unrecognised key"))?;
         let total = codec::frame_len(value).ok_or_else(|| damaged("has no whole frame"))?;
-        let mut joiner = Joiner::default();
+        // No checksum has confirmed the length yet.
+        let mut joiner = Joiner::with_capacity(total.min(HEAD + RECORD_BYTES_MAX));
         joiner.push(piece, value);
         Ok(Assembly { number, joiner, have: value.len(), total })
     }
