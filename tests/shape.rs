@@ -342,7 +342,7 @@ async fn a_slow_move_shows_its_progress_and_is_cancelled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn copies_give_way_to_clients_and_repairs_do_not() {
+async fn copies_give_way_to_a_few_clients_and_repairs_do_not() {
     const MIB: u32 = 24;
     let flags = ["--memory=128MiB", "--move-rate=1GiB", "--move-rate-busy=1MiB"];
     let mut cluster = start(3, 1, &flags).await;
@@ -356,7 +356,8 @@ async fn copies_give_way_to_clients_and_repairs_do_not() {
     let mut readers = JoinSet::new();
     for client in std::iter::repeat_n(client, 8) {
         readers.spawn(async move {
-            let mut turns = tokio::time::interval(Duration::from_millis(10));
+            let mut turns = tokio::time::interval(Duration::from_millis(20));
+            turns.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             loop {
                 turns.tick().await;
                 // Nodes come and go; only the load counts.

@@ -193,7 +193,8 @@ rows::settings! {
         /// The same while clients use the cluster [default: an eighth of --move-rate, at least
         /// 1MiB]
         ///
-        /// Repairs keep --move-rate, and so does a shard whose writes would outrun its move.
+        /// Repairs keep --move-rate until clients use up the processors. A shard whose writes would
+        /// outrun its move always does.
         MoveRateBusy "move-rate-busy" move_rate_busy: Size =>
             (Size((move_rate.0 / 8).max(1 << 20)), "an eighth of move-rate, at least 1MiB"),
             check large_enough;

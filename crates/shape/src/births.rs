@@ -20,7 +20,7 @@ use quorate_storage::{
 };
 use tracing::{info, warn};
 
-use crate::pace::Traffic;
+use crate::pace::{Load, Traffic};
 use crate::proofs::read_rows;
 
 /// How long rows are copied before the map is looked at again; ten times that while calls wait.
@@ -150,7 +150,7 @@ impl Births {
         // What was written meanwhile is copied at the full rate, or it might never be caught up.
         let gives_way = copy.bytes() < *first_size
             && copy.outdated() < OUTDATED_MAX
-            && self.traffic.is_busy(self.shared.engine.shards());
+            && self.traffic.load(self.shared.engine.shards()) >= Load::Busy;
         let (rate, busy_rate) =
             (self.shared.config.move_rate.0, self.shared.config.move_rate_busy.0);
         let rate = if gives_way { busy_rate.min(rate) } else { rate };

@@ -32,6 +32,6 @@ pub use calls::ShapeService;
 pub use fetch::{Fetcher, Sighting, check_fetched};
 pub use holdings::Holdings;
 pub use mover::keep as keep_moving;
-pub use pace::{Pace, Traffic, can_wait, is_ahead_of_log};
+pub use pace::{Load, Pace, Traffic, can_wait, is_ahead_of_log};
 pub use proofs::keep as keep_auditing;
 pub use site::{META, Site, propose};

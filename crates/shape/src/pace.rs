@@ -2,7 +2,8 @@
 //!
 //! A copy takes processors and disk from clients, so it *gives way* while there are some: it has
 //! `--move-rate-busy` in place of `--move-rate`. The sender of a snapshot decides that for each
-//! chunk, because a new node has no clients yet, and the receiver keeps the pace.
+//! chunk, because a new node has no clients yet, and the receiver keeps the pace. A repair gives
+//! way only where many clients leave no processor for it.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -21,6 +22,13 @@ const BUSY_PER_SECOND: f64 = 20.0;
 
 /// The least time over which they are counted.
 const TRAFFIC_SPAN: Duration = Duration::from_millis(500);
+
+/// Reads and applied entries per second from which clients may be why processors are used up.
+const HEAVY_PER_SECOND: f64 = 1_000.0;
+
+/// The part of their time from which processors are used up. Clients that wait for each answer use
+/// more, and a copy at the full rate uses less of two of them.
+const USED_UP: f64 = 0.7;
 
 /// A bound of bytes per second, for all that share it.
 #[derive(Debug)]
@@ -51,47 +59,101 @@ impl Pace {
     }
 }
 
-/// Whether clients use the replicas of this node.
+/// A count that only grows, and how fast it did between the last two looks.
 #[derive(Debug)]
-pub struct Traffic(Mutex<Look>);
-
-#[derive(Debug)]
-struct Look {
+struct Meter {
     at: Instant,
-    operations: u64,
-    is_busy: bool,
+    count: Option<f64>,
+    per_second: Option<f64>,
+}
+
+impl Meter {
+    /// `None` until there were two looks with a count, of which this may be one.
+    fn look(&mut self, now: Instant, count: impl FnOnce() -> Option<f64>) -> Option<f64> {
+        let span = now.saturating_duration_since(self.at);
+        if span >= TRAFFIC_SPAN {
+            let count = count();
+            let grown = count.zip(self.count).map(|(count, before)| count - before);
+            *self = Self { at: now, count, per_second: grown.map(|by| by / span.as_secs_f64()) };
+        }
+        self.per_second
+    }
+}
+
+/// What clients ask of this node.
+#[derive(Debug)]
+pub struct Traffic {
+    operations: Mutex<Meter>,
+    used_seconds: Mutex<Meter>,
 }
 
 impl Default for Traffic {
     fn default() -> Self {
-        Self(Mutex::new(Look { at: Instant::now(), operations: 0, is_busy: false }))
+        let meter = |count| Mutex::new(Meter { at: Instant::now(), count, per_second: None });
+        Self { operations: meter(Some(0.0)), used_seconds: meter(used_seconds()) }
     }
+}
+
+/// How much that was of late.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Load {
+    /// Next to nothing.
+    Idle,
+    /// Enough for them to feel a copy.
+    Busy,
+    /// Much, and the processors of the machine are used up. Never where the system does not say so.
+    Saturated,
 }
 
 impl Traffic {
-    /// Whether they did between the last two looks, of which this may be one.
-    pub fn is_busy(&self, shards: &Shards) -> bool {
-        self.is_busy_at(Instant::now(), || {
+    /// The load between the last two looks, of which this may be one.
+    pub fn load(&self, shards: &Shards) -> Load {
+        let operations = || {
             let shards = shards.all();
             let of_users = shards.values().filter(|shard| shard.group != META);
             of_users.map(|it| it.reader.applied().0 + it.stats.reads.load(Ordering::Relaxed)).sum()
-        })
+        };
+        self.load_at(Instant::now(), operations, used_seconds)
     }
 
-    fn is_busy_at(&self, now: Instant, count: impl FnOnce() -> u64) -> bool {
-        let mut last = self.0.lock();
-        let span = now.saturating_duration_since(last.at);
-        if span >= TRAFFIC_SPAN {
-            let operations = count();
-            let rate = operations.saturating_sub(last.operations) as f64 / span.as_secs_f64();
-            *last = Look { at: now, operations, is_busy: rate >= BUSY_PER_SECOND };
+    fn load_at(
+        &self,
+        now: Instant,
+        operations: impl FnOnce() -> u64,
+        used_seconds: impl FnOnce() -> Option<f64>,
+    ) -> Load {
+        let rate = self.operations.lock().look(now, || Some(operations() as f64)).unwrap_or(0.0);
+        let used = self.used_seconds.lock().look(now, used_seconds).unwrap_or(0.0);
+        if rate >= HEAVY_PER_SECOND && used >= USED_UP {
+            Load::Saturated
+        } else if rate >= BUSY_PER_SECOND {
+            Load::Busy
+        } else {
+            Load::Idle
         }
-        last.is_busy
     }
 }
 
-/// Whether the move of a shard can wait. It cannot while anything is being repaired or may have to
-/// be, for a replica that is lost or a node that is not up: that would wait for this move.
+/// How long the average processor has been used since the machine started.
+fn used_seconds() -> Option<f64> {
+    used_seconds_in(&std::fs::read_to_string("/proc/stat").ok()?)
+}
+
+/// See proc_stat(5): a line for all processors and one for each, in hundredths of seconds.
+fn used_seconds_in(stat: &str) -> Option<f64> {
+    let mut lines = stat.lines().filter(|line| line.starts_with("cpu"));
+    let fields = lines.next()?.split_whitespace().skip(1).map_while(|it| it.parse().ok());
+    let [user, _nice, system, _idle, _iowait, irq, softirq, steal, ..] =
+        fields.collect::<Vec<f64>>()[..]
+    else {
+        return None;
+    };
+    Some((user + system + irq + softirq + steal) / 100.0 / lines.count().max(1) as f64)
+}
+
+/// Whether the move of a shard can wait for a few clients. It cannot while anything is being
+/// repaired or may have to be, for a replica that is lost or a node that is not up: that would wait
+/// for this move.
 pub fn can_wait(map: &ClusterMap, shard: u64, is_up: impl Fn(u64) -> bool) -> bool {
     let mut replicas = map.groups().flat_map(|(_, replicas)| replicas);
     map.move_of(shard).is_some()
@@ -129,9 +191,27 @@ mod tests {
         let (traffic, start) = (Traffic::default(), Instant::now());
         let looks = [(1_000, 10), (2_000, 40), (2_100, 40), (3_000, 50), (4_000, 0)];
         let seen = looks.map(|(millis, operations)| {
-            traffic.is_busy_at(start + Duration::from_millis(millis), || operations)
+            traffic.load_at(start + Duration::from_millis(millis), || operations, || None)
         });
-        assert_eq!(seen, [false, true, true, false, false]);
+        assert_eq!(seen, [Load::Idle, Load::Busy, Load::Busy, Load::Idle, Load::Idle]);
+    }
+
+    #[test]
+    fn a_node_is_saturated_while_it_does_much_and_the_processors_are_used_up() {
+        let (traffic, start) = (Traffic::default(), Instant::now());
+        for (second, operations, used, load) in [
+            (1, 5_000, None, Load::Busy),
+            (2, 10_000, Some(50.0), Load::Busy),
+            (3, 15_000, Some(50.9), Load::Saturated),
+            (4, 20_000, Some(51.4), Load::Busy),
+            (5, 20_500, Some(52.4), Load::Busy),
+        ] {
+            let now = start + Duration::from_secs(second);
+            assert_eq!(traffic.load_at(now, || operations, || used), load, "second {second}");
+        }
+        let stat = "cpu  300 7 200 7 7 50 30 20 7 7\ncpu0 1 1\ncpu1 1 1\nintr 9 9\n";
+        assert_eq!((used_seconds_in(stat), used_seconds_in("cpu 1 2")), (Some(3.0), None));
+        assert_eq!(used_seconds().is_some(), cfg!(target_os = "linux"));
     }
 
     #[test]

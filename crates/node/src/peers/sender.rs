@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_engine::{Shard, SnapshotOrder};
+use quorate_proto::v1::ClusterMap;
 use quorate_raft::{GroupId, NodeId};
 use quorate_service::shared::Shared;
-use quorate_shape::{Traffic, can_wait, is_ahead_of_log};
+use quorate_shape::{Load, Traffic, can_wait, is_ahead_of_log};
 use quorate_storage::SnapshotSource as StoredSnapshot;
 use quorate_transport::{SnapshotHeader, SnapshotSource, Transport};
 use tokio::sync::mpsc;
@@ -20,6 +21,9 @@ use crate::metrics::Metrics;
 /// checkpoint; at most for this time.
 const LOGGED_MAX: f64 = 0.125;
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(10);
+
+/// How long a snapshot waits at most for the move of the meta group to the same node.
+const META_WAIT: Duration = Duration::from_secs(2);
 
 /// What the transfers from this node share.
 struct Sender {
@@ -39,15 +43,32 @@ impl Sender {
         let is_up = |node| {
             node == shared.node.0 || transport.peer(NodeId(node)).is_some_and(|it| it.connected)
         };
-        traffic.is_busy(shared.engine.shards())
-            && to_voters.load(Ordering::Relaxed) == 0
-            && shard.seal().is_none()
-            && shared.map.get().is_some_and(|map| can_wait(map.proto(), shard.group.0, is_up))
+        let is_wanted = match traffic.load(shared.engine.shards()) {
+            Load::Idle => false,
+            Load::Busy => {
+                shared.map.get().is_some_and(|map| can_wait(map.proto(), shard.group.0, is_up))
+            }
+            Load::Saturated => true,
+        };
+        is_wanted && to_voters.load(Ordering::Relaxed) == 0 && shard.seal().is_none()
     }
 
     /// The part of the room for a receiver that the log of a shard takes.
     fn logged(&self, shard: &Shard) -> f64 {
         shard.log_bytes() as f64 / self.log_room as f64
+    }
+
+    /// A peer gets one snapshot at a time, and that of the meta group is small and must not wait
+    /// for hours.
+    async fn let_meta_go_first(&self, group: GroupId, to: NodeId) {
+        let is_its_turn = |map: &ClusterMap| {
+            let meta = map.move_of(0).and_then(|one| map.replica(0, one.add_replica_id));
+            group.0 == 0 || meta.is_none_or(|new| new.node_id != to.0)
+        };
+        let mut maps = self.shared.map.watch();
+        let turn = maps.wait_for(|map| map.as_ref().is_none_or(|map| is_its_turn(map.proto())));
+        // That move may be in trouble of its own.
+        let _ = tokio::time::timeout(META_WAIT, turn).await;
     }
 
     /// Has a checkpoint written if the log since the last one leaves little time to give way.
@@ -100,6 +121,7 @@ async fn send_snapshot(
     order: &quorate_raft::SnapshotSend,
 ) -> Result<u64, String> {
     let (engine, transport) = (&sender.shared.engine, &sender.transport);
+    sender.let_meta_go_first(group, order.to.node).await;
     let turn = transport.snapshot_turn(order.to.node).await.map_err(|error| error.to_string())?;
     let shard = engine.shards().get(group).ok_or("the replica has ended")?;
     sender.make_time(&shard).await;
