@@ -152,9 +152,17 @@ async fn a_log_that_cannot_be_written_refuses_or_counts_calls_and_continues() {
         assert_eq!(missed, if blocks { Err(Reason::Overloaded) } else { Ok(false) });
         fs::rename(&away, &directory).unwrap();
         audit.written().await;
-        let text = fs::read_to_string(file_of(&directory, 1)).unwrap();
+        // A call that is missed during a write is counted by the next one.
+        let give_up = Instant::now() + Duration::from_secs(30);
+        let text = loop {
+            let text = fs::read_to_string(file_of(&directory, 1)).unwrap();
+            if text.contains(r#""missed":1,"#) {
+                break text;
+            }
+            assert!(Instant::now() < give_up, "{text}");
+            tokio::time::sleep(WRITE_INTERVAL).await;
+        };
         assert_eq!(text.matches(r#""call":"Put""#).count(), taken);
-        assert!(text.contains(r#""missed":1,"#), "{text}");
         let AuthMetrics { audit_lines, audit_missed, .. } = &audit.0.metrics;
         assert_eq!((audit_lines.get(), audit_missed.get()), (taken as u64, 1));
         assert_eq!(put(&audit), Ok(true));
