@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_engine::{Shard, SnapshotOrder};
+use quorate_placement::moves;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::{GroupId, NodeId};
 use quorate_service::shared::Shared;
-use quorate_shape::{Load, Traffic, can_wait, is_ahead_of_log};
+use quorate_shape::{Load, META, Traffic, can_wait, is_ahead_of_log};
 use quorate_storage::SnapshotSource as StoredSnapshot;
 use quorate_transport::{SnapshotHeader, SnapshotSource, Transport};
 use tokio::sync::mpsc;
@@ -62,8 +63,7 @@ impl Sender {
     /// for hours.
     async fn let_meta_go_first(&self, group: GroupId, to: NodeId) {
         let is_its_turn = |map: &ClusterMap| {
-            let meta = map.move_of(0).and_then(|one| map.replica(0, one.add_replica_id));
-            group.0 == 0 || meta.is_none_or(|new| new.node_id != to.0)
+            group == META || map.move_of(META.0).is_none_or(|one| moves::ends(map, one).1 != to.0)
         };
         let mut maps = self.shared.map.watch();
         let turn = maps.wait_for(|map| map.as_ref().is_none_or(|map| is_its_turn(map.proto())));
