@@ -70,7 +70,8 @@ impl Reshape {
         others.retain(|it| it.active && it.state == ProgressKind::Replicate);
         let follows = |id: ReplicaId| id == me || others.iter().any(|it| it.replica == id);
         let new = self.add.map(|new| new.id);
-        if !new.is_none_or(follows) {
+        // Only this leader has kept the log since the snapshot: another one would send a second.
+        if !new.is_none_or(|new| follows(new) && raft.has_caught_up(new)) {
             return Reshaped::Copying;
         }
         let old = raft.membership().incoming();

@@ -1,7 +1,7 @@
 //! Tests of a group in virtual time: what it proposes, and what it publishes.
 
 use bytes::Bytes;
-use quorate_raft::{Config, EntryKind, Message, Output};
+use quorate_raft::{Config, EntryKind, Message, Output, ProgressKind, ProgressStatus};
 use quorate_storage::DeltaBudget;
 
 use super::*;
@@ -305,6 +305,37 @@ fn a_late_request_does_not_make_a_cancelled_move() {
     it.group.map_epoch = 0;
     assert_eq!(it.drive(Reshape { term: Term(0), ..it.order }), Reshaped::Late);
     assert_eq!(it.members(), "voters=r1,r2,r3");
+}
+
+#[test]
+fn a_leader_that_goes_hands_over_only_when_the_learner_has_caught_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut it = Moving::new(dir.path(), &[2, 3]);
+    let order = Reshape { remove: Some(replica(1).id), ..it.order };
+    assert_eq!(it.drive(order), Reshaped::Copying);
+    let group = &mut it.group;
+    let exchange = |group: &mut Group, now, sent: Vec<Envelope>| {
+        let replies = sent.into_iter().filter_map(|envelope| agree(envelope, NOW_MS));
+        replies.for_each(|reply| group.raft.step(now, reply));
+        end_iteration(group, now)
+    };
+    // Its copy takes longer than an election timeout.
+    let (now, heartbeats) = loop {
+        let (now, mut heartbeats) = next_heartbeats(group);
+        if now > Config::default().election_max {
+            break (now, heartbeats);
+        }
+        heartbeats.retain(|envelope| envelope.to != replica(4));
+        exchange(group, now, heartbeats);
+    };
+    let probe = exchange(group, now, heartbeats);
+    let _write = propose(group, now, NOW_MS);
+    let rest = exchange(group, now, probe);
+    let follows = |it: &ProgressStatus| it.state == ProgressKind::Replicate;
+    assert!(group.raft.status().progress.iter().all(follows));
+    assert_eq!(order.step(&mut group.raft, &mut group.map_epoch, now), Reshaped::Copying);
+    exchange(group, now, rest);
+    assert_eq!(order.step(&mut group.raft, &mut group.map_epoch, now), Reshaped::Switching);
 }
 
 #[test]

@@ -41,6 +41,13 @@ impl Raft {
         Ok(differs.then(|| self.append_membership(next)))
     }
 
+    /// At the leader: whether a member answers and holds the log as well as a voter does, so that
+    /// [`Raft::change_membership`] would promote it. False at other roles.
+    #[must_use]
+    pub fn has_caught_up(&self, replica: ReplicaId) -> bool {
+        self.is_leader() && self.check_caught_up(replica).is_ok()
+    }
+
     /// A voter that is silent, or lacks much of the log, would hold up every commit that needs it
     /// (thesis §4.2.1).
     fn check_caught_up(&self, replica: ReplicaId) -> Result<(), ChangeError> {
