@@ -159,6 +159,10 @@ impl Audit {
     pub async fn written(&self) {
         // It is never closed.
         let _ = self.0.room.acquire_many(ROOM_BYTES as u32).await;
+        // The line that counts missed calls takes no room.
+        while self.0.dropped.load(Ordering::Acquire) > 0 {
+            tokio::time::sleep(WRITE_INTERVAL).await;
+        }
     }
 
     /// The line of a call that is let in; `None` if it gets none.
@@ -301,10 +305,10 @@ fn now() -> String {
 
 /// Lines that cannot be written are kept, and tried again.
 fn keep_writing(log: &Weak<Shared>, mut files: Files) {
-    let (mut lines, mut dropped) = (Vec::new(), 0);
+    let mut lines = Vec::new();
     while let Some(log) = log.upgrade() {
         lines.append(&mut log.waiting.lock());
-        dropped += log.dropped.swap(0, Ordering::Relaxed);
+        let dropped = log.dropped.load(Ordering::Relaxed);
         let gap = (dropped > 0).then(|| format!(r#"{{"time":"{}","missed":{dropped}}}"#, now()));
         if gap.is_some() || !lines.is_empty() {
             let written = files.append(lines.iter().map(|(text, _)| text).chain(&gap));
@@ -316,7 +320,8 @@ fn keep_writing(log: &Weak<Shared>, mut files: Files) {
             if written.is_ok() {
                 log.metrics.audit_lines.inc_by(lines.len() as u64);
                 *log.durable.lock() = files.anchor();
-                (lines, dropped) = (Vec::new(), 0);
+                log.dropped.fetch_sub(dropped, Ordering::Release);
+                lines = Vec::new();
             }
         }
         drop(log);

@@ -152,20 +152,24 @@ async fn a_log_that_cannot_be_written_refuses_or_counts_calls_and_continues() {
         assert_eq!(missed, if blocks { Err(Reason::Overloaded) } else { Ok(false) });
         fs::rename(&away, &directory).unwrap();
         audit.written().await;
-        // A call that is missed during a write is counted by the next one.
-        let give_up = Instant::now() + Duration::from_secs(30);
-        let text = loop {
-            let text = fs::read_to_string(file_of(&directory, 1)).unwrap();
-            if text.contains(r#""missed":1,"#) {
-                break text;
-            }
-            assert!(Instant::now() < give_up, "{text}");
-            tokio::time::sleep(WRITE_INTERVAL).await;
-        };
+        let text = fs::read_to_string(file_of(&directory, 1)).unwrap();
         assert_eq!(text.matches(r#""call":"Put""#).count(), taken);
+        assert!(text.contains(r#""missed":1,"#), "{text}");
         let AuthMetrics { audit_lines, audit_missed, .. } = &audit.0.metrics;
         assert_eq!((audit_lines.get(), audit_missed.get()), (taken as u64, 1));
         assert_eq!(put(&audit), Ok(true));
+    }
+}
+
+#[tokio::test]
+async fn a_log_is_not_written_before_it_has_counted_its_missed_calls() {
+    let directory = tempfile::tempdir().unwrap();
+    let audit = open(directory.path(), false, false);
+    for count in 1..=3 {
+        audit.0.miss();
+        audit.written().await;
+        let text = fs::read_to_string(file_of(directory.path(), 1)).unwrap();
+        assert_eq!(text.matches(r#""missed":1,"#).count(), count, "{text}");
     }
 }
 
