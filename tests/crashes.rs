@@ -116,8 +116,11 @@ async fn bear<'a>(
     let passed =
         armed().filter(|(id, step)| fs::remove_file(points(cluster, *id).join(step)).is_err());
     hit.extend(passed.map(|(_, step)| step));
-    // One may be ending just now.
-    cluster.kill_together(victims);
+    for id in victims {
+        // It may have come to a step since it was last seen to run.
+        let exit = cluster.kill(*id);
+        assert!([Exit::Signal(9), CRASHED].contains(&exit), "{exit:?}: {}", cluster.log(*id));
+    }
     cluster.start_all().await;
     is_whole(cluster).await;
     hit
