@@ -236,12 +236,12 @@ fn next_heartbeats(group: &mut Group) -> (Ticks, Vec<Envelope>) {
     }
 }
 
-/// The answers of both other voters, whose clocks show the same.
-fn answer_of_both(group: &mut Group, now: Ticks, sent: Vec<Envelope>, clock: u64) {
+/// The answers of both other voters, whose clocks show the same. Returns what is sent then.
+fn answer_of_both(group: &mut Group, now: Ticks, sent: Vec<Envelope>, clock: u64) -> Vec<Envelope> {
     for reply in sent.into_iter().filter_map(|envelope| agree(envelope, clock)) {
         group.raft.step(now, reply);
     }
-    end_iteration(group, now);
+    end_iteration(group, now)
 }
 
 /// The newest stamp, in milliseconds.
@@ -314,11 +314,6 @@ fn a_leader_that_goes_hands_over_only_when_the_learner_has_caught_up() {
     let order = Reshape { remove: Some(replica(1).id), ..it.order };
     assert_eq!(it.drive(order), Reshaped::Copying);
     let group = &mut it.group;
-    let exchange = |group: &mut Group, now, sent: Vec<Envelope>| {
-        let replies = sent.into_iter().filter_map(|envelope| agree(envelope, NOW_MS));
-        replies.for_each(|reply| group.raft.step(now, reply));
-        end_iteration(group, now)
-    };
     // Its copy takes longer than an election timeout.
     let (now, heartbeats) = loop {
         let (now, mut heartbeats) = next_heartbeats(group);
@@ -326,15 +321,15 @@ fn a_leader_that_goes_hands_over_only_when_the_learner_has_caught_up() {
             break (now, heartbeats);
         }
         heartbeats.retain(|envelope| envelope.to != replica(4));
-        exchange(group, now, heartbeats);
+        answer_of_both(group, now, heartbeats, NOW_MS);
     };
-    let probe = exchange(group, now, heartbeats);
+    let probe = answer_of_both(group, now, heartbeats, NOW_MS);
     let _write = propose(group, now, NOW_MS);
-    let rest = exchange(group, now, probe);
+    let rest = answer_of_both(group, now, probe, NOW_MS);
     let follows = |it: &ProgressStatus| it.state == ProgressKind::Replicate;
     assert!(group.raft.status().progress.iter().all(follows));
     assert_eq!(order.step(&mut group.raft, &mut group.map_epoch, now), Reshaped::Copying);
-    exchange(group, now, rest);
+    answer_of_both(group, now, rest, NOW_MS);
     assert_eq!(order.step(&mut group.raft, &mut group.map_epoch, now), Reshaped::Switching);
 }
 
