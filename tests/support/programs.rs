@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-use crate::binaries::repository;
+use crate::binaries::{builder, repository};
 
 /// The frozen version whose nodes are upgraded to those of today.
 pub const NEWEST: &str = "interface-1";
@@ -50,7 +50,7 @@ fn build(which: &str) -> PathBuf {
 }
 
 fn script(what: &str, which: &str) -> Command {
-    let mut script = Command::new("sh");
+    let mut script = builder("sh");
     script.arg(repository().join("tests/programs.sh")).args([what, which]);
     script.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     script

@@ -1,5 +1,6 @@
 //! The programs under test.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
@@ -51,9 +52,24 @@ pub fn repository() -> &'static Path {
     crates.and_then(Path::parent).expect("crates/harness is below the top")
 }
 
+/// A command that builds with cargo, without the variables by which cargo describes a package to
+/// its tests. The build script of ring watches them: with them, it and all that depends on it would
+/// be compiled anew after each build by hand, and the other way round.
+#[must_use]
+pub fn builder(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        let begins = |with: &str| name.as_encoded_bytes().starts_with(with.as_bytes());
+        if ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"].into_iter().any(begins) {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
 fn build() -> PathBuf {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let built = Command::new(cargo)
+    let built = builder(cargo)
         .args(["build", "--release", "--bin", "kvnode", "--bin", "kvctl", "--message-format=json"])
         .current_dir(repository())
         .stderr(std::process::Stdio::inherit())
