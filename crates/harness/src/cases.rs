@@ -62,18 +62,13 @@ pub fn drawn(count: usize, by: &str) -> Vec<Case> {
 /// All seeded bugs.
 pub const CASES: [Case; 29] = {
     use Kind::{
-        KillAll, KillInCheckpoint, KillInSnapshot, KillLeader, KillMajority, KillOne,
+        KillAhead, KillAll, KillInCheckpoint, KillInSnapshot, KillLeader, KillMajority, KillOne,
         PartitionClients, PartitionFlapping, PartitionOne, Pause, Slow, Transfer,
     };
     use Workload::{Append, Counter, Receipts, Register, Scan, Session, Set};
     [
         case("commits-alone", Register, &[PartitionOne], &["lost update"]),
-        case(
-            "votes-for-shorter-log",
-            Register,
-            &[Pause, PartitionOne, KillLeader],
-            &["lost update"],
-        ),
+        case("votes-for-shorter-log", Register, &[KillAhead], &["lost update", "lost write"]),
         case(
             "votes-twice",
             Register,

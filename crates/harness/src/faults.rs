@@ -68,6 +68,8 @@ kinds! {
     KillOne "kill-one",
     /// The leader of a shard is killed.
     KillLeader "kill-leader",
+    /// The leader of a shard is killed while one follower lacks what the others have.
+    KillAhead "kill-ahead",
     /// As many as may fail are killed at one moment.
     KillMinority "kill-minority",
     /// More than may fail are killed at one moment.
@@ -309,6 +311,7 @@ impl Stage<'_> {
             | Kind::KillMinority
             | Kind::KillMajority
             | Kind::KillAll => Ok(self.kill(kind).await),
+            Kind::KillAhead => self.kill_ahead().await,
             Kind::KillInCheckpoint | Kind::KillInSnapshot | Kind::KillInStart => {
                 let hit = self.kill_at_moment(kind).await;
                 self.work.set_heavy(false);
@@ -467,7 +470,7 @@ mod tests {
             assert_eq!(Kind::named(kind.name()), Ok(vec![*kind]));
             assert!(kind.about().ends_with('.'), "{kind}");
         }
-        assert_eq!(Kind::named("kill").map(|kinds| kinds.len()), Ok(8));
+        assert_eq!(Kind::named("kill").map(|kinds| kinds.len()), Ok(9));
         assert_eq!(Kind::named("all").map(|kinds| kinds.len()), Ok(Kind::ALL.len()));
         assert!(Kind::named("kil").is_err_and(|why| why.contains("there is no fault kil;")));
     }

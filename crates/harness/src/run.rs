@@ -357,7 +357,7 @@ impl Running<'_> {
                 }
                 for _ in 0..TRIES {
                     let episode = self.episode(*kind, plan.time).await;
-                    let missed = episode.what.is_err() && kind.name().starts_with("kill-in");
+                    let missed = episode.what.is_err() && kind.name().starts_with("kill-");
                     episodes.push(episode);
                     if !missed {
                         break;

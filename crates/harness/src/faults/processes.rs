@@ -4,13 +4,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_checker::FaultState;
-use quorate_proto::v1::ReplicaRole;
+use quorate_proto::v1::{ReplicaRole, ReplicaStatus};
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::task::block_in_place;
 
 use super::{EFFECT, Fault, Kind, Repeat, Stage, Undo, names};
 use crate::cluster::{CALL, Exit, leaders};
+use crate::links::Link;
 use crate::wait::reached;
 
 impl Stage<'_> {
@@ -44,6 +45,33 @@ impl Stage<'_> {
         self.cluster.kill_together(&victims);
         let fault = Fault::new(kind, names(&victims), Undo::Start).on(&victims);
         Fault { ended: victims, ..fault }
+    }
+
+    /// The election that follows is between logs of different lengths (Raft paper §5.4.1).
+    pub(super) async fn kill_ahead(&mut self) -> Result<Fault, String> {
+        // Nothing is written to group 0.
+        let leaders: Vec<u64> = self.cluster.leaders().await.split_off(&1).into_values().collect();
+        let leader = *leaders.choose(self.random).ok_or("no shard has a leader")?;
+        let others: Vec<u64> = self.cluster.ids().into_iter().filter(|id| *id != leader).collect();
+        let behind = *others.choose(self.random).ok_or("it needs three nodes")?;
+        self.set_links(&[(leader, behind)], Link::Cut);
+        let lags = reached(EFFECT, || async {
+            // In this order, or the leader may merely have been asked later.
+            let ahead = self.cluster.status(leader).await?.replicas;
+            let behind = self.cluster.status(behind).await?.replicas;
+            let lacks = |led: &ReplicaStatus| {
+                behind.iter().any(|it| it.shard == led.shard && it.last < led.commit)
+            };
+            ahead.iter().any(|it| it.role() == ReplicaRole::Leader && lacks(it)).then_some(())
+        });
+        let fault = lags.await.ok_or("no follower fell behind").map(|()| {
+            self.cluster.kill(leader);
+            let target = format!("n{leader}, ahead of n{behind}");
+            let fault = Fault::new(Kind::KillAhead, target, Undo::Start).on(&[leader]);
+            Fault { ended: vec![leader], ..fault }
+        });
+        self.set_links(&[(leader, behind)], Link::Open);
+        Ok(fault?)
     }
 
     pub(super) async fn pause(&mut self, kind: Kind) -> Result<Fault, String> {
