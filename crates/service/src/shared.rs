@@ -269,15 +269,7 @@ impl Shared {
             NodePhase::Draining => {
                 Err(self.failure(Reason::Draining, "the node is going down; ask another one"))
             }
-            _ => {
-                let detail = self.life.detail();
-                let message = if detail.is_empty() {
-                    "the node is starting".to_owned()
-                } else {
-                    format!("the node is starting: {detail}")
-                };
-                Err(self.failure(Reason::Starting, message))
-            }
+            _ => Err(self.complete(starting(&self.life.detail()))),
         }
     }
 
@@ -432,7 +424,13 @@ impl SharedCell {
                 Reason::StorageFailed,
                 format!("the node could not open its storage; ask another one: {detail}"),
             ),
-            _ => Failure::of(Reason::Starting, format!("the node is starting: {detail}")),
+            _ => starting(&detail),
         })
     }
+}
+
+/// The failure of a node that does not serve yet, with what it waits for if that is known.
+fn starting(detail: &str) -> Failure {
+    let colon = if detail.is_empty() { "" } else { ": " };
+    Failure::of(Reason::Starting, format!("the node is starting{colon}{detail}"))
 }

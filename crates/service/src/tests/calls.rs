@@ -92,6 +92,15 @@ fn a_node_that_drains_does_not_become_ready() {
 }
 
 #[test]
+fn a_node_that_starts_says_what_it_waits_for_if_it_knows() {
+    let cell = SharedCell::default();
+    let said = || cell.open().err().expect("its storage is not open").message;
+    assert_eq!(said(), "the node is starting");
+    cell.life.enter(NodePhase::Starting, "it opens its storage");
+    assert_eq!(said(), "the node is starting: it opens its storage");
+}
+
+#[test]
 fn a_drain_sees_a_call_before_that_has_read_the_phase() {
     let young = Young::new();
     let life = young.life.clone();
