@@ -81,12 +81,14 @@ impl Faults {
         let has = |kind: &&Kind| match kind {
             Kind::Upgrade => older,
             Kind::PartitionRing => nodes >= 5,
+            Kind::KillAhead => nodes >= 3,
             Kind::DiskSlow => nodes >= 2,
             kind => kind.is_of(network),
         };
         match self.named.iter().find(|kind| !has(kind)) {
             Some(Kind::Upgrade) => Err("upgrade needs an older kvnode: --older FILE".to_owned()),
             Some(Kind::PartitionRing) => Err("partition-ring needs --nodes 5 or more".to_owned()),
+            Some(Kind::KillAhead) => Err("kill-ahead needs --nodes 3 or more".to_owned()),
             Some(Kind::DiskSlow) => Err("disk-slow needs --nodes 2 or more".to_owned()),
             Some(Kind::Loss) => Err("loss needs --network namespaces".to_owned()),
             Some(kind) => Err(format!("{kind} needs --network proxies")),
@@ -378,5 +380,7 @@ mod tests {
         assert_eq!(of(&named, 2), Ok(slow()));
         assert!(of(&among_all, 1).is_ok_and(|kinds| !kinds.contains(&Kind::DiskSlow)));
         assert!(of(&among_all, 2).is_ok_and(|kinds| kinds.contains(&Kind::DiskSlow)));
+        assert!(of(&among_all, 2).is_ok_and(|kinds| !kinds.contains(&Kind::KillAhead)));
+        assert!(of(&among_all, 3).is_ok_and(|kinds| kinds.contains(&Kind::KillAhead)));
     }
 }
