@@ -42,6 +42,10 @@ impl Stage<'_> {
             Kind::KillAll => self.cluster.ids(),
             _ => vec![self.any_node()],
         };
+        self.kill_these(kind, victims)
+    }
+
+    fn kill_these(&mut self, kind: Kind, victims: Vec<u64>) -> Fault {
         self.cluster.kill_together(&victims);
         let fault = Fault::new(kind, names(&victims), Undo::Start).on(&victims);
         Fault { ended: victims, ..fault }
@@ -64,14 +68,10 @@ impl Stage<'_> {
             };
             ahead.iter().any(|it| it.role() == ReplicaRole::Leader && lacks(it)).then_some(())
         });
-        let fault = lags.await.ok_or("no follower fell behind").map(|()| {
-            self.cluster.kill(leader);
-            let target = format!("n{leader}, ahead of n{behind}");
-            let fault = Fault::new(Kind::KillAhead, target, Undo::Start).on(&[leader]);
-            Fault { ended: vec![leader], ..fault }
-        });
+        let killed = lags.await.map(|()| self.kill_these(Kind::KillAhead, vec![leader]));
         self.set_links(&[(leader, behind)], Link::Open);
-        Ok(fault?)
+        let fault = killed.ok_or("no follower fell behind")?;
+        Ok(Fault { target: format!("n{leader}, ahead of n{behind}"), ..fault })
     }
 
     pub(super) async fn pause(&mut self, kind: Kind) -> Result<Fault, String> {
