@@ -123,6 +123,8 @@ bugs! {
     SnapshotWithoutMembers = "snapshot-without-members",
     /// A read that arrives during a round is answered with it.
     ReadJoinsRound = "read-joins-round",
+    /// A leader takes itself and any member that asks for a read index for a quorum.
+    AskerIsQuorum = "asker-is-quorum",
     /// A read gets the index that the leader has applied, instead of the one that is committed.
     ReadsAtApplied = "reads-at-applied",
     /// A follower takes the answer to an earlier request for that to the present one.

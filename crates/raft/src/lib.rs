@@ -77,9 +77,10 @@
 //! *Reads.* A linearizable read ([`Raft::read_index`]) is an index confirmed by a quorum round
 //! which began after the read arrived (thesis §6.4); `count_rounds` in `steps/leader.rs` confirms
 //! it. One round runs at a time, and all waiting reads share the next; rounds travel in heartbeats.
-//! Followers forward, one request at a time, under numbers never used again ([`ReadRequest`]). A
-//! leader answers only in a term of which an entry is committed, and answers nothing from the start
-//! of a transfer.
+//! Followers forward, one request at a time, under numbers never used again ([`ReadRequest`]).
+//! Where that follower and the leader are a quorum, as two of three voters are, its request is the
+//! round. A leader answers only in a term of which an entry is committed, and answers nothing from
+//! the start of a transfer.
 //!
 //! *Leases* are for reads that may rely on clocks ([`Raft::read_by_lease`],
 //! [`Config::lease_drift`]).

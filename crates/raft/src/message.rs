@@ -231,8 +231,8 @@ pub enum Message {
         /// Whether a lease of the leader is enough.
         lease: bool,
     },
-    /// Answers [`Message::ReadIndex`]: at once, where a lease is enough and the leader has one, or
-    /// when a quorum round that began after its arrival is confirmed.
+    /// Answers [`Message::ReadIndex`]: at once, where sender and leader are a quorum or a lease is
+    /// enough and the leader has one; else when a round that began after its arrival is confirmed.
     ReadIndexReply {
         /// The identity of the request.
         request: ReadRequest,

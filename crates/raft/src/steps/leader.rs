@@ -247,12 +247,18 @@ impl Raft {
 
     // --- Quorum rounds -----------------------------------------------------------------------
 
-    /// Queues or refuses a follower's request for a read index.
+    /// Answers, queues or refuses a follower's request for a read index.
     pub(crate) fn on_read_index(&mut self, from: Replica, request: ReadRequest, lease: bool) {
         self.note_work();
         let member = self.members.current().contains(from.id);
         if lease && member && self.holds_lease() {
             return self.answer(vec![Reader::Remote(from, request)], Some(self.commit));
+        }
+        if member
+            && self.is_quorum_with(from.id)
+            && let Some(index) = self.index_for_reads()
+        {
+            return self.answer(vec![Reader::Remote(from, request)], Some(index));
         }
         match &mut self.role {
             Role::Leader(leader) if member && leader.transfer.is_none() => {
@@ -263,21 +269,35 @@ impl Raft {
         }
     }
 
-    /// Begins a round for the reads that arrived since the last one, unless it is still running.
-    /// Until an entry of our term is committed, our commit index may be behind that of our
+    /// Whether this replica and one that asks for a read index are a quorum. The request is then a
+    /// round by itself: it was sent in our term after its reads arrived, and we are in that term
+    /// still, so no later leader was elected before them.
+    fn is_quorum_with(&self, asker: ReplicaId) -> bool {
+        let agrees = |voter| u64::from(voter == self.me.id || voter == asker);
+        quorum::reached(self.members.current(), agrees) == 1
+            || self.config.bugs.is(Bug::AskerIsQuorum)
+    }
+
+    /// The index for the reads that have arrived, should a quorum confirm that we lead. There is
+    /// none until an entry of our term is committed: our commit index may be behind that of our
     /// predecessor.
+    fn index_for_reads(&self) -> Option<Index> {
+        let Role::Leader(leader) = &self.role else { return None };
+        let bugs = self.config.bugs;
+        let knows = || self.commit >= leader.term_start || bugs.is(Bug::ReadsBeforeOwnCommit);
+        (leader.transfer.is_none() && knows())
+            .then(|| if bugs.is(Bug::ReadsAtApplied) { self.applying.applied } else { self.commit })
+    }
+
+    /// Begins a round for the reads that arrived since the last one, unless it is still running.
     pub(crate) fn begin_reads(&mut self) {
-        let commit = self.commit;
+        if !matches!(&self.role, Role::Leader(leader) if leader.reads.is_due()) {
+            return;
+        }
+        let Some(index) = self.index_for_reads() else { return };
         let Role::Leader(leader) = &mut self.role else { return };
-        if !leader.reads.is_due() || leader.transfer.is_some() {
-            return;
-        }
-        if commit < leader.term_start && !self.config.bugs.is(Bug::ReadsBeforeOwnCommit) {
-            return;
-        }
         leader.round += 1;
-        let stale = self.config.bugs.is(Bug::ReadsAtApplied);
-        leader.reads.begin(leader.round, if stale { self.applying.applied } else { commit });
+        leader.reads.begin(leader.round, index);
         self.count_rounds();
         let Role::Leader(leader) = &self.role else { return };
         if leader.reads.running().is_some() {

@@ -61,6 +61,7 @@ const CASES: &[(&str, &str)] = &[
     ("forgets-change-at-start", "Camunda #57389"),
     ("snapshot-without-members", "openraft 01e813a5"),
     ("read-joins-round", "TiKV, test_read_index_after_write"),
+    ("asker-is-quorum", "Raft thesis §6.4"),
     ("reads-at-applied", "etcd #3879"),
     ("takes-any-answer", "etcd #20418"),
     ("lease-begins-late", "TiKV, test_lease_read"),
