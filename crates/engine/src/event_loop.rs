@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 use quorate_raft::{
-    Envelope, GroupId, Index, Liveness, Message, NodeId, Output, Replica, ReplicaId, Term, Ticks,
-    TransferError,
+    AppendResult, Envelope, GroupId, Index, Liveness, Message, NodeId, Output, Replica, ReplicaId,
+    Term, Ticks, TransferError,
 };
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, warn};
@@ -32,6 +32,10 @@ use crate::metrics::EngineMetrics;
 
 fn carries_entries(envelope: &Envelope) -> bool {
     matches!(&envelope.message, Message::Append { entries, .. } if !entries.is_empty())
+}
+
+fn acknowledges(envelope: &Envelope) -> bool {
+    matches!(envelope.message, Message::AppendReply { result: AppendResult::Accepted { .. }, .. })
 }
 
 /// A message from node to node, which concerns no replica.
@@ -402,7 +406,11 @@ impl EventLoop {
         }
         self.state.touched = touched;
         self.state.touched.clear();
-        if !self.out.writes.is_empty() {
+        if let Some(first) = self.out.writes.first_mut() {
+            // Those of appends without new entries, which mostly bring the news of a commit, would
+            // cost a frame by themselves. They go in front, because a later one replaces them.
+            let idle = self.out.send.extract_if(.., |(_, envelope)| acknowledges(envelope));
+            first.persist.send_after.splice(..0, idle.map(|(_, envelope)| envelope));
             self.log.complete(LogInput::Write(std::mem::take(&mut self.out.writes)));
         }
         self.outbox.send_all(&mut self.out.send);

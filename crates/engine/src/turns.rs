@@ -7,11 +7,13 @@
 //! what becomes due, and to what others leave to it.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_raft::Ticks;
+use tokio::runtime::Handle;
 
 use super::inbox::{Inbox, Refused};
 use super::input::Input;
@@ -41,6 +43,17 @@ struct Worker {
     inputs: Vec<Input>,
 }
 
+/// The requests that are queued while this lives are seen to when it is dropped.
+struct Gathering(Arc<Turns>);
+
+impl Drop for Gathering {
+    fn drop(&mut self) {
+        // Before the queue is looked into: a request that the turn misses begins another gathering.
+        self.0.gathers.swap(false, Ordering::AcqRel);
+        self.0.visit();
+    }
+}
+
 /// An event loop with its queue.
 pub(super) struct Turns {
     inbox: Inbox<Input>,
@@ -53,6 +66,8 @@ pub(super) struct Turns {
     last: AtomicU64,
     /// What the last turn said of proposals.
     proposals_wait: AtomicBool,
+    /// Whether there is a [`Gathering`].
+    gathers: AtomicBool,
 }
 
 impl Turns {
@@ -64,8 +79,8 @@ impl Turns {
 
     fn of(inbox: Inbox<Input>, worker: Mutex<Option<Worker>>, clock: Clock) -> Turns {
         let (due, last) = (AtomicU64::new(0), AtomicU64::new(0));
-        let proposals_wait = AtomicBool::new(false);
-        Turns { inbox, worker, clock, due, last, proposals_wait }
+        let (proposals_wait, gathers) = (AtomicBool::new(false), AtomicBool::new(false));
+        Turns { inbox, worker, clock, due, last, proposals_wait, gathers }
     }
 
     /// A queue whose loop has ended.
@@ -86,29 +101,44 @@ impl Turns {
         }
     }
 
-    /// Queues a proposal for the loop's own thread: those that come until that runs share their
-    /// messages and a barrier, which saves more than a wake-up costs. While proposals wait for
-    /// those before them that is not even woken.
+    /// Queues a proposal, and [gathers](Self::gather) others. While proposals wait for those before
+    /// them it needs no turn.
     ///
     /// # Errors
     /// As [`Inbox::offer`].
-    pub(super) fn offer_proposal(&self, input: Input) -> Result<(), Refused<Input>> {
+    pub(super) fn offer_proposal(self: &Arc<Self>, input: Input) -> Result<(), Refused<Input>> {
         self.inbox.offer(input)?;
         // Who takes a turn looks into the queue after it has written this.
         if !self.proposals_wait.load(Ordering::Acquire) {
-            self.inbox.wake();
+            self.gather();
         }
         Ok(())
     }
 
-    /// Queues a read, and sees to it: reads share rounds whenever they come.
+    /// Queues a read, and [gathers](Self::gather) others.
     ///
     /// # Errors
     /// As [`Inbox::offer`].
-    pub(super) fn offer_read(&self, input: Input) -> Result<(), Refused<Input>> {
+    pub(super) fn offer_read(self: &Arc<Self>, input: Input) -> Result<(), Refused<Input>> {
         self.inbox.offer(input)?;
-        self.visit();
+        self.gather();
         Ok(())
+    }
+
+    /// Sees to the queue after the tasks that are ready, so that their requests share a turn, its
+    /// messages and its barrier. Outside a runtime that is at once.
+    fn gather(self: &Arc<Self>) {
+        if self.gathers.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let gathering = Gathering(self.clone());
+        if let Ok(runtime) = Handle::try_current() {
+            // Not in the task of this request, which a client that stands still may hold up.
+            runtime.spawn(async move {
+                tokio::task::yield_now().await;
+                drop(gathering);
+            });
+        }
     }
 
     /// Queues messages of a peer, and sees to them.
@@ -197,7 +227,7 @@ impl Turns {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, OnceLock};
+    use std::sync::OnceLock;
 
     use quorate_raft::{GroupId, Status};
     use tokio::sync::oneshot;
@@ -210,10 +240,13 @@ mod tests {
         turns: Arc<OnceLock<Arc<Turns>>>,
         during: Option<Input>,
         proposals_wait: bool,
+        /// How many inputs each turn had.
+        sizes: Arc<Mutex<Vec<usize>>>,
     }
 
     impl Work for Answers {
         fn turn(&mut self, _: Ticks, inputs: &mut Vec<Input>) -> ControlFlow<()> {
+            self.sizes.lock().push(inputs.len());
             for input in inputs.drain(..) {
                 let Input::Status(reply) = input else { return ControlFlow::Break(()) };
                 reply.send(Vec::new()).expect("it is waited for");
@@ -250,6 +283,26 @@ mod tests {
         turns.finish(Input::Stop);
         // Its own thread ends.
         turns.run();
+    }
+
+    #[tokio::test]
+    async fn requests_of_tasks_that_are_ready_share_a_turn() {
+        let answers = Answers::default();
+        let sizes = answers.sizes.clone();
+        let turns = Arc::new(Turns::new(usize::MAX, Clock, answers));
+        for _ in 0..2 {
+            let mut tasks = tokio::task::JoinSet::new();
+            for offer in [Turns::offer_read, Turns::offer_proposal].repeat(3) {
+                let (turns, (question, status)) = (turns.clone(), ask());
+                tasks.spawn(async move {
+                    assert!(offer(&turns, question).is_ok());
+                    status.await.expect("it is answered without the loop's own thread");
+                });
+            }
+            let answered = tokio::time::timeout(Duration::from_secs(10), tasks.join_all());
+            answered.await.expect("no request is overlooked");
+        }
+        assert_eq!(*sizes.lock(), [6, 6]);
     }
 
     #[test]
