@@ -1,5 +1,6 @@
 //! The listeners: gRPC for clients and peers, HTTP for metrics and probes.
 
+mod batches;
 pub(crate) mod bodies;
 mod calls;
 pub(crate) mod door;

@@ -49,6 +49,11 @@ impl Door {
         Self { acceptor: Acceptor::default(), side: Side::Open }
     }
 
+    /// Whether it is that of nodes.
+    pub(super) fn is_of_peers(&self) -> bool {
+        matches!(self.side, Side::Peers(_))
+    }
+
     /// The connection after its handshake, and what that has shown of the caller.
     pub(super) async fn accept(
         &self,

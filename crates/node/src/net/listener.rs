@@ -38,6 +38,7 @@ use tracing::{debug, warn};
 use crate::exit::Fatal;
 use crate::metrics::Metrics;
 
+use super::batches::in_batches;
 use super::bodies::{Budget, Tasks};
 use super::calls::Calls;
 use super::door::Door;
@@ -259,8 +260,11 @@ async fn serve(
             };
             match accepted {
                 Ok((stream, caller)) => {
+                    // Nodes put their messages into frames themselves, and would only wait.
+                    let of_nodes = door.is_of_peers();
                     let calls = Calls::new(routes, place.clone(), door, caller, bodies);
-                    serve_one(server, calls, Placed::new(stream, held), place, stop).await;
+                    let serving = serve_one(server, calls, Placed::new(stream, held), place, stop);
+                    if of_nodes { serving.await } else { in_batches(serving).await }
                 }
                 Err(error) => debug!(%error, "connection: its handshake failed"),
             }

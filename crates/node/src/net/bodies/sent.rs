@@ -1,6 +1,6 @@
 //! The body of an answer: handed over in pieces, and reset when its reader takes none.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -11,7 +11,7 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use hyper::http::HeaderMap;
 use hyper::rt::Executor;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::body::Body;
 
 use super::{Budget, Call, Share};
@@ -124,17 +124,20 @@ impl Reader {
         *self.waits_since.lock() = since;
     }
 
-    /// Waits until the reader has taken nothing for `patience`.
+    /// Waits until the reader has taken nothing for `patience`. It is polled after the answer, in
+    /// the same task, so a call needs no timer until its reader lets it wait.
     async fn until_unread(&self, patience: Duration) {
-        loop {
-            // A wait that begins later is seen in time: it is shorter than `patience` by then.
-            let since = *self.waits_since.lock();
-            let due = since.unwrap_or_else(Instant::now) + patience;
-            sleep_until(due).await;
-            if since.is_some() && *self.waits_since.lock() == since {
-                return;
+        let mut timer: Option<Pin<Box<Sleep>>> = None;
+        poll_fn(|context| {
+            let Some(since) = *self.waits_since.lock() else { return Poll::Pending };
+            let due = since + patience;
+            let timer = timer.get_or_insert_with(|| Box::pin(sleep_until(due)));
+            if timer.deadline() != due {
+                timer.as_mut().reset(due);
             }
-        }
+            timer.as_mut().poll(context)
+        })
+        .await;
     }
 }
 
