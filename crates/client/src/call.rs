@@ -6,12 +6,13 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::TryFutureExt;
 use quorate_proto::limits::{DECODE_BYTES_MAX, REQUEST_BYTES_MAX};
 use quorate_proto::v1::{Outcome, Reason};
-use tonic::metadata::{Ascii, MetadataValue};
 
 use self::writes::SESSIONS_REPLACED_MAX;
 use crate::attempt::{AttemptError, Effect};
+use crate::channel::Channel;
 use crate::error::{Detail, Error, Result};
 use crate::flow::Place;
 use crate::inner::Inner;
@@ -75,21 +76,23 @@ struct Call<'a> {
     held_back: bool,
     backoff: Backoff,
     request_id: String,
-    header: MetadataValue<Ascii>,
     last: Option<AttemptError>,
 }
 
 impl Inner {
     /// Sends a request until it is answered or rejected, or its deadline has passed.
-    pub(crate) async fn execute<R: Rpc>(
+    pub(crate) fn execute<R: Rpc>(
         &self,
         request: R,
         options: CallOptions,
-    ) -> Result<R::Answer> {
-        self.execute_elsewhere(request, options, None).await.map(|(answer, _)| answer)
+    ) -> impl Future<Output = Result<R::Answer>> {
+        self.execute_elsewhere(request, options, None).map_ok(|(answer, _)| answer)
     }
 
     /// As `execute`, but prefers other nodes to `not_at`. Returns the node that answered too.
+    ///
+    /// What few calls wait for is boxed, here and below: every call would have room for it, and
+    /// that would be copied whenever its future is moved.
     async fn execute_elsewhere<R: Rpc>(
         &self,
         mut request: R,
@@ -97,7 +100,6 @@ impl Inner {
         not_at: Option<Arc<Connection>>,
     ) -> Result<(R::Answer, Option<Arc<Connection>>)> {
         self.retries.called();
-        let (request_id, header) = self.request_ids.next();
         let mut call = Call {
             inner: self,
             options,
@@ -109,8 +111,7 @@ impl Inner {
             sessions_replaced: 0,
             held_back: false,
             backoff: Backoff::default(),
-            request_id,
-            header,
+            request_id: self.request_ids.next(),
             last: None,
         };
         let bytes = request.encoded_len();
@@ -125,7 +126,7 @@ impl Inner {
                 return Err(call.out_of_time());
             }
             if let Err(error) = call.prepare(&mut request).await {
-                call.after(error).await?;
+                Box::pin(call.after(error)).await?;
                 continue;
             }
             match call.attempt(&request).await {
@@ -133,7 +134,7 @@ impl Inner {
                     self.learn(&answer);
                     return Ok((answer, call.tried.pop()));
                 }
-                Err(error) => call.after(error).await?,
+                Err(error) => Box::pin(call.after(error)).await?,
             }
         }
     }
@@ -147,6 +148,14 @@ impl Inner {
             self.tokens.note(token);
         }
     }
+}
+
+/// The channel to a node that has none, and its generation.
+async fn connect(to: &Connection, timeout: Duration) -> Result<(Channel, u64), AttemptError> {
+    let channel = tokio::time::timeout(timeout, to.channel()).await.unwrap_or_else(|_| {
+        Err(format!("{} did not accept a connection within {timeout:.1?}", to.address()))
+    });
+    channel.map_err(AttemptError::unreachable)
 }
 
 /// The error of an attempt, after noting what it shows of the node.
@@ -189,7 +198,9 @@ impl Call<'_> {
 
     /// Sets route and session for the next attempt.
     async fn prepare<R: Rpc>(&mut self, request: &mut R) -> Result<(), AttemptError> {
-        self.inner.need_map(self.options.deadline).await;
+        if self.inner.router.epoch() == 0 {
+            Box::pin(self.inner.need_map(self.options.deadline)).await;
+        }
         self.inner.clusters.check()?;
         let table = self.inner.router.table();
         self.shard = request.key().and_then(|k| table.shard_of(k));
@@ -244,21 +255,14 @@ impl Call<'_> {
             true => Some(self.place_at(&connection).await?),
             false => None,
         };
-        let timeout = patience.min(self.remaining());
-        let channel = match tokio::time::timeout(timeout, connection.channel()).await {
-            Ok(Ok(channel)) => channel,
-            Ok(Err(error)) => return Err(AttemptError::unreachable(error)),
-            Err(_) => {
-                let address = connection.address();
-                let message = format!("{address} did not accept a connection within {timeout:.1?}");
-                return Err(AttemptError::unreachable(message));
-            }
+        let channel = match connection.open_channel() {
+            Some(channel) => channel,
+            None => Box::pin(connect(&connection, patience.min(self.remaining()))).await?,
         };
         let generation = channel.1;
         let sending = Sending {
             pipelined: inner.config.pipelined,
             request_id: &self.request_id,
-            header: &self.header,
             deadline: self.options.deadline,
         };
         let (begun, mut wait) = (Instant::now(), patience);
@@ -300,7 +304,7 @@ impl Call<'_> {
             return Ok(place);
         }
         let (fitness, at_most) = (node.fitness(), self.remaining() / 2);
-        let Some(place) = node.flow().enter(at_most).await else {
+        let Some(place) = Box::pin(node.flow().enter(at_most)).await else {
             self.held_back = true;
             let message = format!(
                 "{address} has as many calls of this client under way as it takes; this one \

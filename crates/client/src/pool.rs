@@ -250,7 +250,8 @@ impl Connection {
         }
     }
 
-    fn open_channel(&self) -> Option<(Channel, u64)> {
+    /// The channel and its generation, if there is one.
+    pub fn open_channel(&self) -> Option<(Channel, u64)> {
         let state = self.state.lock();
         Some((state.channel.clone()?, state.generation))
     }

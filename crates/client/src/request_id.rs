@@ -1,28 +1,30 @@
 //! Request ids, which identify a call in the logs of the nodes.
 
-use bytes::Bytes;
-use tonic::metadata::{Ascii, MetadataValue};
+use std::fmt::Write as _;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Generator of request ids: a random part per client and a count, so that ids are short and do not
 /// collide.
 #[derive(Debug)]
 pub(crate) struct RequestIds {
-    client: u64,
-    count: std::sync::atomic::AtomicU64,
+    /// What all ids begin with.
+    client: String,
+    count: AtomicU64,
 }
 
 impl RequestIds {
+    /// The ids of a new client.
     pub fn new() -> RequestIds {
-        RequestIds { client: rand::random(), count: std::sync::atomic::AtomicU64::new(1) }
+        let client = format!("{:012x}-", rand::random::<u64>() >> 16);
+        RequestIds { client, count: AtomicU64::new(1) }
     }
 
-    pub fn next(&self) -> (String, MetadataValue<Ascii>) {
-        let n = self.count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        let id = format!("{:012x}-{n}", self.client >> 16);
-        let bytes = Bytes::copy_from_slice(id.as_bytes());
-        // Hex digits, a dash and decimal digits are always a legal header.
-        let header = MetadataValue::try_from(bytes)
-            .unwrap_or_else(|_| MetadataValue::from_static("unknown"));
-        (id, header)
+    /// The next id.
+    pub fn next(&self) -> String {
+        let mut id = String::with_capacity(32);
+        id.push_str(&self.client);
+        // A string takes all that is written.
+        let _ = write!(id, "{}", self.count.fetch_add(1, Ordering::Relaxed));
+        id
     }
 }

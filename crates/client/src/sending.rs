@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use quorate_pipeline::{Answer, Unanswered};
 use quorate_proto::v1::PipelineOperation;
-use tonic::metadata::{Ascii, MetadataValue};
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use crate::attempt::{AttemptError, Effect};
@@ -19,8 +19,6 @@ pub(crate) struct Sending<'a> {
     /// Whether operations go over the connection's stream.
     pub pipelined: bool,
     pub request_id: &'a str,
-    /// The same as a header.
-    pub header: &'a MetadataValue<Ascii>,
     pub deadline: Instant,
 }
 
@@ -60,10 +58,17 @@ impl Sending<'_> {
                 Err(Unanswered::Lost(status)) => return Err(lost(&status)),
             }
         }
+        Box::pin(self.call(channel, request)).await
+    }
+
+    /// Sends it as a call of its own.
+    async fn call<R: Rpc>(&self, channel: Channel, request: &R) -> Result<R::Answer, AttemptError> {
         let mut envelope = tonic::Request::new(request.clone());
         envelope.set_timeout(self.deadline.saturating_duration_since(Instant::now()));
         let metadata = envelope.metadata_mut();
-        metadata.insert("x-request-id", self.header.clone());
+        if let Ok(id) = MetadataValue::try_from(self.request_id) {
+            metadata.insert("x-request-id", id);
+        }
         for differs in ["x-request-id", "grpc-timeout"] {
             // HTTP/2 then does not remember it for later headers, which never have it again.
             metadata.get_mut(differs).into_iter().for_each(|value| value.set_sensitive(true));

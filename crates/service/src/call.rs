@@ -108,7 +108,7 @@ impl Calls {
         }
     }
 
-    /// A call that is one operation.
+    /// A call that is one operation: as [`Self::unary`], without a copy of the context.
     ///
     /// # Errors
     /// The status of the failure.
@@ -116,35 +116,39 @@ impl Calls {
         &self,
         request: Request<R>,
     ) -> Result<Response<R::Response>, Status> {
-        self.unary(request.get_ref().kind(), request, |shared, context, request| {
-            request.carry_out(shared, context)
-        })
-        .await
+        let mut call = self.begin(request.get_ref().kind(), &request);
+        let (shared, _under_way) = match self.admit(&mut call, &request) {
+            Ok(admitted) => admitted,
+            Err(failure) => return Err(Box::pin(call.refuse(request, failure)).await),
+        };
+        match request.into_inner().carry_out(&shared, &call.context).await {
+            Ok(answer) => Ok(call.answer(answer)),
+            Err(failure) => Err(call.fail(failure)),
+        }
     }
 
     /// An operation of a Pipeline, with what a drain waits for until its answer is sent.
     pub async fn in_pipeline<R: Operation>(
         &self,
-        context: Context,
+        context: &Context,
         request: R,
     ) -> (Result<R::Response, Failure>, Option<Arc<CallGuard>>) {
         let kind = request.kind();
-        let mut call = self.call(kind, context, &request);
+        let mut call = self.call(kind, context.clone(), &request);
         let (shared, (guard, place)) = match self.enter(&mut call, &request) {
             Ok(entered) => entered,
             Err(failure) => {
                 call.context.in_stream.iter().for_each(|stream| stream.handed_over());
-                let failure = call.delayed(request, failure).await;
+                let failure = Box::pin(call.delayed(request, failure)).await;
                 return (Err(call.report(failure)), None);
             }
         };
-        let context = call.context.clone();
         // It may be given back before the end.
-        match &context.in_stream {
+        match &call.context.in_stream {
             Some(stream) => stream.keep_place(place),
             None => drop(place),
         }
-        let result = match request.carry_out(shared, context).await {
+        let result = match request.carry_out(&shared, &call.context).await {
             Ok(answer) => {
                 call.code = Code::Ok as i32;
                 call.pass.charge(|| answer.encoded_len());

@@ -56,22 +56,29 @@ impl InStream {
         *self.place.lock() = Some(Box::new(place));
     }
 
+    /// Takes room for an answer of up to `bytes` if there is some; whether it has it now.
+    pub fn try_take_room(&self, bytes: usize) -> bool {
+        let mut taken = self.taken.lock();
+        if taken.is_none() {
+            *taken = self.room.clone().try_acquire_many_owned(Self::units_within(bytes)).ok();
+        }
+        taken.is_some()
+    }
+
     /// Waits for room for an answer of up to `bytes`. If that takes long, it is the reader who
     /// makes it wait: the place among the calls under way is given back.
     pub async fn take_room(&self, bytes: usize) {
-        if self.taken.lock().is_some() {
-            return;
+        if !self.try_take_room(bytes) {
+            self.place.lock().take();
+            // It is never closed.
+            let room = self.room.clone().acquire_many_owned(Self::units_within(bytes)).await.ok();
+            *self.taken.lock() = room;
         }
-        let units = Self::units(bytes).min(Self::units(ROOM_BYTES));
-        let room = match self.room.clone().try_acquire_many_owned(units) {
-            Ok(room) => Some(room),
-            Err(_) => {
-                self.place.lock().take();
-                // It is never closed.
-                self.room.clone().acquire_many_owned(units).await.ok()
-            }
-        };
-        *self.taken.lock() = room;
+    }
+
+    /// The units for a number of bytes, but no more than a stream has.
+    fn units_within(bytes: usize) -> u32 {
+        Self::units(bytes.min(ROOM_BYTES))
     }
 
     /// The room that an answer of `bytes` takes of what was held for it; the rest is given back.

@@ -62,8 +62,8 @@ pub trait Operation: HasOutcome + Send + Sized + 'static {
     /// The failure, which says of a write what is known of its outcome.
     fn carry_out(
         self,
-        shared: Arc<Shared>,
-        context: Context,
+        shared: &Arc<Shared>,
+        context: &Context,
     ) -> impl Future<Output = Result<Self::Response, Failure>> + Send;
 }
 
@@ -78,12 +78,12 @@ impl Operation for GetRequest {
         0
     }
 
-    async fn carry_out(
+    fn carry_out(
         self,
-        shared: Arc<Shared>,
-        context: Context,
-    ) -> Result<GetResponse, Failure> {
-        read::get(&shared, &context, self).await
+        shared: &Arc<Shared>,
+        context: &Context,
+    ) -> impl Future<Output = Result<GetResponse, Failure>> + Send {
+        read::get(shared, context, self)
     }
 }
 
@@ -107,14 +107,14 @@ macro_rules! writes {
 
             async fn carry_out(
                 self,
-                shared: Arc<Shared>,
-                context: Context,
+                shared: &Arc<Shared>,
+                context: &Context,
             ) -> Result<$response, Failure> {
                 let draft = CommandDraft::$name(&self, &shared.rules)
                     .map_err(|invalid| room_later(invalid.failure()))?;
-                let hint = self.route.clone();
+                let hint = self.route.as_ref();
                 let operations = draft.operations().len();
-                match write(&shared, &context, &self, hint.as_ref(), draft, $is_delete).await? {
+                match write(shared, context, &self, hint, draft, $is_delete).await? {
                     Written::Elsewhere(answer) => Ok(answer),
                     Written::Here(receipt, WriteAnswer::Done(done)) => {
                         let mut answer = reply::$name(reply::of_write(done, operations)?)?;

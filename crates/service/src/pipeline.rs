@@ -256,26 +256,23 @@ impl Driver {
         let id = operation.id;
         let turn = self.turn(operation.operation.as_ref());
         let context = self.context.of_operation(&operation, InStream::new(self.room.clone()));
-        let calls = self.calls.clone();
-        let mut running: BoxFuture<'static, Done> = Box::pin(async move {
-            let asked = operation.operation;
-            let (answer, guard) = answer(&calls, &context, asked, turn, refusal).await;
-            let mut answer = PipelineAnswer { id, result: Some(answer) };
-            let mut length = answer.encoded_len();
-            let mut share = None;
-            if length > TINY_BYTES
-                && let Some(all) = calls.answers()
-            {
-                share = HeldAnswer::take(&all, length as u64);
-                if share.is_none() {
-                    all.refused();
-                    answer.result = answer.result.map(without_values);
-                    length = answer.encoded_len();
+        let job = Job { calls: self.calls.clone(), context, id, credit, turn };
+        macro_rules! begin {
+            ($($kind:ident),*) => {
+                match (operation.operation, refusal) {
+                    $((Some(Asked::$kind(request)), None) => {
+                        Box::pin(job.carry_out(request, Answer::$kind))
+                    }
+                    (Some(Asked::$kind(request)), Some(failure)) => {
+                        return self.finish(job.refuse(&request, failure));
+                    })*
+                    (None, _) => return self.finish(job.done(Answer::Failure(of_no_kind()), None)),
                 }
-            }
-            let room = context.in_stream.as_ref().and_then(|stream| stream.room_of_answer(length));
-            Done { answer, length, credit, guard, held: (room, share) }
-        });
+            };
+        }
+        // A future of its own for each kind: one for all would be as large as the largest.
+        let mut running: BoxFuture<'static, Done> =
+            begin!(Get, Put, Delete, CompareAndSet, Increment, Batch);
         match poll!(&mut running) {
             std::task::Poll::Ready(done) => self.finish(done),
             std::task::Poll::Pending => self.running.push(running),
@@ -364,61 +361,68 @@ impl Done {
     }
 }
 
-/// The answer to one operation.
-async fn answer(
-    calls: &Calls,
-    context: &Context,
-    asked: Option<Asked>,
+/// An operation that has begun.
+struct Job {
+    calls: Calls,
+    context: Context,
+    id: u64,
+    credit: u64,
     turn: Option<Arc<Mutex<Turn>>>,
-    refusal: Option<Failure>,
-) -> (Answer, Option<Arc<CallGuard>>) {
-    macro_rules! answer {
-        ($($kind:ident),*) => {
-            match asked {
-                $(Some(Asked::$kind(request)) => {
-                    let (result, guard) = carry_out(calls, context, request, turn, refusal).await;
-                    (result.map_or_else(Answer::Failure, Answer::$kind), guard)
-                })*
-                None => {
-                    let message = "the operation is of no kind that this version knows";
-                    let failure = Failure {
-                        field: "operations.operation".to_owned(),
-                        ..Failure::of(Reason::BadRequest, message)
-                    };
-                    (Answer::Failure(failure), None)
-                }
-            }
-        };
-    }
-    answer!(Get, Put, Delete, CompareAndSet, Increment, Batch)
 }
 
-async fn carry_out<R: Operation>(
-    calls: &Calls,
-    context: &Context,
-    request: R,
-    turn: Option<Arc<Mutex<Turn>>>,
-    refusal: Option<Failure>,
-) -> (Result<R::Response, Failure>, Option<Arc<CallGuard>>) {
-    if let Some(failure) = refusal {
-        return (Err(calls.refused_in_pipeline(context, &request, failure)), None);
-    }
-    if let (Some(turn), Some(stream)) = (turn, &context.in_stream) {
-        let largest = request.answer_bytes_max(calls.value_bytes_max());
-        let waits = async {
-            stream.keep_turn(turns::take(turn).await);
-            if largest > 0 {
-                stream.take_room(largest).await;
+impl Job {
+    async fn carry_out<R: Operation>(
+        mut self,
+        request: R,
+        answer: fn(R::Response) -> Answer,
+    ) -> Done {
+        if let (Some(turn), Some(stream)) = (self.turn.take(), &self.context.in_stream) {
+            let largest = request.answer_bytes_max(self.calls.value_bytes_max());
+            let waits = async {
+                stream.keep_turn(turns::take(turn).await);
+                if largest > 0 {
+                    stream.take_room(largest).await;
+                }
+            };
+            if timeout_at(self.context.deadline, waits).await.is_err() {
+                let message = "the write waited behind others of its stream until its time was \
+                               up; it was not proposed";
+                let failure = retry_after(Failure::of(Reason::Overloaded, message), 100);
+                return self.refuse(&request, failure);
             }
-        };
-        if timeout_at(context.deadline, waits).await.is_err() {
-            let message = "the write waited behind others of its stream until its time was up; it \
-                           was not proposed";
-            let failure = retry_after(Failure::of(Reason::Overloaded, message), 100);
-            return (Err(calls.refused_in_pipeline(context, &request, failure)), None);
         }
+        let (result, guard) = self.calls.in_pipeline(&self.context, request).await;
+        self.done(result.map_or_else(Answer::Failure, answer), guard)
     }
-    calls.in_pipeline(context.clone(), request).await
+
+    fn refuse<R: Operation>(&self, request: &R, failure: Failure) -> Done {
+        let failure = self.calls.refused_in_pipeline(&self.context, request, failure);
+        self.done(Answer::Failure(failure), None)
+    }
+
+    /// The answer, with the room that it holds.
+    fn done(&self, answer: Answer, guard: Option<Arc<CallGuard>>) -> Done {
+        let mut answer = PipelineAnswer { id: self.id, result: Some(answer) };
+        let mut length = answer.encoded_len();
+        let mut share = None;
+        if length > TINY_BYTES
+            && let Some(all) = self.calls.answers()
+        {
+            share = HeldAnswer::take(&all, length as u64);
+            if share.is_none() {
+                all.refused();
+                answer.result = answer.result.map(without_values);
+                length = answer.encoded_len();
+            }
+        }
+        let room = self.context.in_stream.as_ref().and_then(|it| it.room_of_answer(length));
+        Done { answer, length, credit: self.credit, guard, held: (room, share) }
+    }
+}
+
+fn of_no_kind() -> Failure {
+    let message = "the operation is of no kind that this version knows";
+    Failure { field: "operations.operation".to_owned(), ..Failure::of(Reason::BadRequest, message) }
 }
 
 /// An answer for which there is no room: a read is refused, a write keeps its values back.

@@ -176,8 +176,11 @@ pub async fn get(
 /// Waits, in a Pipeline, until the answers before leave room for a value.
 async fn room_for_value(shared: &Shared, context: &Context) -> Result<(), Failure> {
     let Some(stream) = &context.in_stream else { return Ok(()) };
-    let room = stream.take_room(shared.rules.value_bytes_max);
-    match timeout_at(context.deadline, room).await {
+    let bytes = shared.rules.value_bytes_max;
+    if stream.try_take_room(bytes) {
+        return Ok(());
+    }
+    match Box::pin(timeout_at(context.deadline, stream.take_room(bytes))).await {
         Ok(()) => Ok(()),
         Err(_) => Err(read_timeout("the answers before it to be read")),
     }
@@ -247,13 +250,13 @@ async fn reach(
         _ if is_sealed() => {}
         Level::Linearizable => confirm(shared, context, shard, false).await?,
         Level::Lease => confirm(shared, context, shard, true).await?,
-        Level::Bounded(most) => age = Some(within(shared, context, shard, *most).await?),
+        Level::Bounded(most) => age = Some(Box::pin(within(shared, context, shard, *most)).await?),
         Level::Session(token) if names_newer_shard(shared, token, shard) => {
             confirm(shared, context, shard, false).await?;
         }
         Level::Session(token) => {
             let wanted = Index(token.index_of(shard.group.0));
-            if !wait_for_token(shared, context, shard, wanted).await? {
+            if !Box::pin(wait_for_token(shared, context, shard, wanted)).await? {
                 return Ok(Ready::AskLeader);
             }
             age = age_here(shard);
@@ -372,7 +375,7 @@ async fn read_index(
                 }
             }
         }
-        wait_for_change(&mut leadership, place, give_up).await;
+        Box::pin(wait_for_change(&mut leadership, place, give_up)).await;
         if Instant::now() >= give_up {
             return Err(no_leader(shard, "it has no leader that this node knows of"));
         }
@@ -380,6 +383,9 @@ async fn read_index(
 }
 
 async fn wait_applied(context: &Context, shard: &Shard, index: Index) -> Result<(), Failure> {
+    if shard.gate.applied() >= index {
+        return Ok(());
+    }
     let applied = async {
         let left = async { shard.watch_leadership().wait_for(|now| now.is_outside).await.is_ok() };
         tokio::select! {
@@ -388,7 +394,7 @@ async fn wait_applied(context: &Context, shard: &Shard, index: Index) -> Result<
             _ = left => Err(no_leader(shard, LEFT)),
         }
     };
-    timeout_at(context.deadline, applied).await.map_err(|_| {
+    Box::pin(timeout_at(context.deadline, applied)).await.map_err(|_| {
         let failure = read_timeout("this replica to apply what is committed");
         Failure { shard: shard.group.0, ..failure }
     })?
@@ -442,7 +448,7 @@ pub async fn row(
         Lookup::Tree => {}
     }
     let reader = shard.reader.clone();
-    match from_disk(context, &shared.read_threads, move || reader.get(&key)).await {
+    match Box::pin(from_disk(context, &shared.read_threads, move || reader.get(&key))).await {
         Ok(Ok(row)) => Ok(row),
         Ok(Err(error)) => Err(storage_failure(shared, shard, &error)),
         Err(failure) => Err(Failure { shard: shard.group.0, ..failure }),

@@ -138,7 +138,7 @@ async fn write_to<R: Forward>(
             }
             LeaderLocation::Unknown => "it has no leader that this node knows of".to_owned(),
         };
-        wait_for_change(&mut leadership, place, give_up).await;
+        Box::pin(wait_for_change(&mut leadership, place, give_up)).await;
         if Instant::now() >= give_up {
             return Err(no_leader(shard, &missing));
         }
