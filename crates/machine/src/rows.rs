@@ -19,6 +19,13 @@ pub trait RowTransaction {
     /// # Errors
     /// A failed read of the existing row.
     fn put(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError>;
+    /// The same for a row that need not be copied.
+    ///
+    /// # Errors
+    /// As [`Self::put`].
+    fn put_owned(&mut self, key: &RowKey, row: Vec<u8>) -> Result<(), StorageError> {
+        self.put(key, &row)
+    }
     /// Stores a row that does not exist yet, which saves the search for an existing one.
     ///
     /// # Errors
@@ -38,6 +45,10 @@ impl RowTransaction for Transaction<'_> {
 
     fn put(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {
         Transaction::put(self, key, row)
+    }
+
+    fn put_owned(&mut self, key: &RowKey, row: Vec<u8>) -> Result<(), StorageError> {
+        Transaction::put_owned(self, key, row)
     }
 
     fn insert_new(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {

@@ -47,6 +47,9 @@ const ENVELOPE_BYTES: usize = 16;
 
 /// The most zeros written ahead of the records.
 const AHEAD_BYTES: u64 = 1 << 20;
+/// None are written after a record of this length: where those are usual the disk would write
+/// everything twice, for few syncs that are cheaper.
+const LONG_RECORD_BYTES: usize = 256 << 10;
 
 /// One file of the log.
 struct Segment {
@@ -355,7 +358,8 @@ impl LogStore for FileStore {
         let end = segment.end + self.buffer.len() as u64;
         let mut len = segment.len;
         if end > len {
-            len = end.max(self.file_bytes.min(end + AHEAD_BYTES));
+            let ahead = if record.len() < LONG_RECORD_BYTES { AHEAD_BYTES } else { 0 };
+            len = end.max(self.file_bytes.min(end + ahead));
             self.buffer.resize((len - segment.end) as usize, 0);
         }
         write_at(&segment.file, &self.buffer, segment.end)

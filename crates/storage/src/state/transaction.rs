@@ -84,8 +84,16 @@ impl<'a> Transaction<'a> {
     /// # Errors
     /// [`StorageError::TooLarge`], or a failed read of the row's old record.
     pub fn put(&mut self, key: &RowKey, record: &[u8]) -> Result<()> {
-        check_lengths(key, record)?;
-        self.slot(key)?.new = Some(Some(Bytes::copy_from_slice(record)));
+        self.put_owned(key, record.to_vec())
+    }
+
+    /// As [`put`](Self::put), without the copy.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn put_owned(&mut self, key: &RowKey, record: Vec<u8>) -> Result<()> {
+        check_lengths(key, &record)?;
+        self.slot(key)?.new = Some(Some(record.into_boxed_slice().into()));
         Ok(())
     }
 
