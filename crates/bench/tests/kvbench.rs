@@ -190,7 +190,7 @@ fn a_table_has_every_figure_of_its_chapters() {
     }
     let directory = directory();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
-    command.args(["table", "--short", "--only=speed,age,size,leader", "--output=json"]);
+    command.args(["table", "--short", "--only=speed,apart,age,size,leader", "--output=json"]);
     command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
     let sheet = json(&command.output().expect("kvbench runs"));
     let entrants: Vec<&str> = list(&sheet, "entrants").iter().filter_map(Value::as_str).collect();
@@ -208,6 +208,10 @@ fn a_table_has_every_figure_of_its_chapters() {
         // Servers that do nothing take part where ours are compared with them.
         let is_compared = line["title"].as_str().is_some_and(|title| title.contains("do nothing"));
         assert!(is_figure(noop) || !is_compared && noop.is_null(), "{line}");
+        // Such an operation takes a round trip at least, in microseconds.
+        if line["title"].as_str().is_some_and(|it| it.contains("apart") && it.ends_with("p50")) {
+            assert!(stores.iter().all(|one| one.as_f64() >= Some(2_000.0)), "{line}");
+        }
         assert!(line["met"].is_boolean() || line["wanted"] == "–", "{line}");
     }
     assert_nothing_is_left(directory.path());

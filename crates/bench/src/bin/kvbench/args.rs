@@ -140,7 +140,7 @@ impl Common {
     fn setup(&self, shards: u32, log_store: Option<String>) -> Result<Setup, Fatal> {
         let kvnode = kvnode(self.kvnode.as_ref())?;
         let directory = self.dir.clone().unwrap_or_else(std::env::temp_dir);
-        Ok(Setup { kvnode, etcd: None, shards, log_store, directory })
+        Ok(Setup { kvnode, shards, log_store, directory, ..Setup::default() })
     }
 }
 

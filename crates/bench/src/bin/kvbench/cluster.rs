@@ -7,6 +7,7 @@
 mod etcd;
 mod noop;
 mod quorate;
+mod relay;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+use self::relay::Relay;
 use super::fatal::Fatal;
 use super::page;
 use super::process::Process;
@@ -62,7 +64,7 @@ impl Kind {
 }
 
 /// What clusters are made with.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Setup {
     /// The server of ours.
     pub(super) kvnode: PathBuf,
@@ -72,6 +74,10 @@ pub(super) struct Setup {
     pub(super) shards: u32,
     /// What `kvnode --log-store` gets; `None` = its default.
     pub(super) log_store: Option<String>,
+    /// What `kvnode --memory` gets; `None` = its default.
+    pub(super) memory: Option<&'static str>,
+    /// How long it takes from one node to another, each way; `None` = as loopback has it.
+    pub(super) delay: Option<Duration>,
     /// Where the directories of clusters are made.
     pub(super) directory: PathBuf,
 }
@@ -83,7 +89,16 @@ struct Places {
     peer: String,
     /// Where its metrics are.
     pages: String,
+    /// What is between the other nodes and `peer`.
+    relay: Option<Relay>,
     _leases: Vec<quorate_ports::Port>,
+}
+
+impl Places {
+    /// Where the other nodes call it.
+    fn advertised(&self) -> String {
+        self.relay.as_ref().map_or_else(|| self.peer.clone(), |relay| relay.address.to_string())
+    }
 }
 
 #[derive(Debug)]
@@ -116,7 +131,7 @@ impl Cluster {
         let directory = tempfile::Builder::new().prefix("kvbench-").tempdir_in(&setup.directory);
         let cannot = format!("cannot make a directory in {} (--dir)", setup.directory.display());
         let directory = directory.map_err(Fatal::machine(cannot))?;
-        let places = lease().map_err(Fatal::machine("cannot find free ports"))?;
+        let places = lease(setup.delay).map_err(Fatal::machine("cannot find free ports"))?;
         let commands = match kind {
             Kind::Quorate => quorate::commands(setup, directory.path(), &places)?,
             Kind::Etcd => etcd::commands(setup, directory.path(), &places)?,
@@ -263,15 +278,18 @@ fn data(home: &Path, id: usize) -> PathBuf {
 
 /// Three ports for each node. Not those that the kernel hands out: any connection could take one
 /// before its server binds it, or while that is killed.
-fn lease() -> std::io::Result<Vec<Places>> {
+fn lease(delay: Option<Duration>) -> std::io::Result<Vec<Places>> {
     let ports = quorate_ports::try_lease(3 * NODES)?;
-    let places = ports.chunks_exact(3).map(|three| Places {
-        client: three[0].address(),
-        peer: three[1].address(),
-        pages: three[2].address(),
-        _leases: three.to_vec(),
+    let places = ports.chunks_exact(3).map(|three| {
+        Ok(Places {
+            client: three[0].address(),
+            peer: three[1].address(),
+            pages: three[2].address(),
+            relay: delay.map(|delay| Relay::to(three[1].address(), delay)).transpose()?,
+            _leases: three.to_vec(),
+        })
     });
-    Ok(places.collect())
+    places.collect()
 }
 
 /// What a program prints about its version: the first line.
@@ -313,7 +331,7 @@ mod tests {
 
     #[test]
     fn the_ports_of_a_cluster_are_free_and_differ() {
-        let places = lease().unwrap();
+        let places = lease(None).unwrap();
         assert_eq!(places.len(), NODES);
         let all: BTreeSet<&str> =
             places.iter().flat_map(|p| [&*p.client, &*p.peer, &*p.pages]).collect();
@@ -334,6 +352,7 @@ mod tests {
             shards: 1,
             log_store: None,
             directory: home.path().to_owned(),
+            ..Setup::default()
         };
         let sentence = Cluster::start(Kind::Etcd, &setup).await.unwrap_err().to_string();
         let expected = "of etcd ended by itself (exit status: 4); the end of its log:\n\

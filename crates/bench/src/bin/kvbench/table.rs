@@ -41,9 +41,7 @@ pub(super) struct Entrant {
 impl Entrant {
     /// One that is never started.
     fn named(name: &str, kind: Kind) -> Entrant {
-        let (kvnode, directory) = ("kvnode".into(), "/".into());
-        let setup = Setup { kvnode, etcd: None, shards: 8, log_store: None, directory };
-        Entrant { name: name.to_owned(), kind, setup }
+        Entrant { name: name.to_owned(), kind, setup: Setup::default() }
     }
 }
 
@@ -78,6 +76,8 @@ pub(super) struct Extent {
     pub(super) shape: Shape,
     /// The keys of a large store.
     pub(super) many_keys: u64,
+    /// The keys of a store with little memory.
+    pub(super) uncached_keys: u64,
     /// Slices of steady overwriting, and how long one is.
     pub(super) minutes: (u32, Duration),
     /// Puts after which the size on the disk is read.
@@ -96,6 +96,7 @@ impl Extent {
             rounds,
             shape: Shape { keys: 100_000, value_size: VALUE_SIZE, warm_up, duration },
             many_keys: 1_000_000,
+            uncached_keys: 360_000,
             minutes: (10, Duration::from_secs(60)),
             overwritten: 2_000_000,
             kills: 20,
@@ -110,6 +111,7 @@ impl Extent {
             rounds: 1,
             shape: Shape { keys: 2_000, value_size: VALUE_SIZE, warm_up, duration },
             many_keys: 4_000,
+            uncached_keys: 1_000,
             minutes: (2, Duration::from_millis(500)),
             overwritten: 100,
             kills: 1,

@@ -21,8 +21,10 @@ pub(super) fn commands(
 ) -> Result<Vec<(PathBuf, Vec<String>)>, Fatal> {
     let missing = || Fatal::Usage("no etcd was named (--etcd)".to_owned());
     let program = setup.etcd.clone().ok_or_else(missing)?;
-    let all: Vec<String> =
-        (1..).zip(places).map(|(id, at): (usize, _)| format!("n{id}=http://{}", at.peer)).collect();
+    let all: Vec<String> = (1..)
+        .zip(places)
+        .map(|(id, at): (usize, _)| format!("n{id}=http://{}", at.advertised()))
+        .collect();
     let command = |(id, at): (usize, &Places)| {
         let data = make_data(home, id)?;
         let flags = [
@@ -31,7 +33,7 @@ pub(super) fn commands(
             ("listen-client-urls", format!("http://{}", at.client)),
             ("advertise-client-urls", format!("http://{}", at.client)),
             ("listen-peer-urls", format!("http://{}", at.peer)),
-            ("initial-advertise-peer-urls", format!("http://{}", at.peer)),
+            ("initial-advertise-peer-urls", format!("http://{}", at.advertised())),
             ("listen-metrics-urls", format!("http://{}", at.pages)),
             ("initial-cluster", all.join(",")),
             ("initial-cluster-state", "new".to_owned()),

@@ -25,7 +25,7 @@ pub(super) fn commands(
     let secret = home.join("secret").display().to_string();
     run(&setup.kvnode, &["secret", "--out", &secret])?;
     let all: Vec<String> =
-        (1..).zip(places).map(|(id, at): (usize, _)| format!("{id}={}", at.peer)).collect();
+        (1..).zip(places).map(|(id, at): (usize, _)| format!("{id}={}", at.advertised())).collect();
     let command = |(id, at): (usize, &Places)| {
         let data = make_data(home, id)?;
         let mut flags = vec![
@@ -33,7 +33,7 @@ pub(super) fn commands(
             ("data-dir", data),
             ("listen", at.client.clone()),
             ("peer-listen", at.peer.clone()),
-            ("advertise", at.peer.clone()),
+            ("advertise", at.advertised()),
             ("advertise-client", at.client.clone()),
             ("metrics-listen", at.pages.clone()),
             ("initial-cluster", all.join(",")),
@@ -43,6 +43,7 @@ pub(super) fn commands(
             ("log-format", "text".to_owned()),
         ];
         flags.extend(setup.log_store.iter().map(|store| ("log-store", store.clone())));
+        flags.extend(setup.memory.map(|memory| ("memory", memory.to_owned())));
         let first = ["start".to_owned(), "--exit-with-parent".to_owned()];
         let flags = flags.into_iter().map(|(name, value)| format!("--{name}={value}"));
         Ok((setup.kvnode.clone(), first.into_iter().chain(flags).collect()))

@@ -22,6 +22,12 @@ const LARGE: usize = 64 << 10;
 /// Large values are this many times fewer than others.
 const FEWER: u64 = 50;
 
+/// The way from one node to another where they are apart.
+const DELAY: Duration = Duration::from_millis(1);
+
+/// The least that a node may be given. Its cache then holds some 36,000 rows.
+const LITTLE_MEMORY: &str = "128MiB";
+
 /// A part of the table that has clusters of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(in super::super) enum Chapter {
@@ -29,6 +35,10 @@ pub(in super::super) enum Chapter {
     Speed,
     /// Values of 64 KiB
     Large,
+    /// Nodes that are 1 ms apart, each way
+    Apart,
+    /// Ten times as many keys as the cache holds
+    Cache,
     /// Ten minutes of overwriting, and the disk it takes
     Age,
     /// A million keys: memory, and a start after kill -9
@@ -55,14 +65,14 @@ impl fmt::Display for Chapter {
 impl Chapter {
     /// Whether one round is enough, because it has many measurements itself or takes minutes.
     pub(super) fn is_long(self) -> bool {
-        matches!(self, Chapter::Age | Chapter::Size | Chapter::Leader)
+        matches!(self, Chapter::Cache | Chapter::Age | Chapter::Size | Chapter::Leader)
     }
 
     /// Whether it has readings of this store.
     pub(super) fn is_of(self, kind: Kind) -> bool {
         match kind {
             Kind::Quorate => true,
-            Kind::Etcd => self != Chapter::Shards,
+            Kind::Etcd => !matches!(self, Chapter::Cache | Chapter::Shards),
             Kind::Noop => self == Chapter::Speed,
         }
     }
@@ -72,6 +82,8 @@ impl Chapter {
         match self {
             Chapter::Speed => speed(entrant, extent).await,
             Chapter::Large => large(entrant, extent).await,
+            Chapter::Apart => apart(entrant, extent).await,
+            Chapter::Cache => cache(entrant, extent).await,
             Chapter::Age => age(entrant, extent).await,
             Chapter::Size => size(entrant, extent).await,
             Chapter::Leader => leader(entrant, extent).await,
@@ -131,6 +143,8 @@ async fn speed(entrant: &Entrant, extent: &Extent) -> Result<Readings, Fatal> {
         readings.insert(format!("{name} p50"), figures.p50_us);
         readings.insert(format!("{name} p99"), figures.p99_us);
         readings.insert(format!("{name} cpu"), figures.server_cpu_us);
+        let syncs = figures.syncs_per_write.filter(|_| entrant.kind != Kind::Noop);
+        readings.extend(syncs.map(|syncs| (format!("{name} syncs"), syncs)));
     }
     Ok(readings)
 }
@@ -143,6 +157,34 @@ async fn large(entrant: &Entrant, extent: &Extent) -> Result<Readings, Fatal> {
     for work in [Work::Put, Work::Get] {
         let figures = visit.measure(Way::Bare, work, 64, &shape).await?;
         readings.insert(format!("large {} 64 rate", work.name()), figures.per_second);
+    }
+    Ok(readings)
+}
+
+async fn apart(entrant: &Entrant, extent: &Extent) -> Result<Readings, Fatal> {
+    let setup = Setup { delay: Some(DELAY), ..entrant.setup.clone() };
+    let shape = Shape { keys: extent.shape.keys / FEWER, ..extent.shape.clone() };
+    let (mut visit, _) = loaded(&Entrant { setup, ..entrant.clone() }, &shape).await?;
+    let mut readings = Readings::new();
+    for work in [Work::Put, Work::Get] {
+        let one = visit.measure(Way::Bare, work, 1, &shape).await?;
+        readings.insert(format!("apart {} 1 p50", work.name()), one.p50_us);
+        let many = visit.measure(Way::Bare, work, 64, &shape).await?;
+        readings.insert(format!("apart {} 64 rate", work.name()), many.per_second);
+    }
+    Ok(readings)
+}
+
+async fn cache(entrant: &Entrant, extent: &Extent) -> Result<Readings, Fatal> {
+    let setup = Setup { memory: Some(LITTLE_MEMORY), ..entrant.setup.clone() };
+    let all = Shape { keys: extent.uncached_keys, ..extent.shape.clone() };
+    let (mut visit, _) = loaded(&Entrant { setup, ..entrant.clone() }, &all).await?;
+    let few = Shape { keys: all.keys / FEWER, ..all.clone() };
+    let mut readings = Readings::new();
+    // The first slice has the checkpoints that the load left, and fills the cache.
+    for (name, shape) in [("cached", &few), ("cached", &few), ("uncached", &all)] {
+        let figures = visit.measure(Way::Bare, Work::Get, 64, shape).await?;
+        readings.insert(name.to_owned(), figures.per_second);
     }
     Ok(readings)
 }

@@ -13,6 +13,8 @@ pub(super) enum Unit {
     Processor,
     /// Memory or disk, in bytes.
     Bytes,
+    /// Syncs of the logs of all servers for one write.
+    Syncs,
     /// How many times something else.
     Times,
     /// A part of one processor.
@@ -75,8 +77,8 @@ impl Row {
 }
 
 use Against::{Etcd, Itself, Noop};
-use Chapter::{Age, Idle, Large, Leader, Shards, Size, Speed};
-use Unit::{Bytes, PerSecond, Processor, Share, Time, Times};
+use Chapter::{Age, Apart, Cache, Idle, Large, Leader, Shards, Size, Speed};
+use Unit::{Bytes, PerSecond, Processor, Share, Syncs, Time, Times};
 use Wanted::{AtLeast, AtMost, Within};
 
 /// All rows, in their order.
@@ -84,9 +86,11 @@ pub(super) const ROWS: &[Row] = &[
     row(Speed, "put, 256 clients", PerSecond, "put 256 rate", AtLeast(2.0)),
     row(Speed, "put, 256 clients, p99", Time, "put 256 p99", AtMost(1.0)),
     row(Speed, "put, 256 clients, server CPU", Processor, "put 256 cpu", Within(60.0)),
+    row(Speed, "put, 256 clients, syncs of each", Syncs, "put 256 syncs", Wanted::Nothing),
     row(Speed, "put, 64 clients", PerSecond, "put 64 rate", AtLeast(2.0)),
     row(Speed, "put, 64 clients, p99", Time, "put 64 p99", AtMost(1.0)),
     row(Speed, "put, 64 clients, server CPU", Processor, "put 64 cpu", Within(90.0)),
+    row(Speed, "put, 64 clients, syncs of each", Syncs, "put 64 syncs", Wanted::Nothing),
     row(Speed, "put, 1 client, p50", Time, "put 1 p50", AtMost(0.6)),
     row(Speed, "put, native client, 256 in flight", PerSecond, "native put 256 rate", AtLeast(4.0))
         .against(Etcd("put 256 rate")),
@@ -109,6 +113,12 @@ pub(super) const ROWS: &[Row] = &[
     row(Speed, "scan of 1,000 keys, 8 clients", PerSecond, "scan 8 rate", AtLeast(1.0)),
     row(Large, "put of 64 KiB, 64 clients", PerSecond, "large put 64 rate", AtLeast(1.0)),
     row(Large, "get of 64 KiB, 64 clients", PerSecond, "large get 64 rate", AtLeast(1.0)),
+    row(Apart, "1 ms apart: put, 1 client, p50", Time, "apart put 1 p50", Wanted::Nothing),
+    row(Apart, "1 ms apart: put, 64 clients", PerSecond, "apart put 64 rate", Wanted::Nothing),
+    row(Apart, "1 ms apart: get, 1 client, p50", Time, "apart get 1 p50", Wanted::Nothing),
+    row(Apart, "1 ms apart: get, 64 clients", PerSecond, "apart get 64 rate", Wanted::Nothing),
+    row(Cache, "get of keys 10 times the cache", PerSecond, "uncached", Wanted::Nothing)
+        .against(Itself("cached")),
     row(Age, "put in the last of ten minutes", PerSecond, "last minute", AtLeast(0.9))
         .against(Itself("first minute")),
     row(Age, "disk after 2 million puts", Bytes, "overwritten disk", AtMost(1.0)),

@@ -52,6 +52,7 @@ impl Unit {
             Unit::Time => format!("{:.2} ms", value / 1e3),
             Unit::Processor => format!("{value:.0} µs"),
             Unit::Bytes => format!("{:.0} MiB", value / f64::from(1 << 20)),
+            Unit::Syncs => format!("{value:.2}"),
             Unit::Times => format!("{value:.1} ×"),
             Unit::Share => format!("{:.1} %", value * 1e2),
         }

@@ -1,0 +1,100 @@
+//! Relays that make nodes on one machine seem some way apart: loopback hides round trips.
+//!
+//! They have threads of their own, because the timers of the runtime count whole milliseconds.
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// The most that is read at once.
+const PIECE_BYTES: usize = 64 << 10;
+/// Pieces under way in one direction of a connection. With as many its sender waits.
+const PIECES_MAX: usize = 256;
+
+/// Takes connections until it is dropped. Each lasts until one of its ends closes it.
+#[derive(Debug)]
+pub(super) struct Relay {
+    /// Where it listens.
+    pub(super) address: SocketAddr,
+    ends: Arc<AtomicBool>,
+}
+
+impl Relay {
+    /// Passes connections on to `to`, and all that is sent either way after `delay`.
+    ///
+    /// # Errors
+    /// No port is free.
+    pub(super) fn to(to: String, delay: Duration) -> io::Result<Relay> {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let relay = Relay { address: listener.local_addr()?, ends: Arc::default() };
+        let ends = relay.ends.clone();
+        thread::spawn(move || {
+            let callers = listener.incoming().take_while(|_| !ends.load(Ordering::Acquire));
+            for caller in callers.flatten() {
+                // The server may not listen yet; its caller tries again.
+                let _ = TcpStream::connect(&to).and_then(|server| {
+                    pass(caller.try_clone()?, server.try_clone()?, delay)?;
+                    pass(server, caller, delay)
+                });
+            }
+        });
+        Ok(relay)
+    }
+}
+
+impl Drop for Relay {
+    fn drop(&mut self) {
+        self.ends.store(true, Ordering::Release);
+        // Its thread waits for a caller.
+        let _ = TcpStream::connect(self.address);
+    }
+}
+
+/// Passes one direction on. Reading continues meanwhile, so that delays do not add up.
+fn pass(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
+    to.set_nodelay(true)?;
+    let (pieces, under_way) = mpsc::sync_channel(PIECES_MAX);
+    thread::spawn(move || {
+        let mut buffer = vec![0; PIECE_BYTES];
+        while let Ok(length @ 1..) = from.read(&mut buffer)
+            && pieces.send((Instant::now() + delay, buffer[..length].to_vec())).is_ok()
+        {}
+    });
+    thread::spawn(move || {
+        let passed = under_way.iter().try_for_each(|(due, piece): (Instant, Vec<u8>)| {
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+            to.write_all(&piece)
+        });
+        // An end that has left is seen by the other direction too.
+        let _ = passed.and_then(|()| to.shutdown(Shutdown::Write));
+    });
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_and_their_end_come_late_in_both_directions() {
+        let (server, delay) =
+            (TcpListener::bind("127.0.0.1:0").unwrap(), Duration::from_millis(50));
+        let relay = Relay::to(server.local_addr().unwrap().to_string(), delay).unwrap();
+        let mut caller = TcpStream::connect(relay.address).unwrap();
+        let (mut called, _) = server.accept().unwrap();
+        let send = |from: &mut TcpStream, to: &mut TcpStream| {
+            let (begun, sent) = (Instant::now(), b"0123456789".repeat(3));
+            from.write_all(&sent).unwrap();
+            from.shutdown(Shutdown::Write).unwrap();
+            let mut received = Vec::new();
+            to.read_to_end(&mut received).unwrap();
+            assert_eq!(received, sent);
+            assert!(begun.elapsed() >= delay, "{:?}", begun.elapsed());
+        };
+        send(&mut caller, &mut called);
+        send(&mut called, &mut caller);
+    }
+}
