@@ -484,6 +484,17 @@ fn verdict(cluster: &Cluster) -> (Option<i32>, String) {
     (health.status.code(), String::from_utf8_lossy(&status.stdout).into_owned())
 }
 
+/// No look may find replicas that differ. One may find a shard without a leader, while that moves
+/// to the preferred one.
+async fn wait_healthy_without_alarm(cluster: &Cluster) {
+    until_async("the cluster is healthy", TIMEOUT, || async {
+        let looks = ["health", "status"].map(|command| cluster.kvctl(&[command]));
+        assert!(!format!("{looks:?}").contains("DIVERGED"), "{looks:?}");
+        looks[0].status.success().then_some(())
+    })
+    .await;
+}
+
 /// One entry of a killed node's log is another one of the same length, as a replica would have it
 /// that applied something else: its log is whole, and so are its rows and their digest.
 #[tokio::test(flavor = "multi_thread")]
@@ -502,8 +513,7 @@ async fn a_replica_that_differs_is_named_and_none_else() {
     });
     let mut looks = 0;
     while !load.is_finished() || looks < 3 {
-        let (code, text) = verdict(&cluster);
-        assert!(code == Some(0) && !text.contains("DIVERGED"), "{code:?}: {text}");
+        wait_healthy_without_alarm(&cluster).await;
         looks += 1;
     }
     load.await.expect("the load was written");
@@ -511,8 +521,7 @@ async fn a_replica_that_differs_is_named_and_none_else() {
     cluster.start_node(3);
     cluster.wait_ready().await;
     cluster.wait_equal().await;
-    let (code, text) = verdict(&cluster);
-    assert!(code == Some(0) && !text.contains("DIVERGED"), "{code:?}: {text}");
+    wait_healthy_without_alarm(&cluster).await;
 
     assert_eq!(cluster.kill(3), Exit::Signal(9));
     let mut changed = 0;
