@@ -5,6 +5,8 @@ use std::error::Error;
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let files = protox::compile(["etcd/kv.proto"], ["proto"])?;
-    tonic_prost_build::configure().bytes(".").compile_fds(files)?;
+    // The same for both stores, so that their clients cost the same.
+    let builder = tonic_prost_build::configure().codec_path("quorate_client::api::Codec");
+    builder.bytes(".").compile_fds(files)?;
     Ok(())
 }

@@ -35,6 +35,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::write(out.join("client.bin"), client.encode_to_vec())?;
     fs::write(out.join("all.bin"), every.encode_to_vec())?;
 
-    tonic_prost_build::configure().bytes(".").btree_map(".").compile_fds(every)?;
+    let builder = tonic_prost_build::configure().codec_path("crate::codec::Codec");
+    builder.bytes(".").btree_map(".").compile_fds(every)?;
     Ok(())
 }

@@ -2,6 +2,7 @@
 //! must agree on.
 
 pub mod code;
+pub mod codec;
 pub mod content;
 pub mod failure;
 pub mod feature;
@@ -22,6 +23,8 @@ pub mod version;
 /// The client API, package `quorate.v1`.
 #[allow(missing_docs, clippy::all)]
 pub mod v1 {
+    pub use crate::codec::Codec;
+
     tonic::include_proto!("quorate.v1");
 }
 

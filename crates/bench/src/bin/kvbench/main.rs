@@ -58,6 +58,10 @@ use report::{Machine, Report};
 use table::Sheet;
 use visit::plural;
 
+/// The load shares the processors with the servers, and takes less of them with this one.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     match run(&Args::parse()) {
         Ok(()) => ExitCode::SUCCESS,
