@@ -322,6 +322,10 @@ impl RecordLog {
                 self.removed_below = upto;
             }
         }
+        if self.appended == 0 {
+            // Not after each record: a load of long ones would take new pages for each.
+            self.builder.give_back();
+        }
         self.book.advance_head();
         // At least half of the bytes are dead, so each moved byte frees one: moving costs no more
         // than the appends that made the others dead, and moving as much as was appended keeps the
@@ -458,7 +462,6 @@ impl RecordLog {
         let (record, crc) = self.builder.finish(header)?;
         let bytes = record.len() as u64;
         self.store.write(sequence, record)?;
-        self.builder.give_back();
         self.last_crc = crc;
         self.durable_head = header.head;
         self.book.add_record(bytes);

@@ -48,7 +48,8 @@ const ENVELOPE_BYTES: usize = 16;
 /// The most zeros written ahead of the records.
 const AHEAD_BYTES: u64 = 1 << 20;
 /// None are written after a record of this length: where those are usual the disk would write
-/// everything twice, for few syncs that are cheaper.
+/// everything twice, for few syncs that are cheaper. Nor is it copied to share a call with its
+/// envelope.
 const LONG_RECORD_BYTES: usize = 256 << 10;
 
 /// One file of the log.
@@ -351,19 +352,24 @@ impl LogStore for FileStore {
         let Some((first, segment)) = self.segments.last_key_value() else {
             return Err(StorageError::Invalid { what: "the log has no file".to_owned() });
         };
-        self.buffer.clear();
-        self.buffer.extend_from_slice(&envelope(segment.salt, record.len(), sequence));
-        self.buffer.extend_from_slice(record);
+        let envelope = envelope(segment.salt, record.len(), sequence);
         let place = Place { segment: *first, offset: segment.end, len: record.len() };
-        let end = segment.end + self.buffer.len() as u64;
-        let mut len = segment.len;
-        if end > len {
-            let ahead = if record.len() < LONG_RECORD_BYTES { AHEAD_BYTES } else { 0 };
-            len = end.max(self.file_bytes.min(end + ahead));
-            self.buffer.resize((len - segment.end) as usize, 0);
-        }
-        write_at(&segment.file, &self.buffer, segment.end)
-            .map_err(|e| self.failed("write to", &segment.path, e))?;
+        let end = segment.end + (ENVELOPE_BYTES + record.len()) as u64;
+        let mut len = segment.len.max(end);
+        let written = if record.len() >= LONG_RECORD_BYTES {
+            write_at(&segment.file, &envelope, segment.end)
+                .and_then(|()| write_at(&segment.file, record, end - record.len() as u64))
+        } else {
+            self.buffer.clear();
+            self.buffer.extend_from_slice(&envelope);
+            self.buffer.extend_from_slice(record);
+            if end > segment.len {
+                len = end.max(self.file_bytes.min(end + AHEAD_BYTES));
+                self.buffer.resize((len - segment.end) as usize, 0);
+            }
+            write_at(&segment.file, &self.buffer, segment.end)
+        };
+        written.map_err(|e| self.failed("write to", &segment.path, e))?;
         self.places.insert(sequence, place);
         if let Some(mut last) = self.segments.last_entry() {
             let segment = last.get_mut();
@@ -413,6 +419,22 @@ mod tests {
     use super::*;
     use crate::database::DatabaseOptions;
     use crate::golden::{assert_golden, bytes};
+
+    #[test]
+    fn zeros_are_written_ahead_of_short_records_only() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
+        let mut store = FileStore::open(&database, dir.path(), 16 << 20).unwrap();
+        let mut end = FILE_HEADER_BYTES;
+        for (sequence, (bytes, zeros)) in (1..).zip([(LONG_RECORD_BYTES, 0), (9, AHEAD_BYTES)]) {
+            let record = vec![7; bytes];
+            store.write(sequence, &record).unwrap();
+            end += ENVELOPE_BYTES + bytes;
+            let file = fs::metadata(store.file_of(sequence).unwrap()).unwrap();
+            assert_eq!((file.len(), store.stored_bytes()), (end as u64 + zeros, file.len()));
+            assert_eq!(store.read(sequence).unwrap(), record);
+        }
+    }
 
     /// The exact bytes are on disks: a change here is a new format version.
     #[test]

@@ -141,30 +141,37 @@ impl DecodedSection {
     }
 }
 
-/// The most bytes of a buffer that are kept for the next record.
+/// The most bytes of the buffer that are kept while nothing is written.
 const KEPT_BYTES: usize = 1 << 20;
 
+/// The most bytes before the sections: frame, header and their number, whose integers take up to 9.
+const HEAD_BYTES_MAX: usize = codec::FRAME_BYTES + 5 * 9;
+
 /// Builds records, one after another, in one buffer.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct RecordBuilder {
-    body: Vec<u8>,
+    /// Room for the head, and then the sections.
+    buffer: Vec<u8>,
     /// Replica and length of each section.
     sections: Vec<(ReplicaKey, u64)>,
-    record: Vec<u8>,
+}
+
+impl Default for RecordBuilder {
+    fn default() -> Self {
+        Self { buffer: vec![0; HEAD_BYTES_MAX], sections: Vec::new() }
+    }
 }
 
 impl RecordBuilder {
     pub fn clear(&mut self) {
-        self.body.clear();
+        self.buffer.truncate(HEAD_BYTES_MAX);
         self.sections.clear();
     }
 
-    /// Frees what a large record has left in the buffers. The lengths of its sections stay.
+    /// Frees what a large record has left in the buffer.
     pub fn give_back(&mut self) {
-        for buffer in [&mut self.body, &mut self.record] {
-            if buffer.capacity() > KEPT_BYTES {
-                *buffer = Vec::new();
-            }
+        if self.buffer.capacity() > KEPT_BYTES {
+            *self = Self::default();
         }
     }
 
@@ -175,12 +182,12 @@ impl RecordBuilder {
 
     /// Length of all sections so far.
     pub fn body_bytes(&self) -> u64 {
-        self.body.len() as u64
+        (self.buffer.len() - HEAD_BYTES_MAX) as u64
     }
 
     pub fn push(&mut self, key: ReplicaKey, change: &Change<'_>) -> Result<()> {
-        let before = self.body.len();
-        let out = &mut self.body;
+        let before = self.buffer.len();
+        let out = &mut self.buffer;
         let head = SectionHead { group: key.0.0, replica: key.1.0, kind: change.number() };
         codec::encode_body(out, &head)?;
         match change {
@@ -200,12 +207,14 @@ impl RecordBuilder {
 
     /// The whole record and its checksum.
     pub fn finish(&mut self, header: Header) -> Result<(&[u8], u32)> {
-        codec::begin_frame(&mut self.record);
-        codec::encode_body(&mut self.record, &header)?;
-        codec::encode_body(&mut self.record, &(self.sections.len() as u64))?;
-        self.record.extend_from_slice(&self.body);
-        let crc = codec::finish_frame(&mut self.record, FORMAT)?;
-        Ok((&self.record, crc))
+        let mut head = Vec::with_capacity(HEAD_BYTES_MAX);
+        codec::begin_frame(&mut head);
+        codec::encode_body(&mut head, &header)?;
+        codec::encode_body(&mut head, &(self.sections.len() as u64))?;
+        let record = &mut self.buffer[HEAD_BYTES_MAX - head.len()..];
+        record[..head.len()].copy_from_slice(&head);
+        let crc = codec::finish_frame(record, FORMAT)?;
+        Ok((record, crc))
     }
 }
 
