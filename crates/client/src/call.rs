@@ -198,9 +198,7 @@ impl Call<'_> {
 
     /// Sets route and session for the next attempt.
     async fn prepare<R: Rpc>(&mut self, request: &mut R) -> Result<(), AttemptError> {
-        if self.inner.router.epoch() == 0 {
-            Box::pin(self.inner.need_map(self.options.deadline)).await;
-        }
+        self.inner.need_map(self.options.deadline).await;
         self.inner.clusters.check()?;
         let table = self.inner.router.table();
         self.shard = request.key().and_then(|k| table.shard_of(k));

@@ -82,9 +82,13 @@ impl Inner {
     /// Fetches the map if there is none and no recent attempt failed. A call continues without a
     /// map, because any node can route it.
     pub async fn need_map(&self, deadline: Instant) {
-        if self.router.epoch() != 0 {
-            return;
+        if self.router.epoch() == 0 {
+            // Boxed, or every call would have room for it.
+            Box::pin(self.fetch_first_map(deadline)).await;
         }
+    }
+
+    async fn fetch_first_map(&self, deadline: Instant) {
         let Ok(mut last) = tokio::time::timeout_at(deadline.into(), self.fetching.lock()).await
         else {
             return;

@@ -19,6 +19,7 @@
 
 mod received;
 mod sent;
+mod timer;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

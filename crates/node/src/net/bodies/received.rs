@@ -7,10 +7,11 @@ use std::task::{Context, Poll, ready};
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::Instant;
 use tokio_util::sync::PollSemaphore;
 use tonic::Status;
 
+use super::timer::Timer;
 use super::{Budget, Call, Share};
 
 /// The bytes before a message of gRPC: a flag and the length.
@@ -73,7 +74,7 @@ pub(in crate::net) struct Received {
     turn: Turn,
     /// When the message must be complete; `None` between those of a stream, and after the end.
     due: Option<Instant>,
-    sleep: Option<Pin<Box<Sleep>>>,
+    timer: Timer,
 }
 
 /// The turn of a stream to go beyond the budget.
@@ -95,7 +96,16 @@ impl Received {
     pub(in crate::net) fn new(body: Incoming, call: Call, budget: Arc<Budget>) -> Self {
         let due = Some(Instant::now() + budget.patience.request);
         let (share, framing) = (Share::new(budget), Framing::default());
-        Self { body, call, share, framing, next: None, turn: Turn::No, due, sleep: None }
+        Self {
+            body,
+            call,
+            share,
+            framing,
+            next: None,
+            turn: Turn::No,
+            due,
+            timer: Timer::default(),
+        }
     }
 
     /// Gives back what the messages of a stream held that have come whole: they are taken.
@@ -168,11 +178,7 @@ impl Received {
     /// Waits until the request is overdue.
     fn poll_overdue(&mut self, context: &mut Context<'_>) -> Poll<Status> {
         let Some(due) = self.due else { return Poll::Pending };
-        let sleep = self.sleep.get_or_insert_with(|| Box::pin(sleep_until(due)));
-        if sleep.deadline() != due {
-            sleep.as_mut().reset(due);
-        }
-        ready!(sleep.as_mut().poll(context));
+        ready!(self.timer.poll_until(due, context));
         self.due = None;
         let budget = &self.share.budget;
         budget.overdue.inc();

@@ -11,9 +11,10 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use hyper::http::HeaderMap;
 use hyper::rt::Executor;
 use parking_lot::Mutex;
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::Instant;
 use tonic::body::Body;
 
+use super::timer::Timer;
 use super::{Budget, Call, Share};
 
 /// The bytes of an answer that are handed to the transport at once. It holds them in memory when
@@ -127,15 +128,10 @@ impl Reader {
     /// Waits until the reader has taken nothing for `patience`. It is polled after the answer, in
     /// the same task, so a call needs no timer until its reader lets it wait.
     async fn until_unread(&self, patience: Duration) {
-        let mut timer: Option<Pin<Box<Sleep>>> = None;
+        let mut timer = Timer::default();
         poll_fn(|context| {
             let Some(since) = *self.waits_since.lock() else { return Poll::Pending };
-            let due = since + patience;
-            let timer = timer.get_or_insert_with(|| Box::pin(sleep_until(due)));
-            if timer.deadline() != due {
-                timer.as_mut().reset(due);
-            }
-            timer.as_mut().poll(context)
+            timer.poll_until(since + patience, context)
         })
         .await;
     }
