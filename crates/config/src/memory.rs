@@ -5,10 +5,10 @@
 //! A node takes more than `--memory`, by what no share bounds. `BESIDE` lists it, measured under
 //! values of 1 MiB, which are the worst: the program at rest; buffers of whole segments in the
 //! storage engine; its cache, which has 256 parts and in each keeps the page used last, however
-//! small the share is; the record that is being written to the log, as its sections and whole; and
-//! what peers send and receive, 2 MiB for each lane of a connection to another node. Not listed are
-//! the storage engine's table of pages, which grows with the rows, and the session rows of a shard
-//! while it is split or merged.
+//! small the share is; the record that is being written to the log, whose buffer may just double;
+//! and what peers send and receive, 2 MiB for each lane of a connection to another node. Not listed
+//! are the storage engine's table of pages and the filters of keys, which grow with the rows, and
+//! the session rows of a shard while it is split or merged.
 //!
 //! # Connections of clients
 //!

@@ -189,7 +189,7 @@ impl<'a> Step<'a> {
             expiry: None,
             value,
         };
-        rows.put_owned(&self.row_key, record.encode())?;
+        rows.put(&self.row_key, record.encode())?;
         (result.revision, result.create_revision) = (place.index, create_revision);
         result.log_time = place.log_time;
         Ok(())

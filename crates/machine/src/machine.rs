@@ -189,7 +189,7 @@ impl StateMachine {
                 if matches!(command.action, Some(Action::Seal(_))) && is_own && self.seal.is_none()
                 {
                     let seal = self.seal.insert(Seal { at: entry.id(), log_time: entry.stamp });
-                    rows.put(&Seal::key(), &seal.encode())?;
+                    rows.put(&Seal::key(), seal.encode())?;
                 }
                 Ok(Applied::Command(self.apply_command(command, place, rows)?))
             }

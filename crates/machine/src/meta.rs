@@ -115,7 +115,7 @@ impl MapState {
         let mut before = self.map.as_deref().map(rows_of).unwrap_or_default();
         for (key, row) in rows_of(&map) {
             if before.remove(&key).as_ref() != Some(&row) {
-                rows.put(&key, &row)?;
+                rows.put(&key, row.into())?;
             }
         }
         for key in before.into_keys() {

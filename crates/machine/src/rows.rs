@@ -18,14 +18,7 @@ pub trait RowTransaction {
     ///
     /// # Errors
     /// A failed read of the existing row.
-    fn put(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError>;
-    /// The same for a row that need not be copied.
-    ///
-    /// # Errors
-    /// As [`Self::put`].
-    fn put_owned(&mut self, key: &RowKey, row: Vec<u8>) -> Result<(), StorageError> {
-        self.put(key, &row)
-    }
+    fn put(&mut self, key: &RowKey, row: Vec<u8>) -> Result<(), StorageError>;
     /// Stores a row that does not exist yet, which saves the search for an existing one.
     ///
     /// # Errors
@@ -43,12 +36,8 @@ impl RowTransaction for Transaction<'_> {
         Transaction::get(self, key)
     }
 
-    fn put(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {
+    fn put(&mut self, key: &RowKey, row: Vec<u8>) -> Result<(), StorageError> {
         Transaction::put(self, key, row)
-    }
-
-    fn put_owned(&mut self, key: &RowKey, row: Vec<u8>) -> Result<(), StorageError> {
-        Transaction::put_owned(self, key, row)
     }
 
     fn insert_new(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {
@@ -82,8 +71,8 @@ impl RowTransaction for MemoryRows {
         Ok(self.0.get(key).cloned())
     }
 
-    fn put(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {
-        self.0.insert(key.clone(), Bytes::copy_from_slice(row));
+    fn put(&mut self, key: &RowKey, row: Vec<u8>) -> Result<(), StorageError> {
+        self.0.insert(key.clone(), row.into());
         Ok(())
     }
 

@@ -407,7 +407,7 @@ impl SessionTable {
             // The row with the old number may be among those removed, so this row carries the new
             // one.
             row.answered_below = session.floor;
-            rows.put(&key, &row.encode())?;
+            rows.put(&key, row.encode())?;
             let gone = session.past();
             self.forget(&command.id, &gone, rows)?;
         }

@@ -176,7 +176,7 @@ impl Appender for LogAndState {
                 let key = self.written.wrapping_mul(0x9e37_79b9_7f4a_7c15) % KEYS;
                 self.written += 1;
                 let mut transaction = store.begin(entry.id(), entry.stamp);
-                transaction.put(&self.keys[key as usize], &entry.payload).unwrap();
+                transaction.put(&self.keys[key as usize], &entry.payload[..]).unwrap();
                 transaction.commit();
             }
         }

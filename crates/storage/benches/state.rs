@@ -56,7 +56,7 @@ impl Bench {
         let at = LogId::new(Term(1), Index(self.index));
         let mut transaction = self.store.begin(at, self.index);
         black_box(transaction.get(key).unwrap());
-        transaction.put(key, &self.value).unwrap();
+        transaction.put(key, &self.value[..]).unwrap();
         transaction.commit();
     }
 

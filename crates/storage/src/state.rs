@@ -8,6 +8,7 @@
 //! | tree `s<shard>/<generation>` | versions of rows by checkpoint number (`keys`, `versions`) |
 //! | tree `shards` | one header for each shard ([`ShardHeader`]), and the intent record beside it |
 //! | memory | one active and at most one frozen delta layer (`delta`), cached tree rows (`cache`) |
+//! | | which rows the tree does not have (`filter`) |
 //!
 //! **A checkpoint** freezes the active layer, records its intent, writes the newest record of each
 //! row as a new version (a deletion as a tombstone), waits for a barrier, writes the header in one
@@ -29,6 +30,7 @@ mod checkpoint;
 mod clean;
 mod delta;
 mod digest;
+mod filter;
 mod garbage;
 mod generation;
 mod header;

@@ -20,7 +20,7 @@ impl Batched {
     fn commit(&mut self) {
         for (key, row) in std::mem::take(&mut self.pending) {
             match row {
-                Some(row) => self.base.put(&key, &row).unwrap(),
+                Some(row) => self.base.put(&key, row.into()).unwrap(),
                 None => self.base.delete(&key).unwrap(),
             }
         }
@@ -35,14 +35,14 @@ impl RowTransaction for Batched {
         }
     }
 
-    fn put(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {
-        self.pending.insert(key.clone(), Some(Bytes::copy_from_slice(row)));
+    fn put(&mut self, key: &RowKey, row: Vec<u8>) -> Result<(), StorageError> {
+        self.pending.insert(key.clone(), Some(row.into()));
         Ok(())
     }
 
     fn insert_new(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {
         assert_eq!(self.get(key)?, None, "{key:?} exists already");
-        self.put(key, row)
+        self.put(key, row.to_vec())
     }
 
     fn delete(&mut self, key: &RowKey) -> Result<(), StorageError> {

@@ -337,7 +337,7 @@ fn damaged_rows_are_not_a_map() {
         rows.delete(key).unwrap();
         assert!(StateMachine::load_meta(rows.of_kind(RowKind::Meta)).is_err(), "without {key:?}");
         let mut rows = meta.rows.clone();
-        rows.put(key, b"\x02").unwrap();
+        rows.put(key, vec![2]).unwrap();
         assert!(StateMachine::load_meta(rows.of_kind(RowKind::Meta)).is_err(), "broken {key:?}");
     }
 }

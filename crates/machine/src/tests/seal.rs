@@ -21,7 +21,7 @@ fn child_of(parents: &[&Shard]) -> Shard {
     inherit_sessions(&rows)
         .unwrap()
         .iter()
-        .for_each(|(key, row)| child.rows.put(key, row).unwrap());
+        .for_each(|(key, row)| child.rows.put(key, row.to_vec()).unwrap());
     child.machine = child.reloaded();
     child
 }

@@ -308,7 +308,7 @@ fn a_damaged_row_stops_the_replica() {
     use crate::RowTransaction;
 
     let mut shard = shard();
-    shard.rows.put(&RowKey::new(RowKind::User, 0, b"k"), b"\x07").unwrap();
+    shard.rows.put(&RowKey::new(RowKind::User, 0, b"k"), vec![7]).unwrap();
     let error = shard.try_apply(&write(vec![put("k", "v")])).unwrap_err();
     assert!(matches!(error, ApplyError::Damaged(_)), "{error}");
 }

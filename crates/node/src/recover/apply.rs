@@ -109,12 +109,12 @@ impl Recovery {
         }
         if let Some(mut meta) = create(0, &map.meta_replicas, HashRange::ALL, 1)? {
             let mut rows = meta.begin(LogId { term: Term(1), index: Index(1) }, 1);
-            rows_of_map(map).iter().try_for_each(|(key, row)| rows.put(key, row))?;
+            rows_of_map(map).iter().try_for_each(|(key, row)| rows.put(key, row.to_vec()))?;
             if let Some(auth) = &self.auth {
                 let value = auth.encode_to_vec().into();
                 let record =
                     Record { create_revision: 1, revision: 1, log_time: 1, expiry: None, value };
-                rows.put(&RowKey::new(RowKind::User, 0, AUTH_KEY.as_bytes()), &record.encode())?;
+                rows.put(&RowKey::new(RowKind::User, 0, AUTH_KEY.as_bytes()), record.encode())?;
             }
             rows.commit();
             meta.freeze().map(|checkpoint| checkpoint.run()).transpose()?;

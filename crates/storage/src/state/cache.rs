@@ -5,13 +5,12 @@
 //! it, explains why it is never stale.
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher, BuildHasherDefault};
+use std::hash::{BuildHasher, RandomState};
 use std::mem;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::keys::RowKey;
 
@@ -28,8 +27,7 @@ const RECORDS_MIN: u64 = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct CacheId(u64);
 
-type Hasher = BuildHasherDefault<Xxh3Default>;
-type Rows = HashMap<(CacheId, RowKey), Option<Bytes>, Hasher>;
+type Rows = HashMap<(CacheId, RowKey), Option<Bytes>>;
 
 /// Two generations of rows. A row that is used moves to the young one; when that holds its half of
 /// the bytes, the old one is dropped and the young one replaces it.
@@ -45,7 +43,7 @@ struct Stripe {
 #[derive(Debug)]
 pub(crate) struct ValueCache {
     stripes: Vec<Mutex<Stripe>>,
-    hasher: Hasher,
+    hasher: RandomState,
     /// Half of the bytes a stripe may hold.
     half: u64,
     used: AtomicU64,
@@ -56,7 +54,7 @@ impl ValueCache {
     pub(crate) fn new(bytes: u64) -> ValueCache {
         ValueCache {
             stripes: (0..STRIPES).map(|_| Mutex::default()).collect(),
-            hasher: Hasher::default(),
+            hasher: RandomState::new(),
             half: bytes / STRIPES as u64 / 2,
             used: AtomicU64::new(0),
             next_id: AtomicU64::new(1),
@@ -70,6 +68,11 @@ impl ValueCache {
 
     pub(crate) fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
+    }
+
+    /// Whether less than a quarter of it is used.
+    pub(crate) fn has_room_to_spare(&self) -> bool {
+        self.used() < self.half * STRIPES as u64 / 2
     }
 
     /// The cached row: `Some(None)` is a row known to be absent.
@@ -112,6 +115,12 @@ impl ValueCache {
         stripe.young_bytes += cost;
         self.used.fetch_add(cost, Ordering::Relaxed);
         self.turn(&mut stripe);
+    }
+
+    /// Drops a row, if it is cached.
+    pub(crate) fn remove(&self, id: CacheId, key: &RowKey) {
+        let pair = (id, key.clone());
+        self.forget(&mut self.stripe(&pair).lock(), &pair);
     }
 
     fn forget(&self, stripe: &mut Stripe, pair: &(CacheId, RowKey)) {

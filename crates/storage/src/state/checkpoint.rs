@@ -90,12 +90,15 @@ impl CheckpointJob {
         if rows.len() == 0 {
             return Ok(garbage);
         }
-        let (tree, number) = (&self.generation.tree, self.header.number);
+        let (Generation { tree, cache_id, filter, .. }, number) =
+            (&*self.generation, self.header.number);
+        let counts = self.header.frontier.counts;
+        filter.fill(tree, counts.rows, counts.bytes, rows.len())?;
         self.shared.write_intent(&self.header)?;
         self.shared.database.barrier()?;
         let cache = self.shared.budget.cache();
         let bugs = self.shared.database.bugs();
-        for (key, record) in rows.all() {
+        for (key, record, is_new) in rows.all() {
             let newest = || self.shared.view.load().active.read().newest(key).cloned();
             let is_newer = bugs.when(Bug::ReplayAppliesTwice, || newest().is_some());
             let newer = if is_newer { newest() } else { None };
@@ -106,11 +109,20 @@ impl CheckpointJob {
                 versions::write(tree, key, number, record.map(|record| &record[..]))?;
                 let bytes = key.as_bytes().len() + record.map_or(0, |record| record.len());
                 self.shared.occupied.add(bytes as u64);
-                garbage.note(key.clone());
+                filter.add(key);
+                // A new row supersedes nothing that is not noted already.
+                if !is_new || record.is_none() {
+                    garbage.note(key.clone());
+                }
             }
             // The frozen layer answers for this row until the checkpoint is finished; from then
-            // on this is the row of the tree (see the module `view`).
-            cache.put(self.generation.cache_id, key, record, || true);
+            // on this is the row of the tree (see the module `view`). A load of new rows must not
+            // push out those that are in use.
+            if is_new && !cache.has_room_to_spare() {
+                cache.remove(*cache_id, key);
+            } else {
+                cache.put(*cache_id, key, record, || true);
+            }
         }
         // The header may only reference durable versions.
         self.shared.database.barrier()?;

@@ -194,9 +194,9 @@ impl Rows {
         Ok(None)
     }
 
-    /// All rows with their newest record, in order.
-    pub(crate) fn all(&self) -> impl Iterator<Item = (&RowKey, Option<&Bytes>)> {
-        self.map.iter().map(|(key, chain)| (key, chain.newest.record.as_ref()))
+    /// All rows in order, with their newest record and whether they do not exist below this layer.
+    pub(crate) fn all(&self) -> impl Iterator<Item = (&RowKey, Option<&Bytes>, bool)> {
+        self.map.iter().map(|(key, chain)| (key, chain.newest.record.as_ref(), chain.is_new))
     }
 
     pub(crate) fn len(&self) -> usize {

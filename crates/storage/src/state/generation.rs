@@ -2,7 +2,8 @@
 
 use quorate_raft::GroupId;
 
-use super::cache::CacheId;
+use super::cache::{CacheId, ValueCache};
+use super::filter::KeyFilter;
 use crate::database::{Database, Tree};
 
 /// One tree of a shard.
@@ -11,9 +12,15 @@ pub(crate) struct Generation {
     pub(crate) number: u64,
     pub(crate) tree: Tree,
     pub(crate) cache_id: CacheId,
+    pub(crate) filter: KeyFilter,
 }
 
 impl Generation {
+    /// A tree of which nothing is in memory yet.
+    pub(crate) fn new(number: u64, tree: Tree, cache: &ValueCache) -> Generation {
+        Generation { number, tree, cache_id: cache.new_id(), filter: KeyFilter::default() }
+    }
+
     /// The number for the first tree of a replica. Trees that are left over are never used again.
     pub(crate) fn unused(database: &Database, group: GroupId) -> u64 {
         let names = database.tree_names();

@@ -179,7 +179,7 @@ impl ShardStore {
         let occupied = Occupied::new(garbage.is_empty().then_some(frontier.counts.bytes));
         let number = header.generation;
         let view = Arc::new(View {
-            generation: Arc::new(Generation { number, tree, cache_id: budget.cache().new_id() }),
+            generation: Arc::new(Generation::new(number, tree, budget.cache())),
             header: Arc::new(header),
             frozen: None,
             active: Arc::new(Layer::new(frontier, Arc::clone(&budget))),

@@ -79,19 +79,12 @@ impl<'a> Transaction<'a> {
         Ok(slot.new.as_ref().unwrap_or(&slot.old).clone())
     }
 
-    /// Writes a row. The record is copied, so that it does not keep a receive buffer alive.
+    /// Writes a row. A borrowed record is copied.
     ///
     /// # Errors
     /// [`StorageError::TooLarge`], or a failed read of the row's old record.
-    pub fn put(&mut self, key: &RowKey, record: &[u8]) -> Result<()> {
-        self.put_owned(key, record.to_vec())
-    }
-
-    /// As [`put`](Self::put), without the copy.
-    ///
-    /// # Errors
-    /// As there.
-    pub fn put_owned(&mut self, key: &RowKey, record: Vec<u8>) -> Result<()> {
+    pub fn put(&mut self, key: &RowKey, record: impl Into<Vec<u8>>) -> Result<()> {
+        let record = record.into();
         check_lengths(key, &record)?;
         self.slot(key)?.new = Some(Some(record.into_boxed_slice().into()));
         Ok(())

@@ -3,12 +3,12 @@
 //!
 //! A [`View`] is immutable except for its active layer, to which entries are applied under that
 //! layer's lock. Freezing, finishing a checkpoint and adopting an install replace the view. A row
-//! is looked up in the active layer, the frozen one, the value cache and the tree.
+//! is looked up in the active layer, the frozen one, the key filter, the value cache and the tree.
 //!
 //! **The cache** holds, for a row that is in neither layer, the row of the tree at the view's
 //! checkpoint. It is never stale, because
-//! - a checkpoint puts every row of the frozen layer into the cache, after freezing and before the
-//!   view without that layer; until then the layer itself answers for these rows;
+//! - a checkpoint replaces or drops every row of the frozen layer in the cache, after freezing and
+//!   before the view without that layer; until then the layer itself answers for these rows;
 //! - a reader caches a row that it read from the tree only if, under the row's cache lock, the view
 //!   still has that checkpoint and its frozen layer does not have the row. (If the checkpoint had
 //!   already put a newer record, the layer would be frozen, or the checkpoint would be another.)
@@ -193,6 +193,9 @@ impl Shared {
         {
             return Lookup::known(record.clone());
         }
+        if view.generation.filter.excludes(key) {
+            return Lookup::Absent;
+        }
         let cached = self.budget.cache().get(view.generation.cache_id, key);
         cached.map_or(Lookup::Tree, Lookup::known)
     }
@@ -221,6 +224,9 @@ impl Shared {
             return Ok(None);
         }
         let record = read?.flatten();
+        if record.is_none() {
+            view.generation.filter.missed();
+        }
         self.budget.cache().put(view.generation.cache_id, key, record.as_ref(), || {
             let now = self.view.load();
             view.same_checkpoint(&now)

@@ -14,6 +14,7 @@ mod model;
 mod state_contract;
 mod state_crash;
 mod state_damage;
+mod state_new_rows;
 mod state_offspring;
 mod state_readers;
 mod support;

@@ -104,7 +104,7 @@ pub fn apply_to_store(store: &mut ShardStore, index: u64, writes: &[Write]) -> V
                 true
             }
             Write::Put(key, record) => {
-                transaction.put(key, record).unwrap();
+                transaction.put(key, &record[..]).unwrap();
                 true
             }
             Write::Delete(key) => {
@@ -115,7 +115,7 @@ pub fn apply_to_store(store: &mut ShardStore, index: u64, writes: &[Write]) -> V
             Write::CompareAndSet(key, expected, record) => {
                 let holds = transaction.get(key).unwrap() == *expected;
                 if holds {
-                    transaction.put(key, record).unwrap();
+                    transaction.put(key, &record[..]).unwrap();
                 }
                 holds
             }

@@ -235,7 +235,7 @@ impl Run {
         let mut transaction = self.node.store.begin(log_id(index), stamp(index));
         for write in writes {
             if let Write::Put(key, record) = write {
-                transaction.put(key, record).unwrap();
+                transaction.put(key, &record[..]).unwrap();
                 assert_eq!(transaction.get(key).unwrap().as_ref(), Some(record));
             }
         }

@@ -361,7 +361,7 @@ fn the_largest_rows_go_through_tree_and_snapshot() {
     let long = RowKey::new(RowKind::User, 0, &[1; ROW_KEY_BYTES_MAX + 1]);
     assert!(matches!(transaction.put(&long, b""), Err(StorageError::TooLarge { .. })));
     let record = vec![0; RECORD_BYTES_MAX + 1];
-    assert!(matches!(transaction.put(&user("k"), &record), Err(StorageError::TooLarge { .. })));
+    assert!(matches!(transaction.put(&user("k"), &record[..]), Err(StorageError::TooLarge { .. })));
     transaction.commit();
     assert_state(&store, 4, model.at(3));
 }

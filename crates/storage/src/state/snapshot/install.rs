@@ -92,9 +92,8 @@ impl Installer {
         generations.next += 1;
         generations.installing = true;
         drop(generations);
-        let cache_id = shared.budget.cache().new_id();
         Ok(Installer {
-            generation: Arc::new(Generation { number, tree, cache_id }),
+            generation: Arc::new(Generation::new(number, tree, shared.budget.cache())),
             shared,
             meta,
             stage: Stage::Head,

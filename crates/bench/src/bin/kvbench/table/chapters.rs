@@ -41,7 +41,7 @@ pub(in super::super) enum Chapter {
     Cache,
     /// Ten minutes of overwriting, and the disk it takes
     Age,
-    /// A million keys: memory, and a start after kill -9
+    /// A million keys: their puts, memory, and a start after kill -9
     Size,
     /// Time without writes when a leader is killed
     Leader,
@@ -219,6 +219,7 @@ async fn size(entrant: &Entrant, extent: &Extent) -> Result<Readings, Fatal> {
     let shape = Shape { keys: extent.many_keys, ..extent.shape.clone() };
     let (mut visit, figures) = loaded(entrant, &shape).await?;
     let mut readings = Readings::new();
+    readings.insert("many rate".to_owned(), figures.per_second);
     readings.insert("many memory".to_owned(), figures.memory_bytes as f64);
     let figures = visit.measure(Way::Bare, Work::Get, 64, &shape).await?;
     readings.insert("many p99".to_owned(), figures.p99_us);

@@ -123,6 +123,7 @@ pub(super) const ROWS: &[Row] = &[
         .against(Itself("first minute")),
     row(Age, "disk after 2 million puts", Bytes, "overwritten disk", AtMost(1.0)),
     row(Age, "… to the bytes that live", Times, "overwritten times", Within(6.0)),
+    row(Size, "put of 1 million new keys, 64 clients", PerSecond, "many rate", Wanted::Nothing),
     row(Size, "memory after 1 million keys", Bytes, "many memory", AtMost(1.0)),
     row(Size, "get of 1 million keys, p99", Time, "many p99", Wanted::Nothing),
     row(Size, "start after kill -9", Time, "many open", AtMost(1.0)),
