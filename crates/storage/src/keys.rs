@@ -72,9 +72,16 @@ impl RowKind {
 ///
 /// It owns its bytes: making one copies the user key, so that a key never holds the buffer it was
 /// received in. A short one lies within this value, so a search in a map follows no pointer to it.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RowKey {
     bytes: SmallVec<[u8; INLINE_BYTES]>,
+}
+
+impl Clone for RowKey {
+    fn clone(&self) -> Self {
+        // The derived one copies byte by byte.
+        RowKey { bytes: SmallVec::from_slice(&self.bytes) }
+    }
 }
 
 impl RowKey {

@@ -3,12 +3,13 @@
 //! A layer is *active* while entries are applied to it, then *frozen* while a checkpoint writes it
 //! to the tree. A frozen layer never changes; readers that still need it hold it by its `Arc`.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use indexmap::IndexMap;
+use indexmap::map::Entry;
 use parking_lot::{RwLock, RwLockReadGuard};
 use quorate_raft::SMALL_BYTES;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -19,8 +20,8 @@ use super::versions::{PAGE_BYTES, PAGE_ROWS, Page, Span};
 use crate::error::{Result, StorageError};
 use crate::keys::RowKey;
 
-/// The overhead in bytes of the first version of a row: its slot in the map (at a usual fill), with
-/// key and chain, and the header of its record.
+/// The overhead in bytes of the first version of a row: its slots in map and order (at a usual
+/// fill), and the header of its record.
 const ROW_OVERHEAD: u64 = 240;
 /// The overhead in bytes of each further version of a row.
 const VERSION_OVERHEAD: u64 = 112;
@@ -55,6 +56,13 @@ fn checksum(key: &RowKey, record: Option<&[u8]>) -> u64 {
 impl Version {
     fn bytes(&self) -> u64 {
         self.record.as_ref().map_or(0, Bytes::len) as u64
+    }
+
+    /// Touches the first cache lines of the record. In a loop that does nothing else, the processor
+    /// waits for those of many records at once.
+    fn prefetch(&self) {
+        let lines = self.record.as_deref().unwrap_or_default().iter().step_by(64).take(8);
+        std::hint::black_box(lines.fold(0, |all, byte| all ^ byte));
     }
 
     /// Its bytes, if they are many.
@@ -129,7 +137,10 @@ impl Chain {
 /// The rows of a layer, and the frontier of the shard's state with them.
 #[derive(Debug)]
 pub(crate) struct Rows {
-    map: BTreeMap<RowKey, Chain>,
+    /// By hash: a search in order would wait for memory at each level of its tree.
+    map: IndexMap<RowKey, Chain>,
+    /// The same keys, for scans and checkpoints.
+    order: BTreeSet<RowKey>,
     /// The frontier after the last entry applied to this layer or, before the first one, the
     /// frontier at which the layer began.
     frontier: Frontier,
@@ -161,12 +172,12 @@ impl Rows {
             return page;
         }
         let high = span.high.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-        let mut range = self.map.range::<RowKey, _>((span.low.as_ref(), high));
+        let mut range = self.order.range::<RowKey, _>((span.low.as_ref(), high));
         let mut bytes = 0;
         for visited in 1.. {
             let next = if reverse { range.next_back() } else { range.next() };
-            let Some((key, chain)) = next else { break };
-            if let Some(version) = chain.at(index) {
+            let Some(key) = next else { break };
+            if let Some(version) = self.map[key].at(index) {
                 bytes += key.as_bytes().len() + version.bytes() as usize;
                 page.rows.push((key.clone(), version.record.clone()));
             }
@@ -178,25 +189,29 @@ impl Rows {
         page
     }
 
-    /// Returns where the next page begins.
-    fn audit_page(&self, from: Bound<&RowKey>) -> Result<Option<RowKey>> {
-        let mut bytes = 0;
-        for (key, Chain { newest, .. }) in self.map.range::<RowKey, _>((from, Bound::Unbounded)) {
-            if bytes >= PAGE_BYTES as u64 {
-                return Ok(Some(key.clone()));
-            }
+    /// Audits the last rows before the position `end`, and returns the position of the first.
+    /// Backwards, because a removal moves the last row forward: so none is missed between pages.
+    fn audit_page(&self, end: usize) -> Result<usize> {
+        let rows = &self.map[..end.min(self.map.len())];
+        let (mut start, mut bytes) = (rows.len(), 0);
+        while start > 0 && bytes < PAGE_BYTES as u64 {
+            start -= 1;
+            rows[start].newest.prefetch();
+            bytes += rows[start].newest.bytes() + ROW_OVERHEAD;
+        }
+        for (key, Chain { newest, .. }) in &rows[start..] {
             if newest.sum != checksum(key, newest.record.as_deref()) {
                 let what = format!("a row that entry {} wrote has changed in memory", newest.index);
                 return Err(StorageError::damaged(what));
             }
-            bytes += newest.bytes() + ROW_OVERHEAD;
         }
-        Ok(None)
+        Ok(start)
     }
 
     /// All rows in order, with their newest record and whether they do not exist below this layer.
     pub(crate) fn all(&self) -> impl Iterator<Item = (&RowKey, Option<&Bytes>, bool)> {
-        self.map.iter().map(|(key, chain)| (key, chain.newest.record.as_ref(), chain.is_new))
+        let chains = self.order.iter().map(|key| (key, &self.map[key]));
+        chains.map(|(key, chain)| (key, chain.newest.record.as_ref(), chain.is_new))
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -219,17 +234,19 @@ impl Rows {
         let mut grown = Grown::default();
         for Write { key, record, creates } in writes {
             let version = Version { index, sum: checksum(&key, record.as_deref()), record };
-            let slot = (key.as_bytes().len() as u64 + ROW_OVERHEAD) as i64;
+            let slot = (2 * key.as_bytes().len() as u64 + ROW_OVERHEAD) as i64;
             let by = match self.map.entry(key) {
                 // Most answers of sessions end so, and would fill the layer with tombstones.
                 Entry::Occupied(row)
                     if version.record.is_none() && row.get().is_new && pins.is_empty() =>
                 {
-                    let chain = row.remove();
+                    self.order.remove(row.key());
+                    let chain = row.swap_remove();
                     Grown { all: -slot - chain.bytes() as i64, large: -(chain.large() as i64) }
                 }
                 Entry::Occupied(mut row) => row.get_mut().push(version, pins),
                 Entry::Vacant(row) => {
+                    self.order.insert(row.key().clone());
                     let chain = Chain { newest: version, older: Vec::new(), is_new: creates };
                     let by = row.insert(chain).grown((0, 0));
                     Grown { all: slot + by.all, ..by }
@@ -258,7 +275,8 @@ pub(crate) struct Layer {
 impl Layer {
     /// An empty layer on top of the state at `frontier`.
     pub(crate) fn new(frontier: Frontier, budget: Arc<DeltaBudget>) -> Layer {
-        let rows = Rows { map: BTreeMap::new(), frontier, bytes: 0, large: 0 };
+        let rows =
+            Rows { map: IndexMap::new(), order: BTreeSet::new(), frontier, bytes: 0, large: 0 };
         Layer { rows: RwLock::new(rows), budget }
     }
 
@@ -273,9 +291,9 @@ impl Layer {
 
     /// Compares the newest version of each row with its checksum. Apply waits for a page at most.
     pub(crate) fn audit(&self) -> Result<()> {
-        let mut next = self.read().audit_page(Bound::Unbounded)?;
-        while let Some(key) = next {
-            next = self.read().audit_page(Bound::Included(&key))?;
+        let mut end = usize::MAX;
+        while end > 0 {
+            end = self.read().audit_page(end)?;
         }
         Ok(())
     }
@@ -300,5 +318,32 @@ impl Drop for Layer {
     fn drop(&mut self) {
         let Rows { bytes, large, .. } = *self.rows.get_mut();
         self.budget.grow(Grown { all: -(bytes as i64), large: -(large as i64) });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keys::RowKind;
+
+    #[test]
+    fn an_audit_finds_any_row_whichever_other_is_removed_between_its_pages() {
+        let key = |number: u8| RowKey::new(RowKind::User, 0, &[number]);
+        let write = |number, record| Write { key: key(number), record, creates: true };
+        let pairs = (0..5).flat_map(|one| (1..5).map(move |step| (one, (one + step) % 5)));
+        for (changed, removed) in pairs {
+            let layer = Layer::new(Frontier::default(), Arc::default());
+            let rows = (0..5).map(|number| write(number, Some(vec![0; PAGE_BYTES / 2].into())));
+            layer.apply(rows, Frontier::default(), Vec::new);
+            layer.audit().unwrap();
+            layer.rows.write().map[&key(changed)].newest.sum ^= 1;
+            assert!(layer.audit().is_err());
+            let mut end = layer.read().audit_page(usize::MAX);
+            layer.apply([write(removed, None)].into_iter(), Frontier::default(), Vec::new);
+            while let Ok(before @ 1..) = end {
+                end = layer.read().audit_page(before);
+            }
+            assert!(end.is_err(), "row {changed} was missed when row {removed} was removed");
+        }
     }
 }

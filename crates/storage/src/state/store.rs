@@ -58,7 +58,19 @@ pub struct ShardStore {
     pub(super) frontier: Frontier,
     /// The running digest of `frontier`; it keeps its buffer from entry to entry.
     digest: Digest,
+    /// Empty: transactions borrow it for its memory.
+    pub(super) slots: Slots,
     membership: Membership,
+}
+
+/// The rows of a transaction.
+pub(super) type Slots = BTreeMap<RowKey, Slot>;
+
+/// A row that a transaction has read, and its new record if it was written.
+#[derive(Debug)]
+pub(super) struct Slot {
+    pub(super) old: Option<Bytes>,
+    pub(super) new: Option<Option<Bytes>>,
 }
 
 impl ShardStore {
@@ -204,7 +216,7 @@ impl ShardStore {
             occupied,
         });
         let digest = Digest::from_sum(frontier.digest);
-        ShardStore { shared, view, frontier, digest, membership }
+        ShardStore { shared, view, frontier, digest, slots: Slots::new(), membership }
     }
 
     /// The mistake to make in a build that has them, as in the options of the database.

@@ -1,6 +1,5 @@
 //! Transactions: the writes of one log entry.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map;
 
 use bytes::Bytes;
@@ -8,17 +7,10 @@ use quorate_raft::{LogId, Membership};
 
 use super::delta::Write;
 use super::header::Frontier;
-use super::store::ShardStore;
+use super::store::{ShardStore, Slot, Slots};
 use super::versions::RECORD_BYTES_MAX;
 use crate::error::{Result, StorageError};
 use crate::keys::{ROW_KEY_BYTES_MAX, RowKey};
-
-/// A row that the transaction has read, and its new record if it was written.
-#[derive(Debug)]
-struct Slot {
-    old: Option<Bytes>,
-    new: Option<Option<Bytes>>,
-}
 
 /// The application of one log entry: reads see its own writes, and [`commit`](Transaction::commit)
 /// makes all of them visible atomically, together with the new applied index. Dropping it changes
@@ -30,7 +22,7 @@ pub struct Transaction<'a> {
     store: &'a mut ShardStore,
     at: LogId,
     log_time: u64,
-    slots: BTreeMap<RowKey, Slot>,
+    slots: Slots,
     membership: Option<Membership>,
 }
 
@@ -55,7 +47,8 @@ impl ShardStore {
 
 impl<'a> Transaction<'a> {
     fn new(store: &'a mut ShardStore, at: LogId, log_time: u64) -> Transaction<'a> {
-        Transaction { store, at, log_time, slots: BTreeMap::new(), membership: None }
+        let slots = std::mem::take(&mut store.slots);
+        Transaction { store, at, log_time, slots, membership: None }
     }
 
     /// The entry being applied.
@@ -125,7 +118,7 @@ impl<'a> Transaction<'a> {
 
     /// Makes the writes visible to readers atomically, and the entry applied.
     pub fn commit(self) {
-        let Transaction { store, at, log_time, slots, membership } = self;
+        let Transaction { store, at, log_time, mut slots, membership } = self;
         let mut counts = store.frontier().counts;
         let digest = store.digest_mut();
         for (key, slot) in &slots {
@@ -141,11 +134,13 @@ impl<'a> Transaction<'a> {
         }
         let frontier = Frontier { applied: at, log_time, counts, digest: digest.sum() };
         // Deleting a row that does not exist writes nothing.
-        let writes = slots.into_iter().filter_map(|(key, slot)| {
+        let writes = std::iter::from_fn(|| slots.pop_first()).filter_map(|(key, slot)| {
             let (record, creates) = (slot.new?, slot.old.is_none());
             (record.is_some() || !creates).then_some(Write { key, record, creates })
         });
         store.apply(writes, frontier, membership);
+        assert!(slots.is_empty(), "entry {at} was applied in part");
+        store.slots = slots;
     }
 
     fn slot(&mut self, key: &RowKey) -> Result<&mut Slot> {

@@ -229,7 +229,7 @@ pub(crate) fn page(tree: &Tree, span: &Span, number: u64, reverse: bool) -> Resu
 
 /// The row to which an entry of the tree belongs.
 pub(crate) fn row_of_key(key: &[u8]) -> Result<RowKey> {
-    row_of(keys::prefix_of(key).ok_or_else(|| damaged("has a key too short"))?)
+    Ok(keys::VersionKey::decode(key).ok_or_else(|| damaged("has an unrecognised key"))?.row)
 }
 
 fn row_of(prefix: &[u8]) -> Result<RowKey> {
