@@ -300,7 +300,7 @@ impl Receiver {
     async fn read(&self, mut incoming: Streaming<wire::LinkRequest>) -> Result<(), Status> {
         let mut read: u64 = 0;
         // The next acknowledgement, when something was read that none has named.
-        let mut ack_due: Option<Instant> = None;
+        let (mut ack_due, mut owes_ack) = (std::pin::pin!(sleep_until(Instant::now())), false);
         loop {
             let next = async {
                 if self.lane == Lane::Bulk
@@ -312,11 +312,14 @@ impl Receiver {
             };
             let message = tokio::select! {
                 biased;
-                () = sleep_until(ack_due.unwrap_or_else(Instant::now)), if ack_due.is_some() => {
+                () = &mut ack_due, if owes_ack => {
                     let ack = wire::link_response::Content::Ack(wire::Ack { number: read });
                     // A caller that does not take acknowledgements gets a later one.
                     let sent = self.answers.try_send(Ok(wire::LinkResponse { content: Some(ack) }));
-                    ack_due = sent.is_err().then(|| Instant::now() + ACK_INTERVAL);
+                    owes_ack = sent.is_err();
+                    if owes_ack {
+                        ack_due.as_mut().reset(Instant::now() + ACK_INTERVAL);
+                    }
                     continue;
                 }
                 message = next => message?,
@@ -330,7 +333,9 @@ impl Receiver {
                 return Err(Status::invalid_argument(sentence));
             }
             read = frame.number;
-            ack_due.get_or_insert_with(|| Instant::now() + ACK_INTERVAL);
+            if !std::mem::replace(&mut owes_ack, true) {
+                ack_due.as_mut().reset(Instant::now() + ACK_INTERVAL);
+            }
             self.connection.told(frame.log_sequence);
             if let Some(live) = &frame.live {
                 self.shared.reported(self.peer.node, live);
