@@ -29,6 +29,7 @@ use super::input::Input;
 use super::request::{Answer, answer_all};
 use super::snapshots::Staged;
 use super::turns::Turns;
+use crate::bell::together;
 use crate::error::{InstallError, ScrubError};
 use crate::fatal::FatalHook;
 use crate::map_cell::MapCell;
@@ -37,6 +38,34 @@ use crate::quarantine::guarded;
 
 /// How often a thread checks whether the delta budget lets it apply again, while that is needed.
 const RESUME_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Answers wait for those of later entries, but not for another entry after this time: applying
+/// may read the disk.
+const ANSWERS_WAIT_MAX: Duration = Duration::from_millis(2);
+
+/// The answers of applied entries, which are given together.
+#[derive(Default)]
+pub(super) struct Answers {
+    waiting: Vec<(Vec<oneshot::Sender<Answer>>, Answer)>,
+    since: Option<Instant>,
+}
+
+impl Answers {
+    fn add(&mut self, waiters: Vec<oneshot::Sender<Answer>>, answer: Answer) {
+        if !waiters.is_empty() {
+            self.waiting.push((waiters, answer));
+            self.since.get_or_insert_with(Instant::now);
+        }
+        if self.since.is_some_and(|since| since.elapsed() >= ANSWERS_WAIT_MAX) {
+            self.give();
+        }
+    }
+
+    fn give(&mut self) {
+        self.since = None;
+        together(|| self.waiting.drain(..).for_each(|(to, answer)| answer_all(to, answer)));
+    }
+}
 
 /// The inputs of an apply thread.
 pub(super) enum ApplyInput {
@@ -151,6 +180,7 @@ pub(super) struct ApplyThread {
     pub(super) metrics: Arc<EngineMetrics>,
     pub(super) fatal: FatalHook,
     pub(super) appliers: BTreeMap<GroupId, Applier>,
+    pub(super) answers: Answers,
 }
 
 impl ApplyThread {
@@ -181,6 +211,7 @@ impl ApplyThread {
                 let Some(input) = parked.pop_front() else { break };
                 self.handle(input);
             }
+            self.answers.give();
             if stop {
                 return;
             }
@@ -188,6 +219,10 @@ impl ApplyThread {
     }
 
     fn handle(&mut self, input: ApplyInput) {
+        if !matches!(input, ApplyInput::Entries { .. }) {
+            // It may wait for a barrier.
+            self.answers.give();
+        }
         match input {
             ApplyInput::Add(applier) => self.add(*applier),
             ApplyInput::Remove(group) => drop(self.appliers.remove(&group)),
@@ -250,7 +285,7 @@ impl ApplyThread {
         let count = entries.len();
         // A panic in apply means bytes that this replica cannot apply. Stop only this replica:
         // ending the process would stop its sound shards too.
-        let applied = guarded(|| applier.apply_all(entries, &self.map));
+        let applied = guarded(|| applier.apply_all(entries, &self.map, &mut self.answers));
         match applied {
             Ok(Ok(last)) => {
                 let applied = last.map(|last| Input::Applied(group, last));
@@ -305,12 +340,12 @@ impl ApplyThread {
 }
 
 impl Applier {
-    /// Applies entries in order, answering each proposer right after its entry. Gives the last one
-    /// that is in the state.
+    /// Applies entries in order. Gives the last one that is in the state.
     fn apply_all(
         &mut self,
         entries: Vec<Committed>,
         map: &MapCell,
+        to_give: &mut Answers,
     ) -> Result<Option<Index>, ApplyError> {
         let mut last = None;
         for Committed { entry, answers } in entries {
@@ -338,11 +373,11 @@ impl Applier {
             self.publish_map(map);
             last = Some(entry.index);
             if let Some(answer) = result {
-                answer_all(answers, Answer::Applied { at, log_time: entry.stamp, answer });
+                to_give.add(answers, Answer::Applied { at, log_time: entry.stamp, answer });
             }
         }
         if let Some(index) = last {
-            self.shard.gate.open(index);
+            together(|| self.shard.gate.open(index));
         }
         Ok(last)
     }
@@ -452,6 +487,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn answers_wait_for_each_other_but_not_for_slow_entries() {
+        let (mut answers, (waiter, mut answer)) = (Answers::default(), oneshot::channel());
+        // However long this test takes.
+        answers.since = Some(Instant::now() + Duration::from_secs(3600));
+        answers.add(vec![waiter], Answer::Lost);
+        assert!(answer.try_recv().is_err());
+        answers.since = Instant::now().checked_sub(ANSWERS_WAIT_MAX);
+        answers.add(Vec::new(), Answer::Lost);
+        assert!(answer.try_recv().is_ok());
+    }
+
+    #[test]
     fn entries_that_the_state_already_contains_are_reported_as_applied() {
         let dir = tempfile::tempdir().expect("a directory");
         let sled = Database::open(dir.path(), DatabaseOptions::default()).expect("sled");
@@ -485,7 +532,7 @@ mod tests {
             let entries =
                 indexes.map(|index| Committed { entry: entry(index), answers: Vec::new() });
             let last = applier
-                .apply_all(entries.collect(), &MapCell::default())
+                .apply_all(entries.collect(), &MapCell::default(), &mut Answers::default())
                 .expect("they are applied");
             last.map(|last| last.0)
         };

@@ -178,6 +178,7 @@ impl Engine {
                 staged: self.staged.clone(),
                 metrics: parts.metrics.clone(),
                 fatal: parts.fatal,
+                answers: Default::default(),
                 appliers: BTreeMap::new(),
             };
             threads.apply.push(spawn(&format!("apply-{number}"), move || thread.run())?);

@@ -16,6 +16,7 @@
 //! writer, the apply pool, the checkpointer and the reader pool touch sled.
 
 mod apply_pool;
+pub mod bell;
 mod checkpointer;
 pub mod clock;
 pub mod clock_offset;

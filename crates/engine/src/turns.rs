@@ -17,6 +17,7 @@ use tokio::runtime::Handle;
 
 use super::inbox::{Inbox, Refused};
 use super::input::Input;
+use crate::bell::together;
 use crate::clock::{Clock, TICK};
 
 /// Longest wait of the loop's own thread, so that the liveness check sees recent activity.
@@ -46,6 +47,18 @@ struct Worker {
 /// The requests that are queued while this lives are seen to when it is dropped.
 struct Gathering(Arc<Turns>);
 
+impl Gathering {
+    /// While reads come several at a time, lets threads run that wait for this processor: they may
+    /// bring more for the same round. A single reader would only wait.
+    fn give_way(&self) {
+        let Turns { reads, reads_before, .. } = &*self.0;
+        if reads_before.load(Ordering::Relaxed).max(reads.load(Ordering::Relaxed)) > 1 {
+            std::thread::yield_now();
+        }
+        reads_before.store(reads.swap(0, Ordering::Relaxed), Ordering::Relaxed);
+    }
+}
+
 impl Drop for Gathering {
     fn drop(&mut self) {
         // Before the queue is looked into: a request that the turn misses begins another gathering.
@@ -68,6 +81,9 @@ pub(super) struct Turns {
     proposals_wait: AtomicBool,
     /// Whether there is a [`Gathering`].
     gathers: AtomicBool,
+    /// The reads of that gathering, and of the one before.
+    reads: AtomicU64,
+    reads_before: AtomicU64,
 }
 
 impl Turns {
@@ -78,9 +94,9 @@ impl Turns {
     }
 
     fn of(inbox: Inbox<Input>, worker: Mutex<Option<Worker>>, clock: Clock) -> Turns {
-        let (due, last) = (AtomicU64::new(0), AtomicU64::new(0));
+        let (due, last, reads, reads_before) = Default::default();
         let (proposals_wait, gathers) = (AtomicBool::new(false), AtomicBool::new(false));
-        Turns { inbox, worker, clock, due, last, proposals_wait, gathers }
+        Turns { inbox, worker, clock, due, last, proposals_wait, gathers, reads, reads_before }
     }
 
     /// A queue whose loop has ended.
@@ -121,6 +137,7 @@ impl Turns {
     /// As [`Inbox::offer`].
     pub(super) fn offer_read(self: &Arc<Self>, input: Input) -> Result<(), Refused<Input>> {
         self.inbox.offer(input)?;
+        self.reads.fetch_add(1, Ordering::Relaxed);
         self.gather();
         Ok(())
     }
@@ -136,6 +153,7 @@ impl Turns {
             // Not in the task of this request, which a client that stands still may hold up.
             runtime.spawn(async move {
                 tokio::task::yield_now().await;
+                gathering.give_way();
                 drop(gathering);
             });
         }
@@ -185,7 +203,7 @@ impl Turns {
         // old inputs for fresh ones.
         let now = self.clock.now();
         self.last.store(now.0, Ordering::Relaxed);
-        if work.turn(now, inputs).is_break() {
+        if together(|| work.turn(now, inputs)).is_break() {
             *worker = None;
             self.inbox.close();
             return;
