@@ -21,7 +21,7 @@
 //! waits for `bodies`: together no more than that share again, and one message. An answer is handed
 //! over in pieces of 16 KiB that count until the reader has taken them, and its last KiB, which
 //! does not count. What is left per call of a client that reads nothing is that KiB and its task,
-//! for 30 s.
+//! for 30 s; and per connection some 64 KiB that wait for its socket.
 
 use std::path::Path;
 

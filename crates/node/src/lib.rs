@@ -49,6 +49,7 @@
 //! | passwords to be hashed | calls | one runs, in 19 MiB; 64 wait | rejected |
 //! | log lines | bytes | 1 MiB, and 64 KiB for errors | lost, counted and reported |
 //! | bodies of calls | bytes | the share `bodies`, 10 s and 30 s | rejected; a stream waits |
+//! | bytes to send, per connection | bytes | 64 KiB and a frame | the connection waits |
 //! | calls, per connection | streams | `--max-calls-per-connection` | the client waits |
 //!
 //! # Background work

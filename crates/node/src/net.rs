@@ -3,6 +3,7 @@
 mod batches;
 pub(crate) mod bodies;
 mod calls;
+mod cork;
 pub(crate) mod door;
 pub(crate) mod http;
 pub(crate) mod listener;

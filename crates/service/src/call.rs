@@ -21,7 +21,8 @@ use quorate_machine::Map;
 use quorate_proto::limits::VALUE_BYTES_CEILING;
 use quorate_proto::v1::{Failure, ReadLevel, Reason};
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Request, Response, Status};
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Extensions, Request, Response, Status};
 
 use crate::admission::Admitted;
 use crate::context::{Answers, Context, UNKNOWN};
@@ -41,7 +42,7 @@ const REFUSAL_DELAY: Duration = Duration::from_millis(100);
 /// The shared state of the calls of all services.
 #[derive(Clone)]
 pub struct Calls {
-    cell: SharedCell,
+    cell: Arc<SharedCell>,
     metrics: Arc<ServiceMetrics>,
 }
 
@@ -62,11 +63,34 @@ pub trait Connection: Send + Sync {
 #[derive(Clone)]
 pub struct CallerConnection(pub Arc<dyn Connection>);
 
+/// What a listener knows of a call beside its request.
+#[derive(Clone, Copy)]
+pub struct Origin<'a> {
+    /// Its headers.
+    pub metadata: &'a MetadataMap,
+    /// Who has made it; `None` = a node passes it on.
+    pub caller: Option<&'a Arc<Caller>>,
+    /// What counts it unless a handler does.
+    pub arrival: Option<&'a Arrival>,
+}
+
+impl<'a> Origin<'a> {
+    fn of<R>(request: &'a Request<R>) -> Self {
+        Self::of_parts(request.metadata(), request.extensions())
+    }
+
+    fn of_parts(metadata: &'a MetadataMap, extensions: &'a Extensions) -> Self {
+        let is_of_node = extensions.get().is_some_and(|it: &CallerConnection| it.0.is_of_node());
+        let caller = (!is_of_node).then(|| extensions.get::<Arc<Caller>>().unwrap_or(&UNKNOWN));
+        Self { metadata, caller, arrival: extensions.get::<Arc<Arrival>>().map(Arc::as_ref) }
+    }
+}
+
 impl Calls {
     /// The calls of a node, from the start of the process on.
     #[must_use]
     pub fn new(cell: SharedCell, metrics: Arc<ServiceMetrics>) -> Self {
-        Self { cell, metrics }
+        Self { cell: Arc::new(cell), metrics }
     }
 
     /// The lifecycle of the node.
@@ -97,11 +121,12 @@ impl Calls {
         T: Message,
         F: Future<Output = Result<T, Failure>>,
     {
-        let mut call = self.begin(kind, &request);
-        let (shared, _under_way) = match self.admit(&mut call, &request) {
-            Ok(admitted) => admitted,
-            Err(failure) => return Err(call.refuse(request, failure).await),
-        };
+        let mut call = self.begin(kind, Origin::of(&request), request.get_ref());
+        let (shared, _under_way) =
+            match self.admit(&mut call, Origin::of(&request), request.get_ref()) {
+                Ok(admitted) => admitted,
+                Err(failure) => return Err(call.refuse(request, failure).await),
+            };
         match run(shared, call.context.clone(), request.into_inner()).await {
             Ok(answer) => Ok(call.answer(answer)),
             Err(failure) => Err(call.fail(failure)),
@@ -116,12 +141,22 @@ impl Calls {
         &self,
         request: Request<R>,
     ) -> Result<Response<R::Response>, Status> {
-        let mut call = self.begin(request.get_ref().kind(), &request);
-        let (shared, _under_way) = match self.admit(&mut call, &request) {
+        let (metadata, extensions, request) = request.into_parts();
+        self.operation_of(Origin::of_parts(&metadata, &extensions), request).await
+    }
+
+    /// The same from its parts.
+    pub(crate) async fn operation_of<R: Operation>(
+        &self,
+        origin: Origin<'_>,
+        request: R,
+    ) -> Result<Response<R::Response>, Status> {
+        let mut call = self.begin(request.kind(), origin, &request);
+        let (shared, _under_way) = match self.admit(&mut call, origin, &request) {
             Ok(admitted) => admitted,
             Err(failure) => return Err(Box::pin(call.refuse(request, failure)).await),
         };
-        match request.into_inner().carry_out(&shared, &call.context).await {
+        match request.carry_out(&shared, &call.context).await {
             Ok(answer) => Ok(call.answer(answer)),
             Err(failure) => Err(call.fail(failure)),
         }
@@ -130,11 +165,10 @@ impl Calls {
     /// An operation of a Pipeline, with what a drain waits for until its answer is sent.
     pub async fn in_pipeline<R: Operation>(
         &self,
-        context: &Context,
+        context: Context,
         request: R,
     ) -> (Result<R::Response, Failure>, Option<Arc<CallGuard>>) {
-        let kind = request.kind();
-        let mut call = self.call(kind, context.clone(), &request);
+        let mut call = self.call(request.kind(), context, &request);
         let (shared, (guard, place)) = match self.enter(&mut call, &request) {
             Ok(entered) => entered,
             Err(failure) => {
@@ -209,7 +243,7 @@ impl Calls {
         T: Message + 'static,
         S: Stream<Item = Result<T, Failure>> + Send + 'static,
     {
-        let mut call = self.begin(kind, &request);
+        let mut call = self.begin(kind, Origin::of(&request), request.get_ref());
         if let Err(failure) = self.enter(&mut call, request.get_ref()) {
             return Err(call.refuse(request, failure).await);
         }
@@ -236,11 +270,12 @@ impl Calls {
         S: Stream<Item = Result<T, Failure>> + Send + 'static,
         F: Future<Output = Result<S, Failure>>,
     {
-        let mut call = self.begin(kind, &request);
-        let (shared, (guard, place)) = match self.admit(&mut call, &request) {
-            Ok(admitted) => admitted,
-            Err(failure) => return Err(call.refuse(request, failure).await),
-        };
+        let mut call = self.begin(kind, Origin::of(&request), request.get_ref());
+        let (shared, (guard, place)) =
+            match self.admit(&mut call, Origin::of(&request), request.get_ref()) {
+                Ok(admitted) => admitted,
+                Err(failure) => return Err(call.refuse(request, failure).await),
+            };
         match run(shared, call.context.clone(), place, request.into_inner()).await {
             Ok(answers) => Ok(counted(call, answers, Some(guard))),
             Err(failure) => Err(call.fail(failure)),
@@ -263,7 +298,7 @@ impl Calls {
         T: Message,
         F: Future<Output = Result<T, Failure>>,
     {
-        let mut call = self.begin(kind, &request);
+        let mut call = self.begin(kind, Origin::of(&request), request.get_ref());
         let allowed = self.authorize(&mut call, request.get_ref());
         let features = request.get_ref().required_features();
         if let Err(failure) = allowed.and_then(|()| check_features(features)) {
@@ -275,16 +310,11 @@ impl Calls {
         }
     }
 
-    fn begin<R: HasOutcome>(&self, kind: Kind, request: &Request<R>) -> Call {
-        if let Some(arrival) = request.extensions().get::<Arc<Arrival>>() {
+    fn begin<R: HasOutcome>(&self, kind: Kind, origin: Origin<'_>, request: &R) -> Call {
+        if let Some(arrival) = origin.arrival {
             arrival.handled.store(true, Ordering::Relaxed);
         }
-        let connection = request.extensions().get::<CallerConnection>();
-        let caller = match connection.is_some_and(|connection| connection.0.is_of_node()) {
-            true => None,
-            false => Some(request.extensions().get::<Arc<Caller>>().unwrap_or(&UNKNOWN).clone()),
-        };
-        self.call(kind, Context::of_caller(request.metadata(), caller), request.get_ref())
+        self.call(kind, Context::of_caller(origin.metadata, origin.caller.cloned()), request)
     }
 
     fn call<R: HasOutcome>(&self, kind: Kind, context: Context, request: &R) -> Call {
@@ -313,10 +343,11 @@ impl Calls {
     fn admit<R: HasOutcome>(
         &self,
         call: &mut Call,
-        request: &Request<R>,
+        origin: Origin<'_>,
+        request: &R,
     ) -> Result<(Arc<Shared>, UnderWay), Failure> {
-        let (shared, under_way) = self.enter(call, request.get_ref())?;
-        if let Some(arrival) = request.extensions().get::<Arc<Arrival>>() {
+        let (shared, under_way) = self.enter(call, request)?;
+        if let Some(arrival) = origin.arrival {
             // It is given once; a second one would only be dropped earlier.
             let _ = arrival.guard.set(under_way.0.clone());
         }

@@ -73,7 +73,7 @@ impl Context {
         let timeout = time_for(text("grpc-timeout").and_then(parse_timeout));
         let request_id = text(REQUEST_ID)
             .filter(|id| !id.is_empty() && id.len() <= REQUEST_ID_MAX)
-            .map_or_else(|| format!("{:016x}", rand::random::<u64>()), str::to_owned);
+            .map_or_else(|| hex::encode(rand::random::<[u8; 8]>()), str::to_owned);
         let started = Instant::now();
         Self {
             request_id,
@@ -96,15 +96,20 @@ impl Context {
         Self { caller, principal, ..Self::of(metadata) }
     }
 
-    /// The context of an operation that came on the stream with this one, just now.
+    /// The context of an operation that came on the stream with this one, just now. It takes
+    /// the request id out of it.
     #[must_use]
-    pub fn of_operation(&self, operation: &PipelineOperation, in_stream: InStream) -> Self {
+    pub fn of_operation(
+        &self,
+        operation: &mut PipelineOperation,
+        in_stream: Arc<InStream>,
+    ) -> Self {
         let started = Instant::now();
         let given = operation.timeout.and_then(|timeout| Duration::try_from(timeout).ok());
         let request_id = match operation.request_id.as_str() {
             "" => format!("{}/{}", self.request_id, operation.id),
             id if id.len() > REQUEST_ID_MAX => format!("{}/{}", self.request_id, operation.id),
-            id => id.to_owned(),
+            _ => std::mem::take(&mut operation.request_id),
         };
         let traceparent = match operation.traceparent.as_str() {
             "" => self.traceparent.clone(),
@@ -118,7 +123,7 @@ impl Context {
             hops: self.hops,
             caller: self.caller.clone(),
             principal: operation.principal[..].try_into().ok().filter(|_| self.caller.is_none()),
-            in_stream: Some(Arc::new(in_stream)),
+            in_stream: Some(in_stream),
             stages: Arc::default(),
         }
     }
@@ -285,7 +290,7 @@ mod tests {
         let tags = |caller| {
             let call = Context::of_caller(&metadata, caller);
             let stream = InStream::new(Arc::new(tokio::sync::Semaphore::new(1)));
-            (call.principal, call.of_operation(&operation, stream).principal)
+            (call.principal, call.of_operation(&mut operation.clone(), stream.into()).principal)
         };
         assert_eq!(tags(None), (Some([7; 16]), Some([8; 16])));
         assert_eq!(tags(Some(Arc::default())), (None, None));

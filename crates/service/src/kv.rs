@@ -40,6 +40,12 @@ impl KvService {
     pub fn new(calls: Calls) -> Self {
         Self { calls }
     }
+
+    /// Its calls, for those that come [directly](crate::direct).
+    #[must_use]
+    pub fn calls(&self) -> &Calls {
+        &self.calls
+    }
 }
 
 #[tonic::async_trait]
@@ -156,11 +162,11 @@ async fn cancel(
     context: &Context,
     request: CancelRequest,
 ) -> Result<CancelResponse, Failure> {
-    let draft =
+    let mut draft =
         CommandDraft::cancel(&request, &shared.rules).map_err(|invalid| invalid.failure())?;
     let hint = request.route.clone();
     // A Cancel frees what its sequence held, so it is let in like a delete.
-    match write(shared, context, &request, hint.as_ref(), draft, true).await? {
+    match write(shared, context, &request, hint.as_ref(), &mut draft, true).await? {
         Written::Elsewhere(answer) => Ok(answer),
         Written::Here(receipt, answer) => {
             let mut answer = match answer {

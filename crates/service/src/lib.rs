@@ -9,6 +9,7 @@
 //! | [`cluster`] | the Cluster service: each node's facts about itself |
 //! | [`auth`] | the Auth service, and the copy of the auth state that each node has |
 //! | [`operation`] | what a call and an operation of a Pipeline have in common |
+//! | [`direct`] | calls of one operation, from the bytes of the request to those of the answer |
 //! | `pipeline`, `in_stream`, `turns` | many operations over one stream, in their order |
 //! | [`context`] | a call's deadline, request id and hops |
 //! | [`outcome`] | the outcome that a failure states for a write |
@@ -33,6 +34,7 @@ pub mod auth;
 pub mod call;
 pub mod cluster;
 pub mod context;
+pub mod direct;
 pub mod draft;
 pub mod forward;
 pub mod health;

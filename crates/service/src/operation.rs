@@ -45,7 +45,7 @@ impl Kind {
 }
 
 /// A request that Pipeline carries too.
-pub trait Operation: HasOutcome + Send + Sized + 'static {
+pub trait Operation: HasOutcome + Send + Sync + Sized + 'static {
     /// The answer.
     type Response: prost::Message + 'static;
 
@@ -61,7 +61,7 @@ pub trait Operation: HasOutcome + Send + Sized + 'static {
     /// # Errors
     /// The failure, which says of a write what is known of its outcome.
     fn carry_out(
-        self,
+        &self,
         shared: &Arc<Shared>,
         context: &Context,
     ) -> impl Future<Output = Result<Self::Response, Failure>> + Send;
@@ -79,7 +79,7 @@ impl Operation for GetRequest {
     }
 
     fn carry_out(
-        self,
+        &self,
         shared: &Arc<Shared>,
         context: &Context,
     ) -> impl Future<Output = Result<GetResponse, Failure>> + Send {
@@ -106,15 +106,15 @@ macro_rules! writes {
             }
 
             async fn carry_out(
-                self,
+                &self,
                 shared: &Arc<Shared>,
                 context: &Context,
             ) -> Result<$response, Failure> {
-                let draft = CommandDraft::$name(&self, &shared.rules)
+                let mut draft = CommandDraft::$name(self, &shared.rules)
                     .map_err(|invalid| room_later(invalid.failure()))?;
                 let hint = self.route.as_ref();
                 let operations = draft.operations().len();
-                match write(shared, context, &self, hint, draft, $is_delete).await? {
+                match write(shared, context, self, hint, &mut draft, $is_delete).await? {
                     Written::Elsewhere(answer) => Ok(answer),
                     Written::Here(receipt, WriteAnswer::Done(done)) => {
                         let mut answer = reply::$name(reply::of_write(done, operations)?)?;

@@ -14,6 +14,7 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
+use std::task::Poll;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -21,6 +22,7 @@ use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt, poll};
 use prost::Message;
 use quorate_bugs::{Bug, Bugs};
+use quorate_engine::bell::with_bell;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1::pipeline_answer::Result as Answer;
 use quorate_proto::v1::pipeline_operation::Operation as Asked;
@@ -29,6 +31,7 @@ use quorate_proto::v1::{
     Reason, StoredValue,
 };
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::coop::unconstrained;
 use tokio::time::timeout_at;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
@@ -66,7 +69,7 @@ pub fn serve(
 ) -> impl Stream<Item = Result<PipelineResponse, Failure>> + Send + 'static {
     let (frames, answers) = mpsc::channel::<Frame>(1);
     let driver = Driver::new(calls, context, connection);
-    tokio::spawn(driver.run(operations, frames));
+    tokio::spawn(with_bell(driver.run(operations, frames)));
     // The listener asks for a frame when there is room for it, and counts it from then on.
     ReceiverStream::new(answers).map(|(frame, _held)| frame)
 }
@@ -168,7 +171,7 @@ impl Driver {
                 () = leaves => {}
             }
         };
-        let mut ends = std::pin::pin!(ends);
+        let mut ends = std::pin::pin!(with_bell(ends));
         loop {
             let idle = self.running.is_empty();
             if idle {
@@ -190,7 +193,12 @@ impl Driver {
                 biased;
                 () = &mut ends, if !self.ending => self.ending = true,
                 // Before frames are made, so that one holds all that is answered by then.
-                Some(done) = self.running.next(), if !idle => self.finish(done),
+                Some(done) = unconstrained(self.running.next()), if !idle => {
+                    self.finish(done);
+                    while let Poll::Ready(Some(done)) = poll!(unconstrained(self.running.next())) {
+                        self.finish(done);
+                    }
+                }
                 room = frames.reserve(), if has_frame => match room {
                     Ok(room) => {
                         let (frame, held) = self.frame();
@@ -252,19 +260,25 @@ impl Driver {
     }
 
     /// Begins an operation: it has come as far as it can without waiting when this returns.
-    async fn begin(&mut self, operation: PipelineOperation, credit: u64, refusal: Option<Failure>) {
+    async fn begin(
+        &mut self,
+        mut operation: PipelineOperation,
+        credit: u64,
+        refusal: Option<Failure>,
+    ) {
         let id = operation.id;
         let turn = self.turn(operation.operation.as_ref());
-        let context = self.context.of_operation(&operation, InStream::new(self.room.clone()));
-        let job = Job { calls: self.calls.clone(), context, id, credit, turn };
+        let stream = Arc::new(InStream::new(self.room.clone()));
+        let context = self.context.of_operation(&mut operation, stream.clone());
+        let job = Job { calls: self.calls.clone(), stream, id, credit, turn };
         macro_rules! begin {
             ($($kind:ident),*) => {
                 match (operation.operation, refusal) {
                     $((Some(Asked::$kind(request)), None) => {
-                        Box::pin(job.carry_out(request, Answer::$kind))
+                        Box::pin(job.carry_out(context, request, Answer::$kind))
                     }
                     (Some(Asked::$kind(request)), Some(failure)) => {
-                        return self.finish(job.refuse(&request, failure));
+                        return self.finish(job.refuse(&context, &request, failure));
                     })*
                     (None, _) => return self.finish(job.done(Answer::Failure(of_no_kind()), None)),
                 }
@@ -273,9 +287,9 @@ impl Driver {
         // A future of its own for each kind: one for all would be as large as the largest.
         let mut running: BoxFuture<'static, Done> =
             begin!(Get, Put, Delete, CompareAndSet, Increment, Batch);
-        match poll!(&mut running) {
-            std::task::Poll::Ready(done) => self.finish(done),
-            std::task::Poll::Pending => self.running.push(running),
+        match poll!(unconstrained(&mut running)) {
+            Poll::Ready(done) => self.finish(done),
+            Poll::Pending => self.running.push(running),
         }
     }
 
@@ -364,7 +378,7 @@ impl Done {
 /// An operation that has begun.
 struct Job {
     calls: Calls,
-    context: Context,
+    stream: Arc<InStream>,
     id: u64,
     credit: u64,
     turn: Option<Arc<Mutex<Turn>>>,
@@ -373,30 +387,31 @@ struct Job {
 impl Job {
     async fn carry_out<R: Operation>(
         mut self,
+        context: Context,
         request: R,
         answer: fn(R::Response) -> Answer,
     ) -> Done {
-        if let (Some(turn), Some(stream)) = (self.turn.take(), &self.context.in_stream) {
+        if let Some(turn) = self.turn.take() {
             let largest = request.answer_bytes_max(self.calls.value_bytes_max());
             let waits = async {
-                stream.keep_turn(turns::take(turn).await);
+                self.stream.keep_turn(turns::take(turn).await);
                 if largest > 0 {
-                    stream.take_room(largest).await;
+                    self.stream.take_room(largest).await;
                 }
             };
-            if timeout_at(self.context.deadline, waits).await.is_err() {
+            if timeout_at(context.deadline, waits).await.is_err() {
                 let message = "the write waited behind others of its stream until its time was \
                                up; it was not proposed";
                 let failure = retry_after(Failure::of(Reason::Overloaded, message), 100);
-                return self.refuse(&request, failure);
+                return self.refuse(&context, &request, failure);
             }
         }
-        let (result, guard) = self.calls.in_pipeline(&self.context, request).await;
+        let (result, guard) = self.calls.in_pipeline(context, request).await;
         self.done(result.map_or_else(Answer::Failure, answer), guard)
     }
 
-    fn refuse<R: Operation>(&self, request: &R, failure: Failure) -> Done {
-        let failure = self.calls.refused_in_pipeline(&self.context, request, failure);
+    fn refuse<R: Operation>(&self, context: &Context, request: &R, failure: Failure) -> Done {
+        let failure = self.calls.refused_in_pipeline(context, request, failure);
         self.done(Answer::Failure(failure), None)
     }
 
@@ -415,7 +430,7 @@ impl Job {
                 length = answer.encoded_len();
             }
         }
-        let room = self.context.in_stream.as_ref().and_then(|it| it.room_of_answer(length));
+        let room = self.stream.room_of_answer(length);
         Done { answer, length, credit: self.credit, guard, held: (room, share) }
     }
 }

@@ -139,7 +139,7 @@ pub enum Ready {
 pub async fn get(
     shared: &Arc<Shared>,
     context: &Context,
-    request: GetRequest,
+    request: &GetRequest,
 ) -> Result<GetResponse, Failure> {
     let invalid = |invalid: crate::draft::Invalid| invalid.failure();
     check_key("key", &request.key).map_err(invalid)?;
@@ -153,7 +153,7 @@ pub async fn get(
         let shard = shared.engine.shards().get(GroupId(owner.id)).filter(|shard| shard.serves());
         let Some(shard) = shard else {
             room_for_value(shared, context).await?;
-            return route::pass_to_replicas(shared, context, owner, &request, give_up).await;
+            return route::pass_to_replicas(shared, context, owner, request, give_up).await;
         };
         return match ready(shared, context, &shard, &level).await? {
             Ready::AskChildren => continue,
@@ -167,7 +167,7 @@ pub async fn get(
             // replica forwards the call.
             Ready::AskLeader => {
                 room_for_value(shared, context).await?;
-                route::pass_to_replicas(shared, context, owner, &request, context.deadline).await
+                route::pass_to_replicas(shared, context, owner, request, context.deadline).await
             }
         };
     }

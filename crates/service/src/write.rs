@@ -36,7 +36,7 @@ pub async fn write<R: Forward>(
     context: &Context,
     request: &R,
     hint: Option<&RouteHint>,
-    mut draft: CommandDraft,
+    draft: &mut CommandDraft,
     is_delete: bool,
 ) -> Result<Written<R::Response>, Failure> {
     if let Some(principal) = &context.principal {
@@ -59,7 +59,7 @@ pub async fn write<R: Forward>(
         if !is_sealed() || shared.config.bugs.is(Bug::SealedTakesWrites) {
             let target =
                 Target { owner, shard: shard.as_deref(), cluster_version: map.cluster_version() };
-            let written = write_to(shared, context, request, target, &mut draft, is_delete).await;
+            let written = write_to(shared, context, request, target, draft, is_delete).await;
             if let (Some(crossing), Ok(_)) = (crossing, &written)
                 && is_misplaced(&written)
                 && !is_sealed()

@@ -1,58 +1,67 @@
-//! Tasks that do more at a time, because they run after those that have work for them.
+//! A connection and its calls as one task, which writes all answers that are ready at once.
+//!
+//! With a task for each call, threads would take turns at the lock of the connection, free each
+//! other's memory, and wake each other for every answer. The price is that the short calls of one
+//! connection use one processor at a time, as the operations of a Pipeline do.
 
-use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll, Waker};
 
-use futures::task::AtomicWaker;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use hyper::rt::Executor;
+use parking_lot::Mutex;
+use quorate_engine::bell::Bell;
+use tokio::task::coop::unconstrained;
 
-/// Runs a future that many tasks wake, such as that of a connection, once for all that are ready.
-///
-/// The runtime runs a task right after the one that has woken it. A connection would so write each
-/// answer by itself, and its other end would be woken for each. Where no other task is ready this
-/// adds no wait; where many are, no more than the runtime's interval between two looks at its
-/// sockets. It is for a future that has its task to itself.
-pub(super) async fn in_batches<F: Future>(future: F) -> F::Output {
-    let mut future = pin!(future);
-    let bell = Arc::<Bell>::default();
-    let waker = Waker::from(bell.clone());
-    loop {
-        bell.has_rung.swap(false, Ordering::AcqRel);
-        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            return output;
+use super::bodies::{Budget, while_read};
+
+type Call = BoxFuture<'static, ()>;
+
+/// What a connection gives its calls to. HTTP/2 bounds their number.
+#[derive(Clone)]
+pub(super) struct Batches {
+    begun: Arc<Mutex<Vec<Call>>>,
+    bodies: Arc<Budget>,
+}
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Batches {
+    fn execute(&self, call: F) {
+        let call = while_read(Box::pin(call), self.bodies.clone());
+        self.begun.lock().push(Box::pin(call));
+    }
+}
+
+impl Batches {
+    pub(super) fn new(bodies: Arc<Budget>) -> Self {
+        Self { begun: Arc::default(), bodies }
+    }
+
+    /// Runs a connection and the calls that it begins, which end with it.
+    pub(super) async fn run<F: Future>(self, connection: F) -> F::Output {
+        let (mut connection, mut calls) = (pin!(connection), FuturesUnordered::new());
+        let bell = Arc::<Bell>::default();
+        let waker = Waker::from(bell.clone());
+        loop {
+            advance(&mut calls, &waker);
+            // Their answers have rung it for what comes next.
+            bell.reset();
+            if let Poll::Ready(end) = connection.as_mut().poll(&mut Context::from_waker(&waker)) {
+                return end;
+            }
+            calls.extend(self.begun.lock().drain(..));
+            advance(&mut calls, &waker);
+            bell.rung().await;
         }
-        poll_fn(|context| bell.poll_rung(context)).await;
-        // Any wake-up would end this, so the bell passes on only the first.
-        tokio::task::yield_now().await;
     }
 }
 
-/// What the future is woken by.
-#[derive(Default)]
-struct Bell {
-    has_rung: AtomicBool,
-    task: AtomicWaker,
-}
-
-impl Bell {
-    fn poll_rung(&self, context: &Context<'_>) -> Poll<()> {
-        self.task.register(context.waker());
-        if self.has_rung.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
-    }
-}
-
-impl Wake for Bell {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        if !self.has_rung.swap(true, Ordering::AcqRel) {
-            self.task.wake();
-        }
-    }
+/// Polls the calls that were woken. The runtime's budget is made for one of them, not for all.
+fn advance(calls: &mut FuturesUnordered<Call>, waker: &Waker) {
+    let context = &mut Context::from_waker(waker);
+    while Pin::new(&mut unconstrained(calls.next())).poll(context) == Poll::Ready(Some(())) {}
 }
 
 #[cfg(test)]
@@ -60,28 +69,21 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
+    use crate::metrics::Metrics;
 
-    #[test]
-    fn what_ready_tasks_send_is_taken_at_once() {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build();
-        let (sender, mut receiver) = mpsc::unbounded_channel();
-        let takes = async move {
-            // From within the runtime, so that all are ready before the first runs.
-            for answer in 0..20 {
-                let sender = sender.clone();
-                tokio::spawn(async move { sender.send(answer) });
-            }
-            drop(sender);
-            let (mut taken, mut times) = (Vec::new(), 0);
-            while receiver.recv_many(&mut taken, 100).await > 0 {
-                times += 1;
-            }
-            (taken.len(), times)
-        };
-        let runtime = runtime.unwrap();
-        let (taken, times) = runtime.block_on(runtime.spawn(in_batches(takes))).unwrap();
-        assert_eq!(taken, 20);
-        // The runtime may look at its sockets once in between.
-        assert!(times <= 2, "in {times} batches");
+    #[tokio::test]
+    async fn a_connection_finds_the_answers_of_all_its_calls_at_once_and_ends_the_rest() {
+        // Several times the budget of a task.
+        const CALLS: usize = 1_000;
+        let batches = Batches::new(Arc::new(Budget::new(1 << 20, &Metrics::new())));
+        let (answers, mut to_write) = mpsc::channel(CALLS);
+        for answers in std::iter::repeat_n(answers, CALLS) {
+            batches.execute(async move {
+                answers.send(()).await.unwrap();
+                std::future::pending::<()>().await;
+            });
+        }
+        assert_eq!(batches.run(to_write.recv_many(&mut Vec::new(), CALLS)).await, CALLS);
+        assert!(to_write.is_closed());
     }
 }

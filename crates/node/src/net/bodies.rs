@@ -38,7 +38,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 pub(super) use self::received::Received;
-pub(super) use self::sent::{Sent, Tasks};
+pub(super) use self::sent::{Sent, while_read};
 use crate::metrics::{Metrics, QueueMetrics};
 
 /// What a stream that waits leaves unread in its window at most. All that wait together leave no

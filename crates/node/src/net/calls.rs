@@ -6,16 +6,21 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
+use hyper::http::header::CONTENT_TYPE;
+use hyper::http::request::Parts;
+use hyper::http::{HeaderMap, HeaderValue, Request, Response};
 use quorate_auth::Caller;
-use quorate_service::call::{Arrival, CallerConnection, Connection};
+use quorate_service::call::{Arrival, CallerConnection, Connection, Origin};
+use quorate_service::direct;
+use quorate_service::kv::KvService;
 use tokio_util::sync::CancellationToken;
-use tonic::Code;
 use tonic::body::Body;
-use tonic::codegen::http::HeaderMap;
-use tonic::codegen::http::{Request, Response};
-use tonic::codegen::{BoxFuture, Service};
+use tonic::codegen::Service;
+use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 use tonic::service::Routes;
+use tonic::{Code, Status};
 
 use super::bodies::{Budget, Call, Received, Sent};
 use super::door::Door;
@@ -41,10 +46,17 @@ impl Connection for Placed {
     }
 }
 
-/// The service of one connection: the routes, and its place for counting.
+/// What a listener serves.
 #[derive(Clone)]
+pub(super) struct Served {
+    pub(super) routes: Routes,
+    /// The service of those routes that clients with a place reach [directly](direct).
+    pub(super) direct: Option<KvService>,
+}
+
+/// The service of one connection: the routes, and its place for counting.
 pub(super) struct Calls {
-    routes: Routes,
+    served: Served,
     place: Arc<Place>,
     door: Arc<Door>,
     caller: Arc<Caller>,
@@ -55,71 +67,115 @@ pub(super) struct Calls {
 impl Calls {
     /// The routes, for the connection of this place, whose caller has come through this door.
     pub(super) fn new(
-        routes: Routes,
+        served: Served,
         place: Arc<Place>,
         door: Arc<Door>,
         caller: Arc<Caller>,
         bodies: Arc<Budget>,
     ) -> Self {
         let connection = CallerConnection(Arc::new(Placed(place.clone())));
-        Self { routes, place, door, caller, connection, bodies }
-    }
-}
-
-impl Service<Request<Incoming>> for Calls {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<Self::Response, Self::Error>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Service::<Request<Body>>::poll_ready(&mut self.routes, context)
+        Self { served, place, door, caller, connection, bodies }
     }
 
-    fn call(&mut self, request: Request<Incoming>) -> Self::Future {
-        let (head, body) = request.into_parts();
-        let arrival = Arrival::of(head.uri.path(), self.place.metrics());
-        let caller = match self.door.screen(&head, &self.caller) {
-            Ok(caller) => caller,
-            Err(status) => {
-                arrival.inspect(|arrival| arrival.answered(status.code() as i32));
-                return Box::pin(std::future::ready(Ok(status.into_http())));
-            }
-        };
-        let mut request = Request::from_parts(head, body);
-        // A stream of operations counts its operations itself.
-        let call = (request.uri().path() != PIPELINE).then(|| self.place.begin());
-        // Where the interceptor of each service finds it.
-        if self.door.gives_place(request.uri().path(), &caller) {
-            request.extensions_mut().insert(self.place.clone());
-        }
-        request.extensions_mut().insert(caller);
-        request.extensions_mut().insert(self.connection.clone());
-        if let Some(arrival) = &arrival {
-            request.extensions_mut().insert(arrival.clone());
-        }
-        let bodies = self.bodies.clone();
+    /// Answers a call.
+    pub(super) fn answer(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> impl Future<Output = Result<Response<Counted>, Infallible>> {
+        let path = request.uri().path();
+        // At once: a call is counted even if it is given up before it is first polled.
+        let arrival = Arrival::of(path, self.place.metrics());
         let limited = Call::of(&request);
-        let request = request.map(|body| match &limited {
-            Some(call) => Body::new(Received::new(body, call.clone(), bodies.clone())),
-            None => Body::new(body),
-        });
-        let answer = self.routes.call(request);
+        let (mut head, body) = request.into_parts();
+        let caller = self.door.screen(&head, &self.caller);
+        if let (Err(status), Some(arrival)) = (&caller, &arrival) {
+            arrival.answered(status.code() as i32);
+        }
+        // A stream of operations counts its operations itself.
+        let call = (caller.is_ok() && head.uri.path() != PIPELINE).then(|| self.place.begin());
+        async move {
+            let answer = match (caller, &limited) {
+                (Err(status), _) => status.into_http(),
+                (Ok(caller), Some(call)) => {
+                    let body = Received::new(body, call.clone(), self.bodies.clone());
+                    match self.directly(&mut head, body, &caller, arrival.as_deref()).await {
+                        Ok(answer) => answer,
+                        Err(body) => {
+                            self.route(head, body, caller, arrival.as_ref(), Some(call)).await
+                        }
+                    }
+                }
+                (Ok(caller), None) => self.route(head, Body::new(body), caller, None, None).await,
+            };
+            let answer = answer.map(|body| Sent::new(body, limited, self.bodies.clone()));
+            Ok(answer.map(|body| Counted { body, _call: call, _arrival: arrival }))
+        }
+    }
+
+    /// Answers a call without the routes, or gives its body back for them.
+    async fn directly(
+        &self,
+        head: &mut Parts,
+        mut body: Received,
+        caller: &Arc<Caller>,
+        arrival: Option<&Arrival>,
+    ) -> Result<Response<Answer>, Body> {
+        // The routes give a connection its place, and refuse what is compressed.
+        let is_usual = self.place.is_client() && !head.headers.contains_key("grpc-encoding");
+        let service = self.served.direct.as_ref().filter(|_| is_usual);
+        let Some((service, begin)) = service.zip(direct::of_path(head.uri.path())) else {
+            return Err(Body::new(body));
+        };
+        let metadata = MetadataMap::from_headers(std::mem::take(&mut head.headers));
+        let origin = Origin { metadata: &metadata, caller: Some(caller), arrival };
+        if let Some(answering) = body.whole(|it| begin(service.calls(), origin, it)).await {
+            drop(body);
+            return Ok(answering.await.map_or_else(Status::into_http, of_message));
+        }
+        head.headers = metadata.into_headers();
+        Err(Body::new(body))
+    }
+
+    /// Has the routes answer a call. Boxed, so that other calls need no room for it.
+    fn route<'a>(
+        &self,
+        mut head: Parts,
+        body: Body,
+        caller: Arc<Caller>,
+        arrival: Option<&'a Arc<Arrival>>,
+        limited: Option<&'a Call>,
+    ) -> BoxFuture<'a, Response<Answer>> {
+        // Where the interceptor of each service finds it.
+        if self.door.gives_place(head.uri.path(), &caller) {
+            head.extensions.insert(self.place.clone());
+        }
+        head.extensions.insert(caller);
+        head.extensions.insert(self.connection.clone());
+        if let Some(arrival) = arrival {
+            head.extensions.insert(arrival.clone());
+        }
+        // Routes are always ready.
+        let answer = self.served.routes.clone().call(Request::from_parts(head, body));
         Box::pin(async move {
-            let mut answer = answer.await?;
-            if let Some(arrival) = &arrival {
-                let call = limited.as_ref().filter(|_| !arrival.is_handled());
+            let Ok(mut answer) = answer.await;
+            if let Some(arrival) = arrival {
+                let call = limited.filter(|_| !arrival.is_handled());
                 if let Some(status) = call.and_then(|call| call.unreadable(answer.headers())) {
                     answer = status.into_http();
                 }
                 arrival.answered(status(answer.headers()));
             }
-            let answer = answer.map(|body| match limited {
-                Some(call) => Body::new(Sent::new(body, call, bodies)),
-                None => body,
-            });
-            Ok(answer.map(|body| Body::new(Counted { body, _call: call, _arrival: arrival })))
+            answer.map(Answer::Stream)
         })
     }
+}
+
+fn of_message(answer: tonic::Response<Bytes>) -> Response<Answer> {
+    let (metadata, message, _) = answer.into_parts();
+    let mut answer = Response::new(Answer::Message(message));
+    *answer.headers_mut() = metadata.into_headers();
+    answer.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    answer
 }
 
 /// The status of an answer without a message; UNKNOWN if there is none.
@@ -128,9 +184,52 @@ fn status(headers: &HeaderMap) -> i32 {
     status.and_then(|status| status.parse().ok()).unwrap_or(Code::Unknown as i32)
 }
 
+/// What is left to send of an answer.
+#[derive(Default)]
+enum Answer {
+    /// Whatever this has.
+    Stream(Body),
+    /// This message, and the status OK.
+    Message(Bytes),
+    /// That status.
+    Status,
+    #[default]
+    Nothing,
+}
+
+impl HttpBody for Answer {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let (frame, rest) = match &mut *self {
+            Self::Stream(body) => return Pin::new(body).poll_frame(context),
+            Self::Message(message) => (Frame::data(std::mem::take(message)), Self::Status),
+            Self::Status => {
+                let ok = [(Status::GRPC_STATUS, HeaderValue::from_static("0"))];
+                (Frame::trailers(HeaderMap::from_iter(ok)), Self::Nothing)
+            }
+            Self::Nothing => return Poll::Ready(None),
+        };
+        *self = rest;
+        Poll::Ready(Some(Ok(frame)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Stream(body) => body.is_end_stream(),
+            Self::Message(_) | Self::Status => false,
+            Self::Nothing => true,
+        }
+    }
+}
+
 /// The body of an answer. It is dropped after it was sent whole, or when the call is cancelled.
-struct Counted {
-    body: Body,
+pub(super) struct Counted {
+    body: Sent<Answer>,
     _call: Option<InFlight>,
     /// With what a drain waits for.
     _arrival: Option<Arc<Arrival>>,

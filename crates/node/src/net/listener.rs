@@ -5,15 +5,16 @@ mod tests;
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper::server::conn::http2;
+use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
 use quorate_config::Config;
+use quorate_engine::bell::with_bell;
 use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::v1::auth_server::AuthServer;
@@ -38,9 +39,10 @@ use tracing::{debug, warn};
 use crate::exit::Fatal;
 use crate::metrics::Metrics;
 
-use super::batches::in_batches;
-use super::bodies::{Budget, Tasks};
-use super::calls::Calls;
+use super::batches::Batches;
+use super::bodies::Budget;
+use super::calls::{Calls, Served};
+use super::cork::Corked;
 use super::door::Door;
 use super::places::{self, Caller, Limits, Place, Places};
 
@@ -52,6 +54,9 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const PENDING_RESETS_PER_CALL: usize = 2;
 /// The bytes of one answer that wait for the socket although its reader has left room for them.
 const SEND_BUFFER_BYTES: usize = 32 << 10;
+/// The largest HTTP/2 frame of a node, which writes each by itself. A connection holds one while it
+/// comes, so clients, which are many, keep the default of 16 KiB.
+const PEER_FRAME_BYTES: u32 = 128 << 10;
 
 /// The largest request about users. Callers that are not known may send one.
 const AUTH_REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -101,7 +106,7 @@ pub async fn serve_clients(
     let places = Arc::new(Places::new(Limits::of(config), metrics));
     let mut routes = Routes::builder();
     routes
-        .add_service(of(Caller::Client, kv(services.kv)))
+        .add_service(of(Caller::Client, kv(services.kv.clone())))
         .add_service(of(Caller::Client, cluster(services.cluster)))
         .add_service(of(Caller::Client, auth(services.auth)))
         .add_service(of(
@@ -115,8 +120,8 @@ pub async fn serve_clients(
             .add_service(of(Caller::Client, reflection_v1()))
             .add_service(of(Caller::Client, reflection_v1alpha()));
     }
-    let calls_max = config.max_calls_per_connection;
-    serve(listener, door, calls_max, routes.routes(), places, bodies, stop).await;
+    let served = Served { routes: routes.routes().prepare(), direct: Some(services.kv) };
+    serve(listener, door, config.max_calls_per_connection, served, places, bodies, stop).await;
 }
 
 /// Serves peers, and calls that they pass on with a proof of the secret, until `stop`; then
@@ -141,8 +146,8 @@ pub async fn serve_peers(
         .add_service(InterceptedService::new(services.records.into_server(), passed_on.clone()))
         .add_service(InterceptedService::new(kv(services.kv), passed_on.clone()))
         .add_service(InterceptedService::new(cluster(services.cluster), passed_on));
-    let calls_max = config.max_calls_per_connection;
-    serve(listener, door, calls_max, routes.routes(), places, bodies, stop).await;
+    let served = Served { routes: routes.routes().prepare(), direct: None };
+    serve(listener, door, config.max_calls_per_connection, served, places, bodies, stop).await;
 }
 
 /// A service whose callers take places of this kind.
@@ -167,11 +172,11 @@ fn cluster(service: ClusterService) -> ClusterServer<ClusterService> {
 /// The HTTP/2 server of a connection. Not tonic's: that one ends each call at the time-out that its
 /// caller named, as CANCELLED, while a call here ends by its own deadline and says what is known of
 /// its outcome.
-fn server(calls_max: u32, bodies: Arc<Budget>) -> Server {
-    let window = bodies.connection_window();
-    let mut server = Server::new(Tasks(bodies));
+fn server(calls_max: u32, window: u32, batches: Batches) -> Server {
+    let mut server = Server::new(batches);
     server
         .timer(TokioTimer::new())
+        .auto_date_header(false)
         .max_concurrent_streams(calls_max)
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_pending_accept_reset_streams(Some(calls_max as usize * PENDING_RESETS_PER_CALL))
@@ -183,7 +188,7 @@ fn server(calls_max: u32, bodies: Arc<Budget>) -> Server {
     server
 }
 
-type Server = http2::Builder<Tasks>;
+type Server = http2::Builder<Batches>;
 
 macro_rules! reflection {
     ($name:ident, $build:ident, $version:ident) => {
@@ -215,14 +220,13 @@ async fn serve(
     listener: TcpListener,
     door: Door,
     calls_max: u32,
-    routes: Routes,
+    served: Served,
     places: Arc<Places>,
     bodies: Arc<Budget>,
     stop: CancellationToken,
 ) {
-    let (routes, door) = (routes.prepare(), Arc::new(door));
-    let server = server(calls_max, bodies.clone());
-    let mut served = JoinSet::new();
+    let door = Arc::new(door);
+    let mut connections = JoinSet::new();
     // In the order of their deadlines; some are no longer new.
     let mut newest: VecDeque<Arc<Place>> = VecDeque::new();
     loop {
@@ -235,7 +239,7 @@ async fn serve(
                 }
                 continue;
             }
-            Some(_) = served.join_next(), if !served.is_empty() => continue,
+            Some(_) = connections.join_next(), if !connections.is_empty() => continue,
             stream = accept(&listener) => stream,
         };
         let Some((stream, address)) = stream else { continue };
@@ -249,9 +253,9 @@ async fn serve(
         }
         let place = places.enter();
         newest.push_back(place.clone());
-        let (routes, door, bodies) = (routes.clone(), door.clone(), bodies.clone());
-        let (server, stop, held) = (server.clone(), stop.clone(), Held(place.clone()));
-        served.spawn(async move {
+        let (served, door, bodies) = (served.clone(), door.clone(), bodies.clone());
+        let (stop, held) = (stop.clone(), Held(place.clone()));
+        connections.spawn(async move {
             // It is a new connection meanwhile, with the time and the room of those.
             let accepted = tokio::select! {
                 accepted = door.accept(stream, address) => accepted,
@@ -260,18 +264,24 @@ async fn serve(
             };
             match accepted {
                 Ok((stream, caller)) => {
-                    // Nodes put their messages into frames themselves, and would only wait.
-                    let of_nodes = door.is_of_peers();
-                    let calls = Calls::new(routes, place.clone(), door, caller, bodies);
-                    let serving = serve_one(server, calls, Placed::new(stream, held), place, stop);
-                    if of_nodes { serving.await } else { in_batches(serving).await }
+                    let batches = Batches::new(bodies.clone());
+                    let mut server = server(calls_max, bodies.connection_window(), batches.clone());
+                    if door.is_of_peers() {
+                        server.max_frame_size(PEER_FRAME_BYTES);
+                    }
+                    let calls = Calls::new(served, place.clone(), door, caller, bodies);
+                    let serve = |stream| serve_one(server, calls, stream, place, stop);
+                    let serving = Corked::serve(Placed::new(stream, held), serve);
+                    if let Err(error) = batches.run(serving).await {
+                        debug!(%error, "connection: failed");
+                    }
                 }
                 Err(error) => debug!(%error, "connection: its handshake failed"),
             }
         });
     }
     drop(listener);
-    while served.join_next().await.is_some() {}
+    while connections.join_next().await.is_some() {}
 }
 
 /// Waits for a connection, and gives its caller's address too; `None` if it failed before it was
@@ -299,13 +309,14 @@ async fn accept(listener: &TcpListener) -> Option<(TcpStream, IpAddr)> {
 async fn serve_one(
     server: Server,
     calls: Calls,
-    connection: Placed,
+    connection: Corked<Placed>,
     place: Arc<Place>,
     stop: CancellationToken,
-) {
-    let calls = TowerToHyperService::new(calls);
+) -> std::io::Result<()> {
+    let calls = Arc::new(calls);
+    let calls = service_fn(move |request| calls.clone().answer(request));
     let serving = server.serve_connection(TokioIo::new(connection), calls);
-    let mut serving = std::pin::pin!(serving);
+    let mut serving = pin!(serving);
     let leaves = async {
         tokio::select! {
             () = stop.cancelled() => {}
@@ -316,11 +327,12 @@ async fn serve_one(
         place.leaving().cancelled().await;
         place.until_overdue().await;
     };
-    let (mut leaves, mut overdue) = (std::pin::pin!(leaves), std::pin::pin!(overdue));
+    // With bells, or they would be polled for each call.
+    let (mut leaves, mut overdue) = (pin!(with_bell(leaves)), pin!(with_bell(overdue)));
     let (mut left, mut closed) = (false, false);
-    let ended = loop {
+    loop {
         tokio::select! {
-            ended = &mut serving => break ended,
+            ended = &mut serving => return ended.map_err(std::io::Error::other),
             () = &mut leaves, if !left => {
                 left = true;
                 serving.as_mut().graceful_shutdown();
@@ -330,9 +342,6 @@ async fn serve_one(
                 place.close();
             }
         }
-    };
-    if let Err(error) = ended {
-        debug!(%error, "connection: failed");
     }
 }
 
@@ -394,17 +403,5 @@ impl AsyncWrite for Placed {
         context: &mut Context<'_>,
     ) -> Poll<std::io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[std::io::IoSlice<'_>],
-    ) -> Poll<std::io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, bytes)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
     }
 }

@@ -265,6 +265,11 @@ impl Place {
         matches!(*self.standing.lock(), Standing::New)
     }
 
+    /// Whether the connection has a place of clients.
+    pub(super) fn is_client(&self) -> bool {
+        matches!(*self.standing.lock(), Standing::Client)
+    }
+
     /// Whether the connection has a place of peers.
     pub(super) fn is_peer(&self) -> bool {
         matches!(*self.standing.lock(), Standing::Peer { .. })

@@ -1,11 +1,13 @@
 //! The body of a request: complete in time, and with room in the budget for all that has come.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
+use quorate_service::direct::PREFIX_BYTES;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tokio_util::sync::PollSemaphore;
@@ -13,9 +15,6 @@ use tonic::Status;
 
 use super::timer::Timer;
 use super::{Budget, Call, Share};
-
-/// The bytes before a message of gRPC: a flag and the length.
-const PREFIX: usize = 5;
 
 /// Where a body is between messages.
 #[derive(Default)]
@@ -38,7 +37,7 @@ impl Framing {
     fn begun(&self) -> usize {
         match self.left {
             0 => self.prefix.len(),
-            left => PREFIX + self.length - left,
+            left => PREFIX_BYTES + self.length - left,
         }
     }
 
@@ -46,7 +45,7 @@ impl Framing {
         self.ended = false;
         while !data.is_empty() {
             if self.left == 0 {
-                let missing = PREFIX - self.prefix.len();
+                let missing = PREFIX_BYTES - self.prefix.len();
                 let (now, later) = data.split_at(missing.min(data.len()));
                 self.prefix.extend_from_slice(now);
                 data = later;
@@ -71,6 +70,8 @@ pub(in crate::net) struct Received {
     framing: Framing,
     /// What has come and has no room yet.
     next: Option<Frame<Bytes>>,
+    /// What was read [ahead](Self::whole), to be handed out first, from the end.
+    ahead: Vec<Result<Frame<Bytes>, Status>>,
     turn: Turn,
     /// When the message must be complete; `None` between those of a stream, and after the end.
     due: Option<Instant>,
@@ -102,10 +103,40 @@ impl Received {
             share,
             framing,
             next: None,
+            ahead: Vec::new(),
             turn: Turn::No,
             due,
             timer: Timer::default(),
         }
+    }
+
+    /// What `take` makes of the whole body, if that comes as one frame. With `None` all of the body
+    /// is still to be read.
+    pub(in crate::net) async fn whole<T>(
+        &mut self,
+        take: impl FnOnce(&Bytes) -> Option<T>,
+    ) -> Option<T> {
+        let first = self.frame().await?;
+        let data = first.as_ref().ok().and_then(Frame::data_ref);
+        let Some(data) = data.filter(|_| self.framing.is_between()) else {
+            self.ahead.push(first);
+            return None;
+        };
+        // Many clients end their request with an empty frame.
+        let second = if self.is_end_stream() { None } else { self.frame().await };
+        let is_whole = second.as_ref().is_none_or(|second| {
+            let data = second.as_ref().ok().and_then(Frame::data_ref);
+            data.is_some_and(Bytes::is_empty) && self.is_end_stream()
+        });
+        let taken = if is_whole { take(data) } else { None };
+        if taken.is_none() {
+            self.ahead.extend(second.into_iter().chain([first]));
+        }
+        taken
+    }
+
+    fn frame(&mut self) -> impl Future<Output = Option<Result<Frame<Bytes>, Status>>> {
+        poll_fn(|context| Pin::new(&mut *self).poll_frame(context))
     }
 
     /// Gives back what the messages of a stream held that have come whole: they are taken.
@@ -199,6 +230,9 @@ impl HttpBody for Received {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let me = &mut *self;
+        if let Some(frame) = me.ahead.pop() {
+            return Poll::Ready(Some(frame));
+        }
         if me.next.is_none() {
             match Pin::new(&mut me.body).poll_frame(context) {
                 Poll::Ready(Some(Ok(frame))) => me.received(frame),
@@ -229,7 +263,7 @@ impl HttpBody for Received {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.next.is_none() && self.body.is_end_stream()
+        self.ahead.is_empty() && self.next.is_none() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

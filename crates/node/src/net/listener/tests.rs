@@ -164,6 +164,7 @@ async fn serve_with(
 ) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
+    let calls = quorate_service::call::Calls::new(Default::default(), metrics.service.clone());
     let places = Arc::new(Places::new(limits, metrics));
     let (_, health) = tonic_health::server::health_reporter();
     let mut routes = Routes::builder();
@@ -173,12 +174,13 @@ async fn serve_with(
         .add_service(of(Caller::Client, Slow))
         .add_service(of(Caller::Client, bodies::Large))
         .add_service(of(Caller::Client, bodies::Streams));
+    let direct = Some(KvService::new(calls));
     let stop = CancellationToken::new();
     tokio::spawn(super::serve(
         listener,
         Door::open(),
         calls_max,
-        routes.routes(),
+        Served { routes: routes.routes(), direct },
         places,
         bodies,
         stop,

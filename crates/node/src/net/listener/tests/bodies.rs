@@ -74,7 +74,7 @@ impl Service<Request<Body>> for Streams {
                 }
             }
             let answer = Sending { parts: vec![vec![0; ANSWER_BYTES]], ends: true };
-            Ok(Response::new(Body::new(answer)))
+            Ok(Response::builder().header("read", read).body(Body::new(answer)).unwrap())
         })
     }
 }
@@ -335,8 +335,8 @@ async fn a_message_that_was_taken_holds_up_no_other_stream() {
 /// The library reads the requests of reflection in a task of its own.
 #[tokio::test]
 async fn a_stream_whose_client_is_gone_leaves_nothing_behind() {
-    /// This test has the budget, the listener, and what serves its connections.
-    const IDLE: usize = 3;
+    /// This test has the budget, and the listener.
+    const IDLE: usize = 2;
     let (address, _, bodies) = limited(PATIENCE).await;
     until("it serves", || Arc::strong_count(&bodies) == IDLE).await;
     let stream = std::net::TcpStream::connect(address).unwrap();
@@ -350,7 +350,7 @@ async fn a_stream_whose_client_is_gone_leaves_nothing_behind() {
     let question = vec![0, 0, 0, 0, 2, 7 << 3 | 2, 0];
     let question = Body::new(Sending { ends: false, parts: vec![question] });
     let answer = post(&sender, REFLECTION, question).await.unwrap();
-    assert!(Arc::strong_count(&bodies) > IDLE + 1, "the stream and its connection");
+    assert!(Arc::strong_count(&bodies) > IDLE + 3, "the stream and its connection");
     socket.shutdown(std::net::Shutdown::Both).unwrap();
     until("nothing is held", || Arc::strong_count(&bodies) == IDLE).await;
     drop(answer);
@@ -403,4 +403,34 @@ async fn a_stream_is_as_large_and_as_old_as_its_last_message() {
     assert_eq!(metrics.node.requests_overdue.get(), 0);
     drop(answer);
     until("all is given back", || bodies.used() == 0).await;
+}
+
+/// The service behind the direct way is starting, and [`Streams`] has its place in the routes.
+#[tokio::test]
+async fn one_plain_message_goes_directly_and_all_else_to_the_routes_whole() {
+    const GET: &[u8] = b"\0\0\0\0\x03\x0a\x01k";
+    let sender = plain_connection(limited(Patience::DEFAULT).await.0).await;
+    let read_by_routes = async |parts: &[&[u8]]| {
+        let parts = parts.iter().rev().map(|part| part.to_vec()).collect();
+        let body = Body::new(Sending { parts, ends: true });
+        let answer = post(&sender, "quorate.v1.Kv/Get", body).await.unwrap();
+        let read = answer.headers().get("read");
+        assert!(read.is_some() || answer.headers()["grpc-status"] == "14", "{answer:?}");
+        read.map(|read| read.to_str().unwrap().parse().unwrap())
+    };
+    assert_eq!(read_by_routes(&[GET]).await, Some(GET.len()), "the connection has no place yet");
+    assert_eq!(read_by_routes(&[GET]).await, None);
+    let (twice, compressed) = (GET.repeat(2), [&[1], &GET[1..]].concat());
+    let unusual: [&[&[u8]]; 7] = [
+        &[],
+        &[&GET[..6]],
+        &[&GET[..6], &GET[6..]],
+        &[GET, GET],
+        &[&twice],
+        &[&compressed],
+        &[b"\0\0\0\0\x01\xff"],
+    ];
+    for parts in unusual {
+        assert_eq!(read_by_routes(parts).await, Some(parts.concat().len()), "{parts:?}");
+    }
 }
