@@ -26,6 +26,9 @@ use crate::write_id::{WriteId, WriteIdSlot};
 
 /// Minimum remaining time for another attempt.
 const REPEAT_MIN: Duration = Duration::from_millis(100);
+/// A write that was refused as too much is not sent again in the last of this many parts of the
+/// time that it had left then: overloaded nodes answer late.
+const SHED_PARTS: u32 = 10;
 
 /// How often an attempt that lasts longer than its patience looks for a better way.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
@@ -74,6 +77,8 @@ struct Call<'a> {
     sessions_replaced: u32,
     /// Whether the call ended its wait for a place at an overloaded node.
     held_back: bool,
+    /// Minimum remaining time for a retry.
+    repeat_min: Duration,
     backoff: Backoff,
     request_id: String,
     last: Option<AttemptError>,
@@ -110,6 +115,7 @@ impl Inner {
             maybe: false,
             sessions_replaced: 0,
             held_back: false,
+            repeat_min: REPEAT_MIN,
             backoff: Backoff::default(),
             request_id: self.request_ids.next(),
             last: None,
@@ -192,7 +198,9 @@ impl Call<'_> {
     fn least(&self) -> Duration {
         match self.last {
             None => Duration::from_nanos(1),
-            Some(_) => REPEAT_MIN,
+            // Unknown already, it has nothing to lose.
+            Some(_) if self.maybe => REPEAT_MIN,
+            Some(_) => self.repeat_min,
         }
     }
 
@@ -324,6 +332,9 @@ impl Call<'_> {
     /// The error of the call, if there is no further attempt.
     async fn after(&mut self, error: AttemptError) -> Result<()> {
         self.maybe |= error.effect == Effect::Maybe && self.options.class != RetryClass::Read;
+        if error.reason() == Some(Reason::Overloaded) && self.options.class != RetryClass::Read {
+            self.repeat_min = self.repeat_min.max(self.remaining() / SHED_PARTS);
+        }
         let mut known_leader = false;
         if let Some(failure) = &error.failure {
             self.inner.heard_epoch(failure.map_epoch);

@@ -354,6 +354,17 @@ async fn a_retry_waits_for_the_delay_that_the_node_gives() {
 }
 
 #[tokio::test]
+async fn a_write_that_was_shed_is_not_sent_again_in_the_last_tenth_of_its_time() {
+    let fake = FakeCluster::single();
+    let client = client(&fake).await;
+    let retry_after = Duration::from_secs(9).try_into().ok();
+    fake.script(1, [Step::Fail(Failure { retry_after, ..failure(Reason::Overloaded) })]);
+    fake.always(1, Step::Hang);
+    let error = client.put("k", "v").timeout(Duration::from_millis(9_900)).await.unwrap_err();
+    assert_eq!((class(&error), error.reason()), (Class::NotApplied, Some(Reason::Overloaded)));
+}
+
+#[tokio::test]
 async fn a_request_that_no_node_would_decode_is_rejected_by_the_client() {
     let fake = FakeCluster::start(3);
     let client = client(&fake).await;
