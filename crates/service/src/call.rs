@@ -121,12 +121,12 @@ impl Calls {
         T: Message,
         F: Future<Output = Result<T, Failure>>,
     {
-        let mut call = self.begin(kind, Origin::of(&request), request.get_ref());
-        let (shared, _under_way) =
-            match self.admit(&mut call, Origin::of(&request), request.get_ref()) {
-                Ok(admitted) => admitted,
-                Err(failure) => return Err(call.refuse(request, failure).await),
-            };
+        let origin = Origin::of(&request);
+        let mut call = self.begin(kind, origin, request.get_ref());
+        let (shared, _under_way) = match self.admit(&mut call, origin, request.get_ref()) {
+            Ok(admitted) => admitted,
+            Err(failure) => return Err(call.refuse(request, failure).await),
+        };
         match run(shared, call.context.clone(), request.into_inner()).await {
             Ok(answer) => Ok(call.answer(answer)),
             Err(failure) => Err(call.fail(failure)),
@@ -270,12 +270,12 @@ impl Calls {
         S: Stream<Item = Result<T, Failure>> + Send + 'static,
         F: Future<Output = Result<S, Failure>>,
     {
-        let mut call = self.begin(kind, Origin::of(&request), request.get_ref());
-        let (shared, (guard, place)) =
-            match self.admit(&mut call, Origin::of(&request), request.get_ref()) {
-                Ok(admitted) => admitted,
-                Err(failure) => return Err(call.refuse(request, failure).await),
-            };
+        let origin = Origin::of(&request);
+        let mut call = self.begin(kind, origin, request.get_ref());
+        let (shared, (guard, place)) = match self.admit(&mut call, origin, request.get_ref()) {
+            Ok(admitted) => admitted,
+            Err(failure) => return Err(call.refuse(request, failure).await),
+        };
         match run(shared, call.context.clone(), place, request.into_inner()).await {
             Ok(answers) => Ok(counted(call, answers, Some(guard))),
             Err(failure) => Err(call.fail(failure)),

@@ -54,8 +54,7 @@ fn decode<M: Message + Default>(body: &Bytes) -> Option<M> {
     if compressed != 0 || u32::from_be_bytes(*length) as usize != message.len() {
         return None;
     }
-    // A copy, or a short request would keep the whole buffer of its connection.
-    M::decode(Bytes::copy_from_slice(message)).ok()
+    M::decode(body.slice(PREFIX_BYTES..)).ok()
 }
 
 fn encode(message: &impl Message) -> Bytes {

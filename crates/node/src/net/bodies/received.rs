@@ -122,15 +122,18 @@ impl Received {
             self.ahead.push(first);
             return None;
         };
+        // A copy, or a short request would keep the whole buffer of its connection while it waits.
+        let data = Bytes::copy_from_slice(data);
+        drop(first);
         // Many clients end their request with an empty frame.
         let second = if self.is_end_stream() { None } else { self.frame().await };
         let is_whole = second.as_ref().is_none_or(|second| {
             let data = second.as_ref().ok().and_then(Frame::data_ref);
             data.is_some_and(Bytes::is_empty) && self.is_end_stream()
         });
-        let taken = if is_whole { take(data) } else { None };
+        let taken = if is_whole { take(&data) } else { None };
         if taken.is_none() {
-            self.ahead.extend(second.into_iter().chain([first]));
+            self.ahead.extend(second.into_iter().chain([Ok(Frame::data(data))]));
         }
         taken
     }
