@@ -104,7 +104,7 @@ impl<'a> MultiGet<'a> {
                 }
                 Err(error) => {
                     for at in left {
-                        results[at] = Some(Err(error.clone()));
+                        note_error(&mut results[at], error.clone());
                     }
                     return;
                 }
@@ -179,7 +179,7 @@ impl<'a> MultiGet<'a> {
                 again.push(at);
             }
             // It stays if there is no time for another attempt.
-            results[at] = Some(Err(error.into_error("")));
+            note_error(&mut results[at], error.into_error(""));
         }
         if again.is_empty() {
             return None;
@@ -223,6 +223,14 @@ impl<'a> IntoFuture for MultiGet<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.run())
+    }
+}
+
+/// Notes why a key was not read. That the time of a retry ran out says less than why it was needed.
+fn note_error(result: &mut Option<Result<GetResponse>>, error: Error) {
+    let is_late = matches!(error.detail().code, Code::DeadlineExceeded | Code::Cancelled);
+    if result.is_none() || !is_late {
+        *result = Some(Err(error));
     }
 }
 

@@ -86,6 +86,21 @@ async fn a_key_that_failed_for_the_moment_is_asked_for_again_alone() {
 }
 
 #[tokio::test]
+async fn a_retry_that_runs_out_of_time_leaves_the_reason_of_the_key() {
+    let fake = with_rows();
+    let client = client(&fake).await;
+    for node in 1..=3 {
+        let mut state = fake.state();
+        state.script.insert(node, VecDeque::from([Step::Answer]));
+        state.always.insert((node, Calls::Reads), Step::Hang);
+        state.key_failures.entry("k1".into()).or_default().push_back(failure(Reason::NoLeader));
+    }
+    assert_eq!(read(&client, &["k0", "k1"]).await, ["v0", "NO_LEADER"]);
+    fake.state().script.clear();
+    assert_eq!(read(&client, &["k0"]).await, ["READ_TIMEOUT"], "no reason is known");
+}
+
+#[tokio::test]
 async fn an_answer_that_breaks_off_is_asked_for_again() {
     let fake = with_rows();
     let client = client(&fake).await;
