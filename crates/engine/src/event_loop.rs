@@ -26,6 +26,7 @@ use super::processors::Processors;
 use super::request::{Answer, Proposal, ReadGrant, ReadRequest, RefusedProposal};
 use super::shard::Leadership;
 use super::snapshots::SnapshotOrder;
+use super::thrift::Thrift;
 use super::turns::Work;
 use crate::clock::Clock;
 use crate::metrics::EngineMetrics;
@@ -98,6 +99,7 @@ pub(super) struct Outputs {
     snapshots: mpsc::Sender<SnapshotOrder>,
     metrics: Arc<EngineMetrics>,
     send: Vec<(NodeId, Envelope)>,
+    thrift: Thrift,
     writes: Vec<Write>,
     apply: Vec<(GroupId, ApplyInput)>,
 }
@@ -109,8 +111,8 @@ impl Outputs {
         snapshots: mpsc::Sender<SnapshotOrder>,
         metrics: Arc<EngineMetrics>,
     ) -> Self {
-        let (send, writes, apply) = (Vec::new(), Vec::new(), Vec::new());
-        Self { number, apply_pool, snapshots, metrics, send, writes, apply }
+        let (send, thrift, writes, apply) = Default::default();
+        Self { number, apply_pool, snapshots, metrics, send, thrift, writes, apply }
     }
 }
 
@@ -123,6 +125,7 @@ impl Work for EventLoop {
             self.handle(now, input);
         }
         self.fire_due(now);
+        self.out.thrift.release_due(now, &mut self.out.send);
         self.propose_waiting(now);
         self.collect(now);
         ControlFlow::Continue(())
@@ -132,7 +135,8 @@ impl Work for EventLoop {
         let timer = self.state.deadlines.first().map(|(due, _)| *due);
         let election = self.state.early_elections.first_key_value().map(|((due, _), _)| *due);
         let look = (self.state.resting > 0).then_some(self.state.next_look);
-        timer.into_iter().chain(election).chain(look).chain(self.state.flights.due()).min()
+        let (flight, held) = (self.state.flights.due(), self.out.thrift.due());
+        [timer, election, look, flight, held].into_iter().flatten().min()
     }
 
     fn lets_proposals_wait(&self) -> bool {
@@ -236,7 +240,9 @@ impl EventLoop {
         }
         let log_max = self.log_max;
         self.prepare_to_wake(now, envelope.group);
-        if let Some(group) = self.touch(envelope.group) {
+        if let Some(group) = self.state.groups.get_mut(&envelope.group) {
+            group.touch(envelope.group, &mut self.state.touched);
+            self.out.thrift.note(&envelope, &mut group.acknowledged);
             if group.is_full(log_max) && carries_entries(&envelope) {
                 // As if it were lost: the leader continues with the others, and tries again.
                 return;
@@ -259,7 +265,12 @@ impl EventLoop {
     fn propose_waiting(&mut self, now: Ticks) {
         let State { flights, groups, .. } = &mut self.state;
         let flies = |id| groups.get(&id).is_some_and(Group::has_uncommitted);
-        let leaving = flights.leave(now, self.processors.are_short(), flies);
+        let are_short = self.processors.are_short();
+        let leaving = flights.leave(now, are_short, flies);
+        // A single client is served best by whichever follower is quicker this time.
+        if are_short && leaving.len() > 1 {
+            self.out.thrift.begin(now);
+        }
         for proposal in leaving {
             self.propose(now, proposal);
         }
@@ -450,7 +461,10 @@ impl Outputs {
     fn dispatch(&mut self, now: Ticks, group: &mut Group, output: Output) {
         let Replica { id: replica, .. } = group.shard.replica;
         let id = group.shard.group;
-        self.send.extend(output.send.into_iter().map(|envelope| (envelope.to.node, envelope)));
+        let either = group.raft.either_follower().map(|both| both.map(|follower| follower.node));
+        for envelope in output.send {
+            self.thrift.pass(now, envelope, either, &mut self.send);
+        }
         if let Some(persist) = output.persist {
             self.writes.push(Write { group: id, replica, engine_loop: self.number, persist });
         }

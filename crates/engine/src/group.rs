@@ -68,6 +68,8 @@ pub(super) struct Group {
     pub(super) resting: Option<Resting>,
     /// A received snapshot that was announced to the core in this iteration.
     pub(super) announced: Option<ReplicationSession>,
+    /// The newest entry that any follower has acknowledged, and in which term.
+    pub(super) acknowledged: (Term, Index),
     /// The log says once that the term has jumped, and once that none is left.
     said_jump: bool,
     said_last: bool,
@@ -96,6 +98,7 @@ impl Group {
             map_epoch: 0,
             resting: None,
             announced: None,
+            acknowledged: Default::default(),
             said_jump: false,
             said_last: false,
         };

@@ -44,6 +44,7 @@ mod shard;
 mod snapshots;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod thrift;
 mod turns;
 mod watchdog;
 

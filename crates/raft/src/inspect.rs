@@ -120,6 +120,24 @@ impl Raft {
         self.members.current()
     }
 
+    /// At a leader of three voters: the other two, while each of them takes entries as they come,
+    /// so that either makes a quorum with it. `None` during any change of leader or members.
+    #[must_use]
+    pub fn either_follower(&self) -> Option<[Replica; 2]> {
+        let Role::Leader(leader) = &self.role else { return None };
+        let members = self.members.current();
+        let is_steady = leader.transfer.is_none() && !members.is_joint();
+        if !is_steady || members.incoming().len() != 3 || !members.is_voter(self.me.id) {
+            return None;
+        }
+        let mut able = leader.progress.values().filter(|progress| {
+            members.is_voter(progress.peer.id)
+                && progress.state.has_window(&self.config)
+                && progress.is_active(self.now, self.config.election_min)
+        });
+        Some([able.next()?.peer, able.next()?.peer])
+    }
+
     /// The identity of the entry at an index, where the log holds it.
     #[must_use]
     pub fn entry_id(&self, index: Index) -> Option<LogId> {

@@ -275,3 +275,21 @@ fn the_last_stamp_is_that_of_the_last_proposal() {
     bench.raft.propose(Ticks(bench.now), Bytes::new(), 77).expect("the leader accepts it");
     assert_eq!(bench.raft.last_stamp(), 77);
 }
+
+#[test]
+fn either_follower_will_do_only_for_a_steady_leader_of_three() {
+    let either = |bench: &Bench| bench.raft.either_follower().map(|both| both.map(|one| one.id.0));
+    assert_eq!(either(&leader()), Some([2, 3]));
+    assert_eq!(either(&Bench::new(1, 3, 0, &[])), None, "it does not lead");
+    for (size, answering) in [(3, 2..=2), (5, 2..=5)] {
+        let mut bench = Bench::new(1, size, 0, &[]);
+        bench.elect();
+        for follower in answering {
+            bench.acknowledge(follower, 1);
+        }
+        assert_eq!(either(&bench), None, "of {size}");
+    }
+    let mut bench = leader();
+    bench.raft.transfer_leader(Ticks(bench.now), ReplicaId(2)).expect("it is a voter");
+    assert_eq!(either(&bench), None, "it hands over");
+}
