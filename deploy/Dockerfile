@@ -19,12 +19,12 @@ COPY . .
 
 # The target is named, although it is the machine's own, because flags then reach the programs alone
 # and not what cargo builds for itself (build scripts and macros cannot be static). What is not copied
-# out is removed in the same step, since engines keep the result of each.
+# out is removed in the same step, since engines keep the result of each. Huge pages speed rustc up.
 RUN set -e; \
     target="$(rustc -vV | sed -n 's/^host: //p')"; \
     export RUSTFLAGS="-C target-feature=+crt-static" CARGO_PROFILE_RELEASE_DEBUG=0 \
         CARGO_PROFILE_RELEASE_OPT_LEVEL="$OPT_LEVEL" CARGO_PROFILE_RELEASE_CODEGEN_UNITS="$CODEGEN_UNITS" \
-        CARGO_INCREMENTAL=0; \
+        CARGO_INCREMENTAL=0 MALLOC_CONF=thp:always,metadata_thp:always; \
     cargo build --profile "$PROFILE" --locked --target "$target" --bin kvnode --bin kvctl; \
     mkdir -p /out/bin /out/data /out/secret /out/etc; \
     cp "target/$target/$PROFILE/kvnode" "target/$target/$PROFILE/kvctl" /out/bin/; \
