@@ -4,7 +4,7 @@
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::fatal::FatalHook;
 use crate::limits::Limits;
@@ -307,7 +307,8 @@ pub fn damage(node: &Node, group: GroupId) {
 /// Waits until `done`; after 60 s, which is ten times what a busy machine needs, it panics with
 /// `what`.
 pub fn wait(what: &str, done: impl Fn() -> bool) {
-    for _ in 0..6_000 {
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(60) {
         if done() {
             return;
         }
