@@ -14,8 +14,8 @@ use crate::error::{Detail, Error};
 pub(crate) struct AttemptError {
     pub code: Code,
     /// The failure that the node described; none if the status is from the library, a proxy, or
-    /// this client.
-    pub failure: Option<Failure>,
+    /// this client. Boxed, or every call would have room for it.
+    pub failure: Option<Box<Failure>>,
     pub message: String,
     pub request_id: String,
     pub effect: Effect,
@@ -47,7 +47,7 @@ impl AttemptError {
                 effect: effect_of(&failure),
                 message,
                 request_id,
-                failure: Some(failure),
+                failure: Some(Box::new(failure)),
                 broken: false,
             };
         }
@@ -75,7 +75,7 @@ impl AttemptError {
             effect: effect_of(&failure),
             message: failure.message.clone(),
             request_id: request_id.to_owned(),
-            failure: Some(failure),
+            failure: Some(Box::new(failure)),
             broken: false,
         }
     }
@@ -97,7 +97,7 @@ impl AttemptError {
         AttemptError {
             code: reason.code(),
             message: failure.message.clone(),
-            failure: Some(failure),
+            failure: Some(Box::new(failure)),
             request_id: String::new(),
             effect: Effect::None,
             broken: false,
@@ -168,7 +168,7 @@ impl AttemptError {
             "" => request_id.to_owned(),
             _ => self.request_id,
         };
-        Detail::new(self.code, self.failure.unwrap_or_default(), self.message, request_id)
+        Detail::new(self.code, *self.failure.unwrap_or_default(), self.message, request_id)
     }
 
     /// The error of a call whose attempts changed nothing, or of a read.

@@ -180,7 +180,7 @@ impl Stream {
     async fn carry(mut self, mut answers: Streaming<PipelineResponse>) {
         let mut taken = Vec::new();
         let end = loop {
-            self.forget_given_up();
+            self.forget_given_up(Instant::now());
             if self.ending && self.waiting.is_empty() {
                 self.frames = None;
                 if self.unanswered.is_empty() {
@@ -221,9 +221,9 @@ impl Stream {
     }
 
     /// Drops those at the front whose callers have left, or whose time is up.
-    fn forget_given_up(&mut self) {
+    fn forget_given_up(&mut self, now: Instant) {
         while let Some(job) = self.waiting.front() {
-            let late = job.deadline <= Instant::now();
+            let late = job.deadline <= now;
             if !late && !job.answer.is_closed() {
                 return;
             }
@@ -235,31 +235,31 @@ impl Stream {
 
     /// Whether an operation waits that the credit covers.
     fn front_fits(&self) -> bool {
-        self.frames.is_some() && self.waiting.front().is_some_and(|job| self.covers(job))
+        let fits = |job: &Job| self.covers(job.operation.encoded_len());
+        self.frames.is_some() && self.waiting.front().is_some_and(fits)
     }
 
-    fn covers(&self, job: &Job) -> bool {
-        let bytes = job.operation.encoded_len() as u64;
-        self.credit.operations > 0 && self.credit.bytes >= bytes
+    fn covers(&self, bytes: usize) -> bool {
+        self.credit.operations > 0 && self.credit.bytes >= bytes as u64
     }
 
     /// The next frame: what waits and is covered.
     fn frame(&mut self) -> PipelineRequest {
         let now = Instant::now();
-        let (mut operations, mut bytes) = (Vec::new(), 0);
+        let (mut operations, mut bytes) = (Vec::with_capacity(self.waiting.len()), 0);
         while operations.len() < FRAME_OPERATIONS_MAX && bytes < FRAME_BYTES {
-            self.forget_given_up();
+            self.forget_given_up(now);
             let Some(mut job) = self.waiting.pop_front() else { break };
             job.operation.id = self.next_id;
             let left = job.deadline.saturating_duration_since(now);
             // 0 would mean the default.
             job.operation.timeout = left.max(Duration::from_nanos(1)).try_into().ok();
-            if !self.covers(&job) {
+            let length = job.operation.encoded_len();
+            if !self.covers(length) {
                 self.waiting.push_front(job);
                 break;
             }
             self.next_id += 1;
-            let length = job.operation.encoded_len();
             bytes += length;
             self.credit.operations -= 1;
             self.credit.bytes -= length as u64;

@@ -9,6 +9,7 @@ use quorate_auth::Caller;
 use quorate_machine::command::PrincipalTag;
 use quorate_proto::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use quorate_proto::v1::{Failure, PipelineOperation, Reason};
+use smallvec::SmallVec;
 use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
@@ -37,6 +38,9 @@ pub const REQUEST_ID_MAX: usize = 128;
 /// Stages of a call that are kept; a call over many shards passes more.
 const STAGES_MAX: usize = 8;
 
+/// Stages with their times. Most calls pass two.
+pub type Stages = SmallVec<[(&'static str, Duration); 2]>;
+
 /// A caller that has shown nothing.
 pub(crate) static UNKNOWN: LazyLock<Arc<Caller>> = LazyLock::new(Arc::default);
 
@@ -61,7 +65,7 @@ pub struct Context {
     /// What it has as an operation of a Pipeline; `None` = it is a call of its own.
     pub in_stream: Option<Arc<InStream>>,
     /// What it has passed here, and how long after its arrival: shown if it is slow.
-    pub stages: Arc<Mutex<Vec<(&'static str, Duration)>>>,
+    pub stages: Arc<Mutex<Stages>>,
 }
 
 impl Context {

@@ -337,7 +337,8 @@ impl Driver {
     /// The next frame: answers, the credit that was earned, and whether the stream is to end.
     fn frame(&mut self) -> (PipelineResponse, Vec<Held>) {
         let (share, mut free) = self.room_of_short();
-        let (mut answers, mut all_held, mut bytes) = (Vec::new(), vec![(None, share)], 0);
+        let mut answers = Vec::with_capacity(self.done.len().min(OPERATIONS_MAX as usize));
+        let (mut all_held, mut bytes) = (vec![(None, share)], 0);
         while bytes < FRAME_BYTES {
             let is_first = answers.is_empty();
             let fits = |done: &mut Done| {
