@@ -2,8 +2,9 @@
 //! What the figures are is not the question here, but that all are there and none is absurd, and
 //! that nothing is left behind.
 
-use std::fs;
+use std::fs::{self, Permissions};
 use std::io::{BufRead as _, BufReader, Read as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
@@ -182,6 +183,27 @@ fn etcd_is_measured_beside_ours() {
     assert_nothing_is_left(directory.path());
 }
 
+#[test]
+fn the_slower_of_two_programs_is_told_apart() {
+    let (directory, beside) = (directory(), directory());
+    let slower = beside.path().join("kvnode");
+    let kvnode = binaries::path("kvnode");
+    // Its nodes take two calls of a connection at a time.
+    let script = format!("#!/bin/sh\nQUORATE_MAX_CALLS_PER_CONNECTION=2 exec {kvnode:?} \"$@\"\n");
+    fs::write(&slower, script).expect("it is written");
+    fs::set_permissions(&slower, Permissions::from_mode(0o700)).expect("it is this test's own");
+    let mut command = kvbench(directory.path(), &[SHORT, "--operations=put", "--clients=64"]);
+    let report = json(&command.arg("--versus").arg(slower).output().expect("kvbench runs"));
+    let rows = list(&report, "rows");
+    assert_eq!(rows.len(), 2 * 3, "both ways with each number of clients");
+    let row = rows.iter().find(|row| row["contender"] == "quorate_bare" && row["clients"] == 64);
+    let row = row.expect("it was asked for");
+    let [this, other] = ["this", "other"].map(|it| row[it]["per_second"].as_f64().expect("a rate"));
+    let ratio = row["ratio"]["median"].as_f64().expect("a number");
+    assert!(ratio > 1.5 && (ratio - this / other).abs() < 1e-6, "{row}");
+    assert_nothing_is_left(directory.path());
+}
+
 /// The chapters that take a minute together; the others are of the same parts.
 #[test]
 fn a_table_has_every_figure_of_its_chapters() {
@@ -271,6 +293,7 @@ fn what_cannot_be_is_a_sentence_and_a_code() {
         (&["--clients=1,300"], "give --connections 2 or more"),
         (&["--value-size=8"], "8 is not in 16..=1048576"),
         (&["--duration=4"], "expected a duration from 1ms to 1h"),
+        (&["--versus=/none/kvnode"], "there is no server at /none/kvnode (--versus)"),
         (&["--etcd=/none/etcd"], "there is no etcd at /none/etcd (--etcd)"),
         (&["--etcd=/none/etcd", "--without-etcd"], "cannot be used with"),
     ] {

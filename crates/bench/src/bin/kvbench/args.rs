@@ -62,6 +62,11 @@ pub(super) struct Args {
     #[arg(long, value_name = "FILE", conflicts_with = "without_etcd")]
     pub(super) etcd: Option<PathBuf>,
 
+    /// Compare with this other kvnode in place of etcd. The load goes to and fro between both
+    /// clusters several times a second, which shows a few per cent on a noisy machine
+    #[arg(long, value_name = "FILE", conflicts_with = "etcd")]
+    pub(super) versus: Option<PathBuf>,
+
     #[command(flatten)]
     pub(super) common: Common,
 
@@ -281,7 +286,12 @@ impl Args {
     /// A program is not there.
     pub(super) fn setup(&self) -> Result<Setup, Fatal> {
         let setup = self.common.setup(self.shards, self.log_store.clone())?;
-        let etcd = (!self.common.without_etcd).then(|| etcd(self.etcd.as_ref())).transpose()?;
+        if let Some(other) = self.versus.as_ref().filter(|other| !other.is_file()) {
+            let other = other.display();
+            return Err(Fatal::Usage(format!("there is no server at {other} (--versus)")));
+        }
+        let with_etcd = !self.common.without_etcd && self.versus.is_none();
+        let etcd = with_etcd.then(|| etcd(self.etcd.as_ref())).transpose()?;
         Ok(Setup { etcd, ..setup })
     }
 

@@ -7,6 +7,7 @@
 //! | `rounds` | who is visited when, and what a visit consists of |
 //! | `visit` | a cluster of its own, and the ways to reach it |
 //! | `table` | everything that is promised, measured by one command |
+//! | `versus` | two programs of ours, which take turns under one load |
 //! | `slice` | the closed loop, and the readings before and after it |
 //! | `store` | the three ways to reach a store, behind one trait |
 //! | `cluster`, `process` | the servers: started, watched, ended, removed |
@@ -41,6 +42,7 @@ mod stats;
 mod store;
 mod table;
 mod usage;
+mod versus;
 mod visit;
 
 use std::fs;
@@ -106,6 +108,15 @@ fn compare(args: &Args) -> Result<(), Fatal> {
     let machine = machine(&setup)?;
     for note in notes(&setup.directory) {
         eprintln!("note: {note}");
+    }
+    if let Some(kvnode) = args.versus.clone() {
+        let rows = measured(versus::run(&plan, &setup, &Setup { kvnode, ..setup.clone() }))?;
+        return print(match args.common.output {
+            Output::Json => serde_json::to_string(&serde_json::json!({
+                "machine": machine, "plan": plan, "rows": rows,
+            })),
+            Output::Table => Ok(versus::table(&rows)),
+        });
     }
     let samples = measured(rounds::run(&plan, &setup))?;
     let report = Report::new(&machine, &plan, &samples);

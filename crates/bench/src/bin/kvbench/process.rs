@@ -5,6 +5,7 @@ use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use super::usage::{self, Usage};
 
@@ -16,6 +17,11 @@ const SETTINGS: [&str; 2] = ["QUORATE_", "ETCD_"];
 
 /// Without it etcd refuses to run on some kinds of machines.
 const ARCHITECTURE: &str = "ETCD_UNSUPPORTED_ARCH";
+
+/// Where the servers of `deploy/pgo.sh` write their profile, unless they are killed.
+const PROFILE: &str = "LLVM_PROFILE_FILE";
+/// How long that may take.
+const EXIT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// A running server.
 #[derive(Debug)]
@@ -69,6 +75,15 @@ impl Process {
         let _ = self.child.wait();
     }
 
+    /// Closes its input, at which a server of ours exits, and waits a while for that.
+    fn let_end(&mut self) {
+        drop(self.child.stdin.take());
+        let began = Instant::now();
+        while self.end().is_none() && began.elapsed() < EXIT_PATIENCE {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
     /// What the process takes.
     ///
     /// # Errors
@@ -104,6 +119,9 @@ impl Drop for Process {
     /// Kills the process and waits for its end, so that its files can be removed afterwards. Its
     /// data is thrown away, and an orderly end would only take time.
     fn drop(&mut self) {
+        if std::env::var_os(PROFILE).is_some() {
+            self.let_end();
+        }
         self.kill();
     }
 }
@@ -125,6 +143,14 @@ mod tests {
         assert!(usage::of_process(pid).is_ok());
         drop(process);
         assert!(usage::of_process(pid).is_err(), "process {pid} is still there");
+    }
+
+    #[test]
+    fn a_process_that_is_let_end_does_its_last_work() {
+        let home = tempfile::tempdir().unwrap();
+        let mut process = shell("read line; echo written", &home.path().join("log"));
+        process.let_end();
+        assert_eq!(process.last_words(), "written");
     }
 
     #[test]

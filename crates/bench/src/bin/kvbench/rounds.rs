@@ -12,7 +12,7 @@ use super::slice::{Figures, Shape, Work};
 use super::visit::{Visit, Way};
 
 /// Clients that store the keys; more than is measured with little, so that it is done soon.
-const LOAD_CLIENTS: u32 = 64;
+pub(super) const LOAD_CLIENTS: u32 = 64;
 
 /// What is compared: a store and the way to reach it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -36,7 +36,7 @@ impl Contender {
         }
     }
 
-    fn is(self) -> (Kind, Way) {
+    pub(super) fn is(self) -> (Kind, Way) {
         match self {
             Contender::QuorateBare => (Kind::Quorate, Way::Bare),
             Contender::QuorateNative => (Kind::Quorate, Way::Native),

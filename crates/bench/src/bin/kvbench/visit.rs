@@ -75,6 +75,19 @@ impl Visit {
         clients: u32,
         shape: &Shape,
     ) -> Result<Figures, Fatal> {
+        let (name, figures) = self.slice(way, work, clients, shape).await?;
+        eprintln!("{name}: {:.0} per second", figures.per_second);
+        Ok(figures)
+    }
+
+    /// The same without a line of progress, and with what messages call the slice.
+    pub(super) async fn slice(
+        &mut self,
+        way: Way,
+        work: Work,
+        clients: u32,
+        shape: &Shape,
+    ) -> Result<(String, Figures), Fatal> {
         /// No two slices of a run have a number in common, so no value is written twice.
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let name = format!("{}: {}, {}", self.name, work.name(), plural(clients, "client"));
@@ -87,8 +100,7 @@ impl Visit {
             Reach::Native(store) => slice::run(&store, cluster, shape, slice).await,
             Reach::Etcd(store) => slice::run(&store, cluster, shape, slice).await,
         }?;
-        eprintln!("{name}: {:.0} per second", figures.per_second);
-        Ok(figures)
+        Ok((name, figures))
     }
 
     /// What a client of this cluster calls.

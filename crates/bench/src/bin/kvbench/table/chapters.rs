@@ -10,11 +10,9 @@ use super::silence;
 use super::{Entrant, Extent, Readings};
 use crate::cluster::{Kind, NODES, Setup};
 use crate::fatal::Fatal;
+use crate::rounds::LOAD_CLIENTS;
 use crate::slice::{Figures, Servers as _, Shape, Work};
 use crate::visit::{Visit, Way};
-
-/// Clients that store the keys of a cluster before anything is measured.
-const LOAD_CLIENTS: u32 = 64;
 
 /// Bytes of a large value.
 const LARGE: usize = 64 << 10;

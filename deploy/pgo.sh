@@ -1,0 +1,43 @@
+#!/bin/sh
+# Builds the fastest kvnode, by profile-guided optimisation: a first build counts its branches under the
+# loads of kvbench, and a second one is laid out by these counts.
+#
+#   deploy/pgo.sh          # prints the path of the program
+#
+# Needs the llvm-profdata of rustc's own LLVM: `rustup component add llvm-tools`, or one in PATH.
+set -eu
+cd "$(dirname "$0")/.."
+
+say() { echo "pgo: $*" >&2; }
+host="$(rustc -vV | sed -n 's/^host: //p')"
+llvm="$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')"
+PATH="$(rustc --print sysroot)/lib/rustlib/$host/bin:$PATH"
+if ! llvm-profdata --version 2>/dev/null | grep -q "LLVM version $llvm\."; then
+    say "needs llvm-profdata of LLVM $llvm: run \`rustup component add llvm-tools\`, or put one in PATH"
+    exit 1
+fi
+
+out="$(realpath -m "${CARGO_TARGET_DIR:-target}")/pgo"
+kvnode="$out/$host/dist/kvnode"
+rm -rf "$out/counts"
+
+# The target is named so that the flag does not reach build scripts and macros.
+build() {
+    RUSTFLAGS="${RUSTFLAGS:-} $1" \
+        cargo build --profile dist --locked --target "$host" --target-dir "$out" --bin kvnode
+}
+load() {
+    LLVM_PROFILE_FILE="$out/counts/%m.profraw" cargo run --profile dist --locked --bin kvbench -- \
+        --kvnode "$kvnode" --without-etcd --rounds 1 --keys 20000 --warm-up 100ms --duration 2s "$@" >/dev/null
+}
+
+say "building a kvnode that counts"
+build -Cprofile-generate
+say "counting"
+load --operations put,get,stale-get,mixed,swap --clients 64
+# Enough bytes for checkpoints, and for reads of what they wrote.
+load --operations put,get,scan --clients 8 --value-size 4096
+llvm-profdata merge --output "$out/kvnode.profdata" "$out/counts"
+say "building by the counts"
+build "-Cprofile-use=$out/kvnode.profdata"
+echo "$kvnode"
