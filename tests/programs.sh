@@ -9,15 +9,16 @@ cd "$(dirname "$0")/.."
 target=${CARGO_TARGET_DIR:-target}
 
 # The tests have compiled most of what these programs consist of, and it serves here too: the packages of
-# others. Ours are built in this directory, so that those of the tests stay.
+# others, and ours if the source is the same. The rest is built in this directory, so that theirs stays.
 build() {
-    out=$1 source=$2
+    out=$1 source=$2 stale='*quorate*'
     shift 2
+    [ "$source" != . ] || stale=
     for part in deps build .fingerprint; do
         [ ! -e "$out/debug/$part" ] || continue
         mkdir -p "$out/debug/$part"
         [ ! -d "$target/debug/$part" ] || find "$target/debug/$part" -mindepth 1 -maxdepth 1 \
-            ! -name '*quorate*' \( -type d -o -name '*.rlib' -o -name '*.rmeta' -o -name '*.so' -o -name '*.d' \) \
+            ! -name "$stale" \( -type d -o -name '*.rlib' -o -name '*.rmeta' -o -name '*.so' -o -name '*.d' \) \
             -exec cp -a -t "$out/debug/$part" {} +
     done
     # An example, the smallest, gives the packages the features that the tests need. It is never run.
@@ -30,9 +31,11 @@ build() {
 if [ "$2" = seeded ]; then
     mkdir -p "$target/seeded"
     set -- --features quorate-kvnode/seeded-bugs
-    # A mistake strikes where much happens at once, which takes nodes that are fast enough.
-    for part in engine kvnode machine node pipeline service transport; do
-        set -- "$@" --config "profile.dev.package.quorate-$part.opt-level=1"
+    # A mistake strikes where much happens at once, which takes nodes that are fast enough. They assert
+    # what a release does, which leaves less to optimise.
+    for part in engine kvnode machine node service transport; do
+        set -- "$@" --config "profile.dev.package.quorate-$part.opt-level=1" \
+            --config "profile.dev.package.quorate-$part.debug-assertions=false"
     done
     build "$(cd "$target/seeded" && pwd)" . "$@"
     exit
@@ -49,5 +52,5 @@ if [ -e "$out/built" ]; then
 fi
 GIT_INDEX_FILE=$out/index git read-tree "$commit"
 GIT_INDEX_FILE=$out/index git checkout-index --all --force --prefix="$out/source/"
-build "$out" "$out/source"
+build "$out" "$out/source" --config profile.dev.package.quorate-raft.opt-level=0
 touch "$out/built"
