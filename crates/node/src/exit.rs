@@ -69,14 +69,15 @@ impl Fatal {
     }
 
     /// Reports the reason once: in the log if it accepts errors, otherwise as text on stderr. Waits
-    /// at most a second for its reader.
+    /// at most a second for its reader. The log ends with it.
     pub fn report(&self) {
-        if tracing::dispatcher::has_been_set() && tracing::enabled!(tracing::Level::ERROR) {
-            tracing::error!(exit_code = self.code(), "{self}");
-        } else {
-            log::line(&format!("kvnode: {self}"));
-        }
-        log::flush();
+        log::end_with(|| {
+            if tracing::dispatcher::has_been_set() && tracing::enabled!(tracing::Level::ERROR) {
+                tracing::error!(exit_code = self.code(), "{self}");
+            } else {
+                log::line(&format!("kvnode: {self}"));
+            }
+        });
     }
 }
 
@@ -204,6 +205,12 @@ mod tests {
             "another thread while opening" => {
                 let _ = guarded_open(|| quietly("worker", || panic!("unrelated")));
             }
+            "late line" => {
+                quietly("worker", || log::line("before"));
+                Fatal::Identity("given up".to_owned()).report();
+                quietly("worker", || log::line("after"));
+                log::flush();
+            }
             "disk that fails" => write_on(|| Err(io::Error::other("no medium"))),
             "disk that hangs" => write_on(|| {
                 loop {
@@ -252,6 +259,11 @@ mod tests {
             let line = line.unwrap_or_else(|| panic!("{scene}: {said}"));
             assert!(line.contains("/sled/db") && line.ends_with(ending), "{line}");
         }
+    }
+
+    #[test]
+    fn the_reason_of_an_end_is_the_last_line() {
+        assert_eq!(watch("late line").1, "before\nkvnode: given up\n");
     }
 
     #[test]

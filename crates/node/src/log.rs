@@ -113,6 +113,16 @@ pub fn flush() {
     }
 }
 
+/// Makes what `say` logs the end of the log, where people look for the reason of an exit, and waits
+/// as [`flush`] does. Other threads run on until the exit, but their lines are left out.
+pub(crate) fn end_with(say: impl FnOnce()) {
+    LIMITER.report();
+    let Some(queue) = &*QUEUE else { return say() };
+    queue.close_to_others();
+    say();
+    queue.flush(FLUSH_TIMEOUT);
+}
+
 /// Whether an event is logged: not if too many came from its place in the code. Errors that end the
 /// process and what an operator asked for by a lower level always are.
 #[must_use]

@@ -5,6 +5,7 @@ mod tests;
 
 use std::fmt;
 use std::io::Write;
+use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
@@ -29,6 +30,8 @@ struct Waiting {
     /// Bytes accepted, and bytes handed to the reader or given up, since the beginning.
     accepted: u64,
     done: u64,
+    /// The threads that are ending the process. Once there is one, no others are heard.
+    ending: Vec<ThreadId>,
 }
 
 impl Queue {
@@ -36,7 +39,13 @@ impl Queue {
     pub(super) fn new(bytes: usize, lost: Counter) -> Self {
         let lines = Vec::with_capacity(bytes.min(8 << 10));
         Self {
-            waiting: Mutex::new(Waiting { lines, lost: 0, accepted: 0, done: 0 }),
+            waiting: Mutex::new(Waiting {
+                lines,
+                lost: 0,
+                accepted: 0,
+                done: 0,
+                ending: Vec::new(),
+            }),
             more: Condvar::new(),
             written: Condvar::new(),
             lost,
@@ -46,6 +55,9 @@ impl Queue {
     /// Takes a line, unless more than `most` bytes would wait then: it is lost.
     pub(super) fn push(&self, line: &[u8], most: usize) {
         let mut waiting = self.waiting.lock();
+        if !waiting.ending.is_empty() && !waiting.ending.contains(&thread::current().id()) {
+            return;
+        }
         if waiting.lines.len() + line.len() > most {
             waiting.lost += 1;
             self.lost.inc();
@@ -55,6 +67,12 @@ impl Queue {
         waiting.accepted += line.len() as u64;
         drop(waiting);
         self.more.notify_one();
+    }
+
+    /// From now on takes only the lines of threads that have called this. Each of those may be the
+    /// one whose exit code counts.
+    pub(super) fn close_to_others(&self) {
+        self.waiting.lock().ending.push(thread::current().id());
     }
 
     /// Writes lines for as long as the process lives. Before each write, and after each `interval`
