@@ -337,7 +337,9 @@ impl Driver {
     /// The next frame: answers, the credit that was earned, and whether the stream is to end.
     fn frame(&mut self) -> (PipelineResponse, Vec<Held>) {
         let (share, mut free) = self.room_of_short();
-        let mut answers = Vec::with_capacity(self.done.len().min(OPERATIONS_MAX as usize));
+        // Without a share few answers may fit, and nothing would count the room of the others.
+        let expected = if share.is_some() { self.done.len() } else { 0 };
+        let mut answers = Vec::with_capacity(expected.min(OPERATIONS_MAX as usize));
         let (mut all_held, mut bytes) = (vec![(None, share)], 0);
         while bytes < FRAME_BYTES {
             let is_first = answers.is_empty();
