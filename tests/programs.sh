@@ -52,5 +52,7 @@ if [ -e "$out/built" ]; then
 fi
 GIT_INDEX_FILE=$out/index git read-tree "$commit"
 GIT_INDEX_FILE=$out/index git checkout-index --all --force --prefix="$out/source/"
-build "$out" "$out/source" --config profile.dev.package.quorate-raft.opt-level=0
+# Both are compiled anew, and the tests put little load on this version.
+build "$out" "$out/source" --config profile.dev.package.quorate-raft.opt-level=0 \
+    --config profile.dev.package.sled.opt-level=0
 touch "$out/built"
