@@ -337,6 +337,8 @@ impl EventLoop {
             let base = group.raft.compact(through);
             let kept = group.raft.kept_for_receivers(through);
             group.shard.stats.receiver_bytes.store(kept, Ordering::Relaxed);
+            // Before the turn ends, because a snapshot that begins hurries while the log is long.
+            group.shard.stats.log_bytes.store(group.raft.log_bytes(), Ordering::Relaxed);
             let replica = group.shard.replica.id;
             self.log.complete(LogInput::Purge { group: id, replica, through: base.index });
         }
