@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use parking_lot::Mutex;
 use quorate_raft::{
     AppendResult, Envelope, GroupId, Index, Liveness, Message, NodeId, Output, Replica, ReplicaId,
-    Term, Ticks, TransferError,
+    RoleKind, Term, Ticks, TransferError,
 };
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, warn};
@@ -251,6 +251,15 @@ impl EventLoop {
                 group.announced = Some(*session);
             }
             group.raft.set_clock(clock);
+            // A survivor that is behind, as a spare follower is, cannot win. But that it asks shows
+            // that it has given the leader up, and would no longer refuse this one.
+            if let Message::PreVote { last } = envelope.message
+                && group.raft.role() == RoleKind::PreCandidate
+                && self.state.early_elections.keys().any(|(_, id)| *id == envelope.group)
+                && last < group.raft.status().last
+            {
+                group.raft.election_timeout(now);
+            }
             if group.step(now, envelope) {
                 self.out.metrics.term_jumps.inc();
             }

@@ -111,6 +111,37 @@ fn a_checkpoint_that_finds_damage_stops_only_its_replica() {
 }
 
 #[test]
+fn a_survivor_asks_for_votes_again_when_one_that_is_behind_does() {
+    /// Far more than timers cause.
+    const TIMES: usize = 100;
+    let node = small();
+    node.silence(GROUP);
+    node.add(GROUP, 3, None, false);
+    let (term, index, to) = (Term(1), Index(1), replica(1));
+    let from = |id, message| Envelope { group: GROUP, from: replica(id), to, term, message };
+    let asked = || node.sent(|it| matches!(it.message, Message::PreVote { .. }));
+    let answered = || node.sent(|it| matches!(it.message, Message::PreVoteReply { .. }));
+    let asks_again = |last| {
+        let (kind, payload) = (EntryKind::Command, put(GROUP, "key", 1));
+        let entries = vec![Entry { term, index, kind, stamp: 1, payload }];
+        let (session, timing) = (ReplicationSession { term, counter: 1 }, Timing::default());
+        let (prev, commit) = (LogId::default(), Index(0));
+        let append = Message::Append { session, prev, commit, entries, timing };
+        let before = (asked(), answered());
+        node.engine.deliver(vec![from(2, append)]);
+        node.engine.peer_refused(replica(2).node);
+        wait("it asks", || asked() > before.0);
+        node.engine.deliver(vec![from(3, Message::PreVote { last }); TIMES]);
+        wait("it answers", || answered() >= before.1 + TIMES);
+        asked() >= before.0 + TIMES
+    };
+    assert!(!asks_again(LogId { term, index }), "equals would split the vote");
+    // On a busy machine the early election may be over too soon.
+    wait("it asks again", || asks_again(LogId::default()));
+    node.engine.stop();
+}
+
+#[test]
 fn the_log_of_a_replica_that_does_not_apply_is_bounded() {
     let node = small();
     let shard = node.add(GROUP, 3, None, true);
