@@ -16,6 +16,10 @@ pub(crate) struct Log {
     entries: VecDeque<Entry>,
     /// (first index of the run, term). It lets the search for a conflict skip whole terms.
     runs: VecDeque<(Index, Term)>,
+    /// The last run and the last stamp again. Most steps ask for no more, and among many groups
+    /// they would wait for memory to read them from the queues.
+    last_run: (Index, Term),
+    last_stamp: u64,
     bytes: u64,
 }
 
@@ -27,6 +31,8 @@ impl Log {
             base_stamp,
             entries: VecDeque::new(),
             runs: VecDeque::from([(base.index, base.term)]),
+            last_run: (base.index, base.term),
+            last_stamp: base_stamp,
             bytes: 0,
         }
     }
@@ -36,11 +42,17 @@ impl Log {
     }
 
     pub(crate) fn last(&self) -> LogId {
-        self.entries.back().map_or(self.base, Entry::id)
+        LogId::new(self.last_run.1, Index(self.base.index.0 + self.entries.len() as u64))
     }
 
     pub(crate) fn last_stamp(&self) -> u64 {
-        self.entries.back().map_or(self.base_stamp, |entry| entry.stamp)
+        self.last_stamp
+    }
+
+    /// The last run and the last stamp, as the queues have them.
+    fn read_end(&self) -> ((Index, Term), u64) {
+        let stamp = self.entries.back().map_or(self.base_stamp, |entry| entry.stamp);
+        (self.runs[self.runs.len() - 1], stamp)
     }
 
     /// The size of all kept entries.
@@ -60,6 +72,10 @@ impl Log {
 
     /// The identity of the entry at an index; known for the base too.
     pub(crate) fn id_at(&self, index: Index) -> Option<LogId> {
+        let (first, term) = self.last_run;
+        if index >= first {
+            return (index <= self.last().index).then_some(LogId::new(term, index));
+        }
         if index == self.base.index { Some(self.base) } else { self.get(index).map(Entry::id) }
     }
 
@@ -101,8 +117,10 @@ impl Log {
             entry.id()
         );
         if entry.term > last.term {
-            self.runs.push_back((entry.index, entry.term));
+            self.last_run = (entry.index, entry.term);
+            self.runs.push_back(self.last_run);
         }
+        self.last_stamp = entry.stamp;
         self.bytes += entry.bytes();
         self.entries.push_back(entry);
     }
@@ -116,6 +134,7 @@ impl Log {
         while self.runs.len() > 1 && self.runs.back().is_some_and(|run| run.0 >= from) {
             self.runs.pop_back();
         }
+        (self.last_run, self.last_stamp) = self.read_end();
     }
 
     /// The last position at or before `index` whose term is not above `term`; skips whole runs.
@@ -144,6 +163,7 @@ impl Log {
             self.runs.pop_front();
         }
         self.runs[0] = (self.base.index, self.base.term);
+        (self.last_run, self.last_stamp) = self.read_end();
     }
 
     /// Asserts the invariants of the type; walks the whole log.
@@ -166,6 +186,7 @@ impl Log {
         }
         assert_eq!(self.bytes, bytes, "the log's bytes are miscounted");
         assert_eq!(self.runs, runs, "the log's runs are wrong");
+        assert_eq!((self.last_run, self.last_stamp), self.read_end(), "the log's end is wrong");
     }
 }
 
