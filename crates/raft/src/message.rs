@@ -177,7 +177,8 @@ pub enum Message {
         /// See [`Timing`].
         timing: Timing,
     },
-    /// Answers [`Message::Append`], once everything it reports is durable.
+    /// Answers [`Message::Append`], once everything it reports is durable. An empty one that
+    /// raises the commit index is not answered.
     AppendReply {
         /// The session of the append.
         session: ReplicationSession,

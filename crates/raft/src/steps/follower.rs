@@ -68,6 +68,9 @@ impl Raft {
         }
         self.record_echo(&timing);
         let last = Index(prev.index.0.saturating_add(entries.len() as u64));
+        // The news of a commit needs no answer: its entries were acknowledged when they came. A
+        // leader that has missed that asks again, and by then the commit is known.
+        let is_news = entries.is_empty() && commit.min(last) > self.commit;
         if prev.index < self.commit {
             // Through our commit index the logs are equal (Leader Completeness, §5.4), and part of
             // that may be purged here.
@@ -95,6 +98,9 @@ impl Raft {
         }
         let too_far = last < end && self.config.bugs.is(Bug::AppendCommitsTooFar);
         self.advance_commit(commit.min(if too_far { end } else { last }));
+        if is_news {
+            return;
+        }
         if last < end && self.config.bugs.is(Bug::AcknowledgesWholeLog) {
             last = end;
         }
