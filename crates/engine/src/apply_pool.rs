@@ -5,12 +5,13 @@
 //! lock around it. Checkpoints run elsewhere ([`super::checkpointer`]); this thread only freezes
 //! and finishes them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use fnv::FnvHashMap;
 use quorate_bugs::{Bug, Step, crash_point};
 use quorate_machine::SessionLimits;
 use quorate_machine::{Applied, ApplyError, Map, Ownership, Seal, StateMachine};
@@ -179,7 +180,7 @@ pub(super) struct ApplyThread {
     pub(super) staged: Arc<Staged>,
     pub(super) metrics: Arc<EngineMetrics>,
     pub(super) fatal: FatalHook,
-    pub(super) appliers: BTreeMap<GroupId, Applier>,
+    pub(super) appliers: FnvHashMap<GroupId, Box<Applier>>,
     pub(super) answers: Answers,
 }
 
@@ -224,7 +225,7 @@ impl ApplyThread {
             self.answers.give();
         }
         match input {
-            ApplyInput::Add(applier) => self.add(*applier),
+            ApplyInput::Add(applier) => self.add(applier),
             ApplyInput::Remove(group) => drop(self.appliers.remove(&group)),
             ApplyInput::Entries { group, entries } => self.apply(group, entries),
             ApplyInput::Install { group, install } => self.install(group, &install),
@@ -263,7 +264,7 @@ impl ApplyThread {
         }
     }
 
-    fn add(&mut self, applier: Applier) {
+    fn add(&mut self, applier: Box<Applier>) {
         applier.publish_map(&self.map);
         applier.publish();
         let group = applier.shard.group;
@@ -295,7 +296,6 @@ impl ApplyThread {
             Ok(Err(error)) => applier.stop(&error.to_string()),
             Err(panicked) => applier.stop(&panicked.to_string()),
         }
-        let applier = &self.appliers[&group];
         applier.publish();
         self.metrics.apply_seconds.observe_duration(started.elapsed());
         self.metrics.apply_batch_entries.observe(count as u64);

@@ -7,10 +7,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use fnv::FnvHashMap;
 use parking_lot::Mutex;
 use quorate_raft::{
-    AppendResult, Envelope, GroupId, Index, Liveness, Message, NodeId, Output, Replica, ReplicaId,
-    RoleKind, Term, Ticks, TransferError,
+    Envelope, GroupId, Index, Liveness, Message, NodeId, Output, Replica, ReplicaId, RoleKind,
+    Term, Ticks, TransferError,
 };
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, warn};
@@ -33,10 +34,6 @@ use crate::metrics::EngineMetrics;
 
 fn carries_entries(envelope: &Envelope) -> bool {
     matches!(&envelope.message, Message::Append { entries, .. } if !entries.is_empty())
-}
-
-fn acknowledges(envelope: &Envelope) -> bool {
-    matches!(envelope.message, Message::AppendReply { result: AppendResult::Accepted { .. }, .. })
 }
 
 /// A message from node to node, which concerns no replica.
@@ -81,7 +78,7 @@ const LOOK_TICKS: Ticks = Ticks(20);
 /// The state that only its loop touches.
 #[derive(Default)]
 pub(super) struct State {
-    groups: BTreeMap<GroupId, Group>,
+    groups: FnvHashMap<GroupId, Box<Group>>,
     deadlines: BTreeSet<(Ticks, GroupId)>,
     /// Elections to be started immediately, because the leader's process has ended.
     early_elections: BTreeMap<(Ticks, GroupId), EarlyElection>,
@@ -205,7 +202,7 @@ impl EventLoop {
                     let _ = reply.send(order.step(&mut group.raft, &mut group.map_epoch, now));
                 });
             }
-            Input::Add(group) => self.add(*group),
+            Input::Add(group) => self.add(group),
             Input::Remove(group, done) => self.remove(now, group, done),
             Input::Status(reply) => {
                 let all = &self.state.groups;
@@ -243,7 +240,7 @@ impl EventLoop {
         if let Some(group) = self.state.groups.get_mut(&envelope.group) {
             group.touch(envelope.group, &mut self.state.touched);
             self.out.thrift.note(&envelope, &mut group.acknowledged);
-            if group.is_full(log_max) && carries_entries(&envelope) {
+            if carries_entries(&envelope) && group.is_full(log_max) {
                 // As if it were lost: the leader continues with the others, and tries again.
                 return;
             }
@@ -273,7 +270,7 @@ impl EventLoop {
     /// Proposes what waits, unless that is to share a batch with what is still to come.
     fn propose_waiting(&mut self, now: Ticks) {
         let State { flights, groups, .. } = &mut self.state;
-        let flies = |id| groups.get(&id).is_some_and(Group::has_uncommitted);
+        let flies = |id| groups.get(&id).is_some_and(|group| group.has_uncommitted());
         let are_short = self.processors.are_short();
         let leaving = flights.leave(now, are_short, flies);
         // A single client is served best by whichever follower is quicker this time.
@@ -297,7 +294,7 @@ impl EventLoop {
         }
     }
 
-    fn add(&mut self, group: Group) {
+    fn add(&mut self, group: Box<Group>) {
         let id = group.shard.group;
         self.state.deadlines.insert((group.deadline, id));
         let before = self.state.groups.insert(id, group);
@@ -347,7 +344,7 @@ impl EventLoop {
             let kept = group.raft.kept_for_receivers(through);
             group.shard.stats.receiver_bytes.store(kept, Ordering::Relaxed);
             // Before the turn ends, because a snapshot that begins hurries while the log is long.
-            group.shard.stats.log_bytes.store(group.raft.log_bytes(), Ordering::Relaxed);
+            group.note_log_bytes();
             let replica = group.shard.replica.id;
             self.log.complete(LogInput::Purge { group: id, replica, through: base.index });
         }
@@ -428,11 +425,7 @@ impl EventLoop {
         }
         self.state.touched = touched;
         self.state.touched.clear();
-        if let Some(first) = self.out.writes.first_mut() {
-            // Those of appends without new entries, which mostly bring the news of a commit, would
-            // cost a frame by themselves. They go in front, because a later one replaces them.
-            let idle = self.out.send.extract_if(.., |(_, envelope)| acknowledges(envelope));
-            first.persist.send_after.splice(..0, idle.map(|(_, envelope)| envelope));
+        if !self.out.writes.is_empty() {
             self.log.complete(LogInput::Write(std::mem::take(&mut self.out.writes)));
         }
         self.outbox.send_all(&mut self.out.send);
@@ -446,7 +439,7 @@ impl EventLoop {
         group.begin_reads(now);
         while group.raft.has_output() {
             let output = group.raft.take_output();
-            self.out.dispatch(now, group, output);
+            self.out.dispatch(now, id, group, output);
         }
         if let Some(session) = group.announced.take() {
             self.out.apply.push((id, ApplyInput::Decided { group: id, session }));
@@ -460,7 +453,8 @@ impl EventLoop {
             self.state.next_look = liveness.next_beat().min(now.after(LOOK_TICKS));
         }
         let deadline = group.raft.next_deadline();
-        if deadline != group.deadline {
+        // Each append puts off the election of a follower: its entry moves when it has come.
+        if deadline < group.deadline || group.deadline <= now {
             self.state.deadlines.remove(&(group.deadline, id));
             self.state.deadlines.insert((deadline, id));
             group.deadline = deadline;
@@ -469,14 +463,15 @@ impl EventLoop {
 }
 
 impl Outputs {
-    fn dispatch(&mut self, now: Ticks, group: &mut Group, output: Output) {
-        let Replica { id: replica, .. } = group.shard.replica;
-        let id = group.shard.group;
-        let either = group.raft.either_follower().map(|both| both.map(|follower| follower.node));
+    fn dispatch(&mut self, now: Ticks, id: GroupId, group: &mut Group, output: Output) {
+        let may_hold = self.thrift.due().is_some() && !output.send.is_empty();
+        let either = may_hold.then(|| group.raft.either_follower()).flatten();
+        let either = either.map(|both| both.map(|follower| follower.node));
         for envelope in output.send {
             self.thrift.pass(now, envelope, either, &mut self.send);
         }
         if let Some(persist) = output.persist {
+            let replica = group.shard.replica.id;
             self.writes.push(Write { group: id, replica, engine_loop: self.number, persist });
         }
         if !output.committed.is_empty() {

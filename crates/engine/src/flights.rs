@@ -19,7 +19,7 @@ const BATCH_BYTES: usize = 1 << 20;
 pub(super) struct Flights {
     waiting: Vec<Proposal>,
     waiting_bytes: usize,
-    /// The groups of the last batch that have not committed all of it, while it is waited for.
+    /// The groups of the last batch while it is waited for. The last of them has not landed.
     flying: Vec<GroupId>,
     /// When the last batch is no longer waited for.
     until: Ticks,
@@ -39,18 +39,16 @@ impl Flights {
         short: bool,
         flies: impl Fn(GroupId) -> bool,
     ) -> Vec<Proposal> {
-        self.flying.retain(|group| now < self.until && flies(*group));
+        while self.flying.pop_if(|group| now >= self.until || !flies(*group)).is_some() {}
         if self.waiting.is_empty() || (self.are_up() && self.waiting_bytes < BATCH_BYTES) {
             return Vec::new();
         }
         self.waiting_bytes = 0;
         if short {
             self.until = now.after(Ticks(FLIGHT_TICKS));
-            for group in self.waiting.iter().map(|proposal| proposal.group) {
-                if !self.flying.contains(&group) {
-                    self.flying.push(group);
-                }
-            }
+            self.flying.extend(self.waiting.iter().map(|proposal| proposal.group));
+            self.flying.sort_unstable();
+            self.flying.dedup();
         }
         std::mem::take(&mut self.waiting)
     }

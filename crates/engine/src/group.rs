@@ -43,7 +43,7 @@ struct Waiting {
 pub(super) struct Group {
     pub(super) raft: Raft,
     pub(super) shard: Arc<Shard>,
-    /// When the loop has to call `advance`, as entered in its index of deadlines.
+    /// When the loop calls `advance`, as entered in its index of deadlines. It may be early.
     pub(super) deadline: Ticks,
     /// True while the group is in the loop's list of groups to collect output from.
     touched: bool,
@@ -60,7 +60,10 @@ pub(super) struct Group {
     new_lease_reads: Vec<oneshot::Sender<ReadGrant>>,
     reads: BTreeMap<ReadId, Vec<oneshot::Sender<ReadGrant>>>,
     next_read: u64,
-    /// What was last published of the age of the state.
+    /// What was last published: whether it takes commands, the size of the log, and the age of the
+    /// state.
+    leads: bool,
+    log_bytes: u64,
     freshness: Option<(Ticks, Index)>,
     /// The epoch of the newest map by which its members were changed.
     pub(super) map_epoch: u64,
@@ -82,7 +85,7 @@ const TERM_JUMP: u64 = 1 << 32;
 impl Group {
     pub(super) fn new(raft: Raft, shard: Arc<Shard>) -> Self {
         let deadline = raft.next_deadline();
-        let group = Self {
+        let mut group = Self {
             raft,
             shard,
             deadline,
@@ -94,6 +97,8 @@ impl Group {
             new_lease_reads: Vec::new(),
             reads: BTreeMap::new(),
             next_read: 0,
+            leads: false,
+            log_bytes: 0,
             freshness: None,
             map_epoch: 0,
             resting: None,
@@ -355,9 +360,17 @@ impl Group {
         }
     }
 
+    /// Publishes the size of the log.
+    pub(super) fn note_log_bytes(&mut self) {
+        if self.log_bytes != self.raft.log_bytes() {
+            self.log_bytes = self.raft.log_bytes();
+            self.shard.stats.log_bytes.store(self.log_bytes, Ordering::Relaxed);
+        }
+    }
+
     /// Logs and counts the events of an iteration, and publishes the leadership for other threads.
     pub(super) fn note_events(&mut self, events: &[Event], metrics: &EngineMetrics) {
-        self.shard.stats.log_bytes.store(self.raft.log_bytes(), Ordering::Relaxed);
+        self.note_log_bytes();
         let freshness = self.raft.freshness();
         if let Some(known) = freshness.filter(|_| freshness != self.freshness) {
             self.freshness = freshness;
@@ -435,13 +448,14 @@ impl Group {
 
     /// Publishes that this leader accepts commands from now on, because the commit that permits it
     /// is not an event. Called at the end of an iteration.
-    pub(super) fn note_commit(&self) {
-        if self.takes_commands() != self.shard.leadership().is_leader {
+    pub(super) fn note_commit(&mut self) {
+        if self.takes_commands() != self.leads {
             self.publish();
         }
     }
 
-    fn publish(&self) {
+    fn publish(&mut self) {
+        self.leads = self.takes_commands();
         let members = self.raft.membership();
         self.shard.set_members(members);
         if self.shard.leadership().is_outside {
@@ -450,7 +464,7 @@ impl Group {
         self.shard.set_leadership(Leadership {
             term: self.raft.term(),
             leader: self.raft.leader().map(|leader| leader.node),
-            is_leader: self.takes_commands(),
+            is_leader: self.leads,
             is_outside: !members.is_voter(self.shard.replica.id) && !self.raft.is_leader(),
         });
     }

@@ -1,6 +1,5 @@
 //! The handle of the engine: start, stop, and the requests that other threads make.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -179,7 +178,7 @@ impl Engine {
                 metrics: parts.metrics.clone(),
                 fatal: parts.fatal,
                 answers: Default::default(),
-                appliers: BTreeMap::new(),
+                appliers: Default::default(),
             };
             threads.apply.push(spawn(&format!("apply-{number}"), move || thread.run())?);
         }

@@ -5,8 +5,9 @@
 //! purged, and the entries that no later append, reset or purge has dropped. A record at the head
 //! can be removed once it has no live bytes, or once these were written again.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
+use fnv::FnvHashMap;
 use quorate_raft::{Entry, Index};
 
 use super::ReplicaKey;
@@ -61,7 +62,7 @@ pub(super) struct Book {
     /// Sequence of the first record in `records`.
     head: u64,
     records: VecDeque<Record>,
-    replicas: BTreeMap<ReplicaKey, Replica>,
+    replicas: FnvHashMap<ReplicaKey, Replica>,
     bytes: u64,
     live: u64,
 }
@@ -116,7 +117,7 @@ impl Span {
 impl Book {
     /// The book of a log whose first record will be `head`.
     pub fn new(head: u64) -> Self {
-        Self { head, records: VecDeque::new(), replicas: BTreeMap::new(), bytes: 0, live: 0 }
+        Self { head, records: VecDeque::new(), replicas: FnvHashMap::default(), bytes: 0, live: 0 }
     }
 
     /// The first sequence that may hold live bytes.
