@@ -40,6 +40,10 @@ impl Process {
     /// The log cannot be made, or the program cannot be run.
     pub(super) fn start(program: &Path, arguments: &[String], log: PathBuf) -> io::Result<Process> {
         let output = File::options().create(true).append(true).open(&log)?;
+        // Our allocator forbids them to this process, and etcd would inherit that. A kernel that
+        // refuses this has refused the allocator too.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::thread::disable_transparent_huge_pages(false);
         let mut command = Command::new(program);
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();
@@ -151,6 +155,16 @@ mod tests {
         let mut process = shell("read line; echo written", &home.path().join("log"));
         process.let_end();
         assert_eq!(process.last_words(), "written");
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_process_may_have_huge_pages() {
+        let home = tempfile::tempdir().unwrap();
+        let mut process = shell("grep THP_enabled /proc/self/status", &home.path().join("log"));
+        process.let_end();
+        let kernel_has_them = Path::new("/sys/kernel/mm/transparent_hugepage").exists();
+        assert_eq!(process.last_words() == "THP_enabled:\t1", kernel_has_them);
     }
 
     #[test]
