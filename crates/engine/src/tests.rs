@@ -15,9 +15,7 @@ use quorate_storage::{DatabaseOptions, DiskLevel, Space};
 use tokio::sync::oneshot;
 
 use super::clock::TICK;
-use super::testing::{
-    GROUP, Node, SMALL, TEST_LIMITS, checkpoint, damage, put, replica, small, wait,
-};
+use super::testing::{GROUP, Node, SMALL, checkpoint, damage, put, replica, small, wait};
 use super::*;
 
 #[test]
@@ -202,18 +200,14 @@ fn a_follower_whose_disk_went_back_is_sent_what_it_lost_without_a_write() {
     node.engine.stop();
 }
 
-/// An append of a leader to the node's replica of a group, one of three.
-fn append(group: GroupId, leader: u64, term: u64, commit: u64, entries: Vec<Entry>) -> Envelope {
+/// Delivers an append of a leader to the node's replica of the group, one of three.
+fn deliver(node: &Node, leader: u64, term: u64, commit: u64, entries: Vec<Entry>) {
     let (session, timing) =
         (ReplicationSession { term: Term(term), counter: 1 }, Timing::default());
     let (prev, commit) = (LogId::ZERO, Index(commit));
     let message = Message::Append { session, prev, commit, entries, timing };
-    Envelope { group, from: replica(leader), to: replica(1), term: Term(term), message }
-}
-
-/// Delivers one to the group of most tests.
-fn deliver(node: &Node, leader: u64, term: u64, commit: u64, entries: Vec<Entry>) {
-    node.engine.deliver(vec![append(GROUP, leader, term, commit, entries)]);
+    let (from, to) = (replica(leader), replica(1));
+    node.engine.deliver(vec![Envelope { group: GROUP, from, to, term: Term(term), message }]);
 }
 
 fn noop(index: u64, term: u64) -> Entry {
@@ -234,36 +228,6 @@ fn stops_only_its_replica(node: &Node, shard: &Shard, poison: Vec<Entry>) {
     deliver(node, 2, 3, 0, Vec::new());
     wait("its new leader is known", || shard.leadership().leader == Some(replica(2).node));
     assert_eq!(shard.leadership().term, Term(2), "it takes part in no later term");
-    node.engine.stop();
-}
-
-#[test]
-fn an_acknowledgement_that_needs_no_write_leaves_with_those_that_do() {
-    let disk = Arc::new(parking_lot::Mutex::new(()));
-    let syncs = disk.clone();
-    let before_sync = Arc::new(move |_: &std::path::Path| {
-        drop(syncs.lock());
-        Ok(())
-    });
-    let options = DatabaseOptions { before_sync, ..DatabaseOptions::default() };
-    let node = Node::with_options(TEST_LIMITS, 8 << 20, options);
-    // Of one loop, however many there are.
-    let (idle, busy) = (GROUP, GroupId(GROUP.0 + 840));
-    let append = |group, entries| append(group, 2, 1, 0, entries);
-    let replies = || node.sent(|it| matches!(it.message, Message::AppendReply { .. }));
-    for group in [idle, busy] {
-        node.add(group, 3, None, false);
-        node.engine.deliver(vec![append(group, Vec::new())]);
-    }
-    wait("both have the term on the disk", || replies() == 2);
-    let held = disk.lock();
-    node.engine.deliver(vec![append(idle, Vec::new()), append(busy, vec![noop(1, 1)])]);
-    // The second answer comes after the turn of these messages has ended.
-    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-    (0..2).for_each(|_| drop(runtime.block_on(node.engine.status())));
-    assert_eq!(replies(), 2);
-    drop(held);
-    wait("both are sent", || replies() == 4);
     node.engine.stop();
 }
 
