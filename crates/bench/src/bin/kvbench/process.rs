@@ -40,8 +40,8 @@ impl Process {
     /// The log cannot be made, or the program cannot be run.
     pub(super) fn start(program: &Path, arguments: &[String], log: PathBuf) -> io::Result<Process> {
         let output = File::options().create(true).append(true).open(&log)?;
-        // Our allocator forbids them to this process, and etcd would inherit that. A kernel that
-        // refuses this has refused the allocator too.
+        // Our allocator forbids huge pages to this process, and etcd would inherit that. A kernel
+        // that refuses this has refused the allocator too.
         #[cfg(target_os = "linux")]
         let _ = rustix::thread::disable_transparent_huge_pages(false);
         let mut command = Command::new(program);
