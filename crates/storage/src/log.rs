@@ -18,7 +18,8 @@
 //! first records again at the tail. Once those are durable, the head moves in memory and the next
 //! record carries it; once *that* record is durable, the records below the head are removed. So
 //! every removed record has a durable replacement, and a reader that finds a record also knows
-//! which records may be missing.
+//! which records may be missing. While nothing is appended, a record without sections carries the
+//! head.
 //!
 //! **Recovery** accepts exactly two states of the disk: everything from the head to the last
 //! durable record, or that and one more record, which was being written when the process died. A
@@ -156,7 +157,8 @@ const MOVED_RECORD_BYTES: u64 = 4 << 20;
 /// The thresholds of the log's maintenance. Tests make them small, so that it happens often.
 #[derive(Debug, Clone, Copy)]
 pub struct LogTuning {
-    /// Below this size of the log in bytes the head is not moved: that would save nothing.
+    /// Below this size of the log in bytes the head is not moved: that would save nothing. Nor is
+    /// a record written only to free less.
     pub move_from_bytes: u64,
     /// About the bytes of live sections that one call of [`RecordLog::maintain`] writes again, or
     /// as many as were appended since the last call, if those are more.
@@ -184,6 +186,8 @@ pub struct RecordLog {
     last_crc: u32,
     /// The head that the last durable record carries: records below it may be removed.
     durable_head: u64,
+    /// Bytes of all records from that head on.
+    durable_bytes: u64,
     /// All records below this sequence have been removed.
     removed_below: u64,
     /// Bytes of the records appended since the last maintenance.
@@ -251,7 +255,7 @@ impl RecordLog {
             None => Mark::create(dir, backend.number(), database.syncs().clone())?,
         };
         mark.set(book.next() - 1).map_err(|error| database.fail(error))?;
-        let durable_head = book.head();
+        let (durable_head, durable_bytes) = (book.head(), book.bytes());
         book.advance_head();
         let log = Self {
             database: database.clone(),
@@ -263,6 +267,7 @@ impl RecordLog {
             builder: RecordBuilder::default(),
             last_crc,
             durable_head,
+            durable_bytes,
             removed_below: 0,
             appended: 0,
         };
@@ -323,6 +328,11 @@ impl RecordLog {
             }
         }
         if self.appended == 0 {
+            // The next append may never come: a full disk refuses writes until this space is free.
+            if self.durable_bytes - self.book.bytes() > self.tuning.move_from_bytes {
+                self.builder.clear();
+                self.write_record()?;
+            }
             // Not after each record: a load of long ones would take new pages for each.
             self.builder.give_back();
         }
@@ -465,6 +475,7 @@ impl RecordLog {
         self.last_crc = crc;
         self.durable_head = header.head;
         self.book.add_record(bytes);
+        self.durable_bytes = self.book.bytes();
         Ok(bytes)
     }
 

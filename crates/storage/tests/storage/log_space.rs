@@ -117,6 +117,25 @@ fn moving_the_head_keeps_up_with_large_records_in_files() {
     moving_keeps_up(LogBackend::File);
 }
 
+/// A node whose disk is full takes no more writes, so it cannot wait for one to free its log.
+#[test]
+fn a_log_that_is_no_longer_written_frees_its_dead_records() {
+    let tuning = LogTuning { move_from_bytes: 64 << 10, move_bytes: 16 << 10, file_bytes: 1 << 16 };
+    for backend in [LogBackend::Sled, LogBackend::File] {
+        let mut place = Place::new(backend, tuning);
+        (0..16).for_each(|record| place.append(1, record, 64 << 10));
+        place.append(2, 0, 1 << 10);
+        place.purge(1, 15);
+        (0..100).for_each(|_| place.log.maintain().unwrap());
+        assert!(place.stored() <= tuning.file_bytes, "{backend:?}: {} bytes", place.stored());
+        assert_eq!(place.log.last_sequence(), 18, "one more record is enough");
+
+        drop(place.log);
+        let (_, groups) = RecordLog::open(backend, &place.database, place.dir.path()).unwrap();
+        assert_eq!(groups[&key(2)].entries.len(), 64);
+    }
+}
+
 /// In a second 140 MB can be written, which is half of the reserve: every record must be checked.
 #[test]
 fn the_free_space_is_checked_with_every_record() {
