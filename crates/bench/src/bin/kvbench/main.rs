@@ -7,7 +7,7 @@
 //! | `rounds` | who is visited when, and what a visit consists of |
 //! | `visit` | a cluster of its own, and the ways to reach it |
 //! | `table` | everything that is promised, measured by one command |
-//! | `versus` | two programs of ours, which take turns under one load |
+//! | `versus`, `turns` | two programs of ours; clusters that take turns under one load |
 //! | `slice` | the closed loop, and the readings before and after it |
 //! | `store` | the three ways to reach a store, behind one trait |
 //! | `cluster`, `process` | the servers: started, watched, ended, removed |
@@ -41,6 +41,7 @@ mod slice;
 mod stats;
 mod store;
 mod table;
+mod turns;
 mod usage;
 mod versus;
 mod visit;

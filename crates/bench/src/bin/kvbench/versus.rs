@@ -1,11 +1,6 @@
 //! `kvbench --versus`: what a change of `kvnode` gains, to a few per cent on a noisy machine.
 //!
-//! The speed of a shared machine changes within seconds, by more than most changes gain. So a
-//! cluster of each program runs all the time, and the load goes to and fro several times a second.
-//! What a cluster puts off, such as a checkpoint, may fall into the other's turn: it is not for
-//! changes of that, nor for etcd.
-
-use std::time::Duration;
+//! A cluster of each program runs all the time, and they take [`turns`].
 
 use comfy_table::{Table, presets};
 use serde::Serialize;
@@ -14,14 +9,10 @@ use super::cluster::{Kind, Setup};
 use super::fatal::Fatal;
 use super::report::show_ratio;
 use super::rounds::{Contender, LOAD_CLIENTS, Plan};
-use super::slice::{Figures, Shape, Work};
+use super::slice::Work;
 use super::stats::Spread;
+use super::turns::{self, Mean};
 use super::visit::{Visit, Way};
-
-/// How long a turn is measured.
-const TURN: Duration = Duration::from_millis(200);
-/// How long it runs before that: all clients begin at once, which they do not later.
-const TURN_WARM_UP: Duration = Duration::from_millis(30);
 
 /// One kind of load, on this program and on the other.
 #[derive(Debug, Serialize)]
@@ -33,25 +24,6 @@ pub(super) struct Row {
     other: Mean,
     /// The rate of this one to the other's, over the rounds.
     ratio: Option<Spread>,
-}
-
-/// The figures of several turns together.
-#[derive(Debug, Serialize)]
-struct Mean {
-    per_second: f64,
-    server_cpu_us: f64,
-}
-
-impl Mean {
-    /// Of sums: the processor time of one turn is only a few ticks of its clock.
-    fn of(turns: &[Figures]) -> Mean {
-        let sum = |of: fn(&Figures) -> f64| turns.iter().map(of).sum::<f64>();
-        let operations = sum(|turn| turn.operations as f64);
-        Mean {
-            per_second: operations / sum(|turn| turn.seconds),
-            server_cpu_us: sum(|turn| turn.server_cpu_us * turn.operations as f64) / operations,
-        }
-    }
 }
 
 /// Carries out a plan for both; progress goes to standard error.
@@ -86,27 +58,15 @@ async fn row(
     clients: u32,
 ) -> Result<Row, Fatal> {
     let (_, way) = contender.is();
-    let mut shape = Shape { duration: TURN, ..plan.shape.clone() };
-    for visit in visits.iter_mut() {
-        visit.measure(way, operation, clients, &shape).await?;
+    let (mut this, mut other, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
+    for _ in 0..plan.rounds {
+        let round = turns::take(visits, way, operation, clients, &plan.shape).await?;
+        ratios.push(Mean::of(&round[0]).per_second / Mean::of(&round[1]).per_second);
+        this.extend_from_slice(&round[0]);
+        other.extend_from_slice(&round[1]);
     }
-    shape.warm_up = TURN_WARM_UP;
-    let in_round = plan.shape.duration.div_duration_f64(TURN).ceil() as usize;
-    let mut turns = [Vec::new(), Vec::new()];
-    for _ in 0..in_round * plan.rounds as usize {
-        for (visit, turns) in visits.iter_mut().zip(&mut turns) {
-            let (slice, figures) = visit.slice(way, operation, clients, &shape).await?;
-            if let Some(why) = figures.first_failure {
-                return Err(Fatal::Slice { slice, why });
-            }
-            turns.push(figures);
-        }
-    }
-    let [this, other] = &turns;
-    let rounds = this.chunks(in_round).zip(other.chunks(in_round));
-    let ratios = rounds.map(|(this, other)| Mean::of(this).per_second / Mean::of(other).per_second);
-    let ratio = Spread::of(ratios.collect());
-    Ok(Row { contender, operation, clients, this: Mean::of(this), other: Mean::of(other), ratio })
+    let (this, other) = (Mean::of(&this), Mean::of(&other));
+    Ok(Row { contender, operation, clients, this, other, ratio: Spread::of(ratios) })
 }
 
 /// The rows for people.

@@ -12,6 +12,7 @@ use crate::cluster::{Kind, NODES, Setup};
 use crate::fatal::Fatal;
 use crate::rounds::LOAD_CLIENTS;
 use crate::slice::{Figures, Servers as _, Shape, Work};
+use crate::turns::{self, Mean};
 use crate::visit::{Visit, Way};
 
 /// Bytes of a large value.
@@ -43,7 +44,7 @@ pub(in super::super) enum Chapter {
     Size,
     /// Time without writes when a leader is killed
     Leader,
-    /// Clusters of 1 to 256 shards
+    /// Clusters of 1 to 256 shards, which run together and are loaded by turns
     Shards,
     /// What a cluster takes that nothing is asked
     Idle,
@@ -241,13 +242,14 @@ async fn leader(entrant: &Entrant, extent: &Extent) -> Result<Readings, Fatal> {
 }
 
 async fn shards(entrant: &Entrant, extent: &Extent) -> Result<Readings, Fatal> {
-    let mut readings = Readings::new();
-    for shards in [1, 8, 64, 256] {
-        let (mut visit, _) = loaded(&with_shards(entrant, shards), &extent.shape).await?;
-        let figures = visit.measure(Way::Bare, Work::Put, 256, &extent.shape).await?;
-        readings.insert(format!("shards {shards}"), figures.per_second);
+    const SHARDS: [u32; 4] = [1, 8, 64, 256];
+    let mut visits = Vec::new();
+    for shards in SHARDS {
+        visits.push(loaded(&with_shards(entrant, shards), &extent.shape).await?.0);
     }
-    Ok(readings)
+    let all = turns::take(&mut visits, Way::Bare, Work::Put, 256, &extent.shape).await?;
+    let rates = all.iter().map(|turns| Mean::of(turns).per_second);
+    Ok(SHARDS.iter().map(|shards| format!("shards {shards}")).zip(rates).collect())
 }
 
 /// The numbers of clients of the plot.
