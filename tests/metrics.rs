@@ -19,10 +19,10 @@ use quorate_tests::binaries::repository;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::{failure, key_in, methods, within};
 use quorate_tests::{Cluster, ClusterOptions, frozen, until_async};
-use tonic::Request;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
+use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 
 /// Metrics that do not move, and why.
@@ -287,9 +287,11 @@ async fn every_registered_metric_moves() {
     let stranger = AskRequest { nonce: vec![1; 32].into(), ..AskRequest::default() };
     let place = format!("http://{}", cluster.peer_address(1));
     let mut peer = PeerClient::connect(place).await.expect("the listener of the peers");
-    let asked =
-        peer.ask(futures::stream::iter([stranger])).await.expect("a challenge").into_inner();
-    drop(asked);
+    let mut answers =
+        peer.ask(futures::stream::iter([stranger])).await.expect("a call").into_inner();
+    // To the end: a call that is dropped before the node has read its question is not counted.
+    answers.message().await.expect("a challenge");
+    assert_eq!(answers.message().await.expect_err("no proof").code(), Code::Unauthenticated);
     // A node that does not lead a shard passes its calls on.
     for id in cluster.ids() {
         let put = PutRequest { key: "forward".into(), ..PutRequest::default() };
