@@ -305,6 +305,19 @@ async fn labels_pin_leaders_and_replicas_to_zones() {
     is_whole(&cluster).await;
 }
 
+/// Waits until a part of shard 1 is copied at a known rate, which must be about 1 MiB a second or
+/// less. A new leader of the meta group knows none at first, and says 0.
+fn copies_slowly(cluster: &Cluster, what: &str) {
+    let rate = until(&format!("a rate of {what}"), TIMEOUT, || {
+        let report: serde_json::Value =
+            serde_json::from_str(&kvctl(cluster, "moves -o json", 0)).ok()?;
+        let one = report["moves"].as_array()?.iter().find(|one| one["shard"] == 1)?;
+        let (copied, rate) = (one["copied_bytes"].as_u64()?, one["bytes_per_second"].as_u64()?);
+        (copied > 3 << 20 && rate > 0).then_some(rate)
+    });
+    assert!(rate < 2 << 20, "{what}: {rate} bytes a second");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_move_shows_its_progress_and_is_cancelled() {
     let mut cluster = start(3, 1, &["--memory=128MiB", "--move-rate=1MiB"]).await;
@@ -315,20 +328,14 @@ async fn a_slow_move_shows_its_progress_and_is_cancelled() {
     }
     kvctl(&cluster, "balance off", 0);
     cluster.join().await;
-    let rate = || {
-        until("some is copied", TIMEOUT, || {
-            let report: serde_json::Value =
-                serde_json::from_str(&kvctl(&cluster, "moves -o json", 0)).ok()?;
-            let one = &report["moves"][0];
-            (one["copied_bytes"].as_u64()? > 3 << 20).then_some(one["bytes_per_second"].as_u64()?)
-        })
-    };
     kvctl(&cluster, "shard split 1 --no-wait", 0);
-    let of_split = rate();
+    copies_slowly(&cluster, "the split");
     kvctl(&cluster, "move cancel 1", 0);
     kvctl(&cluster, "node decommission 3 --no-wait", 0);
-    for rate in [of_split, rate()] {
-        assert!((1..2 << 20).contains(&rate), "{rate} bytes a second");
+    copies_slowly(&cluster, "the move");
+    for leader in [2, 1] {
+        kvctl(&cluster, &format!("transfer 0 n{leader}"), 0);
+        copies_slowly(&cluster, "the move, as a new leader of the meta group sees it");
     }
     until("the gauge", TIMEOUT, || (cluster.metric(1, "quorate_moves") == 1.0).then_some(()));
     says(&cluster, "nodes", 0, "leaving");
@@ -367,13 +374,7 @@ async fn copies_give_way_to_a_few_clients_and_repairs_do_not() {
     }
     for change in ["shard split 1", "node decommission 3"] {
         kvctl(&cluster, &format!("{change} --no-wait"), 0);
-        let rate = until("a part is copied", TIMEOUT, || {
-            let report: serde_json::Value =
-                serde_json::from_str(&kvctl(&cluster, "moves -o json", 0)).ok()?;
-            let one = report["moves"].as_array()?.iter().find(|one| one["shard"] == 1)?;
-            (one["copied_bytes"].as_u64()? > 3 << 20).then_some(one["bytes_per_second"].as_u64()?)
-        });
-        assert!((1..2 << 20).contains(&rate), "{change}: {rate} bytes a second");
+        copies_slowly(&cluster, change);
         kvctl(&cluster, "move cancel 1", 0);
     }
     kvctl(&cluster, "node admit 3", 0);

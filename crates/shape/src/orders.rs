@@ -25,6 +25,10 @@ use crate::{proofs, seals, survey};
 /// The pause before the leader is looked for again.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(50);
 
+/// The least time over which the rate of a copy is measured. Bytes arrive in chunks, so a shorter
+/// one can show a multiple of the true rate.
+const RATE_SPAN: Duration = Duration::from_secs(1);
+
 /// Has the leader of the meta group carry out an order.
 pub(crate) async fn anywhere(
     site: &Site,
@@ -187,9 +191,13 @@ fn status(site: &Site, map: &ClusterMap, survey: &Survey, one: &MapMove) -> Move
     }
 }
 
-/// Bytes per second since a time at which some were copied already.
+/// Bytes per second since a time at which some were copied already; 0 = not known yet.
 fn rate((since, before): (std::time::Instant, u64), copied: u64) -> u64 {
-    copied.saturating_sub(before) * 1000 / (since.elapsed().as_millis() as u64).max(1)
+    let span = since.elapsed();
+    if span < RATE_SPAN {
+        return 0;
+    }
+    copied.saturating_sub(before) * 1000 / span.as_millis() as u64
 }
 
 fn status_of_resharding(
@@ -218,5 +226,17 @@ fn status_of_resharding(
         bytes_per_second: first.map_or(0, |first| rate(first, copied_bytes)),
         children,
         ..MoveStatus::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_chunk_in_a_moment_is_no_rate() {
+        let ago = |ms| std::time::Instant::now() - Duration::from_millis(ms);
+        assert_eq!(rate((ago(10), 0), 256 << 10), 0);
+        assert!((900..=1_000).contains(&rate((ago(20_000), 5_000), 25_000)));
     }
 }
