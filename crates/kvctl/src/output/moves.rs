@@ -140,8 +140,7 @@ fn cells(one: &MoveStatus, size: fn(u64) -> String) -> Vec<String> {
 
     let time = left(one).checked_div(one.bytes_per_second).map(Duration::from_secs);
     let mut cells = vec![shard_name(one.shard), what, escape(one.why.as_bytes()), stage(one)];
-    cells.extend([one.copied_bytes, one.bytes].map(size));
-    cells.push(if one.bytes_per_second == 0 { "?".to_owned() } else { size(one.bytes_per_second) });
+    cells.extend([one.copied_bytes, one.bytes, one.bytes_per_second].map(size));
     cells.push(time.map_or_else(|| "?".to_owned(), show_rough));
     cells
 }
