@@ -32,12 +32,12 @@ async fn start_with(options: ClusterOptions) -> Cluster {
 }
 
 /// The rights to read and write a prefix.
-fn owns(prefix: &str) -> Vec<Grant> {
+pub fn owns(prefix: &str) -> Vec<Grant> {
     [Right::Read, Right::Write].map(|right| Grant::of_prefix(right, prefix.as_bytes())).into()
 }
 
 /// The files of a client that has TLS and no certificate.
-fn anonymous(cluster: &Cluster) -> TlsFiles {
+pub fn anonymous(cluster: &Cluster) -> TlsFiles {
     TlsFiles { identity: None, ..cluster.admin().expect("the cluster has TLS") }
 }
 
@@ -62,7 +62,7 @@ fn bearing<T>(token: Option<&str>, message: T) -> tonic::Request<T> {
 
 /// Runs kvctl with these files and this input, and its logins in the cluster's directory; it must
 /// end with `code`. Returns all that it has printed.
-fn kvctl(cluster: &Cluster, tls: &TlsFiles, line: &str, input: &str, code: i32) -> String {
+pub fn kvctl(cluster: &Cluster, tls: &TlsFiles, line: &str, input: &str, code: i32) -> String {
     let mut process = Command::new(binaries::path("kvctl"))
         .args(["--endpoints", &cluster.endpoints()])
         .args(Certificates::flags(tls))

@@ -215,7 +215,7 @@ fn see_kvctl(cluster: &Cluster, seen: &mut BTreeSet<String>) {
 }
 
 /// Adds the fields of each object that a command has printed, on either side.
-fn see(seen: &mut BTreeSet<String>, command: &str, output: &Output) {
+pub fn see(seen: &mut BTreeSet<String>, command: &str, output: &Output) {
     for (side, text) in [("", &output.stdout), (" (stderr)", &output.stderr)] {
         for line in String::from_utf8_lossy(text).lines() {
             match serde_json::from_str::<Value>(line) {

@@ -5,22 +5,18 @@
 //! log behind it. Their sessions are long past, so the nodes are started at the time of that day.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use flate2::read::GzDecoder;
-use flate2::{Compression, write::GzEncoder};
 use quorate_client::{Client, WriteId};
 use quorate_tests::{Cluster, ClusterOptions, Exit, binaries, frozen};
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// What lies beside the directories: the time in Unix milliseconds, the secret of the nodes, and a
-/// session of which they remember answers.
-const TIME: &str = "time-ms";
-const SECRET: &str = "secret";
+use super::archive::{self, read};
+
+/// The file with the id of a session whose responses the nodes have stored.
 const SESSION: &str = "session";
 
 /// What was done in that session, by sequence; the last one was never sent.
@@ -50,12 +46,10 @@ async fn data_is_as_it_was(store: &str) {
         freeze(&version, store, &kind).await;
     }
     for version in frozen::versions() {
-        let unpacked = tempfile::tempdir().expect("a directory");
-        let packed = File::open(version.join(format!("{kind}.tar.gz"))).expect("data is frozen");
-        let mut archive = tar::Archive::new(GzDecoder::new(packed));
-        archive.unpack(unpacked.path()).expect("it is an archive");
-        let mut now = BTreeSet::from_iter(inspected(unpacked.path()));
-        let cluster = started(unpacked.path(), store).await;
+        let unpacked = archive::unpack(&version, &kind);
+        let mut now = BTreeSet::from_iter(inspected(unpacked.path(), 3));
+        let mut cluster = Cluster::prepare(options(store));
+        archive::start(&mut cluster, unpacked.path()).await;
         now.extend(served(&cluster, unpacked.path()).await);
         frozen::check_version(&version, &kind, &now);
 
@@ -65,33 +59,10 @@ async fn data_is_as_it_was(store: &str) {
     }
 }
 
-/// The nodes of today on these directories, at the time at which they were made.
-async fn started(data: &Path, store: &str) -> Cluster {
-    let mut cluster = Cluster::prepare(options(store));
-    fs::copy(data.join(SECRET), cluster.secret_file()).expect("the secret of the nodes");
-    let then: i64 = read(data, TIME).parse().expect("a time");
-    let offset = (then - now_ms()).to_string();
-    for id in cluster.ids() {
-        cluster.place(id, data.join(format!("n{id}")));
-        cluster.start_node_with(id, &["--clock-offset-ms", &offset]);
-    }
-    cluster.wait_ready().await;
-    cluster
-}
-
-fn read(data: &Path, name: &str) -> String {
-    fs::read_to_string(data.join(name)).expect("a file beside the data")
-}
-
-fn now_ms() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970");
-    since.as_millis() as i64
-}
-
 /// What `kvnode inspect` finds in the directories, a line for each replica.
-fn inspected(data: &Path) -> Vec<String> {
+pub fn inspected(data: &Path, nodes: u64) -> Vec<String> {
     let mut lines = Vec::new();
-    for id in 1..=3 {
+    for id in 1..=nodes {
         let directory = data.join(format!("n{id}"));
         let inspect = |more: &str| {
             let mut inspect = Command::new(binaries::path("kvnode"));
@@ -123,22 +94,26 @@ fn inspected(data: &Path) -> Vec<String> {
     lines
 }
 
-/// What clients see: every row, and the answers that the session's writes got.
-async fn served(cluster: &Cluster, data: &Path) -> Vec<String> {
-    let client = cluster.client();
+/// One line for each row, with its value and revisions.
+pub async fn rows(client: &Client) -> Vec<String> {
     let rows = client.scan().collect().await.expect("a scan");
     let shown = |bytes: &[u8]| match bytes.len() {
         0..40 => format!("\"{}\"", bytes.escape_ascii()),
         long => format!("{long} bytes of xxh3 {:016x}", xxh3_64(bytes)),
     };
-    let mut lines: Vec<String> = rows
-        .iter()
+    rows.iter()
         .map(|row| {
             let (key, value) = (shown(&row.key), shown(&row.value));
             let (revision, created, time) = (row.revision, row.create_revision, row.log_time);
             format!("{key} = {value} at {revision}, created at {created}, log time {time}")
         })
-        .collect();
+        .collect()
+}
+
+/// What clients see: every row, and the answers that the session's writes got.
+async fn served(cluster: &Cluster, data: &Path) -> Vec<String> {
+    let client = cluster.client();
+    let mut lines = rows(&client).await;
     for (key, sequence) in IN_SESSION.into_iter().zip(1..) {
         let write = write_id(data, sequence);
         let answer = client.cancel(key, &write).await.expect("the session lives");
@@ -181,24 +156,12 @@ async fn freeze(version: &Path, store: &str, kind: &str) {
         cluster.start_all().await;
         write_more(&client, round).await;
     }
-    fs::write(data.join(TIME), now_ms().to_string()).expect("a file");
     cluster.wait_equal().await;
     let mut lines = served(&cluster, &data).await;
     cluster.kill_all();
-    lines.extend(inspected(&data));
+    lines.extend(inspected(&data, 3));
     frozen::write(version, kind, lines);
-
-    let packed = File::create(version.join(format!("{kind}.tar.gz"))).expect("a file");
-    let mut archive = tar::Builder::new(GzEncoder::new(packed, Compression::best()));
-    for name in [TIME, SECRET, SESSION] {
-        archive.append_path_with_name(data.join(name), name).expect("a file is packed");
-    }
-    for id in cluster.ids() {
-        let name = format!("n{id}");
-        archive.append_dir_all(&name, data.join(&name)).expect("a directory is packed");
-    }
-    let packed = archive.into_inner().expect("the archive ends");
-    packed.finish().expect("its file is written");
+    archive::pack(&cluster, &[SESSION], version, kind);
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -16,10 +16,14 @@ const FREEZE: &str = "QUORATE_FREEZE";
 /// The directory of each frozen version.
 #[must_use]
 pub fn versions() -> Vec<PathBuf> {
-    let entries = fs::read_dir(repository().join("tests/frozen")).expect("what is frozen");
-    let mut versions: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
-    versions.retain(|path| path.is_dir());
-    versions.sort();
+    versions_since(1)
+}
+
+/// The directories of `interface-{first}` and all later versions, oldest first.
+#[must_use]
+pub fn versions_since(first: u32) -> Vec<PathBuf> {
+    let all = (first..).map(|number| repository().join(format!("tests/frozen/interface-{number}")));
+    let versions: Vec<PathBuf> = all.take_while(|path| path.is_dir()).collect();
     assert!(!versions.is_empty(), "a version is frozen");
     versions
 }
@@ -29,6 +33,8 @@ pub fn versions() -> Vec<PathBuf> {
 pub fn freezes() -> Option<PathBuf> {
     let version = std::env::var_os(FREEZE)?;
     let directory = repository().join("tests/frozen").join(version);
+    let is_released = directory.join("COMMIT").exists();
+    assert!(!is_released, "{FREEZE}: {} is already frozen", directory.display());
     fs::create_dir_all(&directory).expect("the directory can be made");
     Some(directory)
 }
