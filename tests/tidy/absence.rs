@@ -48,6 +48,18 @@ fn one_module_names_sled() {
 }
 
 #[test]
+fn only_the_platform_crate_uses_linux_interfaces() {
+    // The harness and kvbench are not shipped.
+    let exempt = ["crates/platform/", "crates/harness/", "crates/bench/"];
+    let all = sources("crates");
+    let code = all.iter().filter(|source| {
+        !source.is_test() && !exempt.iter().any(|path| source.path.starts_with(path))
+    });
+    let found = hits(code, &["os::linux", "target_os", "Boottime", "\"/proc", "\"/sys"]);
+    assert_none("Linux-only code belongs in crates/platform, with a fallback", &found);
+}
+
+#[test]
 fn sled_is_used_within_its_rules() {
     let banned = [
         ".apply_batch",

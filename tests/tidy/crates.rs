@@ -26,8 +26,9 @@ fn crates_use_only_those_below_them() {
     let allowed: BTreeMap<&str, &[&str]> = BTreeMap::from([
         ("crates/bugs", &[][..]),
         ("crates/raft", &["quorate-bugs"]),
+        ("crates/platform", &[]),
         ("crates/proto", &[]),
-        ("crates/metrics", &[]),
+        ("crates/metrics", &["quorate-platform"]),
         ("crates/checker", &[]),
         ("crates/ports", &[]),
         ("crates/tls", &[]),
@@ -38,6 +39,7 @@ fn crates_use_only_those_below_them() {
         (
             "crates/engine",
             &[
+                "quorate-platform",
                 "quorate-bugs",
                 "quorate-raft",
                 "quorate-storage",
@@ -46,11 +48,12 @@ fn crates_use_only_those_below_them() {
             ],
         ),
         ("crates/transport", &["quorate-raft", "quorate-proto", "quorate-tls"]),
-        ("crates/config", &["quorate-bugs", "quorate-raft", "quorate-proto"]),
+        ("crates/config", &["quorate-platform", "quorate-bugs", "quorate-raft", "quorate-proto"]),
         ("crates/pipeline", &["quorate-proto"]),
         (
             "crates/service",
             &[
+                "quorate-platform",
                 "quorate-bugs",
                 "quorate-raft",
                 "quorate-proto",
@@ -67,6 +70,7 @@ fn crates_use_only_those_below_them() {
         (
             "crates/shape",
             &[
+                "quorate-platform",
                 "quorate-bugs",
                 "quorate-engine",
                 "quorate-machine",
@@ -83,6 +87,7 @@ fn crates_use_only_those_below_them() {
         (
             "crates/node",
             &[
+                "quorate-platform",
                 "quorate-bugs",
                 "quorate-raft",
                 "quorate-storage",
@@ -101,7 +106,14 @@ fn crates_use_only_those_below_them() {
         ),
         (
             "crates/kvnode",
-            &["quorate-bugs", "quorate-node", "quorate-config", "quorate-proto", "quorate-tls"],
+            &[
+                "quorate-platform",
+                "quorate-bugs",
+                "quorate-node",
+                "quorate-config",
+                "quorate-proto",
+                "quorate-tls",
+            ],
         ),
         ("crates/bench", &["quorate-client", "quorate-ports"]),
         ("crates/kvctl", &["quorate-client", "quorate-bench", "quorate-auth", "quorate-tls"]),

@@ -23,9 +23,7 @@
 //! does not count. What is left per call of a client that reads nothing is that KiB and its task,
 //! for 30 s; and per connection some 64 KiB that wait for its socket.
 
-use std::path::Path;
-
-use super::value::{format_bytes, parse_bytes};
+use super::value::format_bytes;
 
 /// The minimum of `--memory`.
 pub const MEMORY_MIN: u64 = 128 << 20;
@@ -151,7 +149,7 @@ impl MemoryPlan {
 /// least [`MEMORY_MIN`] and at most 2 GiB.
 #[must_use]
 pub fn default_memory() -> u64 {
-    default_of(available(Path::new("/")))
+    default_of(quorate_platform::memory_limit().unwrap_or(ASSUMED_MACHINE))
 }
 
 /// The default for a machine of `available` bytes.
@@ -159,50 +157,6 @@ pub(super) fn default_of(available: u64) -> u64 {
     // Whole MiB, so that the value is readable and can be used as a flag.
     let quarter = available / 4 / (1 << 20) * (1 << 20);
     quarter.clamp(MEMORY_MIN, MEMORY_DEFAULT_MAX)
-}
-
-/// The smallest of the machine's memory and the limits of the control groups around this process.
-/// `root` is `/`, except in tests.
-pub(super) fn available(root: &Path) -> u64 {
-    let read = |path: &str| std::fs::read_to_string(root.join(path)).ok();
-    let machine = read("proc/meminfo").and_then(|text| machine_memory(&text));
-    let limits = read("proc/self/cgroup").unwrap_or_default();
-    let groups = limits.lines().flat_map(|line| cgroup_files(line).into_iter());
-    let limit = groups.filter_map(|path| read(&path)).filter_map(|text| cgroup_limit(&text)).min();
-    machine.into_iter().chain(limit).min().unwrap_or(ASSUMED_MACHINE)
-}
-
-/// Parses `MemTotal:  16384 kB` of /proc/meminfo.
-fn machine_memory(meminfo: &str) -> Option<u64> {
-    let rest = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    parse_bytes(&rest.trim().replace(" kB", "KiB")).ok()
-}
-
-/// The files that may contain a limit, for a line of /proc/self/cgroup: of the group itself and of
-/// each group above it. In a container the path is often that of the host, while the container's
-/// own group is mounted at the top, so the top is always included.
-fn cgroup_files(line: &str) -> Vec<String> {
-    let mut fields = line.splitn(3, ':');
-    let (Some(_), Some(controllers), Some(path)) = (fields.next(), fields.next(), fields.next())
-    else {
-        return Vec::new();
-    };
-    let (top, file) = if controllers.is_empty() {
-        ("sys/fs/cgroup", "memory.max")
-    } else if controllers.split(',').any(|name| name == "memory") {
-        ("sys/fs/cgroup/memory", "memory.limit_in_bytes")
-    } else {
-        return Vec::new();
-    };
-    Path::new(path.trim_start_matches('/'))
-        .ancestors()
-        .map(|group| Path::new(top).join(group).join(file).to_string_lossy().into_owned())
-        .collect()
-}
-
-/// Parses the limit of a control group: bytes, or `max` for none.
-fn cgroup_limit(text: &str) -> Option<u64> {
-    text.trim().parse().ok()
 }
 
 impl std::fmt::Display for MemoryPlan {
@@ -251,66 +205,5 @@ mod tests {
         assert_eq!(default_of((1 << 30) + 5), 256 << 20);
         assert_eq!(default_of(64 << 30), 2 << 30);
         assert_eq!(default_of(100 << 20), MEMORY_MIN);
-    }
-
-    /// A file system with these files.
-    fn machine(files: &[(&str, &str)]) -> tempfile::TempDir {
-        let root = tempfile::tempdir().unwrap();
-        for (path, text) in files {
-            let path = root.path().join(path);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, text).unwrap();
-        }
-        root
-    }
-
-    const MEMINFO: (&str, &str) =
-        ("proc/meminfo", "MemTotal:       16777216 kB\nMemFree:          1024 kB\n");
-
-    #[test]
-    fn the_smallest_limit_of_the_machine_and_the_control_groups_is_used() {
-        for (name, files, expected) in [
-            ("nothing is known", vec![], ASSUMED_MACHINE),
-            ("no control group", vec![MEMINFO], 16 << 30),
-            (
-                "v2, the group above is smaller",
-                vec![
-                    MEMINFO,
-                    ("proc/self/cgroup", "0::/system/quorate\n"),
-                    ("sys/fs/cgroup/system/quorate/memory.max", "max\n"),
-                    ("sys/fs/cgroup/system/memory.max", "1073741824\n"),
-                ],
-                1 << 30,
-            ),
-            (
-                "v2 in a container: the path is the host's, the limit is at the top",
-                vec![
-                    MEMINFO,
-                    ("proc/self/cgroup", "0::/docker/abc\n"),
-                    ("sys/fs/cgroup/memory.max", "536870912\n"),
-                ],
-                512 << 20,
-            ),
-            (
-                "v1 without a limit",
-                vec![
-                    MEMINFO,
-                    ("proc/self/cgroup", "9:name=systemd:/\n4:cpu,memory:/x\n0::/\n"),
-                    ("sys/fs/cgroup/memory/x/memory.limit_in_bytes", "9223372036854771712\n"),
-                ],
-                16 << 30,
-            ),
-            (
-                "v1 with a limit",
-                vec![
-                    MEMINFO,
-                    ("proc/self/cgroup", "4:memory:/x\n"),
-                    ("sys/fs/cgroup/memory/x/memory.limit_in_bytes", "268435456\n"),
-                ],
-                256 << 20,
-            ),
-        ] {
-            assert_eq!(available(machine(&files).path()), expected, "{name}");
-        }
     }
 }

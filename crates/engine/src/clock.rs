@@ -5,7 +5,6 @@ use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_raft::Ticks;
-use rustix::time::{ClockId, clock_gettime};
 
 /// Nanoseconds of one tick (10 ms).
 const NANOS_PER_TICK: u64 = 10_000_000;
@@ -33,7 +32,7 @@ impl Clock {
         Moment { wall_ms: self.unix_millis(), boot_ms: self.boot_nanos() / 1_000_000 }
     }
 
-    /// The time since boot, suspend included (CLOCK_BOOTTIME), in ticks of 10 ms. It never goes
+    /// The time since boot, suspend included, in ticks of 10 ms. It never goes
     /// back while the machine runs; readings from before and after a reboot cannot be compared.
     #[must_use]
     pub fn now(self) -> Ticks {
@@ -41,10 +40,7 @@ impl Clock {
     }
 
     fn boot_nanos(self) -> u64 {
-        let time = clock_gettime(ClockId::Boottime);
-        // The kernel never reports a negative time since boot, so neither part is.
-        u64::try_from(time.tv_sec).unwrap_or(0) * 1_000_000_000
-            + u64::try_from(time.tv_nsec).unwrap_or(0)
+        quorate_platform::uptime().as_nanos() as u64
     }
 
     /// The wall clock in Unix milliseconds; 0 for a clock that shows a time before 1970.
@@ -87,21 +83,11 @@ pub fn make_wall_clock_wrong(by_ms: i64, drift_ppm: i64) {
     WALL_CLOCK_ERROR.get_or_init(|| WallClockError { by_ms, drift_ppm, since_boot_ms });
 }
 
-/// The file in which Linux identifies the current boot.
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-
-/// The identity of the machine's current boot; `None` where the system does not report one. Then
-/// any stop may have lost what the kernel held.
-pub(crate) fn boot_id() -> Option<String> {
-    let id = std::fs::read_to_string(BOOT_ID).ok()?;
-    let id = id.trim();
-    (!id.is_empty()).then(|| id.to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn ticks_are_hundredths_of_the_uptime_of_the_machine() {
         // /proc/uptime is the kernel's own rendering of the same clock, in hundredths of a second.
@@ -127,12 +113,5 @@ mod tests {
             [5_000, 15_000, 65_000].map(|boot_ms| error.at(boot_ms)),
             [-3_000, -2_000, 3_000]
         );
-    }
-
-    #[test]
-    fn the_boot_id_does_not_change_while_the_machine_runs() {
-        let id = boot_id().unwrap();
-        assert_eq!(id.len(), 36, "{id}");
-        assert_eq!(boot_id(), Some(id));
     }
 }

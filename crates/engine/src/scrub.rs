@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorate_platform::boot_id;
 use quorate_raft::GroupId;
 use quorate_storage::{NodeRecords, StorageError};
 use tracing::{info, warn};
 
-use crate::clock::boot_id;
 use crate::error::ScrubError;
 use crate::quarantine::guarded;
 use crate::{Engine, Shard};

@@ -25,8 +25,6 @@ use std::path::PathBuf;
 use clap::Args;
 use quorate_config::{self as config, DEFAULT_PORT, Key, MEMORY_MIN};
 use quorate_proto::limits::SHARDS_MAX;
-#[cfg(target_os = "linux")]
-use rustix::process::{Signal, set_parent_process_death_signal};
 
 use quorate_node::Fatal;
 
@@ -201,8 +199,7 @@ fn plans(args: &DevArgs, place: &Place, tls: Option<&DevTls>) -> Vec<NodePlan> {
 /// A paused process cannot read its input, so on Linux the kernel is asked to kill it in that case.
 /// It counts the thread that started this process as the parent; `kvnode dev` has one thread only.
 pub fn exit_with_parent() {
-    #[cfg(target_os = "linux")]
-    if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
+    if let Err(error) = quorate_platform::kill_on_parent_exit() {
         tracing::warn!("cannot ask to be ended with the parent process: {error}");
     }
     // The parent may have ended before that: the end of the input is seen all the same.

@@ -7,8 +7,9 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use quorate_platform::{open_files, process_cpu_seconds, resident_bytes};
 
-/// A collector that reads /proc/self at each scrape; unreadable values are left out.
+/// A collector that queries the system at each scrape; unreadable values are left out.
 #[derive(Debug)]
 struct Process;
 
@@ -19,7 +20,7 @@ pub fn register(registry: &mut Registry) {
 
 impl Collector for Process {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        if let Some(seconds) = cpu_seconds() {
+        if let Some(seconds) = process_cpu_seconds() {
             let metric = ConstCounter::new(seconds);
             metric.encode(encoder.encode_descriptor(
                 "process_cpu_seconds",
@@ -38,31 +39,4 @@ impl Collector for Process {
         }
         Ok(())
     }
-}
-
-/// The resident memory of this process in bytes; `None` where the system does not report it.
-#[must_use]
-pub fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let rest = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    rest.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok().map(|kib| kib * 1024)
-}
-
-fn open_files() -> Option<u64> {
-    Some(std::fs::read_dir("/proc/self/fd").ok()?.count() as u64)
-}
-
-/// The unit of processor times in /proc: fixed by the kernel's interface at 100, whatever its own
-/// timer.
-const TICKS_PER_SECOND: f64 = 100.0;
-
-/// Fields 14 and 15 of /proc/self/stat, in clock ticks; the second field may hold spaces, so
-/// counting begins after its closing parenthesis.
-fn cpu_seconds() -> Option<f64> {
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    let (_, rest) = stat.rsplit_once(')')?;
-    let mut fields = rest.split_ascii_whitespace().skip(11);
-    let user: u64 = fields.next()?.parse().ok()?;
-    let system: u64 = fields.next()?.parse().ok()?;
-    Some((user + system) as f64 / TICKS_PER_SECOND)
 }

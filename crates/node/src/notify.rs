@@ -9,12 +9,12 @@
 //! the node waits for or failed at.
 
 use std::io;
-use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_platform::abstract_socket_address;
 use quorate_proto::v1::NodePhase;
 use quorate_service::shared::Lifecycle;
 use tracing::warn;
@@ -48,7 +48,7 @@ impl Manager {
     fn at(name: &[u8]) -> io::Result<Self> {
         let address = match name {
             [b'/', ..] => SocketAddr::from_pathname(std::ffi::OsStr::from_bytes(name))?,
-            [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
+            [b'@', name @ ..] => abstract_socket_address(name)?,
             _ => {
                 let why = "expected an absolute path, or @ and a name";
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
@@ -148,10 +148,11 @@ mod tests {
         assert_eq!(starting.unwrap(), "STATUS=starting: no map");
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn an_abstract_name_is_reached_and_others_are_refused() {
         let name = format!("quorate-test-{}", std::process::id());
-        let address = SocketAddr::from_abstract_name(&name).unwrap();
+        let address = abstract_socket_address(name.as_bytes()).unwrap();
         let socket = UnixDatagram::bind_addr(&address).unwrap();
         Manager::at(format!("@{name}").as_bytes()).unwrap().stopping();
         let mut text = [0; 64];

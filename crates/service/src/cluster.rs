@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_config::Config;
 use quorate_engine::Shard;
-use quorate_metrics::process::resident_bytes;
+use quorate_platform::resident_bytes;
 use quorate_proto::feature::FEATURES;
 use quorate_proto::level::LEVELS;
 use quorate_proto::limits;

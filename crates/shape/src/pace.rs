@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_engine::Shards;
+use quorate_platform::machine_cpu_seconds;
 use quorate_proto::v1::{ClusterMap, MapReplica};
 
 use crate::site::META;
@@ -90,7 +91,7 @@ pub struct Traffic {
 impl Default for Traffic {
     fn default() -> Self {
         let meter = |count| Mutex::new(Meter { at: Instant::now(), count, per_second: None });
-        Self { operations: meter(Some(0.0)), used_seconds: meter(used_seconds()) }
+        Self { operations: meter(Some(0.0)), used_seconds: meter(machine_cpu_seconds()) }
     }
 }
 
@@ -113,7 +114,7 @@ impl Traffic {
             let of_users = shards.values().filter(|shard| shard.group != META);
             of_users.map(|it| it.reader.applied().0 + it.stats.reads.load(Ordering::Relaxed)).sum()
         };
-        self.load_at(Instant::now(), operations, used_seconds)
+        self.load_at(Instant::now(), operations, machine_cpu_seconds)
     }
 
     fn load_at(
@@ -132,23 +133,6 @@ impl Traffic {
             Load::Idle
         }
     }
-}
-
-/// How long the average processor has been used since the machine started.
-fn used_seconds() -> Option<f64> {
-    used_seconds_in(&std::fs::read_to_string("/proc/stat").ok()?)
-}
-
-/// See proc_stat(5): a line for all processors and one for each, in hundredths of seconds.
-fn used_seconds_in(stat: &str) -> Option<f64> {
-    let mut lines = stat.lines().filter(|line| line.starts_with("cpu"));
-    let fields = lines.next()?.split_whitespace().skip(1).map_while(|it| it.parse().ok());
-    let [user, _nice, system, _idle, _iowait, irq, softirq, steal, ..] =
-        fields.collect::<Vec<f64>>()[..]
-    else {
-        return None;
-    };
-    Some((user + system + irq + softirq + steal) / 100.0 / lines.count().max(1) as f64)
 }
 
 /// Whether the move of a shard can wait for a few clients. It cannot while anything is being
@@ -209,9 +193,6 @@ mod tests {
             let now = start + Duration::from_secs(second);
             assert_eq!(traffic.load_at(now, || operations, || used), load, "second {second}");
         }
-        let stat = "cpu  300 7 200 7 7 50 30 20 7 7\ncpu0 1 1\ncpu1 1 1\nintr 9 9\n";
-        assert_eq!((used_seconds_in(stat), used_seconds_in("cpu 1 2")), (Some(3.0), None));
-        assert_eq!(used_seconds().is_some(), cfg!(target_os = "linux"));
     }
 
     #[test]

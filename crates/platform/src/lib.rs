@@ -1,0 +1,55 @@
+//! The operating system interfaces that only Linux has, each with a fallback for other Unix
+//! systems. The rest of `kvnode` and `kvctl` uses only portable interfaces.
+
+mod memory;
+mod proc;
+
+use std::io;
+use std::os::unix::net::SocketAddr;
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+
+pub use memory::memory_limit;
+pub use proc::{boot_id, machine_cpu_seconds, open_files, process_cpu_seconds, resident_bytes};
+
+/// Returns the time since boot. It includes time spent suspended, so that leases expire on a
+/// suspended machine.
+#[inline]
+#[must_use]
+pub fn uptime() -> Duration {
+    let time = clock_gettime(cfg_select! {
+        target_os = "linux" => ClockId::Boottime,
+        // On macOS, unlike Linux, this clock keeps running during sleep.
+        _ => ClockId::Monotonic,
+    });
+    Duration::try_from(time).unwrap_or_default()
+}
+
+/// Returns the address of a Unix socket in the abstract namespace.
+///
+/// # Errors
+/// The name is too long, or the system has no abstract namespace.
+pub fn abstract_socket_address(name: &[u8]) -> io::Result<SocketAddr> {
+    cfg_select! {
+        target_os = "linux" => {
+            use std::os::linux::net::SocketAddrExt;
+            SocketAddr::from_abstract_name(name)
+        }
+        _ => Err(io::Error::new(
+            io::ErrorKind::Unsupported,
+            format!("the abstract socket @{} requires Linux", name.escape_ascii()),
+        )),
+    }
+}
+
+/// Asks the kernel to kill this process when the thread that started it exits. Does nothing on
+/// systems other than Linux.
+///
+/// # Errors
+/// The kernel rejects the request.
+pub fn kill_on_parent_exit() -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
+    Ok(())
+}
