@@ -115,8 +115,9 @@ fn crates_use_only_those_below_them() {
                 "quorate-tls",
             ],
         ),
-        ("crates/bench", &["quorate-client", "quorate-ports"]),
-        ("crates/kvctl", &["quorate-client", "quorate-bench", "quorate-auth", "quorate-tls"]),
+        ("crates/loadgen", &["quorate-client"]),
+        ("crates/bench", &["quorate-loadgen", "quorate-client", "quorate-ports"]),
+        ("crates/kvctl", &["quorate-client", "quorate-loadgen", "quorate-auth", "quorate-tls"]),
         (
             "crates/harness",
             &["quorate-checker", "quorate-client", "quorate-ports", "quorate-proto", "quorate-tls"],

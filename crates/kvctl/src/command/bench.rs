@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_bench::{Kind, OperationReport, Plan, Progress, Report};
+use quorate_loadgen::{Kind, OperationReport, Plan, Progress, Report};
 use serde_json::Value;
 
 use crate::cli::{self, BenchArgs, BenchCommand, Format};
@@ -57,8 +57,8 @@ pub async fn bench(context: &mut Context, args: BenchArgs) -> Result<Exit> {
         value_size: shape.value_size as usize,
         keys: shape.keys,
         distribution: match shape.distribution {
-            cli::Distribution::Uniform => quorate_bench::Distribution::Uniform,
-            cli::Distribution::Zipf => quorate_bench::Distribution::Zipf,
+            cli::Distribution::Uniform => quorate_loadgen::Distribution::Uniform,
+            cli::Distribution::Zipf => quorate_loadgen::Distribution::Zipf,
         },
         key_prefix: shape.key_prefix,
         rate: shape.rate,
@@ -73,7 +73,7 @@ pub async fn bench(context: &mut Context, args: BenchArgs) -> Result<Exit> {
     let progress = Arc::new(Progress::default());
     context.interrupt.take_first();
     let interrupt = context.interrupt.clone();
-    let running = quorate_bench::run(&clients, plan.clone(), Arc::clone(&progress));
+    let running = quorate_loadgen::run(&clients, plan.clone(), Arc::clone(&progress));
     let stop = async {
         interrupt.first().await;
         progress.end();
@@ -98,14 +98,14 @@ pub async fn bench(context: &mut Context, args: BenchArgs) -> Result<Exit> {
     Ok(exit(&report))
 }
 
-fn failed(error: quorate_bench::BenchError) -> Failure {
+fn failed(error: quorate_loadgen::BenchError) -> Failure {
     let message = error.to_string();
     match error {
-        quorate_bench::BenchError::Preparation(error) => {
+        quorate_loadgen::BenchError::Preparation(error) => {
             Failure { message, ..Failure::from(error) }
         }
-        quorate_bench::BenchError::TooManyKeys { .. } => Failure::usage(message),
-        quorate_bench::BenchError::Worker(_) => Failure::of(Exit::Bug, message),
+        quorate_loadgen::BenchError::TooManyKeys { .. } => Failure::usage(message),
+        quorate_loadgen::BenchError::Worker(_) => Failure::of(Exit::Bug, message),
     }
 }
 

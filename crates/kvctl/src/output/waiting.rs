@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use quorate_bench::Progress;
+use quorate_loadgen::Progress;
 
 use super::describe;
 use crate::duration;

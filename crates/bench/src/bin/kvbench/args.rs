@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
-use quorate_bench::VALUE_SIZE_MIN;
+use quorate_loadgen::VALUE_SIZE_MIN;
 
 use super::cluster::{NODES, Setup};
 use super::fatal::Fatal;

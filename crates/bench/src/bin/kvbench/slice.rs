@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::ValueEnum;
-use quorate_bench::{Distribution, KeyChooser, Latencies, ValueMaker};
+use quorate_loadgen::{Distribution, KeyChooser, Latencies, ValueMaker};
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};

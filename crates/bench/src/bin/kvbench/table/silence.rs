@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_bench::ValueMaker;
+use quorate_loadgen::ValueMaker;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
