@@ -18,8 +18,9 @@ const CLIENT_FILES: [&str; 4] = [
 const NODE_FILES: &str = "quorate/raft/v1";
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let root = Path::new("../../proto");
-    println!("cargo:rerun-if-changed=../../proto");
+    // A symbolic link to the top-level directory, which `cargo package` replaces with a copy.
+    let root = Path::new("proto");
+    println!("cargo:rerun-if-changed=proto");
     let out = PathBuf::from(env::var("OUT_DIR")?);
 
     let mut all: Vec<String> = CLIENT_FILES.map(String::from).to_vec();
