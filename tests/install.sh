@@ -1,0 +1,85 @@
+#!/usr/bin/env bash
+# Installs the committed tree from a git URL, the tarball and the Debian package, and uses each
+# installation outside the checkout. Needs root: the installations live in private mount, network
+# and PID namespaces, so the machine is left unchanged.
+set -euo pipefail
+top=$(cd "$(dirname "$0")/.." && pwd)
+
+# Starts a server with the given command, writes and reads a key, and stops the server.
+put_and_get() {
+    "$@" </dev/null &
+    local server=$! deadline=$((SECONDS + 60)) value="hello, $RANDOM"
+    until kvctl put greeting "$value"; do
+        kill -0 "$server"
+        [ $SECONDS -lt $deadline ]
+        sleep 0.2
+    done
+    [ "$(kvctl get greeting)" = "$value" ]
+    kill "$server"
+    wait "$server"
+}
+
+in_namespaces() {
+    local directory
+    ip link set lo up
+    mkdir overlay
+    mount -t tmpfs tmpfs overlay
+    for directory in /etc /usr /var; do
+        mkdir -p "overlay$directory"/{upper,work}
+        mount -t overlay overlay "$directory" \
+            -o "lowerdir=$directory,upperdir=overlay$directory/upper,workdir=overlay$directory/work"
+    done
+    # Hides the machine's systemd from the package's scripts.
+    mount -t tmpfs tmpfs /run
+    export HOME=$PWD PATH=/usr/sbin:/usr/bin:/sbin:/bin
+
+    echo "--- cargo install"
+    PATH="$PWD/cargo/bin:$PATH" put_and_get kvnode dev --ephemeral
+
+    echo "--- tarball"
+    tar -xzf quorate-*.tar.gz -C /usr/local --strip-components 1 --no-overwrite-dir
+    PATH="/usr/local/bin:$PATH" put_and_get kvnode dev --ephemeral
+    rm /usr/local/bin/{kvnode,kvctl}
+
+    echo "--- Debian package"
+    dpkg --install quorate_*.deb
+    put_and_get kvnode dev --ephemeral
+    local unit=/usr/lib/systemd/system/kvnode.service start binary
+    systemd-analyze verify --man=no --recursive-errors=no "$unit"
+    read -ra start < <(sed -n 's/^ExecStart=//p' "$unit")
+    put_and_get setpriv --reuid quorate --regid quorate --clear-groups "${start[@]}"
+    for binary in kvnode kvctl; do
+        bash -ec ". /usr/share/bash-completion/completions/$binary; complete -p $binary"
+        [ -s "/usr/share/zsh/vendor-completions/_$binary" ]
+        [ -s "/usr/share/fish/vendor_completions.d/$binary.fish" ]
+    done
+
+    echo "--- reinstalling keeps the configuration, and purging keeps the data"
+    echo "# edited" >>/etc/quorate/node.toml
+    dpkg --install quorate_*.deb
+    grep -qx "# edited" /etc/quorate/node.toml
+    dpkg --purge quorate
+    [ ! -e /usr/bin/kvnode ]
+    [ -e /var/lib/quorate/IDENTITY ]
+}
+
+set -E
+trap 'echo "error: install.sh:$LINENO: $BASH_COMMAND" >&2' ERR
+# The script runs itself again as the first process of the new PID namespace.
+if [ "${1:-}" = --in-namespaces ] && [ $$ = 1 ]; then
+    in_namespaces
+    exit
+fi
+if [ "$(id -u)" != 0 ]; then
+    echo "skipped: install.sh: needs root" >&2
+    [ "${QUORATE_REQUIRE:-}" != all ]
+    exit
+fi
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+cd "$work"
+read -ra install < <(grep '^cargo install ' "$top/README.md")
+"${install[@]/#URL/file://$top}" --quiet --root cargo
+"$top/deploy/package.sh" --bin-dir cargo/bin --out .
+unshare --mount --net --pid --mount-proc --kill-child "$top/tests/install.sh" --in-namespaces
