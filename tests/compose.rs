@@ -33,6 +33,7 @@ const BASE: &str = "quorate-build-base";
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
+#[ignore = "full tier"]
 fn the_cluster_of_containers() {
     if !met("the_cluster_of_containers", Need::Docker) {
         return;

@@ -39,7 +39,7 @@ fn points(cluster: &Cluster, id: u64) -> PathBuf {
 /// Makes the nodes those of the test build from their next start on.
 pub fn use_seeded(cluster: &mut Cluster) {
     for id in cluster.ids() {
-        cluster.set_program(id, Some(block_in_place(programs::seeded)));
+        cluster.set_program(id, Some(programs::seeded()));
         fs::create_dir_all(points(cluster, id)).expect("a directory");
         cluster.set_variable(id, "SEEDED_CRASHES", points(cluster, id).to_string_lossy());
     }

@@ -1,62 +1,69 @@
-//! Every workload of the harness under faults, and every kind of fault, at least once.
-//!
-//! `QUORATE_SEED` repeats the plan of a run, whose seed is printed. Kills at moments that have to
-//! be waited for are in the suite `kills`.
+//! The workloads of the harness under faults. Kills at specific moments are in the suite `kills`.
 
 use std::time::Duration;
 
+use futures::{StreamExt, stream};
 use quorate_checker::Verdict;
 use quorate_harness::faults::{Kind, deal};
 use quorate_harness::progress::Progress;
 use quorate_harness::run::{Plan, run};
 use quorate_harness::workload::Workload;
 use quorate_tests::needs::{Need, met};
-use quorate_tests::{Network, programs};
+use quorate_tests::{Network, frozen, programs, seed};
+use rand::SeedableRng;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
-use tokio::task::block_in_place;
+
+/// How many clusters run at the same time.
+const CLUSTERS: usize = 2;
+
+/// Injects each fault once. Returns the command and the report of a run that is not valid.
+async fn failure(workload: Workload, faults: Vec<Kind>) -> Option<String> {
+    let nodes = if faults.contains(&Kind::PartitionRing) { 5 } else { 3 };
+    let release = frozen::versions().pop().filter(|_| faults.contains(&Kind::Upgrade));
+    let older = release.map(|version| programs::released(&version));
+    let plan = Plan { time: Duration::ZERO, nodes, older, ..Plan::new(workload, faults, seed()) };
+    let directory = tempfile::tempdir().expect("a directory for the history");
+    eprintln!("{}", plan.command());
+    let outcome = run(&plan, directory.path(), &Progress::new()).await;
+    let report = outcome.expect("the history can be written").report;
+    (report.verdict != Verdict::Valid).then(|| format!("{}\n{report}", plan.command()))
+}
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_workload_bears_faults_and_every_fault_takes_hold() {
-    let seed = std::env::var("QUORATE_SEED").ok().and_then(|seed| seed.parse().ok());
-    let seed = seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000));
-    eprintln!("QUORATE_SEED={seed}");
-    let mut kinds = Kind::ALL.to_vec();
-    kinds.retain(|kind| !kind.name().starts_with("kill-in"));
-    // It is in the suite `security`.
-    kinds.retain(|kind| *kind != Kind::Rotate);
-    if !met("every_workload_bears_faults_and_every_fault_takes_hold", Need::ControlGroups) {
-        kinds.retain(|kind| ![Kind::Memory, Kind::Cpu].contains(kind));
-    }
-    if !Need::LoopMount.is_met() {
-        kinds.retain(|kind| *kind != Kind::DiskFull);
-    }
-    if !Need::Fuse.is_met() {
-        kinds.retain(|kind| *kind != Kind::DiskSlow);
-    }
-    // Those of the other network are in the test below.
-    kinds.retain(|kind| kind.is_of(Network::Proxies));
-    let older = Need::FrozenPrograms.is_met().then(|| block_in_place(programs::older));
-    if older.is_none() {
-        kinds.retain(|kind| *kind != Kind::Upgrade);
-    }
-    let mut random = StdRng::seed_from_u64(seed);
-    let each = kinds.len().div_ceil(Workload::ALL.len());
-    let hands = deal(&kinds, Workload::ALL.len(), each, &mut random);
-    let mut failed = Vec::new();
-    for (workload, faults) in Workload::ALL.into_iter().zip(hands) {
-        // A ring needs five; three are the usual cluster.
-        let nodes = if faults.contains(&Kind::PartitionRing) { 5 } else { 3 };
-        let (time, older) = (Duration::ZERO, older.clone());
-        let plan = Plan { time, nodes, older, ..Plan::new(workload, faults, seed) };
-        let directory = tempfile::tempdir().expect("a directory for the history");
-        eprintln!("{}", plan.command());
-        let outcome = run(&plan, directory.path(), &Progress::new()).await;
-        let report = outcome.expect("the history can be written").report;
-        eprintln!("{report}\n");
-        if report.verdict != Verdict::Valid {
-            failed.push(format!("{}\n{report}", plan.command()));
+async fn transactions_and_counters_survive_partitions_and_resets() {
+    for (workload, faults) in [
+        (Workload::Append, vec![Kind::PartitionOne, Kind::KillLeader]),
+        (Workload::Counter, vec![Kind::PartitionClients, Kind::Resets]),
+    ] {
+        if let Some(failure) = failure(workload, faults).await {
+            panic!("{failure}");
         }
     }
-    assert!(failed.is_empty(), "{}", failed.join("\n\n"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn every_workload_and_every_fault_runs() {
+    // The others are in the suites `kills` and `security`, and in the tests of kvharness.
+    let mut kinds = Kind::ALL.to_vec();
+    kinds.retain(|kind| !kind.name().starts_with("kill-in") && *kind != Kind::Rotate);
+    kinds.retain(|kind| kind.is_of(Network::Proxies));
+    for (need, dependent) in [
+        (Need::ControlGroups, &[Kind::Memory, Kind::Cpu][..]),
+        (Need::LoopMount, &[Kind::DiskFull]),
+        (Need::Fuse, &[Kind::DiskSlow]),
+    ] {
+        if !met(&format!("the faults {dependent:?}"), need) {
+            kinds.retain(|kind| !dependent.contains(kind));
+        }
+    }
+    let each = kinds.len().div_ceil(Workload::ALL.len());
+    let faults = deal(&kinds, Workload::ALL.len(), each, &mut StdRng::seed_from_u64(seed()));
+    let failures: Vec<String> = stream::iter(Workload::ALL.into_iter().zip(faults))
+        .map(|(workload, faults)| tokio::spawn(failure(workload, faults)))
+        .buffer_unordered(CLUSTERS)
+        .filter_map(|run| async { run.expect("the run does not panic") })
+        .collect()
+        .await;
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }

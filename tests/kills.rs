@@ -2,8 +2,7 @@
 //! lost, nothing is done twice, nothing that was said not to be applied is seen, all replicas hold
 //! the same at the end, and writes continue soon.
 //!
-//! `QUORATE_KILLS=100 cargo suite kills` kills a hundred times; the default is 12. `QUORATE_SEED`
-//! repeats the plan of a run, whose seed is printed.
+//! `QUORATE_KILLS=100 cargo suite kills` kills a hundred times; the default is 12.
 
 use std::time::Duration;
 
@@ -12,7 +11,6 @@ use quorate_harness::faults::Kind;
 use quorate_harness::progress::Progress;
 use quorate_harness::run::{Plan, run};
 use quorate_harness::workload::Workload;
-use rand::Rng;
 
 /// Ten times what is expected: this machine may be busy with other things.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -24,8 +22,7 @@ fn number(variable: &str) -> Option<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_kill_loses_what_was_acknowledged() {
-    let seed = number("QUORATE_SEED").unwrap_or_else(|| rand::rng().random_range(0..1_000_000));
-    eprintln!("QUORATE_SEED={seed}");
+    let seed = quorate_tests::seed();
     let kinds = Kind::named("kill").expect("the kills");
     let kills = number("QUORATE_KILLS").unwrap_or(12) as usize;
     assert!(kills >= kinds.len(), "at least one kill of each kind");

@@ -30,6 +30,7 @@ const PREFIX: &str = "unicode/";
 const READS: usize = 512;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_real_file_survives_ten_killed_leaders_and_the_end_of_all_nodes() {
     if !met("real_input", Need::UnicodeData) {
         return;

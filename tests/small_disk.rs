@@ -110,6 +110,7 @@ async fn keep_reading(client: Client, keys: u32, stop: Arc<AtomicBool>) -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_full_disk_is_left_by_deleting_and_nothing_is_lost() {
     if !met("small_disk", Need::LoopMount) {
         return;
@@ -171,6 +172,7 @@ async fn a_full_disk_is_left_by_deleting_and_nothing_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn each_level_takes_what_it_says_and_passes_without_a_restart() {
     if !met("small_disk", Need::LoopMount) {
         return;
@@ -223,6 +225,7 @@ async fn each_level_takes_what_it_says_and_passes_without_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn one_full_disk_stops_only_its_node_and_that_catches_up() {
     if !met("small_disk", Need::LoopMount) {
         return;
@@ -350,6 +353,7 @@ async fn led_by(cluster: &Cluster, id: u64) -> Vec<u64> {
 /// Leaderships leave the node after about one election timeout, a second; the process ends after 30
 /// seconds. Each bound is ten times, or a minute more.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_disk_that_hangs_costs_its_node_leaderships_at_once_and_the_process_later() {
     if !met("small_disk", Need::LoopMount) {
         return;
@@ -397,6 +401,7 @@ async fn a_disk_that_hangs_costs_its_node_leaderships_at_once_and_the_process_la
 /// A kill of the process leaves what the system's memory holds; this takes only what reached the
 /// device.
 #[test]
+#[ignore = "full tier"]
 fn a_power_cut_while_pages_are_moved_loses_nothing() {
     if let Ok(directory) = std::env::var(WRITER) {
         return write_without_end(Path::new(&directory));

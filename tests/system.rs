@@ -23,6 +23,7 @@ mod life;
 mod metrics;
 mod moves;
 mod names;
+mod overload;
 mod pipeline;
 mod readme;
 mod reads;

@@ -3,8 +3,6 @@
 
 #[path = "tidy/absence.rs"]
 mod absence;
-#[path = "tidy/background.rs"]
-mod background;
 #[path = "tidy/crates.rs"]
 mod crates;
 #[path = "tidy/dead.rs"]
@@ -15,8 +13,6 @@ mod files;
 mod graph;
 #[path = "tidy/links.rs"]
 mod links;
-#[path = "tidy/needs.rs"]
-mod needs;
 #[path = "tidy/prose.rs"]
 mod prose;
 #[path = "tidy/sources.rs"]

@@ -12,8 +12,7 @@ use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::version::FEATURE_LEVEL;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::named::{check, fill};
-use quorate_tests::needs::{Need, met};
-use quorate_tests::{Cluster, ClusterOptions, Exit, programs, until_async};
+use quorate_tests::{Cluster, ClusterOptions, Exit, frozen, programs, until_async};
 
 /// Operations answered between two steps, at least.
 const BETWEEN: u64 = 200;
@@ -38,11 +37,15 @@ async fn wait_version(cluster: &Cluster, version: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_are_upgraded_and_taken_back_under_load() {
-    if !met("nodes_are_upgraded_and_taken_back_under_load", Need::FrozenPrograms) {
-        return;
+#[ignore = "full tier"]
+async fn nodes_of_each_release_are_upgraded_and_rolled_back_under_load() {
+    for version in frozen::versions() {
+        eprintln!("upgrading from {}", version.display());
+        upgrade_from(programs::released(&version)).await;
     }
-    let old = programs::older();
+}
+
+async fn upgrade_from(old: PathBuf) {
     let mut cluster = Cluster::prepare(ClusterOptions { shards: 4, ..ClusterOptions::default() });
     for id in cluster.ids() {
         cluster.set_program(id, Some(old.clone()));

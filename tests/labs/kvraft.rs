@@ -118,6 +118,7 @@ macro_rules! labs {
     ($($(#[doc = $about:literal])* $name:ident: $lab:expr;)+) => {
         $($(#[doc = $about])*
         #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "full tier"]
         async fn $name() {
             $lab.run(line!().into()).await;
         })+
@@ -165,12 +166,14 @@ async fn thousand_puts(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn test_speed() {
     thousand_puts(&start(3, 1).await).await;
 }
 
 /// Lab 4C also has a `TestSpeed`, in which the servers make snapshots meanwhile.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn test_speed_with_snapshots() {
     let cluster = start(3, 1).await;
     tokio::join!(thousand_puts(&cluster), drop_log(&cluster));
@@ -178,6 +181,7 @@ async fn test_speed_with_snapshots() {
 
 /// A request to the smaller side of a partition is not done there, and is soon once it is healed.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn test_one_partition() {
     let cluster = start(SERVERS, 1).await;
     let client = cluster.client();
@@ -216,6 +220,7 @@ async fn test_one_partition() {
 
 /// A majority shortens its log although a server is away, which catches up by a snapshot.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn test_snapshot_rpc() {
     let mut cluster = start(3, 1).await;
     cluster.client().put("a", "A").await.expect("a put");
@@ -237,6 +242,7 @@ async fn test_snapshot_rpc() {
 
 /// What one key has been does not stay in the directory.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn test_snapshot_size() {
     /// Of each value that is written over and over.
     const BYTES: usize = 32 << 10;

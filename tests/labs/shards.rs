@@ -13,6 +13,7 @@ const SHARDS: u32 = 12;
 
 /// The first configuration can be read.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn test_init_query() {
     let cluster = start(SERVERS, SHARDS).await;
     for id in cluster.ids() {
@@ -26,6 +27,7 @@ async fn test_init_query() {
 
 /// A client finds the new leader when it is cut off from the old one.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn test_static_one_shard_group() {
     let cluster = start(SERVERS, SHARDS).await;
     let client = cluster.client();
@@ -46,6 +48,7 @@ async fn test_static_one_shard_group() {
 
 /// Every key is there after all servers have ended and come back.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn test_shutdown() {
     let mut cluster = start(3, SHARDS).await;
     let client = cluster.client();

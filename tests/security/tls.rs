@@ -28,10 +28,8 @@ use super::{HOUR, SHARDS, assert_has, kvctl, start};
 async fn a_user_of_a_prefix_loses_nothing_through_kills_and_new_authorities() {
     for workload in [Workload::Register, Workload::Scan] {
         let faults = vec![Kind::Rotate, Kind::KillLeader, Kind::KillAll];
-        let plan = Plan {
-            time: Duration::ZERO,
-            ..Plan::new(workload, faults, rand::random_range(0..1_000_000))
-        };
+        let plan =
+            Plan { time: Duration::ZERO, ..Plan::new(workload, faults, quorate_tests::seed()) };
         let directory = tempfile::tempdir().expect("a directory for the history");
         let outcome = run(&plan, directory.path(), &Progress::new()).await.expect("a history");
         assert_eq!(

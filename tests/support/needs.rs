@@ -1,13 +1,9 @@
 //! What a test needs beyond a plain user, named in one place.
 //!
-//! Where a need is absent the test says so and ends, and one line per need stands at the end of the
-//! run: `tests/tidy.rs`, whose suite is the last, prints it. `QUORATE_SKIPPED` names a file that
-//! collects the lines of the tests; `.ci/run` prints that. With `QUORATE_REQUIRE=all` an absent
-//! need is a failure, but for those in [`NOT_IN_CI`]. `tests/README.md` lists each test with a
-//! need; `tests/tidy.rs` compares.
+//! A test whose need is not met prints a `skipped:` line and returns. With `QUORATE_REQUIRE=all`,
+//! which CI sets, it fails instead, except for the needs in [`NOT_IN_CI`].
 
 use std::fmt;
-use std::fs::OpenOptions;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
@@ -15,7 +11,6 @@ use quorate_harness::namespaces::can_enter;
 use quorate_harness::slow_disk::SlowDisk;
 
 use crate::disks::SmallDisk;
-use crate::programs;
 
 /// Something that not every machine has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,8 +43,6 @@ pub enum Need {
     Systemd,
     /// promtool, of Debian's package `prometheus`.
     Promtool,
-    /// The programs of the last frozen version, or its commit in the history, to build them from.
-    FrozenPrograms,
 }
 
 /// What CI may lack. grpcurl is packaged neither by Debian nor by a language's registry, and what
@@ -84,33 +77,11 @@ impl fmt::Display for Need {
             Self::Etcd => "etcd (Debian's package etcd-server)",
             Self::Systemd => "systemd-analyze (Debian's package systemd)",
             Self::Promtool => "promtool (Debian's package prometheus)",
-            Self::FrozenPrograms => {
-                "git and a history with the commit of the last frozen version (tests/frozen)"
-            }
         })
     }
 }
 
 impl Need {
-    /// All of them.
-    pub const ALL: [Need; 15] = [
-        Need::Docker,
-        Need::UnicodeData,
-        Need::PythonGrpc,
-        Need::PythonH2,
-        Need::Grpcurl,
-        Need::Setsid,
-        Need::LoopMount,
-        Need::Fuse,
-        Need::Namespaces,
-        Need::Nftables,
-        Need::ControlGroups,
-        Need::Etcd,
-        Need::Systemd,
-        Need::Promtool,
-        Need::FrozenPrograms,
-    ];
-
     /// Whether this machine has it.
     #[must_use]
     pub fn is_met(self) -> bool {
@@ -145,7 +116,6 @@ impl Need {
             Self::Etcd => succeeds("etcd", &["--version"]),
             Self::Systemd => succeeds("systemd-analyze", &["--version"]),
             Self::Promtool => succeeds("promtool", &["--version"]),
-            Self::FrozenPrograms => programs::has_older(),
         }
     }
 }
@@ -164,11 +134,8 @@ pub fn met(test: &str, need: Need) -> bool {
         && !NOT_IN_CI.contains(&need);
     assert!(!required, "{test} needs {need}, and QUORATE_REQUIRE=all");
     let line = format!("skipped: {test}: needs {need}\n");
-    eprint!("{line}");
-    if let Some(path) = std::env::var_os("QUORATE_SKIPPED") {
-        let file = OpenOptions::new().create(true).append(true).open(path);
-        file.and_then(|mut file| file.write_all(line.as_bytes())).expect("the note is written");
-    }
+    // Unlike `eprint!`, this bypasses output capture, which hides the output of passing tests.
+    std::io::stderr().write_all(line.as_bytes()).expect("standard error is writable");
     false
 }
 

@@ -1,57 +1,23 @@
-//! Programs beside those of today's release, which `tests/programs.sh` builds.
+//! Builds of `kvnode` other than the one under test.
 
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
-use std::sync::OnceLock;
+use std::path::{Path, PathBuf};
 
-use crate::binaries::{builder, repository};
+use crate::binaries::{repository, test_build};
 
-/// The frozen version whose nodes are upgraded to those of today.
-pub const NEWEST: &str = "interface-1";
-
-/// Whether the programs of [`NEWEST`] are here or can be built: its commit is in the history.
-#[must_use]
-pub fn has_older() -> bool {
-    given().is_some() || script("--can", NEWEST).status().is_ok_and(|can| can.success())
-}
-
-/// The `kvnode` of [`NEWEST`]; builds it if need be.
+/// Returns the `kvnode` of a frozen version, given its directory in `tests/frozen`.
 ///
 /// # Panics
-/// If it does not build.
+/// If it has not been built.
 #[must_use]
-pub fn older() -> PathBuf {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| given().unwrap_or_else(|| build(NEWEST)).join("kvnode")).clone()
+pub fn released(version: &Path) -> PathBuf {
+    let name = version.file_name().expect("a version has a name");
+    let path = repository().join("target/frozen").join(name).join("kvnode");
+    assert!(path.is_file(), "{} does not exist; run tests/frozen/build.sh", path.display());
+    path
 }
 
-/// Today's `kvnode` with the mistakes of `crates/bugs`; builds it if need be.
-///
-/// # Panics
-/// If it does not build.
+/// Returns a `kvnode` with the seeded bugs and crash points of `crates/bugs`.
 #[must_use]
 pub fn seeded() -> PathBuf {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| build("seeded").join("kvnode")).clone()
-}
-
-/// What `QUORATE_INTERFACE_1_BIN_DIR`, or the variable of another [`NEWEST`], says: a directory
-/// with its programs, which are then not built.
-fn given() -> Option<PathBuf> {
-    let version = NEWEST.to_uppercase().replace('-', "_");
-    std::env::var_os(format!("QUORATE_{version}_BIN_DIR")).map(PathBuf::from)
-}
-
-fn build(which: &str) -> PathBuf {
-    let mut build = script("--build", which);
-    let built = build.stdout(Stdio::piped()).stderr(Stdio::inherit()).output().expect("a shell");
-    assert!(built.status.success(), "the programs of {which} do not build");
-    String::from_utf8(built.stdout).expect("a path").trim_end().into()
-}
-
-fn script(what: &str, which: &str) -> Command {
-    let mut script = builder("sh");
-    script.arg(repository().join("tests/programs.sh")).args([what, which]);
-    script.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    script
+    test_build("kvnode")
 }

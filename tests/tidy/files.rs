@@ -25,8 +25,15 @@ fn files_stay_readable() {
 fn nothing_is_ignored_or_left_to_do() {
     let all: Vec<Source> = ["crates", "tests"].into_iter().flat_map(sources).collect();
     let others = all.iter().filter(|source| !source.path.starts_with("tests/tidy"));
-    let found = hits(others, &["#[ignore", "todo!", "unimplemented!", "dbg!"]);
-    assert_none("no test is ignored, nothing is left undone in silence", &found);
+    let mut found = hits(others.clone(), &["todo!", "unimplemented!", "dbg!"]);
+    for source in others {
+        for (line, number) in source.text.lines().map(str::trim).zip(1..) {
+            if line.starts_with("#[ignore") && line != r#"#[ignore = "full tier"]"# {
+                found.push(format!("{}:{number}: {line}", source.path));
+            }
+        }
+    }
+    assert_none("every test belongs to a tier, and no code is left unfinished", &found);
 }
 
 #[test]
@@ -37,6 +44,7 @@ fn the_top_level_is_what_the_design_says() {
         "proto",
         "crates",
         "deploy",
+        "docs",
         "docker-compose.yml",
         "tests",
         "README.md",

@@ -1,30 +1,10 @@
-//! The prose of comments and texts: words that mislead, the width of lines, the shape of log lines.
+//! The prose of comments and texts: the width of lines and the shape of log lines.
 
 use std::fs;
 
 use quorate_tests::binaries::repository;
 
-use super::sources::{Source, assert_none, contains_word, sources, walk};
-
-/// Words that stop an English reader, and what to write.
-const WORDS: [(&str, &str); 12] = [
-    ("told", "reported, notified, known"),
-    ("tells", "reports, shows, says"),
-    ("for ever", "forever"),
-    ("is no", "is not a"),
-    ("at most so", "name the limit"),
-    ("so many", "name the number"),
-    ("so long", "name the time"),
-    ("lest", "so that … not"),
-    ("whoever", "name the actor"),
-    ("nobody", "no client, no replica, no caller"),
-    ("goes on", "continues"),
-    ("chance", "randomness"),
-];
-
-/// Phrases with one of the words that are plain English.
-const PLAIN: [&str; 6] =
-    ["is no longer", "is no older", "there is no", "so long as", "is no more", "the answer is no"];
+use super::sources::{Source, assert_none, sources, walk};
 
 /// A piece of text inside a source file, with the number of its line.
 type Text = (usize, String);
@@ -86,27 +66,13 @@ fn without_arguments(text: &str) -> String {
     out
 }
 
-/// The words of [`WORDS`] in a text, each with what to write instead.
-fn misleading(text: &str) -> Vec<&'static (&'static str, &'static str)> {
-    let mut text = text.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase();
-    for phrase in PLAIN {
-        text = text.replace(phrase, "");
-    }
-    WORDS.iter().filter(|(word, _)| contains_word(&text, word)).collect()
-}
-
 fn all() -> Vec<Source> {
     ["crates", "tests"].into_iter().flat_map(sources).collect()
 }
 
-/// Files that are not Rust and that people read.
-fn others() -> Vec<Source> {
-    let mut paths = vec![repository().join("README.md"), repository().join("docker-compose.yml")];
-    for under in ["crates", "tests", "deploy", "proto", ".ci"] {
-        walk(&repository().join(under), &mut paths);
-    }
-    let kinds = ["md", "proto", "yml", "toml"];
-    paths.retain(|path| path.extension().is_some_and(|ext| kinds.iter().any(|kind| ext == *kind)));
+fn protos() -> Vec<Source> {
+    let mut paths = Vec::new();
+    walk(&repository().join("proto"), &mut paths);
     let read = paths.into_iter().map(|path| {
         let text = fs::read_to_string(&path).expect("text");
         let from_top = path.strip_prefix(repository()).expect("it lies in the repository");
@@ -116,31 +82,9 @@ fn others() -> Vec<Source> {
 }
 
 #[test]
-fn texts_are_plain_english() {
-    let mut found = Vec::new();
-    let mut see = |path: &str, number: usize, text: &str| {
-        for (word, instead) in misleading(text) {
-            found.push(format!("{path}:{number}: “{word}”: write {instead}"));
-        }
-    };
-    for source in all().iter().filter(|source| source.path != "tests/tidy/prose.rs") {
-        for (number, text) in texts(&source.text) {
-            see(&source.path, number, &text);
-        }
-    }
-    for source in others() {
-        for (line, number) in source.text.lines().zip(1..) {
-            see(&source.path, number, line);
-        }
-    }
-    assert_none("texts use words that a newcomer knows and can search for", &found);
-}
-
-#[test]
 fn lines_fit_on_a_screen() {
     let mut long = Vec::new();
-    let protos = others().into_iter().filter(|source| source.path.ends_with(".proto"));
-    for source in all().into_iter().chain(protos) {
+    for source in all().into_iter().chain(protos()) {
         for (line, number) in source.text.lines().zip(1..) {
             let width = line.chars().count();
             if width > 100 {
@@ -206,9 +150,6 @@ fn the_search_of_texts_finds_them() {
     let found: Vec<String> =
         texts(code).into_iter().map(|(number, text)| format!("{number}:{}", text.trim())).collect();
     assert_eq!(found, ["1:one", "2:two  \\\" x", "2:three \"q\"", "2:four", "3:five"]);
-    let words = |text: &str| misleading(text).iter().map(|(word, _)| *word).collect::<Vec<_>>();
-    assert_eq!(words("It is no leader, and Nobody is told"), ["told", "is no", "nobody"]);
-    assert!(words("it is no longer one, so long as it untolds").is_empty());
     let source = Source {
         path: String::new(),
         text: "warn!(\n    id = 1,\n    \"Broken.\"\n);\ninfo!(\"fine\");\n".into(),

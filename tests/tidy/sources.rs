@@ -57,6 +57,8 @@ pub fn walk(directory: &Path, found: &mut Vec<PathBuf>) {
 pub fn sources(under: &str) -> Vec<Source> {
     let mut paths = Vec::new();
     walk(&repository().join(under), &mut paths);
+    // The Rust files of frozen versions are generated.
+    paths.retain(|path| !path.to_string_lossy().contains("/tests/frozen/interface-"));
     paths.sort();
     let rust = paths.into_iter().filter(|path| path.extension().is_some_and(|ext| ext == "rs"));
     let read = rust.map(|path| {

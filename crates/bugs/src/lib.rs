@@ -291,6 +291,20 @@ impl Bugs {
 
 #[cfg(not(feature = "seeded"))]
 impl Bugs {
+    /// The bug of this name.
+    ///
+    /// # Errors
+    /// Always, in this build.
+    pub fn named(name: &str) -> Result<Self, String> {
+        Err(format!("there is no seeded bug {name}; this build has none"))
+    }
+
+    /// How often a mistake was made in this process: never, in this build.
+    #[must_use]
+    pub fn reached() -> u64 {
+        0
+    }
+
     /// Whether to make this mistake here and now: never, in this build.
     #[inline(always)]
     #[must_use]

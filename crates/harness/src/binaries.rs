@@ -1,33 +1,45 @@
 //! The programs under test.
 
-use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::OnceLock;
 
-/// Names a directory with `kvnode` and `kvctl` that is used as it is, instead of a build.
+/// Names a directory with `kvnode` and `kvctl` to test instead of the test build.
 pub const BIN_DIR: &str = "QUORATE_BIN_DIR";
 
 static DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
 
-/// The path of a release binary. `cargo test` does not build the binaries of other packages, so the
-/// first call of a process does; cargo makes the calls of several processes wait for each other.
+/// Returns the path of a binary in [`BIN_DIR`], or by default of [`test_build`].
 ///
 /// # Panics
-/// If the build fails, or the directory that was named has no such binary.
+/// If the binary does not exist.
 #[must_use]
 pub fn path(name: &str) -> PathBuf {
-    let directory = DIRECTORY.get_or_init(|| match std::env::var_os(BIN_DIR) {
-        Some(directory) => directory.into(),
-        None => build(),
-    });
+    let named = || std::env::var_os(BIN_DIR).map(|directory| repository().join(directory));
+    let Some(directory) = DIRECTORY.get().cloned().or_else(named) else {
+        return test_build(name);
+    };
     let path = directory.join(name);
-    assert!(path.is_file(), "{} is not there", path.display());
+    assert!(path.is_file(), "{} does not exist; check {BIN_DIR}", path.display());
     path
 }
 
-/// Takes the programs of this directory from now on, or those that [`BIN_DIR`] names, and never
-/// builds them.
+/// Returns the path of a binary that Cargo built together with the running test.
+///
+/// # Panics
+/// If the binary does not exist. Cargo builds it only with the tests of its own package.
+#[must_use]
+pub fn test_build(name: &str) -> PathBuf {
+    let test = std::env::current_exe().expect("the path of the running test");
+    let path = test.ancestors().nth(2).expect("tests run from PROFILE/deps").join(name);
+    assert!(
+        path.is_file(),
+        "{} does not exist; run `cargo test --workspace` or `cargo suite NAME`, or set {BIN_DIR}",
+        path.display()
+    );
+    path
+}
+
+/// Takes the programs of this directory from now on, or those that [`BIN_DIR`] names.
 ///
 /// # Errors
 /// A sentence that names the directory if it has no `kvnode`.
@@ -50,38 +62,4 @@ pub fn use_directory(directory: &Path) -> Result<(), String> {
 pub fn repository() -> &'static Path {
     let crates = Path::new(env!("CARGO_MANIFEST_DIR")).parent();
     crates.and_then(Path::parent).expect("crates/harness is below the top")
-}
-
-/// A command that builds with cargo, without the variables by which cargo describes a package to
-/// its tests. The build script of ring watches them: with them, it and all that depends on it would
-/// be compiled anew after each build by hand, and the other way round.
-#[must_use]
-pub fn builder(program: impl AsRef<OsStr>) -> Command {
-    let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os() {
-        let begins = |with: &str| name.as_encoded_bytes().starts_with(with.as_bytes());
-        if ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"].into_iter().any(begins) {
-            command.env_remove(name);
-        }
-    }
-    command
-}
-
-fn build() -> PathBuf {
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let built = builder(cargo)
-        .args(["build", "--release", "--bin", "kvnode", "--bin", "kvctl", "--message-format=json"])
-        .current_dir(repository())
-        .stderr(std::process::Stdio::inherit())
-        .output()
-        .expect("cargo runs");
-    assert!(built.status.success(), "the release binaries do not build");
-    let messages = String::from_utf8_lossy(&built.stdout);
-    let mut executables = messages.lines().filter_map(|line| {
-        let message: serde_json::Value = serde_json::from_str(line).ok()?;
-        message.get("executable")?.as_str().map(PathBuf::from)
-    });
-    let kvnode = executables.rfind(|path| path.ends_with("kvnode"));
-    let kvnode = kvnode.expect("cargo names the executables that it built");
-    kvnode.parent().expect("an executable lies in a directory").to_owned()
 }

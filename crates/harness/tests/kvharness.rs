@@ -15,6 +15,7 @@ fn a_cluster_bears_lost_packets_and_partitions_of_the_kernel() {
     let run = Command::new(env!("CARGO_BIN_EXE_kvharness"))
         .env(BIN_DIR, programs.parent().expect("it lies in a directory"))
         .args(["run", "--network=namespaces", "--time=1s", faults])
+        .arg(format!("--seed={}", quorate_tests::seed()))
         .output()
         .expect("kvharness starts");
     let said = String::from_utf8_lossy(&run.stdout);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use quorate_config::{
     self as config, ConfigArgs, ConfigError, Environment, HostPort, Layers, LogStore, Resolved,
 };
@@ -49,6 +49,11 @@ enum Command {
     /// Show the configuration
     #[command(subcommand)]
     Config(ConfigCommand),
+    /// Print the completion script for a shell
+    Completion {
+        /// Shell to complete for
+        shell: clap_complete::Shell,
+    },
     /// Print the version
     Version,
 }
@@ -163,6 +168,13 @@ fn run(cli: Cli) -> Result<u8, Fatal> {
             Ok(0)
         }
         Command::Config(ConfigCommand::Show(args)) => show(*args),
+        Command::Completion { shell } => {
+            // Buffered, because the generator panics on a closed pipe.
+            let mut script: Vec<u8> = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "kvnode", &mut script);
+            print(&String::from_utf8_lossy(&script));
+            Ok(0)
+        }
         Command::Version => {
             print(&format!("kvnode {VERSION}\n"));
             Ok(0)
@@ -200,10 +212,8 @@ fn start(args: StartArgs) -> Result<(), Fatal> {
     if args.exit_with_parent {
         dev::exit_with_parent();
     }
-    let config = resolved.config;
-    #[cfg(feature = "seeded-bugs")]
-    let config = config::Config { bugs: crate::seeded::of_environment(&environment)?, ..config };
-    quorate_node::run(config)
+    let bugs = crate::seeded::of_environment(&environment)?;
+    quorate_node::run(config::Config { bugs, ..resolved.config })
 }
 
 fn migrate_log(args: &MigrateLogArgs) -> Result<(), Fatal> {
@@ -317,7 +327,6 @@ fn print(text: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
     use quorate_config::Key;
 
     #[test]

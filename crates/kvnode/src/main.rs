@@ -8,7 +8,6 @@ mod dev;
 mod health_probe;
 mod inspect;
 mod recover;
-#[cfg(feature = "seeded-bugs")]
 mod seeded;
 mod telemetry;
 

@@ -17,10 +17,13 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// # Errors
 /// A sentence with all names, for a bug that there is not.
 pub fn of_environment(environment: &Environment) -> Result<Bugs, Fatal> {
-    let name = VARIABLE.and_then(|variable| environment.get(variable));
-    let bugs = name.map_or(Ok(Bugs::default()), Bugs::named).map_err(Fatal::Usage)?;
+    // `VARIABLE` is `None` in a release, so the compiler removes the rest.
+    let Some(name) = VARIABLE.and_then(|variable| environment.get(variable)) else {
+        return Ok(Bugs::default());
+    };
+    let bugs = Bugs::named(name).map_err(Fatal::Usage)?;
     warn!(
-        bug = name.unwrap_or("none"),
+        bug = name,
         "seeded bug: this build makes mistakes on purpose, to test the search for faults; never \
          start a node that holds data you want to keep with it"
     );

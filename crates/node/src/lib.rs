@@ -54,61 +54,7 @@
 //!
 //! # Background work
 //!
-//! Work that starts without a request, its period, and what it may wait for. A period is the
-//! longest pause between two runs, or, for a task with *at most*, the shortest. A constant is named
-//! with its module. `tests/tidy` compares the table with the constants.
-//!
-//! | task | period | constant | may wait for |
-//! |---|---|---|---|
-//! | forming: asks the founders | 100 ms | `bootstrap::ROUND_INTERVAL` | peers |
-//! | forming: logs the peers it waits for, at most | 2 s | `bootstrap::SAY_INTERVAL` | nothing |
-//! | failed storage: reports it | 2 s | `bootstrap::FAILED_INTERVAL` | peers |
-//! | readiness: polls until it is ready | 20 ms | `readiness::READY_POLL_INTERVAL` | engine loops |
-//! | keeper: follows and proposes maps | 500 ms | `keeper::POLL_INTERVAL` | the disk, group 0 |
-//! | keeper: deletes rows, copies them for a split | 40 ms | `keeper::WORK_INTERVAL` | the disk |
-//! | fetcher: asks for a newer map, outside group 0 | 5 s | `fetch::ASK_INTERVAL` | peers |
-//! | fetcher: the same, if there may be one | 500 ms | `fetch::POLL_INTERVAL` | peers |
-//! | mover: surveys the nodes | 2 s | `mover::POLL_INTERVAL` | peers, group 0 |
-//! | mover: the same, while it waits for one | 250 ms | `mover::WAIT_INTERVAL` | peers, group 0 |
-//! | mover: drives moves, at most | 50 ms | `mover::MOVE_INTERVAL` | peers, group 0 |
-//! | mover: looks at the balance | 300 s | `mover::BALANCE_INTERVAL` | peers, group 0 |
-//! | leadership: checks disk and replicas | 200 ms | `leadership::POLL_INTERVAL` | engine loops |
-//! | leadership: moves to preferred leaders | 1 s | `leadership::PREFER_INTERVAL` | engine loops |
-//! | leadership: leaves a replica, at most | 5 s | `leadership::RELIEVE_INTERVAL` | engine loops |
-//! | leadership: leaves a slow disk, at most | 10 s | `leadership::FLEE_INTERVAL` | engine loops |
-//! | transfer on request: looks at its target | 50 ms | `transfer::LOOK_INTERVAL` | engine loops |
-//! | disk: measures the space | 1 s | `disk::POLL_INTERVAL` | the disk, engine loops |
-//! | gauges: sets them, checks the peers' clocks | 1 s | `gauges::POLL_INTERVAL` | engine loops |
-//! | TLS, JWKS: reads the files, and their ends | 1 s | `security::RELOAD_INTERVAL` | the disk |
-//! | auth state: is confirmed | a fifth of `--auth-lease` | – | group 0, the disk |
-//! | auth state: the same, after a failure | 100 ms | `confirm::RETRY_INTERVAL` | group 0 |
-//! | audit log: writes and syncs | 50 ms | `audit::WRITE_INTERVAL` | the disk |
-//! | audit log: is anchored, if it has grown | 2 s | `anchor::ANCHOR_INTERVAL` | group 0 |
-//! | health: updates the gRPC health service | 200 ms | `health::REPORT_INTERVAL` | nothing |
-//! | service manager: notified of changes | 100 ms | `notify::LOOK_INTERVAL` | nothing |
-//! | engine loop: runs without input | 500 ms | `turns::TURN_INTERVAL` | its inbox |
-//! | log writer: maintains an idle log | 200 ms | `log_writer::MAINTAIN_INTERVAL` | the disk |
-//! | log writer: the same, with dead records | 1 ms | `log_writer::BEHIND_INTERVAL` | the disk |
-//! | log writer: writes `MARK`, at most | 1 s | `mark::MARK_INTERVAL` | the disk |
-//! | apply: checks whether it may resume | 50 ms | `apply_pool::RESUME_INTERVAL` | the disk |
-//! | checkpointer: checks for due checkpoints | 100 ms | `checkpointer::POLL_INTERVAL` | the disk |
-//! | checkpointer: the same, without writes | 1 s | `checkpointer::QUIET_INTERVAL` | the disk |
-//! | checkpointer: frees space, at most | 1 s | `checkpointer::MAKE_ROOM_INTERVAL` | the disk |
-//! | watchdog: checks for barriers that hang | 250 ms | `watchdog::WATCH_INTERVAL` | nothing |
-//! | audit: reads deltas and small replicas in use | 4 s | `proofs::AUDIT_INTERVAL` | the disk |
-//! | scrub: checks whether one is due | 30 s | `scrub::POLL_INTERVAL` | nothing |
-//! | scrub: reads a replica | 24 h | `scrub::SCRUB_INTERVAL` | the disk (blocking pool) |
-//! | transport: reports growth of the log | 250 ms | `announce::ANNOUNCE_INTERVAL` | nothing |
-//! | transport: the same while it has not grown | 1 s | `announce::IDLE_INTERVAL` | nothing |
-//! | transport: saves reports of peers, at most | 1 s | `memory::SAVE_INTERVAL` | the disk |
-//! | transport: logs callers without proof, at most | 10 s | `proof::WARN_INTERVAL` | nothing |
-//! | transport: acknowledges frames, at most | 250 ms | `service::ACK_INTERVAL` | nothing |
-//! | transport: pings an idle connection | 2 s | `dial::KEEPALIVE_INTERVAL` | nothing |
-//! | transport: checks for silent peers | a quarter of `silence_max` | – | nothing |
-//! | listener: pings an idle client | 10 s | `listener::KEEPALIVE_INTERVAL` | nothing |
-//! | log: reports lines that were left out | 1 s | `log::REPORT_INTERVAL` | nothing |
-//! | scan, unread: checks the room of writes | 20 ms | `merge::ROOM_INTERVAL` | nothing |
-//! | forwarding: pings an idle connection | 5 s | `forward::KEEPALIVE_INTERVAL` | nothing |
+//! Each periodic task has a constant `*_INTERVAL` in its module.
 
 pub mod auth_file;
 mod background;

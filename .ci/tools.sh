@@ -1,0 +1,79 @@
+# shellcheck shell=bash
+# Installs the tools that CI steps need. Debian packages need root; the rest goes into target/tools.
+
+tools="$PWD/target/tools"
+PATH="$tools/linters/bin:$PATH:$tools/deny/bin:$tools/usr/bin"
+
+has() {
+    command -v "$1" >/dev/null
+}
+
+need_packages() {
+    local package missing=()
+    for package in "$@"; do
+        [ "$(dpkg-query -Wf '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] || missing+=("$package")
+    done
+    [ ${#missing[@]} -gt 0 ] || return 0
+    apt-get update -qq
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+}
+
+# Extracts one binary from a package whose installation would start a service.
+need_binary_of() (
+    local package=$1 binary=$2 download
+    ! has "$binary" || return 0
+    download=$(mktemp -d)
+    trap 'rm -r "$download"' EXIT
+    mkdir -p "$tools"
+    cd "$download" || return
+    apt-get update -qq
+    apt-get download -qq "$package"
+    dpkg-deb --fsys-tarfile "$package"_*.deb | tar -xC "$tools" "./usr/bin/$binary"
+)
+
+pip_install() {
+    python3 -m pip --version >/dev/null 2>&1 || need_packages python3-pip
+    PIP_BREAK_SYSTEM_PACKAGES=1 python3 -m pip install --quiet --disable-pip-version-check "$@"
+}
+
+need_test_tools() {
+    need_packages e2fsprogs mount util-linux iproute2 nftables systemd
+    need_binary_of prometheus promtool
+    python3 -c 'import grpc, grpc_tools, grpc_status, grpc_reflection, h2' 2>/dev/null ||
+        pip_install grpcio grpcio-tools grpcio-status grpcio-reflection h2
+}
+
+need_etcd() {
+    need_binary_of etcd-server etcd
+}
+
+need_docker() {
+    has docker || need_packages docker.io
+    has docker-compose || need_packages docker-compose
+}
+
+# The versions are pinned, so that a new rule cannot fail an unrelated change.
+need_linters() {
+    need_packages shellcheck
+    [ -x "$tools/linters/bin/ruff" ] || pip_install --target "$tools/linters" ruff==0.14.0 mypy==1.18.2
+    export PYTHONPATH="$tools/linters"
+}
+
+# Prefers the build of conda-forge, because compiling it takes minutes.
+need_cargo_deny() {
+    has cargo-deny ||
+        micromamba create --quiet --yes --prefix "$tools/deny" --channel conda-forge cargo-deny ||
+        cargo install --quiet --locked --root "$tools/deny" cargo-deny@0.19.0
+}
+
+# Switches to a conda-forge toolchain that has the target or, without micromamba, adds it with rustup.
+need_rust_target() {
+    local toolchain="$tools/$1"
+    if has micromamba; then
+        [ -d "$toolchain" ] || micromamba create --quiet --yes --no-deps --prefix "$toolchain" \
+            --channel conda-forge {rust,"rust-std-$1","rust-std-$(rustc --print host-tuple)"}=1.96.0
+        export RUSTC="$toolchain/bin/rustc"
+    else
+        rustup target add "$1"
+    fi
+}
