@@ -25,11 +25,9 @@ pub fn command_line(words: &[OsString], id: &WriteId) -> String {
         if std::mem::take(&mut given_before) {
             continue;
         }
-        if bytes == b"--write-id" {
-            given_before = true;
-            continue;
-        }
-        if bytes.starts_with(b"--write-id=") {
+        let flag = bytes.split(|byte| *byte == b'=').next().unwrap_or_default();
+        if matches!(flag, b"--write-id" | b"--session-id" | b"--sequence") {
+            given_before = flag == bytes;
             continue;
         }
         line.push(' ');
@@ -103,6 +101,18 @@ mod tests {
 
     fn id() -> WriteId {
         WriteId { session: bytes::Bytes::from(vec![0xab; 24]), sequence: 7 }
+    }
+
+    #[test]
+    fn the_flags_of_the_first_release_are_accepted_and_replaced() {
+        use clap::Parser as _;
+
+        let session = "ab".repeat(24);
+        let words = ["kvctl", "--session-id", &session, "--sequence=7", "--session=f", "del", "k"];
+        let mut global = crate::cli::Cli::try_parse_from(words).unwrap().global;
+        global.settle();
+        assert_eq!((global.write_id, global.token_file), (Some(id()), Some("f".into())));
+        assert_eq!(again(&words), "kvctl --write-id ID/7 --session=f del k");
     }
 
     fn again(words: &[&str]) -> String {

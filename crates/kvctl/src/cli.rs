@@ -88,12 +88,22 @@ pub struct Global {
     pub max_staleness: Option<Duration>,
 
     /// Keep the session token in FILE, so that later calls see what earlier ones saw
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", alias = "session")]
     pub token_file: Option<PathBuf>,
 
     /// Retry a write: the session and sequence number that it was first sent with
     #[arg(long, global = true, value_name = "HEX/N")]
     pub write_id: Option<WriteId>,
+
+    /// Deprecated: the first part of --write-id
+    #[arg(long, global = true, hide = true, requires = "sequence", conflicts_with = "write_id")]
+    #[arg(value_name = "HEX", value_parser = session_id)]
+    session_id: Option<bytes::Bytes>,
+
+    /// Deprecated: the second part of --write-id
+    #[arg(long, global = true, hide = true, requires = "session_id")]
+    #[arg(value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    sequence: Option<u64>,
 
     /// Output format; each command has its own default
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
@@ -149,6 +159,9 @@ impl Global {
     /// Fills in the endpoints if the command line names none: from the environment, else those of
     /// `kvnode dev`. So for the files of TLS.
     pub fn settle(&mut self) {
+        if let Some((session, sequence)) = self.session_id.take().zip(self.sequence) {
+            self.write_id = Some(WriteId { session, sequence });
+        }
         let Global { cacert, cert, tls_key, crl, .. } = self;
         for (file, variable) in [
             (cacert, "KVCTL_CACERT"),
@@ -375,6 +388,12 @@ fn node_id(text: &str) -> Result<u64, String> {
     let number = text.strip_prefix('n').unwrap_or(text).parse();
     let number = number.ok().filter(|id| *id != 0);
     number.ok_or_else(|| "expected a node, as n2 or 2, or preferred".into())
+}
+
+/// Parses the session part of a write id.
+fn session_id(text: &str) -> Result<bytes::Bytes, String> {
+    let id = format!("{text}/1").parse::<WriteId>();
+    id.map(|id| id.session).map_err(|_| "expected a session id of 48 to 128 hex digits".into())
 }
 
 /// Arguments of the commands whose tables can be watched.
