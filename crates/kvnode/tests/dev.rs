@@ -323,14 +323,11 @@ fn data_is_found_again_compared_and_only_deleted_when_asked() {
     found.line(&["n1 | up", &format!("--listen=127.0.0.1:{port} ")]);
     let home = end(found, 3);
 
-    // A cluster of an earlier version: its nodes look for each other at the ports for clients.
+    // A cluster of the first release is upgraded in place.
     let marker = home.path().join("data/quorate/dev/dev-cluster");
     fs::write(&marker, format!("nodes=3\nshards=8\nbase-port={port}\n")).unwrap();
-    let mut refused = run(home, &[]);
-    let said = refused.line(&["kvnode: "]);
-    assert!(said.contains("earlier version") && said.contains("--fresh"), "{said}");
-    assert_eq!(refused.wait().code(), Some(2));
-    let home = std::mem::replace(&mut refused.home, tempfile::tempdir().unwrap());
+    let home = end(run(home, &[]), 4);
+    assert!(kept.exists() && fs::read_to_string(&marker).unwrap().ends_with("peers=apart\n"));
 
     // A fresh start has fresh logs.
     let home = end(run(home, &["--fresh", "--shards", "16"]), 1);

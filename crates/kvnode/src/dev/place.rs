@@ -17,8 +17,7 @@ use super::DevArgs;
 const MARKER: &str = "dev-cluster";
 /// Begins the line of the marker with the first port.
 const PORT: &str = "base-port=";
-/// Ends the marker of a cluster whose nodes have listeners of their own for each other. Nodes that
-/// were made without know each other at the addresses for clients, where they are not served now.
+/// Ends the marker of a cluster with separate peer ports, which the first release did not have.
 const APART: &str = "peers=apart\n";
 /// What the nodes prove to each other.
 const SECRET: &str = "secret";
@@ -140,12 +139,10 @@ impl Place {
         let wanted = format!("{flags}{APART}");
         match fs::read_to_string(&path) {
             Ok(stored) if stored == wanted => Ok(()),
-            Ok(stored) if !stored.ends_with(APART) => Err(Fatal::Usage(format!(
-                "the cluster in {} was created by an earlier version, whose nodes know each other \
-                 at the addresses for clients, where other nodes are not served any more; delete \
-                 it with --fresh, or keep it and use another --data-dir",
-                self.directory.display(),
-            ))),
+            // From the first release. The nodes find their new peer ports in --initial-cluster.
+            Ok(stored) if stored == flags => {
+                write_marker(&self.directory, &wanted).map_err(failed_at(&self.directory))
+            }
             Ok(stored) => Err(Fatal::Usage(format!(
                 "the cluster in {} was created with {}, not with {}; start it as it was created, \
                  delete it with --fresh, or keep it and use another --data-dir",
