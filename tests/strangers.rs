@@ -326,7 +326,7 @@ fn each_missing_or_bad_secret_is_a_sentence() {
         let nodes = ["--initial-cluster", "1=127.0.0.1:2,2=127.0.0.1:3"];
         refused(&kvnode(&[&base[..], &nodes, more].concat()))
     };
-    let said = start(&[]);
+    let said = start(&["--advertise-client", "node1.invalid:1"]);
     for command in ["`kvnode secret --out quorate.secret`", "`--secret-file quorate.secret`"] {
         assert!(said.contains(command), "{said}");
     }

@@ -23,6 +23,7 @@ mod life;
 mod metrics;
 mod moves;
 mod names;
+mod no_secret;
 mod overload;
 mod pipeline;
 mod readme;

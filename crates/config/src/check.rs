@@ -76,7 +76,7 @@ pub(super) fn validate(config: &Config, data_dir: DataDir) -> Result<(), ConfigE
     let then = [
         check_timing(config),
         check_addresses(config),
-        check_secret(config),
+        if config.omits_secret() { without_secret(config) } else { Ok(()) },
         check_join(config),
         check_needed(config),
     ];
@@ -198,18 +198,30 @@ fn check_timing(config: &Config) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Nodes that serve others must know the secret that the others prove.
-fn check_secret(config: &Config) -> Result<(), ConfigError> {
-    if config.initial_cluster.len() < 2 || config.secret_file.is_some() {
-        return Ok(());
-    }
+/// See [`Config::validate_without_secret`]. [`check_listeners`] covers the listen addresses.
+pub(super) fn without_secret(config: &Config) -> Result<(), ConfigError> {
+    // Every other setting of TLS or authentication requires one of these.
+    let protections = [
+        (Key::Cert, &config.cert),
+        (Key::PeerCert, &config.peer_cert),
+        (Key::JwksFile, &config.jwks_file),
+    ];
+    let own =
+        [(Key::Advertise, &config.advertise), (Key::AdvertiseClient, &config.advertise_client)];
+    let peers = config.initial_cluster.values().map(|address| (Key::InitialCluster, address));
+    let remote = peers.chain(own).find(|(_, address)| !address.is_loopback());
+    let cause = match (protections.iter().find(|(_, file)| file.is_some()), remote) {
+        (Some((key, _)), _) => format!("{key} is, and TLS and authentication require a secret"),
+        (None, Some((key, address))) if !config.insecure => format!(
+            "{key} has {address}, and unauthenticated peers beyond loopback require --insecure"
+        ),
+        _ => return Ok(()),
+    };
     let variable = Key::SecretFile.env();
     Err(ConfigError::Refused(format!(
-        "secret-file is not set, but initial-cluster has {} nodes, which prove to each other that \
-         they know one secret; make it once with `kvnode secret --out quorate.secret`, copy that \
-         file to each node, and start each with `--secret-file quorate.secret` (--secret-file or \
-         {variable})",
-        config.initial_cluster.len()
+        "secret-file is not set, but {cause}; create a secret with \
+         `kvnode secret --out quorate.secret`, copy that file to each node, and start each with \
+         `--secret-file quorate.secret` (--secret-file or {variable})"
     )))
 }
 
@@ -272,15 +284,12 @@ fn check_listeners(config: &Config) -> Result<(), ConfigError> {
             );
         }
     }
-    if let Some(peers) = config.peer_listen
-        && peers.port() != 0
-        && peers == config.listen
-    {
+    if config.shares_listener() && config.secret_file.is_some() {
         return reject(
             Key::PeerListen,
-            peers,
-            "that is the address of --listen, and clients and other nodes have listeners of their \
-             own; give the nodes another port, here and in initial-cluster, as in \
+            config.listen,
+            "that is the address of --listen, and a node with a secret does not serve peers on \
+             the client port; give the nodes another port, here and in initial-cluster, as in \
              1=127.0.0.1:7501",
         );
     }

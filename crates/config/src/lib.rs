@@ -67,12 +67,13 @@ rows::settings! {
         /// Address to serve clients on
         Listen "listen" listen: SocketAddr = (Ipv4Addr::LOCALHOST, DEFAULT_PORT).into();
 
-        /// Address to serve other nodes on, never that of --listen [default: its entry in
-        /// --initial-cluster; nowhere for a node alone]
+        /// Address to serve other nodes on; with a secret never that of --listen [default: its
+        /// entry in --initial-cluster; --listen without --secret-file; nowhere for a node alone]
         ///
         /// An entry with a name is served at its port and the IP address of `listen`.
         PeerListen "peer-listen" peer_listen: Option<SocketAddr> =>
             match reader.initial_among_others(node_id) {
+                Some(_) if !reader.is_given(Key::SecretFile) => (Some(listen), "as listen"),
                 Some(entry) => (Some(entry.listened(listen)), "the entry in initial-cluster"),
                 None => (None, "none: a node alone"),
             };
@@ -92,10 +93,10 @@ rows::settings! {
             };
 
         /// Address at which clients reach this node [default: --listen; --advertise for a node
-        /// alone]
+        /// with one listener]
         AdvertiseClient "advertise-client" advertise_client: HostPort => match peer_listen {
-            None => (advertise.clone(), "as advertise"),
-            Some(_) => (listen.into(), "as listen"),
+            Some(peers) if peers != listen => (listen.into(), "as listen"),
+            _ => (advertise.clone(), "as advertise"),
         };
 
         /// Name that all nodes of the cluster share, which keeps two clusters apart
@@ -112,7 +113,8 @@ rows::settings! {
         Join "join" join: Vec<HostPort> => (Vec::new(), "none");
 
         /// File with the secret that the nodes of a cluster prove to each other; `kvnode secret`
-        /// makes one [default: a file that a node alone makes in its data directory]
+        /// makes one [default: peers are not authenticated; a node alone makes a file in its data
+        /// directory]
         SecretFile "secret-file" secret_file: Option<FilePath> => (None, "none");
 
         /// Shards of a new cluster, 1 to 4096
@@ -205,7 +207,8 @@ rows::settings! {
         /// Reads and writes per second, over a minute, above which a shard is split; 0 = never
         ShardSplitLoad "shard-split-load" shard_split_load: u32 = 50_000;
 
-        /// Allow listening on addresses other than loopback without encryption
+        /// Allow listening on addresses other than loopback without encryption, and peers at such
+        /// addresses without --secret-file
         Insecure "insecure" insecure: bool = false;
 
         /// PEM file with this node's certificate; with it clients and /metrics need TLS. Like all
@@ -301,6 +304,28 @@ rows::settings! {
 }
 
 impl Config {
+    /// Whether peers are served on the client port.
+    #[must_use]
+    pub fn shares_listener(&self) -> bool {
+        self.peer_listen == Some(self.listen) && self.listen.port() != 0
+    }
+
+    /// Whether the settings ask for a node without a secret. Any other node without `secret-file`
+    /// is a single node, which generates its own.
+    #[must_use]
+    pub fn omits_secret(&self) -> bool {
+        self.secret_file.is_none() && (self.initial_cluster.len() > 1 || self.shares_listener())
+    }
+
+    /// Checks that the settings allow running without a secret. [`Config::validate`] includes this
+    /// check if [`Config::omits_secret`].
+    ///
+    /// # Errors
+    /// Names the setting that requires a secret.
+    pub fn validate_without_secret(&self) -> Result<(), ConfigError> {
+        check::without_secret(self)
+    }
+
     /// Checks the limits of each value and the combination of settings.
     ///
     /// # Errors

@@ -1,6 +1,7 @@
 //! Tests of layers, sources, and the sentence of every error.
 
 mod corpus;
+mod no_secret;
 
 use std::path::Path;
 
@@ -86,8 +87,8 @@ fn the_help_of_a_flag_is_the_first_paragraph_of_its_row_and_the_default() {
         (Key::Shards, "Shards of a new cluster, 1 to 4096 [default: 64]"),
         (
             Key::PeerListen,
-            "Address to serve other nodes on, never that of --listen [default: its entry in \
-             --initial-cluster; nowhere for a node alone]",
+            "Address to serve other nodes on; with a secret never that of --listen [default: its \
+             entry in --initial-cluster; --listen without --secret-file; nowhere for a node alone]",
         ),
         (
             Key::Advertise,
@@ -147,7 +148,12 @@ fn a_node_with_only_a_data_directory_is_a_cluster_of_one() {
 #[test]
 fn advertised_addresses_follow_from_the_others() {
     let nodes = "1=node1:7501,2=node2:7501";
-    let flags = [(Key::InitialCluster, nodes), (Key::NodeId, "2"), (Key::Listen, "0.0.0.0:7401")];
+    let flags = [
+        (Key::InitialCluster, nodes),
+        (Key::NodeId, "2"),
+        (Key::Listen, "0.0.0.0:7401"),
+        (Key::SecretFile, "s"),
+    ];
     let start = Start { flags: &flags, ..Start::default() };
     let source = "default: the entry in initial-cluster";
     assert_eq!(effective(&start, Key::Advertise), pair("node2:7501", source));
@@ -165,7 +171,7 @@ fn advertised_addresses_follow_from_the_others() {
 #[test]
 fn other_nodes_are_served_where_initial_cluster_says() {
     let served = |nodes: &str, listen: &str| {
-        let flags = [(Key::InitialCluster, nodes), (Key::Listen, listen)];
+        let flags = [(Key::InitialCluster, nodes), (Key::Listen, listen), (Key::SecretFile, "s")];
         effective(&Start { flags: &flags, ..Start::default() }, Key::PeerListen)
     };
     let source = "default: the entry in initial-cluster";
@@ -381,16 +387,16 @@ fn errors_of_limits_and_combinations_name_the_flag() {
         ),
         (
             &[(Key::InitialCluster, "1=a:1,2=b:1")],
-            "secret-file is not set, but initial-cluster has 2 nodes, which prove to each other \
-             that they know one secret; make it once with `kvnode secret --out quorate.secret`, \
-             copy that file to each node, and start each with `--secret-file quorate.secret` \
-             (--secret-file or QUORATE_SECRET_FILE)",
+            "secret-file is not set, but initial-cluster has a:1, and unauthenticated peers beyond \
+             loopback require --insecure; create a secret with \
+             `kvnode secret --out quorate.secret`, copy that file to each node, and start each \
+             with `--secret-file quorate.secret` (--secret-file or QUORATE_SECRET_FILE)",
         ),
         (
             &[(Key::InitialCluster, "1=127.0.0.1:7401,2=b:1"), (Key::SecretFile, "s")],
-            "peer-listen is 127.0.0.1:7401, but that is the address of --listen, and clients and \
-             other nodes have listeners of their own; give the nodes another port, here and in \
-             initial-cluster, as in 1=127.0.0.1:7501 (--peer-listen or QUORATE_PEER_LISTEN)",
+            "peer-listen is 127.0.0.1:7401, but that is the address of --listen, and a node with a \
+             secret does not serve peers on the client port; give the nodes another port, here and \
+             in initial-cluster, as in 1=127.0.0.1:7501 (--peer-listen or QUORATE_PEER_LISTEN)",
         ),
         (
             &[(Key::NodeId, "4"), (Key::InitialCluster, "1=a:1,2=b:1"), (Key::SecretFile, "s")],

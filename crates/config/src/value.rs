@@ -59,6 +59,12 @@ impl HostPort {
         self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
     }
 
+    /// Whether the host is a loopback address or `localhost`. Other names are not resolved, because
+    /// their addresses can change.
+    pub(super) fn is_loopback(&self) -> bool {
+        self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    }
+
     /// The address to listen on that is reached at this one: its port, at its IP address, or at
     /// that of `listen` where it has a name.
     #[must_use]

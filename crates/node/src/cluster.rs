@@ -12,7 +12,7 @@ mod version;
 
 pub(crate) use addresses::notice;
 pub(crate) use bootstrap::{AskAnswers, Plan, enter, until_released};
-pub(crate) use identity::{DirLock, Formed, Identity, Record, look, replace};
+pub(crate) use identity::{DataDir, DirLock, Formed, Identity, Record, look, replace};
 pub(crate) use keeper::{Keeper, MAP_RECORD};
 pub(crate) use leadership::{
     drain as drain_leaderships, give_all_away, keep as keep_leaderships, wait_for_others,

@@ -73,6 +73,7 @@ pub mod recover;
 mod replicas;
 pub mod secret;
 mod security;
+mod trust;
 
 pub use exit::{Fatal, install_panic_hook};
 pub use metrics::Metrics;

@@ -53,6 +53,7 @@ use crate::peers::{self, Connections, Incoming, Outgoing, Peers, send_snapshots}
 use crate::replicas::{self, OpenFailed, Storage};
 use crate::secret;
 use crate::security::{self, Tls};
+use crate::trust;
 
 /// Threads that may wait for the disk on behalf of reads.
 const READ_THREADS: usize = 16;
@@ -101,7 +102,9 @@ struct Node {
     cell: SharedCell,
     health: Health,
     metrics: Arc<Metrics>,
+    /// The secret of the cluster, or the placeholder unless `has_secret`.
     secret: ClusterSecret,
+    has_secret: bool,
     tls: Tls,
     /// How it proves to its peers that it is one of them.
     credentials: Credentials,
@@ -118,14 +121,17 @@ struct Node {
 }
 
 impl Node {
-    async fn run(config: Config, peers: Handle) -> Result<(), Fatal> {
-        let config = Arc::new(config);
+    async fn run(mut config: Config, peers: Handle) -> Result<(), Fatal> {
         let ended = wait_for_signal()?;
         tokio::pin!(ended);
         let tls = Tls::of_config(&config)?;
-        let identity = Identity::of_config(&config)?;
+        let (identity, secret) = trust::open(&mut config)?;
+        // Again, because the directory may have shown that the node has peers to serve.
+        limits::raise_open_files(&config)?;
+        let (config, identity) = (Arc::new(config), Arc::new(identity));
         let plan = Plan::of_config(&config)?;
-        let secret = secret::of_config(&config)?;
+        let has_secret = secret.is_some();
+        let secret = secret.unwrap_or_else(secret::placeholder);
         let credentials = Credentials::of(&secret).with_dialer(tls.dialer());
         let metrics = Arc::new(Metrics::new());
         let (cell, auth) = security::open(&config, &identity, &metrics)?;
@@ -140,6 +146,7 @@ impl Node {
             health,
             metrics,
             secret,
+            has_secret,
             tls,
             credentials,
             auth,
@@ -196,7 +203,7 @@ impl Node {
         );
         let services = Services {
             kv: KvService::new(calls.clone()),
-            auth: AuthService::new(calls, self.auth.clone()),
+            auth: AuthService::new(calls, self.auth.clone(), self.has_secret),
             records: self.auth.clone(),
             cluster,
             peer: self.peer_service.clone(),
@@ -204,7 +211,8 @@ impl Node {
             health: reporter.clone(),
         };
         let bodies = self.bodies.clone();
-        if let Some(address) = config.peer_listen {
+        let is_shared = config.shares_listener() && !self.has_secret;
+        if let Some(address) = config.peer_listen.filter(|_| !is_shared) {
             let bound = self.peers.spawn(listener::bind(address, "--peer-listen")).await;
             let peers = bound.map_err(|error| Fatal::Bug(error.to_string()))??;
             let (services, config) = (services.clone(), config.clone());
@@ -226,7 +234,11 @@ impl Node {
         let stop = self.stop.clone();
         let (guard, health) = (self.cell.guard.clone(), self.health.clone());
         tokio::spawn(security::watch(self.tls.clone(), guard, health, metrics.clone()));
-        let door = Door::of_clients(self.tls.for_clients(), self.cell.clone());
+        let door = if is_shared {
+            Door::shared(self.cell.clone())
+        } else {
+            Door::of_clients(self.tls.for_clients(), self.cell.clone())
+        };
         let clients = tokio::spawn(async move {
             listener::serve_clients(clients, door, services, &config, bodies, metrics, stop).await;
         });

@@ -8,7 +8,6 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
-use quorate_config::Config;
 use quorate_proto::secret::ClusterSecret;
 use tracing::info;
 
@@ -21,17 +20,18 @@ const BYTES_MAX: u64 = 1024;
 /// The bits of a mode that allow others than the owner something.
 const OTHERS: u32 = 0o077;
 
-/// The secret of this node: that of `--secret-file`, else the one in its data directory, which is
-/// made at the first start.
+/// The publicly known value that nodes without a secret use in its place. They run the usual
+/// handshake with it, so a node with a secret rejects them like any peer with the wrong secret.
+pub(crate) fn placeholder() -> ClusterSecret {
+    ClusterSecret::from_bytes(*b"quorate cluster without a secret")
+}
+
+/// The secret of a single node, which is generated in its data directory at the first start.
 ///
 /// # Errors
 /// [`Fatal::Usage`] with a sentence that names the file.
-pub(crate) fn of_config(config: &Config) -> Result<ClusterSecret, Fatal> {
-    if let Some(file) = &config.secret_file {
-        return read(&file.0);
-    }
-    // Checked before: only a node alone comes here.
-    let path = config.data_dir.join(OWN_FILE);
+pub(crate) fn own(data_dir: &Path) -> Result<ClusterSecret, Fatal> {
+    let path = data_dir.join(OWN_FILE);
     if write(&path)? {
         info!(file = %path.display(), "secret: made, for this node alone");
     }
@@ -62,7 +62,7 @@ pub fn create(path: &Path, if_absent: bool) -> Result<(), Fatal> {
 }
 
 /// The secret in a file.
-fn read(path: &Path) -> Result<ClusterSecret, Fatal> {
+pub(crate) fn read(path: &Path) -> Result<ClusterSecret, Fatal> {
     let refused = |why: String| Fatal::Usage(format!("the secret file {} {why}", path.display()));
     let unreadable = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound => refused(
@@ -86,8 +86,13 @@ fn read(path: &Path) -> Result<ClusterSecret, Fatal> {
     file.take(BYTES_MAX)
         .read_to_string(&mut text)
         .map_err(|error| refused(format!("cannot be read: {error}")))?;
-    ClusterSecret::parse(&text)
-        .map_err(|expected| refused(format!("holds no secret: {expected} (`kvnode secret`)")))
+    match ClusterSecret::parse(&text) {
+        Ok(secret) if secret == placeholder() => {
+            Err(refused("holds a publicly known value (`kvnode secret`)".to_owned()))
+        }
+        Ok(secret) => Ok(secret),
+        Err(expected) => Err(refused(format!("holds no secret: {expected} (`kvnode secret`)"))),
+    }
 }
 
 /// Writes a new secret to a file, whole or not at all, unless there is one already. Returns whether
@@ -152,6 +157,16 @@ mod tests {
         assert_eq!(fs::read_dir(home.path()).unwrap().count(), 1, "something is left beside it");
         create(&home.path().join("other"), true).unwrap();
         assert_ne!(read(&home.path().join("other")).unwrap(), first);
+    }
+
+    #[test]
+    fn the_placeholder_is_fixed_and_rejected_as_a_secret() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("cluster.secret");
+        create(&path, false).unwrap();
+        let digits = hex::encode("quorate cluster without a secret");
+        fs::write(&path, format!("quorate-secret-1 {digits}\n")).unwrap();
+        assert!(usage(read(&path)).contains("publicly known"));
     }
 
     #[test]

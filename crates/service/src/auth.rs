@@ -36,13 +36,15 @@ type Answer<T> = Result<Response<T>, Status>;
 pub struct AuthService {
     calls: Calls,
     copy: AuthCopy,
+    has_secret: bool,
 }
 
 impl AuthService {
-    /// The service of these calls, at the node with this copy.
+    /// The service of these calls, at the node with this copy. It refuses to enable authentication
+    /// unless the cluster has a secret.
     #[must_use]
-    pub fn new(calls: Calls, copy: AuthCopy) -> Self {
-        Self { calls, copy }
+    pub fn new(calls: Calls, copy: AuthCopy, has_secret: bool) -> Self {
+        Self { calls, copy, has_secret }
     }
 
     fn check(
@@ -100,6 +102,14 @@ impl AuthService {
         context: &Context,
     ) -> Result<wire::ChangeAuthResponse, Failure> {
         let refused = |message: String| Failure::of(Reason::ChangeRefused, message);
+        if !self.has_secret {
+            return Err(refused(
+                "the cluster has no secret, so anyone could bypass authentication by acting as a \
+                 node; create one with `kvnode secret`, and restart all nodes with --secret-file \
+                 and a separate peer port (see deploy/SECURITY.md)"
+                    .to_owned(),
+            ));
+        }
         let caller = self.calls.guard().identify(&context.caller.clone().unwrap_or_default());
         if !caller.is_ok_and(|principal| principal.has(Right::Security)) {
             return Err(refused(

@@ -30,7 +30,8 @@ pub(crate) const STRANGE_WORDS_MAX: usize = 300;
 const NONCE_BYTES: usize = 32;
 /// The sentence about a called node that has not proved the secret.
 const FOREIGN: &str = "it does not know the secret of this node's cluster: its --secret-file has \
-                       another secret, or it does not belong here";
+                       another secret, only one of the two nodes has a secret, or it does not \
+                       belong here";
 /// Interval between two lines in the log about callers without a proof: anyone who reaches the
 /// listener can be one.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
@@ -239,7 +240,8 @@ impl Strangers {
 pub(crate) fn unproven(node: u64) -> String {
     format!(
         "a caller that says it is node {node} has not proved that it knows the secret of this \
-         cluster: its --secret-file has another secret, or it does not belong here"
+         cluster: its --secret-file has another secret, only one of the two nodes has a secret, \
+         or it does not belong here"
     )
 }
 

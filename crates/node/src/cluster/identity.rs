@@ -16,7 +16,6 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 use quorate_bugs::{Step, crash_point};
@@ -42,6 +41,9 @@ pub const FORMAT: u32 = 2;
 const DATA_NAMES: [&str; 4] = ["sled", "log", "MARK", "snapshots"];
 const README_FILE: &str = "README";
 const README_TEXT: &str = include_str!("identity/README.txt");
+/// The first line of the `README` of the first release. No later version may write it.
+const FIRST_RELEASE_README: &str =
+    "This directory belongs to one Quorate node (kvnode). Nothing in it is meant to be edited.\n";
 
 /// The agreement of the members when the cluster formed. It never changes afterwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -152,7 +154,7 @@ impl IdentityError {
 /// Nothing in it is created or changed. The lock is held until it is dropped.
 ///
 /// # Errors
-/// As [`Identity::of_config`]; [`IdentityError::Missing`] and [`Fatal::Identity`] without an
+/// As [`Identity::open`]; [`IdentityError::Missing`] and [`Fatal::Identity`] without an
 /// `IDENTITY`.
 pub fn look(path: &Path) -> Result<(Record, Option<DirLock>), Fatal> {
     let is_dir = |stat: fs::Metadata| match stat.is_dir() {
@@ -242,6 +244,58 @@ impl DataDir {
         Ok(Self { path: path.to_owned(), _lock: DirLock::take(lock, path)? })
     }
 
+    /// Opens the directory of the settings.
+    ///
+    /// # Errors
+    /// The reason that the process ends with.
+    pub fn of_config(config: &Config) -> Result<Self, Fatal> {
+        Self::open(&config.data_dir).map_err(|error| match error {
+            // A path that cannot be such a directory; the identity itself is not in doubt.
+            IdentityError::Io { .. } => {
+                Fatal::Usage(format!("{error}; a node needs a directory of its own (--data-dir)"))
+            }
+            error => error.into(),
+        })
+    }
+
+    /// Reads the identity that the last start of this node left; `None` in a new directory.
+    ///
+    /// # Errors
+    /// As [`Identity::open`].
+    pub fn record_of(&self, node_id: NodeId) -> Result<Option<Record>, IdentityError> {
+        match read_identity(&self.path)? {
+            Some(record) if record.node_id != node_id => Err(IdentityError::Mismatch(format!(
+                "the data directory {} belongs to node {}, but this node was started with \
+                 --node-id {}",
+                self.path.display(),
+                record.node_id.0,
+                node_id.0
+            ))),
+            None if holds_data(&self.path)? => Err(IdentityError::Missing(self.path.clone())),
+            record => Ok(record),
+        }
+    }
+
+    /// Whether the first release was the last version to run here. Its `IDENTITY` is like that of
+    /// later versions, but every version rewrites `README` at each start.
+    pub fn is_of_first_release(&self) -> bool {
+        let readme = fs::read(self.path.join(README_FILE));
+        readme.is_ok_and(|text| text.starts_with(FIRST_RELEASE_README.as_bytes()))
+    }
+
+    /// Removes a file durably, if it exists.
+    ///
+    /// # Errors
+    /// [`IdentityError::Io`].
+    pub fn remove(&self, name: &str) -> Result<(), IdentityError> {
+        let path = self.path.join(name);
+        match fs::remove_file(&path) {
+            Ok(()) => sync_dir(&self.path),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(IdentityError::io("remove", &path)(error)),
+        }
+    }
+
     /// The directory itself.
     pub fn path(&self) -> &Path {
         &self.path
@@ -305,21 +359,6 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Locks the directory of the settings, and reads or draws the identity in it.
-    ///
-    /// # Errors
-    /// The reason that the process ends with.
-    pub fn of_config(config: &Config) -> Result<Arc<Self>, Fatal> {
-        let dir = DataDir::open(&config.data_dir).map_err(|error| match error {
-            // A path that cannot be such a directory; the identity itself is not in doubt.
-            IdentityError::Io { .. } => {
-                Fatal::Usage(format!("{error}; a node needs a directory of its own (--data-dir)"))
-            }
-            error => error.into(),
-        })?;
-        Ok(Arc::new(Self::open(dir, config.node_id)?))
-    }
-
     /// Reads the identity of this directory, or draws a new one if it is empty, and counts the
     /// boot. The result is durable.
     ///
@@ -327,23 +366,8 @@ impl Identity {
     /// [`IdentityError::Mismatch`] when the directory belongs to another node id; the other
     /// variants as documented there. An `IDENTITY` that cannot be read is never overwritten.
     pub fn open(dir: DataDir, node_id: NodeId) -> Result<Self, IdentityError> {
-        let record = match read_identity(dir.path())? {
-            Some(mut record) => {
-                if record.node_id != node_id {
-                    return Err(IdentityError::Mismatch(format!(
-                        "the data directory {} belongs to node {}, but this node was started with \
-                         --node-id {}",
-                        dir.path().display(),
-                        record.node_id.0,
-                        node_id.0
-                    )));
-                }
-                record.boot_counter += 1;
-                record
-            }
-            None if holds_data(dir.path())? => {
-                return Err(IdentityError::Missing(dir.path().to_owned()));
-            }
+        let record = match dir.record_of(node_id)? {
+            Some(record) => Record { boot_counter: record.boot_counter + 1, ..record },
             None => Record {
                 node_id,
                 incarnation: Incarnation(rand::random()),

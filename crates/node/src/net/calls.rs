@@ -23,7 +23,7 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 
 use super::bodies::{Budget, Call, Received, Sent};
-use super::door::Door;
+use super::door::{Door, is_peer_call};
 use super::places::{InFlight, Place};
 
 /// The path of streams of operations.
@@ -50,6 +50,8 @@ impl Connection for Placed {
 #[derive(Clone)]
 pub(super) struct Served {
     pub(super) routes: Routes,
+    /// The routes of peers, if they share the listener with clients.
+    pub(super) peers: Option<Routes>,
     /// The service of those routes that clients with a place reach [directly](direct).
     pub(super) direct: Option<KvService>,
 }
@@ -154,8 +156,10 @@ impl Calls {
         if let Some(arrival) = arrival {
             head.extensions.insert(arrival.clone());
         }
+        let peers = self.served.peers.as_ref().filter(|_| is_peer_call(&head));
+        let routes = peers.unwrap_or(&self.served.routes);
         // Routes are always ready.
-        let answer = self.served.routes.clone().call(Request::from_parts(head, body));
+        let answer = routes.clone().call(Request::from_parts(head, body));
         Box::pin(async move {
             let Ok(mut answer) = answer.await;
             if let Some(arrival) = arrival {

@@ -12,7 +12,7 @@ use quorate_service::metrics::Method;
 use quorate_service::outcome::Subject;
 use quorate_service::shared::SharedCell;
 use quorate_tls::{Acceptor, Name, Standing, Stream};
-use quorate_transport::PeerService;
+use quorate_transport::{CALL_PROOF, PeerService};
 use tokio::net::TcpStream;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -28,6 +28,8 @@ pub struct Door {
 enum Side {
     Clients(SharedCell),
     Peers(PeerService),
+    /// Clients and peers of a node without a secret.
+    Shared(SharedCell),
     /// For services that have no rules.
     #[cfg(test)]
     Open,
@@ -42,6 +44,16 @@ impl Door {
     /// That of nodes, which then prove the secret to this service.
     pub fn of_peers(acceptor: Acceptor, service: PeerService) -> Self {
         Self { acceptor, side: Side::Peers(service) }
+    }
+
+    /// That of clients and peers on one port. Only for a node without a secret, which has no TLS.
+    pub fn shared(cell: SharedCell) -> Self {
+        Self { acceptor: Acceptor::default(), side: Side::Shared(cell) }
+    }
+
+    /// Whether it admits both clients and peers.
+    pub(super) fn is_shared(&self) -> bool {
+        matches!(self.side, Side::Shared(_))
     }
 
     #[cfg(test)]
@@ -79,7 +91,8 @@ impl Door {
         let unknown = || Status::unimplemented("this listener has no such method");
         let rule = Rule::of_path(call.uri.path()).ok_or_else(unknown);
         match &self.side {
-            Side::Clients(cell) => match rule? {
+            Side::Shared(_) if is_peer_call(call) => rule.map(|_| on.clone()),
+            Side::Clients(cell) | Side::Shared(cell) => match rule? {
                 Rule { access: Access::Nodes, .. } => Err(unknown()),
                 rule => screen_client(cell, rule, call, on),
             },
@@ -91,6 +104,12 @@ impl Door {
             Side::Open => Ok(on.clone()),
         }
     }
+}
+
+/// Whether a call on a shared listener is for the peer services, which then check its proof.
+pub(super) fn is_peer_call(call: &Parts) -> bool {
+    call.headers.contains_key(CALL_PROOF)
+        || Rule::of_path(call.uri.path()).is_some_and(|rule| rule.access == Access::Nodes)
 }
 
 fn screen_client(

@@ -1,4 +1,5 @@
-//! The listeners: one for clients, and one for peers, which no client needs to reach.
+//! The listeners: one for clients, and one for peers, which no client needs to reach. A node
+//! without a secret may serve both on one.
 
 #[cfg(test)]
 mod tests;
@@ -92,8 +93,8 @@ pub async fn bind(address: SocketAddr, flag: &str) -> Result<TcpListener, Fatal>
     })
 }
 
-/// Serves the client API until `stop`; then finishes the calls in flight. Nodes are not served
-/// here.
+/// Serves the client API until `stop`; then finishes the calls in flight. Peers are served too if
+/// the door is [shared](Door::shared).
 pub async fn serve_clients(
     listener: TcpListener,
     door: Door,
@@ -104,6 +105,7 @@ pub async fn serve_clients(
     stop: CancellationToken,
 ) {
     let places = Arc::new(Places::new(Limits::of(config), metrics));
+    let peers = door.is_shared().then(|| peer_routes(services.clone()));
     let mut routes = Routes::builder();
     routes
         .add_service(of(Caller::Client, kv(services.kv.clone())))
@@ -120,7 +122,7 @@ pub async fn serve_clients(
             .add_service(of(Caller::Client, reflection_v1()))
             .add_service(of(Caller::Client, reflection_v1alpha()));
     }
-    let served = Served { routes: routes.routes().prepare(), direct: Some(services.kv) };
+    let served = Served { routes: routes.routes().prepare(), peers, direct: Some(services.kv) };
     serve(listener, door, config.max_calls_per_connection, served, places, bodies, stop).await;
 }
 
@@ -138,6 +140,11 @@ pub async fn serve_peers(
     // Every caller of this listener counts as a peer.
     let limits = Limits { clients: 0, ..Limits::of(config) };
     let places = Arc::new(Places::new(limits, metrics));
+    let served = Served { routes: peer_routes(services), peers: None, direct: None };
+    serve(listener, door, config.max_calls_per_connection, served, places, bodies, stop).await;
+}
+
+fn peer_routes(services: Services) -> Routes {
     let passed_on = places::admit_passed_on(services.peer.clone());
     let mut routes = Routes::builder();
     routes
@@ -146,8 +153,7 @@ pub async fn serve_peers(
         .add_service(InterceptedService::new(services.records.into_server(), passed_on.clone()))
         .add_service(InterceptedService::new(kv(services.kv), passed_on.clone()))
         .add_service(InterceptedService::new(cluster(services.cluster), passed_on));
-    let served = Served { routes: routes.routes().prepare(), direct: None };
-    serve(listener, door, config.max_calls_per_connection, served, places, bodies, stop).await;
+    routes.routes().prepare()
 }
 
 /// A service whose callers take places of this kind.

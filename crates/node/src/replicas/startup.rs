@@ -24,6 +24,7 @@ use crate::cluster::{Dismissal, Formed, Identity, MAP_RECORD, newer_than_known};
 use crate::exit::{Fatal, end_for_storage};
 use crate::peers::load_memories;
 use crate::replicas::promises;
+use crate::trust::secret_required;
 
 /// The open storage and its content.
 pub(crate) struct Storage {
@@ -159,16 +160,18 @@ fn open_all(config: &Config, identity: &Identity, formed: &Formed) -> Result<Sto
     }
     let has_grown = identity.joined_epoch() > 0 || formed.members.len() == 1;
     let members = map.iter().flat_map(|map| &map.nodes).filter(|node| !node.is_gone());
-    if has_grown
-        && members.count() > 1
-        && config.initial_cluster.len() == 1
-        && config.join.is_empty()
-    {
+    let has_peers = members.count() > 1;
+    if has_grown && has_peers && config.initial_cluster.len() == 1 && config.join.is_empty() {
         return Err(OpenFailed::Ends(Fatal::Identity(
             "this node is one of several, but with these flags it would found a second cluster if \
              it lost its disk; give --join with the peer addresses of some others"
                 .to_owned(),
         )));
+    }
+    // Only a node that has generated its own secret has neither, and its peers would reject it.
+    if has_peers && config.secret_file.is_none() && config.peer_listen.is_none() {
+        let cause = "belongs to a cluster of several nodes with a secret";
+        return Err(OpenFailed::Ends(secret_required(config, cause)));
     }
     // What is left of a replica that has ended must not run again: its log may lack its vote.
     let is_buried =

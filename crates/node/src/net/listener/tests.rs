@@ -180,7 +180,7 @@ async fn serve_with(
         listener,
         Door::open(),
         calls_max,
-        Served { routes: routes.routes(), direct },
+        Served { routes: routes.routes(), peers: None, direct },
         places,
         bodies,
         stop,
