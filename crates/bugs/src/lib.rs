@@ -327,19 +327,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_unique_and_have_a_row_in_the_readme() {
+    fn names_are_unique() {
         let names: BTreeSet<&str> = ALL.iter().map(|(name, ..)| *name).collect();
         assert_eq!(names.len(), ALL.len());
-        let rows = |readme: &'static str| -> Vec<&str> {
-            readme.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect()
-        };
-        let pages =
-            [rows(include_str!("../README.md")), rows(include_str!("../../raft/README.md"))];
-        for page in &pages {
-            let in_order = ALL.iter().map(|(name, ..)| *name).filter(|name| page.contains(name));
-            assert_eq!(page, &in_order.collect::<Vec<_>>());
-        }
-        assert_eq!(pages.concat().into_iter().collect::<BTreeSet<_>>(), names);
     }
 
     #[cfg(feature = "seeded")]

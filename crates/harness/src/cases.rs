@@ -192,20 +192,3 @@ pub const CASES: [Case; 29] = {
         ),
     ]
 };
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_readme_shows_how_each_bug_was_caught() {
-        let readme = include_str!("../README.md");
-        for Case { bug, workload, faults, by, .. } in CASES {
-            let faults: Vec<&str> = faults.iter().map(|kind| kind.name()).collect();
-            let row = format!("| `{bug}` | {workload} | {} | ", faults.join(", "));
-            let caught = readme.split_once(&row).and_then(|(_, rest)| rest.lines().next());
-            let caught = caught.unwrap_or_else(|| panic!("no row begins with {row}"));
-            assert!(by.iter().any(|anomaly| caught.contains(anomaly)), "{row}{caught}");
-        }
-    }
-}

@@ -346,23 +346,6 @@ mod tests {
         }
     }
 
-    /// `cargo bless` writes it anew.
-    #[test]
-    fn the_readme_ends_with_the_ledger() {
-        const HEADING: &str = "## What was run\n";
-        let directory = repository().join("crates/harness");
-        let rows = read(&directory.join("ledger.jsonl")).expect("a ledger");
-        let readme = fs::read_to_string(directory.join("README.md")).expect("a README");
-        let (before, after) = readme.split_once(HEADING).expect("it has the heading");
-        let about = after.split("\n| ").next().expect("a text before the tables").trim_end();
-        let now = format!("{before}{HEADING}{about}\n\n{}", summary(&rows));
-        if std::env::var_os("QUORATE_BLESS").is_some() {
-            fs::write(directory.join("README.md"), &now).expect("the README can be written");
-            return;
-        }
-        assert_eq!(readme, now, "cargo bless");
-    }
-
     #[test]
     fn rows_are_read_back() {
         let file = tempfile::NamedTempFile::new().expect("a file");

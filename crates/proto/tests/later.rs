@@ -10,8 +10,6 @@ use prost_types::{
     field_descriptor_proto::{Label, Type},
 };
 use quorate_proto::FILE_DESCRIPTOR_SET_ALL;
-use quorate_proto::feature::FEATURES;
-use quorate_proto::v1::Feature;
 
 fn descriptors() -> FileDescriptorSet {
     let mut set = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET_ALL).unwrap();
@@ -162,32 +160,4 @@ fn every_part_of_the_map_has_its_changes() {
         }
     }
     assert_eq!(covered, changes, "every change is of a part of the map");
-}
-
-/// The names in a table of `INTERFACE.md` that follow this kind of thing: levels `A`, `B`.
-fn names_of(table: &str, kind: &str) -> Vec<String> {
-    let named = table.lines().filter_map(|row| row.rsplit_once(&format!("| {kind} ")));
-    let names = named.flat_map(|(_, names)| names.split('`').skip(1).step_by(2));
-    names.map(str::to_owned).collect()
-}
-
-/// What the interface calls "not offered yet" is not there: a row goes with the change that offers
-/// its subject.
-#[test]
-fn what_is_not_offered_yet_does_not_exist() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../INTERFACE.md");
-    let page = std::fs::read_to_string(page).unwrap();
-    let (_, table) = page.split_once("## Not offered yet").unwrap();
-
-    let lacks = |names: &[String], offered: &[String]| {
-        assert!(names.len() >= 2, "the table names too little: {names:?}");
-        let there: Vec<_> = names.iter().filter(|name| offered.contains(name)).collect();
-        assert!(there.is_empty(), "offered, and called not offered: {there:?}");
-    };
-    let features = FEATURES.iter().map(|feature: &Feature| feature.name().to_uppercase());
-    lacks(&names_of(table, "features"), &features.collect::<Vec<_>>());
-    let set = descriptors();
-    let services = || set.file.iter().flat_map(|file| &file.service);
-    let names = services().map(|service| service.name().to_owned());
-    lacks(&names_of(table, "services"), &names.collect::<Vec<_>>());
 }

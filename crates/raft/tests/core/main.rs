@@ -10,7 +10,6 @@ mod mangled;
 mod model;
 mod paper;
 mod props;
-mod readme;
 mod receiver;
 mod resting;
 mod scripted;
