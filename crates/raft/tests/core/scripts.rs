@@ -55,7 +55,6 @@ fn scripts() -> Vec<PathBuf> {
 
 /// The first script that fails with a mistake, or shows other effects; from the directory of the
 /// crate.
-#[cfg(feature = "seeded-bugs")]
 pub fn first_that_differs(bugs: Bugs) -> Option<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let differs = |path: &PathBuf| {

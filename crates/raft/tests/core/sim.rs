@@ -8,10 +8,10 @@
 //! - `QUORATE_SIM_SEED=17` with the test `one_seed`: that one.
 //! - `QUORATE_SIM_SEEDS=4000`: this number of them, from `QUORATE_SIM_FIRST` on.
 //! - `QUORATE_SIM_MINUTES=6`: as many as there is time for.
+//! - `QUORATE_SEED=17` with either of the previous two: the default for `QUORATE_SIM_FIRST`.
 //! - `QUORATE_SIM_LEDGER=a1b2c3d`: adds what was simulated to `simulated.txt`, as that of this
 //!   version, and continues with the seeds after those in it.
 
-#[cfg(feature = "seeded-bugs")]
 mod bugs;
 mod changes;
 mod clock;
@@ -61,11 +61,16 @@ fn safety_through_chaos_and_service_after_it() {
     let version = std::env::var("QUORATE_SIM_LEDGER").ok();
     let (minutes, seeds) = (number("QUORATE_SIM_MINUTES"), number("QUORATE_SIM_SEEDS"));
     let ledger = Ledger::read();
-    let first = if version.is_some() { 1_000_000 + ledger.seeds() } else { 0 };
     let is_long = minutes.is_some() || seeds.is_some();
+    let first = number("QUORATE_SIM_FIRST").unwrap_or_else(|| match version {
+        Some(_) => 1_000_000 + ledger.seeds(),
+        // Leave room to count up from any seed.
+        None if is_long => number("QUORATE_SEED").unwrap_or(0) % (1 << 48),
+        None => 0,
+    });
     let threads = std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64);
     let mut account = sweep(Seeds {
-        first: number("QUORATE_SIM_FIRST").unwrap_or(first),
+        first,
         count: seeds.unwrap_or(if minutes.is_some() { u64::MAX } else { 200 }),
         time: minutes.map_or(Duration::MAX / 4, |minutes| Duration::from_secs(60 * minutes)),
         // Other tests run beside a short one.
@@ -79,10 +84,12 @@ fn safety_through_chaos_and_service_after_it() {
     if let Some(version) = version {
         ledger.add(&version, &account);
     }
-    // A simulation that exercises nothing finds nothing. The rarest may be missing in a short one.
+    // A simulation that exercises nothing finds nothing. The rarest situations may be missing
+    // from a short run, or by chance from fresh seeds.
     let missing = account.tally.by_rarity().into_iter().filter(|(_, count)| *count == 0);
     let missing: Vec<_> = missing.map(|(name, _)| name).collect();
-    assert!(missing.len() <= if seeds < 10_000 { 5 } else { 0 }, "{seeds} seeds miss {missing:?}");
+    let allowed = if first == 0 && seeds >= 10_000 { 0 } else { 5 };
+    assert!(missing.len() <= allowed, "{seeds} seeds miss {missing:?}");
     for ordinary in [
         Situation::Elected,
         Situation::Applied,

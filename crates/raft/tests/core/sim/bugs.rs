@@ -1,21 +1,17 @@
 //! The proof that the simulation finds something: mistakes that other implementations of Raft have
 //! made are made here too, one at a time, and each is caught.
 //!
-//! `QUORATE_BUGS=all`, or names with commas between, chooses other than five that are drawn by
-//! `QUORATE_SIM_FIRST`. `QUORATE_BLESS=1` writes what caught them into the README.
+//! Every search uses the same seeds, so the result depends only on the code. `QUORATE_BUGS` limits
+//! the test to a comma-separated list of names.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_bugs::Bugs;
 
+use super::kept_plans;
 use super::plan::Plan;
-use super::rng::Rng;
 use super::shrink::try_to_play;
-use super::{kept_plans, number};
 use crate::scripts;
 
 /// Where a mistake was made before, by its name in `crates/bugs`.
@@ -74,108 +70,64 @@ const CASES: &[(&str, &str)] = &[
     ("ages-by-foreign-clock", "first version of this core"),
 ];
 
-/// How many are drawn.
-const DRAWN: usize = 5;
-
-/// How often each is searched for if they were chosen, for a median, and in how many seeds.
-const SEARCHES: u64 = 3;
+/// The number of random plans tried for each bug.
 const SEEDS: u64 = 4_000;
 
-/// What caught a bug, and after how many seeds in the median.
-struct Catch {
-    by: String,
-    seeds: Option<u64>,
-}
+/// Bugs that random plans do not reach. Only kept plans and scripts are tried for these.
+const RARE: [&str; 4] = [
+    "append-commits-too-far",
+    "acknowledges-whole-log",
+    "write-outlives-install",
+    "lease-ignores-drift",
+];
 
-/// The first seed that fails, and why.
-fn search(bugs: Bugs, first: u64) -> Option<(u64, String)> {
-    (0..SEEDS).find_map(|at| Some((at + 1, try_to_play(&Plan::of(first + at), bugs).err()?)))
-}
-
-/// Searches in the plans of seeds, in those that are kept, and then in the golden scripts.
-fn catch(name: &str, searches: u64) -> Option<Catch> {
+/// Returns what catches the bug: a random plan, a kept plan or a golden script, in that order.
+fn catch(name: &str) -> Option<String> {
     let bugs = Bugs::named(name).expect("a bug of this name");
-    let found: Option<Vec<_>> = (0..searches).map(|at| search(bugs, at * 100_000)).collect();
-    if let Some(mut found) = found {
-        found.sort();
-        let (seeds, failure) = found.swap_remove(found.len() / 2);
-        let by = failure.lines().next().unwrap_or_default().replace('|', "/");
-        return Some(Catch { by: format!("“{by}”"), seeds: Some(seeds) });
+    let seeds = if RARE.contains(&name) { 0 } else { SEEDS };
+    for seed in 0..seeds {
+        if let Err(failure) = try_to_play(&Plan::of(seed), bugs) {
+            return Some(format!("seed {seed}: {}", failure.lines().next().unwrap_or_default()));
+        }
     }
     let fails = |plan: &Plan| try_to_play(plan, bugs).is_err();
-    let kept = kept_plans().into_iter().find_map(|(path, plans)| {
-        let seeds = plans.iter().position(fails)?;
-        Some((path, Some(seeds as u64 + 1)))
-    });
-    let (path, seeds) = kept.or_else(|| Some((scripts::first_that_differs(bugs)?, None)))?;
-    let text = path.file_stem()?.to_str()?.replace('_', " ");
-    Some(Catch { by: format!("[{text}]({})", path.display()), seeds })
+    let kept = kept_plans().into_iter().find(|(_, plans)| plans.iter().any(fails));
+    let path = kept.map(|(path, _)| path).or_else(|| scripts::first_that_differs(bugs))?;
+    Some(path.display().to_string())
 }
 
 fn chosen() -> Vec<(&'static str, &'static str)> {
     let mut cases = CASES.to_vec();
-    match std::env::var("QUORATE_BUGS") {
-        Ok(names) if names == "all" => {}
-        Ok(names) => {
-            let names: Vec<_> = names.split(',').collect();
-            cases.retain(|(name, _)| names.contains(name));
-            assert_eq!(cases.len(), names.len(), "one of {names:?} is not a mistake of the core");
-        }
-        Err(_) => {
-            let mut rng = Rng::new(number("QUORATE_SIM_FIRST").unwrap_or(0));
-            cases.sort_by_cached_key(|_| rng.next());
-            cases.truncate(DRAWN);
-        }
+    if let Ok(names) = std::env::var("QUORATE_BUGS")
+        && names != "all"
+    {
+        let names: Vec<_> = names.split(',').collect();
+        cases.retain(|(name, _)| names.contains(name));
+        assert_eq!(cases.len(), names.len(), "one of {names:?} is not a mistake of the core");
     }
     cases
 }
 
 #[test]
+#[ignore = "full tier"]
 fn seeded_bugs_are_caught() {
     let (cases, next) = (chosen(), AtomicUsize::new(0));
-    let searches = if std::env::var_os("QUORATE_BUGS").is_some() { SEARCHES } else { 1 };
-    let caught = Mutex::new(BTreeMap::new());
+    let survivors = Mutex::new(Vec::new());
     let work = || {
-        while let Some((name, _)) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let catch = catch(name, searches);
-            let text = catch.as_ref().map(|it| format!("{}, {:?} seeds", it.by, it.seeds));
-            eprintln!("{name}: {}", text.as_deref().unwrap_or("NOT CAUGHT"));
-            caught.lock().expect("no thread panics").insert(*name, catch);
+        while let Some((name, origin)) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
+            if let Some(by) = catch(name) {
+                eprintln!("{name}: caught by {by}");
+            } else {
+                let what = Bugs::what(name).unwrap_or_default();
+                let survivor = format!("{name} ({origin}): {what}");
+                survivors.lock().expect("no thread panics").push(survivor);
+            }
         }
     };
     std::thread::scope(|scope| {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         (0..threads).for_each(|_| drop(scope.spawn(work)));
     });
-    let caught = caught.into_inner().expect("no thread panics");
-    let survivors: Vec<_> = caught.iter().filter(|(_, catch)| catch.is_none()).collect();
-    let survivors: Vec<_> = survivors.into_iter().map(|(name, _)| name).collect();
-    if std::env::var_os("QUORATE_BLESS").is_some() {
-        write_rows(&caught);
-    }
-    assert!(survivors.is_empty(), "not caught: {survivors:?}");
-}
-
-/// Puts a row for each case into the README; those that were not searched for keep theirs.
-fn write_rows(caught: &BTreeMap<&str, Option<Catch>>) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md");
-    let text = fs::read_to_string(&path).expect("a readable page");
-    let (rows, others): (Vec<_>, Vec<_>) = text.lines().partition(|line| line.starts_with("| `"));
-    let row = |&(name, origin): &(&str, &str)| {
-        let known = rows.iter().find(|row| row.starts_with(&format!("| `{name}` ")));
-        let Some(Some(Catch { by, seeds })) = caught.get(name) else {
-            return known.map(|row| (*row).to_owned());
-        };
-        let what = Bugs::what(name).unwrap_or_default();
-        let seeds = seeds.map_or_else(|| "–".to_owned(), |seeds| seeds.to_string());
-        Some(format!("| `{name}` | {what} | {origin} | {by} | {seeds} |"))
-    };
-    let rows: Vec<_> = CASES.iter().filter_map(row).collect();
-    let head = "| bug |";
-    let at = others.iter().position(|line| line.starts_with(head)).expect("the head of the table");
-    let (before, after) = others.split_at(at + 2);
-    let lines = before.iter().copied().chain(rows.iter().map(String::as_str));
-    let mut text = lines.chain(after.iter().copied()).collect::<Vec<_>>().join("\n");
-    text.push('\n');
-    fs::write(&path, text).expect("a writable page");
+    let survivors = survivors.into_inner().expect("no thread panics");
+    assert!(survivors.is_empty(), "not caught: {survivors:#?}");
 }
