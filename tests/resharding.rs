@@ -1,5 +1,5 @@
 //! Shards split and merge. Four scenarios also have to catch the seeded bugs of this subject: three
-//! that are drawn, or with `QUORATE_BUGS=all` each.
+//! chosen by `QUORATE_SEED`, or all with `QUORATE_BUGS=all`.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -16,6 +16,8 @@ use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::named::{check, fill};
 use quorate_tests::raw::{at, failure, key_in, seen, within};
 use quorate_tests::{Cluster, ClusterOptions, Exit, Network, until_async};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::task::block_in_place;
 use tonic::Status;
@@ -279,7 +281,8 @@ async fn a_node_that_missed_a_split_takes_no_session_back() {
 async fn seeded_bugs_are_caught() {
     let count =
         if std::env::var("QUORATE_BUGS").is_ok_and(|it| it == "all") { BUGS.len() } else { 3 };
-    let drawn: Vec<_> = BUGS.choose_multiple(&mut rand::rng(), count).collect();
+    let mut random = StdRng::seed_from_u64(quorate_harness::seed::from_env());
+    let drawn: Vec<_> = BUGS.choose_multiple(&mut random, count).collect();
     let mut missed = Vec::new();
     for (bug, scenario, words) in drawn {
         let panic = AssertUnwindSafe(scenario.run(Some(bug))).catch_unwind().await.err();

@@ -79,6 +79,9 @@ impl Passwords {
 mod tests {
     use std::time::Instant;
 
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
     use super::*;
 
     /// With `QUORATE_FULL_COST=1` at the cost that nodes have, which takes half a minute.
@@ -88,9 +91,10 @@ mod tests {
         let passwords = Passwords::new(if is_full { MEMORY_KIB } else { 512 });
         let kept = passwords.hash("correct horse").await.unwrap();
         assert!(passwords.verify(Some(&kept), "correct horse").await.unwrap());
+        let mut random = StdRng::seed_from_u64(1);
         let mut times = [Vec::new(), Vec::new()];
         for _ in 0..1_000 {
-            let (exists, began) = (rand::random::<bool>(), Instant::now());
+            let (exists, began) = (random.random::<bool>(), Instant::now());
             assert!(!passwords.verify(exists.then_some(&kept), "battery staple").await.unwrap());
             times[usize::from(exists)].push(began.elapsed());
         }

@@ -446,12 +446,15 @@ impl Stage<'_> {
 
 #[cfg(test)]
 mod tests {
+    use rand::SeedableRng;
+
     use super::*;
 
     #[test]
     fn every_kind_is_dealt_and_none_twice_to_one_run() {
         const EACH: usize = 6;
-        let hands = deal(Kind::ALL, 8, EACH, &mut rand::rng());
+        let mut random = StdRng::seed_from_u64(crate::seed::from_env());
+        let hands = deal(Kind::ALL, 8, EACH, &mut random);
         for kind in Kind::ALL {
             assert!(hands.iter().any(|hand| hand.contains(kind)), "{kind}");
         }
@@ -461,7 +464,7 @@ mod tests {
             kinds.dedup();
             assert_eq!(kinds.len(), EACH, "{hand:?}");
         }
-        assert_eq!(deal(&[Kind::Pause], 2, EACH, &mut rand::rng()), [[Kind::Pause], [Kind::Pause]]);
+        assert_eq!(deal(&[Kind::Pause], 2, EACH, &mut random), [[Kind::Pause], [Kind::Pause]]);
     }
 
     #[test]

@@ -22,6 +22,7 @@ mod programs;
 pub mod progress;
 pub mod prove;
 pub mod run;
+pub mod seed;
 pub mod slow_disk;
 mod sockets;
 mod values;

@@ -1,14 +1,14 @@
 //! What `cargo test` does with a body: the inputs that libFuzzer has found worth keeping, each of
 //! which reaches something that the others do not, and then changes of them drawn from a seed.
 
-use std::hash::{BuildHasher, DefaultHasher, Hasher, RandomState};
+use std::hash::{DefaultHasher, Hasher};
 use std::panic::catch_unwind;
 
 /// Changed inputs for each body.
 const DRAWN: usize = 1_000;
 
 /// Runs a body on `tests/fuzz/corpus/NAME.txt`, which has a line of hexadecimal digits for each
-/// input, and then on drawn ones. `QUORATE_SEED` draws the same again.
+/// input, and then on drawn ones. `QUORATE_SEED` overrides the fixed seed.
 pub fn replay(name: &str, body: fn(&[u8])) {
     let file = format!("{}/../../tests/fuzz/corpus/{name}.txt", env!("CARGO_MANIFEST_DIR"));
     let byte = |line: &str, at| u8::from_str_radix(&line[at..at + 2], 16).expect("digits");
@@ -17,8 +17,8 @@ pub fn replay(name: &str, body: fn(&[u8])) {
     let corpus: Vec<Vec<u8>> = text.lines().map(input).collect();
     assert!(!corpus.is_empty(), "inputs are missing");
 
-    let given = std::env::var("QUORATE_SEED").ok().and_then(|seed| seed.parse().ok());
-    let seed = given.unwrap_or_else(|| RandomState::new().hash_one(0));
+    let seed = std::env::var("QUORATE_SEED");
+    let seed = seed.map_or(1, |seed| seed.parse().expect("QUORATE_SEED must be a u64"));
     let mut state = DefaultHasher::new();
     let mut below = |bound: usize| {
         state.write_u64(seed);
