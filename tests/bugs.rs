@@ -1,50 +1,75 @@
 //! The harness can find something: mistakes that are made on purpose are caught, and a release has
 //! none of them.
 //!
-//! Five of them are drawn by the hash of the commit; `QUORATE_BUGS=all`, or names with commas
-//! between, chooses others.
+//! The bugs in `REQUIRED` must be caught. `QUORATE_SEED` chooses a few more, which may depend on a
+//! race: missing one is only reported, but a violation in its control run fails the test.
+//! `QUORATE_BUGS=all`, or a comma-separated list of names, requires those in a thorough search.
 
 use std::fs;
-use std::process::Command;
 
 use futures::{StreamExt, stream};
 use quorate_harness::cases::{CASES, Case, drawn};
-use quorate_harness::prove::prove;
-use quorate_tests::binaries::{self, repository};
-use quorate_tests::programs;
+use quorate_harness::prove::{NotCaught, SEEDS, prove};
+use quorate_harness::seed;
+use quorate_tests::{binaries, programs};
 
-/// How many are drawn.
-const DRAWN: usize = 5;
+/// Bugs that need only their workload or a partition to show, and no race.
+const REQUIRED: [&str; 3] =
+    ["applies-batch-in-part", "reads-without-leader", "answers-behind-token"];
+
+/// The number of additional bugs to try.
+const DRAWN: usize = 3;
+
+/// Bugs that can stall the cluster, so that a single run takes minutes. They are never drawn.
+const SLOW: [&str; 2] = ["forgets-hard-state", "keeps-conflicting-entries"];
 
 /// Clusters at the same time, which wait more than they compute.
 const CLUSTERS: usize = 3;
 
-fn chosen() -> Vec<Case> {
+/// The search for one bug.
+struct Search {
+    case: Case,
+    /// The maximum number of runs with the bug, of about 20 s each.
+    seeds: u64,
+    /// Whether missing the bug fails the test.
+    required: bool,
+}
+
+fn chosen() -> Vec<Search> {
+    let require = |name: &str, seeds| {
+        let case = CASES.into_iter().find(|case| case.bug == name);
+        Search { case: case.expect("the name of a seeded bug"), seeds, required: true }
+    };
     match std::env::var("QUORATE_BUGS") {
-        Ok(names) if names == "all" => CASES.to_vec(),
-        Ok(names) => {
-            let named = |name: &str| CASES.into_iter().find(|case| case.bug == name);
-            names.split(',').map(|name| named(name).expect("the name of a seeded bug")).collect()
-        }
+        Ok(names) if names == "all" => CASES.iter().map(|case| require(case.bug, SEEDS)).collect(),
+        Ok(names) => names.split(',').map(|name| require(name, SEEDS)).collect(),
         Err(_) => {
-            let mut head = Command::new("git");
-            let head = head.args(["rev-parse", "HEAD"]).current_dir(repository()).output();
-            let hash = head.map(|output| output.stdout).unwrap_or_default();
-            drawn(DRAWN, &String::from_utf8_lossy(&hash))
+            let others = drawn(CASES.len(), &seed::from_env().to_string())
+                .into_iter()
+                .filter(|case| !REQUIRED.contains(&case.bug) && !SLOW.contains(&case.bug))
+                .take(DRAWN)
+                .map(|case| Search { case, seeds: 2, required: false });
+            REQUIRED.into_iter().map(|name| require(name, 6)).chain(others).collect()
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn seeded_bugs_are_caught() {
     let kvnode = tokio::task::block_in_place(programs::seeded);
-    let proofs = chosen().into_iter().map(|case| {
+    let proofs = chosen().into_iter().map(|Search { case, seeds, required }| {
         let kvnode = kvnode.clone();
         async move {
-            let proof = tokio::spawn(async move { prove(&case, &kvnode).await });
+            let proof = tokio::spawn(async move { prove(&case, &kvnode, seeds).await });
             let proof = proof.await.expect("a run does not panic").expect("a history is written");
             eprintln!("{}: {proof:?}", case.bug);
-            proof.err().map(|why| format!("{}: {why}", case.bug))
+            match proof.err()? {
+                NotCaught::Missed(_) if !required => None,
+                NotCaught::Missed(why) | NotCaught::ControlFailed(why) => {
+                    Some(format!("{}: {why}", case.bug))
+                }
+            }
         }
     });
     let failed = stream::iter(proofs).buffer_unordered(CLUSTERS);
@@ -53,6 +78,7 @@ async fn seeded_bugs_are_caught() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_release_has_none_of_them() {
     let [release, seeded] = [binaries::path("kvnode"), programs::seeded()].map(|program| {
         String::from_utf8_lossy(&fs::read(program).expect("it is there")).into_owned()

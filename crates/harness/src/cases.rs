@@ -50,7 +50,7 @@ impl Case {
     }
 }
 
-/// This number of cases, chosen by a text such as the hash of a commit.
+/// Returns `count` cases, chosen deterministically by the seed text `by`.
 #[must_use]
 pub fn drawn(count: usize, by: &str) -> Vec<Case> {
     let mut cases = CASES.to_vec();

@@ -13,8 +13,8 @@ use crate::cases::Case;
 use crate::progress::Progress;
 use crate::run::{Outcome, Plan, run};
 
-/// How many seeds a bug is given to strike.
-const SEEDS: u64 = 16;
+/// The number of seeds in a thorough search.
+pub const SEEDS: u64 = 16;
 
 /// The time for the faults of a run.
 const TIME: Duration = Duration::from_secs(15);
@@ -34,14 +34,27 @@ pub struct Caught {
     pub seconds: u64,
 }
 
-/// Runs a case with its bug until that is caught, and then without it, which must be valid. The
-/// `kvnode` must have the feature `seeded-bugs`. The inner error says why the bug is not caught.
+/// Why a bug does not count as caught.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NotCaught {
+    /// No run was conclusive. A bug that depends on a race can be missed by chance.
+    Missed(String),
+    /// The run without the bug has a violation too, so the product or the harness is wrong.
+    ControlFailed(String),
+}
+
+/// Runs a case with up to `seeds` seeds until its bug is caught, and then without the bug, which
+/// must be valid. The `kvnode` must have the feature `seeded-bugs`.
 ///
 /// # Errors
 /// A history cannot be written.
-pub async fn prove(case: &Case, kvnode: &Path) -> io::Result<Result<Caught, String>> {
+pub async fn prove(
+    case: &Case,
+    kvnode: &Path,
+    seeds: u64,
+) -> io::Result<Result<Caught, NotCaught>> {
     let mut why = "it never struck".to_owned();
-    for seed in 1..=SEEDS {
+    for seed in 1..=seeds {
         let plan = Plan {
             time: TIME,
             timeout: Duration::from_millis(case.timeout_ms),
@@ -70,14 +83,14 @@ pub async fn prove(case: &Case, kvnode: &Path) -> io::Result<Result<Caught, Stri
             Verdict::Valid => return Ok(Ok(caught)),
             Verdict::Violation => {
                 let (command, report) = (again.command(), without.report);
-                return Ok(Err(format!(
+                return Ok(Err(NotCaught::ControlFailed(format!(
                     "without it there is a violation too: {command}\n{report}"
-                )));
+                ))));
             }
             Verdict::Unknown => why = "it was seen, but the run without it was not decided".into(),
         }
     }
-    Ok(Err(why))
+    Ok(Err(NotCaught::Missed(why)))
 }
 
 fn caught(outcome: &Outcome, seed: u64) -> Caught {

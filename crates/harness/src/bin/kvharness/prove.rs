@@ -7,7 +7,7 @@ use std::path::Path;
 use futures::{StreamExt, stream};
 use quorate_checker::Verdict;
 use quorate_harness::cases::{self, Case};
-use quorate_harness::prove::{Caught, prove};
+use quorate_harness::prove::{Caught, NotCaught, SEEDS, prove};
 
 use super::Fatal;
 use super::args::ProveArgs;
@@ -24,7 +24,7 @@ pub(crate) async fn run(args: &ProveArgs) -> Result<Verdict, Fatal> {
     let proofs = chosen(args)?.into_iter().enumerate().map(|(number, case)| {
         let kvnode = args.kvnode.clone();
         async move {
-            let proof = tokio::spawn(async move { prove(&case, &kvnode).await });
+            let proof = tokio::spawn(async move { prove(&case, &kvnode, SEEDS).await });
             (number, case, proof.await.expect("a run does not panic"))
         }
     });
@@ -39,7 +39,7 @@ pub(crate) async fn run(args: &ProveArgs) -> Result<Verdict, Fatal> {
                 let anomalies: Vec<&str> = named.collect();
                 (format!("{} (seed {seed})", anomalies.join(", ")), seconds.to_string())
             }
-            Err(why) => {
+            Err(NotCaught::Missed(why) | NotCaught::ControlFailed(why)) => {
                 worst = Verdict::Violation;
                 (format!("**not caught: {why}**"), String::new())
             }
