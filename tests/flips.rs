@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::BufRead;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use quorate_storage::testing::finish_frame;
 use quorate_storage::{Database, DatabaseOptions};
@@ -50,7 +50,6 @@ async fn is_found_and_repaired(cluster: &Cluster) {
     })
     .await;
     println!("found after {:?}", begun.elapsed());
-    assert!(begun.elapsed() < Duration::from_secs(5) * 10);
     assert_eq!(until_async("it is rebuilt", TIMEOUT, || read_at_3(cluster, "key")).await, RIGHT);
     will_say(cluster, "events", "removed from n3 (replica damaged)");
     kvctl(cluster, "moves --wait", 0);

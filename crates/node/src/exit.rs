@@ -171,20 +171,17 @@ mod tests {
         let _ = node.propose(GROUP, put(GROUP, "key", 10)).blocking_recv();
     }
 
-    /// Chooses what [`a_process_to_watch`] does.
+    /// Makes the test binary a child process that calls [`play`].
     const SCENE: &str = "EXIT_TEST_SCENE";
 
-    /// Not a test of its own: the process that the tests below start, because the end of a process
-    /// can only be observed from outside.
-    #[test]
-    fn a_process_to_watch() {
-        let Ok(scene) = std::env::var(SCENE) else { return };
+    /// Runs in a child process, because an exit can only be observed from outside.
+    fn play(scene: &str) -> ! {
         install_panic_hook();
         let quietly = |name: &str, f: fn()| {
             let thread = std::thread::Builder::new().name(name.to_owned()).spawn(f).unwrap();
             let _ = thread.join();
         };
-        match scene.as_str() {
+        match scene {
             "thread" => quietly("worker", || panic!("the invariant {} does not hold", 7)),
             "guarded" => {
                 let result = guarded(|| -> u8 { panic!("damaged") });
@@ -224,7 +221,7 @@ mod tests {
 
     fn watch(scene: &str) -> (Option<i32>, String) {
         let output = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "exit::tests::a_process_to_watch", "--nocapture"])
+            .args(["--exact", "exit::tests::a_panic_names_its_thread_and_reason", "--nocapture"])
             .env(SCENE, scene)
             .output()
             .unwrap();
@@ -268,6 +265,10 @@ mod tests {
 
     #[test]
     fn a_panic_names_its_thread_and_reason() {
+        // This test is also the entry point of the child processes.
+        if let Ok(scene) = std::env::var(SCENE) {
+            play(&scene);
+        }
         let (_, said) = watch("thread");
         assert!(
             said.contains("kvnode: thread worker panicked at crates/node/src/exit.rs:"),

@@ -86,10 +86,11 @@ fn reached(data: &Path) -> (Reached, Option<String>) {
     (last.map_or(Reached::Identity, |(step, _)| *step), report.cluster_id)
 }
 
-/// Not a test of its own: the node that the tests below start.
-#[test]
-fn child() {
-    let Ok(fatal) = env::var(VARIABLE) else { return };
+/// The test that runs a node instead when `VARIABLE` is set.
+const ENTRY_POINT: &str = "a_cluster_with_a_node_that_dies_behind_any_step_forms_once_and_serves";
+
+/// Runs a node in this process until the crash point numbered `fatal`.
+fn run_node(fatal: &str) {
     let layers = Layers::new([].into(), &Environment::of_process(), None).unwrap();
     let config = resolve(&layers, 1 << 30).unwrap().config;
     crash::arm(fatal.parse().unwrap());
@@ -126,7 +127,7 @@ impl Ground {
             .open(self.data(index).with_extension("log"))
             .unwrap();
         let process = Command::new(env::current_exe().unwrap())
-            .args(["--exact", "child", "--nocapture"])
+            .args(["--exact", ENTRY_POINT, "--nocapture"])
             .env(VARIABLE, fatal.to_string())
             .env("QUORATE_NODE_ID", (index + 1).to_string())
             .env("QUORATE_DATA_DIR", self.data(index))
@@ -207,7 +208,7 @@ async fn survives(fatal: u64, victims: &[usize]) -> Option<Vec<Reached>> {
         assert!(before.as_ref().is_none_or(|before| *before == cluster), "{fatal}: formed twice");
     }
     let endpoints = ground.ports.iter().map(|[client, _]| client.address());
-    let client = Client::new(ClientConfig::new(endpoints).unwrap());
+    let client = Client::new(ClientConfig::new(endpoints).unwrap().timeout(TIMEOUT));
     for number in 0..8u32 {
         let key = format!("key-{number}");
         client.put(key.clone(), number.to_string()).await.unwrap();
@@ -258,7 +259,10 @@ async fn a_cluster_whose_nodes_all_die_behind_any_step_forms_once_and_serves() {
     survive_everywhere(&[0, 1, 2]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_with_a_node_that_dies_behind_any_step_forms_once_and_serves() {
-    survive_everywhere(&[0]).await;
+#[test]
+fn a_cluster_with_a_node_that_dies_behind_any_step_forms_once_and_serves() {
+    match env::var(VARIABLE) {
+        Ok(fatal) => run_node(&fatal),
+        Err(_) => tokio::runtime::Runtime::new().unwrap().block_on(survive_everywhere(&[0])),
+    }
 }
