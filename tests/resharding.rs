@@ -278,6 +278,7 @@ async fn a_node_that_missed_a_split_takes_no_session_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn seeded_bugs_are_caught() {
     let count =
         if std::env::var("QUORATE_BUGS").is_ok_and(|it| it == "all") { BUGS.len() } else { 3 };

@@ -349,6 +349,7 @@ async fn a_slow_move_shows_its_progress_and_is_cancelled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn copies_give_way_to_a_few_clients_and_repairs_do_not() {
     const MIB: u32 = 24;
     let flags = ["--memory=128MiB", "--move-rate=1GiB", "--move-rate-busy=1MiB"];

@@ -316,7 +316,21 @@ async fn time_of_ten_refusals(is_served: impl AsyncFn() -> bool) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_principal_at_ten_times_its_share_is_throttled() {
+    assert_throttled().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_principal_at_ten_times_its_share_gets_its_share_and_slows_no_other() {
+    let (alone, beside) = assert_throttled().await;
+    // Ten times the bound of twice, and never less than what tests beside this one cost.
+    assert!(beside < (alone * 20).max(Duration::from_millis(200)));
+}
+
+/// Checks that a flooding principal is held to its limit. Returns the p99 latency of another
+/// principal before and during the flood.
+async fn assert_throttled() -> (Duration, Duration) {
     const SHARE: u32 = 200;
     let cluster = start(&[]).await;
     for user in ["ada", "hog"] {
@@ -375,6 +389,5 @@ async fn a_principal_at_ten_times_its_share_gets_its_share_and_slows_no_other() 
     for took in [time_of_ten_refusals(unary).await, time_of_ten_refusals(pipelined).await] {
         assert!(took >= Duration::from_secs(1), "{took:?}");
     }
-    // Ten times the bound of twice, and never less than what tests beside this one cost.
-    assert!(beside < (alone * 20).max(Duration::from_millis(200)));
+    (alone, beside)
 }

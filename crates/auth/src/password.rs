@@ -86,6 +86,7 @@ mod tests {
 
     /// With `QUORATE_FULL_COST=1` at the cost that nodes have, which takes half a minute.
     #[tokio::test]
+    #[ignore = "full tier"]
     async fn the_time_of_an_answer_does_not_show_whether_the_user_exists() {
         let is_full = std::env::var_os("QUORATE_FULL_COST").is_some();
         let passwords = Passwords::new(if is_full { MEMORY_KIB } else { 512 });

@@ -137,6 +137,7 @@ fn assert_plausible(report: &Value, contenders: &[&str]) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn ours_alone_is_measured_and_nothing_is_left() {
     let directory = directory();
     let output = kvbench(directory.path(), &["--without-etcd", "--log-store=file", SHORT])
@@ -152,6 +153,7 @@ fn ours_alone_is_measured_and_nothing_is_left() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn etcd_is_measured_beside_ours() {
     if !needs::met("kvbench::etcd_is_measured_beside_ours", Need::Etcd) {
         return;
@@ -184,6 +186,7 @@ fn etcd_is_measured_beside_ours() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_slower_of_two_programs_is_told_apart() {
     let (directory, beside) = (directory(), directory());
     let slower = beside.path().join("kvnode");
@@ -206,6 +209,7 @@ fn the_slower_of_two_programs_is_told_apart() {
 
 /// The chapters that take a minute together; the others are of the same parts.
 #[test]
+#[ignore = "full tier"]
 fn a_table_has_every_figure_of_its_chapters() {
     if !needs::met("kvbench::a_table_has_every_figure_of_its_chapters", Need::Etcd) {
         return;
@@ -260,6 +264,7 @@ fn signal(child: &Child, signal: Signal) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn signals_end_the_servers_and_remove_their_data() {
     for sent in [Signal::INT, Signal::TERM] {
         let directory = directory();
@@ -276,6 +281,7 @@ fn signals_end_the_servers_and_remove_their_data() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_kill_of_kvbench_ends_our_servers() {
     let directory = directory();
     let mut child = started(directory.path());
@@ -287,6 +293,7 @@ fn a_kill_of_kvbench_ends_our_servers() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn what_cannot_be_is_a_sentence_and_a_code() {
     for (arguments, sentence) in [
         (&["--clients=0"][..], "'0' for '--clients"),

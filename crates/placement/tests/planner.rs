@@ -284,9 +284,10 @@ fn map_bytes(cluster: &Cluster) -> usize {
     prost::Message::encoded_len(&ClusterMap { shards: shards.collect(), ..ClusterMap::default() })
 }
 
-/// `cargo test --release -p quorate-placement thousand -- --nocapture` prints what each event took;
-/// with `QUORATE_PLOT=FILE` it draws what the nodes hold.
+/// `cargo test --release -p quorate-placement thousand -- --ignored --nocapture` prints what each
+/// event took; with `QUORATE_PLOT=FILE` it draws what the nodes hold.
 #[test]
+#[ignore = "full tier"]
 fn a_thousand_nodes_settle_with_few_moves() {
     let mut cluster = large();
     let mut curves = vec![("placed at random", fills(&cluster))];

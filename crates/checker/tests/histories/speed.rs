@@ -15,6 +15,7 @@ const BOUND: Duration = Duration::from_secs(100);
 const LARGE: Size = Size { processes: 40, operations: 100_000, keys: 40, unknown: 1 };
 
 #[test]
+#[ignore = "full tier"]
 fn a_hundred_thousand_operations_are_checked_in_seconds() {
     let mut random = SmallRng::seed_from_u64(7);
     let history = world::history(&mut random, Workload::Register, LARGE);

@@ -190,6 +190,7 @@ const LARGE: [Bounds; 2] = [
 ];
 
 #[test]
+#[ignore = "full tier"]
 fn every_state_within_the_bounds_is_safe() {
     let all = std::env::var("QUORATE_MODEL").is_ok_and(|value| value == "all");
     let large = LARGE.into_iter().filter(|_| all);
