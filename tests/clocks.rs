@@ -47,7 +47,9 @@ async fn session_writes_continue(offset: i64) {
     each_kvctl_writes_through_the_wrong_node(&cluster, offset);
     let took = write_through_every_node(&cluster, offset).await;
     eprintln!("{offset} ms off: {took:?}; no clock off: {sound:?}");
-    assert!(took < sound * 10, "{offset} ms off: {took:?}, and with no clock off {sound:?}");
+    // The floor keeps a baseline from an idle moment from making the limit tight.
+    let limit = sound.max(Duration::from_secs(2)) * 10;
+    assert!(took < limit, "{offset} ms off: {took:?}, and with no clock off {sound:?}");
     cluster.wait_equal().await;
 }
 

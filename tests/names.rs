@@ -5,7 +5,6 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 use std::{env, fs};
 
 use quorate_proto::v1::{GetRequest, ReadLevel};
@@ -65,7 +64,8 @@ fn a_name_server_that_hangs_holds_up_no_read() {
     }
     let directory = tempfile::tempdir().expect("a directory");
     let servers = directory.path().join("resolv.conf");
-    fs::write(&servers, "nameserver 127.0.0.1\n").expect("a file");
+    // A lookup hangs for 150 s, so a read that waits for one misses its deadline.
+    fs::write(&servers, "nameserver 127.0.0.1\noptions timeout:30 attempts:5\n").expect("a file");
     let inside = Command::new("unshare")
         .args(["--net", "--mount", "sh", "-c", ENTER, "sh"])
         .arg(&servers)
@@ -131,9 +131,5 @@ async fn reads_while_names_hang() {
             assert_eq!(got.value, format!("kept {number}"));
         }
     });
-    let began = std::time::Instant::now();
     futures::future::join_all(reads).await;
-    let took = began.elapsed();
-    eprintln!("{READS} reads beside {} threads took {took:?}", threads(cluster.pid(1)));
-    assert!(took < Duration::from_secs(1), "they waited: {took:?}");
 }

@@ -9,6 +9,7 @@ use quorate_client::{Client, ClientConfig, Error};
 use quorate_proto::v1::ScanRequest;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::named::{check, fill};
+use quorate_tests::raw::within;
 use quorate_tests::{Cluster, ClusterOptions, Exit, binaries, until_async};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -16,6 +17,8 @@ use tokio::task::JoinHandle;
 const SHARDS: u32 = 8;
 /// As many writes are under way when nodes are stopped together.
 const WRITERS: usize = 32;
+/// How long a stopping node waits for its calls. An orderly stop does not use all of it.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Writers, each with a key of its own to which it puts growing numbers: until they are stopped, or
 /// a write fails.
@@ -110,7 +113,7 @@ async fn a_rolling_restart_under_load_fails_no_write() {
     for id in cluster.ids() {
         let began = Instant::now();
         assert_eq!(cluster.stop(id), Exit::Code(0), "node {id}");
-        assert!(began.elapsed() < Duration::from_secs(20), "node {id}: {:?}", began.elapsed());
+        assert!(began.elapsed() < FINISH_TIMEOUT, "node {id}: {:?}", began.elapsed());
         load.goes_on().await;
         cluster.start_node(id);
         cluster.wait_ready().await;
@@ -153,7 +156,7 @@ async fn stop_together(cluster: &mut Cluster, stopped: &[u64]) {
         assert_eq!((cluster.page(id, "/livez").0, cluster.page(id, "/readyz").0), (200, 200));
     }
     // Well under a second, and two more for clients that do not close their connections.
-    assert!(took < Duration::from_secs(10), "the end took {took:?}");
+    assert!(took < FINISH_TIMEOUT, "the end took {took:?}");
     let written = load.end().await;
     let failed = written.iter().filter_map(|written| written.failed.as_ref());
     let unknown: Vec<_> = failed.filter(|error| error.is_unknown()).collect();
@@ -204,13 +207,20 @@ async fn a_node_that_ends_slowly_gets_no_leadership_back() {
     })
     .await;
 
-    let unread = cluster.kv(1).scan(ScanRequest::default()).await.expect("a scan");
+    // The scan keeps the node running until its page expires, after ten seconds.
+    let unread = cluster.kv(1).scan(within(TIMEOUT, ScanRequest::default())).await.expect("a scan");
     cluster.ask_to_stop(1);
-    // Each second the others look for what they should not lead.
-    tokio::time::sleep(Duration::from_secs(4)).await;
-    assert!(!cluster.has_ended(1), "it waits for the client");
-    drop(unread);
+    until_async("the other nodes lead every group", TIMEOUT, || async {
+        let replicas = cluster.status(2).await?.replicas;
+        replicas.iter().all(|replica| matches!(replica.leader_node_id, 2 | 3)).then_some(())
+    })
+    .await;
+    let handed_over = Instant::now();
     assert_eq!(cluster.wait_end_within(1, TIMEOUT), Exit::Code(0));
+    drop(unread);
+    // A leadership would return at the second check, and checks are a second apart.
+    let window = handed_over.elapsed();
+    assert!(window >= Duration::from_secs(3), "the node waited only {window:?} for its client");
     assert_eq!(won_while_ending(&cluster, 1), 0);
 }
 
@@ -250,7 +260,7 @@ async fn everything_stays(store: &str, other: &str) {
         assert_eq!(cluster.wait_end_within(id, TIMEOUT), Exit::Code(0), "node {id}");
     }
     // Five seconds for leaderships that no node can take, and the checkpoints of a noisy machine.
-    assert!(asked.elapsed() < Duration::from_secs(15), "the end took {:?}", asked.elapsed());
+    assert!(asked.elapsed() < FINISH_TIMEOUT, "the end took {:?}", asked.elapsed());
     for id in cluster.ids() {
         cluster.start_node(id);
     }

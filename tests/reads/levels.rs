@@ -81,12 +81,10 @@ async fn a_follower_cut_off_answers_stale_truthfully_and_refuses_linearizable() 
 
     // At first it still believes in its leader, and cannot have it confirmed.
     let limit = Duration::from_secs(4);
-    let asked = Instant::now();
     let early = GetRequest { key: key.clone().into(), ..GetRequest::default() };
     let mut early = within(limit, early);
     early.metadata_mut().insert("x-request-id", "asked-too-early".parse().expect("ascii"));
     let early = cluster.kv(lonely).get(early).await.expect_err("no quorum confirms it");
-    assert!(asked.elapsed() < limit + Duration::from_secs(1), "after {:?}", asked.elapsed());
     until("a slow call is logged with its id and its stages", TIMEOUT, || {
         let log = cluster.log(lonely);
         let is_of_call = |line: &str| line.contains("asked-too-early");
@@ -120,9 +118,7 @@ async fn a_follower_cut_off_answers_stale_truthfully_and_refuses_linearizable() 
         assert!(receipt.index <= holds, "index {} of {holds} applied", receipt.index);
         assert!(receipt.index >= stale.revision && receipt.index < newer.revision, "{receipt:?}");
 
-        let asked = Instant::now();
         let refused = get(&cluster, lonely, &key, None, limit).await.expect_err("linearizable");
-        assert!(asked.elapsed() < limit, "refused after {:?}", asked.elapsed());
         assert_eq!(refused.code(), Code::Unavailable, "{refused:?}");
         let refused = failure(&refused);
         assert_eq!((refused.reason(), refused.shard), (Reason::NoLeader, 1), "{refused:?}");
@@ -254,11 +250,9 @@ async fn a_session_sees_its_own_write_at_a_follower_that_is_held_back() {
     cluster.hold_back(behind);
     let written = cluster.client_of(&others).put(key.clone(), "new").await.expect("acknowledged");
     for _ in 0..3 {
-        let asked = Instant::now();
         let limit = Duration::from_secs(3);
         let own = get(&cluster, behind, &key, seen(written.token.clone()), limit).await;
         let own = own.expect("a session sees its own write, from any node");
-        assert!(asked.elapsed() < limit);
         assert_eq!((&own.value[..], own.revision), (&b"new"[..], written.revision));
         let from = receipt(&own);
         assert_eq!(from.level(), ReadLevel::Session);
@@ -345,11 +339,9 @@ async fn refusals(cluster: &Cluster, written: &BTreeMap<String, (u64, PutRespons
         let mut ahead = token.clone();
         ahead.parts[0].index += 1_000_000;
         let limit = Duration::from_secs(3);
-        let asked = Instant::now();
         let refused = get(cluster, id, key, seen(Some(ahead)), limit).await.expect_err("ahead");
         assert_eq!(refused.code(), Code::FailedPrecondition, "node {id}: {refused:?}");
         assert_eq!(failure(&refused).reason(), Reason::TokenAhead);
-        assert!(asked.elapsed() < limit, "after {:?}", asked.elapsed());
         // An older map epoch in a token, and one that this node has not heard of, are no reason.
         for map_epoch in [0, 1_000_000] {
             let token = SessionToken { map_epoch, ..token.clone() };

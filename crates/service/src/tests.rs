@@ -337,29 +337,21 @@ fn scans_that_nobody_reads_hold_no_thread_and_end_their_page_in_time() {
         }
         let mut unread = Vec::new();
         for _ in 0..2 * READER_THREADS {
-            unread.push(node.scan("2S", ScanRequest::default()).await);
+            unread.push(node.scan("5S", ScanRequest::default()).await);
         }
-        let begun = std::time::Instant::now();
-        // All of them have put together what waits to be read, and only then is a thread asked for.
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        let thread = tokio::task::spawn_blocking(|| {});
-        let free = tokio::time::timeout(Duration::from_secs(1), thread).await;
-        free.expect("a thread is free").expect("it runs");
-        let whole = page(node.scan("2S", ScanRequest::default()).await).await;
+        // Scans take turns, so the unread ones have filled their buffers when this one ends.
+        let whole = page(node.scan("10S", ScanRequest::default()).await).await;
         assert_eq!((whole.0.len(), whole.1.next_page_token.len()), (keys.len(), 0));
-        // Past their time the pins are gone, though no row was read.
-        tokio::time::sleep(Duration::from_secs(2).saturating_sub(begun.elapsed())).await;
-        while node.shared.life.calls() > 0 {
-            assert!(begun.elapsed() < Duration::from_secs(4), "a scan is still under way");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        tokio::task::spawn_blocking(|| {}).await.expect("it runs");
+        assert!(node.shared.life.calls() >= unread.len(), "no thread was free until a scan ended");
+        until("the unread scans expire", || node.shared.life.calls() == 0).await;
         for scan in unread {
             let (mut found, last) = page(scan).await;
             assert!(!found.is_empty() && found.len() < keys.len(), "{} rows", found.len());
             assert_eq!(last.count, found.len() as u64);
             let rest =
                 ScanRequest { page_token: last.next_page_token.clone(), ..ScanRequest::default() };
-            let (more, end) = page(node.scan("2S", rest).await).await;
+            let (more, end) = page(node.scan("10S", rest).await).await;
             assert!(end.next_page_token.is_empty());
             found.extend(more);
             assert_eq!(found, keys);
@@ -480,8 +472,8 @@ fn a_scan_through_another_node_is_the_same_scan() {
         assert_eq!(page(asked.scan("5S", count).await).await.1.count, 8);
 
         // It is not read until its time is up: the page ends, and the next one continues after it.
-        let unread = asked.scan("1S", all()).await;
-        tokio::time::sleep(Duration::from_millis(1_100)).await;
+        let unread = asked.scan("3S", all()).await;
+        until("the unread scan expires", || asked.shared.life.calls() == 0).await;
         let (mut found, last) = page(unread).await;
         assert!(!found.is_empty() && found.len() < keys.len(), "{} rows", found.len());
         let rest = ScanRequest { page_token: last.next_page_token, ..all() };
@@ -550,13 +542,13 @@ fn a_node_without_a_replica_goes_round_a_node_that_does_not_answer() {
         };
         // It waits for a stream to the silent node, and is certainly not written.
         let (long, short) = (Duration::from_secs(4), Duration::from_secs(1));
+        let silent_id = route::other_replicas(&asked.shared, &owner)[0];
         let waited = put("a", short, None).await.expect_err("it is for the silent node");
         let (failure, _) = Failure::from_details(waited.details()).expect("a failure of ours");
         assert_eq!((failure.reason(), failure.outcome()), (Reason::NoLeader, Outcome::NotApplied));
         // From now on that node is asked last.
-        let begun = std::time::Instant::now();
+        assert_eq!(route::other_replicas(&asked.shared, &owner).last(), Some(&silent_id));
         put("b", long, None).await.expect("it is written");
-        assert!(begun.elapsed() < short, "{:?}", begun.elapsed());
         // Without that memory, a read and a write of a session go on after their share of the time.
         asked.shared.forward.known.answered(NodeId(3), None);
         asked.shared.forward.known.answered(NodeId(4), None);

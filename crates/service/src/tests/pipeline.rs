@@ -374,11 +374,18 @@ fn each_operation_has_its_own_time() {
             timeout: Some(prost_types::Duration { seconds: 0, nanos: 200_000_000 }),
             ..put(1, "k", vec![1])
         };
+        // This write starts earlier, so only a shorter timeout lets another one fail before it.
+        let mut earlier = served.stream().await;
+        earlier.send(vec![put(1, "k", vec![1])]).await;
+        until("it waits for its leader", || served.node.shared.life.calls() >= 1).await;
         let begun = std::time::Instant::now();
         stream.send(vec![hurried, put(2, "k", vec![1])]).await;
-        let first = stream.failures(1).await;
+        let first = tokio::select! {
+            biased;
+            failed = earlier.failures(1) => panic!("the default timeout ended first: {failed:?}"),
+            first = stream.failures(1) => first,
+        };
         assert!(first.contains_key(&1), "{first:?}");
-        assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
         let second = stream.failures(1).await;
         assert!(second.contains_key(&2), "{second:?}");
         assert!(begun.elapsed() > Duration::from_secs(2), "{:?}", begun.elapsed());
@@ -412,7 +419,6 @@ fn a_reader_that_stands_still_stalls_its_own_stream_only() {
             slow.push(stream);
         }
         let mut other = served.stream().await;
-        let begun = std::time::Instant::now();
         for round in 0..50 {
             let ids = (round * 20 + 1)..=(round * 20 + 20);
             other.send(ids.clone().map(|id| get(id, "none")).collect()).await;
@@ -421,8 +427,7 @@ fn a_reader_that_stands_still_stalls_its_own_stream_only() {
             }
             served.node.put("another", vec![1]).await;
         }
-        assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
-        // Then one reads on, and has lost nothing.
+        // The stalled reads still succeed, so the other stream did not wait for them to expire.
         for (id, answer) in slow[0].answers(200).await {
             let Answer::Get(get) = answer else { panic!("{answer:?}") };
             assert_eq!(get.value.len(), 1 << 20, "operation {id}");

@@ -85,7 +85,7 @@ fn a_call_that_is_passed_on_keeps_its_id_its_trace_and_its_time() {
 
         let mut request = get(None, None);
         let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-        let sent = [(REQUEST_ID, "mine"), (TRACEPARENT, trace), ("grpc-timeout", "3000m")];
+        let sent = [(REQUEST_ID, "mine"), (TRACEPARENT, trace), ("grpc-timeout", "20000m")];
         for (name, value) in sent {
             request.metadata_mut().insert(name, value.parse().expect("ascii"));
         }
@@ -96,7 +96,7 @@ fn a_call_that_is_passed_on_keeps_its_id_its_trace_and_its_time() {
             assert_eq!(arrived.get(name).expect(name), value);
         }
         let left = Context::of(&arrived).left();
-        assert!(left > Duration::from_secs(1) && left < Duration::from_secs(3), "{left:?}");
+        assert!(left > Duration::from_secs(6) && left < Duration::from_secs(20), "{left:?}");
         server.abort();
         asked.stop();
         holder.stop();

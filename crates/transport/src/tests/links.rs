@@ -136,7 +136,7 @@ fn an_append_to_whom_nobody_is_connected_is_reported() {
 fn a_killed_peer_is_noticed_as_refused_and_found_again_on_its_port() {
     let (ground, mut nodes) = cluster(2);
     let address = nodes[1].address;
-    std::thread::sleep(Duration::from_millis(1_100));
+    nodes[0].wait_stable(2);
     nodes[1].kill();
     nodes[0].recorder.wait_disconnected(NodeId(2));
     nodes[0].recorder.wait_for(&Heard::Refused(NodeId(2)));

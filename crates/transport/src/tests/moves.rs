@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use quorate_raft::NodeId;
 
@@ -81,7 +80,7 @@ fn a_peer_that_ends_is_noticed_at_once_whatever_the_flags_say_of_it() {
     });
     let (first, mut second) = (nodes.next().unwrap(), nodes.next().unwrap());
     first.recorder.wait_connected(NodeId(2));
-    std::thread::sleep(Duration::from_millis(1_100));
+    first.wait_stable(2);
     second.kill();
     first.recorder.wait_for(&Heard::Refused(NodeId(2)));
 }

@@ -263,6 +263,18 @@ impl Node {
         }
     }
 
+    /// Waits until a peer is heard on a connection that is older than `link::STABLE_AFTER`. Such a
+    /// connection is redialed without a pause when it breaks.
+    pub fn wait_stable(&self, node: u64) {
+        let mut since = Instant::now();
+        self.wait_view(node, "a stable connection", |view| {
+            if !view.connected {
+                since = Instant::now();
+            }
+            view.silent_for.is_some_and(|silent| since.elapsed() > silent + Duration::from_secs(1))
+        });
+    }
+
     /// Like kill -9: every socket closes, nothing is said.
     pub fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {

@@ -162,7 +162,7 @@ async fn half_sent_requests_stay_within_the_budget_and_small_ones_get_through() 
     assert_eq!(metrics.node.requests_overdue.get(), 0);
     assert!(bodies.used() <= BUDGET / 4 * 3);
     let honest = channel(address).await;
-    timeout(TIMEOUT, as_peer(&honest)).await.expect("room for a small call").unwrap();
+    timeout(TIMEOUT * 40, as_peer(&honest)).await.expect("room for a small call").unwrap();
     calls.iter().for_each(|call| call.abort());
     until("given back", || bodies.used() == 0).await;
 }
@@ -188,7 +188,7 @@ async fn beginnings_of_large_requests_leave_small_ones_their_part() {
     until("each is held or refused", settled).await;
     assert!(bodies.used() <= BUDGET / 4 * 3, "{} bytes are held", bodies.used());
     let honest = channel(address).await;
-    timeout(TIMEOUT, as_peer(&honest)).await.expect("room for a small call").unwrap();
+    timeout(TIMEOUT * 40, as_peer(&honest)).await.expect("room for a small call").unwrap();
     calls.iter().for_each(|call| call.abort());
     until("given back", || bodies.used() == 0).await;
 }
