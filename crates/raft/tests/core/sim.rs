@@ -84,11 +84,10 @@ fn safety_through_chaos_and_service_after_it() {
     if let Some(version) = version {
         ledger.add(&version, &account);
     }
-    // A simulation that exercises nothing finds nothing. The rarest situations may be missing
-    // from a short run, or by chance from fresh seeds.
+    // A simulation that exercises nothing finds nothing. The rarest may be missing in a short one.
     let missing = account.tally.by_rarity().into_iter().filter(|(_, count)| *count == 0);
     let missing: Vec<_> = missing.map(|(name, _)| name).collect();
-    let allowed = if first == 0 && seeds >= 10_000 { 0 } else { 5 };
+    let allowed = if seeds >= 10_000 { 0 } else { 5 };
     assert!(missing.len() <= allowed, "{seeds} seeds miss {missing:?}");
     for ordinary in [
         Situation::Elected,
