@@ -166,7 +166,11 @@ fn the_log_of_a_replica_that_does_not_apply_is_bounded() {
     }
     wait("it is full", || shard.log_bytes() >= limit);
     deliver(1, 1);
-    std::thread::sleep(std::time::Duration::from_millis(50));
+    // The second reply comes after the turn of the loop that handled the messages above.
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+    for _ in 0..2 {
+        runtime.block_on(node.engine.status());
+    }
     assert!(shard.log_bytes() < limit + (11 << 10), "{}", shard.log_bytes());
 
     node.engine.finish_scrub(GROUP, Ok(()));
@@ -349,15 +353,15 @@ fn writes_wait_for_those_before_them_where_processors_are_short_and_not_for_ever
     node.lead(other, 1);
     let write = |group| node.propose(group, put(group, "key", 1));
     let written = |group| {
-        let began = Instant::now();
         let answer = write(group).blocking_recv();
         assert!(matches!(answer, Ok(Answer::Applied { .. })), "{answer:?}");
-        began.elapsed()
     };
     written(stuck);
     node.silence(stuck);
     // As if each thread that gives way were away for a second.
     (0..100).for_each(|_| node.engine.processors.observe(1_000_000));
+    // The delay counts from this write, however late the next one is proposed.
+    let began = Instant::now();
     let stays = write(stuck);
     let is_third = |envelope: &Envelope| match &envelope.message {
         Message::Append { entries, .. } => entries.iter().any(|entry| entry.index == Index(3)),
@@ -366,7 +370,8 @@ fn writes_wait_for_those_before_them_where_processors_are_short_and_not_for_ever
     while !node.has_sent(|envelope| envelope.group == stuck && is_third(envelope)) {
         std::thread::yield_now();
     }
-    assert!(written(other) >= TICK / 2, "it did not wait");
+    written(other);
+    assert!(began.elapsed() >= TICK / 2, "it did not wait");
     drop(stays);
     node.engine.stop();
 }
