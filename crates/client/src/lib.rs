@@ -78,6 +78,7 @@ mod client;
 mod cluster;
 mod clusters;
 mod config;
+mod deprecated;
 mod error;
 mod flow;
 mod inner;
@@ -98,6 +99,8 @@ mod write_id;
 pub use client::Client;
 pub use cluster::{Location, NodeInfo, NodeStatus, ReplicaLocation};
 pub use config::{ClientConfig, Endpoint};
+#[expect(deprecated)]
+pub use deprecated::{IdentitySlot, Sending};
 pub use error::{Detail, Error, Result};
 pub use multi_get::MultiGet;
 pub use request::{Batch, CompareAndSet, Delete, Get, Increment, Put, ResponseFuture};

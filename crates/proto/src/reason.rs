@@ -75,6 +75,13 @@ impl Reason {
         name.strip_prefix("REASON_").unwrap_or(name)
     }
 
+    /// Returns the reason whose [`name`](Self::name) is `name`, if it is in the error table.
+    #[deprecated(note = "use `from_str_name`, which takes the name with its `REASON_` prefix")]
+    #[must_use]
+    pub fn of_name(name: &str) -> Option<Reason> {
+        REASONS.iter().map(|row| row.reason).find(|reason| reason.name() == name)
+    }
+
     /// The gRPC code of the status; UNKNOWN for a reason that is not in the table.
     #[must_use]
     pub fn code(self) -> Code {
