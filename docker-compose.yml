@@ -17,7 +17,7 @@ x-image: &image
       RUST_BASE: ${RUST_BASE:-rust:1.95-slim-bookworm}
       PROFILE: ${PROFILE:-dist}
       OPT_LEVEL: ${OPT_LEVEL:-3}
-      CODEGEN_UNITS: ${CODEGEN_UNITS:-16}
+      CODEGEN_UNITS: ${CODEGEN_UNITS:-1}
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

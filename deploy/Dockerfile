@@ -10,9 +10,8 @@ FROM ${RUST_BASE} AS build
 ARG PROFILE=dist
 # How much the compiler optimises; less makes the build faster and the programs slower.
 ARG OPT_LEVEL=3
-# For the profile "release": the parts of a crate that are compiled side by side. 1 builds in less
-# time where there are few processors.
-ARG CODEGEN_UNITS=16
+# The parts of a crate that are compiled in parallel. More help only on a machine with many cores.
+ARG CODEGEN_UNITS=1
 
 WORKDIR /src
 COPY . .
@@ -22,7 +21,7 @@ COPY . .
 # out is removed in the same step, since engines keep the result of each. Huge pages speed rustc up.
 RUN set -e; \
     target="$(rustc -vV | sed -n 's/^host: //p')"; \
-    export RUSTFLAGS="-C target-feature=+crt-static" CARGO_PROFILE_RELEASE_DEBUG=0 \
+    export RUSTFLAGS="-C target-feature=+crt-static" \
         CARGO_PROFILE_RELEASE_OPT_LEVEL="$OPT_LEVEL" CARGO_PROFILE_RELEASE_CODEGEN_UNITS="$CODEGEN_UNITS" \
         CARGO_INCREMENTAL=0 MALLOC_CONF=thp:always,metadata_thp:always; \
     cargo build --profile "$PROFILE" --locked --target "$target" --bin kvnode --bin kvctl; \
