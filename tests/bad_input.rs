@@ -491,6 +491,7 @@ async fn kvctl_ends_with_the_code_of_what_went_wrong() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_burst_of_the_largest_values_ends_no_node_and_is_kept() {
     let cluster = Cluster::start(ClusterOptions { shards: 4, ..ClusterOptions::default() }).await;
     let client = cluster.client();

@@ -26,6 +26,7 @@ const TASKS: u32 = 8;
 /// A cluster for each offset, all at the same time: most of it is waiting for leaderships to come
 /// back to the node that was started again. A worker for each, since some waits block.
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+#[ignore = "full tier"]
 async fn session_writes_continue_at_full_rate_through_every_node_whatever_one_clock_shows() {
     let runs = OFFSETS_MS.map(|offset| tokio::spawn(session_writes_continue(offset)));
     for run in runs {

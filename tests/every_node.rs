@@ -48,6 +48,7 @@ async fn run(name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn every_call_is_answered_at_every_level_by_every_node() {
     if met("every_call_is_answered_at_every_level_by_every_node", Need::PythonGrpc) {
         run("calls.py").await;

@@ -188,6 +188,7 @@ async fn nodes_that_are_stopped_together_pass_no_leadership_round_and_leave_no_w
 /// A client that does not read its answers holds up the end of its node, which the others know:
 /// none hands it a leadership, though it is the one that should lead.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_node_that_ends_slowly_gets_no_leadership_back() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, SHARDS, &[])).await;
     let client = cluster.client();

@@ -319,6 +319,7 @@ fn copies_slowly(cluster: &Cluster, what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_slow_move_shows_its_progress_and_is_cancelled() {
     let mut cluster = start(3, 1, &["--memory=128MiB", "--move-rate=1MiB"]).await;
     let client = cluster.client();

@@ -1,4 +1,4 @@
-#!/bin/sh
+#!/usr/bin/env bash
 # Builds the kvnode of each frozen version from its commit, into target/frozen/VERSION/kvnode.
 set -eu
 cd "$(dirname "$0")/../.."
@@ -20,7 +20,8 @@ for file in tests/frozen/*/COMMIT; do
     done
     # Building an example gives the dependencies the features that they have in the test build.
     cargo build --quiet --locked --manifest-path "$out/source/Cargo.toml" --target-dir "$out" \
-        --workspace --bin kvnode --example check --config profile.dev.package.quorate-checker.opt-level=0
+        --workspace --bin kvnode --example check --config 'profile.dev.package."*".debug-assertions=false' \
+        --config=profile.dev.package.quorate-{checker,client,placement,proto,raft}.opt-level=0
     mv "$out/debug/kvnode" "$out/kvnode"
     rm -rf "$out/debug" "$out/source" "$out/source.tar"
 done
