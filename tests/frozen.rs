@@ -2,7 +2,7 @@
 //! what may be added, and how the next version is frozen.
 
 mod admin;
-mod archive;
+pub mod archive;
 mod cluster;
 mod commands;
 mod data;

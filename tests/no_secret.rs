@@ -1,9 +1,7 @@
 //! Clusters without a secret: the command line of the first release, and the upgrade to a secret.
 
-use std::fs::File;
 use std::process::{Command, Output, Stdio};
 
-use flate2::read::GzDecoder;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{GetRequest, PutRequest};
 use quorate_tests::cluster::TIMEOUT;
@@ -13,6 +11,8 @@ use quorate_tests::{Cluster, Exit, Watched, binaries, frozen, until, until_async
 use tempfile::TempDir;
 use tonic::Code;
 use tonic::transport::Channel;
+
+use crate::frozen::archive::unpack;
 
 const IDS: [usize; 3] = [1, 2, 3];
 
@@ -162,9 +162,21 @@ async fn a_node_with_a_secret_rejects_members_without_one() {
 #[test]
 fn directories_of_released_versions_require_their_secret() {
     for version in frozen::versions() {
-        let site = Site::new();
-        let packed = File::open(version.join("data-file.tar.gz")).expect("frozen data");
-        tar::Archive::new(GzDecoder::new(packed)).unpack(site.home.path()).expect("an archive");
+        let site = Site { home: unpack(&version, "data-file"), ..Site::new() };
         site.assert_requires_secret(&initial_cluster(&site.clients));
     }
+}
+
+/// The nodes wrote keys 0 to 19, were restarted, wrote keys 20 to 39, and were killed.
+#[tokio::test(flavor = "multi_thread")]
+async fn data_of_the_first_release_opens_with_its_command_line() {
+    let home = unpack(&binaries::repository().join("tests/frozen"), "first-release");
+    let site = Site { home, ..Site::new() };
+    let _nodes = IDS.map(|id| site.start(id, &initial_cluster(&site.clients)));
+    site.assert_serves("upgraded").await;
+    let rows = until("a scan", TIMEOUT, || {
+        Some(site.kvctl("scan key-")).filter(|output| output.status.success())
+    });
+    let written: String = (0..40).map(|at| format!("key-{at:02}\tvalue {at:02}\n")).collect();
+    assert_eq!(String::from_utf8_lossy(&rows.stdout), written);
 }
