@@ -235,7 +235,8 @@ fn check_join(config: &Config) -> Result<(), ConfigError> {
             "the members could not reach this node without --peer-listen"
         }
         Config { secret_file: None, .. } => {
-            "only a node with the cluster's secret may join; name its file with --secret-file"
+            "only a node with the cluster's secret may join; name its file with --secret-file, or \
+             first add a secret to a cluster that has none (see deploy/SECURITY.md)"
         }
         _ => return Ok(()),
     };
