@@ -21,7 +21,7 @@ fail() {
 
 top=$(cd "$(dirname "$0")/.." && pwd)
 target=${CARGO_TARGET_DIR:-$top/target}
-out=$target/packages profile=dist binaries=
+out=$target/packages profile='' binaries=''
 while [ $# -gt 0 ]; do
     case $1 in
     --out) out=${2:-} ;;
@@ -30,9 +30,11 @@ while [ $# -gt 0 ]; do
     -h | --help) usage && exit ;;
     *) fail "unknown argument $1; see --help" ;;
     esac
-    [ -n "${2:-}" ] || fail "$1 needs a value"
+    case ${2:--} in -*) fail "$1 needs a value" ;; esac
     shift 2
 done
+[ -z "$profile" ] || [ -z "$binaries" ] || fail "--profile and --bin-dir cannot be combined"
+profile=${profile:-dist}
 command -v dpkg-shlibdeps >/dev/null || fail "dpkg-shlibdeps not found; install dpkg-dev"
 
 if [ -z "$binaries" ]; then
