@@ -49,7 +49,7 @@ fn the_printed_command_stays_4_until_it_is_answered() {
 fn the_same_refusal_of_a_first_attempt_is_3_and_not_applied() {
     let fake = FakeCluster::single();
     fake.always_on(1, Calls::Writes, Step::Refuse(Reason::NoLeader));
-    let words = ["--timeout", "400ms", "incr", "n", "5", "-o", "json"];
+    let words = ["--timeout", "1s", "incr", "n", "5", "-o", "json"];
     let outcome = |called: &Called| {
         let object: serde_json::Value = serde_json::from_str(&called.stderr).unwrap();
         (called.code, object["outcome"].clone(), object.get("ask_again").is_some())

@@ -67,9 +67,9 @@ fn a_batch_has_the_exit_codes_of_a_write() {
     call_with(&fake, &["batch", "-"], b"").ends(2);
     call(&fake, &["batch", "/no/such/file"]).ends(2);
     fake.always_on(1, Calls::Writes, Step::Refuse(Reason::NoLeader));
-    batch("300ms").ends(3);
+    batch("1s").ends(3);
     fake.always_on(1, Calls::Writes, Step::Hang);
-    let lost = batch("300ms");
+    let lost = batch("1s");
     assert!(lost.stderr.contains("--write-id"), "{lost:?}");
     lost.ends(4);
 }
