@@ -413,7 +413,7 @@ fn a_power_cut_while_pages_are_moved_loses_nothing() {
     let program = std::env::current_exe().expect("this program");
     let mut writer = Command::new(program)
         .args(["--exact", "small_disk::a_power_cut_while_pages_are_moved_loses_nothing"])
-        .arg("--nocapture")
+        .args(["--ignored", "--nocapture"])
         .env(WRITER, disk.path())
         .stdout(Stdio::piped())
         .spawn()
