@@ -108,8 +108,8 @@ fn assert_plausible(report: &Value, contenders: &[&str]) {
         assert!((figure("per_second") / rate - 1.0).abs() < 1e-6, "{sample}");
         within("p50_us", 20.0, 1e6);
         within("p99_us", figure("p50_us"), 1e7);
-        // A load is over within a few ticks of the clock that counts processor time.
-        let least = if operation == "load" { 0.0 } else { 1.0 };
+        // CPU time is counted in ticks of 10 ms, which a few hundred operations may not fill.
+        let least = if figure("operations") < 500.0 { 0.0 } else { 1.0 };
         within("server_cpu_us", least, 1e5);
         within("client_cpu_us", least, 1e5);
         within("memory_bytes", 3e6, 1e10);
