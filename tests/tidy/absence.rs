@@ -29,7 +29,7 @@ fn the_raft_core_is_pure() {
 fn apply_is_deterministic() {
     let banned =
         ["HashMap", "HashSet", "Instant", "SystemTime", "rand", "tokio", "thread", "f32", "f64"];
-    let all = sources("crates/server/machine/src");
+    let all = sources("crates/server/state-machine/src");
     let code = all.iter().filter(|source| !source.is_test());
     assert_none(
         "the state machine has no clock, randomness, unordered map or float",
@@ -103,8 +103,8 @@ fn statuses_stay_at_the_edge() {
     // and processes of the harness are clients; kvbench has a server that does nothing.
     let edge = [
         "crates/server/service/src",
-        "crates/server/shape/src/calls.rs",
-        "crates/server/shape/src/orders.rs",
+        "crates/server/controller/src/calls.rs",
+        "crates/server/controller/src/orders.rs",
         "crates/server/transport/src",
         "crates/server/node/src/net/",
         "crates/kvnode/src/dev/probe.rs",
@@ -113,7 +113,7 @@ fn statuses_stay_at_the_edge() {
         "crates/client/",
         "crates/testing/harness/",
         "crates/proto/",
-        "crates/testing/testkit/",
+        "crates/testing/fake-cluster/",
         "crates/server/node/src/cluster/bootstrap",
     ];
     let all = sources("crates");

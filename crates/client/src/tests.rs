@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorate_testkit::{FakeCluster, Step};
+use quorate_fake_cluster::{FakeCluster, Step};
 use quorate_tls::issue::Authority;
 use quorate_tls::{Acceptor, Certificates};
 use tokio::net::TcpStream;

@@ -38,7 +38,7 @@ const METRICS_OFFSET: u16 = 50;
 const PEERS_OFFSET: u16 = 100;
 /// What the nodes log where it is shown: each change of a role would bury what a user wants to
 /// read.
-const CALM: &str = "info,quorate_engine::group=warn";
+const CALM: &str = "info,quorate_multiraft::group=warn";
 /// So that the three kinds of ports do not meet.
 const NODES_MAX: u16 = 15;
 

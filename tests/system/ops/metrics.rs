@@ -60,7 +60,7 @@ fn registered() -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for file in [
         "crates/server/auth/src/metrics.rs",
-        "crates/server/engine/src/metrics.rs",
+        "crates/server/multiraft/src/metrics.rs",
         "crates/server/service/src/metrics.rs",
         "crates/server/service/src/metrics/requests.rs",
         "crates/server/node/src/metrics.rs",

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use quorate_client::api::Reason;
 use quorate_client::{IdentitySlot, Sending, WriteId};
-use quorate_testkit::FakeCluster;
+use quorate_fake_cluster::FakeCluster;
 
 use crate::client;
 

@@ -10,7 +10,7 @@ mod scans;
 mod sessions;
 
 use quorate_client::{Client, ClientConfig};
-use quorate_testkit::FakeCluster;
+use quorate_fake_cluster::FakeCluster;
 
 /// A configuration with every node of the cluster as an endpoint.
 fn config(fake: &FakeCluster) -> ClientConfig {

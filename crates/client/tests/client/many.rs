@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::api::{ReadLevel, Reason, SessionToken};
-use quorate_testkit::{Calls, FakeCluster, Row, Step, failure};
+use quorate_fake_cluster::{Calls, FakeCluster, Row, Step, failure};
 
 use crate::client;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::api::{CancelResult, Failure, Outcome, Reason};
 use quorate_client::{Client, ClientConfig, Error, WriteId};
-use quorate_testkit::{FakeCluster, Step, failure};
+use quorate_fake_cluster::{FakeCluster, Step, failure};
 use tonic::Code;
 
 use crate::{client, config};

@@ -3,7 +3,7 @@
 use futures::future::join_all;
 use quorate_client::api::Reason;
 use quorate_client::{Client, Error};
-use quorate_testkit::{FakeCluster, Step};
+use quorate_fake_cluster::{FakeCluster, Step};
 use tonic::Code;
 
 use crate::{client, config};

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::api::{Failure, ReadLevel, Reason};
 use quorate_client::{Client, ClientConfig, Error};
-use quorate_testkit::{CLUSTER, Calls, FakeCluster, Step, VERSION, failure};
+use quorate_fake_cluster::{CLUSTER, Calls, FakeCluster, Step, VERSION, failure};
 
 use crate::{client, config};
 

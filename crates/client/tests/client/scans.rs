@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use quorate_client::api::Reason;
 
-use quorate_testkit::{FakeCluster, Row, Step, failure};
+use quorate_fake_cluster::{FakeCluster, Row, Step, failure};
 
 use crate::client;
 

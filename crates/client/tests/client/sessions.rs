@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::WriteId;
 use quorate_client::api::{Failure, ReadLevel, Reason, SessionToken};
-use quorate_testkit::{CLUSTER, FakeCluster, HISTORY, SeenWrite, Step, failure};
+use quorate_fake_cluster::{CLUSTER, FakeCluster, HISTORY, SeenWrite, Step, failure};
 
 use crate::client;
 

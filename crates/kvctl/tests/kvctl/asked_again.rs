@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use quorate_client::api::Reason;
-use quorate_testkit::{Calls, FakeCluster, Step};
+use quorate_fake_cluster::{Calls, FakeCluster, Step};
 use rustix::process::Signal;
 
 use crate::endings::{again, send, wait};

@@ -1,7 +1,7 @@
 //! `batch`: one result per operation, all or nothing.
 
 use quorate_client::api::Reason;
-use quorate_testkit::{Calls, FakeCluster, REQUEST_ID, Step};
+use quorate_fake_cluster::{Calls, FakeCluster, REQUEST_ID, Step};
 
 use crate::{call, call_with};
 

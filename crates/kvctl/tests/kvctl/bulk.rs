@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_client::api::Reason;
-use quorate_testkit::{FakeCluster, Row, Step};
+use quorate_fake_cluster::{FakeCluster, Row, Step};
 
 use crate::{call, call_with};
 

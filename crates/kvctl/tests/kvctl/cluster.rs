@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader};
 
 use quorate_client::api::Reason;
-use quorate_testkit::{Calls, FakeCluster, REQUEST_ID, Step};
+use quorate_fake_cluster::{Calls, FakeCluster, REQUEST_ID, Step};
 use rustix::process::Signal;
 
 use crate::endings::{send, wait};

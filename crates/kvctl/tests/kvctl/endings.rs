@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use quorate_client::api::Reason;
-use quorate_testkit::{Calls, FakeCluster, REQUEST_ID, Row, SeenWrite, Step};
+use quorate_fake_cluster::{Calls, FakeCluster, REQUEST_ID, Row, SeenWrite, Step};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{call, program, run};

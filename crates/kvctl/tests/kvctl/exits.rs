@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::Code;
 use quorate_client::api::{Failure, Outcome, Reason};
-use quorate_testkit::{FakeCluster, Row, Step, failure};
+use quorate_fake_cluster::{FakeCluster, Row, Step, failure};
 use rustix::process::Signal;
 
 use crate::endings::{send, wait};

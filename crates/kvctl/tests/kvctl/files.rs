@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
 use quorate_client::api::Reason;
-use quorate_testkit::{Calls, FakeCluster, Step};
+use quorate_fake_cluster::{Calls, FakeCluster, Step};
 use rustix::process::Signal;
 
 use crate::endings::{send, wait};

@@ -3,7 +3,7 @@
 use std::os::unix::ffi::OsStringExt as _;
 
 use quorate_client::api::ReadLevel;
-use quorate_testkit::{FakeCluster, REQUEST_ID};
+use quorate_fake_cluster::{FakeCluster, REQUEST_ID};
 
 use crate::{call, call_with};
 

@@ -19,7 +19,7 @@ use std::ffi::OsStr;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-use quorate_testkit::FakeCluster;
+use quorate_fake_cluster::FakeCluster;
 
 /// Output and exit code of one call.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader};
 
 use quorate_client::api::{ClusterMap, Reason, ReplicaVerdict, ShardLineage};
-use quorate_testkit::{FakeCluster, Step};
+use quorate_fake_cluster::{FakeCluster, Step};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

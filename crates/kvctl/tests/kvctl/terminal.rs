@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use quorate_testkit::{Calls, FakeCluster, Row, Step};
+use quorate_fake_cluster::{Calls, FakeCluster, Row, Step};
 use quorate_tests::{Exit, Watched};
 
 use crate::{call, program};

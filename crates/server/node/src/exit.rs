@@ -4,12 +4,12 @@
 //! trusted: a panic of any thread therefore ends the whole process immediately with code 70, and
 //! the other replicas continue. Exempt are operations on bytes that may be damaged, whose result
 //! can be discarded as a whole: opening the storage, from the engine to the last replica, and the
-//! quarantined apply of one shard, which run inside [`quorate_engine::quarantine::guarded`]; and
+//! quarantined apply of one shard, which run inside [`quorate_multiraft::quarantine::guarded`]; and
 //! each call of the storage engine, which turns a panic into an error itself.
 
 use std::panic::PanicHookInfo;
 
-use quorate_engine::quarantine::{is_guarded, payload_text};
+use quorate_multiraft::quarantine::{is_guarded, payload_text};
 use quorate_storage::StorageError;
 
 use crate::log;
@@ -134,9 +134,9 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::time::Duration;
 
-    use quorate_engine::FatalHook;
-    use quorate_engine::quarantine::{Panicked, guarded, guarded_open};
-    use quorate_engine::testing::{GROUP, Node, TEST_LIMITS, put};
+    use quorate_multiraft::FatalHook;
+    use quorate_multiraft::quarantine::{Panicked, guarded, guarded_open};
+    use quorate_multiraft::testing::{GROUP, Node, TEST_LIMITS, put};
     use quorate_storage::{DatabaseOptions, LogBackend};
 
     use super::*;

@@ -80,6 +80,6 @@ pub use metrics::Metrics;
 pub use migrate::migrate_log;
 pub use net::http::serve as serve_metrics;
 pub use node::run;
-pub use quorate_engine::clock::make_wall_clock_wrong;
+pub use quorate_multiraft::clock::make_wall_clock_wrong;
 pub use quorate_proto::version::pretend_feature_level;
 pub use quorate_storage::Migrated;

@@ -12,8 +12,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use quorate_auth::AuthMetrics;
-use quorate_engine::EngineMetrics;
 use quorate_metrics::{metrics, process, registered};
+use quorate_multiraft::EngineMetrics;
 use quorate_proto::version::VERSION;
 use quorate_service::metrics::ServiceMetrics;
 

@@ -9,11 +9,11 @@ mod apply;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use quorate_machine::{LogTime, SessionId};
 use quorate_placement::resharding;
 use quorate_proto::ids::Incarnation;
 use quorate_proto::v1::{AuthMode, AuthState, ClusterMap};
 use quorate_raft::ReplicaId;
+use quorate_state_machine::{LogTime, SessionId};
 
 use crate::auth_file;
 use crate::cluster::newer_than_known;

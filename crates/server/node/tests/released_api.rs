@@ -28,8 +28,8 @@ mod ext {
         quorate_auth => { quorate_auth::AuthMetrics }
         quorate_bugs => { quorate_bugs::Bugs }
         quorate_config => { quorate_config::{Config, LogStore} }
-        quorate_engine => { quorate_engine::{EngineMetrics, OpenReplicaError} }
-        quorate_machine => { quorate_machine::{ApplyError, SessionId} }
+        quorate_engine => { quorate_multiraft::{EngineMetrics, OpenReplicaError} }
+        quorate_machine => { quorate_state_machine::{ApplyError, SessionId} }
         quorate_service => { quorate_service::metrics::ServiceMetrics }
         quorate_storage => { quorate_storage::StorageError }
         quorate_tls => { quorate_tls::Acceptor }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_config::Config;
-use quorate_engine::Shard;
+use quorate_multiraft::Shard;
 use quorate_platform::resident_bytes;
 use quorate_proto::feature::FEATURES;
 use quorate_proto::level::LEVELS;
@@ -122,7 +122,7 @@ impl ClusterService {
             uptime: Some(duration(life.started.elapsed())),
             version: VERSION.to_owned(),
             pid: std::process::id(),
-            clock_ms: quorate_engine::clock::Clock.unix_millis(),
+            clock_ms: quorate_multiraft::clock::Clock.unix_millis(),
             disk: self.health.disk(),
             warnings: self.health.warnings(),
             ..GetStatusResponse::default()

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_auth::Caller;
-use quorate_machine::command::PrincipalTag;
 use quorate_proto::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use quorate_proto::v1::{Failure, PipelineOperation, Reason};
+use quorate_state_machine::command::PrincipalTag;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};

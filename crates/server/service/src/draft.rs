@@ -9,7 +9,6 @@ mod check;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_machine::{ClientTag, SessionId, SessionKey, WriteKey, command};
 use quorate_proto::{
     grant::ShownKey,
     hash::{hash_tag, key_hash, owner},
@@ -24,6 +23,7 @@ use quorate_proto::{
         batch_operation,
     },
 };
+use quorate_state_machine::{ClientTag, SessionId, SessionKey, WriteKey, command};
 use thiserror::Error;
 
 use check::{

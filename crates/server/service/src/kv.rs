@@ -3,8 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_machine::BirthWish;
-use quorate_machine::{LogTime, Refusal, WriteAnswer};
 use quorate_proto::limits::SESSION_TTL;
 use quorate_proto::v1::kv_server::Kv;
 use quorate_proto::v1::{
@@ -15,6 +13,8 @@ use quorate_proto::v1::{
     ScanResponse,
 };
 use quorate_raft::GroupId;
+use quorate_state_machine::BirthWish;
+use quorate_state_machine::{LogTime, Refusal, WriteAnswer};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::call::{CallerConnection, Calls};

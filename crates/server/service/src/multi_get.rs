@@ -13,8 +13,7 @@ use futures::future::join_all;
 use futures::{FutureExt, Stream, StreamExt, stream};
 use prost::Message;
 use quorate_bugs::Bug;
-use quorate_engine::Shard;
-use quorate_machine::{Map, Record};
+use quorate_multiraft::Shard;
 use quorate_proto::hash::key_hash;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1::{
@@ -22,6 +21,7 @@ use quorate_proto::v1::{
     RouteHint, SessionToken,
 };
 use quorate_raft::GroupId;
+use quorate_state_machine::{Map, Record};
 use quorate_storage::{Lookup, RowKey, RowKind};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use quorate_machine::WriteAnswer;
 use quorate_proto::limits::BATCH_ANSWER_BYTES_MAX;
 use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::{
@@ -11,6 +10,7 @@ use quorate_proto::v1::{
     DeleteResponse, Failure, GetRequest, GetResponse, IncrementRequest, IncrementResponse,
     PutRequest, PutResponse, ReadLevel, ReadOptions, Reason,
 };
+use quorate_state_machine::WriteAnswer;
 
 use super::context::Context;
 use super::outcome::HasOutcome;

@@ -8,13 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use quorate_bugs::Bug;
-use quorate_engine::{ReadGrant, ReadRequest, Shard};
-use quorate_machine::Record;
+use quorate_multiraft::{ReadGrant, ReadRequest, Shard};
 use quorate_proto::limits::TOKEN_PARTS_MAX;
 use quorate_proto::v1::{
     Failure, GetRequest, GetResponse, ReadLevel, ReadOptions, Reason, Receipt, SessionToken,
 };
 use quorate_raft::{GroupId, Index};
+use quorate_state_machine::Record;
 use quorate_storage::{Lookup, RowKey, RowKind, StorageError};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};

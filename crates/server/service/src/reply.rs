@@ -6,7 +6,9 @@ use quorate_proto::v1::{
     DeleteResponse, Failure, IncrementResponse, Outcome, PutResponse, Reason, StoredValue,
 };
 
-use quorate_machine::{Done, LogTime, NotANumber, OperationResult, Previous, ReadValue, Refusal};
+use quorate_state_machine::{
+    Done, LogTime, NotANumber, OperationResult, Previous, ReadValue, Refusal,
+};
 
 /// The failure of a refused command; of `several` operations it names the one.
 /// The service adds shard, leader and epochs.
@@ -190,7 +192,7 @@ pub fn cancel_answered(done: Done) -> CancelResponse {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use quorate_machine::Full;
+    use quorate_state_machine::Full;
 
     use super::*;
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_engine::{Leadership, Shard};
+use quorate_multiraft::{Leadership, Shard};
 use quorate_proto::v1::{Failure, MapShard, Reason, RouteHint};
 use quorate_raft::{GroupId, NodeId};
 use tokio::sync::watch;

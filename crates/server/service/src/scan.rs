@@ -13,7 +13,7 @@ use futures::future::try_join_all;
 use futures::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
 use quorate_bugs::Bug;
-use quorate_engine::Shard;
+use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, MapShard, Reason, Receipt, ScanRequest, ScanResponse};
 use quorate_raft::{GroupId, NodeId};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, mpsc, oneshot};

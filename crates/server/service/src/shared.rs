@@ -10,17 +10,17 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_auth::Guard;
 use quorate_config::Config;
-use quorate_engine::MapCell;
-use quorate_engine::clock::Clock;
-use quorate_engine::clock_offset::ClockOffsets;
-use quorate_engine::{Engine, Shard};
-use quorate_machine::Map;
-use quorate_machine::SessionMint;
+use quorate_multiraft::MapCell;
+use quorate_multiraft::clock::Clock;
+use quorate_multiraft::clock_offset::ClockOffsets;
+use quorate_multiraft::{Engine, Shard};
 use quorate_proto::map::voters;
 use quorate_proto::v1::{
     Failure, MapReplica, MapShard, NodePhase, ReadLevel, Reason, Receipt, SessionToken,
 };
 use quorate_raft::{GroupId, Index, NodeId, ReplicaId, Term};
+use quorate_state_machine::Map;
+use quorate_state_machine::SessionMint;
 use quorate_storage::{DeltaBudget, Disk, DiskLevel};
 use tokio::sync::{Notify, Semaphore};
 

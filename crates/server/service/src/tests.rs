@@ -24,12 +24,11 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
 use quorate_config::{Environment, Key, Layers, resolve};
-use quorate_engine::MapCell;
-use quorate_engine::clock::Clock;
-use quorate_engine::testing::TEST_LIMITS;
-use quorate_engine::{BARRIER_MAX, Engine, EngineMetrics, FatalHook, Outbox, Parts};
-use quorate_engine::{create_replicas, replica_init};
-use quorate_machine::{LogTime, Map, SessionId, SessionKey, SessionMint, voters_of};
+use quorate_multiraft::MapCell;
+use quorate_multiraft::clock::Clock;
+use quorate_multiraft::testing::TEST_LIMITS;
+use quorate_multiraft::{BARRIER_MAX, Engine, EngineMetrics, FatalHook, Outbox, Parts};
+use quorate_multiraft::{create_replicas, replica_init};
 use quorate_placement::{Founding, first_map};
 use quorate_proto::v1::kv_server::{Kv, KvServer};
 use quorate_proto::v1::{
@@ -38,6 +37,7 @@ use quorate_proto::v1::{
 };
 use quorate_proto::version::FEATURE_LEVEL;
 use quorate_raft::{GroupId, NodeId};
+use quorate_state_machine::{LogTime, Map, SessionId, SessionKey, SessionMint, voters_of};
 use quorate_storage::{Database, DatabaseOptions, DeltaBudget, HashRange, LogBackend, RecordLog};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
@@ -123,7 +123,7 @@ fn map_of(holders: Vec<MapNode>, shards: u64) -> ClusterMap {
 struct Node {
     shared: Arc<Shared>,
     kv: KvService,
-    orders: mpsc::Receiver<quorate_engine::SnapshotOrder>,
+    orders: mpsc::Receiver<quorate_multiraft::SnapshotOrder>,
     dir: tempfile::TempDir,
 }
 

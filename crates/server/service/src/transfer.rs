@@ -9,10 +9,10 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_engine::{Leadership, Shard};
-use quorate_machine::{Map, voters_of};
+use quorate_multiraft::{Leadership, Shard};
 use quorate_proto::v1::{Failure, MapShard, Reason, TransferLeaderRequest, TransferLeaderResponse};
 use quorate_raft::{GroupId, NodeId, ProgressKind, Replica, Status, Term, TransferError};
+use quorate_state_machine::{Map, voters_of};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::context::Context;

@@ -4,9 +4,9 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use quorate_machine::Map;
 use quorate_proto::hash::key_hash;
 use quorate_proto::v1::MapShard;
+use quorate_state_machine::Map;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 /// The turn on one shard, which one write has at a time and the others wait for in their order.

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use quorate_bugs::Bug;
-use quorate_engine::{Answer, Claim, Proposal, RefusedProposal, Shard};
-use quorate_machine::{Refusal, WriteAnswer, WriteKey};
+use quorate_multiraft::{Answer, Claim, Proposal, RefusedProposal, Shard};
 use quorate_proto::v1::{Failure, MapShard, Outcome, Reason, Receipt, RouteHint};
 use quorate_raft::{GroupId, LogId};
+use quorate_state_machine::{Refusal, WriteAnswer, WriteKey};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;

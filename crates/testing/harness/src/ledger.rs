@@ -20,7 +20,7 @@ use crate::run::{Episode, Outcome, Plan};
 use crate::workload::Workload;
 
 /// What promises depend on.
-const PARTS: [&str; 4] = ["raft", "server/storage", "server/machine", "server/engine"];
+const PARTS: [&str; 4] = ["raft", "server/storage", "server/state-machine", "server/multiraft"];
 
 /// Lines of nodes' logs that only rare situations have, by what happened.
 const SITUATIONS: [(&str, &str); 8] = [

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use prost::Message;
 use quorate_auth::{Need, Needs};
-use quorate_machine::*;
 use quorate_proto::v1::*;
 use quorate_raft::{Entry, EntryKind, Index, Term};
+use quorate_state_machine::*;
 
 use super::service::draft::{CommandDraft, Invalid, RequestRules};
 use super::service::scan::{Origin, PageToken};

@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use quorate_config::{CONFIG_VARIABLE, Key};
+use quorate_fake_cluster::{FakeCluster, Step};
 use quorate_proto::reason::{REASONS, ReasonRow};
-use quorate_testkit::{FakeCluster, Step};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::{Cluster, ClusterOptions, Exit, binaries, frozen, until};
 use serde_json::Value;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_engine::clock::Clock;
-use quorate_engine::clock_offset::ClockOffsets;
+use quorate_multiraft::clock::Clock;
+use quorate_multiraft::clock_offset::ClockOffsets;
 use quorate_placement::{Faults, Tolerance, groups_at_zone_risk};
 use quorate_proto::map::voters;
 use quorate_proto::v1::ClusterMap;

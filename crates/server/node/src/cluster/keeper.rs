@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_machine::Map;
+use quorate_controller::{Holdings, META, propose};
 use quorate_placement::{Founding, first_map};
 use quorate_proto::ids::Incarnation;
 use quorate_proto::v1::{ClusterMap, MapNode, Reason};
 use quorate_raft::NodeId;
 use quorate_service::shared::Shared;
-use quorate_shape::{Holdings, META, propose};
+use quorate_state_machine::Map;
 use quorate_storage::{NodeRecords, StorageError};
 use quorate_transport::Transport;
 use tokio::task::spawn_blocking;

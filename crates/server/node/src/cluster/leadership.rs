@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_engine::{Engine, Shard};
+use quorate_multiraft::{Engine, Shard};
 use quorate_proto::raft::v1::Departure;
 use quorate_proto::v1::NodePhase;
 use quorate_raft::{GroupId, NodeId, ProgressKind, Replica, ReplicaId, Status, Term};
@@ -262,8 +262,8 @@ impl SentOff {
 
 #[cfg(test)]
 mod tests {
-    use quorate_engine::testing::{GROUP, Node};
-    use quorate_engine::{Answer, RefusedProposal};
+    use quorate_multiraft::testing::{GROUP, Node};
+    use quorate_multiraft::{Answer, RefusedProposal};
     use quorate_raft::Message;
     use quorate_service::route::{LeaderLocation, leader_of};
 

@@ -1,7 +1,7 @@
 //! Committed entries in brief: what was asked and how it ended, never keys or values.
 
-use quorate_machine::{ActionBrief, ApplyError, CommandBrief, LogTime, Remembered};
 use quorate_raft::{Entry, EntryKind, GroupId, Index};
+use quorate_state_machine::{ActionBrief, ApplyError, CommandBrief, LogTime, Remembered};
 use quorate_storage::ShardReader;
 use serde::Serialize;
 

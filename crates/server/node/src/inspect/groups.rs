@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use quorate_engine::quarantine::guarded;
-use quorate_engine::{load_machine, restored};
-use quorate_machine::{CommandBrief, LogTime, SessionId};
+use quorate_multiraft::quarantine::guarded;
+use quorate_multiraft::{load_machine, restored};
 use quorate_raft::{Entry, EntryKind, GroupId, Index, LogId, Membership, ReplicaId, Restored};
+use quorate_state_machine::{CommandBrief, LogTime, SessionId};
 use quorate_storage::{RecoveredGroup, ShardHeader, ShardReader, ShardStore, StorageError};
 
 use super::report::{Checkpoint, Group, GroupLog, Health, Problem, ProblemKind, Voter};

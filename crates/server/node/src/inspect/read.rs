@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use prost::Message;
-use quorate_engine::quarantine::{guarded, guarded_open};
-use quorate_engine::scrub::{self, LastRun};
+use quorate_multiraft::quarantine::{guarded, guarded_open};
+use quorate_multiraft::scrub::{self, LastRun};
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::GroupId;
 use quorate_storage::{

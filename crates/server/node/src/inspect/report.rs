@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_engine::OpenReplicaError;
-use quorate_machine::ApplyError;
+use quorate_multiraft::OpenReplicaError;
+use quorate_state_machine::ApplyError;
 use quorate_storage::StorageError;
 use serde::Serialize;
 

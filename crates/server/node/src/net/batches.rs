@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use hyper::rt::Executor;
 use parking_lot::Mutex;
-use quorate_engine::bell::Bell;
+use quorate_multiraft::bell::Bell;
 use tokio::task::coop::unconstrained;
 
 use super::bodies::{Budget, while_read};

@@ -15,7 +15,7 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use quorate_config::Config;
-use quorate_engine::bell::with_bell;
+use quorate_multiraft::bell::with_bell;
 use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::limits::{BEARER_TOKEN_BYTES_MAX, DECODE_BYTES_MAX};
 use quorate_proto::v1::auth_server::AuthServer;
@@ -81,7 +81,7 @@ pub struct Services {
     /// Messages of other nodes.
     pub peer: PeerService,
     /// Their questions about the cluster's shape.
-    pub shape: quorate_shape::ShapeService,
+    pub shape: quorate_controller::ShapeService,
     /// The state of the gRPC health service.
     pub health: tonic_health::server::HealthReporter,
 }

@@ -9,14 +9,14 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorate_engine::clock::Clock;
-use quorate_engine::clock_offset::{self, ClockOffsets};
-use quorate_engine::{Engine, InstallError, MapCell, Outbox};
+use quorate_controller::{Pace, Sighting};
+use quorate_multiraft::clock::Clock;
+use quorate_multiraft::clock_offset::{self, ClockOffsets};
+use quorate_multiraft::{Engine, InstallError, MapCell, Outbox};
 use quorate_proto::v1::{NodePhase, PeerStatus};
 use quorate_raft::{Envelope, GroupId, Message, NodeId, ReplicaId};
 use quorate_service::health::PeerSource;
 use quorate_service::shared::{Lifecycle, duration};
-use quorate_shape::{Pace, Sighting};
 use quorate_storage::{Disk, DiskLevel, Installer};
 use quorate_transport::{Inbound, Lane, PeerHello, SnapshotHeader, SnapshotSink, Transport};
 use tokio::sync::{oneshot, watch};
@@ -263,7 +263,7 @@ impl SnapshotSink for Receiving {
 
 #[cfg(test)]
 mod tests {
-    use quorate_engine::testing::{GROUP, Node, replica, wait};
+    use quorate_multiraft::testing::{GROUP, Node, replica, wait};
     use quorate_raft::{
         HardState, Index, LogId, Replica, ReplicationSession, SnapshotMeta, Term, Timing,
     };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_raft::NodeId;
 use tracing::{info, warn};
 
-use quorate_machine::{FROM_MEDIAN_MAX_MS, median};
+use quorate_state_machine::{FROM_MEDIAN_MAX_MS, median};
 
 /// Checks in a row, one per second, after which a clock counts as off: a delayed message briefly
 /// makes any clock look slow.

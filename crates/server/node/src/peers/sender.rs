@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_engine::{Shard, SnapshotOrder};
+use quorate_controller::{Load, META, Traffic, can_wait, is_ahead_of_log};
+use quorate_multiraft::{Shard, SnapshotOrder};
 use quorate_placement::moves;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::{GroupId, NodeId};
 use quorate_service::shared::Shared;
-use quorate_shape::{Load, META, Traffic, can_wait, is_ahead_of_log};
 use quorate_storage::SnapshotSource as StoredSnapshot;
 use quorate_transport::{SnapshotHeader, SnapshotSource, Transport};
 use tokio::sync::mpsc;
@@ -193,7 +193,7 @@ impl SnapshotSource for Transfer {
 
 #[cfg(test)]
 mod tests {
-    use quorate_engine::testing::{self, GROUP};
+    use quorate_multiraft::testing::{self, GROUP};
 
     use super::*;
 

@@ -4,9 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_engine::clock::Clock;
-use quorate_engine::{replica_init, restored, settle_log};
-use quorate_machine::{Record, rows_of_map, voters_of};
+use quorate_multiraft::clock::Clock;
+use quorate_multiraft::{replica_init, restored, settle_log};
 use quorate_placement::moves::{give_up, rebalance};
 use quorate_proto::v1::{ClusterMap, MapNodeState, MapReplica};
 use quorate_proto::version::SHAPE_LEVEL;
@@ -14,6 +13,7 @@ use quorate_raft::{
     Entry, EntryKind, GroupId, HardState, Index, LogId, Membership, NodeId, Replica, Term,
 };
 use quorate_service::auth::records::AUTH_KEY;
+use quorate_state_machine::{Record, rows_of_map, voters_of};
 use quorate_storage::{
     Database, DatabaseOptions, DeltaBudget, HashRange, NodeRecords, RecordLog, Remains, RowKey,
     RowKind, Section, SectionKind, ShardStore, StorageError, log_backend,

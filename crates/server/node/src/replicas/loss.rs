@@ -1,6 +1,6 @@
 //! What a node does when its database has lost writes.
 
-use quorate_engine::scrub::{self, LastRun};
+use quorate_multiraft::scrub::{self, LastRun};
 use quorate_proto::map::voters;
 use quorate_proto::v1::ClusterMap;
 use quorate_storage::{Database, Loss, NodeRecords, StorageError};

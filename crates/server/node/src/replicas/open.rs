@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_engine::scrub::LastRun;
-use quorate_engine::{Shard, create_replicas, replica_init};
-use quorate_machine::voters_of;
+use quorate_controller::{Holdings, META};
+use quorate_multiraft::scrub::LastRun;
+use quorate_multiraft::{Shard, create_replicas, replica_init};
 use quorate_placement::meta_replicas;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_service::shared::Shared;
-use quorate_shape::{Holdings, META};
+use quorate_state_machine::voters_of;
 use quorate_storage::{Database, HashRange, RecoveredGroup, ReplicaKey, ShardStore};
 use tracing::error;
 

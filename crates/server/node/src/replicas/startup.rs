@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use prost::Message;
 use quorate_config::{Config, LogStore};
-use quorate_engine::quarantine::guarded_open;
-use quorate_engine::scrub::{self, LastRun};
-use quorate_engine::settle_log;
+use quorate_multiraft::quarantine::guarded_open;
+use quorate_multiraft::scrub::{self, LastRun};
+use quorate_multiraft::settle_log;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::GroupId;
 use quorate_storage::{

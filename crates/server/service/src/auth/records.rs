@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_machine::WriteAnswer;
-use quorate_machine::command::encode_swap;
 use quorate_proto::map::voters;
 use quorate_proto::raft::v1::records_client::RecordsClient;
 use quorate_proto::raft::v1::{
@@ -15,6 +13,8 @@ use quorate_proto::raft::v1::{
 use quorate_proto::sent::never_left;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::{GroupId, NodeId};
+use quorate_state_machine::WriteAnswer;
+use quorate_state_machine::command::encode_swap;
 use quorate_storage::{RowKey, RowKind};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;

@@ -1,7 +1,6 @@
 //! Each check of a request, and what a good one becomes.
 
 use proptest::prelude::*;
-use quorate_machine::{LogTime, MemoryRows, SessionLimits, StateMachine, WriteAnswer};
 use quorate_proto::{
     content::content_hash,
     hash::even_range,
@@ -11,6 +10,7 @@ use quorate_proto::{
         batch_operation::Action as Asked, condition::Expect,
     },
 };
+use quorate_state_machine::{LogTime, MemoryRows, SessionLimits, StateMachine, WriteAnswer};
 
 use super::*;
 
@@ -307,7 +307,7 @@ fn an_encoded_draft_is_what_apply_takes() {
     use quorate_raft::{Entry, EntryKind, Index, Term};
 
     let ownership =
-        quorate_machine::Ownership { shard: 3, shard_epoch: 4, first: 0, last: u64::MAX };
+        quorate_state_machine::Ownership { shard: 3, shard_epoch: 4, first: 0, last: u64::MAX };
     let mut machine = StateMachine::load_shard(ownership, SessionLimits::LEVEL_1, []).unwrap();
     let mut rows = MemoryRows::default();
     let session = WriteSession { last: false, ..session(1, 0) };
@@ -325,7 +325,9 @@ fn an_encoded_draft_is_what_apply_takes() {
         let entry =
             Entry { term: Term(1), index: Index(index), kind: EntryKind::Command, stamp, payload };
         match machine.apply_entry(&entry, &mut rows).unwrap() {
-            quorate_machine::Applied::Command(WriteAnswer::Done(done)) => assert!(done.applied),
+            quorate_state_machine::Applied::Command(WriteAnswer::Done(done)) => {
+                assert!(done.applied)
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -381,7 +383,7 @@ proptest! {
         let request = batch_of(keys.iter().map(operation).collect());
         if let Ok(draft) = CommandDraft::batch(&request, &RULES) {
             let Some(Action::Write(write)) = &draft.command.action else { panic!("not a write") };
-            prop_assert_eq!(quorate_machine::check_write(write, 1).unwrap(), Ok(()));
+            prop_assert_eq!(quorate_state_machine::check_write(write, 1).unwrap(), Ok(()));
         }
     }
 }

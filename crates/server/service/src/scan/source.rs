@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use quorate_engine::Shard;
-use quorate_machine::Record;
+use quorate_multiraft::Shard;
 use quorate_proto::code::code_name;
 use quorate_proto::v1::{Failure, Reason, Receipt, ScanResponse, ScanRow};
+use quorate_state_machine::Record;
 use quorate_storage::{RowKey, Scan};
 use tokio::sync::OwnedSemaphorePermit;
 

@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{OnceLock, Weak};
 
 use futures::future::join_all;
-use quorate_engine::testing::agree;
+use quorate_multiraft::testing::agree;
 use quorate_proto::hash::key_hash;
 use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::pipeline_operation::Operation;

@@ -1,7 +1,7 @@
 //! When a session is born, and what a node takes of it.
 
-use quorate_machine::LogTime;
 use quorate_proto::v1::{OpenSessionRequest, Outcome};
+use quorate_state_machine::LogTime;
 use tonic::Code;
 
 use super::*;

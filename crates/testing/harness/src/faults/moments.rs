@@ -17,7 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(40);
 
 /// What the log lines of the beginning of a checkpoint and of a snapshot that is broken off need.
 pub(crate) const LOG_LEVEL: &str =
-    "info,quorate_engine::checkpointer=debug,quorate_node::peers::bridge=debug";
+    "info,quorate_multiraft::checkpointer=debug,quorate_node::peers::bridge=debug";
 
 impl Stage<'_> {
     pub(super) async fn kill_at_moment(&mut self, kind: Kind) -> Result<Fault, String> {

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use quorate_engine::clock::Clock;
+use quorate_controller::ShapeService;
+use quorate_multiraft::clock::Clock;
 use quorate_proto::ids::{ClusterId, Incarnation};
 use quorate_proto::raft::v1 as wire;
 use quorate_raft::NodeId;
-use quorate_shape::ShapeService;
 use quorate_transport::{Credentials, Greeter};
 
 use super::{Answer, Plan};

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_config::Config;
+use quorate_controller::check_fetched;
 use quorate_proto::raft::v1::{Applicant, AskRequest, AskResponse};
 use quorate_proto::v1::{ClusterMap, MapNode, MapNodeState};
 use quorate_proto::version::feature_level;
-use quorate_shape::check_fetched;
 use quorate_storage::Space;
 use quorate_transport::Credentials;
 

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorate_engine::Shards;
+use quorate_multiraft::Shards;
 use quorate_platform::machine_cpu_seconds;
 use quorate_proto::v1::{ClusterMap, MapReplica};
 

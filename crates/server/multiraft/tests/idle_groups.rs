@@ -1,6 +1,6 @@
 //! What an idle group costs. Alone in this file, because it measures the memory of its process.
 
-use quorate_engine::testing::{Node, store};
+use quorate_multiraft::testing::{Node, store};
 use quorate_raft::{GroupId, Message};
 
 /// Unless `QUORATE_GROUPS` says otherwise: creating the storage of ten thousand takes minutes.

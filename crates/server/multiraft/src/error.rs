@@ -1,7 +1,7 @@
 //! Error types of the engine: why a scrub or an install failed.
 
-use quorate_machine::ApplyError;
 use quorate_raft::GroupId;
+use quorate_state_machine::ApplyError;
 use quorate_storage::StorageError;
 
 use crate::quarantine::Panicked;

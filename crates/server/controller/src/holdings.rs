@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_bugs::{Bug, Step, crash_point};
-use quorate_engine::create_replicas;
-use quorate_machine::voters_of;
+use quorate_multiraft::create_replicas;
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, NodePhase};
 use quorate_raft::{GroupId, Membership, ReplicaId};
 use quorate_service::shared::Shared;
+use quorate_state_machine::voters_of;
 use quorate_storage::{Database, DiskLevel, HashRange, Remains, ShardInit, StorageError, Users};
 use tracing::{error, info};
 

@@ -7,14 +7,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_bugs::{Bug, Step, crash_point};
-use quorate_engine::quarantine::guarded;
-use quorate_engine::{Shard, replica_init};
-use quorate_machine::{ApplyError, Seal, inherit_sessions};
+use quorate_multiraft::quarantine::guarded;
+use quorate_multiraft::{Shard, replica_init};
 use quorate_proto::hash::key_hash;
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapResharding, MapShard};
 use quorate_raft::{GroupId, Index, NodeId, Replica, ReplicaId};
 use quorate_service::shared::Shared;
+use quorate_state_machine::{ApplyError, Seal, inherit_sessions};
 use quorate_storage::{
     Database, DiskLevel, HashRange, Offspring, Remains, ShardInit, StorageError,
 };

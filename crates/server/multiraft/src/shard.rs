@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use quorate_machine::Seal;
 use quorate_raft::{GroupId, Index, Membership, NodeId, Replica, Term, Ticks};
+use quorate_state_machine::Seal;
 use quorate_storage::{HashRange, ShardReader};
 use tokio::sync::{oneshot, watch};
 use tracing::error;

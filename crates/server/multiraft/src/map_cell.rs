@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_machine::Map;
+use quorate_state_machine::Map;
 use tokio::sync::{Notify, watch};
 
 /// How many maps before the newest one are kept, to say what has changed since.

@@ -4,12 +4,12 @@ use std::time::Instant;
 
 use futures::future::join_all;
 use quorate_bugs::{Step, crash_point};
-use quorate_engine::{Claim, Proposal};
-use quorate_machine::command::encode_seal;
+use quorate_multiraft::{Claim, Proposal};
 use quorate_placement::{Survey, resharding};
 use quorate_proto::raft::v1::SealRequest;
 use quorate_proto::v1::{ClusterMap, MapResharding};
 use quorate_raft::GroupId;
+use quorate_state_machine::command::encode_seal;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use fnv::FnvHashMap;
 use quorate_bugs::{Bug, Step, crash_point};
-use quorate_machine::SessionLimits;
-use quorate_machine::{Applied, ApplyError, Map, Ownership, Seal, StateMachine};
 use quorate_raft::{GroupId, Index, Install, LogId, Membership, ReplicationSession, SnapshotMeta};
+use quorate_state_machine::SessionLimits;
+use quorate_state_machine::{Applied, ApplyError, Map, Ownership, Seal, StateMachine};
 use quorate_storage::{
     CheckpointJob, DeltaBudget, DeltaLevel, Finished, Installer, RowKey, RowKind, ShardStore,
     SnapshotSource, StorageError,

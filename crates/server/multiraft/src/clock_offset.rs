@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use quorate_machine::median;
 use quorate_raft::{Envelope, Message, NodeId};
+use quorate_state_machine::median;
 
 use crate::clock::Moment;
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use quorate_engine::{Reshape, Reshaped};
+use quorate_multiraft::{Reshape, Reshaped};
 use quorate_placement::{Survey, groups_at_zone_risk, moves, resharding};
 use quorate_proto::raft::v1::{self as wire, ReshapeRequest, ReshapeStage};
 use quorate_proto::v1::{ClusterMap, Failure, MapMove, MapNodeState, Reason};

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use quorate_raft::{GroupId, Index, LogId, NodeId};
 use tokio::sync::oneshot;
 
-use quorate_machine::WriteAnswer;
-use quorate_machine::WriteKey;
+use quorate_state_machine::WriteAnswer;
+use quorate_state_machine::WriteKey;
 
 /// A command to be proposed to a group, once.
 #[derive(Debug)]

@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use quorate_machine::command::{self, CommandOperation, Kind};
 use quorate_proto::raft::v1::DeleteKey;
 use quorate_raft::{
     Entry, EntryKind, Envelope, GroupId, Index, Liveness, LogId, Message, ReplicaId,
     ReplicationSession, Term, Timing,
 };
+use quorate_state_machine::command::{self, CommandOperation, Kind};
 use quorate_storage::{DatabaseOptions, DiskLevel, Space};
 use tokio::sync::oneshot;
 

@@ -8,12 +8,12 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use quorate_bugs::Bug;
-use quorate_machine::WriteKey;
-use quorate_machine::{LogTime, next_stamp};
 use quorate_raft::{
     Entry, Envelope, Event, GroupId, Index, LogId, ProposeError, Raft, ReadError, ReadId,
     ReadOutcome, ReplicationSession, Resting, RoleKind, Term, Ticks, TransferEnd,
 };
+use quorate_state_machine::WriteKey;
+use quorate_state_machine::{LogTime, next_stamp};
 use tokio::sync::oneshot;
 use tracing::{debug, error, info, warn};
 

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use crate::fatal::FatalHook;
 use crate::limits::Limits;
 use parking_lot::Mutex;
-use quorate_machine::command::{self, CommandOperation, Kind};
 use quorate_raft::{
     AppendResult, Config, Envelope, GroupId, Index, LogId, Membership, Message, NodeId, Replica,
     ReplicaId, Term, Timing,
 };
+use quorate_state_machine::command::{self, CommandOperation, Kind};
 use quorate_storage::{
     Database, DatabaseOptions, DeltaBudget, HashRange, LogBackend, RecordLog, RecoveredGroup,
     ShardInit, ShardStore, SnapshotSource,

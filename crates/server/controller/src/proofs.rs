@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use quorate_engine::quarantine::guarded;
-use quorate_engine::{Engine, Shard};
+use quorate_multiraft::quarantine::guarded;
+use quorate_multiraft::{Engine, Shard};
 use quorate_placement::Survey;
 use quorate_proto::raft::v1::{AuditRequest, OutvoteRequest};
 use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, ReplicaCheck, ReplicaVerdict};

@@ -9,11 +9,11 @@ use crate::limits::Limits;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorate_machine::StateMachine;
 use quorate_raft::{
     Config as RaftConfig, Envelope, GroupId, Index, Liveness, Message, NodeId, Raft, Replica,
     ReplicaId, ReplicationSession, SnapshotMeta, Status, Term, TransferError,
 };
+use quorate_state_machine::StateMachine;
 use quorate_storage::{
     DeltaBudget, Installer, RecordLog, RecoveredGroup, RowKey, ShardStore, SnapshotSource,
     StorageError,

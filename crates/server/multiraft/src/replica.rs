@@ -9,7 +9,7 @@ use quorate_storage::{
 };
 use tracing::info;
 
-use quorate_machine::ApplyError;
+use quorate_state_machine::ApplyError;
 
 /// Why a replica cannot be opened. Only that replica is lost, not the node.
 #[derive(Debug, thiserror::Error)]
