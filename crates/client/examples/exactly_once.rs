@@ -1,5 +1,5 @@
-//! Exactly-once counter: each event is counted once, whatever happens to the nodes. If the outcome
-//! of an increment is unknown after its timeout, `cancel` settles it before the next event.
+//! A counter that counts each event exactly once, even if nodes fail. If an increment times out
+//! with an unknown outcome, `cancel` resolves it before the next event.
 
 use quorate_client::{Client, ClientConfig, Error};
 

@@ -1,5 +1,4 @@
-//! Read levels and receipts: the guarantee of each answer, with the node and the index it was read
-//! at.
+//! Reads a key at several read levels, and prints the node and log index from each receipt.
 
 use quorate_client::api::ReadLevel;
 use quorate_client::{Client, ClientConfig, Error};

@@ -1,4 +1,4 @@
-//! Errors of single attempts: what a failed attempt may have done, and the error of its call.
+//! The error of a single attempt, classified by whether the attempt may have been applied.
 
 use std::error::Error as StdError;
 use std::time::Duration;
@@ -9,12 +9,12 @@ use tonic::{Code, Status};
 
 use crate::error::{Detail, Error};
 
-/// The error of one attempt, read from a gRPC status or found by this client.
+/// The error of one attempt, decoded from a gRPC status or detected locally.
 #[derive(Clone, Debug)]
 pub(crate) struct AttemptError {
     pub code: Code,
-    /// The failure that the node described; none if the status is from the library, a proxy, or
-    /// this client. Boxed, or every call would have room for it.
+    /// The node's structured failure, or `None` if the status came from tonic or a proxy. Boxed to
+    /// keep the future of every call small.
     pub failure: Option<Box<Failure>>,
     pub message: String,
     pub request_id: String,
@@ -23,7 +23,7 @@ pub(crate) struct AttemptError {
     pub broken: bool,
 }
 
-/// The effect of one attempt, without regard to other attempts of its call.
+/// The effect of one attempt, regardless of the call's other attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// Not applied, and it never will be.
@@ -35,7 +35,7 @@ pub(crate) enum Effect {
 }
 
 impl AttemptError {
-    /// Reads a gRPC status.
+    /// Decodes a gRPC status.
     pub fn of_status(status: &Status) -> AttemptError {
         if let Some((failure, request_id)) = Failure::from_details(status.details()) {
             let message = match failure.message.as_str() {
@@ -51,8 +51,7 @@ impl AttemptError {
                 broken: false,
             };
         }
-        // The library's own timer for the timeout header: the node did not answer, but the
-        // connection is intact.
+        // tonic's timer for the `grpc-timeout` header expired. The connection is intact.
         if has_source::<tonic::TimeoutExpired>(status) {
             return AttemptError {
                 code: Code::DeadlineExceeded,
@@ -68,7 +67,7 @@ impl AttemptError {
         AttemptError::plain(status, effect, broken)
     }
 
-    /// Reads the failure of an operation in a stream.
+    /// Converts the failure of a pipelined operation.
     pub fn of_failure(failure: Failure, request_id: &str) -> AttemptError {
         AttemptError {
             code: Code::from(failure.code),
@@ -91,7 +90,7 @@ impl AttemptError {
         }
     }
 
-    /// A failure found by this client, before anything was sent.
+    /// Creates an error that was detected locally, before anything was sent.
     pub fn local(reason: Reason, message: impl Into<String>) -> AttemptError {
         let failure = Failure::of(reason, message);
         AttemptError {
@@ -104,7 +103,7 @@ impl AttemptError {
         }
     }
 
-    /// The error of a connection that could not be made.
+    /// Creates the error for a failed connection attempt.
     pub fn unreachable(message: String) -> AttemptError {
         AttemptError {
             code: Code::Unavailable,
@@ -116,7 +115,7 @@ impl AttemptError {
         }
     }
 
-    /// The error of a node that accepted the request and did not answer in time.
+    /// Creates the error for a node that accepted the request but did not respond in time.
     pub fn silent(address: &str, waited: Duration) -> AttemptError {
         AttemptError {
             code: Code::DeadlineExceeded,
@@ -128,24 +127,24 @@ impl AttemptError {
         }
     }
 
-    /// Whether a timer of the library or of this crate expired without an answer.
+    /// Returns whether a client-side timer expired before any response arrived.
     pub fn is_silence(&self) -> bool {
         matches!(self.code, Code::DeadlineExceeded | Code::Cancelled)
             && self.failure.is_none()
             && !self.broken
     }
 
-    /// Whether the cause is specific to the node that answered, so that another node may succeed.
+    /// Returns whether the cause is specific to one node, so that another may succeed.
     pub fn is_of_node(&self) -> bool {
         self.failure.as_ref().is_some_and(|failure| failure.only_this_node)
     }
 
-    /// Whether the node has refused the call for who made it.
+    /// Returns whether authentication or authorization failed.
     pub fn is_of_caller(&self) -> bool {
         matches!(self.code, Code::Unauthenticated | Code::PermissionDenied)
     }
 
-    /// Whether the request itself is invalid, see [`Error::Invalid`].
+    /// Returns whether the request itself is invalid; see [`Error::Invalid`].
     pub fn is_invalid(&self) -> bool {
         matches!(self.code, Code::InvalidArgument | Code::OutOfRange)
     }
@@ -155,14 +154,13 @@ impl AttemptError {
         (reason != Reason::Unspecified).then_some(reason)
     }
 
-    /// The delay that the node asks for before a retry.
+    /// Returns the retry delay that the node requested.
     pub fn retry_after(&self) -> Option<Duration> {
         let delay = self.failure.as_ref()?.retry_after?;
         Duration::try_from(delay).ok()
     }
 
-    /// The detail of the failure. `request_id` is the call's, for an error without one from the
-    /// node.
+    /// Converts the error to a [`Detail`], using `request_id` if the node reported none.
     pub fn detail(self, request_id: &str) -> Detail {
         let request_id = match self.request_id.as_str() {
             "" => request_id.to_owned(),
@@ -171,13 +169,13 @@ impl AttemptError {
         Detail::new(self.code, *self.failure.unwrap_or_default(), self.message, request_id)
     }
 
-    /// The error of a call whose attempts changed nothing, or of a read.
+    /// Converts the error for a read, or for a write of which no attempt was applied.
     pub fn into_error(self, request_id: &str) -> Error {
         Error::of_unchanged(self.detail(request_id))
     }
 }
 
-/// Whether a status with this code that is not from a node means that no handler saw the request.
+/// Returns whether this code, without a `Failure`, proves that no handler saw the request.
 fn is_before_any_handler(code: Code) -> bool {
     match code {
         Code::InvalidArgument
@@ -200,7 +198,7 @@ fn is_before_any_handler(code: Code) -> bool {
     }
 }
 
-/// The effect of an attempt with a failure that a node described.
+/// Returns the effect of an attempt that ended with `failure`.
 fn effect_of(failure: &Failure) -> Effect {
     if failure.is_remembered() {
         return Effect::Final;
@@ -208,7 +206,7 @@ fn effect_of(failure: &Failure) -> Effect {
     match failure.outcome() {
         Outcome::NotApplied | Outcome::AttemptNotApplied => Effect::None,
         Outcome::Unknown => Effect::Maybe,
-        // Reads have no effect; a newer node may use a number that is unknown here.
+        // Reads have no effect. An unrecognized outcome from a newer node may have had one.
         Outcome::Unspecified => match failure.outcome {
             0 if failure.reason().row().is_some_and(is_of_reads) => Effect::None,
             _ => Effect::Maybe,
@@ -220,7 +218,7 @@ fn is_of_reads(row: &quorate_proto::reason::ReasonRow) -> bool {
     row.outcome == Outcome::Unspecified
 }
 
-/// Whether a status has a cause of this type.
+/// Returns whether the source chain of `status` contains an `E`.
 fn has_source<E: StdError + 'static>(status: &Status) -> bool {
     let mut source = StdError::source(status);
     while let Some(error) = source {
@@ -232,10 +230,10 @@ fn has_source<E: StdError + 'static>(status: &Status) -> bool {
     false
 }
 
-/// Beginning of the library's message about an answer that is not gRPC.
+/// The prefix of tonic's error message for a response that is not gRPC.
 const NOT_GRPC: &str = "grpc-status header missing";
 
-/// The message of a status with its root cause, which is the most specific one.
+/// Returns the message of a status, followed by its root cause.
 fn sentence(status: &Status) -> String {
     if status.message().starts_with(NOT_GRPC) {
         let http = status.message().rsplit(' ').next().unwrap_or_default();
@@ -256,7 +254,7 @@ fn sentence(status: &Status) -> String {
         source = error.source();
     }
     match last {
-        // The message of some statuses is that of their cause.
+        // Some statuses already repeat the message of their cause.
         Some(cause) if !cause.to_string().ends_with(status.message()) => {
             format!("{}: {cause}", status.message())
         }

@@ -1,4 +1,4 @@
-//! Logging in, and calls about users and roles.
+//! Authentication, and management of users and roles.
 
 use quorate_proto::v1::auth_client::AuthClient;
 use quorate_proto::v1::change_auth_request::Change;
@@ -11,7 +11,7 @@ use quorate_proto::v1::{
 use crate::client::Client;
 use crate::error::Result;
 
-/// One call of the Auth service, at a node that answers.
+/// Calls a method of the `Auth` service on any reachable node.
 macro_rules! call {
     ($client:ident.$method:ident($request:expr), changes: $changes:literal) => {{
         let request = $request;
@@ -25,19 +25,21 @@ macro_rules! call {
 }
 
 impl Client {
-    /// Makes all calls from now on with this token: a static one, a JWT, or that of a login.
+    /// Authenticates all later requests with a static token, a JWT or a login token. Surrounding
+    /// whitespace and a byte order mark are ignored.
     ///
     /// # Errors
-    /// It is longer than 16 KiB, or has characters that no token has.
+    /// [`Error::Invalid`](crate::Error::Invalid) if the token is longer than 16 KiB or contains
+    /// characters that are not allowed in an HTTP header.
     pub fn set_token(&self, token: &str) -> Result<()> {
         self.inner.pool.set_token(quorate_tls::text::trim(token))
     }
 
-    /// Logs in, and makes all calls from now on as this user. To be called again before the time in
-    /// the answer has passed.
+    /// Logs in, and authenticates all later requests as `user`. The login is not renewed
+    /// automatically: call this again before the response's `ttl` expires.
     ///
     /// # Errors
-    /// [`Error::Refused`](crate::Error::Refused) for a wrong user or password.
+    /// [`Error::Refused`](crate::Error::Refused) if the user name or password is wrong.
     pub async fn login(&self, user: &str, password: &str) -> Result<LoginResponse> {
         let (user, password) = (user.to_owned(), password.to_owned());
         let request = LoginRequest { user, password, ..LoginRequest::default() };
@@ -45,53 +47,54 @@ impl Client {
         self.set_token(&answer.token).map(|()| answer)
     }
 
-    /// Replaces a password by one who knows it, which ends the logins of its user.
+    /// Changes a password, given the current one, and invalidates the user's logins.
     ///
     /// # Errors
-    /// As [`Client::login`] and [`Client::change_auth`].
+    /// See [`Client::login`] and [`Client::change_auth`].
     pub async fn change_password(&self, request: ChangePasswordRequest) -> Result<AuthReport> {
         Ok(call!(self.change_password(request), changes: true)?.report.unwrap_or_default())
     }
 
-    /// Who this client is to the cluster, and what it may do.
+    /// Returns the identity and permissions of this client.
     ///
     /// # Errors
-    /// It is not known, or no node answers.
+    /// Fails if the client is not authenticated, or no node responds.
     pub async fn who_am_i(&self) -> Result<WhoAmIResponse> {
         call!(self.who_am_i(WhoAmIRequest::default()), changes: false)
     }
 
-    /// All users and roles, without their secrets.
+    /// Returns all users and roles, without their secrets.
     ///
     /// # Errors
-    /// It lacks the right `security`, or the meta group has no leader.
+    /// Fails without the `security` permission, or while the meta group has no leader.
     pub async fn auth(&self) -> Result<AuthState> {
         Ok(call!(self.get_auth(GetAuthRequest::default()), changes: false)?
             .state
             .unwrap_or_default())
     }
 
-    /// Changes users, roles, tokens or the mode. Returns when the nodes that answer have it.
+    /// Changes users, roles, tokens or the authentication mode. Returns once all reachable nodes
+    /// have applied the change.
     ///
     /// # Errors
-    /// As [`Client::order`].
+    /// See [`Client::admin`].
     pub async fn change_auth(&self, change: Change) -> Result<ChangeAuthResponse> {
         let request = ChangeAuthRequest { change: Some(change), ..ChangeAuthRequest::default() };
         call!(self.change_auth(request), changes: true)
     }
 
-    /// Gives a role rights, or takes them.
+    /// Grants or revokes permissions of a role.
     ///
     /// # Errors
-    /// As [`Client::order`].
+    /// See [`Client::admin`].
     pub async fn change_grant(&self, request: ChangeGrantRequest) -> Result<AuthReport> {
         Ok(call!(self.change_grant(request), changes: true)?.report.unwrap_or_default())
     }
 
-    /// The last line of a node's audit log that the meta group knows of.
+    /// Returns the latest line of a node's audit log that is recorded in the meta group.
     ///
     /// # Errors
-    /// As [`Client::auth`].
+    /// See [`Client::auth`].
     pub async fn audit_anchor(&self, node_id: u64) -> Result<AuditAnchor> {
         let request = GetAuditAnchorRequest { node_id, ..GetAuditAnchorRequest::default() };
         Ok(call!(self.get_audit_anchor(request), changes: false)?.anchor.unwrap_or_default())

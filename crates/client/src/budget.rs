@@ -1,21 +1,20 @@
-//! The retry budget of a client: retries that load a node which is merely slow are a fraction of
-//! its calls, so that they cannot multiply an overload.
+//! The retry budget: a token bucket that limits retries to a fraction of a client's calls, so that
+//! they cannot amplify an overload.
 
 use std::time::Instant;
 
 use parking_lot::Mutex;
 
-/// What each call adds: one retry for ten calls.
+/// Tokens earned per call: one retry for every ten calls.
 const PER_CALL: f64 = 0.1;
-/// What each second adds, so that a client with few calls can retry them.
+/// Tokens earned per second, so that a client with little traffic can still retry.
 const PER_SECOND: f64 = 10.0;
-/// The greatest budget: it must not grow for an hour and be spent in the first second of an
-/// overload.
+/// The bucket's capacity, which bounds the burst of retries when an overload begins.
 const RETRIES_MAX: f64 = 100.0;
-/// The budget of a new client.
+/// The initial number of tokens.
 const RETRIES_FIRST: f64 = 10.0;
 
-/// Retries that the calls of a client may make.
+/// A token bucket of retries, shared by all calls of a client.
 #[derive(Debug)]
 pub(crate) struct RetryBudget(Mutex<State>);
 
@@ -30,13 +29,13 @@ impl RetryBudget {
         RetryBudget(Mutex::new(State { retries: RETRIES_FIRST, at: Instant::now() }))
     }
 
-    /// Notes a call, which has one attempt for free.
+    /// Records a new call. Its first attempt is free.
     pub fn called(&self) {
         let mut state = self.0.lock();
         state.retries = (state.retries + PER_CALL).min(RETRIES_MAX);
     }
 
-    /// Takes one retry out of the budget, if there is one.
+    /// Takes one retry from the budget. Returns `false` if the budget is exhausted.
     #[must_use]
     pub fn take(&self) -> bool {
         self.take_at(Instant::now())

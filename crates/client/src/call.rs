@@ -1,4 +1,7 @@
-//! Execution of one call: routing, sessions, retries, and the outcome at the end.
+//! The retry loop. A *call* is one logical request, and an *attempt* sends it to one node.
+//!
+//! The loop routes each attempt, attaches the write session, and determines the outcome of the call
+//! from the effects of all its attempts.
 
 mod writes;
 
@@ -26,37 +29,37 @@ use crate::write_id::{WriteId, WriteIdSlot};
 
 /// Minimum remaining time for another attempt.
 const REPEAT_MIN: Duration = Duration::from_millis(100);
-/// A write that was refused as too much is not sent again in the last of this many parts of the
-/// time that it had left then: overloaded nodes answer late.
+/// After a write is shed, it is not retried in the last 1/N of the time that then remained.
+/// Overloaded nodes respond late, which would leave the outcome unknown.
 const SHED_PARTS: u32 = 10;
 
-/// How often an attempt that lasts longer than its patience looks for a better way.
+/// How often an attempt that has exceeded its soft timeout checks for a better node.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// Maximum size of a request that this client sends. It is less than what nodes decode, because
-/// route and session are added. A node rejects a request below this and above its own limit.
+/// The largest request that the client sends: the nodes' decoding limit, less space for the route
+/// and session. Nodes enforce their lower request limit themselves.
 const SENDABLE_BYTES_MAX: usize = DECODE_BYTES_MAX - (1 << 10);
 
-/// How a write is made exactly-once.
+/// Selects the session that deduplicates a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SessionMode {
     /// No session: a read, or a write that is sent once.
     None,
     /// The next sequence number of the client's own session.
     Own,
-    /// A session for this write only, which ends with it.
+    /// A dedicated session, which is closed by this write.
     OneShot,
-    /// The session and sequence that the caller has from an earlier unknown outcome.
+    /// The session and sequence number of an earlier write whose outcome is unknown.
     Given(WriteId),
 }
 
-/// Options of the execution of a call.
+/// Routing, retry and session options for one call.
 #[derive(Debug)]
 pub(crate) struct CallOptions {
     pub route: Route,
     pub class: RetryClass,
     pub session: SessionMode,
-    /// The slot that receives the id of the write, for the caller.
+    /// Receives the write id on behalf of the caller.
     pub slot: Option<WriteIdSlot>,
     pub deadline: Instant,
 }
@@ -65,17 +68,17 @@ pub(crate) struct CallOptions {
 struct Call<'a> {
     inner: &'a Inner,
     options: CallOptions,
-    /// The table of the last attempt, and the position of the key's shard in it.
+    /// The routing table of the last attempt. `shard` is a position in this table.
     table: Arc<Table>,
     shard: Option<usize>,
     ticket: Option<Ticket>,
-    /// Nodes that were asked in this round. After all of them, a new round begins after a wait.
+    /// The nodes tried in this round. Once all have been tried, a new round starts after a backoff.
     tried: Vec<Arc<Connection>>,
     /// Whether an earlier attempt may have been applied and its outcome is still unknown.
     maybe: bool,
     /// Number of sessions that replaced rejected ones.
     sessions_replaced: u32,
-    /// Whether the call ended its wait for a place at an overloaded node.
+    /// Whether the call timed out waiting for a flow-control permit.
     held_back: bool,
     /// Minimum remaining time for a retry.
     repeat_min: Duration,
@@ -85,7 +88,7 @@ struct Call<'a> {
 }
 
 impl Inner {
-    /// Sends a request until it is answered or rejected, or its deadline has passed.
+    /// Sends a request, retrying until it succeeds, fails permanently or reaches its deadline.
     pub(crate) fn execute<R: Rpc>(
         &self,
         request: R,
@@ -94,10 +97,11 @@ impl Inner {
         self.execute_elsewhere(request, options, None).map_ok(|(answer, _)| answer)
     }
 
-    /// As `execute`, but prefers other nodes to `not_at`. Returns the node that answered too.
+    /// Like [`Self::execute`], but prefers nodes other than `avoid`, and also returns the node that
+    /// responded.
     ///
-    /// What few calls wait for is boxed, here and below: every call would have room for it, and
-    /// that would be copied whenever its future is moved.
+    /// Futures on rare paths are boxed, here and below. Otherwise they would enlarge the future of
+    /// every call, which is copied whenever it moves.
     async fn execute_elsewhere<R: Rpc>(
         &self,
         mut request: R,
@@ -156,7 +160,7 @@ impl Inner {
     }
 }
 
-/// The error of an attempt, after noting what it shows of the node.
+/// Updates the connection's health and flow control after a failed attempt, and returns `error`.
 fn noted(
     error: AttemptError,
     connection: &Connection,
@@ -185,12 +189,12 @@ impl Call<'_> {
         self.options.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// Minimum time for the next attempt. A retry with less time would only turn "not applied" into
-    /// "unknown".
+    /// Returns the minimum time needed for the next attempt. A retry with less time would only turn
+    /// "not applied" into "unknown".
     fn least(&self) -> Duration {
         match self.last {
             None => Duration::from_nanos(1),
-            // Unknown already, it has nothing to lose.
+            // The outcome is already unknown, so a late retry cannot make it worse.
             Some(_) if self.maybe => REPEAT_MIN,
             Some(_) => self.repeat_min,
         }
@@ -215,8 +219,7 @@ impl Call<'_> {
         Ok(())
     }
 
-    /// Waits for something inside this client, until the deadline; `sentence` says what did not
-    /// come.
+    /// Awaits a client-side resource, and fails with `message` at the deadline.
     async fn in_time<T>(
         &self,
         what: impl Future<Output = T>,
@@ -226,13 +229,13 @@ impl Call<'_> {
         waited.map_err(|_| AttemptError::local(Reason::Overloaded, sentence))
     }
 
-    /// Makes one attempt at the best node that was not tried yet.
+    /// Makes one attempt on the best node that has not been tried in this round.
     async fn attempt<R: Rpc>(&mut self, request: &R) -> Result<R::Answer, AttemptError> {
         let inner = self.inner;
         let table = Arc::clone(&self.table);
         let picked = inner.router.pick(&table, self.shard, self.options.route, &self.tried);
         let Some(connection) = picked else {
-            // All nodes were asked in this round.
+            // Every node has been tried in this round.
             self.tried.clear();
             let last = self.last.take();
             return Err(AttemptError {
@@ -242,7 +245,8 @@ impl Call<'_> {
             });
         };
         self.tried.push(Arc::clone(&connection));
-        // After this time the attempt may be given up. A bare write has one attempt.
+        // After the soft timeout, the attempt may be abandoned for another node. A write without a
+        // session cannot be repeated, so it gets all the remaining time.
         let patience = match self.options.class {
             RetryClass::Read | RetryClass::Sessioned if inner.config.retries => {
                 self.backoff.patience()
@@ -278,8 +282,8 @@ impl Call<'_> {
                 Err(_) => {}
             }
             let silent = connection.is_silent_since(begun);
-            // An attempt is not given up for a place in the queue of another node. A last resort
-            // may be out of reach; whether it is costs nothing.
+            // Abandon the attempt only if another node has a free permit. That node may be a last
+            // resort and unreachable, but finding out is cheap.
             let other = inner.router.pick(&table, self.shard, self.options.route, &self.tried);
             let takes = other.is_some_and(|other| other.flow().has_room());
             let in_time = wait < remaining;
@@ -294,7 +298,7 @@ impl Call<'_> {
         }
     }
 
-    /// The channel to a node that has none, and its generation.
+    /// Connects to a node, and returns the channel and its generation.
     async fn connect(
         &mut self,
         to: &Connection,
@@ -309,8 +313,8 @@ impl Call<'_> {
         channel.map_err(AttemptError::unreachable)
     }
 
-    /// Waits for a place among the calls under way at a node, for half of the time: with less, the
-    /// attempt would end as unknown rather than in time.
+    /// Waits for a flow-control permit for at most half of the remaining time. An attempt that
+    /// started later would probably time out with an unknown outcome.
     async fn place_at<'a>(&mut self, node: &'a Arc<Connection>) -> Result<Place<'a>, AttemptError> {
         let address = node.address();
         if let Some(place) = node.flow().try_enter() {
@@ -325,7 +329,7 @@ impl Call<'_> {
             );
             return Err(AttemptError::local(Reason::Overloaded, message));
         };
-        // Those that were under way have shown meanwhile that the node is silent.
+        // Earlier requests found the node unresponsive while this one waited.
         if fitness == Fitness::Good && node.fitness() == Fitness::Poor {
             let message = format!("{address} does not answer the calls before this one");
             return Err(AttemptError::unreachable(message));
@@ -333,10 +337,10 @@ impl Call<'_> {
         Ok(place)
     }
 
-    /// Handles a failed attempt: learns from it and waits before the next one.
+    /// Updates the routing state after a failed attempt, and backs off before the next one.
     ///
     /// # Errors
-    /// The error of the call, if there is no further attempt.
+    /// Returns the call's final error if it will not be retried.
     async fn after(&mut self, error: AttemptError) -> Result<()> {
         self.maybe |= error.effect == Effect::Maybe && self.options.class != RetryClass::Read;
         if error.reason() == Some(Reason::Overloaded) && self.options.class != RetryClass::Read {
@@ -365,7 +369,7 @@ impl Call<'_> {
             Next::GiveUp => return Err(self.give_up(error)),
             Next::Elsewhere if self.tried.is_empty() => Some(self.backoff.wait(None)),
             Next::Elsewhere => None,
-            // The failure names another leader: ask it immediately, the first time.
+            // The failure named a new leader, so try that node without a backoff.
             Next::Wait if known_leader => None,
             Next::Wait => {
                 self.tried.clear();
@@ -381,7 +385,8 @@ impl Call<'_> {
                 let earlier = self.maybe || matches!(self.options.session, SessionMode::Given(_));
                 let from_future = error.reason() == Some(Reason::SessionFromFuture);
                 match earlier {
-                    // The shard's time will reach the session, which may contain the answer.
+                    // Keep the session, which may hold the response. The shard's log time will
+                    // catch up with it.
                     true if from_future => Some(self.backoff.wait(None)),
                     true => return Err(self.give_up(error)),
                     false if self.sessions_replaced >= SESSIONS_REPLACED_MAX => {
@@ -396,10 +401,10 @@ impl Call<'_> {
         self.pause(wait, costs, asked).await
     }
 
-    /// Waits before the next attempt, and until the budget has a retry if it costs one.
+    /// Sleeps for `wait` and, if `needs_budget` is set, until the budget allows a retry.
     ///
     /// # Errors
-    /// The error of the call, if its time would end before.
+    /// Returns the call's final error if the deadline would pass first.
     async fn pause(
         &mut self,
         wait: Option<Duration>,
@@ -421,7 +426,7 @@ impl Call<'_> {
         }
     }
 
-    /// The error of a call that ends with this attempt.
+    /// Returns the final error of a call whose last attempt failed with `error`.
     fn give_up(&mut self, error: AttemptError) -> Error {
         if self.options.class == RetryClass::Read {
             let error = match error.is_silence() {
@@ -461,14 +466,14 @@ impl Call<'_> {
         }
     }
 
-    /// Whether the write stays unknown although this attempt changed nothing, because an earlier
-    /// call has sent it. An invalid request says nothing about that write.
+    /// Returns whether the outcome stays unknown because an earlier call sent the same write. An
+    /// invalid request is reported as such, and implies nothing about that write.
     fn leaves_unknown(&self, error: &AttemptError) -> bool {
         matches!(self.options.session, SessionMode::Given(_)) && !error.is_invalid()
     }
 
-    /// The outcome of a write that this call did not leave unknown. If an earlier call may have
-    /// sent the write, only this attempt is known not to be applied.
+    /// Returns the outcome of a write that this call did not apply. If an earlier call may have
+    /// sent it, only this attempt is known not to have been applied.
     fn outcome_of_write(&self, error: &AttemptError) -> Outcome {
         match &self.options.session {
             SessionMode::Given(_) if error.effect != Effect::Final => Outcome::AttemptNotApplied,

@@ -1,4 +1,4 @@
-//! A channel whose calls carry the client's token.
+//! A gRPC channel that adds the bearer token to every request.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -15,7 +15,7 @@ use tonic::transport;
 use crate::attempt::AttemptError;
 use crate::error::{Error, Result};
 
-/// The token of all calls of a client, if it has one. It is shown nowhere.
+/// The bearer token, shared by all connections of a client. `Debug` output redacts it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Bearer(Arc<RwLock<Option<HeaderValue>>>);
 

@@ -1,4 +1,4 @@
-//! The client: its constructors and calls.
+//! The [`Client`] type, with its constructors and session methods.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,15 +22,17 @@ use crate::scan::Scan;
 use crate::seed::{Resolver, Seed, SystemResolver};
 use crate::write_id::WriteId;
 
-/// A client of one cluster. It is cheap to clone, and many tasks can use it at the same time: all
-/// clones share connections, sessions and the session token.
+/// A client for one cluster.
+///
+/// It is cheap to clone and can be used from many tasks at once. All clones share connections,
+/// credentials, write sessions and the session token.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
 }
 
 impl Client {
-    /// Creates a client that fetches the cluster map at its first call.
+    /// Creates a client without connecting. The first call fetches the cluster map.
     #[must_use]
     pub fn new(config: ClientConfig) -> Client {
         Client::with_resolver(config, &Arc::new(SystemResolver))
@@ -47,13 +49,14 @@ impl Client {
         Client { inner: Inner::new(config, pool, router) }
     }
 
-    /// Creates a client and fetches the cluster map. All endpoints are asked in parallel, and the
-    /// first to answer is used. A cluster that is still forming has no map yet; then the calls of
-    /// the client wait for it.
+    /// Creates a client and fetches the cluster map.
+    ///
+    /// All endpoints are queried in parallel, and the first response is used. If the cluster is
+    /// still bootstrapping and has no map, this succeeds and later calls wait for the map.
     ///
     /// # Errors
-    /// When no endpoint answers in time; [`Error::Invalid`] when the endpoints belong to several
-    /// clusters.
+    /// [`Error::NotApplied`] if no endpoint responds in time, or [`Error::Invalid`] if the
+    /// endpoints belong to different clusters.
     pub async fn connect(config: ClientConfig) -> Result<Client> {
         let client = Client::new(config);
         let timeout = client.inner.config.timeout;
@@ -66,8 +69,7 @@ impl Client {
         Get::new(&self.inner, key.into())
     }
 
-    /// Reads many keys of any shards with one call. Each key has a result of its own, in the order
-    /// of the keys.
+    /// Reads several keys from any shards. Returns one result per key, in the same order.
     pub fn multi_get<K: Into<Bytes>>(&self, keys: impl IntoIterator<Item = K>) -> MultiGet<'_> {
         MultiGet::new(&self.inner, keys.into_iter().map(Into::into).collect())
     }
@@ -77,13 +79,12 @@ impl Client {
         Put::new(&self.inner, key.into(), value.into())
     }
 
-    /// Removes a key.
+    /// Deletes a key.
     pub fn delete(&self, key: impl Into<Bytes>) -> Delete<'_> {
         Delete::new(&self.inner, key.into())
     }
 
-    /// Writes a key if it is as expected. The expectation is set with one of `if_absent`,
-    /// `if_revision` and
+    /// Writes a key if a condition holds. Set the condition with `if_absent`, `if_revision` or
     /// `if_value`.
     pub fn compare_and_set(
         &self,
@@ -93,38 +94,38 @@ impl Client {
         CompareAndSet::new(&self.inner, key.into(), value.into())
     }
 
-    /// Adds to the number at a key; an absent key counts as 0.
+    /// Adds `delta` to the decimal integer stored at `key`. An absent key counts as 0.
     pub fn increment(&self, key: impl Into<Bytes>, delta: i64) -> Increment<'_> {
         Increment::new(&self.inner, key.into(), delta)
     }
 
-    /// Applies several operations on keys of one shard, all or none.
+    /// Applies several operations atomically. All keys must belong to the same shard.
     pub fn batch(&self) -> Batch<'_> {
         Batch::new(&self.inner)
     }
 
-    /// Reads keys in order over all shards.
+    /// Reads a range of keys in byte order, across all shards.
     pub fn scan(&self) -> Scan<'_> {
         Scan::new(&self.inner)
     }
 
-    /// Opens a session for the caller's own use with `write_id`. Writes open sessions by
-    /// themselves.
+    /// Opens a session for callers that construct their own [`WriteId`]s. Ordinary writes open
+    /// sessions automatically.
     ///
     /// # Errors
-    /// [`Error::NotApplied`] when no node answers in time.
+    /// [`Error::NotApplied`] if no node responds in time.
     pub async fn open_session(&self) -> Result<OpenSessionResponse> {
         let request = OpenSessionRequest::default();
         let opened = self.inner.open_session(request, None, self.inner.deadline(None)).await;
         opened.map(|(session, _)| session)
     }
 
-    /// Settles a write of unknown outcome: returns its stored answer, or guarantees that it is
-    /// never applied. Idempotent.
+    /// Resolves a write whose outcome is unknown: either returns its stored response, or guarantees
+    /// that it will never be applied. This call is idempotent.
     ///
     /// # Errors
-    /// [`Error::Unknown`] when no node answers in time, or the session has expired: the outcome of
-    /// the write stays unknown. [`Error::Invalid`] when there can be no such write.
+    /// [`Error::Unknown`] if no node responds in time or the session has expired; the outcome then
+    /// stays unknown. [`Error::Invalid`] if the key or write id is malformed.
     pub async fn cancel(&self, key: impl Into<Bytes>, write: &WriteId) -> Result<CancelResponse> {
         let request = CancelRequest {
             key: key.into(),
@@ -143,43 +144,48 @@ impl Client {
         self.inner.execute(request, options).await
     }
 
-    /// The session token of everything this client has seen. With it, session reads of another
-    /// client see at least as much.
+    /// Returns the session token, which covers every response that this client has seen.
+    ///
+    /// Pass it to another client's [`absorb_token`](Self::absorb_token) to make that client's
+    /// session reads at least as recent. It is not a credential.
     #[must_use]
     pub fn token(&self) -> SessionToken {
         self.inner.tokens.whole()
     }
 
-    /// Makes session reads see at least what this token names.
+    /// Merges a session token, so that later session reads are at least as recent as `token`.
     pub fn absorb_token(&self, token: &SessionToken) {
         self.inner.tokens.note(token);
     }
 
-    /// Resets the session token, after the cluster's history changed.
+    /// Clears the session token. Call this after a forced recovery has changed the cluster's
+    /// history.
     pub fn reset_token(&self) {
         self.inner.tokens.reset();
     }
 
-    /// The cluster map that this client knows, without a request; none before the first was
-    /// fetched.
+    /// Returns the cached cluster map, or `None` if none has been fetched. Sends no request.
     #[must_use]
     pub fn known_map(&self) -> Option<ClusterMap> {
         let table = self.inner.router.table();
         (table.map.epoch != 0).then(|| table.map.clone())
     }
 
-    /// Checks that all endpoints that answered are nodes of one cluster. Other calls check it
-    /// themselves; this is for callers that only use [`Client::status`]. Sends no request.
+    /// Checks that all endpoints that have responded belong to one cluster. Sends no request.
+    ///
+    /// Other calls check this automatically, so it is only needed with [`Client::status`] and
+    /// [`Client::infos`].
     ///
     /// # Errors
-    /// [`Error::Invalid`] with a sentence that names the endpoints of each cluster.
+    /// [`Error::Invalid`], with a message that lists the endpoints of each cluster.
     pub fn check_endpoints(&self) -> Result<()> {
         self.inner.clusters.check().map_err(|error| Error::Invalid(Box::new(error.detail(""))))
     }
 
-    /// The nodes that this client could not reach at their advertised address at the last attempt,
-    /// with that address, in order of their ids. Calls to them go through the given endpoints,
-    /// which forward. A given endpoint itself is never among them. Sends no request.
+    /// Returns the id and advertised address of each node to which the last connection attempt
+    /// failed, ordered by id. Sends no request.
+    ///
+    /// Requests for these nodes are forwarded by the configured endpoints, which are never listed.
     #[must_use]
     pub fn unreachable_nodes(&self) -> Vec<(u64, String)> {
         let unreachable = self.inner.router.unreachable().into_iter();

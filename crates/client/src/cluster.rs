@@ -1,4 +1,4 @@
-//! Calls about the cluster: map, location of keys, status, leadership.
+//! Cluster queries (map, key location, node status) and leadership transfer.
 
 use std::collections::HashSet;
 use std::future::Future;
@@ -22,29 +22,29 @@ use crate::error::{Error, Result};
 use crate::inner::cluster;
 use crate::pool::Connection;
 
-/// The status of one node, or why it did not report one.
+/// The result of requesting one node's status.
 #[derive(Debug)]
 pub struct NodeStatus {
-    /// The node's id; none if only an endpoint is known and it did not answer.
+    /// The node's id, or `None` for an endpoint that is not in the map and did not respond.
     pub node_id: Option<u64>,
-    /// The address of the request: `host:port`.
+    /// The `host:port` to which the request was sent.
     pub address: String,
-    /// Its status, or why there is none.
+    /// The node's status, or the error.
     pub status: Result<GetStatusResponse>,
 }
 
-/// Version, limits and defaults of one node, or why it did not report them.
+/// The result of requesting one node's version, limits and defaults.
 #[derive(Debug)]
 pub struct NodeInfo {
-    /// The node's id; none if only an endpoint is known and it did not answer.
+    /// The node's id, or `None` for an endpoint that is not in the map and did not respond.
     pub node_id: Option<u64>,
-    /// The address of the request: `host:port`.
+    /// The `host:port` to which the request was sent.
     pub address: String,
-    /// What it reports, or why it does not.
+    /// The node's response, or the error.
     pub info: Result<GetInfoResponse>,
 }
 
-/// The location of a key: its shard and the replicas.
+/// The shard and replicas that store a key.
 #[derive(Clone, Debug)]
 pub struct Location {
     /// The part of the key that is hashed.
@@ -59,11 +59,11 @@ pub struct Location {
     pub last: u64,
     /// The shard's epoch.
     pub shard_epoch: u64,
-    /// The epoch of the map this is from.
+    /// The epoch of the map used for the lookup.
     pub map_epoch: u64,
     /// The shard's replicas, the preferred leader first.
     pub replicas: Vec<ReplicaLocation>,
-    /// The node of the leader as last reported to this client; 0 = unknown.
+    /// The node id of the last known leader, or 0 if unknown.
     pub leader_node_id: u64,
 }
 
@@ -74,15 +74,15 @@ pub struct ReplicaLocation {
     pub replica_id: u64,
     /// The id of its node.
     pub node_id: u64,
-    /// The address of that node for clients; empty = the map has none.
+    /// The node's client address, or an empty string if the map has none.
     pub address: String,
 }
 
 impl Client {
-    /// Fetches the cluster map and returns it.
+    /// Fetches the cluster map.
     ///
     /// # Errors
-    /// [`Error::NotApplied`] when no node answers, or the cluster is still forming.
+    /// [`Error::NotApplied`] if no node responds, or the cluster is still bootstrapping.
     pub async fn map(&self) -> Result<ClusterMap> {
         self.inner.fetch_map(self.inner.deadline(None)).await?;
         self.known_map().ok_or_else(|| {
@@ -91,10 +91,10 @@ impl Client {
         })
     }
 
-    /// Locates a key, by a map fetched now.
+    /// Fetches the cluster map and looks up a key in it.
     ///
     /// # Errors
-    /// As [`Client::map`].
+    /// See [`Client::map`].
     pub async fn locate(&self, key: impl Into<Bytes>) -> Result<Location> {
         let key = key.into();
         let map = self.map().await?;
@@ -127,8 +127,10 @@ impl Client {
         })
     }
 
-    /// Asks all known nodes for their status in parallel, with `timeout` for each. Needs neither a
-    /// quorum nor a session nor a map. Nodes are in order of their ids, unknown ones last.
+    /// Requests the status of all known nodes in parallel, waiting up to `timeout` for each.
+    ///
+    /// This works without a quorum or a map. Results are ordered by node id, with unidentified
+    /// endpoints last.
     pub async fn status(&self, timeout: Duration) -> Vec<NodeStatus> {
         let ask = |mut c: ClusterClient<Channel>| async move {
             c.get_status(GetStatusRequest::default()).await
@@ -139,7 +141,7 @@ impl Client {
         all.into_iter().map(named).collect()
     }
 
-    /// Asks all known nodes for their version, limits and defaults, as [`Client::status`] does.
+    /// Requests the version, limits and defaults of all known nodes, like [`Client::status`].
     pub async fn infos(&self, timeout: Duration) -> Vec<NodeInfo> {
         let ask = |mut c: ClusterClient<Channel>| async move {
             c.get_info(GetInfoRequest::default()).await
@@ -150,8 +152,8 @@ impl Client {
         all.into_iter().map(named).collect()
     }
 
-    /// Asks all known nodes one thing in parallel. Of each: its id, its address, and its answer, of
-    /// which `about` says whose it is and of which cluster.
+    /// Sends a request to all known nodes in parallel, and returns each node's id, address and
+    /// result. `identify` extracts the node id and cluster id from a response.
     async fn ask_everyone<T, F>(
         &self,
         timeout: Duration,
@@ -165,7 +167,7 @@ impl Client {
         if self.inner.router.epoch() == 0 {
             self.inner.need_map(deadline).await;
         }
-        // Fetching the map may have used up the timeout; each node has its own.
+        // Fetching the map may have used up the timeout, so restart it.
         let deadline = Instant::now() + timeout;
         let everyone = self.inner.router.everyone();
         let ask = &ask;
@@ -187,17 +189,17 @@ impl Client {
             (id, connection.address().to_owned(), answer)
         };
         let mut all: Vec<_> = answers.into_iter().map(named).collect();
-        // A given endpoint may be a node of the map under another address: keep one row per node.
+        // An endpoint may be another address of a node in the map. Keep one row per node.
         all.sort_by_key(|(id, _, answer)| (id.unwrap_or(u64::MAX), answer.is_err()));
         all.dedup_by(|b, a| a.0.is_some() && a.0 == b.0);
         all.retain(|(id, _, answer)| id.is_some() || answer.is_err());
         all
     }
 
-    /// The version, limits and defaults of a node, from the first that answers.
+    /// Returns the version, limits and defaults of the first node that responds.
     ///
     /// # Errors
-    /// [`Error::NotApplied`] when none answers in time.
+    /// [`Error::NotApplied`] if no node responds in time.
     pub async fn info(&self) -> Result<GetInfoResponse> {
         let deadline = self.inner.deadline(None);
         let ask = |connection: Arc<Connection>| async move {
@@ -218,12 +220,12 @@ impl Client {
         Err(last)
     }
 
-    /// Transfers the leadership of a shard to its replica on a node, and returns when that leads; 0
-    /// = to the preferred leader.
+    /// Transfers the leadership of `shard` to its replica on `to_node`, and waits for the transfer
+    /// to complete. Node 0 selects the preferred leader.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when there is no such shard, or no replica of it on the node;
-    /// [`Error::NotApplied`] when the shard has no leader, or the node could not take over in time.
+    /// [`Error::Invalid`] if the shard does not exist or has no replica on the node.
+    /// [`Error::NotApplied`] if it has no leader, or the transfer times out.
     pub async fn transfer_leader(
         &self,
         shard: u64,
@@ -240,7 +242,7 @@ impl Client {
         let mut last = None;
         for (at, (_, connection)) in everyone.iter().enumerate() {
             let left = deadline.saturating_duration_since(Instant::now());
-            // A node that is stopped never answers, and another one may.
+            // Leave time for other nodes, in case this one is frozen.
             let share = if at + 1 < everyone.len() { left / 2 } else { left };
             let ask = |mut c: ClusterClient<Channel>| async move {
                 let to_node_id = to_node;
@@ -255,7 +257,7 @@ impl Client {
                 {
                     last = Some(error);
                 }
-                // The leader has said why not; another node would only ask it again.
+                // The leader has decided. Another node would only forward the request to it.
                 other => return other,
             }
         }
@@ -264,10 +266,10 @@ impl Client {
     }
 }
 
-/// Keeps at most one failure for a name with several addresses, and none if any of them answered.
-/// The map reports the nodes that are down; an address alone need not be a node.
+/// Keeps at most one failure for a DNS name with several addresses, and none if any address
+/// responded. Not every address is a node, and nodes that are down are reported through the map.
 fn drop_failed_aliases<T>(answers: &mut Vec<(Option<u64>, &Arc<Connection>, Result<T>)>) {
-    // Successes first, then rejections, which say more than silence does.
+    // Successes first, then rejections, which are more informative than timeouts.
     answers
         .sort_by_key(|(_, _, answer)| answer.as_ref().err().map(|e| e.detail().reason.is_none()));
     let mut reported = HashSet::new();
@@ -277,7 +279,7 @@ fn drop_failed_aliases<T>(answers: &mut Vec<(Option<u64>, &Arc<Connection>, Resu
     });
 }
 
-/// Asks one node one thing that changes nothing.
+/// Sends one request that is safe to repeat to a node's `Cluster` service.
 async fn ask_node<T, F>(
     connection: &Arc<Connection>,
     deadline: Instant,
@@ -291,7 +293,7 @@ where
         .map_err(|error| error.into_error(""))
 }
 
-/// Makes one call to one node.
+/// Sends one request to one node, without retries.
 pub(crate) async fn attempt<T, F>(
     connection: &Arc<Connection>,
     deadline: Instant,

@@ -1,5 +1,5 @@
-//! Check that the given endpoints are nodes of one cluster. Endpoints of several clusters are
-//! rejected, because answers would be from one or the other at random.
+//! Checks that the configured endpoints belong to one cluster. Otherwise each request would reach
+//! one of the clusters at random.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -9,23 +9,23 @@ use quorate_proto::v1::Reason;
 
 use crate::attempt::AttemptError;
 
-/// Result of the check: once endpoints of several clusters were found, they stay rejected.
+/// The result of the check. A mismatch is permanent.
 #[derive(Debug, Default)]
 pub(crate) struct Clusters {
     mixed: OnceLock<String>,
 }
 
 impl Clusters {
-    /// Records the cluster of each endpoint that answered.
+    /// Records the cluster of each endpoint that responded.
     pub fn note<'a>(&self, endpoints: impl IntoIterator<Item = (&'a str, &'a Bytes)>) {
         if let Some(sentence) = mixed(endpoints) {
             tracing::warn!(why = sentence, "endpoints: of several clusters");
-            // It may be set already.
+            // Keep the first mismatch.
             let _ = self.mixed.set(sentence);
         }
     }
 
-    /// Fails once endpoints of several clusters were found.
+    /// Fails if the endpoints were found to belong to different clusters.
     pub fn check(&self) -> Result<(), AttemptError> {
         match self.mixed.get() {
             Some(sentence) => Err(AttemptError::local(Reason::BadRequest, sentence.as_str())),
@@ -34,12 +34,11 @@ impl Clusters {
     }
 }
 
-/// The sentence that names the endpoints of each cluster, the smallest group first; none if there
-/// is only one cluster.
+/// Lists the endpoints of each cluster, smallest group first. Returns `None` for a single cluster.
 fn mixed<'a>(endpoints: impl IntoIterator<Item = (&'a str, &'a Bytes)>) -> Option<String> {
     let mut clusters: BTreeMap<&Bytes, Vec<&str>> = BTreeMap::new();
     for (address, cluster) in endpoints {
-        // A node that is still forming belongs to none.
+        // A node that is still bootstrapping has no cluster id.
         if !cluster.is_empty() {
             clusters.entry(cluster).or_default().push(address);
         }
@@ -60,7 +59,7 @@ fn mixed<'a>(endpoints: impl IntoIterator<Item = (&'a str, &'a Bytes)>) -> Optio
     ))
 }
 
-/// The first four bytes of a cluster's id, as eight hexadecimal digits.
+/// Returns the first four bytes of a cluster id in hexadecimal.
 fn short(cluster: &Bytes) -> String {
     cluster.iter().take(4).map(|byte| format!("{byte:02x}")).collect()
 }

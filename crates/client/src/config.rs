@@ -1,4 +1,4 @@
-//! Configuration of a client.
+//! Client configuration and endpoint parsing.
 
 use std::fmt;
 use std::net::Ipv6Addr;
@@ -13,41 +13,42 @@ use crate::error::{Error, Result};
 
 const NO_AUTHORITY: &str = "TLS needs the authority of the nodes' certificates (--cacert)";
 
-/// Configuration of a client: its endpoints and the defaults of its calls.
+/// The endpoints of a client and the defaults for its calls.
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
-    /// Endpoints to fetch the cluster map from; the first to answer is used. Never empty.
-    /// A DNS name counts as all of its addresses.
+    /// The endpoints from which to fetch the cluster map. Must not be empty. A DNS name counts as
+    /// all of its addresses.
     pub endpoints: Vec<Endpoint>,
-    /// Timeout of a call with all its retries. A node limits it to 30 s.
+    /// The timeout for a call, including its retries. Nodes cap each request at 30 s.
     pub timeout: Duration,
-    /// Timeout of opening a connection.
+    /// The timeout for opening a connection.
     pub connect_timeout: Duration,
-    /// The keyspace; empty = the default one.
+    /// The keyspace. An empty string selects the default keyspace.
     pub keyspace: String,
-    /// The read level of calls that do not set one.
+    /// The default read level.
     pub level: ReadLevel,
-    /// Whether writes go through sessions, which makes retries safe. Without a session, a write is
-    /// sent once.
+    /// Whether writes use sessions, which make retries safe. Without a session, a write is retried
+    /// only if it was certainly not applied.
     pub sessions: bool,
     /// Whether a call may make more than one attempt.
     pub retries: bool,
-    /// Whether operations on keys travel together on one stream per node, where the node serves
-    /// streams; otherwise each is a call of its own.
+    /// Whether key-value operations share one `Pipeline` stream per node, if the node supports it.
+    /// Otherwise each operation is a unary RPC.
     pub pipelined: bool,
     /// How connections are opened; see [`ClientConfig::tls`].
     pub(crate) dialer: Dialer,
 }
 
 impl ClientConfig {
-    /// The defaults: 5 s for a call, 2 s for a connection, linearizable reads, sessions.
+    /// Creates a configuration with the defaults: a 5 s call timeout, a 2 s connection timeout,
+    /// linearizable reads, sessions, retries and pipelining.
     ///
     /// # Errors
-    /// When there is no endpoint, or one is malformed.
+    /// [`Error::Invalid`] if there are no endpoints, or one is malformed.
     pub fn new<E: AsRef<str>>(endpoints: impl IntoIterator<Item = E>) -> Result<ClientConfig> {
         let endpoints: Vec<E> = endpoints.into_iter().collect();
-        // All are checked before one is parsed: a password with a comma is split into two
-        // endpoints, and the error would repeat its other half.
+        // Check all endpoints before parsing any. A password that contains a comma is split across
+        // two endpoints, and a parse error would reveal its first half.
         endpoints.iter().try_for_each(|e| no_user_information(e.as_ref()))?;
         let endpoints: Vec<Endpoint> =
             endpoints.iter().map(|e| e.as_ref().parse()).collect::<Result<_>>()?;
@@ -68,12 +69,13 @@ impl ClientConfig {
         })
     }
 
-    /// Uses TLS with every node. Its certificate must be of the authorities in `files`, and for the
-    /// host in its address, or for `server_name` instead. The files are read again for each
-    /// connection.
+    /// Enables TLS for all connections.
+    ///
+    /// A node's certificate must be issued by a CA in `files`, and be valid for `server_name` or,
+    /// by default, for the host in the node's address. The files are reloaded for each connection.
     ///
     /// # Errors
-    /// [`Error::Invalid`] with the file that cannot be used, or when no authorities are named.
+    /// [`Error::Invalid`] if a file is unusable, or `files` names no CA.
     pub fn tls(self, files: Files, server_name: Option<&str>) -> Result<Self> {
         let dialer = match files.authorities {
             Some(_) => Certificates::read(files).and_then(|it| Dialer::of_client(it, server_name)),
@@ -82,58 +84,59 @@ impl ClientConfig {
         Ok(Self { dialer: dialer.map_err(|why| Error::invalid(Reason::BadRequest, why))?, ..self })
     }
 
-    /// Why no endpoint is called: one is written with `https://`, and there is no TLS.
+    /// Returns an error message if an endpoint uses `https://` but TLS is not configured. Such a
+    /// client does not connect to any endpoint.
     #[must_use]
     pub fn lack(&self) -> Option<&'static str> {
         let wants_tls = self.endpoints.iter().any(|endpoint| endpoint.wants_tls);
         (wants_tls && !self.dialer.has_tls()).then_some(NO_AUTHORITY)
     }
 
-    /// Sets the timeout of a call with all its retries.
+    /// Sets the timeout for a call, including its retries.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Sets the timeout of opening a connection.
+    /// Sets the timeout for opening a connection.
     #[must_use]
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// Sets the read level of calls that do not set one.
+    /// Sets the default read level.
     #[must_use]
     pub fn level(mut self, level: ReadLevel) -> Self {
         self.level = level;
         self
     }
 
-    /// Sets the keyspace of calls that do not set one.
+    /// Sets the default keyspace.
     #[must_use]
     pub fn keyspace(mut self, keyspace: impl Into<String>) -> Self {
         self.keyspace = keyspace.into();
         self
     }
 
-    /// Sends writes without sessions: each once, and a lost answer leaves its outcome unknown
-    /// permanently.
+    /// Disables write sessions. If a response is lost, the write is not retried and its outcome can
+    /// never be resolved.
     #[must_use]
     pub fn without_sessions(mut self) -> Self {
         self.sessions = false;
         self
     }
 
-    /// Sends each operation as a call of its own: for a program that makes few, for which it is not
-    /// worth while to open a stream.
+    /// Sends each operation as a unary RPC. This saves opening a stream in a program that makes few
+    /// requests.
     #[must_use]
     pub fn unary(mut self) -> Self {
         self.pipelined = false;
         self
     }
 
-    /// Makes one attempt per call, which has all its time: for measurements.
+    /// Disables retries, so that a single attempt gets the whole timeout. Intended for benchmarks.
     #[must_use]
     pub fn without_retries(mut self) -> Self {
         self.retries = false;
@@ -141,8 +144,8 @@ impl ClientConfig {
     }
 }
 
-/// The address of a node: `host:port`, `[v6]:port`, either with an optional `http://` or
-/// `https://` in front, in any case. The second insists on [`ClientConfig::tls`].
+/// The address of a node: `host:port` or `[v6]:port`, with an optional, case-insensitive `http://`
+/// or `https://` prefix. The latter requires [`ClientConfig::tls`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Endpoint {
     address: String,
@@ -150,7 +153,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// The address without a scheme: `host:port`.
+    /// Returns the address as `host:port`, without a scheme.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
@@ -204,8 +207,8 @@ impl FromStr for Endpoint {
     }
 }
 
-/// Rejects user information, the part before an `@`, without repeating it: it may be a password,
-/// and messages end up in logs.
+/// Rejects an endpoint with a `user:password@` part. The error omits the endpoint, because error
+/// messages end up in logs.
 fn no_user_information(text: &str) -> Result<()> {
     if !text.contains('@') {
         return Ok(());

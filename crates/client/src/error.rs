@@ -1,4 +1,4 @@
-//! Error types of calls, distinguished by what is known about the effect.
+//! Errors, classified by whether the request may have been applied.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -11,66 +11,66 @@ use tonic::Code;
 
 use crate::write_id::WriteId;
 
-/// Why a call gave no answer. An absent key and a false condition are answers, not errors.
+/// The error of a call. An absent key and a false condition are not errors.
 #[derive(Clone, Debug)]
 pub enum Error {
-    /// The call was certainly not applied: no leader, no reachable node, overload, or a read whose
-    /// timeout has passed. A later retry is safe. Never returned for a write that an earlier call
-    /// has sent with the same [`WriteId`]: that write stays unknown.
+    /// The request was not applied, and can safely be retried. Causes include a missing leader,
+    /// unreachable nodes, overload and read timeouts.
+    ///
+    /// This is never returned for a write that an earlier call sent with the same [`WriteId`],
+    /// whose outcome stays unknown.
     NotApplied(Box<Detail>),
-    /// A write may have been applied, or may still be applied. Retry it with [`WriteId`], which is
-    /// safe during the life of the session, or settle it with
-    /// [`Client::cancel`](crate::Client::cancel).
+    /// The write may have been applied, or may still be. Until its session expires, you can retry
+    /// it with the same [`WriteId`] or resolve it with [`Client::cancel`](crate::Client::cancel).
     Unknown {
-        /// The detail of the last attempt.
+        /// Details of the last attempt.
         detail: Box<Detail>,
-        /// The id of the write; none for a write without a session.
+        /// The write's id, or `None` if it had no session.
         write: Option<WriteId>,
     },
-    /// The cluster rejected the request in its current state: a failed precondition, a feature that
-    /// is not offered, a damaged replica. Nothing was changed.
+    /// The cluster rejected the request and changed nothing. Causes include a failed precondition,
+    /// a missing permission, an unsupported feature and a damaged replica.
     Refused(Box<Detail>),
-    /// The request itself is invalid; a retry fails again. It changed nothing; about an earlier
-    /// call with the same [`WriteId`] this says nothing.
+    /// The request is invalid, so a retry would fail too. It changed nothing, but an earlier call
+    /// with the same [`WriteId`] may have.
     Invalid(Box<Detail>),
 }
 
 /// The result of a call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Detail of a failure.
+/// The details of an [`Error`].
 #[derive(Clone, Debug)]
 pub struct Detail {
-    /// The gRPC code of the status, or the code that fits if there was no status.
+    /// The gRPC status code, or its closest equivalent for a client-side error.
     pub code: Code,
-    /// The node's reason; none if no node answered.
+    /// The machine-readable reason, if there is one.
     pub reason: Option<Reason>,
-    /// A sentence for people.
+    /// A human-readable message. Its wording may change between releases.
     pub message: String,
-    /// What is known about the effect of a write: not applied, unknown, or, if the request was
-    /// invalid and an earlier call may have sent the same [`WriteId`], this attempt not applied.
-    /// Meaningless for reads.
+    /// The outcome of a write; meaningless for reads. `AttemptNotApplied` means that this request
+    /// was invalid, but an earlier call may have sent the same [`WriteId`].
     pub outcome: Outcome,
-    /// The shard concerned; 0 = none or unknown.
+    /// The affected shard, or 0 if there is none or it is unknown.
     pub shard: u64,
-    /// The node of the shard's leader, as far as the answering node knows; 0 = unknown.
+    /// The node id of the shard's leader according to the responding node, or 0 if unknown.
     pub leader_node_id: u64,
     /// Minimum time before a retry.
     pub retry_after: Option<Duration>,
-    /// The call's id in the logs of the nodes.
+    /// The id that identifies the request in node logs.
     pub request_id: String,
-    /// The invalid field of the request; empty = none in particular.
+    /// The invalid field of the request, or an empty string.
     pub field: String,
-    /// The limit that was exceeded, in the unit of the field; 0 = none.
+    /// The limit that was exceeded, in the field's unit, or 0.
     pub limit: u64,
-    /// The configuration key that sets the limit; empty = the limit is fixed.
+    /// The setting that controls the limit, or an empty string if the limit is fixed.
     pub config_key: String,
-    /// With SESSION_EXPIRED the shard's log time; otherwise 0.
+    /// The shard's log time if the reason is `SESSION_EXPIRED` or `SESSION_FROM_FUTURE`.
     pub log_time: u64,
 }
 
 impl Detail {
-    /// Makes the detail of a failure; `Failure::default()` if no node described one.
+    /// Creates the details. Pass `Failure::default()` if no node reported a failure.
     pub(crate) fn new(code: Code, failure: Failure, message: String, request_id: String) -> Detail {
         Detail {
             code,
@@ -88,8 +88,7 @@ impl Detail {
         }
     }
 
-    /// The name of the reason as in the error table, such as `NO_LEADER`; the name of the code if
-    /// no node gave a reason.
+    /// Returns the name of the reason, such as `NO_LEADER`, or else that of the gRPC code.
     #[must_use]
     pub fn reason_name(&self) -> &'static str {
         self.reason.map_or(code_name(self.code), Reason::name)
@@ -97,7 +96,7 @@ impl Detail {
 }
 
 impl Error {
-    /// The detail of the failure.
+    /// Returns the details of the error.
     #[must_use]
     pub fn detail(&self) -> &Detail {
         match self {
@@ -106,19 +105,19 @@ impl Error {
         }
     }
 
-    /// The node's reason; none if no node gave one.
+    /// Returns the machine-readable reason, if there is one.
     #[must_use]
     pub fn reason(&self) -> Option<Reason> {
         self.detail().reason
     }
 
-    /// Whether the outcome of a write is unknown.
+    /// Returns whether the outcome of a write is unknown.
     #[must_use]
     pub fn is_unknown(&self) -> bool {
         matches!(self, Error::Unknown { .. })
     }
 
-    /// The same error with another outcome.
+    /// Replaces the outcome.
     pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Error {
         match &mut self {
             Error::NotApplied(detail)
@@ -129,14 +128,14 @@ impl Error {
         self
     }
 
-    /// The error of a request that was found invalid before it was sent.
+    /// Creates the error for a request that failed client-side validation.
     pub(crate) fn invalid(reason: Reason, message: impl Into<String>) -> Error {
         let failure = Failure::of(reason, message);
         let message = failure.message.clone();
         Error::Invalid(Box::new(Detail::new(reason.code(), failure, message, String::new())))
     }
 
-    /// The error of a call whose attempts changed nothing, or of a read.
+    /// Classifies the error of a read, or of a write of which no attempt was applied.
     pub(crate) fn of_unchanged(detail: Detail) -> Error {
         let detail = Box::new(detail);
         match detail.code {
@@ -156,7 +155,7 @@ impl Error {
             | Code::Aborted
             | Code::Internal
             | Code::Unknown
-            // A failure with this code is a bug of the sender of the status.
+            // A failure with this code indicates a bug in the sender.
             | Code::Ok => Error::NotApplied(detail),
         }
     }

@@ -1,46 +1,46 @@
-//! Flow control towards one node: no more calls are under way at it than it takes, and the others
-//! wait here, where that costs nothing and they are certainly not applied.
+//! Per-node flow control, which limits the number of requests in flight. Excess requests wait in
+//! the client, where they cost the node nothing and are known not to have been applied.
 //!
-//! The window follows refusals for overload as that of TCP follows losses: it shrinks by a part
-//! with a refusal and grows by a little with each full window of answers.
+//! The window uses additive increase and multiplicative decrease, as in TCP congestion control,
+//! with `OVERLOADED` rejections in place of packet loss.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The greatest window: what a node takes on one connection by default. Beyond that the library
-/// would hold calls back, and whether they were sent could not be seen.
+/// The maximum window, equal to a node's default limit per connection. Beyond it HTTP/2 would queue
+/// requests, hiding whether they were sent.
 const WINDOW_MAX: f64 = 256.0;
-/// The first window. A client that begins with more calls than that asks step by step for more.
+/// The initial window.
 const WINDOW_FIRST: f64 = 64.0;
-/// The least window: some calls ask the node how it is.
+/// The minimum window, which keeps probing an overloaded node.
 const WINDOW_MIN: f64 = 4.0;
-/// What is left of the window after a refusal.
+/// The factor by which a rejection shrinks the window.
 const SHRINK: f64 = 0.7;
-/// By how much it grows with a full window of answers.
+/// The increase after a full window of responses.
 const GROW: f64 = 4.0;
-/// Refusals within this time are of one queue, and shrink the window once.
+/// Rejections within this interval count as one overload, and shrink the window once.
 const ONE_QUEUE: Duration = Duration::from_millis(100);
 
-/// The calls under way at one node.
+/// The flow-control window for one node.
 #[derive(Debug)]
 pub(crate) struct Flow {
     state: Mutex<State>,
-    /// Notified when there may be room for a call that waits.
+    /// Notified when a permit may be available.
     room: Notify,
 }
 
 #[derive(Debug)]
 struct State {
-    /// How many calls may be under way.
+    /// The maximum number of requests in flight.
     window: f64,
     under_way: u32,
     /// When the window shrank last.
     shrank: Option<Instant>,
 }
 
-/// The place of one call under way.
+/// A permit for one request in flight. Dropping it releases the slot.
 #[derive(Debug)]
 pub(crate) struct Place<'a>(&'a Flow);
 
@@ -66,7 +66,7 @@ impl State {
 }
 
 impl Flow {
-    /// Waits for a place, at most this long; none if it did not become free.
+    /// Waits for a permit. Returns `None` if none becomes available within `at_most`.
     pub async fn enter(&self, at_most: Duration) -> Option<Place<'_>> {
         if let Some(place) = self.try_enter() {
             return Some(place);
@@ -87,12 +87,12 @@ impl Flow {
         tokio::time::timeout(at_most, waits).await.ok()
     }
 
-    /// Whether a place is free now.
+    /// Returns whether a permit is available.
     pub fn has_room(&self) -> bool {
         self.state.lock().has_room()
     }
 
-    /// A place, if one is free now.
+    /// Acquires a permit if one is available.
     pub fn try_enter(&self) -> Option<Place<'_>> {
         let mut state = self.state.lock();
         let free = state.has_room();
@@ -102,16 +102,16 @@ impl Flow {
         free.then(|| Place(self))
     }
 
-    /// Notes that the node answered a call other than with a refusal.
+    /// Records a response other than `OVERLOADED`.
     pub fn answered(&self) {
         let mut state = self.state.lock();
-        // A window that is not used up says nothing of what the node would take.
+        // A window that is not full gives no evidence that the node could handle more.
         if f64::from(state.under_way) + GROW >= state.window {
             state.window = (state.window + GROW / state.window).min(WINDOW_MAX);
         }
     }
 
-    /// Notes that the node refused a call as overloaded.
+    /// Records an `OVERLOADED` rejection.
     pub fn refused(&self) {
         self.refused_at(Instant::now());
     }

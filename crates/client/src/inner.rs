@@ -1,4 +1,4 @@
-//! Shared state of a client, and the fetching of the cluster map.
+//! State shared by all clones of a client, and the code that fetches the cluster map.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -22,10 +22,10 @@ use crate::router::Router;
 use crate::session::Sessions;
 use crate::token::Tokens;
 
-/// Timeout of one node's answer to a request for the map.
+/// The timeout for one node's response to `GetMap`.
 const MAP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time for the other endpoints to name their cluster after the first map has arrived.
+/// How long to wait, after the first map arrives, for the other endpoints' cluster ids.
 const CLUSTERS_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Minimum time between two attempts to fetch the first map.
@@ -50,13 +50,13 @@ pub(crate) struct Inner {
     me: Weak<Inner>,
 }
 
-/// A `Cluster` client of one connection with this crate's limits.
+/// Creates a `Cluster` stub with this crate's message size limit.
 pub(crate) fn cluster(channel: Channel) -> ClusterClient<Channel> {
     ClusterClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
 }
 
 impl Inner {
-    /// The state of a client that has no map yet.
+    /// Creates the state of a client that has no map yet.
     pub fn new(config: ClientConfig, pool: Arc<Pool>, router: Router) -> Arc<Inner> {
         Arc::new_cyclic(|me| Inner {
             config,
@@ -73,7 +73,7 @@ impl Inner {
         })
     }
 
-    /// The deadline of a call that begins now, by its own timeout or else the client's.
+    /// Returns the deadline of a call that starts now. `None` selects the default timeout.
     pub fn deadline(&self, timeout: Option<Duration>) -> Instant {
         Instant::now() + timeout.unwrap_or(self.config.timeout)
     }
@@ -82,7 +82,7 @@ impl Inner {
     /// map, because any node can route it.
     pub async fn need_map(&self, deadline: Instant) {
         if self.router.epoch() == 0 {
-            // Boxed, or every call would have room for it.
+            // Boxed to keep the future of every call small.
             Box::pin(self.fetch_first_map(deadline)).await;
         }
     }
@@ -94,13 +94,13 @@ impl Inner {
         };
         let paused = last.is_some_and(|at| at.elapsed() < MAP_PAUSE);
         if self.router.epoch() == 0 && !paused {
-            // A failure is reported by the call itself, which asks the same endpoints.
+            // The call itself uses the same endpoints, and will report any failure.
             let _ = self.ask_for_map(deadline).await;
             *last = Some(Instant::now());
         }
     }
 
-    /// Fetches the map now, for a call that was rejected because its map is old.
+    /// Fetches the map after a request was routed with an outdated one.
     pub async fn refresh_map(&self, deadline: Instant) {
         let epoch = self.router.epoch();
         let Ok(mut last) = tokio::time::timeout_at(deadline.into(), self.fetching.lock()).await
@@ -113,7 +113,7 @@ impl Inner {
         }
     }
 
-    /// Fetches the map, or returns why it could not.
+    /// Fetches the map unconditionally, and reports any failure.
     pub async fn fetch_map(&self, deadline: Instant) -> Result<()> {
         let mut last = self.fetching.lock().await;
         let result = self.ask_for_map(deadline).await;
@@ -135,9 +135,8 @@ impl Inner {
         });
     }
 
-    /// Asks all nodes in parallel and stops at the first map that is newer than the known one. If
-    /// no map is known yet, it waits up to [`CLUSTERS_TIMEOUT`] longer for the clusters of the
-    /// other endpoints.
+    /// Queries all nodes in parallel, and stops at the first newer map. For the initial map, it
+    /// waits up to [`CLUSTERS_TIMEOUT`] longer to compare the other endpoints' cluster ids.
     async fn ask_for_map(&self, deadline: Instant) -> Result<()> {
         let table = self.router.table();
         let (known, newer_than) = (&table.map, table.map.epoch);
@@ -199,8 +198,8 @@ impl Inner {
     }
 }
 
-/// The answer of a node with the whole of its map, if that is newer than `known`. It travels as
-/// changes where the node still has `known` too.
+/// Fetches a node's map if it is newer than `known`. The node may send only the changes since
+/// `known`, but the result always contains the full map.
 async fn whole_map(
     connection: &Arc<Connection>,
     known: &ClusterMap,

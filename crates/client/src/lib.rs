@@ -1,4 +1,4 @@
-//! The Rust client of Quorate.
+//! The Rust client for Quorate.
 //!
 //! ```no_run
 //! use quorate_client::api::ReadLevel;
@@ -16,13 +16,13 @@
 //!     assert!(got.found);
 //!     println!("{}", String::from_utf8_lossy(&got.value));
 //!
-//!     // Any replica may serve this read; it sees the write above nevertheless.
+//!     // Any replica may serve this read, and it still sees the write above.
 //!     let own = client.get("greeting").level(ReadLevel::Session).await?;
 //!     if let Some(receipt) = own.receipt {
 //!         println!("node {} at index {}", receipt.node_id, receipt.index);
 //!     }
 //!
-//!     // A false condition is an answer, not an error.
+//!     // A false condition is not an error.
 //!     let again = client.put("greeting", "hi").if_absent().return_previous().await?;
 //!     assert!(!again.applied);
 //!
@@ -37,7 +37,7 @@
 //!
 //!     match client.delete("greeting").await {
 //!         Ok(deleted) => println!("the key existed: {}", deleted.found),
-//!         // The write may have been applied. `cancel` settles it.
+//!         // The write may have been applied. `cancel` resolves it.
 //!         Err(Error::Unknown { write: Some(id), .. }) => {
 //!             let settled = client.cancel("greeting", &id).await?;
 //!             println!("{:?}", settled.result());
@@ -48,24 +48,30 @@
 //! }
 //! ```
 //!
-//! **Routing.** The client learns the cluster map from any endpoint, sends writes and linearizable
-//! reads to the leader of the key's shard and other reads to any of its replicas, and learns new
-//! leaders from receipts and failures. Every node answers every call, so routing only saves hops: a
-//! node with an unreachable advertised address is skipped, the others forward, and the client
-//! retries the connection in the background.
+//! # Routing
 //!
-//! **Retries.** A call is retried until it is answered or rejected permanently, or its timeout has
-//! passed. Writes go through sessions, opened at the first write: retried with the same session and
-//! sequence, a write is applied once. So a lost answer does not make the outcome unknown yet. If
-//! the timeout passes first, [`Error::Unknown`] contains the [`WriteId`] for a later retry. A write
-//! without a session is sent once.
+//! The client fetches the cluster map from any endpoint. It sends writes and linearizable reads to
+//! the leader of the key's shard and other reads to any replica, and learns of new leaders from
+//! responses. Any node can forward any request, so routing only saves a hop. An unreachable node is
+//! skipped while the client reconnects in the background.
 //!
-//! **Who calls.** [`ClientConfig::tls`] names the authority of the nodes, and a certificate of the
-//! client. A token counts instead of that: [`Client::login`], [`Client::set_token`].
+//! # Retries
 //!
-//! **Answers** are the messages of the API itself ([`api`]), with the receipt that says what was
-//! guaranteed. An absent key and a false condition are answers. The variants of [`Error`] differ in
-//! what is known about the effect.
+//! A call is retried until it succeeds, fails permanently or times out. Writes use sessions, which
+//! are opened on demand, so a retried write is applied only once. If a write times out unresolved,
+//! [`Error::Unknown`] contains the [`WriteId`] with which to retry or cancel it. A write without a
+//! session is retried only if it was certainly not applied.
+//!
+//! # Authentication
+//!
+//! [`ClientConfig::tls`] sets the trusted CAs and an optional client certificate. A bearer token
+//! from [`Client::login`] or [`Client::set_bearer_token`] takes precedence over the certificate.
+//!
+//! # Responses
+//!
+//! Responses are the protobuf messages in [`api`]. Each has a receipt that states the guarantee it
+//! provides. An absent key and a false condition are not errors. The variants of [`Error`] say
+//! whether a failed request may have been applied.
 
 #![warn(clippy::must_use_candidate)]
 
@@ -110,27 +116,27 @@ pub use request::{Batch, CompareAndSet, Delete, Get, Increment, Put, ResponseFut
 pub use scan::{Rows, Scan};
 pub use write_id::{InvalidWriteId, WriteId, WriteIdSlot};
 
-/// The messages of the API.
+/// The protobuf messages of the API.
 pub use quorate_proto::v1 as api;
 
-/// The requests about the cluster's shape, for [`Client::order`].
+/// The former name of [`AdminRequest`].
 pub use quorate_proto::order::Order;
 
-/// The files of TLS, for [`ClientConfig::tls`].
+/// Certificate and key files, for [`ClientConfig::tls`].
 pub use quorate_tls::Files as TlsFiles;
 
-/// Rights and grants, as they are made and shown.
+/// Construction and formatting of permissions and grants.
 pub use quorate_proto::grant;
 
 /// Escaping of untrusted text, such as the name of a principal.
 pub use quorate_proto::escape;
 
-/// The read levels: names, guarantees, and which of them this version offers.
+/// The names and guarantees of the read levels.
 pub use quorate_proto::level;
 
-/// The gRPC codes, as [`Detail`] has them, and their names.
+/// Returns the name of a gRPC status code, such as [`Detail::code`].
 pub use quorate_proto::code::code_name;
 pub use tonic::Code;
 
-/// Hashing of keys and the mapping of hashes to shards: the rules that clients and nodes share.
+/// Key hashing and the mapping of hashes to shards, shared by clients and nodes.
 pub use quorate_proto::hash;

@@ -1,5 +1,7 @@
-//! MultiGet: many keys with one call. Keys that failed for the moment are asked for again, and so
-//! is an answer that broke off: without its receipts it guarantees nothing.
+//! The `MultiGet` request, which reads several keys at once.
+//!
+//! Keys that fail transiently are retried. So is a truncated response, because it guarantees
+//! nothing without its final receipts.
 
 use std::future::IntoFuture;
 use std::ops::Range;
@@ -22,21 +24,22 @@ use crate::retry::{self, Backoff, Next, RetryClass};
 use crate::router::Route;
 use crate::rpc::Rpc;
 
-/// Maximum size of the keys of one call, in bytes. The rest of a request is the session token.
+/// The maximum total size of the keys in one request. This leaves space for the session token.
 const KEYS_BYTES_MAX: usize = 1 << 20;
 
-/// What a key takes in a request beside its bytes.
+/// The encoding overhead per key, in bytes.
 const KEY_OVERHEAD: usize = 4;
 
-/// Maximum number of single reads in flight for nodes without MultiGet.
+/// The maximum number of concurrent `Get` requests when reading keys individually.
 const GETS_AT_ONCE: usize = 64;
 
-/// Minimum wait for a message before another node is asked.
+/// The minimum time to wait for a message before trying another node.
 const PATIENCE_MIN: Duration = Duration::from_secs(1);
 
-/// Reads many keys; see [`Client::multi_get`](crate::Client::multi_get). The result has an entry
-/// for each key, in their order: an absent key is an answer, and a key that cannot be read is an
-/// error of its own. Each answer has the receipt and token of its shard.
+/// A request to read several keys, created by [`Client::multi_get`].
+///
+/// It yields one result per key, in order. Keys fail independently, and an absent key is not an
+/// error. Each response carries the receipt and session token of its shard.
 #[derive(Debug)]
 #[must_use = "a call is sent by awaiting it"]
 pub struct MultiGet<'a> {
@@ -48,7 +51,7 @@ pub struct MultiGet<'a> {
     timeout: Option<Duration>,
 }
 
-/// The results of the keys; none = it has none yet.
+/// One result per key, or `None` while it is pending.
 type Results = Vec<Option<Result<GetResponse>>>;
 
 impl<'a> MultiGet<'a> {
@@ -66,7 +69,7 @@ impl<'a> MultiGet<'a> {
     every_call!();
     every_read!();
 
-    /// Reads all keys; a request has a part of them where they are too large for one.
+    /// Reads all keys, splitting them across requests if necessary.
     async fn run(self) -> Vec<Result<GetResponse>> {
         let deadline = self.client.deadline(self.timeout);
         let mut results: Results = vec![None; self.keys.len()];
@@ -80,7 +83,7 @@ impl<'a> MultiGet<'a> {
         results.into_iter().map(|result| result.unwrap_or_else(missing)).collect()
     }
 
-    /// Reads the keys at these places until each has a result.
+    /// Reads the keys at the indexes in `left`, retrying until each has a result.
     async fn read(&self, mut left: Vec<usize>, deadline: Instant, results: &mut Results) {
         let inner = self.client;
         let mut backoff = Backoff::default();
@@ -90,7 +93,7 @@ impl<'a> MultiGet<'a> {
                 ..self.request.clone()
             };
             let one = request.key();
-            // Any node reads from all shards; only one shard has a best one.
+            // Routing helps only if all keys belong to one shard.
             let route = if one.is_some() { self.freshness.route() } else { Route::Any };
             let options = self.freshness.clone().wire(inner, one);
             let request = MultiGetRequest { read: options, ..request };
@@ -116,7 +119,7 @@ impl<'a> MultiGet<'a> {
         }
     }
 
-    /// Takes the results of an answer, and returns the keys without a final one.
+    /// Stores the successful results of a response, and returns the keys that failed.
     fn take(
         &self,
         answer: Answered,
@@ -145,7 +148,7 @@ impl<'a> MultiGet<'a> {
         failed
     }
 
-    /// The receipt of the shard of a key.
+    /// Returns the receipt for the shard that owns `key`.
     fn receipt(&self, key: &[u8], receipts: &[Receipt]) -> Option<Receipt> {
         let table = self.client.router.table();
         let of_shard = match table.shard_of(key) {
@@ -158,8 +161,8 @@ impl<'a> MultiGet<'a> {
         of_shard.or(receipts.first().filter(|_| receipts.len() == 1)).cloned()
     }
 
-    /// Settles what failed permanently, and waits before the others are asked for again; none = all
-    /// keys have a result.
+    /// Records the failures and backs off. Returns the keys to retry, or `None` if all results are
+    /// final.
     async fn after(
         &self,
         failed: Vec<(usize, AttemptError)>,
@@ -178,7 +181,7 @@ impl<'a> MultiGet<'a> {
                 asked = asked.max(error.retry_after());
                 again.push(at);
             }
-            // It stays if there is no time for another attempt.
+            // This error is final if there is no time for another attempt.
             note_error(&mut results[at], error.into_error(""));
         }
         if again.is_empty() {
@@ -199,8 +202,8 @@ impl<'a> MultiGet<'a> {
         }
     }
 
-    /// Reads each key by itself, for nodes that do not serve MultiGet, and where one key makes the
-    /// whole call invalid.
+    /// Reads each key with a separate `Get`. Used if the node lacks `MultiGet`, or if one invalid
+    /// key fails the whole request.
     async fn read_singly(&self, left: &[usize], deadline: Instant, results: &mut Results) {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let get = |at: &usize| {
@@ -226,7 +229,7 @@ impl<'a> IntoFuture for MultiGet<'a> {
     }
 }
 
-/// Notes why a key was not read. That the time of a retry ran out says less than why it was needed.
+/// Records the error for a key. A timeout does not replace an earlier, more informative error.
 fn note_error(result: &mut Option<Result<GetResponse>>, error: Error) {
     let is_late = matches!(error.detail().code, Code::DeadlineExceeded | Code::Cancelled);
     if result.is_none() || !is_late {
@@ -234,12 +237,12 @@ fn note_error(result: &mut Option<Result<GetResponse>>, error: Error) {
     }
 }
 
-/// Whether the call was refused for what it is as a whole, so that a read of each key says more.
+/// Returns whether the request was rejected as a whole, but individual reads might succeed.
 fn is_of_the_call(error: &Error) -> bool {
     matches!(error, Error::Invalid(_)) || error.detail().code == Code::Unimplemented
 }
 
-/// The keys in parts that fit a request each.
+/// Splits the keys into ranges that each fit into one request.
 fn parts(keys: &[Bytes]) -> Vec<Range<usize>> {
     let (mut parts, mut begin, mut bytes) = (Vec::new(), 0, 0);
     for (at, key) in keys.iter().enumerate() {
@@ -256,14 +259,14 @@ fn parts(keys: &[Bytes]) -> Vec<Range<usize>> {
     parts
 }
 
-/// A whole answer.
+/// A complete `MultiGet` response.
 struct Answered {
     results: Vec<MultiGetResult>,
     receipts: Vec<Receipt>,
     token: SessionToken,
 }
 
-/// Receives all messages of an answer about this number of keys.
+/// Receives the whole response stream, which must contain `keys` results.
 async fn receive(
     mut answers: Streaming<MultiGetResponse>,
     deadline: Instant,
@@ -271,7 +274,7 @@ async fn receive(
 ) -> Result<Answered, AttemptError> {
     let mut results = Vec::with_capacity(keys);
     loop {
-        // Half of what is left remains for another node.
+        // Leave half of the remaining time for another node.
         let remaining = deadline.saturating_duration_since(Instant::now());
         let patience = (remaining / 2).max(PATIENCE_MIN).min(remaining);
         let message = match tokio::time::timeout(patience, answers.message()).await {
@@ -293,7 +296,7 @@ async fn receive(
     }
 }
 
-/// The answer to one key.
+/// Builds the response for one key.
 fn response(result: MultiGetResult, receipt: Option<Receipt>, whole: &SessionToken) -> GetResponse {
     let token =
         receipt.as_ref().map(|receipt| SessionToken::of_receipt(whole.cluster_id.clone(), receipt));

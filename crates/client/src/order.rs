@@ -1,4 +1,4 @@
-//! Orders about the cluster's shape.
+//! Administrative requests: membership, replica placement, splits and merges.
 
 use std::time::{Duration, Instant};
 
@@ -15,20 +15,23 @@ use crate::error::{Error, Result};
 use crate::inner::cluster;
 
 impl Client {
-    /// Changes the nodes of the cluster or the placement of its replicas, or asks what moves.
-    /// Returns when the map has the change; the replicas follow.
+    /// Sends an administrative request, such as removing a node, splitting a shard or listing
+    /// replica moves.
+    ///
+    /// A change returns once it is committed to the cluster map. Replicas move afterwards.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a node or shard that is not there, [`Error::Refused`] for what the
-    /// cluster could not bear, [`Error::NotApplied`] while the meta group has no leader, and
-    /// [`Error::Unknown`] when the answer is lost: the order may then be given again.
+    /// - [`Error::Invalid`] if the node or shard does not exist.
+    /// - [`Error::Refused`] if the change would be unsafe.
+    /// - [`Error::NotApplied`] while the meta group has no leader.
+    /// - [`Error::Unknown`] if the response was lost. The request can then be sent again.
     pub async fn order(&self, order: Order) -> Result<ShapeReport> {
         let send = |channel, time| send(cluster(channel), order.clone(), time);
         Ok(self.at_any_node(!order.changes_nothing(), send).await?.unwrap_or_default())
     }
 
-    /// Makes a call that any node carries out, with the time that is left. One that `changes`
-    /// something is not made again once it may have arrived.
+    /// Sends a request that any node can serve. `send` receives the remaining time. If `changes` is
+    /// set, the request is not retried once it may have arrived.
     pub(crate) async fn at_any_node<T, F>(
         &self,
         changes: bool,
@@ -41,14 +44,15 @@ impl Client {
         self.inner.need_map(deadline).await;
         self.check_endpoints()?;
         let everyone = self.inner.router.everyone();
-        // Orders are given when nodes are in trouble: they go to one that has just answered.
+        // Operators often act while nodes are failing, so probe for a responsive node first.
         let mut alive: Vec<_> = everyone
             .iter()
             .map(|(_, connection)| {
                 Box::pin(async move {
                     let ask = async |node| cluster(node).get_info(GetInfoRequest::default()).await;
                     match attempt(connection, deadline, ask).await {
-                        // A refusal is an answer, and the call itself may need no right.
+                        // An auth error shows that the node is up, and the actual request may need
+                        // no permission.
                         Err(error) if !error.is_of_caller() => Err(error),
                         _ => Ok(connection),
                     }

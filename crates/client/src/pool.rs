@@ -1,5 +1,6 @@
-//! Connections: one per address, opened when needed. Names are resolved again each time, and
-//! failing connections are skipped while others work.
+//! The connection pool, with one lazily opened connection per address.
+//!
+//! Each reconnect resolves the name again. Failing connections are avoided while others work.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -17,27 +18,26 @@ use crate::config::ClientConfig;
 use crate::flow::Flow;
 use crate::rpc;
 
-/// First wait after a connection could not be made; it doubles up to [`GATE_MAX`].
+/// The initial delay before reconnecting. It doubles up to [`GATE_MAX`].
 const GATE_MIN: Duration = Duration::from_millis(100);
 const GATE_MAX: Duration = Duration::from_secs(5);
 
-/// How long a node that did not answer, or rejected a call as overloaded, is skipped while there
-/// are others.
+/// How long a node is avoided after a timeout or a node-specific rejection.
 const SUSPECT: Duration = Duration::from_secs(1);
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The connections of all addresses ever used. There are few, because addresses are from the
-/// cluster map.
+/// Connections to every address used so far. The cluster map bounds their number.
 #[derive(Debug)]
 pub(crate) struct Pool {
     connect_timeout: Duration,
-    /// Why nothing is called, if an endpoint asks for TLS and there is none.
+    /// An error if an endpoint requires TLS but none is configured.
     dialer: Result<Dialer, &'static str>,
     bearer: Bearer,
     all: Mutex<HashMap<String, Arc<Connection>>>,
-    /// Connections to single addresses of a name. They close when the name no longer has them.
+    /// Connections to the individual addresses of DNS names. Each closes when its record
+    /// disappears.
     resolved: Mutex<Vec<Weak<Connection>>>,
 }
 
@@ -48,7 +48,7 @@ impl Pool {
         Pool { connect_timeout, dialer, bearer, all: Mutex::default(), resolved: Mutex::default() }
     }
 
-    /// Replaces the token. Streams have the old one, so new operations get new streams.
+    /// Replaces the bearer token. Open pipelines carry the old token, so they are replaced too.
     pub fn set_token(&self, token: &str) -> crate::error::Result<()> {
         self.bearer.set(token)?;
         self.all.lock().values().for_each(|connection| connection.state.lock().lane = None);
@@ -58,7 +58,7 @@ impl Pool {
         Ok(())
     }
 
-    /// The connection to an address, which need not be open yet.
+    /// Returns the connection to `address`, which may not be open yet.
     pub fn at(&self, address: &str) -> Arc<Connection> {
         let mut all = self.all.lock();
         if let Some(connection) = all.get(address) {
@@ -69,7 +69,7 @@ impl Pool {
         connection
     }
 
-    /// A new connection to one of the addresses of `name`, which is `host:port`.
+    /// Creates a connection to one of the addresses of `name`, a `host:port`.
     pub fn resolved(&self, name: &str, address: SocketAddr) -> Arc<Connection> {
         let connection = Arc::new(Connection::new(&address.to_string(), Some(name), self));
         let mut resolved = self.resolved.lock();
@@ -79,13 +79,12 @@ impl Pool {
     }
 }
 
-/// Preference of a connection.
+/// The health of a connection, for routing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fitness {
-    /// It is open, or was never tried.
+    /// Open, or not tried yet.
     Good,
-    /// Last resort: its last attempt failed, or its node recently did not answer or rejected a
-    /// call.
+    /// Used only as a last resort, because of a recent connection failure, timeout or rejection.
     Poor,
 }
 
@@ -102,24 +101,24 @@ pub(crate) struct Connection {
     /// too.
     connecting: tokio::sync::Mutex<()>,
     probing: AtomicBool,
-    /// Whether the node is too old for streams of operations.
+    /// Set if the node does not implement `Pipeline`.
     serves_no_lanes: AtomicBool,
-    /// The calls under way at the node.
     flow: Flow,
 }
 
 #[derive(Debug, Default)]
 struct State {
     channel: Option<Channel>,
-    /// Counts channels, so that a late failure of an old one does not drop its successor.
+    /// Incremented on each connect, so that a late failure of an old channel does not close the new
+    /// one.
     generation: u64,
-    /// The stream of operations, on the channel of this generation.
+    /// The pipeline, and the generation of the channel that carries it.
     lane: Option<(u64, Lane)>,
     failed: Option<Failed>,
     suspect_until: Option<Instant>,
-    /// When the node last answered a call.
+    /// When the node last responded.
     heard: Option<Instant>,
-    /// Whether the node has ever answered a request for the map.
+    /// Whether `GetMap` has ever succeeded on this address.
     served_map: bool,
 }
 
@@ -167,29 +166,29 @@ impl Connection {
         &self.address
     }
 
-    /// The endpoint that resolved to this address, if it has several.
+    /// Returns the endpoint that resolved to this address, if it has several.
     pub fn name(&self) -> Option<&str> {
         self.name.as_deref()
     }
 
-    /// Whether the node has ever answered a request for the map on this address.
+    /// Returns whether `GetMap` has ever succeeded on this address.
     pub fn has_served_map(&self) -> bool {
         self.state.lock().served_map
     }
 
-    /// Notes that the node answered a request for the map.
+    /// Records a successful `GetMap`.
     pub fn served_map(&self) {
         self.state.lock().served_map = true;
     }
 
-    /// Timeout of opening the connection.
+    /// Returns the timeout for opening the connection.
     pub fn connect_timeout(&self) -> Duration {
         let endpoint = self.endpoint.as_ref().ok();
         endpoint.and_then(|(endpoint, _)| endpoint.get_connect_timeout()).unwrap_or_default()
     }
 
-    /// Whether to choose it now. A failed connection is retried in the background after its wait,
-    /// so that no call is delayed by another failure.
+    /// Returns the connection's health. Once its backoff has elapsed, a failed connection is
+    /// retried in the background, so that another failure delays no call.
     pub fn fitness(self: &Arc<Self>) -> Fitness {
         let state = self.state.lock();
         if let Some(failed) = &state.failed {
@@ -204,10 +203,10 @@ impl Connection {
         }
     }
 
-    /// The channel and its generation; connects first if there is none.
+    /// Returns the channel and its generation, connecting first if necessary.
     ///
     /// # Errors
-    /// A sentence, if the connection could not be made, so that nothing was sent.
+    /// Returns a message if the connection failed, in which case nothing was sent.
     pub async fn channel(&self) -> Result<(Channel, u64), String> {
         if let Some(open) = self.open_channel() {
             return Ok(open);
@@ -227,8 +226,8 @@ impl Connection {
         }
     }
 
-    /// The stream of operations on this channel, opened if there is none; none if the node does not
-    /// serve streams.
+    /// Returns the channel's pipeline, opening it if necessary, or `None` if the node does not
+    /// support pipelining.
     pub fn lane(&self, channel: &Channel, generation: u64) -> Option<Lane> {
         if self.serves_no_lanes.load(Ordering::Relaxed) {
             return None;
@@ -243,27 +242,28 @@ impl Connection {
         Some(lane)
     }
 
-    /// Notes that the node does not serve streams of operations.
+    /// Records that the node does not implement `Pipeline`.
     pub fn serves_no_lanes(&self) {
         self.serves_no_lanes.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the last attempt to connect failed.
+    /// Returns whether the last attempt to connect failed.
     pub fn is_unreachable(&self) -> bool {
         self.state.lock().failed.is_some()
     }
 
-    /// The calls under way at the node.
+    /// Returns the node's flow-control window.
     pub fn flow(&self) -> &Flow {
         &self.flow
     }
 
-    /// Whether the node has answered nothing since then: it is not slow, it is silent.
+    /// Returns whether no response at all has arrived since `since`, which distinguishes an
+    /// unresponsive node from a slow one.
     pub fn is_silent_since(&self, since: Instant) -> bool {
         self.state.lock().heard.is_none_or(|heard| heard < since)
     }
 
-    /// Notes that a node answered.
+    /// Records a response from the node.
     pub fn answered(&self) {
         let mut state = self.state.lock();
         state.heard = Some(Instant::now());
@@ -272,12 +272,13 @@ impl Connection {
         }
     }
 
-    /// Notes that a node accepted a request and did not answer in time.
+    /// Avoids the node for [`SUSPECT`].
     pub fn pass_over(&self) {
         self.state.lock().suspect_until = Some(Instant::now() + SUSPECT);
     }
 
-    /// Notes that a node rejects this connection as one too many, and closes it.
+    /// Closes the connection and avoids the node after a node-specific rejection, such as its
+    /// connection limit.
     pub fn turned_away(&self, generation: u64) {
         self.pass_over();
         self.broken(generation);
@@ -292,13 +293,13 @@ impl Connection {
         }
     }
 
-    /// The channel and its generation, if there is one.
+    /// Returns the channel and its generation, if there is one.
     pub fn open_channel(&self) -> Option<(Channel, u64)> {
         let state = self.state.lock();
         Some((state.channel.clone()?, state.generation))
     }
 
-    /// The error of an attempt that another task made while this one waited for it.
+    /// Returns the error of a connection attempt that another task made while this one waited.
     fn failed_since(&self, begun: Instant) -> Option<String> {
         let state = self.state.lock();
         let failed = state.failed.as_ref()?;

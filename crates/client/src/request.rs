@@ -21,10 +21,10 @@ use crate::retry::RetryClass;
 use crate::router::Route;
 use crate::write_id::{WriteId, WriteIdSlot};
 
-/// The future of a call.
+/// The future that a request builder turns into when it is awaited.
 pub type ResponseFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
-/// Required freshness of a read.
+/// The consistency options of a read.
 #[derive(Clone, Debug)]
 pub(crate) struct Freshness {
     pub level: ReadLevel,
@@ -37,7 +37,7 @@ impl Freshness {
         Freshness { level: client.config.level, token: None, max_staleness: None }
     }
 
-    /// The best node for such a read.
+    /// Returns the preferred destination of the read.
     pub fn route(&self) -> Route {
         match self.level.row().needs_leader {
             true => Route::Leader,
@@ -45,8 +45,8 @@ impl Freshness {
         }
     }
 
-    /// The options to send. A session read without its own token gets the token of this client,
-    /// reduced to one shard if it reads only that shard.
+    /// Builds the wire options. A session read without an explicit token uses the client's token,
+    /// reduced to the shard of `key` if there is one.
     pub fn wire(self, inner: &Inner, key: Option<&Bytes>) -> Option<ReadOptions> {
         // Without options a read is linearizable.
         if self.level.row().level == ReadLevel::Linearizable {
@@ -72,16 +72,16 @@ impl Freshness {
     }
 }
 
-/// Options of every call.
+/// Defines the builder methods that all requests share.
 macro_rules! every_call {
     () => {
-        /// Sets the timeout of the call with all its retries.
+        /// Sets the timeout for this call, including its retries.
         pub fn timeout(mut self, timeout: Duration) -> Self {
             self.timeout = Some(timeout);
             self
         }
 
-        /// Sets the keyspace; empty = the default one.
+        /// Sets the keyspace. An empty string selects the default keyspace.
         pub fn keyspace(mut self, keyspace: impl Into<String>) -> Self {
             self.request.keyspace = keyspace.into();
             self
@@ -89,7 +89,7 @@ macro_rules! every_call {
     };
 }
 
-/// Options of every read.
+/// Defines the builder methods that all reads share.
 macro_rules! every_read {
     () => {
         /// Sets the read level.
@@ -98,15 +98,15 @@ macro_rules! every_read {
             self
         }
 
-        /// Reads at the session level at least what this token names. Without a token, a session
-        /// read sees at least what this client has seen.
+        /// Selects a session read that is at least as recent as `token`. By default, session reads
+        /// use the client's own session token.
         pub fn token(mut self, token: SessionToken) -> Self {
             self.freshness.level = ReadLevel::Session;
             self.freshness.token = Some(token);
             self
         }
 
-        /// Reads at the bounded level data that is at most this old.
+        /// Selects a bounded-staleness read of data that is at most `age` old.
         pub fn max_staleness(mut self, age: Duration) -> Self {
             self.freshness.level = ReadLevel::Bounded;
             self.freshness.max_staleness = Some(age);
@@ -116,34 +116,35 @@ macro_rules! every_read {
 }
 pub(crate) use {every_call, every_read};
 
-/// Options of every write.
+/// Defines the builder methods that all writes share.
 macro_rules! every_write {
     () => {
         every_call!();
 
-        /// Sends the write with this id, to retry a write of unknown outcome. The operation must be
-        /// the same.
+        /// Reuses the id of a write whose outcome is unknown, in order to retry it. The request
+        /// must be identical to the original.
         pub fn write_id(mut self, write: WriteId) -> Self {
             self.session = SessionMode::Given(write);
             self
         }
 
-        /// Sends the write in a session of its own that ends with it, which costs the cluster the
-        /// least state: for a program that writes once.
+        /// Uses a dedicated session that is closed by this write. For a program that writes only
+        /// once, this leaves the least state in the cluster.
         pub fn one_shot(mut self) -> Self {
             self.session = SessionMode::OneShot;
             self
         }
 
-        /// Puts the write's id into `slot` before the write is first sent, for a caller that may
-        /// stop waiting for the answer and retry later. A given id is there immediately.
+        /// Stores the write's id in `slot` before it is first sent, so that the caller can drop the
+        /// future and retry later. An explicit [`write_id`](Self::write_id) is stored as soon as
+        /// the future is created.
         pub fn note_write_id(mut self, slot: &WriteIdSlot) -> Self {
             self.slot = Some(slot.clone());
             self
         }
 
-        /// Sends the write without a session: once, and a lost answer leaves its outcome unknown
-        /// permanently.
+        /// Sends the write without a session. If the response is lost, the write is not retried and
+        /// its outcome can never be resolved.
         pub fn without_session(mut self) -> Self {
             self.session = SessionMode::None;
             self
@@ -151,20 +152,20 @@ macro_rules! every_write {
     };
 }
 
-/// Conditions of a write of one key. `$field` is the field with the condition.
+/// Defines the condition methods of a single-key write. `$field` holds the request's condition.
 macro_rules! conditions {
     ($field:ident, $absent:ident, $revision:ident, $value:ident) => {
-        /// Only if the key is absent.
+        /// Applies the write only if the key is absent.
         pub fn $absent(self) -> Self {
             self.condition(condition(Expect::Absent(true)))
         }
 
-        /// Only if the key's revision is this one; 0 = only if it is absent.
+        /// Applies the write only if the key has this revision. Revision 0 means absent.
         pub fn $revision(self, revision: u64) -> Self {
             self.condition(condition(Expect::Revision(revision)))
         }
 
-        /// Only if the key's value is this one.
+        /// Applies the write only if the key has this value.
         pub fn $value(self, value: impl Into<Bytes>) -> Self {
             self.condition(condition(Expect::Value(value.into())))
         }
@@ -175,7 +176,7 @@ macro_rules! conditions {
             self
         }
 
-        /// Requests the previous value of the key: with a false condition, its current value.
+        /// Requests the key's previous value, or its current value if the condition fails.
         pub fn return_previous(mut self) -> Self {
             self.request.return_previous = true;
             self
@@ -201,7 +202,7 @@ fn condition(expect: Expect) -> Condition {
     Condition { expect: Some(expect) }
 }
 
-/// The session mode of writes that do not set one.
+/// Returns the session mode of writes that do not set one.
 fn own(client: &Inner) -> SessionMode {
     match client.config.sessions {
         true => SessionMode::Own,
@@ -235,7 +236,7 @@ pub(crate) fn read(route: Route, deadline: Instant) -> CallOptions {
     CallOptions { route, class: RetryClass::Read, session: SessionMode::None, slot: None, deadline }
 }
 
-/// Reads a key; see [`Client::get`](crate::Client::get).
+/// A request to read a key, created by [`Client::get`].
 #[derive(Debug)]
 #[must_use = "a call is sent by awaiting it"]
 pub struct Get<'a> {
@@ -259,7 +260,7 @@ impl<'a> Get<'a> {
         }
     }
 
-    /// The same with this freshness and keyspace.
+    /// Replaces the consistency options and the keyspace.
     pub(crate) fn with(mut self, freshness: Freshness, keyspace: String) -> Self {
         self.freshness = freshness;
         self.request.keyspace = keyspace;
@@ -438,13 +439,13 @@ impl<'a> Batch<'a> {
 
     every_write!();
 
-    /// Adds a write.
+    /// Adds a put.
     pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         let value = value.into();
         self.act(key, Action::Put(PutAction { value }))
     }
 
-    /// Adds a removal.
+    /// Adds a delete.
     pub fn delete(self, key: impl Into<Bytes>) -> Self {
         self.act(key, Action::Delete(DeleteAction {}))
     }
@@ -464,12 +465,12 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Adds a read of the value of a key before the batch.
+    /// Adds a read, which returns the key's value from before the batch.
     pub fn get(self, key: impl Into<Bytes>) -> Self {
         self.act(key, Action::Get(GetAction {}))
     }
 
-    /// Adds an operation, with its own condition if it has one.
+    /// Adds an arbitrary operation, which may have a condition.
     pub fn operation(mut self, operation: BatchOperation) -> Self {
         self.request.operations.push(operation);
         self

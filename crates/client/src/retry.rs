@@ -1,4 +1,5 @@
-//! Retry policy: what follows a failed attempt. Pure, so that one test checks the whole table.
+//! The retry policy, which decides what to do after a failed attempt. It does no I/O, so a unit
+//! test can cover every case.
 
 use std::time::Duration;
 
@@ -8,15 +9,15 @@ use tonic::Code;
 
 use crate::attempt::{AttemptError, Effect};
 
-/// First wait between two attempts; it doubles up to [`BACKOFF_MAX`].
+/// The initial backoff between attempts. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// How long the first attempt is waited for before it may be given up; it doubles with each. A
-/// paused node delays a call once by this time.
+/// The soft timeout of the first attempt, doubled for each later one. A frozen node delays a call
+/// once by this long.
 const ATTEMPT_MIN: Duration = Duration::from_secs(1);
 
-/// Classes of calls by whether an attempt may be retried.
+/// Determines when a request may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryClass {
     /// A read: may always be retried.
@@ -35,7 +36,7 @@ pub(crate) enum Next {
     /// Try another node immediately: this one cannot be reached, is shutting down, or cannot serve
     /// the call.
     Elsewhere,
-    /// Retry after a wait.
+    /// Retry after a backoff.
     Wait,
     /// Fetch the map, then retry.
     RefreshMap,
@@ -43,7 +44,7 @@ pub(crate) enum Next {
     NewSession,
 }
 
-/// The next step after a failed attempt of a call of this class.
+/// Returns what to do after a request of `class` failed with `error`.
 pub(crate) fn next(class: RetryClass, error: &AttemptError) -> Next {
     if error.effect == Effect::Final || (error.effect == Effect::Maybe && class == RetryClass::Bare)
     {
@@ -112,8 +113,8 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> Next {
     }
 }
 
-/// The next step by the code alone: after a reason that a newer node gave and is unknown here, or a
-/// status that is not from a node but from the library, a proxy, or none at all.
+/// Decides by the gRPC code alone. Used for an unrecognized reason from a newer node, and for
+/// errors from tonic, a proxy or the client itself.
 fn next_without_reason(error: &AttemptError) -> Next {
     match error.code {
         _ if error.broken => Next::Elsewhere,
@@ -132,11 +133,12 @@ fn next_without_reason(error: &AttemptError) -> Next {
     }
 }
 
-/// Whether a retry after this failure is paid from the retry budget: those that load a node which
-/// has too much to do, or may still be doing what was asked before. Not those that follow the
-/// leader, or leave a node that cannot be reached.
+/// Returns whether a retry after `error` is charged to the retry budget.
+///
+/// It is charged if the node is overloaded or may still be executing the previous attempt.
+/// Following a new leader or leaving an unreachable node is free.
 pub(crate) fn costs(error: &AttemptError) -> bool {
-    // The retry after silence was paid for, or was free, when the attempt was given up.
+    // A retry after a timeout was already accounted for when the attempt was abandoned.
     if error.broken || error.is_silence() || error.is_of_node() {
         return false;
     }
@@ -149,7 +151,7 @@ pub(crate) fn costs(error: &AttemptError) -> bool {
     }
 }
 
-/// Waits and patience of one call.
+/// The exponential backoff and soft timeouts of one call.
 #[derive(Debug, Default)]
 pub(crate) struct Backoff {
     waits: u32,
@@ -157,8 +159,7 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// The next wait: doubled each time, drawn at random from its upper half, at least what the
-    /// node asked for.
+    /// Returns the next delay: exponential with 50% jitter, and at least the node's `retry_after`.
     pub fn wait(&mut self, asked: Option<Duration>) -> Duration {
         let ceiling = BACKOFF_MIN.saturating_mul(1 << self.waits.min(10)).min(BACKOFF_MAX);
         self.waits += 1;
@@ -166,15 +167,15 @@ impl Backoff {
         drawn.max(asked.unwrap_or_default())
     }
 
-    /// How long the next attempt is waited for before it may be given up.
+    /// Returns how long to wait for the next attempt before it may be abandoned.
     pub fn patience(&mut self) -> Duration {
         let timeout = ATTEMPT_MIN.saturating_mul(1 << self.attempts.min(10));
         self.attempts += 1;
         timeout
     }
 
-    /// Takes back the doubling for an attempt whose connection was refused. Otherwise a few closed
-    /// ports would let one frozen node use up the rest of the call.
+    /// Undoes the doubling of the soft timeout after a refused connection. Otherwise a few closed
+    /// ports would let one frozen node consume the rest of the call's time.
     pub fn connection_refused(&mut self) {
         self.attempts = self.attempts.saturating_sub(1);
     }

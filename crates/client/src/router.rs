@@ -1,4 +1,4 @@
-//! Routing of calls: the newest known map, the leader of each shard, and the reachable nodes.
+//! Request routing, based on the cached cluster map, known leaders and connection health.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use quorate_proto::v1::{ClusterMap, GetMapResponse, MapShard, RouteHint};
 use crate::pool::{Connection, Fitness, Pool};
 use crate::seed::Seed;
 
-/// The preferred node of a call. Every node answers every call; the right one saves a hop.
+/// The preferred destination of a request. Any node can serve it, but the right one saves a hop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     /// The leader of the key's shard.
@@ -30,7 +30,7 @@ pub(crate) enum Route {
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     pub map: ClusterMap,
-    /// The last known leader of each shard of the map; 0 = unknown.
+    /// The last known leader of each shard of the map, or 0 if unknown.
     leaders: Vec<AtomicU64>,
     /// Shard id → position in the map.
     positions: HashMap<u64, usize>,
@@ -38,7 +38,7 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// The shard of a key as its position in the map; none before a map is known.
+    /// Returns the position in the map of the shard that owns `key`, or `None` without a map.
     pub fn shard_of(&self, key: &[u8]) -> Option<usize> {
         hash::owner(&self.map.shards, hash::key_hash(key))
     }
@@ -47,7 +47,7 @@ impl Table {
         &self.map.shards[position]
     }
 
-    /// The node of the last known leader, else of the preferred leader; 0 = unknown.
+    /// Returns the node id of the last known leader, or else of the preferred leader, or else 0.
     pub fn leader(&self, position: usize) -> u64 {
         match self.leaders[position].load(Ordering::Relaxed) {
             0 => voters(&self.shard(position).replicas).next().map_or(0, |r| r.node_id),
@@ -55,12 +55,12 @@ impl Table {
         }
     }
 
-    /// The node of the last known leader; 0 = unknown.
+    /// Returns the node id of the last known leader, or 0.
     pub fn known_leader(&self, position: usize) -> u64 {
         self.leaders[position].load(Ordering::Relaxed)
     }
 
-    /// The node of the leader of a shard; none where it is not known, as of the meta group.
+    /// Returns the node id of a shard's leader, if known. The meta group is not tracked.
     pub fn leader_of(&self, shard: u64) -> Option<u64> {
         let position = *self.positions.get(&shard)?;
         Some(self.known_leader(position)).filter(|node| *node != 0)
@@ -96,12 +96,12 @@ impl Table {
     }
 }
 
-/// Router, shared by all calls of a client.
+/// Chooses a node for each attempt. Shared by all calls of a client.
 #[derive(Debug)]
 pub(crate) struct Router {
     table: RwLock<Arc<Table>>,
     seeds: Vec<Arc<Seed>>,
-    /// Counter that spreads the calls that any node may serve.
+    /// A round-robin counter for requests that several nodes can serve.
     turn: AtomicUsize,
 }
 
@@ -118,7 +118,7 @@ impl Router {
         self.table.read().map.epoch
     }
 
-    /// Learns the answer of a GetMap. Returns false for a map of another cluster, which is ignored.
+    /// Applies a `GetMap` response. Ignores it and returns `false` if it is from another cluster.
     pub fn learn_map(&self, answer: GetMapResponse, pool: &Pool) -> bool {
         let mut table = self.table.write();
         if let Some(map) = answer.map {
@@ -139,7 +139,7 @@ impl Router {
         self.table.read().learn_leader(shard, node);
     }
 
-    /// The best connection for a call that is not in `tried`; none if all are.
+    /// Returns the best connection that is not in `tried`, if any is left.
     pub fn pick(
         &self,
         table: &Table,
@@ -179,7 +179,7 @@ impl Router {
         for seed in rotated(self.seeds.len(), turn).map(|i| &self.seeds[i]) {
             let resolved = seed.resolved();
             let addresses = || rotated(resolved.len(), turn).map(|i| &resolved[i]);
-            // A call that has one attempt must not spend it on an address that never answered.
+            // A call that has one attempt must not spend it on an address that never responded.
             let proven = addresses().filter(|address| address.has_served_map());
             if let Some(found) = proven.chain([&seed.given]).chain(addresses()).find(|c| is_good(c))
             {
@@ -189,28 +189,27 @@ impl Router {
         last_resort
     }
 
-    /// The nodes with an unreachable advertised address, without those whose given endpoint is that
-    /// very address. Calls to them go through the given endpoints.
+    /// Returns the nodes whose advertised address is unreachable and is not a configured endpoint.
     pub fn unreachable(&self) -> Vec<(u64, Arc<Connection>)> {
         let table = self.table();
         let unreachable = table.nodes().filter(|(_, c)| c.is_unreachable() && !self.is_given(c));
         unreachable.map(|(id, c)| (id, Arc::clone(c))).collect()
     }
 
-    /// Whether a connection is to a given endpoint, or to one of its addresses.
+    /// Returns whether the connection leads to a configured endpoint or one of its addresses.
     pub fn is_given(&self, connection: &Arc<Connection>) -> bool {
         connection.name().is_some()
             || self.seeds.iter().any(|seed| Arc::ptr_eq(&seed.given, connection))
     }
 
-    /// [`Self::listed`], followed by the known addresses of names that have several.
+    /// Returns [`Self::listed`], followed by the addresses of DNS names that have several.
     pub fn everyone(&self) -> Vec<(Option<u64>, Arc<Connection>)> {
         let mut all = self.listed();
         all.extend(self.seeds.iter().flat_map(Seed::resolved).map(|address| (None, address)));
         all
     }
 
-    /// The connections of [`Self::everyone`], with those of each name as soon as it is resolved.
+    /// Like [`Self::everyone`], but yields the addresses of each name as soon as it resolves.
     pub fn discover(&self, deadline: Instant) -> BoxStream<'static, Arc<Connection>> {
         let listed = self.listed().into_iter().map(|(_, connection)| connection);
         let lookups: FuturesUnordered<_> =
@@ -218,8 +217,7 @@ impl Router {
         stream::iter(listed).chain(lookups.flat_map(stream::iter)).boxed()
     }
 
-    /// All nodes of the map, and the given endpoints that are not among them, with their ids if
-    /// known.
+    /// Returns the nodes in the map with their ids, followed by any other configured endpoints.
     pub fn listed(&self) -> Vec<(Option<u64>, Arc<Connection>)> {
         let table = self.table();
         let mut all: Vec<_> = table.nodes().map(|(id, c)| (Some(id), Arc::clone(c))).collect();
@@ -236,8 +234,7 @@ fn rotated(len: usize, turn: usize) -> impl Iterator<Item = usize> {
     (0..len).map(move |i| (i + turn) % len)
 }
 
-/// Makes the table of a new map. Known leaders are kept if they still have a replica of their
-/// shard.
+/// Builds the routing table for a new map, keeping known leaders that still hold a replica.
 fn table_of(map: ClusterMap, old: &Table, pool: &Pool) -> Table {
     let known = |shard: &MapShard| {
         let i = old.positions.get(&shard.id)?;

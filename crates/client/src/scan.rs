@@ -1,4 +1,4 @@
-//! Scans: they fetch page after page, and resume a broken stream after its last row.
+//! The `Scan` request. It fetches pages on demand, and resumes a broken stream after its last row.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,9 +17,10 @@ use crate::request::{Freshness, every_call, every_read, read};
 use crate::retry::{self, Backoff, Next, RetryClass};
 use crate::router::Route;
 
-/// Reads keys in byte order over all shards; see [`Client::scan`](crate::Client::scan). Each page
-/// reads every shard at one index of that shard; pages, and parts before and after a resumption,
-/// are from different times.
+/// A request to read keys in byte order across all shards, created by [`Client::scan`].
+///
+/// A scan is not a snapshot. Each page reads each shard at a single log index, but a later page, or
+/// the rest of a resumed page, may see newer data.
 #[derive(Debug)]
 #[must_use = "a scan is started with `rows`, `count` or `collect`"]
 pub struct Scan<'a> {
@@ -51,19 +52,19 @@ impl<'a> Scan<'a> {
         self
     }
 
-    /// Scans only keys from this one on, inclusive. Cannot be combined with a prefix.
+    /// Sets the inclusive lower bound. Cannot be combined with a prefix.
     pub fn start(mut self, start: impl Into<Bytes>) -> Self {
         self.request.start = start.into();
         self
     }
 
-    /// Scans only keys before this one. Cannot be combined with a prefix.
+    /// Sets the exclusive upper bound. Cannot be combined with a prefix.
     pub fn end(mut self, end: impl Into<Bytes>) -> Self {
         self.request.end = end.into();
         self
     }
 
-    /// Scans from the greatest key downwards.
+    /// Returns keys in descending order.
     pub fn reverse(mut self) -> Self {
         self.request.reverse = true;
         self
@@ -75,20 +76,20 @@ impl<'a> Scan<'a> {
         self
     }
 
-    /// Limits the number of rows; 0 = no limit.
+    /// Limits the total number of rows. 0 means no limit.
     pub fn limit(mut self, rows: u64) -> Self {
         self.request.limit = rows;
         self
     }
 
-    /// Sets the most rows of one page, which the client holds in memory at once with those of the
-    /// message behind it; 0 = as many as the node gives.
+    /// Limits the number of rows per page, which bounds the client's memory use. 0 selects the
+    /// node's limit.
     pub fn page_size(mut self, rows: u64) -> Self {
         self.request.page_size = rows;
         self
     }
 
-    /// Starts the scan, to be read row by row.
+    /// Returns a cursor over the rows.
     #[must_use]
     pub fn rows(mut self) -> Rows {
         self.request.read = self.freshness.wire(self.client, None);
@@ -109,18 +110,18 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Counts the rows without reading them.
+    /// Counts the rows without transferring them.
     ///
     /// # Errors
-    /// As any read.
+    /// See [`Rows::next`].
     pub async fn count(self) -> Result<u64> {
         self.count_with_receipts().await.map(|(count, _)| count)
     }
 
-    /// As [`Scan::count`], with the receipts as in [`Rows::receipts`].
+    /// Like [`Scan::count`], but also returns the [receipts](Rows::receipts).
     ///
     /// # Errors
-    /// As any read.
+    /// See [`Rows::next`].
     pub async fn count_with_receipts(mut self) -> Result<(u64, Vec<Receipt>)> {
         self.request.count_only = true;
         let mut rows = self.rows();
@@ -131,7 +132,7 @@ impl<'a> Scan<'a> {
     /// Reads all rows into memory.
     ///
     /// # Errors
-    /// As any read.
+    /// See [`Rows::next`].
     pub async fn collect(self) -> Result<Vec<ScanRow>> {
         let mut rows = self.rows();
         let mut all = Vec::new();
@@ -142,7 +143,7 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// The rows of a scan, in order.
+/// A cursor over the rows of a [`Scan`].
 #[derive(Debug)]
 pub struct Rows {
     client: Arc<Inner>,
@@ -153,14 +154,13 @@ pub struct Rows {
     pending: std::vec::IntoIter<ScanRow>,
     /// The last key received from the current page.
     last_key: Option<Bytes>,
-    /// Number of rows left; none = no limit.
+    /// The number of rows remaining, if there is a limit.
     left: Option<u64>,
     backoff: Backoff,
-    /// Deadline of the next message, over all pages and attempts until it comes; none = not yet
-    /// waited for.
+    /// The deadline for the next message, across pages and retries. Set when the wait begins.
     deadline: Option<Instant>,
-    /// How the last attempt for the next message ended: what an end by the deadline reports, for
-    /// the last of many attempts has little time and no cause of its own.
+    /// The previous attempt's error. It is reported instead of a timeout, because the final attempt
+    /// has little time and hides the real cause.
     broke: Option<AttemptError>,
     done: bool,
     counted: u64,
@@ -168,11 +168,11 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// The next row; none at the end.
+    /// Returns the next row, or `None` at the end of the scan.
     ///
     /// # Errors
-    /// As any read: [`crate::Error::NotApplied`] when no node continues the scan within the
-    /// timeout, which applies to each message of rows.
+    /// Fails like any other read. The timeout applies to each message of rows, and yields
+    /// [`Error::NotApplied`].
     pub async fn next(&mut self) -> Result<Option<ScanRow>> {
         loop {
             if let Some(row) = self.pending.next() {
@@ -188,13 +188,13 @@ impl Rows {
         }
     }
 
-    /// The receipts of the finished pages, several per shard if a shard was read for several pages.
+    /// Returns the receipts of the completed pages: one for each shard that a page read.
     #[must_use]
     pub fn receipts(&self) -> &[Receipt] {
         &self.receipts
     }
 
-    /// The rows as a stream, which ends at its first error.
+    /// Converts the cursor into a stream, which ends after its first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<ScanRow>> + Send {
         futures::stream::unfold(Some(self), |rows| async {
             let mut rows = rows?;
@@ -206,7 +206,7 @@ impl Rows {
         })
     }
 
-    /// The deadline of the next message. It begins with the wait for it, and no attempt renews it.
+    /// Returns the deadline for the next message. Retries do not extend it.
     fn wait_until(&mut self) -> Instant {
         *self.deadline.get_or_insert_with(|| self.client.deadline(self.timeout))
     }
@@ -221,8 +221,7 @@ impl Rows {
         Ok(())
     }
 
-    /// What is reported for an error: how the attempt before it ended, if this one only ran out of
-    /// time.
+    /// Replaces a timeout with the previous attempt's error, if there was one.
     fn out_of_time(&mut self, error: Error) -> Error {
         match error.reason() {
             Some(Reason::ReadTimeout) => self.broke.take().map_or(error, |e| e.into_error("")),
@@ -311,7 +310,7 @@ impl Rows {
     }
 }
 
-/// Changes a scan to its rest after a row.
+/// Narrows the request to the rows that follow `last` in scan order.
 fn restart_after(request: &mut ScanRequest, last: &Bytes) {
     let prefix = std::mem::take(&mut request.prefix);
     if !prefix.is_empty() {
@@ -329,7 +328,7 @@ fn restart_after(request: &mut ScanRequest, last: &Bytes) {
     request.page_token = Bytes::new();
 }
 
-/// The first key after all that begin with a prefix; empty = there is none.
+/// Returns the exclusive upper bound of a prefix, or an empty key if it is unbounded.
 fn after_prefix(prefix: &[u8]) -> Bytes {
     match prefix.iter().rposition(|b| *b != 0xff) {
         None => Bytes::new(),

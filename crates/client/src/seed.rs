@@ -1,8 +1,8 @@
-//! The given endpoints. A DNS name counts as all of its addresses, which may be different nodes.
+//! Seeds: the configured endpoints and the addresses to which they resolve.
 //!
-//! Each endpoint has a connection by name, which needs no lookup here and goes to whichever address
-//! accepts first. A frozen node accepts too, so a name with several addresses also has a connection
-//! to each.
+//! Each seed has a connection by name, which goes to whichever address accepts first. The addresses
+//! may be different nodes, and a frozen node also accepts connections, so a name with several
+//! addresses gets an additional connection to each.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::pool::{Connection, Pool};
 
-/// The age at which the addresses of a name are looked up again when they are needed.
+/// How long resolved addresses are used before the next use triggers another lookup.
 pub(crate) const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Resolves `host:port`.
@@ -35,10 +35,10 @@ impl Resolver for SystemResolver {
     }
 }
 
-/// One given endpoint.
+/// One configured endpoint.
 #[derive(Debug)]
 pub(crate) struct Seed {
-    /// The connection to the endpoint as it was given.
+    /// The connection to the endpoint as configured.
     pub given: Arc<Connection>,
     is_name: bool,
     /// `None` until the first lookup has ended.
@@ -61,8 +61,8 @@ impl Seed {
         })
     }
 
-    /// A connection to each known address; none if there was only ever one. Old addresses are
-    /// refreshed in the background, so a slow name server delays no call.
+    /// Returns a connection to each known address, or nothing if there has only ever been one.
+    /// Lookups run in the background, so a slow name server delays no call.
     pub fn resolved(self: &Arc<Self>) -> Vec<Arc<Connection>> {
         if !self.is_name {
             return Vec::new();
@@ -71,7 +71,7 @@ impl Seed {
         self.resolved.borrow().clone().unwrap_or_default()
     }
 
-    /// Like [`Self::resolved`], but gives the first lookup as much time as a connection has.
+    /// Like [`Self::resolved`], but waits up to the connection timeout for the first lookup.
     pub async fn resolve(self: Arc<Self>, deadline: Instant) -> Vec<Arc<Connection>> {
         if self.is_name {
             let deadline = deadline.min(self.refresh() + self.given.connect_timeout());
@@ -97,7 +97,8 @@ impl Seed {
             let Ok(mut addresses) = found else { return };
             addresses.sort_unstable();
             addresses.dedup();
-            // After several, a single address is kept: the connection by name may go to another.
+            // If there used to be several addresses, keep even a single one, because the connection
+            // by name may still lead to an old one.
             if addresses.len() == 1 && known.is_empty() {
                 return;
             }

@@ -1,5 +1,4 @@
-//! The way of one attempt to a node: as an operation of the connection's stream, or as a call of
-//! its own.
+//! Sends one attempt to a node, over the connection's pipeline or as a unary RPC.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -14,19 +13,19 @@ use crate::channel::Channel;
 use crate::pool::Connection;
 use crate::rpc::{self, Rpc};
 
-/// What is the same for every attempt of a call.
+/// The parameters shared by all attempts of a call.
 pub(crate) struct Sending<'a> {
-    /// Whether operations go over the connection's stream.
+    /// Whether to use the connection's pipeline.
     pub pipelined: bool,
     pub request_id: &'a str,
     pub deadline: Instant,
 }
 
 impl Sending<'_> {
-    /// Sends a request over an open channel and waits for its answer.
+    /// Sends a request over an open channel and waits for the response.
     ///
-    /// The node has all the time of the call: while it may still do what was asked, it is not asked
-    /// again unless it is silent or the budget allows it.
+    /// The node is given the call's whole deadline. While it may still be executing the request, a
+    /// retry happens only if the node is unresponsive or the retry budget allows it.
     pub async fn send<R: Rpc>(
         &self,
         connection: &Arc<Connection>,
@@ -61,7 +60,7 @@ impl Sending<'_> {
         Box::pin(self.call(channel, request)).await
     }
 
-    /// Sends it as a call of its own.
+    /// Sends the request as a separate RPC.
     async fn call<R: Rpc>(&self, channel: Channel, request: &R) -> Result<R::Answer, AttemptError> {
         let mut envelope = tonic::Request::new(request.clone());
         envelope.set_timeout(self.deadline.saturating_duration_since(Instant::now()));
@@ -70,7 +69,7 @@ impl Sending<'_> {
             metadata.insert("x-request-id", id);
         }
         for differs in ["x-request-id", "grpc-timeout"] {
-            // HTTP/2 then does not remember it for later headers, which never have it again.
+            // These values never repeat, so keep them out of the HPACK table.
             metadata.get_mut(differs).into_iter().for_each(|value| value.set_sensitive(true));
         }
         match R::send(rpc::kv(channel), envelope).await {
@@ -80,8 +79,8 @@ impl Sending<'_> {
     }
 }
 
-/// The error of an operation whose stream ended with this status. That is of the stream: of the
-/// operation it says nothing.
+/// Returns the error for an operation whose pipeline ended with `status`. The status describes the
+/// stream, so the operation's outcome is unknown.
 fn lost(status: &Status) -> AttemptError {
     AttemptError {
         code: Code::Unknown,

@@ -1,10 +1,11 @@
-//! Write sessions of a client, which make retries of writes safe.
+//! Write sessions, which let shards deduplicate retried writes.
 //!
-//! A client opens one session per shard at the first write to it, so that a shard without a leader
-//! does not delay others. Each write takes the next sequence number. Every write announces that all
-//! numbers below the lowest unanswered one are answered, so that the shard can forget them. A
-//! session accepts new writes until half its life has passed or one of its writes has ended with an
-//! unknown outcome, whose number must stay open for a retry. At most 1,024 numbers are open.
+//! The client lazily opens one session per shard, so that a leaderless shard does not delay the
+//! others. Each write takes the next sequence number and reports the lowest one still outstanding,
+//! below which the shard can discard its cached responses. At most 1,024 numbers are outstanding.
+//!
+//! A session is retired after half of its TTL, or once a write ends with an unknown outcome,
+//! because that write's number must stay outstanding for a later retry.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use tokio::sync::Notify;
 
 use crate::pool::Connection;
 
-/// The sessions of a client, by shard; shard 0 means all shards while no map is known.
+/// The current session of each shard. Until a map is known, all shards share the key 0.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     current: Mutex<HashMap<u64, Arc<Session>>>,
@@ -27,7 +28,7 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    /// The session for new writes to a shard; none if one must be opened.
+    /// Returns the session for new writes to `shard`, or `None` if one must be opened.
     pub fn current(&self, shard: u64) -> Option<Arc<Session>> {
         let current = self.current.lock();
         current.get(&shard).filter(|s| s.takes_new()).cloned()
@@ -39,14 +40,14 @@ impl Sessions {
 
     pub fn replace(&self, shard: u64, session: Arc<Session>) {
         let mut current = self.current.lock();
-        // Those of shards that were split or merged are never asked for again.
+        // Drop retired sessions. Those of split or merged shards would never be replaced.
         current.retain(|_, session| session.takes_new());
         current.insert(shard, session);
         self.opening.lock().retain(|_, opening| Arc::strong_count(opening) > 1);
     }
 }
 
-/// A session.
+/// A write session.
 #[derive(Debug)]
 pub(crate) struct Session {
     id: Bytes,
@@ -59,18 +60,18 @@ pub(crate) struct Session {
     moved: Notify,
 }
 
-/// The window of sequence numbers from the lowest unanswered one.
+/// The sliding window of sequence numbers, starting at the lowest outstanding one.
 #[derive(Debug)]
 struct Window {
-    /// Every number below was answered.
+    /// Every lower sequence number is complete.
     answered_below: u64,
-    /// Whether each number from `answered_below` on was answered. The first is never true.
+    /// Whether each number from `answered_below` onwards is complete. The first never is.
     answered: VecDeque<bool>,
     retired: bool,
 }
 
 impl Session {
-    /// A session that accepts new writes until `no_new_after`.
+    /// Creates a session that accepts new writes until `no_new_after`.
     pub fn new(
         id: Bytes,
         no_new_after: Instant,
@@ -97,8 +98,8 @@ impl Session {
         Instant::now() < self.no_new_after && !self.window.lock().retired
     }
 
-    /// Takes the next number; waits while too many are open. None once the session accepts no new
-    /// writes.
+    /// Allocates the next sequence number, waiting while the window is full. Returns `None` once
+    /// the session is retired.
     pub async fn next(self: &Arc<Self>) -> Option<Ticket> {
         loop {
             let moved = self.moved.notified();
@@ -148,8 +149,8 @@ impl Session {
     }
 }
 
-/// One sequence number of a session, held by one write. A dropped ticket counts as answered,
-/// because no caller is left that could retry it.
+/// A sequence number held by one write. Dropping it marks the number as complete, because no caller
+/// is left to retry the write.
 #[derive(Debug)]
 #[must_use = "a dropped ticket counts as answered"]
 pub(crate) struct Ticket {
@@ -167,7 +168,7 @@ impl Ticket {
         crate::WriteId { session: self.session.id.clone(), sequence: self.sequence }
     }
 
-    /// The session fields to send with the write.
+    /// Returns the session fields to send with the write.
     pub fn wire(&self, last: bool) -> WriteSession {
         WriteSession {
             id: self.session.id.clone(),
@@ -177,7 +178,7 @@ impl Ticket {
         }
     }
 
-    /// Keeps the number open permanently, because its outcome is unknown, and retires the session.
+    /// Leaves the number outstanding after an unknown outcome, and retires the session.
     pub fn keep_open(mut self) {
         self.open = false;
         self.session.retire();

@@ -1,24 +1,25 @@
-//! Session token of this client: what it has seen, for its session reads.
+//! The client's session token: the highest log index it has seen in each shard. Session reads send
+//! it to get read-your-writes and monotonic reads.
 
 use parking_lot::Mutex;
 use quorate_proto::v1::{ClusterMap, SessionToken, SessionTokenPart};
 
-/// The merged token of all answers.
+/// The merged session tokens of all responses.
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
     seen: Mutex<SessionToken>,
 }
 
 impl Tokens {
-    /// Merges the token of an answer. A token of another history is ignored: the cluster may have
-    /// lost data, and with the old token session reads fail until [`Tokens::reset`].
+    /// Merges the token of a response. A token from a different history is ignored: the cluster may
+    /// have lost data, so session reads must fail until [`Tokens::reset`] is called.
     pub fn note(&self, token: &SessionToken) {
         if self.seen.lock().merge(token).is_err() {
             tracing::warn!("token: of another history; session reads fail until it is reset");
         }
     }
 
-    /// Drops the shards that a map shows to have ended.
+    /// Drops the entries of shards that have been split or merged.
     pub fn follow(&self, map: &ClusterMap) {
         let mut seen = self.seen.lock();
         if seen.history == map.history {
@@ -30,8 +31,9 @@ impl Tokens {
         self.seen.lock().clone()
     }
 
-    /// The token of one shard only; none while nothing of it was seen. All of it after an answer
-    /// from a newer map than that of `map_epoch`: the shard may have been split or merged.
+    /// Returns the token reduced to `shard`, or `None` if that shard has not been seen. If the
+    /// token is newer than `map_epoch`, returns all of it, as the shard may have been split or
+    /// merged.
     pub fn of_shard(&self, shard: u64, map_epoch: u64) -> Option<SessionToken> {
         let seen = self.seen.lock();
         if seen.map_epoch > map_epoch {

@@ -9,23 +9,22 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::limits::{SESSION_ID_BYTES, SESSION_WIRE_BYTES_MAX};
 
-/// The id of a write. However often a write is sent with the same id, it is applied once.
+/// The id of a write. A write is applied at most once, however often it is sent with the same id.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct WriteId {
-    /// The session's id, as OpenSession gave it: 24 to 64 bytes, opaque.
+    /// The opaque session id returned by `OpenSession`, 24 to 64 bytes long.
     pub session: Bytes,
-    /// The sequence number of the write in the session, from 1.
+    /// The write's sequence number within the session, starting at 1.
     pub sequence: u64,
 }
 
-/// Slot that receives the id of a write. It is empty until the write is about to be sent, unless an
-/// earlier call has sent it.
+/// A shared cell that receives the id of a write just before it is sent; see
+/// [`Put::note_write_id`](crate::Put::note_write_id).
 #[derive(Clone, Debug, Default)]
 pub struct WriteIdSlot(Arc<Mutex<Option<WriteId>>>);
 
 impl WriteIdSlot {
-    /// The id that the write was given or last sent with; none while the write was certainly not
-    /// sent.
+    /// Returns the write's latest id, or `None` if the write has certainly not been sent.
     #[must_use]
     pub fn get(&self) -> Option<WriteId> {
         self.0.lock().clone()
@@ -42,14 +41,14 @@ impl fmt::Debug for WriteId {
     }
 }
 
-/// The session in hex, a slash, the sequence.
+/// Formats the id as `SESSION/SEQUENCE`, with the session in hexadecimal.
 impl fmt::Display for WriteId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", hex::encode(&self.session), self.sequence)
     }
 }
 
-/// A text that is not a [`WriteId`].
+/// The error returned when parsing a [`WriteId`] fails.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InvalidWriteId;
 
@@ -66,7 +65,7 @@ impl fmt::Display for InvalidWriteId {
     }
 }
 
-/// Reads what [`Display`](fmt::Display) writes.
+/// Parses the [`Display`](fmt::Display) format.
 impl FromStr for WriteId {
     type Err = InvalidWriteId;
 
@@ -74,7 +73,7 @@ impl FromStr for WriteId {
         let (session, sequence) = text.split_once('/').ok_or(InvalidWriteId)?;
         let session = hex::decode(session).map_err(|_| InvalidWriteId)?;
         let sequence = sequence.parse().map_err(|_| InvalidWriteId)?;
-        // Nodes of other versions may give ids of another length.
+        // The length of a session id depends on the node's version.
         let is_id = (SESSION_ID_BYTES..=SESSION_WIRE_BYTES_MAX).contains(&session.len());
         if !is_id || sequence == 0 {
             return Err(InvalidWriteId);

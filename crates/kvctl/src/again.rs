@@ -1,7 +1,7 @@
-//! Retry commands: the command line that retries a write of unknown outcome safely.
+//! Builds the command line that safely retries a write whose outcome is unknown.
 //!
-//! It is the same command line with the session and the sequence that the write was sent with, so
-//! that the cluster recognises it. A load needs neither: it only writes what is not stored yet.
+//! It is the original command plus the write's id, which lets the cluster deduplicate it. `load`
+//! needs no id, because it skips records that are already stored.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
@@ -17,8 +17,7 @@ use crate::encoding::Encoding;
 pub const INTRODUCTION: &str =
     "To retry safely (the write is applied once, however often it is retried):";
 
-/// The command line that retries a write: the words of this process, quoted for a shell, plus the
-/// write's id unless they already give it.
+/// Returns the shell-quoted arguments, adding `--write-id` unless they already specify an id.
 pub fn command_line(words: &[OsString], id: &WriteId) -> String {
     // Only the parser can tell a flag from a key or a value that looks like one.
     let has_id = Cli::command()
@@ -31,8 +30,7 @@ pub fn command_line(words: &[OsString], id: &WriteId) -> String {
     line.join(" ")
 }
 
-/// The command line that retries the deletion of one key of several, with that write's own id and
-/// the options in `words`.
+/// Returns the command that retries one key of a multi-key `del`, with the options in `words`.
 pub fn delete_line(
     words: &[OsString],
     global: &Global,
@@ -59,7 +57,7 @@ pub fn delete_line(
     command_line(&line, id)
 }
 
-/// The options of a `del` command, except those that choose its keys and endpoints.
+/// Returns the options of a `del` command, except those that select keys and endpoints.
 fn delete_options(words: &[OsString]) -> Option<Vec<OsString>> {
     let mut command = Cli::command();
     let matches = command.try_get_matches_from_mut(words).ok()?;
@@ -79,8 +77,7 @@ fn delete_options(words: &[OsString]) -> Option<Vec<OsString>> {
     Some(options.collect())
 }
 
-/// The command line that loads the same file again. It omits `--journal`, because a journal must be
-/// a new file.
+/// Returns the command that repeats a load. It omits `--journal`, which must name a new file.
 pub fn load_line(words: &[OsString]) -> String {
     let mut line = Vec::new();
     let mut words = words.iter();
@@ -95,8 +92,8 @@ pub fn load_line(words: &[OsString]) -> String {
     line.join(" ")
 }
 
-/// Quotes one word for a shell: plain where that is safe, in single quotes if it is text, else as
-/// `$'…'` with escapes (bash, zsh, ksh, POSIX 2024).
+/// Quotes a word for a shell, using `$'…'` (bash, zsh, ksh, POSIX 2024) for control characters and
+/// invalid UTF-8. `shlex` leaves those bytes unescaped, so its output is unsafe to print.
 fn quote(word: &OsStr) -> String {
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_./:=,@%+".contains(byte);
     match word.to_str() {

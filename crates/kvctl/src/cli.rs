@@ -1,4 +1,4 @@
-//! The command line: every command, argument and flag, with the help that is printed for it.
+//! Global options, and the argument types and parsers that several commands share.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -31,7 +31,7 @@ pub use shape::{
     BalanceCommand, ClusterCommand, MoveCommand, NodeCommand, Setting, ShapeCommand, ShardCommand,
 };
 
-/// Endpoints used when neither `--endpoints` nor the environment names any: those of `kvnode dev`.
+/// The default endpoints, on which `kvnode dev` listens.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
 
 /// Environment variable with the endpoints, used when `--endpoints` is absent.
@@ -52,9 +52,9 @@ const TRANSFER_NOTES: &str = "\
 The node keeps the leadership while it leads. Once it has lost it, in a restart or a failure, the
 preferred leader gets it again, after 10 s.";
 
-/// Talks to a Quorate cluster.
+/// The command-line client for Quorate.
 ///
-/// Data goes to standard output, everything else to standard error.
+/// Data goes to standard output, and everything else to standard error.
 #[derive(Debug, Parser)]
 #[command(name = "kvctl", version, after_help = EXIT_CODES, max_term_width = 100)]
 #[command(disable_help_subcommand = true, infer_subcommands = false)]
@@ -66,32 +66,32 @@ pub struct Cli {
     pub command: Command,
 }
 
-/// Options of every command.
+/// Options that apply to every command.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct Global {
-    // `help` and not a doc comment, in which the brackets would be a link. `Global::settle` reads
-    // the environment, because clap would show an option that it finds there in each usage line.
+    // Uses `help` because rustdoc would treat the brackets as links. `Global::settle` reads the
+    // environment, because clap would add options that it finds there to every usage line.
     #[arg(help = "Nodes to contact, as host:port, [v6]:port or http://host:port; repeated or \
         separated by commas. All are asked in parallel, and the first to answer is used \
         [env: KVCTL_ENDPOINTS] [default: 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403]")]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub endpoints: Vec<String>,
 
-    /// Consistency level of reads
+    /// Consistency level for reads
     #[arg(long, global = true, value_enum, value_name = "LEVEL")]
     #[arg(default_value_t, hide_possible_values = false)]
     pub consistency: Consistency,
 
-    /// Maximum age of the data that a bounded read returns
+    /// Maximum age of the data returned by a bounded read
     #[arg(long, global = true, value_name = "DURATION", value_parser = duration::parse)]
     pub max_staleness: Option<Duration>,
 
-    /// Keep the session token in FILE, so that later calls see what earlier ones saw
+    /// Load and save the session token in FILE, for session reads across commands
     #[arg(long, global = true, value_name = "FILE", alias = "session")]
     pub token_file: Option<PathBuf>,
 
-    /// Retry a write: the session and sequence number that it was first sent with
+    /// Retry a write under its original id, so that it is applied only once
     #[arg(long, global = true, value_name = "HEX/N")]
     pub write_id: Option<WriteId>,
 
@@ -105,7 +105,7 @@ pub struct Global {
     #[arg(value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     sequence: Option<u64>,
 
-    /// Output format; each command has its own default
+    /// Output format; the default depends on the command
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
     pub output: Option<Format>,
 
@@ -113,12 +113,12 @@ pub struct Global {
     #[arg(short, long, global = true)]
     pub verbose: bool,
 
-    /// Timeout of the whole command [default: 5s]; of each request for scan, load, dump and bench
-    /// [default: 30s]
+    /// Timeout for the whole command [default: 5s], or for each request of scan, load, dump and
+    /// bench [default: 30s]
     #[arg(long, global = true, value_name = "DURATION", value_parser = duration::parse_positive)]
     pub timeout: Option<Duration>,
 
-    /// Timeout of opening a connection
+    /// Timeout for opening a connection
     #[arg(long, global = true, value_name = "DURATION", value_parser = duration::parse_positive)]
     #[arg(default_value = "2s")]
     pub connect_timeout: Duration,
@@ -145,7 +145,7 @@ pub struct Global {
     #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
     pub crl: Option<PathBuf>,
 
-    /// Name that the nodes' certificates must have, in place of their hosts
+    /// Verify node certificates against NAME instead of the endpoint's host
     #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
     pub server_name: Option<String>,
 
@@ -156,8 +156,7 @@ pub struct Global {
 }
 
 impl Global {
-    /// Fills in the endpoints if the command line names none: from the environment, else those of
-    /// `kvnode dev`. So for the files of TLS.
+    /// Applies deprecated flags, environment variables and the default endpoints.
     pub fn settle(&mut self) {
         if let Some((session, sequence)) = self.session_id.take().zip(self.sequence) {
             self.write_id = Some(WriteId { session, sequence });
@@ -179,7 +178,7 @@ impl Global {
         }
     }
 
-    /// The flags by which another command calls as this one does.
+    /// Returns the TLS and credential flags, for use in a retry command.
     pub fn caller_flags(&self) -> Vec<String> {
         let shown = |file: &Option<PathBuf>| file.as_ref().map(|file| file.display().to_string());
         let flags = [
@@ -194,7 +193,7 @@ impl Global {
     }
 }
 
-/// A read level, as `--consistency` takes it: a row of the table of levels.
+/// A value of `--consistency`.
 #[derive(Clone, Copy, Debug)]
 pub struct Consistency(&'static LevelRow);
 
@@ -209,7 +208,7 @@ impl Consistency {
         all
     };
 
-    /// The level to send with reads.
+    /// Returns the level to send with reads.
     pub fn level(self) -> ReadLevel {
         self.0.level
     }
@@ -235,58 +234,58 @@ impl ValueEnum for Consistency {
 /// Output formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// Only the bytes
+    /// Raw bytes
     Raw,
     /// One line per result, fields separated by tabs, with \t \n \r \\ \xHH escapes
     Tsv,
     /// A table with headings
     Table,
-    /// One JSON object per result, one per line
+    /// One JSON object per line
     Json,
 }
 
-/// The commands with their arguments.
+/// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Store a value under a key
     Put(PutArgs),
     /// Print the value of a key; exit code 1 if it is absent
     Get(GetArgs),
-    /// Remove keys; absent keys are not an error
+    /// Delete keys; an absent key is not an error
     Del(DelArgs),
-    /// Store a value only if the key is as expected
+    /// Compare and set: store a value only if a condition holds
     Cas(CasArgs),
-    /// Add to the decimal number under a key; an absent key is 0
+    /// Add to the integer stored under a key; an absent key counts as 0
     Incr(IncrArgs),
-    /// Apply several operations on one shard, all or nothing
+    /// Apply several operations to one shard atomically
     Batch(BatchArgs),
     /// Print keys and values in byte order
     Scan(ScanArgs),
-    /// Store the records of a file
+    /// Import records from a file
     Load(LoadArgs),
-    /// Write all records in a format that load reads
+    /// Export records in a format that load can import
     Dump(DumpArgs),
     /// Show where a key is stored: hash tag, hash, shard, replicas, leader
     Locate(LocateArgs),
-    /// Show which nodes and shards serve and which do not; needs no quorum
+    /// Show the state of the cluster and any problems; works without a quorum
     Status(WatchArgs),
     /// List the shards: leader, term, indexes, lag, keys, bytes
     Shards(WatchArgs),
     /// List the nodes: address, state, shards led, keys, bytes, disk, memory
     Nodes(WatchArgs),
-    /// Check the cluster: exit code 0 if every shard serves, 1 if not
+    /// Check that every shard is available; exit code 1 if not
     Health,
-    /// Print the limits and defaults of the nodes, and where they differ
+    /// Show the nodes' limits and defaults, and any differences between nodes
     Limits,
     /// Measure throughput and latency
     Bench(BenchArgs),
-    /// Transfer the leadership of a shard to a node, and wait until that leads
+    /// Transfer a shard's leadership to a node, and wait for it to take over
     #[command(after_help = TRANSFER_NOTES)]
     Transfer {
-        /// Shard whose leader to change; 0 or meta for the cluster map's own
+        /// Shard id; 0 or meta for the meta group
         #[arg(value_parser = shard_id)]
         shard: u64,
-        /// Node to make leader, as n2 or 2; or preferred, the first replica in the map
+        /// New leader, such as n2 or 2, or preferred for the shard's first replica
         #[arg(value_parser = node_id)]
         node: u64,
     },
@@ -294,18 +293,18 @@ pub enum Command {
     Shape(ShapeCommand),
     #[command(flatten)]
     Auth(AuthCommand),
-    /// Print the versions of kvctl and of the nodes that answer
+    /// Print the versions of kvctl and of all reachable nodes
     Version,
     /// Print a completion script for a shell
     Completion {
-        /// Shell to write the script for
+        /// Target shell
         #[arg(value_enum)]
         shell: clap_complete::Shell,
     },
 }
 
 impl Command {
-    /// The command's name on the command line.
+    /// Returns the command's name on the command line.
     pub fn name(&self) -> &'static str {
         match self {
             Command::Put(_) => "put",
@@ -332,7 +331,7 @@ impl Command {
         }
     }
 
-    /// Whether the command's own output says which nodes cannot be reached.
+    /// Returns whether the command's own output reports unreachable nodes.
     pub fn reports_nodes(&self) -> bool {
         matches!(
             self,
@@ -346,13 +345,13 @@ impl Command {
         )
     }
 
-    /// Whether the command is a single write, which `--write-id` can retry.
+    /// Returns whether the command is a single write, which `--write-id` can retry.
     pub fn is_single_write(&self) -> bool {
         match self {
             Command::Put(_) | Command::Cas(_) | Command::Incr(_) | Command::Batch(_) => true,
             Command::Del(args) => args.keys.len() == 1,
-            // Each is listed, so that a new write cannot be left out: kvctl would print a retry
-            // command that it rejects itself.
+            // No wildcard, so that a new write cannot be overlooked. kvctl would reject its own
+            // retry command.
             Command::Get(_)
             | Command::Scan(_)
             | Command::Load(_)
@@ -380,7 +379,7 @@ fn shard_id(text: &str) -> Result<u64, String> {
     }
 }
 
-/// The node that an argument names; 0 for the preferred one.
+/// Parses a node id. `preferred` yields 0.
 fn node_id(text: &str) -> Result<u64, String> {
     if text == "preferred" {
         return Ok(0);
@@ -396,10 +395,10 @@ fn session_id(text: &str) -> Result<bytes::Bytes, String> {
     id.map(|id| id.session).map_err(|_| "expected a session id of 48 to 128 hex digits".into())
 }
 
-/// Arguments of the commands whose tables can be watched.
+/// Arguments of the commands that support `--watch`.
 #[derive(Debug, Args)]
 pub struct WatchArgs {
-    /// Print again every DURATION (default 1s) until interrupted
+    /// Refresh every DURATION (default 1s) until interrupted
     #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1s")]
     #[arg(value_parser = duration::parse_positive)]
     pub watch: Option<Duration>,
@@ -418,7 +417,7 @@ pub struct Encodings {
 }
 
 impl Encodings {
-    /// The key in an argument, decoded.
+    /// Decodes a key argument.
     pub fn key(&self, argument: &OsString) -> Result<bytes::Bytes, String> {
         use std::os::unix::ffi::OsStrExt as _;
         let key = self.key_encoding.decode(argument.as_bytes());
@@ -426,7 +425,7 @@ impl Encodings {
         if key.is_empty() { Err("a key has at least one byte".into()) } else { Ok(key) }
     }
 
-    /// The value in an argument or in a file, decoded.
+    /// Decodes a value from an argument or a file.
     pub fn value(&self, argument: &[u8]) -> Result<bytes::Bytes, String> {
         self.value_encoding.decode(argument).map_err(|error| format!("the value {error}"))
     }

@@ -1,4 +1,7 @@
-//! The commands: one file per family.
+//! The list of subcommands, and dispatch to them.
+//!
+//! Each key-value command has one module with its arguments, execution and output. To add a
+//! command, write its module and add a variant to [`Command`].
 
 use std::io::Read as _;
 use std::path::Path;
@@ -21,11 +24,11 @@ mod scan;
 mod shape;
 mod verify;
 
-/// Maximum size of the input of one request: more than a request may contain, so that the cluster
-/// rejects one over its limit with its own error.
+/// The maximum input for one request. It exceeds the request limit, so that the cluster reports
+/// oversized requests with its own, more precise error.
 const INPUT_BYTES_MAX: u64 = 16 << 20;
 
-/// The file from which a single write reads its request; `-` is standard input.
+/// Returns the file from which a single write reads its request; `-` is standard input.
 pub fn input_file(command: &Command) -> Option<&Path> {
     match command {
         Command::Put(args) if args.value.is_none() => args.file.as_deref().or(Some(Path::new("-"))),

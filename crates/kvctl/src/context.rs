@@ -1,4 +1,4 @@
-//! Context of a command: the client, the outputs, and the flags that all commands share.
+//! The state that every command runs with: the client, the output and the global options.
 
 use std::cell::OnceCell;
 use std::future::Future;
@@ -19,25 +19,25 @@ use crate::wire::{ReadLevel, Receipt};
 /// Default timeout of a whole command.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout of one node's answer to the question which levels it serves.
+/// The timeout for querying which read levels a node supports.
 const TIMEOUT_INFO: Duration = Duration::from_secs(1);
 
-/// Default timeout of each request of a long command: longer than any election.
+/// The default per-request timeout of a long-running command. It outlasts an election.
 const TIMEOUT_EACH: Duration = Duration::from_secs(30);
 
-/// Context of a command.
+/// The state of a running command.
 pub struct Context {
-    /// The client; connects at its first use.
+    /// The client, which connects on first use.
     pub client: Client,
-    /// The output for data.
+    /// Standard output.
     pub output: Output,
     /// State of Ctrl-C and of the writes in flight.
     pub interrupt: Interrupt,
-    /// What the command read before it began, for its request.
+    /// The value, batch or passwords that were read before the command started.
     pub input: Vec<u8>,
     /// The flags that all commands share.
     pub global: Global,
-    /// Timeout of the whole command; `None` if the timeout applies to each request.
+    /// Timeout of the whole command, or `None` if the timeout applies to each request.
     pub time_for_all: Option<Duration>,
     token_file: Option<TokenFile>,
     /// Set once a write was applied; holds its id if it is the only write of the command.
@@ -55,7 +55,6 @@ impl Context {
         check(global, command)?;
         let long = takes_long(command);
         let timeout = global.timeout.unwrap_or(if long { TIMEOUT_EACH } else { TIMEOUT });
-        // `cert` makes the files that the environment may name already.
         let config = match command {
             Command::Auth(AuthCommand::Cert { .. }) => ClientConfig::new(&global.endpoints)?,
             _ => config_of(global)?,
@@ -81,7 +80,7 @@ impl Context {
         })
     }
 
-    /// Awaits `future`; on a terminal, says what it is waiting for.
+    /// Awaits `future`. If that is slow, shows on the terminal what the command is waiting for.
     pub async fn wait_for<T>(
         &self,
         what: impl std::fmt::Display,
@@ -91,25 +90,24 @@ impl Context {
         waiting::notify_if_slow(|| format!("{what} from {of}"), future).await
     }
 
-    /// The level to send with reads.
+    /// Returns the level to send with reads.
     pub fn level(&self) -> ReadLevel {
         self.global.consistency.level()
     }
 
-    /// The id of the write to retry, if `--write-id` names one.
+    /// Returns the id of the write to retry, if `--write-id` names one.
     pub fn write_again(&self) -> Option<WriteId> {
         self.global.write_id.clone()
     }
 
-    /// Notes that a write was applied, with its id if it is the only one. From then on no failure
+    /// Records that a write was applied, with its id if it is the only one. From then on no failure
     /// is reported as invalid usage.
     pub fn note_applied(&self, write: Option<WriteId>) {
-        // One of several writes is enough.
+        // With several writes, only the first is recorded.
         let _ = self.applied.set(write);
     }
 
-    /// The failure to report: if an answer could not be printed or kept, it says whether a write
-    /// was applied before.
+    /// Adjusts a local failure, such as an output error, if a write has already been applied.
     pub fn after_writes(&self, failure: Failure) -> Failure {
         match self.applied.get() {
             Some(write) => failure.though_applied(write.clone()),
@@ -117,8 +115,7 @@ impl Context {
         }
     }
 
-    /// The failure of a read at a level that the asked node does not serve, with the levels that it
-    /// serves instead; any other failure as it is.
+    /// Adds the supported read levels to a failure caused by an unsupported one.
     pub async fn name_levels(&self, mut failure: Failure) -> Failure {
         let reason = failure.answer.as_ref().map(|answer| answer.reason);
         let (level, name) = (self.level(), self.level().row().name);
@@ -142,7 +139,8 @@ impl Context {
         failure
     }
 
-    /// Prints receipts: all with `--verbose`, and those of reads that may be old on a terminal.
+    /// Prints all receipts with `--verbose`. Otherwise prints only those of possibly stale reads,
+    /// and only on a terminal.
     pub fn report_receipts<'a>(&self, receipts: impl IntoIterator<Item = &'a Receipt>) {
         for receipt in receipts {
             let must = !describe::is_current(receipt) && io::stderr().is_terminal();
@@ -156,21 +154,21 @@ impl Context {
         }
     }
 
-    /// Prints a line to standard error; with `-o json` an object with this message.
+    /// Prints a message to standard error, as an object with `-o json`.
     pub fn remark(&self, message: impl AsRef<str>) {
         output::remark(self.global.output, message.as_ref());
     }
 
-    /// Prints an explanation of the result to standard error; nothing with `-o json`, where the
-    /// result itself contains it.
+    /// Explains the result on standard error, except with `-o json`, where the result has the
+    /// details.
     pub fn explain(&self, message: impl AsRef<str>) {
         if self.global.output != Some(Format::Json) {
             note(message);
         }
     }
 
-    /// Reports that calls went through the given endpoints, because advertised addresses cannot be
-    /// reached from here. Called at the end of a command, so that it is reported once.
+    /// Reports nodes whose advertised addresses were unreachable, so that requests had to be
+    /// forwarded. Called once, at the end of a command.
     pub fn report_fallback(&self) {
         let (nodes, addresses): (Vec<u64>, Vec<String>) =
             self.client.unreachable_nodes().into_iter().unzip();
@@ -203,7 +201,7 @@ impl Context {
     }
 }
 
-/// How the flags say that the cluster is reached.
+/// Builds the client configuration from the global options.
 pub fn config_of(global: &Global) -> Result<ClientConfig> {
     let mut config = ClientConfig::new(&global.endpoints)?.connect_timeout(global.connect_timeout);
     let identity = global.cert.clone().zip(global.tls_key.clone());
@@ -215,7 +213,7 @@ pub fn config_of(global: &Global) -> Result<ClientConfig> {
     config.lack().map_or(Ok(config), |why| Err(Failure::usage(why)))
 }
 
-/// A client with the token that the flags, the environment or a login give.
+/// Creates a client with the bearer token from the flags, the environment or a saved login.
 pub fn client_of(global: &Global, config: ClientConfig) -> Result<Client> {
     let client = Client::new(config);
     if let Some(token) = login::token(global)? {
@@ -245,7 +243,7 @@ fn check(global: &Global, command: &Command) -> Result<()> {
     Ok(())
 }
 
-/// Whether the timeout applies to each request and not to the whole command.
+/// Returns whether the timeout applies to each request and not to the whole command.
 fn takes_long(command: &Command) -> bool {
     match command {
         Command::Scan(_) | Command::Load(_) | Command::Dump(_) | Command::Bench(_) => true,

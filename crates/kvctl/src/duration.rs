@@ -1,8 +1,8 @@
-//! Durations in arguments and in output.
+//! Parsing and formatting of durations.
 
 use std::time::Duration;
 
-/// Longer waits are shortened to this, so that adding them to a clock cannot overflow.
+/// The cap on parsed durations, so that adding one to an `Instant` cannot overflow.
 const WAIT_MAX: Duration = Duration::from_secs(100 * 366 * 24 * 3_600);
 
 /// Parses a timeout or an interval.

@@ -1,8 +1,7 @@
-//! Encodings of keys and values on a command line, in a file and on a terminal.
+//! Text encodings for keys and values, which are arbitrary bytes.
 //!
-//! Keys and values are bytes. Each of three encodings can represent any bytes on a command line;
-//! the escaped form can represent any bytes in one field of a line of text, and leaves ordinary
-//! text as it is.
+//! Arguments use an [`Encoding`]. Fields of TSV and tables use [`escape`], which leaves ordinary
+//! text unchanged.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,18 +11,17 @@ use clap::ValueEnum;
 /// Encodings of bytes in arguments and in the output formats `raw` and `tsv`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Encoding {
-    /// The bytes themselves (an argument may hold any byte but NUL)
+    /// Unencoded (an argument may contain any byte except NUL)
     #[default]
     Utf8,
-    /// Two hexadecimal digits for each byte
+    /// Two hexadecimal digits per byte
     Hex,
     /// Base64 with the standard alphabet and padding
     Base64,
 }
 
 impl Encoding {
-    /// Decodes an argument. The error is a sentence without subject and full stop, to follow the
-    /// name of the argument.
+    /// Decodes an argument. The error message is meant to follow the argument's name.
     pub fn decode(self, text: &[u8]) -> Result<Bytes, String> {
         match self {
             Encoding::Utf8 => Ok(Bytes::copy_from_slice(text)),
@@ -72,8 +70,7 @@ pub fn from_base64(text: &str) -> Result<Vec<u8>, String> {
     STANDARD.decode(text).map_err(|error| error.to_string())
 }
 
-/// The byte order mark: at the beginning of a file it names the encoding, elsewhere it is
-/// invisible.
+/// The byte order mark, which is stripped at the start of a file and invisible elsewhere.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Encodes any bytes as one field of a line: printable text stays as it is, `\`, tab, line feed and
@@ -125,8 +122,7 @@ fn push_hex(text: &mut String, byte: u8) {
     text.push(char::from(DIGITS[usize::from(byte & 15)]));
 }
 
-/// The inverse of [`escape`]. Bytes that `escape` would have escaped are accepted as they are; a
-/// backslash that begins none of its escapes is an error.
+/// The inverse of [`escape`]. Accepts unescaped control bytes, but rejects unknown escapes.
 pub fn unescape(field: &[u8]) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::with_capacity(field.len());
     let mut rest = field;

@@ -1,4 +1,4 @@
-//! Exit codes. The meaning of each is fixed forever.
+//! Exit codes. Their meanings are a stable interface.
 
 use std::process::ExitCode;
 
@@ -6,9 +6,9 @@ use std::process::ExitCode;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Exit {
-    /// Everything was done.
+    /// The command succeeded.
     Done = 0,
-    /// Negative answer: an absent key, a false condition, an unhealthy cluster.
+    /// A negative result: an absent key, a false condition or an unhealthy cluster.
     No = 1,
     /// Invalid usage: the command line, its input or an argument of the request is wrong.
     Usage = 2,
@@ -18,16 +18,16 @@ pub enum Exit {
     Unknown = 4,
     /// Rejected: the same request will be rejected again.
     Refused = 5,
-    /// Internal error: a bug of kvctl or of a node.
+    /// An internal error in kvctl or a node.
     Bug = 70,
     /// Interrupted with Ctrl-C while no write was in flight.
     Interrupted = 130,
 }
 
 impl Exit {
-    /// The codes, weightiest first: a command on many items ends with the first of these that
-    /// occurred. Only an unknown outcome and a bug outweigh an interruption, because the items that
-    /// were never reached have no outcome at all.
+    /// The codes in order of decreasing severity. A command with many items exits with the most
+    /// severe. Only a bug or an unknown outcome outranks an interruption, which leaves items
+    /// unprocessed.
     const BY_WEIGHT: [Exit; 8] = [
         Exit::Bug,
         Exit::Unknown,
@@ -39,14 +39,14 @@ impl Exit {
         Exit::Done,
     ];
 
-    /// The weightier of two codes: the code of two items together.
+    /// Returns the more severe of two codes.
     #[must_use]
     pub fn and(self, other: Exit) -> Exit {
         let weight = |exit| Exit::BY_WEIGHT.iter().position(|candidate| *candidate == exit);
         if weight(other) < weight(self) { other } else { self }
     }
 
-    /// The code as the process returns it.
+    /// Returns the numeric exit code.
     pub fn code(self) -> u8 {
         self as u8
     }

@@ -1,4 +1,4 @@
-//! Failures of commands, and how they are printed.
+//! The error type of commands, with its exit code and its text and JSON forms.
 
 use std::fmt;
 use std::io;
@@ -11,29 +11,29 @@ use crate::exit::Exit;
 use crate::output::json::Object;
 use crate::wire::Outcome;
 
-/// Why a command, or one item of it, did not succeed.
+/// The failure of a command, or of one of its items.
 #[derive(Debug)]
 pub struct Failure {
     /// The exit code of the command.
     pub exit: Exit,
-    /// A sentence for people.
+    /// A human-readable message.
     pub message: String,
-    /// The cluster's description of the failure; absent if the cluster was not asked.
+    /// Details of the failed request, or `None` for a local failure.
     pub answer: Option<Box<AnswerOfCluster>>,
-    /// The reader of standard output has closed it: nothing is reported.
+    /// Whether standard output was closed by its reader, in which case nothing is reported.
     pub reader_gone: bool,
 }
 
-/// The part of a failure that comes from the cluster, or from the client on its behalf.
+/// Details of a failed request, from the cluster or the client library.
 #[derive(Clone, Debug, Default)]
 pub struct AnswerOfCluster {
     /// The reason as in the error table, or the name of the gRPC code if no node gave a reason.
     pub reason: &'static str,
-    /// What is known about the effect.
+    /// Whether the write was applied.
     pub outcome: Outcome,
     /// Minimum time before a retry.
     pub retry_after: Option<Duration>,
-    /// The id of the request in the logs of the nodes; empty if unknown.
+    /// The id of the request in node logs; empty if unknown.
     pub request_id: String,
     /// The id of the write, if a retry with it is safe.
     pub write: Option<WriteId>,
@@ -43,17 +43,17 @@ pub struct AnswerOfCluster {
 pub type Result<T, E = Failure> = std::result::Result<T, E>;
 
 impl Failure {
-    /// Invalid usage: the command line or its input is wrong.
+    /// Creates a failure for an invalid command line or input.
     pub fn usage(message: impl Into<String>) -> Failure {
         Failure::of(Exit::Usage, message)
     }
 
-    /// A failure with this exit code.
+    /// Creates a failure with the given exit code.
     pub fn of(exit: Exit, message: impl Into<String>) -> Failure {
         Failure { exit, message: message.into(), answer: None, reader_gone: false }
     }
 
-    /// An unknown outcome: a write was sent, and this process no longer waits for its answer.
+    /// Creates the failure for a write that was abandoned while in flight.
     pub fn unknown(message: impl Into<String>, write: Option<WriteId>) -> Failure {
         let answer = AnswerOfCluster {
             reason: "OUTCOME_UNKNOWN",
@@ -64,8 +64,8 @@ impl Failure {
         Failure { answer: Some(Box::new(answer)), ..Failure::of(Exit::Unknown, message) }
     }
 
-    /// The failure to report if writes were applied before it. If the answer could not be printed
-    /// or kept, the caller does not know the outcome, but can retry.
+    /// Converts a local failure that followed an applied write into an unknown outcome. The user
+    /// did not get the response, but can retry to obtain it.
     #[must_use]
     pub fn though_applied(self, write: Option<WriteId>) -> Failure {
         if self.exit != Exit::Usage || self.answer.is_some() || self.reader_gone {
@@ -76,22 +76,22 @@ impl Failure {
         Failure { answer: Some(Box::new(answer)), ..Failure::of(Exit::Unknown, message) }
     }
 
-    /// A failure to read or write a file.
+    /// Creates a failure for a file I/O error.
     pub fn file(path: &std::path::Path, error: &io::Error) -> Failure {
         Failure::usage(format!("{}: {}", path.display(), plain(error)))
     }
 
-    /// The failure as one JSON object, for `-o json`.
+    /// Returns the failure as one JSON object, for `-o json`.
     pub fn json(&self, again: Option<&str>) -> Value {
         self.json_of(Object::new(), again)
     }
 
-    /// The id of the write to retry, if its outcome is unknown and a retry is safe.
+    /// Returns the id of the write to retry, if its outcome is unknown and a retry is safe.
     pub fn write(&self) -> Option<&WriteId> {
         self.answer.as_ref().and_then(|answer| answer.write.as_ref())
     }
 
-    /// As [`Failure::json`], after the fields that identify the item it belongs to.
+    /// Like [`Failure::json`], but starts with the fields in `item`.
     pub fn json_of(&self, item: Object, again: Option<&str>) -> Value {
         self.object(item).with_some("ask_again", again).into()
     }
@@ -138,7 +138,7 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// An error of the system without its number, which means nothing to most users.
+/// Formats an I/O error without the OS error number.
 fn plain(error: &io::Error) -> String {
     let text = error.to_string();
     match text.find(" (os error") {
@@ -147,7 +147,7 @@ fn plain(error: &io::Error) -> String {
     }
 }
 
-/// The name of an outcome in JSON; null if there is no outcome.
+/// Returns the name of an outcome in JSON; null if there is no outcome.
 fn outcome(outcome: Outcome) -> Value {
     match outcome {
         Outcome::Unspecified => Value::Null,
@@ -187,7 +187,7 @@ impl From<Error> for Failure {
     }
 }
 
-/// The exit code of a request that was certainly not applied, or was a read, by its gRPC code.
+/// Maps the gRPC code of a failed read or unapplied write to an exit code.
 fn exit_of(code: Code) -> Exit {
     match code {
         // OUT_OF_RANGE means a message too large for the other side to decode.

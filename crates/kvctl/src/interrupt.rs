@@ -1,5 +1,5 @@
-//! Ctrl-C and SIGTERM, which end a command in the same orderly way, and the writes that are in
-//! flight.
+//! Handling of Ctrl-C and SIGTERM, which are treated alike. Writes in flight are tracked, because
+//! interrupting one leaves its outcome unknown.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,8 +13,7 @@ use crate::exit::Exit;
 #[derive(Clone)]
 pub struct Interrupt {
     seen: watch::Receiver<u32>,
-    /// Number of the Ctrl-C that ends the process: the second if the command handles the first
-    /// itself.
+    /// The signal count at which the process exits: 2 if the command handles the first signal.
     ends_at: Arc<AtomicU32>,
     in_flight: Arc<InFlight>,
 }
@@ -27,7 +26,7 @@ struct InFlight {
 }
 
 impl Interrupt {
-    /// Starts to listen; must be called within the runtime.
+    /// Installs the signal handlers. Must be called within the runtime.
     pub fn listen() -> Interrupt {
         use tokio::signal::unix::{SignalKind, signal};
         let (sender, seen) = watch::channel(0);
@@ -43,7 +42,7 @@ impl Interrupt {
                     sender.send_modify(|count| *count += 1);
                 }
             }
-            // Without a handler Ctrl-C ends the process by itself; there is nothing to report.
+            // Without a handler, the signal's default action terminates the process.
             std::future::pending::<()>().await;
         });
         Interrupt { seen, ends_at: Arc::new(AtomicU32::new(1)), in_flight: Arc::default() }
@@ -77,15 +76,15 @@ impl Interrupt {
         WriteInFlight(Arc::clone(&self.in_flight))
     }
 
-    /// Counts the only write of the command as in flight from when its id is in `slot` until the
-    /// guard is dropped. A retried write has been in flight since an earlier command.
+    /// Tracks the command's only write, which is in flight from when `slot` has its id until the
+    /// guard is dropped. A retried write counts as in flight from the start.
     pub fn single_write_in_flight(&self, slot: &WriteIdSlot) -> WriteInFlight {
         *self.single() = Some(slot.clone());
         self.write_in_flight()
     }
 
-    /// The exit code of a command that is interrupted now, and the id of the write in flight if it
-    /// is the only one.
+    /// Returns the exit code for an interruption at this moment, and the id of a single write in
+    /// flight.
     pub fn exit(&self) -> (Exit, Option<WriteId>) {
         if self.in_flight.writes.load(Ordering::Relaxed) == 0 {
             return (Exit::Interrupted, None);
@@ -104,7 +103,7 @@ impl Interrupt {
     }
 }
 
-/// Guard of a write that was sent and is not yet answered.
+/// A guard that counts a write as in flight.
 #[must_use = "the write counts as in flight until the guard is dropped"]
 pub struct WriteInFlight(Arc<InFlight>);
 

@@ -1,7 +1,8 @@
-//! The token of a login, kept between commands in the user's state directory.
+//! Bearer token lookup, and the logins saved in the user's state directory.
 //!
-//! There is a file for each endpoint, with the end of the login in Unix seconds and the token. It
-//! is sent only to endpoints that all have it, and without TLS only if it was given without.
+//! Each endpoint has a file with the login's expiry, in Unix seconds, and its token. A saved token
+//! is used only if all endpoints have the same one. A token obtained over TLS is never sent without
+//! TLS.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
@@ -16,7 +17,8 @@ use crate::cli::Global;
 use crate::failure::{Failure, Result};
 use crate::output::remark;
 
-/// Environment variable with a token.
+/// The environment variables for the bearer token, in order of precedence. The second is the former
+/// name.
 const TOKEN_VARIABLE: &str = "KVCTL_TOKEN";
 
 fn files(global: &Global) -> Result<Vec<PathBuf>> {
@@ -33,7 +35,7 @@ fn now() -> Duration {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-/// The token of this command: that of `--bearer-file`, of the environment, or of a login.
+/// Returns the bearer token from `--bearer-file`, the environment or a saved login, in that order.
 pub fn token(global: &Global) -> Result<Option<String>> {
     if let Some(file) = &global.bearer_file {
         let token = quorate_tls::text::read(file).map_err(|error| Failure::file(file, &error))?;
@@ -55,14 +57,14 @@ pub fn token(global: &Global) -> Result<Option<String>> {
     Ok(kept())
 }
 
-/// Keeps the token of a login, for its owner alone.
+/// Saves a login token in files that only their owner can read.
 pub fn keep(global: &Global, token: &str, ttl: Duration) -> Result<()> {
     let text = format!("{} {token}\n", (now() + ttl).as_secs());
     for file in files(global)? {
         let write = || {
             let directory = file.parent().unwrap_or(&file);
             DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-            // One that is there may have another mode.
+            // An existing file may have looser permissions.
             let _ = fs::remove_file(&file);
             let mut new =
                 OpenOptions::new().create_new(true).write(true).mode(0o600).open(&file)?;
@@ -73,7 +75,7 @@ pub fn keep(global: &Global, token: &str, ttl: Duration) -> Result<()> {
     Ok(())
 }
 
-/// Forgets it.
+/// Deletes the saved login.
 pub fn forget(global: &Global) -> Result<()> {
     files(global)?.iter().try_for_each(|file| match fs::remove_file(file) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Failure::file(file, &error)),

@@ -1,8 +1,7 @@
-//! Entry point of `kvctl`, the command-line tool of Quorate.
+//! `kvctl`, the command-line client for Quorate.
 //!
-//! Data goes to standard output, everything else to standard error, and the exit code says how the
-//! command ended ([`exit`]). Each command is one function in [`command`], which works with a
-//! [`context::Context`].
+//! Data goes to standard output and everything else to standard error. [`command`] defines the
+//! subcommands, each of which runs with a [`context::Context`] and returns an [`exit`] code.
 
 mod again;
 mod cli;
@@ -34,8 +33,7 @@ use crate::failure::{Failure, Result};
 use crate::interrupt::Interrupt;
 use crate::output::note;
 
-/// Extra time for the whole command beyond `--timeout`, so that the client's own timeout error,
-/// which is more exact, is reported first.
+/// A grace period after `--timeout`, so that the client's more specific error is reported first.
 const GRACE: Duration = Duration::from_millis(250);
 
 fn main() -> ExitCode {
@@ -79,8 +77,8 @@ fn main() -> ExitCode {
 
 /// Runs the command within its timeout, unless Ctrl-C ends it.
 async fn run(cli: Cli) -> Result<Exit> {
-    // Who types the input takes as long as they like, and ends it with Ctrl-C: no signal is
-    // handled yet, and nothing was sent.
+    // Read the input before starting the timeout and the signal handlers. Typing may take any time,
+    // and Ctrl-C can simply kill the process because nothing has been sent.
     let input = command::input(&cli.command)?;
     let interrupt = Interrupt::listen();
     let mut context = Context::new(&cli.global, &cli.command, input, interrupt.clone())?;
@@ -88,8 +86,8 @@ async fn run(cli: Cli) -> Result<Exit> {
     let reports_nodes = cli.command.reports_nodes();
     let done = async {
         let done = command::run(&mut context, cli.command).await;
-        // Output and session token are kept even after a failure; the failure of the command itself
-        // is the one that is reported.
+        // Flush the output and save the session token even after a failure. The command's own error
+        // takes precedence.
         let flushed = context.output.flush();
         let kept = context.keep_token();
         if !reports_nodes {
@@ -129,7 +127,7 @@ async fn run(cli: Cli) -> Result<Exit> {
     }
 }
 
-/// The failure of a command that was interrupted or timed out.
+/// Returns the failure of a command that was interrupted or timed out.
 fn ended(interrupt: &Interrupt, otherwise: Exit, what: &str) -> Failure {
     let (exit, write) = interrupt.exit();
     if exit != Exit::Unknown {
@@ -137,7 +135,7 @@ fn ended(interrupt: &Interrupt, otherwise: Exit, what: &str) -> Failure {
     }
     let message = match &write {
         Some(_) => format!("{what} while a write was in flight; its outcome is unknown"),
-        // A command on many keys: running it twice is safe.
+        // Multi-key commands are idempotent.
         None => format!(
             "{what} while writes were in flight; their outcomes are unknown until the same command \
              is run again and succeeds"
@@ -167,7 +165,7 @@ fn report(failure: &Failure, format: Option<Format>, words: &[OsString], reads_s
     }
 }
 
-/// Whether a command line that could not be parsed asks for JSON.
+/// Returns whether a command line that could not be parsed asks for JSON.
 fn asks_for_json(words: &[OsString]) -> bool {
     let pairs = words.iter().zip(words.iter().skip(1));
     let apart = |(flag, format): (&OsString, &OsString)| {

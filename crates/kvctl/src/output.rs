@@ -39,7 +39,7 @@ struct Entries {
 const ENTRIES_MAX: usize = 1_000;
 
 impl Output {
-    /// Standard output of this process.
+    /// Creates an output that writes to standard output.
     pub fn stdout(format: Option<Format>) -> Output {
         let terminal = io::stdout().is_terminal();
         Output {
@@ -51,7 +51,7 @@ impl Output {
         }
     }
 
-    /// The format that `--output` names, else the default of this command.
+    /// Returns the `--output` format, or `default` if none was given.
     pub fn format_or(&self, default: Format) -> Format {
         self.format.unwrap_or(default)
     }
@@ -67,13 +67,13 @@ impl Output {
         self.writer.write_all(b"\n")
     }
 
-    /// Writes a line of fields, separated by tabs; they must not contain tabs or line ends.
+    /// Writes a line of fields, separated by tabs; they must not contain tabs or line endings.
     pub fn fields(&mut self, fields: &[&str]) -> io::Result<()> {
         self.line(fields.join("\t"))
     }
 
-    /// Writes a key and a cell under this heading: a row of a table if `--output table` was given,
-    /// else a line of fields. Neither may contain tabs or line ends.
+    /// Writes a key and one cell, as a table row under `heading` or as a TSV line. Neither may
+    /// contain tabs or newlines.
     pub fn entry(&mut self, heading: &'static str, key: &str, cell: &str) -> io::Result<()> {
         if self.format != Some(Format::Table) {
             return self.fields(&[key, cell]);
@@ -115,7 +115,7 @@ impl Output {
         self.writer.flush()
     }
 
-    /// Direct access, for writers of whole files.
+    /// Returns the underlying writer.
     pub fn writer(&mut self) -> &mut (dyn Write + Send) {
         &mut *self.writer
     }
@@ -126,8 +126,8 @@ pub fn note(line: impl AsRef<str>) {
     let _ = writeln!(io::stderr(), "{}", line.as_ref());
 }
 
-/// Writes a remark to standard error; with `-o json` an object with this message, so that a program
-/// that reads standard error finds only objects.
+/// Writes a message to standard error. With `-o json` it is wrapped in an object, so that every
+/// line of standard error is JSON.
 pub fn remark(format: Option<Format>, message: &str) {
     match format {
         Some(Format::Json) => note(serde_json::json!({ "message": message }).to_string()),
@@ -135,7 +135,7 @@ pub fn remark(format: Option<Format>, message: &str) {
     }
 }
 
-/// Whether the user has not asked for plain output (<https://no-color.org>).
+/// Returns whether the environment allows colours (<https://no-color.org>).
 pub fn color_wanted() -> bool {
     std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
         && std::env::var_os("TERM").is_none_or(|term| term != "dumb")

@@ -23,15 +23,15 @@ pub fn read_lines(mut input: impl BufRead, count: usize) -> io::Result<Vec<Strin
     Ok(text.lines().take(count).map(str::to_owned).collect())
 }
 
-/// The password in a line of input.
+/// Strips the byte order mark from a line of input.
 pub fn without_bom(line: &str) -> &str {
     line.trim_start_matches(text::BOM)
 }
 
 /// Calls `send` with the existing password in `line`.
 ///
-/// After a refusal it tries the other readings of an ambiguous line: without trailing whitespace,
-/// which `echo` adds on Windows, and with the byte order mark, which earlier versions kept.
+/// If the password is rejected, tries it without trailing whitespace, which `echo` adds on Windows,
+/// and with the byte order mark, which earlier versions kept.
 pub async fn present<T>(
     line: String,
     send: impl AsyncFn(String) -> Result<T, Error>,

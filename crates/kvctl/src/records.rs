@@ -1,8 +1,8 @@
-//! Records of files: the formats that `load` reads and `dump` writes.
+//! The file formats that `load` reads and `dump` writes.
 //!
-//! A file contains either *pairs*, a key and its value, in a form that can represent any bytes; or
-//! *records* as other programs write them, of which one field is the key and another field or the
-//! whole text is the value. The reader counts lines exactly, so that an error can name its line.
+//! A file contains either *pairs*, which encode arbitrary keys and values, or *records* from other
+//! programs. In a record, one field is the key, and the value is another field or the whole text.
+//! The reader tracks line numbers for error messages.
 
 use std::io::{self, Write};
 
@@ -27,9 +27,9 @@ pub use reader::RecordReader;
 /// One record of a file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Record {
-    /// The line it begins on, from 1.
+    /// The line it begins on, counting from 1.
     pub line: u64,
-    /// Bytes of the file up to the end of this record, for progress.
+    /// The byte offset of the record's end, for progress reporting.
     pub end: u64,
     /// The key, with its prefix.
     pub key: Bytes,
@@ -42,9 +42,9 @@ pub struct Record {
 pub enum RecordError {
     /// The text is not a record.
     Malformed {
-        /// The line the record begins on, from 1.
+        /// The line the record begins on, counting from 1.
         line: u64,
-        /// What is wrong: a sentence that continues after "line N: ".
+        /// The error message, to be printed after "line N: ".
         message: String,
     },
     /// The file could not be read.
@@ -52,7 +52,7 @@ pub enum RecordError {
 }
 
 impl RecordError {
-    /// Turns a message into the error of this line.
+    /// Returns a function that wraps a message in an error for `line`.
     fn at(line: u64) -> impl Fn(String) -> RecordError {
         move |message| RecordError::Malformed { line, message }
     }
@@ -63,13 +63,13 @@ impl RecordError {
 pub struct Layout {
     /// The format of the file.
     pub format: RecordFormat,
-    /// The delimiter of fields; `None` means the one of the format.
+    /// The field delimiter, or `None` for the format's default.
     pub delimiter: Option<u8>,
-    /// The number of the key field, from 1.
+    /// The number of the key field, counting from 1.
     pub key_field: Option<usize>,
     /// The prefix to put before each key.
     pub key_prefix: Bytes,
-    /// The number of the value field, from 1.
+    /// The number of the value field, counting from 1.
     pub value_field: Option<usize>,
     /// Whether the first line is a header; `None` detects it.
     pub header: Option<bool>,
@@ -78,7 +78,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// The layout of a file that is loaded without flags.
+    /// Returns the layout of a file that is loaded without flags.
     pub fn pairs(format: RecordFormat) -> Self {
         Layout {
             format,
@@ -91,7 +91,7 @@ impl Layout {
         }
     }
 
-    /// Whether no flag selects fields, so that each record is a key and a value.
+    /// Returns whether no flag selects fields, so that each record is a key and a value.
     pub fn has_pairs(&self) -> bool {
         self.delimiter.is_none() && self.key_field.is_none() && self.value_field.is_none()
     }

@@ -1,12 +1,11 @@
-//! Token file: a small JSON file that keeps the session token between calls and is easy to read for
-//! other programs.
+//! The session token file, which carries the token from one command to the next as JSON.
 //!
 //! ```json
 //! {"cluster_id":"…","history":"…","map_epoch":3,"parts":[{"shard":1,"index":812}]}
 //! ```
 //!
-//! The file is locked while it is read, merged and written, so that parallel calls do not overwrite
-//! each other's entries.
+//! The file is locked while it is read, merged and written, so that concurrent commands do not
+//! overwrite each other's entries.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Seek as _, Write as _};
@@ -19,7 +18,7 @@ use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::wire::{SessionToken, SessionTokenPart};
 
-/// The file of `--token-file`.
+/// The file named by `--session-token-file`.
 #[derive(Debug)]
 pub struct TokenFile {
     path: PathBuf,
@@ -40,12 +39,12 @@ struct StoredPart {
 }
 
 impl TokenFile {
-    /// The token file at `path`. It need not exist; the first [`TokenFile::check`] creates it.
+    /// Creates a handle for `path`. [`TokenFile::check`] creates the file if necessary.
     pub fn new(path: &Path) -> TokenFile {
         TokenFile { path: path.to_owned() }
     }
 
-    /// Reads the token of earlier calls; `None` if the file is absent or empty.
+    /// Reads the saved token. Returns `None` if the file is missing or empty.
     pub fn read(&self) -> Result<Option<SessionToken>> {
         let mut file = match File::open(&self.path) {
             Ok(file) => file,
@@ -68,7 +67,7 @@ impl TokenFile {
         options.open(&self.path).map_err(|error| self.failed(&error))
     }
 
-    /// Merges the token of this call into the file.
+    /// Merges `seen` into the saved token.
     pub fn merge(&self, seen: &SessionToken) -> Result<()> {
         let failed = |error| self.failed(&error);
         let mut file = self.open()?;
@@ -94,7 +93,7 @@ impl TokenFile {
         };
         let mut text = serde_json::to_vec(&stored).map_err(|error| failed(error.into()))?;
         text.push(b'\n');
-        // Written in place and in one write, because the lock is on this very file.
+        // Overwrite in place, in a single write. A rename would replace the locked inode.
         file.rewind().map_err(failed)?;
         file.write_all(&text).map_err(failed)?;
         file.set_len(text.len() as u64).map_err(failed)

@@ -1,7 +1,7 @@
-//! View of the cluster, merged from the status of its nodes.
+//! A view of the cluster, merged from the status reports of its nodes.
 //!
-//! Each node reports its own status, for which it needs no quorum. Where reports differ, the higher
-//! term and the higher epoch win.
+//! Each node reports its own status, so no quorum is needed. Where reports differ, the higher term
+//! or epoch wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,20 +20,20 @@ pub use summary::{group_names, node_names};
 /// The group that replicates the cluster map.
 pub const META: u64 = 0;
 
-/// The status that one address reported.
+/// The result of requesting the status from one address.
 #[derive(Clone, Debug)]
 pub struct Answer {
     /// The node, if it is known.
     pub id: Option<u64>,
     /// The address, as given or from the map.
     pub address: String,
-    /// The status, or why there is none.
+    /// The status, or an error message.
     pub status: Result<GetStatusResponse, String>,
-    /// The node answered that it takes no more clients or calls.
+    /// Whether the node rejected this client, because of overload or its credentials.
     pub refused: bool,
 }
 
-/// The state of the cluster, as far as its nodes answer.
+/// The state of the cluster according to its reachable nodes.
 #[derive(Debug)]
 pub struct View {
     /// The nodes, those with problems first.
@@ -47,22 +47,21 @@ pub struct View {
 /// The state of one node.
 #[derive(Debug)]
 pub struct NodeView {
-    /// The node's id; `None` if an address did not answer and no map names it.
+    /// The node's id, or `None` for an unreachable address that is not in the map.
     pub id: Option<u64>,
     /// The address at which its status was requested.
     pub address: String,
-    /// Its status, or why it did not answer.
+    /// The status, or an error message.
     pub status: Result<GetStatusResponse, String>,
-    /// Its problem, as words that follow the node's name.
+    /// A description of the node's problem, to be printed after its name.
     pub problem: Option<String>,
-    /// It did not answer this client, but a node that answered is connected to it.
+    /// Whether the node is unreachable from this client, but connected to a reachable node.
     pub out_of_reach: bool,
-    /// It answered, but only that it takes no more clients or calls.
+    /// Whether the node rejected this client, because of overload or its credentials.
     pub refused: bool,
-    /// It is being decommissioned.
+    /// Whether the node is being decommissioned.
     pub leaves: bool,
-    /// Offset of its wall clock from the median of all, in milliseconds, positive if ahead; `None`
-    /// = not known.
+    /// How far the node's wall clock is ahead of the median, in milliseconds, if known.
     pub clock_ahead_ms: Option<i64>,
 }
 
@@ -71,12 +70,12 @@ pub struct NodeView {
 pub struct ShardView {
     /// The shard's id; 0 is the meta group.
     pub id: u64,
-    /// The nodes of its voters, in order.
+    /// The node ids of the voters, sorted.
     pub voters: Vec<u64>,
-    /// Those voters' nodes whose status shows the replica.
+    /// The nodes that reported a replica of this shard.
     pub present: Vec<u64>,
-    /// The node of its leader, as the leader itself reports, or as its followers do if only this
-    /// client cannot reach the leader.
+    /// The leader's node id, as reported by the leader or, if only this client cannot reach it, by
+    /// its followers.
     pub leader: Option<u64>,
     /// The highest reported term.
     pub term: u64,
@@ -84,36 +83,36 @@ pub struct ShardView {
     pub commit: u64,
     /// The applied index of the leader, else of the replica that is furthest ahead.
     pub applied: u64,
-    /// The lag of the voter that is furthest behind, in entries, and its node; `None` if the
+    /// The lag of the voter that is furthest behind, in entries, and its node, or `None` if the
     /// progress of a voter is not known.
     pub lag: Option<(u64, u64)>,
     /// Number of keys.
     pub keys: u64,
     /// Size of keys and values in bytes.
     pub bytes: u64,
-    /// The nodes whose replica is not healthy, and its problem.
+    /// The nodes with an unhealthy replica, each with a description.
     pub ailing: Vec<(u64, &'static str)>,
-    /// Evidence that its replicas differ; `None` = there is none.
+    /// Evidence that the replicas have diverged, if any.
     pub diverged: Option<Diverged>,
-    /// Why it does not serve; `None` = it serves.
+    /// Why the shard is unavailable, or `None` if it is available.
     pub trouble: Option<Trouble>,
-    /// It has fewer replicas than the cluster wants.
+    /// Whether the shard has fewer replicas than the replication factor.
     pub under_replicated: bool,
-    /// One of its replicas moves.
+    /// Whether one of the replicas is being moved.
     pub moves: bool,
 }
 
-/// Divergence: replicas of one shard that have applied the same entries and hold different rows, so
-/// that some of them return wrong data.
+/// Replicas that hold different rows after applying the same entries, so that some return wrong
+/// data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diverged {
     /// The lowest index at which their digests differ.
     pub index: u64,
-    /// Groups of nodes whose replicas have the same digest there, the largest first.
+    /// The nodes grouped by their digest at that index, largest group first.
     pub sides: Vec<Vec<u64>>,
 }
 
-/// Why a shard does not serve.
+/// The reason why a shard is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Trouble {
     /// No reported replica leads or knows the leader.
@@ -121,22 +120,22 @@ pub enum Trouble {
         /// How long it has had no leader, as far as a replica knows.
         since: Option<Duration>,
     },
-    /// Its replicas name a leader that does not answer, and no node that answers hears from it.
+    /// The replicas name a leader that neither this client nor any reachable node can reach.
     LeaderSilent {
         /// The node of that leader.
         leader: u64,
     },
-    /// Its leader hears from fewer than a majority of its voters.
+    /// The leader is in contact with fewer than a majority of the voters.
     NoQuorum {
         /// The leader.
         leader: u64,
     },
-    /// None of its replicas answered.
+    /// No replica is reachable.
     Unseen,
 }
 
 impl View {
-    /// Merges the answers of the nodes with the newest known map.
+    /// Merges the nodes' reports with the latest known map.
     pub fn of(answers: Vec<Answer>, map: Option<ClusterMap>) -> View {
         let connected = connected(&answers);
         let mut nodes = nodes(answers, &connected);
@@ -147,7 +146,7 @@ impl View {
         let replicas = replicas(&nodes);
         let mut ids: BTreeSet<u64> = replicas.keys().copied().collect();
         if let Some(map) = &map {
-            // Parents and children of splits and merges that own no range serve nothing.
+            // Omit the parents and children of splits and merges that own no hash range.
             ids.retain(|id| map.resharding_of(*id).is_none() && map.children_of(*id).is_empty());
             ids.insert(META);
             ids.extend(map.shards.iter().map(|shard| shard.id));
@@ -160,32 +159,32 @@ impl View {
         View { nodes, shards, map }
     }
 
-    /// The shards that hold keys: all but the meta group.
+    /// Returns the shards that hold keys: all but the meta group.
     pub fn user_shards(&self) -> impl Iterator<Item = &ShardView> {
         self.shards.iter().filter(|shard| shard.id != META)
     }
 
-    /// Number of these shards that serve.
+    /// Returns the number of available shards, excluding the meta group.
     pub fn serving(&self) -> usize {
         self.user_shards().filter(|shard| shard.trouble.is_none()).count()
     }
 
-    /// Number of nodes that answered.
+    /// Returns the number of nodes that reported their status.
     pub fn answering(&self) -> usize {
         self.nodes.iter().filter(|node| node.status.is_ok()).count()
     }
 
-    /// Whether there are shards, every shard serves, and no replicas are known to differ.
+    /// Returns whether shards exist, all are available, and none is known to have diverged.
     pub fn healthy(&self) -> bool {
         let is_healthy = |shard: &ShardView| shard.trouble.is_none() && shard.diverged.is_none();
         self.user_shards().next().is_some() && self.shards.iter().all(is_healthy)
     }
 }
 
-/// Maximum silence of a connection that still counts as evidence that the peer is alive.
+/// How long a peer connection may be idle and still count as evidence that the peer is alive.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// The nodes that are connected to a node that answered and were heard recently.
+/// Returns the nodes from which a reachable node has heard recently.
 fn connected(answers: &[Answer]) -> BTreeSet<u64> {
     let peers = answers.iter().filter_map(|answer| answer.status.as_ref().ok());
     peers
@@ -198,7 +197,7 @@ fn connected(answers: &[Answer]) -> BTreeSet<u64> {
         .collect()
 }
 
-/// The nodes, those with problems first.
+/// Returns the nodes, those with problems first.
 fn nodes(answers: Vec<Answer>, connected: &BTreeSet<u64>) -> Vec<NodeView> {
     let clocks = clocks::ahead_of_median(&answers);
     let mut nodes: Vec<NodeView> = answers
@@ -262,7 +261,7 @@ fn problem(status: &Result<GetStatusResponse, String>) -> Option<String> {
     (!status.ready).then(|| with_detail("is not ready"))
 }
 
-/// All reported replicas, by shard.
+/// Groups the reported replicas by shard.
 fn replicas(nodes: &[NodeView]) -> BTreeMap<u64, Vec<(u64, &ReplicaStatus)>> {
     let mut replicas: BTreeMap<u64, Vec<_>> = BTreeMap::new();
     for node in nodes {
@@ -316,8 +315,7 @@ fn shard(
     }
 }
 
-/// The nodes of the voters: from the group's own configuration, else, if no replica is reported,
-/// from the map.
+/// Returns the voters' node ids from the group's own configuration, or else from the map.
 fn voters(id: u64, replica: Option<&ReplicaStatus>, map: Option<&ClusterMap>) -> Vec<u64> {
     let of_map = || {
         let map = map?;
@@ -335,8 +333,8 @@ fn voters(id: u64, replica: Option<&ReplicaStatus>, map: Option<&ClusterMap>) ->
     voters
 }
 
-/// The lag of the voter that is furthest behind, and its node, if the progress of every voter is
-/// known: from its own report, else from what the leader knows to be durable there.
+/// Returns the largest lag of any voter and its node id, if all voters' progress is known. Uses
+/// each voter's own report, or else the leader's match index.
 fn lag(
     commit: u64,
     voters: &[u64],
@@ -385,7 +383,7 @@ fn ailment(health: ReplicaHealth) -> Option<&'static str> {
     }
 }
 
-/// The node of the leader of a shard that serves, or why the shard does not serve.
+/// Returns the leader's node id, or the reason why the shard is unavailable.
 fn leader_or_trouble(
     voters: &[u64],
     replicas: &[(u64, &ReplicaStatus)],
@@ -405,7 +403,7 @@ fn leader_or_trouble(
         if let Some(leader) = said
             && !replicas.iter().any(|(node, _)| *node == leader)
         {
-            // A leader that only this client cannot reach serves.
+            // The shard is available if only this client cannot reach the leader.
             let heard = connected.contains(&leader);
             return if heard { Ok(leader) } else { Err(Trouble::LeaderSilent { leader }) };
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 pub use quorate_client::api::*;
 
-/// Converts a duration of the wire; a negative one or one out of range becomes zero.
+/// Converts a protobuf duration. Negative and out-of-range values become zero.
 pub fn std_duration<D: Copy>(duration: &D) -> Duration
 where
     Duration: TryFrom<D>,

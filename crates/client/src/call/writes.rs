@@ -1,4 +1,4 @@
-//! The session of a write: what makes a retry safe.
+//! Assigns each write a session and a sequence number, which make it safe to retry.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,9 +16,8 @@ use crate::retry::RetryClass;
 use crate::router::Route;
 use crate::session::{Session, Ticket};
 
-/// Maximum number of sessions that one call opens to replace rejected ones. Each rejection is an
-/// entry in the log of the shard; a session created at the time that the shard reports is not
-/// rejected.
+/// The maximum number of rejected sessions that one call replaces. Each rejection costs a log
+/// entry. A session created at the shard's reported log time is normally accepted.
 pub(super) const SESSIONS_REPLACED_MAX: u32 = 8;
 
 /// A new session, and the node that opened it.
@@ -28,15 +27,15 @@ pub(crate) type Opened = (OpenSessionResponse, Option<Arc<Connection>>);
 struct Refused {
     /// Whether it was created in the shard's future; otherwise it has expired.
     from_future: bool,
-    /// The shard's log time; 0 = not reported.
+    /// The shard's log time, or 0 if not reported.
     log_time: u64,
     /// The node that opened it, whose clock may be wrong.
     opened_by: Option<Arc<Connection>>,
 }
 
 impl Inner {
-    /// Opens a session and returns the node that opened it; prefers other nodes to `not_at`. Boxed,
-    /// because a call opens a session inside a call.
+    /// Opens a session, preferably on a node other than `avoid`. The future is boxed because it is
+    /// recursive: one call runs inside another.
     pub(crate) fn open_session(
         &self,
         request: OpenSessionRequest,
@@ -54,8 +53,8 @@ impl Inner {
     }
 }
 
-/// The error of a write for which no session could be opened. It was not sent, so a reason that
-/// speaks of reads or of a lost answer says nothing of it.
+/// Returns the error for a write whose session could not be opened. The write was never sent, so
+/// the reason must not suggest a read or a lost response.
 fn not_opened(detail: &Detail) -> AttemptError {
     let reason = match detail.reason {
         None | Some(Reason::ReadTimeout | Reason::OutcomeUnknown) => Reason::NoLeader,
@@ -66,15 +65,15 @@ fn not_opened(detail: &Detail) -> AttemptError {
 }
 
 impl Call<'_> {
-    /// The session and the sequence number of the next attempt; `None` if the write has none.
+    /// Returns the session fields for the next attempt, or `None` if the write has no session.
     pub(super) async fn write_session(&mut self) -> Result<Option<WriteSession>, AttemptError> {
         Ok(match &self.options.session {
             SessionMode::None => None,
             SessionMode::Given(id) => Some(WriteSession {
                 id: id.session.clone(),
                 sequence: id.sequence,
-                // Only this is known here: every sequence at least one window below this one was
-                // answered.
+                // All that is known is that every sequence number at least one window below this
+                // one has been acknowledged.
                 answered_below: id.sequence.saturating_sub(SESSION_UNANSWERED_MAX - 1).max(1),
                 last: false,
             }),
@@ -88,8 +87,8 @@ impl Call<'_> {
         })
     }
 
-    /// Takes a sequence number in the session of this call's shard, or, if `one_shot`, in a new
-    /// session for this write only. `refused` is the session that it replaces.
+    /// Allocates a sequence number in the shard's session or, if `one_shot`, in a dedicated new
+    /// session. `rejected` describes the session being replaced.
     async fn new_ticket(
         &self,
         one_shot: bool,
@@ -150,8 +149,8 @@ impl Call<'_> {
         Ok(Session::new(answer.session_id, begun + ttl / 2, opened_by))
     }
 
-    /// Replaces a session that the shard considers expired, or created in its future, by a session
-    /// of another node, created at the time that the shard reports.
+    /// Replaces a session that the shard rejected. The new one is opened on another node, with its
+    /// creation time bounded by the shard's log time.
     pub(super) async fn take_new_session(
         &mut self,
         error: &AttemptError,

@@ -1,4 +1,4 @@
-//! MultiGet: one call for many keys, and what is asked again of it.
+//! `MultiGet`: results, retries and the fallback to single reads.
 
 use std::collections::VecDeque;
 use std::time::Duration;

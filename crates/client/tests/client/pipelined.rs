@@ -1,4 +1,4 @@
-//! Operations on streams, and as calls of their own where that is asked for or needed.
+//! Pipelined operations and the fallback to unary RPCs.
 
 use futures::future::join_all;
 use quorate_client::api::Reason;

@@ -1,4 +1,4 @@
-//! Routing: the nodes that the client asks, and what it learns from answers.
+//! Routing: which nodes the client contacts, and what it learns from responses.
 
 use std::future::IntoFuture;
 use std::time::{Duration, Instant};

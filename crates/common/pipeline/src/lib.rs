@@ -1,11 +1,11 @@
-//! The sending side of `Kv.Pipeline`: many operations over one stream, each with one answer. The
-//! client sends through it, and so do nodes that pass operations on.
+//! The client side of `Kv.Pipeline`, which multiplexes operations over one gRPC stream. It is used
+//! by the client library, and by nodes to forward requests.
 //!
-//! A [`Lane`] is one stream. Operations leave it in the order in which they were given to it,
-//! several in a frame where several wait, and within the credit that the node grants. Where no
-//! answer comes, [`Unanswered`] says whether the operation may have arrived.
+//! A [`Lane`] sends operations in submission order, batches those that are queued into frames, and
+//! stays within the credit that the node grants. If an operation gets no response, [`Unanswered`]
+//! says whether the node may have received it.
 //!
-//! **Boundary.** It knows neither what an operation does nor when to try again.
+//! This crate neither interprets nor retries operations.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -31,35 +31,35 @@ use tonic::{Extensions, Request, Status, Streaming};
 pub use pipeline_answer::Result as Answer;
 pub use pipeline_operation::Operation;
 
-/// The most operations of a frame.
+/// The maximum number of operations per frame.
 const FRAME_OPERATIONS_MAX: usize = 256;
-/// The most bytes of a frame with several operations. A larger operation is sent alone, because a
-/// node rejects every operation of an oversized frame.
+/// The maximum size of a frame with several operations. A larger operation is sent alone, because a
+/// node rejects every operation in an oversized frame.
 const FRAME_BYTES: usize = 256 << 10;
 /// The largest operation that, with its tag and length, fits a frame that a node decodes. A larger
 /// frame would end the stream for all callers.
 const OPERATION_BYTES_MAX: usize = DECODE_BYTES_MAX - 5;
 
-/// Operations that wait to be sent. One more is refused.
+/// The capacity of the send queue. Further operations are rejected.
 const WAITING_MAX: usize = 4_096;
 
-/// Why an operation has no answer.
+/// The reason why an operation got no response.
 #[derive(Clone, Debug)]
 pub enum Unanswered {
-    /// It never left this process.
+    /// The operation was never sent.
     NotSent(Status),
-    /// It was sent, and the stream ended before its answer.
+    /// The operation was sent, but the stream ended before its response.
     Lost(Status),
 }
 
-/// One stream of operations to a node. It ends when all its clones are dropped, or when the node
-/// ends it.
+/// A handle to a `Pipeline` stream. The stream closes when all handles are dropped, or when the
+/// node ends it.
 #[derive(Clone, Debug)]
 pub struct Lane {
     waiting: mpsc::Sender<Job>,
 }
 
-/// An operation with what its caller waits with.
+/// A queued operation and the channel for its response.
 #[derive(Debug)]
 struct Job {
     operation: PipelineOperation,
@@ -68,8 +68,7 @@ struct Job {
     answer: oneshot::Sender<Result<Answer, Unanswered>>,
 }
 
-/// The answer to come of one operation. Dropping it gives the answer up; an operation that was not
-/// sent by then never is.
+/// The future response to an operation. Dropping it cancels the operation if it has not been sent.
 #[derive(Debug)]
 pub struct Pending {
     sent: Arc<AtomicBool>,
@@ -77,7 +76,7 @@ pub struct Pending {
 }
 
 impl Lane {
-    /// A stream of its own, of which each call has this metadata. It is opened in the background.
+    /// Opens a stream in the background, with `metadata` as its request headers.
     #[must_use]
     pub fn open(client: KvClient<Channel>, metadata: MetadataMap) -> Self {
         let (waiting, jobs) = mpsc::channel(WAITING_MAX);
@@ -85,15 +84,16 @@ impl Lane {
         Self { waiting }
     }
 
-    /// Whether it takes operations. It may end at any time.
+    /// Returns whether the stream accepts operations. It may close at any time.
     #[must_use]
     pub fn is_open(&self) -> bool {
         !self.waiting.is_closed()
     }
 
-    /// Gives it an operation; its number is the lane's. The order of these calls is the order in
-    /// which operations are sent. The node has until `deadline` to answer; the caller waits for as
-    /// long as it likes.
+    /// Queues an operation. Operations are sent in the order of these calls, with ids assigned by
+    /// the stream.
+    ///
+    /// `deadline` becomes the operation's timeout on the node. The returned future has no timeout.
     pub fn send(&self, operation: PipelineOperation, deadline: Instant) -> Pending {
         let (answer, pending) = oneshot::channel();
         let sent = Arc::new(AtomicBool::new(false));
@@ -102,13 +102,13 @@ impl Lane {
             let message = format!("{WAITING_MAX} operations wait to be sent to the node already");
             job.end(&Status::resource_exhausted(message));
         }
-        // An ended lane drops the job, and with it the sender of the answer.
+        // If the stream is closed, dropping the response sender resolves the future.
         Pending { sent, answer: pending }
     }
 }
 
 impl Pending {
-    /// Whether the operation has left this process.
+    /// Returns whether the operation has been handed to the connection.
     #[must_use]
     pub fn was_sent(&self) -> bool {
         self.sent.load(Ordering::Acquire)
@@ -130,9 +130,9 @@ impl Future for Pending {
     }
 }
 
-/// Opens the stream and carries it until its end.
+/// Opens the stream and drives it until it closes.
 async fn run(mut client: KvClient<Channel>, metadata: MetadataMap, mut jobs: mpsc::Receiver<Job>) {
-    // A frame is made when the connection has room for it, so that it holds all that waits then.
+    // Build each frame only when the connection can take it, to batch as much as possible.
     let (frames, outgoing) = mpsc::channel(1);
     let request =
         Request::from_parts(metadata, Extensions::default(), ReceiverStream::new(outgoing));
@@ -148,9 +148,9 @@ async fn run(mut client: KvClient<Channel>, metadata: MetadataMap, mut jobs: mps
 }
 
 impl Job {
-    /// Ends an operation that was not sent.
+    /// Fails an operation that was not sent.
     fn end(self, status: &Status) {
-        // Its caller may have left.
+        // The caller may have dropped its future.
         let _ = self.answer.send(Err(Unanswered::NotSent(status.clone())));
     }
 }
@@ -158,14 +158,14 @@ impl Job {
 /// The state of an open stream.
 struct Stream {
     jobs: mpsc::Receiver<Job>,
-    /// `None` = this side has ended.
+    /// `None` once the sending half is closed.
     frames: Option<mpsc::Sender<PipelineRequest>>,
     /// Taken from `jobs` and not sent yet.
     waiting: VecDeque<Job>,
     unanswered: HashMap<u64, oneshot::Sender<Result<Answer, Unanswered>>>,
     credit: PipelineCredit,
     next_id: u64,
-    /// Whether every clone of the lane was dropped, or the node wants the stream to end.
+    /// Set once all handles are dropped, or the node has asked to close the stream.
     ending: bool,
 }
 
@@ -220,12 +220,12 @@ impl Stream {
         }
         self.waiting.drain(..).for_each(|job| job.end(&end));
         for answer in self.unanswered.into_values() {
-            // Its caller may have left.
+            // The caller may have dropped its future.
             let _ = answer.send(Err(Unanswered::Lost(end.clone())));
         }
     }
 
-    /// Drops those at the front whose callers have left, or whose time is up.
+    /// Drops cancelled and expired operations from the front of the queue.
     fn forget_given_up(&mut self, now: Instant) {
         while let Some(job) = self.waiting.front() {
             let late = job.deadline <= now;
@@ -238,7 +238,7 @@ impl Stream {
         }
     }
 
-    /// Whether an operation waits that the credit covers.
+    /// Returns whether there is enough credit for the next queued operation.
     fn front_fits(&self) -> bool {
         let fits = |job: &Job| self.covers(job.operation.encoded_len().min(OPERATION_BYTES_MAX));
         self.frames.is_some() && self.waiting.front().is_some_and(fits)
@@ -248,7 +248,7 @@ impl Stream {
         self.credit.operations > 0 && self.credit.bytes >= bytes as u64
     }
 
-    /// The next frame: what waits and is covered.
+    /// Builds a frame from the queued operations, within the available credit.
     fn frame(&mut self) -> PipelineRequest {
         let now = Instant::now();
         let (mut operations, mut bytes) = (Vec::with_capacity(self.waiting.len()), 0);
@@ -292,7 +292,7 @@ impl Stream {
                 let result = answer
                     .result
                     .ok_or_else(|| Unanswered::Lost(Status::unknown("the answer has no result")));
-                // Its caller may have left.
+                // The caller may have dropped its future.
                 let _ = caller.send(result);
             }
         }
@@ -308,7 +308,7 @@ impl Stream {
     }
 }
 
-/// Waits for room for a frame; `None` if the connection takes no more.
+/// Waits for capacity to send a frame. Returns `None` if the stream is closed.
 async fn reserve<T>(frames: Option<mpsc::Sender<T>>) -> Option<mpsc::OwnedPermit<T>> {
     frames?.reserve_owned().await.ok()
 }

@@ -1,4 +1,4 @@
-//! The commands about certificates, users, rights and the audit log.
+//! Arguments of the security commands.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,53 +25,53 @@ Rights about the cluster:
   security  change users and roles
   backup    read all keys";
 
-/// The commands.
+/// The security commands.
 #[derive(Debug, Subcommand)]
 pub enum AuthCommand {
-    /// Make certificates for nodes and clients, or revoke them; needs no cluster
+    /// Issue or revoke node and client certificates; works offline
     Cert {
-        /// Directory of the authority, and of what it issues
+        /// Directory for the CA and the certificates it issues
         #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
         dir: PathBuf,
         #[command(subcommand)]
         what: CertCommand,
     },
-    /// Log in with a password; later commands to the same endpoints are those of this user
+    /// Log in with a password; later commands to these endpoints run as this user
     #[command(after_help = PASSWORDS)]
     Login {
         /// User to log in as
         user: String,
     },
-    /// Forget the login to these endpoints
+    /// Delete the saved login for these endpoints
     Logout,
-    /// Print who you are to the cluster, and your rights
+    /// Print your user name and permissions
     Whoami,
-    /// Change a password that you know: the old one, then the new one
+    /// Change a password; asks for the current password, then the new one
     #[command(after_help = PASSWORDS)]
     Passwd {
-        /// User whose password to change
+        /// User name
         user: String,
     },
     /// List the users: roles, password, tokens, limits
     Users,
-    /// Add or remove a user; set its password, roles or limits
+    /// Add or remove a user, or set their password, roles or limits
     #[command(subcommand)]
     User(UserCommand),
-    /// List the roles with their rights
+    /// List the roles and their permissions
     Roles,
     /// Add or remove a role
     #[command(subcommand)]
     Role(RoleCommand),
-    /// Give a role rights
+    /// Grant permissions to a role
     #[command(after_help = RIGHTS)]
     Grant(GrantArgs),
-    /// Take rights from a role
+    /// Revoke permissions from a role
     #[command(after_help = RIGHTS)]
     Revoke(GrantArgs),
-    /// Create or revoke a token for a program
+    /// Create or revoke a bearer token for an application
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Enable or disable the checking of callers
+    /// Enable, disable or inspect authentication
     #[command(subcommand)]
     Auth(ModeCommand),
     /// Verify the audit log of a node
@@ -80,7 +80,7 @@ pub enum AuthCommand {
 }
 
 impl AuthCommand {
-    /// The command's name on the command line.
+    /// Returns the command's name on the command line.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Cert { .. } => "cert",
@@ -101,115 +101,115 @@ impl AuthCommand {
     }
 }
 
-/// What `cert` does. A certificate that is there is replaced, an authority never.
+/// Subcommands of `cert`. An existing certificate is replaced, but an existing CA never is.
 #[derive(Debug, Subcommand)]
 pub enum CertCommand {
-    /// Make the authority: ca.crt, ca.key, and an empty revocation list ca.crl
+    /// Create a CA: ca.crt, ca.key and an empty revocation list, ca.crl
     Ca {
-        /// How long it is valid
+        /// Validity period
         #[arg(long, value_name = "DURATION", value_parser = lifetime, default_value = "10years")]
         valid: Duration,
     },
-    /// Make node-ID.crt and node-ID.key, for the other nodes and for clients
+    /// Issue node-ID.crt and node-ID.key, for both peer and client connections
     Node {
-        /// Node, as n2 or 2
+        /// Node id, such as n2 or 2
         #[arg(value_parser = node_id)]
         node: u64,
-        /// Names and IP addresses at which clients call it, beside those of loopback
+        /// DNS names and IP addresses that clients connect to; loopback is always included
         #[arg(long, value_name = "HOST", value_delimiter = ',')]
         host: Vec<String>,
-        /// How long it is valid
+        /// Validity period
         #[arg(long, value_name = "DURATION", value_parser = lifetime, default_value = "1year")]
         valid: Duration,
     },
-    /// Make client-USER.crt and client-USER.key
+    /// Issue client-USER.crt and client-USER.key
     Client {
-        /// User that it names
+        /// User name, stored as the certificate's common name
         user: String,
-        /// How long it is valid
+        /// Validity period
         #[arg(long, value_name = "DURATION", value_parser = lifetime, default_value = "1year")]
         valid: Duration,
     },
-    /// Add certificates to ca.crl, which nodes read as --crl
+    /// Add certificates to ca.crl, the revocation list that nodes read with --crl
     Revoke {
-        /// Files with the certificates; replaced ones are in DIR/issued/NAME/SERIAL.crt
+        /// Certificate files; replaced certificates are kept in DIR/issued/NAME/SERIAL.crt
         #[arg(value_name = "FILE", required = true)]
         files: Vec<PathBuf>,
     },
 }
 
-/// What `user` does.
+/// Subcommands of `user`.
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
-    /// Add a user; a client certificate with its name is its own
+    /// Add a user; a client certificate with this name authenticates as the user
     #[command(after_help = PASSWORDS)]
     Add {
-        /// Its name
+        /// User name
         user: String,
-        /// Its roles; root is built in, and has every right
+        /// Roles to assign; the built-in role root has every permission
         #[arg(long, value_name = "ROLE", value_delimiter = ',')]
         role: Vec<String>,
-        /// Give it a password
+        /// Ask for a password to set
         #[arg(long)]
         password: bool,
     },
-    /// Remove a user, with its logins and tokens
+    /// Remove a user and invalidate their logins and tokens
     Remove {
-        /// Its name
+        /// User name
         user: String,
     },
-    /// Set the password of a user, which ends its logins
+    /// Set a user's password and invalidate their logins
     #[command(after_help = PASSWORDS)]
     Password {
-        /// Its name
+        /// User name
         user: String,
-        /// Leave it without one
+        /// Remove the password
         #[arg(long)]
         none: bool,
     },
-    /// Give a user roles, or take them
+    /// Add or remove a user's roles
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
     Roles {
-        /// Its name
+        /// User name
         user: String,
-        /// Roles to give
+        /// Roles to add
         #[arg(long, value_name = "ROLE", value_delimiter = ',', group = "change")]
         add: Vec<String>,
-        /// Roles to take
+        /// Roles to remove
         #[arg(long, value_name = "ROLE", value_delimiter = ',', group = "change")]
         remove: Vec<String>,
     },
-    /// Limit what a user may ask of each node; without a flag it has the default again
+    /// Set a user's per-node rate limits; with no flags, restore the defaults
     Limit {
-        /// Its name
+        /// User name
         #[arg(required_unless_present = "default")]
         user: Option<String>,
-        /// Set the limits of every principal that has none of its own
+        /// Set the default limits, which apply to users without their own
         #[arg(long, conflicts_with = "user")]
         default: bool,
-        /// Requests in a second; 0 = no limit
+        /// Requests per second (0: unlimited)
         #[arg(long, value_name = "N")]
         requests: Option<u64>,
-        /// Bytes of requests and answers in a second; 0 = no limit
+        /// Request and response bytes per second (0: unlimited)
         #[arg(long, value_name = "N", value_parser = quorate_units::parse_size)]
         bytes: Option<u64>,
-        /// Requests under way; 0 = no limit
+        /// Concurrent requests (0: unlimited)
         #[arg(long, value_name = "N")]
         in_flight: Option<u64>,
     },
 }
 
-/// What `role` does.
+/// Subcommands of `role`.
 #[derive(Debug, Subcommand)]
 pub enum RoleCommand {
-    /// Add a role without rights
+    /// Add a role with no permissions
     Add {
-        /// Its name
+        /// Role name
         role: String,
     },
-    /// Remove a role, also from its users
+    /// Remove a role and unassign it from all users
     Remove {
-        /// Its name
+        /// Role name
         role: String,
     },
 }
@@ -219,69 +219,69 @@ pub enum RoleCommand {
 pub struct GrantArgs {
     /// Role to change
     pub role: String,
-    /// Rights, separated by commas
+    /// Comma-separated permissions
     #[arg(value_name = "RIGHTS", value_parser = right, value_delimiter = ',', required = true)]
     pub rights: Vec<Right>,
-    /// For the keys that begin with this
+    /// Apply to keys that begin with PREFIX
     #[arg(long, group = "keys")]
     pub prefix: Option<std::ffi::OsString>,
-    /// For the keys from START up to, and without, END
+    /// Apply to keys from START (inclusive) to END (exclusive)
     #[arg(long, num_args = 2, value_names = ["START", "END"], group = "keys")]
     pub range: Vec<std::ffi::OsString>,
-    /// For this key
+    /// Apply to a single key
     #[arg(long, value_name = "KEY", group = "keys")]
     pub exact: Option<std::ffi::OsString>,
-    /// For all keys
+    /// Apply to all keys
     #[arg(long, group = "keys")]
     pub all_keys: bool,
 }
 
-/// What `token` does.
+/// Subcommands of `token`.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Print a new token of a user, which cannot be shown again
+    /// Create and print a token; it cannot be shown again
     Create {
-        /// User whose rights it has
+        /// User that the token authenticates as
         user: String,
-        /// Its name, by which it is revoked
+        /// Token name, used to revoke it
         name: String,
-        /// How long it is valid
+        /// Validity period
         #[arg(long, value_name = "DURATION", value_parser = lifetime, default_value = "90days")]
         valid: Duration,
     },
     /// Revoke a token
     Revoke {
-        /// Its user
+        /// User that owns the token
         user: String,
-        /// Its name
+        /// Token name
         name: String,
     },
 }
 
-/// What `auth` does.
+/// Subcommands of `auth`.
 #[derive(Debug, Subcommand)]
 pub enum ModeCommand {
-    /// Check every caller from now on; you must be a user with the right security
+    /// Require authentication; you must be a user with the security permission
     Enable,
-    /// Let every caller do everything; users and roles stay
+    /// Allow all requests without authentication; users and roles are kept
     Disable,
-    /// Print whether callers are checked; exit code 1 if not
+    /// Print whether authentication is enabled; exit code 1 if not
     Status,
-    /// Replace the keys that sign logins, which ends all of them
+    /// Replace the keys that sign login tokens, which logs out all users
     RotateKey,
 }
 
-/// What `audit` does.
+/// Subcommands of `audit`.
 #[derive(Debug, Subcommand)]
 pub enum AuditCommand {
-    /// Check the chain of hashes and the cluster's anchor; exit code 1 names the first bad line
+    /// Verify the hash chain and anchor; print the first bad line with exit code 1
     Verify {
         /// The node's --audit-dir, or a copy of it
         dir: PathBuf,
-        /// Node whose log it is, as n2 or 2
+        /// Node that wrote the log, such as n2 or 2
         #[arg(long, value_parser = node_id, required_unless_present = "offline")]
         node: Option<u64>,
-        /// Ask no cluster; an end that was cut off is then not seen
+        /// Do not contact the cluster; a truncated log then goes undetected
         #[arg(long, conflicts_with = "node")]
         offline: bool,
     },

@@ -13,16 +13,16 @@ pub struct BenchArgs {
     pub command: BenchCommand,
 }
 
-/// The kinds of load.
+/// The workloads.
 #[derive(Debug, Subcommand)]
 pub enum BenchCommand {
-    /// Writes; each stores a new value
+    /// Benchmark writes, each with a new value
     Put(LoadShape),
-    /// Reads at the level of --consistency; the keys are stored first
+    /// Benchmark reads at the --consistency level, after writing the keys
     Get(LoadShape),
-    /// Reads and writes
+    /// Benchmark a mix of reads and writes
     Mixed {
-        /// Share of reads, in percent
+        /// Percentage of operations that are reads
         #[arg(long, value_name = "PERCENT", default_value_t = 50)]
         #[arg(value_parser = clap::value_parser!(u8).range(0..=100))]
         reads: u8,
@@ -32,10 +32,10 @@ pub enum BenchCommand {
     },
 }
 
-/// The size and form of the load.
+/// Arguments shared by all workloads.
 #[derive(Clone, Debug, Args)]
 pub struct LoadShape {
-    /// Number of clients; each has one operation in flight. Not used with --rate
+    /// Number of clients, each with one operation in flight; ignored with --rate
     #[arg(long, value_name = "N", default_value_t = 64)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub clients: u32,
@@ -44,7 +44,7 @@ pub struct LoadShape {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub connections: Option<u32>,
 
-    /// How long to measure
+    /// Duration of the measurement
     #[arg(long, value_name = "DURATION", default_value = "10s")]
     #[arg(value_parser = duration::parse_positive)]
     pub duration: Duration,
@@ -58,7 +58,7 @@ pub struct LoadShape {
     #[arg(value_parser = |text: &str| quorate_units::parse_size_in(text, 16..=1_048_576))]
     pub value_size: u32,
 
-    /// Number of different keys
+    /// Number of distinct keys
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub keys: u64,
@@ -71,7 +71,7 @@ pub struct LoadShape {
     #[arg(long, value_name = "PREFIX", default_value = "bench/")]
     pub key_prefix: String,
 
-    /// Open loop: begin N operations per second, however many are unanswered
+    /// Open loop: start N operations per second, without waiting for responses
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: Option<u32>,
 
@@ -80,15 +80,15 @@ pub struct LoadShape {
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub in_flight: u32,
 
-    /// Make one attempt per operation
+    /// Disable retries
     #[arg(long)]
     pub no_retries: bool,
 
-    /// Send each operation as a call of its own, not on a stream per node
+    /// Send each operation as a unary RPC instead of pipelining
     #[arg(long)]
     pub unary: bool,
 
-    /// Seed of the random choice of keys, for repeatable runs
+    /// Random seed for choosing keys
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
 }
@@ -96,9 +96,9 @@ pub struct LoadShape {
 /// Distributions of the keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Distribution {
-    /// All keys equally often
+    /// All keys are equally likely
     #[default]
     Uniform,
-    /// A few keys often, most keys rarely (Zipf, exponent 0.99)
+    /// A few keys are hot (Zipf, exponent 0.99)
     Zipf,
 }

@@ -14,15 +14,15 @@ pub struct ScanArgs {
     #[arg(conflicts_with_all = ["start", "end"])]
     pub prefix: Option<OsString>,
 
-    /// First key
+    /// Lower bound (inclusive)
     #[arg(long, value_name = "KEY")]
     pub start: Option<OsString>,
 
-    /// End before this key
+    /// Upper bound (exclusive)
     #[arg(long, value_name = "KEY")]
     pub end: Option<OsString>,
 
-    /// From the last key to the first
+    /// Scan in descending order
     #[arg(long)]
     pub reverse: bool,
 
@@ -74,23 +74,23 @@ pub struct LoadArgs {
     /// File to read, or - for standard input
     pub file: PathBuf,
 
-    /// Format of the file [default: from its name, else tsv]
+    /// File format [default: from the file extension, or tsv]
     #[arg(long, value_enum, value_name = "FORMAT")]
     pub format: Option<RecordFormat>,
 
-    /// Delimiter of the fields of a record: one byte, or \t
+    /// Field delimiter: a single byte, or \t
     #[arg(long, value_name = "BYTE", value_parser = delimiter)]
     pub delimiter: Option<u8>,
 
-    /// Number of the key field, from 1 [default: 1]
+    /// Field to use as the key, counting from 1 [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub key_field: Option<u32>,
 
-    /// Number of the value field, from 1
+    /// Field to use as the value, counting from 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub value_field: Option<u32>,
 
-    /// Skip the first record, which names the columns
+    /// Skip the first record as a header
     #[arg(long, conflicts_with = "no_header")]
     pub header: bool,
 
@@ -98,7 +98,7 @@ pub struct LoadArgs {
     #[arg(long)]
     pub no_header: bool,
 
-    /// Prefix to put before every key
+    /// Prefix to add to every key
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     pub key_prefix: OsString,
 
@@ -115,7 +115,7 @@ pub struct LoadArgs {
     #[arg(long, value_name = "FILE")]
     pub journal: Option<PathBuf>,
 
-    /// Stop after N records that could not be stored (0: never)
+    /// Stop after N failed records (0: never)
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub max_failures: u64,
 }
@@ -128,7 +128,7 @@ pub struct DumpArgs {
     /// Only keys that begin with PREFIX
     pub prefix: Option<OsString>,
 
-    /// Format of the output [default: from the name of the file, else tsv]
+    /// File format [default: from the file extension, or tsv]
     #[arg(long, value_enum, value_name = "FORMAT")]
     pub format: Option<RecordFormat>,
 

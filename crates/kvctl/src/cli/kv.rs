@@ -12,10 +12,10 @@ use super::Encodings;
 #[command(group = ArgGroup::new("content").required(true).args(["value", "stdin", "file"]))]
 #[command(override_usage = "kvctl put [OPTIONS] <KEY> <VALUE|--stdin|--file FILE>")]
 pub struct PutArgs {
-    /// Key to store under
+    /// Key to write
     pub key: OsString,
 
-    /// Value to store; may begin with a dash; put -- before one that looks like an option
+    /// Value to store; if it looks like an option, put -- before it
     #[arg(allow_hyphen_values = true)]
     pub value: Option<OsString>,
 
@@ -27,11 +27,11 @@ pub struct PutArgs {
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
 
-    /// Only if the key is absent
+    /// Write only if the key is absent
     #[arg(long, conflicts_with = "if_revision")]
     pub if_absent: bool,
 
-    /// Only if the key was last written at revision N (0: if it is absent)
+    /// Write only if the key is at revision N (0: absent)
     #[arg(long, value_name = "N")]
     pub if_revision: Option<u64>,
 
@@ -55,24 +55,24 @@ pub struct GetArgs {
 #[command(group = ArgGroup::new("what").required(true).args(["keys", "prefix"]))]
 #[command(override_usage = "kvctl del [OPTIONS] <KEY...|--prefix PREFIX>")]
 pub struct DelArgs {
-    /// Keys to remove
+    /// Keys to delete
     #[arg(value_name = "KEY")]
     pub keys: Vec<OsString>,
 
-    /// Remove all keys that begin with PREFIX (all keys if it is empty); counts them first and asks
-    /// for confirmation on a terminal
+    /// Delete all keys that begin with PREFIX, which may be empty; counts them first, and asks for
+    /// confirmation on a terminal
     #[arg(long, value_name = "PREFIX", conflicts_with_all = ["if_absent", "if_revision"])]
     pub prefix: Option<OsString>,
 
-    /// Remove a prefix without asking for confirmation
+    /// Do not ask for confirmation
     #[arg(short, long, requires = "prefix")]
     pub yes: bool,
 
-    /// Only if the key is absent: a check that changes nothing
+    /// Succeed only if the key is absent; deletes nothing
     #[arg(long, conflicts_with = "if_revision")]
     pub if_absent: bool,
 
-    /// Only if the key was last written at revision N
+    /// Delete only if the key is at revision N
     #[arg(long, value_name = "N")]
     pub if_revision: Option<u64>,
 
@@ -87,18 +87,18 @@ pub struct DelArgs {
 #[command(override_usage = "kvctl cas [OPTIONS] <KEY> \
     <--expect VALUE|--absent|--expect-revision N> --value VALUE")]
 pub struct CasArgs {
-    /// Key to store under
+    /// Key to write
     pub key: OsString,
 
-    /// Value that the key must have
+    /// Require the key to have this value
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     pub expect: Option<OsString>,
 
-    /// Require that the key is absent
+    /// Require the key to be absent
     #[arg(long)]
     pub absent: bool,
 
-    /// Revision that the key must have
+    /// Require the key to be at revision N
     #[arg(long, value_name = "N")]
     pub expect_revision: Option<u64>,
 
@@ -113,7 +113,7 @@ pub struct CasArgs {
 /// Arguments of `incr`.
 #[derive(Debug, Args)]
 pub struct IncrArgs {
-    /// Key that holds the number
+    /// Key to increment
     pub key: OsString,
 
     /// Number to add; may be negative

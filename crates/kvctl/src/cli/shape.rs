@@ -1,42 +1,42 @@
-//! The commands that change the cluster's nodes and the placement of its replicas.
+//! Arguments of the administrative commands.
 
 use clap::{Args, Subcommand};
 
 use super::{WatchArgs, node_id, shard_id};
 
-/// The commands.
+/// The administrative commands.
 #[derive(Debug, Subcommand)]
 pub enum ShapeCommand {
     /// Admit, decommission, remove, replace or label a node
     Node(Change<NodeCommand>),
     /// Split a shard, or merge two
     Shard(Change<ShardCommand>),
-    /// List the replicas that move or wait to: progress, rate, time left
+    /// List running and planned replica moves: progress, rate, time left
     Moves {
         #[command(flatten)]
         watch: WatchArgs,
-        /// Wait until nothing moves; exit code 1 if something is left that cannot
+        /// Wait for all moves to finish; exit code 1 if any remain blocked
         #[arg(long, conflicts_with = "watch")]
         wait: bool,
     },
     /// Cancel a move
     Move(Change<MoveCommand>),
-    /// Show what balancing would move, or turn it on or off
+    /// Preview, run, enable or disable rebalancing
     Balance(Change<BalanceCommand>),
-    /// Change the number of replicas, or their zones
+    /// Change the replication factor or the zone constraints
     Cluster(Change<ClusterCommand>),
-    /// List the last joins, moves, repairs and removals
+    /// List recent joins, moves, repairs and removals
     Events(WatchArgs),
-    /// Have replicas read all rows and compare them; exit code 1 unless all are sound
+    /// Scrub replicas and compare their digests; exit code 1 unless all pass
     Verify {
-        /// Shards to verify; 0 or meta for the cluster map's own (default: all)
+        /// Shards to verify; 0 or meta for the meta group (default: all)
         #[arg(value_name = "SHARD", value_parser = shard_id)]
         shards: Vec<u64>,
     },
 }
 
 impl ShapeCommand {
-    /// The command's name on the command line.
+    /// Returns the command's name on the command line.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Node(_) => "node",
@@ -50,7 +50,7 @@ impl ShapeCommand {
         }
     }
 
-    /// Whether it continues for as long as replicas move, or until it is interrupted.
+    /// Returns whether the command waits for moves, or runs until it is interrupted.
     pub fn takes_long(&self) -> bool {
         match self {
             Self::Node(change) => matches!(change.what, NodeCommand::Decommission { .. }),
@@ -62,150 +62,150 @@ impl ShapeCommand {
     }
 }
 
-/// A change.
+/// A subcommand that supports `--dry-run`.
 #[derive(Debug, Args)]
 pub struct Change<T: Subcommand> {
     #[command(subcommand)]
     pub what: T,
-    /// Say what would happen, and change nothing
+    /// Show what would happen without changing anything
     #[arg(long, global = true)]
     pub dry_run: bool,
 }
 
-/// The node of a command.
+/// The node that a command applies to.
 #[derive(Debug, Args)]
 pub struct Node {
-    /// The node, as n2 or 2
+    /// Node id, such as n2 or 2
     #[arg(value_name = "NODE", value_parser = member)]
     pub id: u64,
 }
 
-/// What is done to a node.
+/// Subcommands of `node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Let a node join whatever its clock, distance and disk; or keep one that leaves
+    /// Admit a node that failed the join checks, or cancel its decommissioning
     Admit(Node),
-    /// Move everything away from a node and remove it; its process then ends
+    /// Move all replicas off a node and remove it; its process then exits
     Decommission {
         #[command(flatten)]
         node: Node,
-        /// Return once it has begun
+        /// Do not wait for completion
         #[arg(long)]
         no_wait: bool,
     },
-    /// Remove a dead node for good; its replicas are rebuilt on the others
+    /// Permanently remove a dead node and rebuild its replicas on other nodes
     Remove {
         #[command(flatten)]
         node: Node,
-        /// Also if it still answers, or shards are left with too few replicas
+        /// Proceed even if the node is reachable, or shards would be under-replicated
         #[arg(long)]
         even_so: bool,
     },
-    /// Give up the data directory of a node, so that it may start with an empty one
+    /// Declare a node's data lost, so that it can rejoin with an empty directory
     Replace {
         #[command(flatten)]
         node: Node,
-        /// Also if it still answers
+        /// Proceed even if the node is reachable
         #[arg(long)]
         even_so: bool,
     },
-    /// Give labels to a node, over those of its --locality
+    /// Set labels on a node, overriding its --locality
     Label {
         #[command(flatten)]
         node: Node,
-        /// The labels, as zone=a; zone= takes one back
+        /// Labels, such as zone=a; an empty value (zone=) removes the override
         #[arg(required = true, value_name = "LABEL=VALUE", value_delimiter = ',')]
         #[arg(value_parser = label)]
         labels: Vec<(String, String)>,
     },
 }
 
-/// What is done to a shard.
+/// Subcommands of `shard`.
 #[derive(Debug, Subcommand)]
 pub enum ShardCommand {
-    /// Replace a shard by two new ones on the same nodes
+    /// Split a shard into two new shards on the same nodes
     Split {
         #[command(flatten)]
         shard: Shard,
-        /// The first hash of the upper part, in hexadecimal (default: the middle of the range)
+        /// First hash of the upper shard, in hexadecimal (default: the middle of the range)
         #[arg(long, value_name = "HASH", value_parser = hash)]
         at: Option<u64>,
     },
-    /// Replace two neighbouring shards by a new one
+    /// Merge two adjacent shards into a new shard
     Merge {
         #[command(flatten)]
         shard: Shard,
-        /// The other one (default: that of the next range; for the last shard, the one before it)
+        /// Adjacent shard (default: the next one by hash range, or else the previous one)
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         neighbour: Option<u64>,
     },
 }
 
-/// The shard of a command.
+/// The shard that a command applies to.
 #[derive(Debug, Args)]
 pub struct Shard {
-    /// The shard, as `kvctl shards` lists it
+    /// Shard id, as listed by `kvctl shards`
     #[arg(value_name = "SHARD", value_parser = shard_id)]
     pub id: u64,
-    /// Return once it has begun
+    /// Do not wait for completion
     #[arg(long)]
     pub no_wait: bool,
 }
 
-/// What is done to a move.
+/// Subcommands of `move`.
 #[derive(Debug, Subcommand)]
 pub enum MoveCommand {
-    /// Take the move, split or merge of a shard back, unless it has gone too far
+    /// Cancel a shard's move, split or merge, if it can still be rolled back
     Cancel {
-        /// The shard; 0 or meta for the cluster map's own
+        /// Shard id; 0 or meta for the meta group
         #[arg(value_parser = shard_id)]
         shard: u64,
     },
 }
 
-/// What is done about balance.
+/// Subcommands of `balance`.
 #[derive(Debug, Subcommand)]
 pub enum BalanceCommand {
-    /// Print what would move next, and why
+    /// Show the moves that rebalancing would make, and why
     Plan,
-    /// Balance now, and whenever nodes are far from their shares
+    /// Rebalance now, and automatically whenever the nodes become unbalanced
     On,
-    /// Move nothing for balance; repairs go on
+    /// Disable automatic rebalancing; repairs continue
     Off,
-    /// Balance once, also while it is off
+    /// Rebalance once, even if automatic rebalancing is disabled
     Now,
 }
 
-/// What is done to the cluster.
+/// Subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Change a setting of the whole cluster
+    /// Change a cluster-wide setting
     #[command(subcommand)]
     Set(Setting),
 }
 
-/// A setting of the whole cluster.
+/// A cluster-wide setting.
 #[derive(Debug, Subcommand)]
 pub enum Setting {
-    /// How many replicas each shard has
+    /// Set the number of replicas per shard
     Replicas {
         /// 1, 3, 5 or 7. A lower count deletes replicas; preview it with --dry-run
         count: u32,
     },
-    /// The zones in which replicas are kept
+    /// Set the zones that hold replicas
     ReplicaZones(Zones),
-    /// The zones in which shards are led
+    /// Set the zones that hold leaders
     LeaderZones(Zones),
 }
 
-/// Some zones.
+/// A zone constraint.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 pub struct Zones {
-    /// Values of the label zone
+    /// Zones, as named by the nodes' zone label
     #[arg(value_name = "ZONE", value_delimiter = ',')]
     pub zones: Vec<String>,
-    /// Any zone, as by default
+    /// Allow any zone (the default)
     #[arg(long)]
     any: bool,
 }

@@ -1,4 +1,4 @@
-//! The commands about certificates, users, rights and the audit log.
+//! The security commands: certificates, logins, users, roles and the audit log.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
@@ -23,7 +23,7 @@ use crate::view::node_names;
 use crate::wire::std_duration;
 use crate::{duration, login, password};
 
-/// The passwords that a command needs, a line each.
+/// Reads the passwords that a command needs, and returns them one per line.
 pub fn passwords(command: &AuthCommand) -> Result<Vec<u8>> {
     let (old, new) = match command {
         AuthCommand::Login { .. } => (true, false),
@@ -118,7 +118,7 @@ pub async fn run(context: &mut Context, command: AuthCommand) -> Result<Exit> {
     Ok(Exit::Done)
 }
 
-/// Returns the files that were written.
+/// Runs a `cert` subcommand, and returns the names of the files it wrote.
 fn cert(context: &Context, directory: &Path, what: CertCommand) -> Result<String, String> {
     let now = SystemTime::now();
     let open = || Authority::open(directory).map_err(|why| format!("{why} (kvctl cert ca, --dir)"));
@@ -260,7 +260,7 @@ async fn mode(context: &mut Context, command: ModeCommand) -> Result<Exit> {
 
 async fn verify(context: &mut Context, directory: &Path, node: Option<u64>) -> Result<Exit> {
     std::fs::read_dir(directory).map_err(|error| Failure::file(directory, &error))?;
-    // Before the files are read, which have then come at least as far.
+    // Fetch the anchor before reading the files, so that it cannot be ahead of them.
     let anchor = match node {
         Some(node) => context.client.audit_anchor(node).await?,
         None => api::AuditAnchor::default(),

@@ -1,4 +1,4 @@
-//! `batch`: several operations on one shard, all or nothing.
+//! `batch`: applies several operations to one shard atomically.
 
 use std::future::IntoFuture as _;
 use std::io;
@@ -41,7 +41,7 @@ struct Line {
 #[serde(rename_all = "snake_case")]
 enum Op {
     Put,
-    // Alias: the name of the command.
+    // The aliases match the names of the kvctl commands.
     #[serde(alias = "del")]
     Delete,
     #[serde(alias = "incr")]
@@ -131,7 +131,8 @@ fn operation(text: &str) -> Result<BatchOperation, String> {
     })
 }
 
-/// Rejects `null` in fields whose absence has a meaning: it is what a script's failed lookup gives.
+/// Rejects `null` where omitting the field changes the operation. In a script, `null` usually comes
+/// from a failed lookup.
 fn reject_null(text: &str, fields: &[&str]) -> Result<(), String> {
     let line: Value = object(text.as_bytes())?;
     match fields.iter().find(|field| line.get(field).is_some_and(Value::is_null)) {

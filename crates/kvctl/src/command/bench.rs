@@ -28,8 +28,8 @@ const COLUMNS: [Column; 9] = [
     Column("MAX", Align::Right),
 ];
 
-/// Default number of clients per connection: with more, the task of one connection becomes the
-/// bottleneck that is measured.
+/// The default number of clients per connection. With more, the connection's task becomes the
+/// bottleneck.
 const CLIENTS_PER_CONNECTION: u32 = 64;
 
 pub async fn bench(context: &mut Context, args: BenchArgs) -> Result<Exit> {

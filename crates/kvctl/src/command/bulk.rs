@@ -27,8 +27,8 @@ use crate::wire::{PutResponse, Receipt};
 pub async fn load(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     let layout = layout_of(&args)?;
     let (input, size) = load::open(&args.file)?;
-    // Endpoints of several clusters are reported once, not for each record. Other failures to fetch
-    // the map may be temporary; the records are retried.
+    // Report a cluster mismatch once, not for every record. Other failures to fetch the map may be
+    // transient, and are left to the retries.
     if context.wait_for("the cluster map", context.client.map()).await.is_err() {
         context.client.check_endpoints()?;
     }
@@ -41,8 +41,7 @@ pub async fn load(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     context.interrupt.take_first();
     let interrupt = context.interrupt.clone();
     let client = context.client.clone();
-    // Only the last receipt of each shard is printed: one for each record would drown everything
-    // else.
+    // Keep only each shard's last receipt. One per record would flood the output.
     let receipts: Arc<Mutex<BTreeMap<u64, Receipt>>> = Arc::default();
     let store = |key, value| {
         let in_flight = interrupt.write_in_flight();
@@ -105,8 +104,7 @@ fn layout_of(args: &LoadArgs) -> Result<Layout> {
     Ok(layout)
 }
 
-/// Prints the command that settles records of unknown outcome: loading again writes only what is
-/// not stored yet.
+/// Prints the command that resolves unknown outcomes by repeating the load.
 fn report_load_again(context: &Context, file: &Path) {
     let words: Vec<_> = std::env::args_os().collect();
     let again = again::load_line(&words);
@@ -145,8 +143,8 @@ fn print_counts(output: &mut Output, counts: Counts, took: Duration) -> io::Resu
     output.flush()
 }
 
-/// Stores a record unless the key already has its value. A new key takes one write; a changed one
-/// takes a second, unconditional write, because the file decides the value.
+/// Stores a record unless the key already has that value. A new key takes one conditional write,
+/// and a changed key takes a second, unconditional one.
 async fn store(
     client: Client,
     key: Bytes,
@@ -227,7 +225,7 @@ async fn copy(
     Ok(count)
 }
 
-/// The format that the extension of a file names, else tsv.
+/// Infers the format from a file extension, defaulting to TSV.
 fn format_of(path: &Path) -> RecordFormat {
     match path.extension().unwrap_or_default().to_ascii_lowercase().to_str() {
         Some("csv") => RecordFormat::Csv,

@@ -1,5 +1,4 @@
-//! `status`, `shards`, `nodes`, `health`, `locate`, `version` and `transfer`: commands about the
-//! cluster.
+//! The cluster commands `status`, `shards`, `nodes`, `health`, `locate`, `version` and `transfer`.
 
 use std::io;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use crate::output::json::Object;
 use crate::view::{Answer, View};
 use crate::wire::ClusterMap;
 
-/// Timeout of one node's answer about itself.
+/// The timeout for one node's status or info response.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn status(context: &mut Context, args: WatchArgs) -> Result<Exit> {
@@ -77,7 +76,7 @@ pub async fn health(context: &mut Context) -> Result<Exit> {
     })
 }
 
-/// Asks all nodes for their status in parallel.
+/// Requests the status of all nodes in parallel.
 async fn look(context: &Context) -> Result<View> {
     let ask = || context.wait_for("the nodes' status", context.client.status(TIMEOUT));
     let mut asked = ask().await;
@@ -88,7 +87,7 @@ async fn look(context: &Context) -> Result<View> {
     if refresh_map(context, |map| map.epoch >= newest).await {
         asked = ask().await;
     }
-    // Then there is nothing to show, and the cluster may be well.
+    // If every request failed and credentials were rejected, report that instead of an outage.
     let mut errors = asked.iter().filter_map(|node| node.status.as_ref().err());
     let is_unanswered = asked.iter().all(|node| node.status.is_err());
     if let Some(error) = errors.find(|error| is_unanswered && is_of_caller(error)) {
@@ -117,7 +116,7 @@ pub(super) async fn refresh_map(context: &Context, suffices: impl Fn(&ClusterMap
     known.epoch > first
 }
 
-/// Whether the node answered, and has no place for this client or does not let it in.
+/// Returns whether the node is up, but rejected this client for overload or its credentials.
 fn refuses(error: &quorate_client::Error) -> bool {
     error.detail().code == Code::ResourceExhausted || is_of_caller(error)
 }
@@ -126,15 +125,14 @@ fn is_of_caller(error: &quorate_client::Error) -> bool {
     matches!(error.detail().code, Code::Unauthenticated | Code::PermissionDenied)
 }
 
-/// Why a node does not answer, without the address, which its row already shows, and without the
-/// number of the system's error.
+/// Shortens an error message for a node's row, by removing the address and the OS error number.
 fn why_silent(message: &str, address: &str) -> String {
     let own = message.strip_prefix(address).map_or(message, str::trim_start);
     let own = own.strip_prefix("cannot be reached: ").unwrap_or(own);
     own.split(" (os error").next().unwrap_or(own).to_owned()
 }
 
-/// Reports on standard error that no node answered, because standard output may be a file.
+/// Reports on standard error that no node responded, because standard output may be a file.
 fn unanswered(context: &Context, view: &View) -> Exit {
     if context.global.output == Some(Format::Json) {
         return Exit::Unavailable;
@@ -160,7 +158,7 @@ pub async fn locate(context: &mut Context, args: LocateArgs) -> Result<Exit> {
         replicas: at.replicas.iter().map(|replica| replica.node_id).collect(),
         leader: Some(at.leader_node_id).filter(|node| *node != 0),
     });
-    // Tag and hash depend only on the key and are printed even when no node answers.
+    // Tag and hash depend only on the key and are printed even when no node responds.
     let at = Location { key: &key, tag: &tag, hash: hash::key_hash(&key), place };
     context.output.location(&at)?;
     found?;
@@ -181,7 +179,7 @@ pub async fn transfer(context: &mut Context, shard: u64, node: u64) -> Result<Ex
     Ok(if leader == node || node == 0 { Exit::Done } else { Exit::No })
 }
 
-/// Prints the versions. It succeeds even if no node answers, because kvctl's own version is known.
+/// Prints the versions. It succeeds even if no node responds, because kvctl's own version is known.
 pub async fn version(context: &mut Context) -> Result<Exit> {
     let own = env!("CARGO_PKG_VERSION");
     let view = look(context).await?;

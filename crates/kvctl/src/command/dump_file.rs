@@ -1,4 +1,4 @@
-//! The file of `dump --file`, which gets its name only when it is complete and synced.
+//! The output of `dump --file`: a temporary file that is renamed once it is complete and synced.
 
 use std::fs::File;
 use std::io::{self, BufWriter, ErrorKind};
@@ -13,7 +13,7 @@ pub struct DumpFile<'a> {
 }
 
 impl<'a> DumpFile<'a> {
-    /// Begins the file for `path`, which must not exist.
+    /// Creates the temporary file for `path`, which must not exist.
     pub fn create(path: &'a Path) -> io::Result<Self> {
         check_absent(path)?;
         let mut builder = tempfile::Builder::new();
@@ -21,7 +21,7 @@ impl<'a> DumpFile<'a> {
         Ok(DumpFile { writer: BufWriter::with_capacity(256 << 10, file), path })
     }
 
-    /// Makes the file durable under its name, unless that was taken in the meantime.
+    /// Syncs and renames the file. Fails if the destination has been created in the meantime.
     pub fn commit(self) -> io::Result<()> {
         let file = self.writer.into_inner()?;
         file.as_file().sync_all()?;

@@ -20,11 +20,11 @@ use crate::output::note;
 use crate::output::shapes::Written;
 use crate::wire::{Condition, GetResponse, condition::Expect};
 
-/// Maximum number of keys of one command in flight.
+/// The maximum number of concurrent deletes.
 const AT_ONCE: usize = 64;
 
-/// Sends the only write of a command, with the given write id or in a session of its own, and
-/// counts it as in flight meanwhile.
+/// Sends a command's only write, using `--write-id` or else a one-shot session, and tracks it as in
+/// flight.
 macro_rules! single_write {
     ($context:expr, $what:expr, $call:expr) => {{
         let context: &Context = $context;
@@ -50,7 +50,7 @@ pub async fn put(context: &mut Context, args: PutArgs) -> Result<Exit> {
     let key = with.key(&args.key).map_err(Failure::usage)?;
     let value = match &args.value {
         Some(value) => with.value(value.as_bytes()),
-        // White space at the end, such as the line end, belongs to UTF-8 only.
+        // Trailing whitespace, such as a newline, is data only in UTF-8.
         None if with.value_encoding != Encoding::Utf8 => with.value(context.input.trim_ascii_end()),
         None => with.value(&context.input),
     };
@@ -119,7 +119,7 @@ pub async fn get(context: &mut Context, args: GetArgs) -> Result<Exit> {
     Ok(exit)
 }
 
-/// Reads a key at the level that the flags ask for.
+/// Reads a key at the `--consistency` level.
 async fn read(context: &Context, key: Bytes) -> Result<GetResponse> {
     let mut get = context.client.get(key).level(context.level());
     if let Some(staleness) = context.global.max_staleness {
@@ -163,8 +163,8 @@ pub async fn del(context: &mut Context, args: DelArgs) -> Result<Exit> {
     Ok(exit)
 }
 
-/// Removes all keys that begin with a prefix, after it has printed their number and, on a terminal,
-/// the user has confirmed.
+/// Deletes all keys with a prefix, after printing their number and, on a terminal, asking for
+/// confirmation.
 async fn del_prefix(
     context: &mut Context,
     prefix: Bytes,
@@ -215,7 +215,7 @@ async fn del_prefix(
     }
 }
 
-/// A count with its prefix: `2 keys that begin with a/`. An empty prefix means all keys.
+/// Describes the keys to delete, such as `2 keys that begin with a/`.
 fn counted(count: u64, prefix: &str) -> String {
     let keys = plural(count, "key");
     let begin = if count == 1 { "begins" } else { "begin" };
@@ -225,7 +225,7 @@ fn counted(count: u64, prefix: &str) -> String {
     }
 }
 
-/// Removes keys, many in parallel. Returns how many existed, and the weightiest exit code.
+/// Deletes keys concurrently. Returns how many existed, and the most severe exit code.
 async fn remove(
     context: &mut Context,
     keys: impl stream::Stream<Item = Bytes>,
@@ -275,7 +275,7 @@ async fn remove(
     Ok((removed, exit))
 }
 
-/// Prints the number of removed keys, in the format that has no line for each key.
+/// Prints the number of deleted keys in the raw format, which has no per-key output.
 fn say_removed(context: &mut Context, removed: u64) -> Result<()> {
     if context.output.format_or(Format::Raw) == Format::Raw {
         context.output.line(removed.to_string())?;
@@ -290,7 +290,7 @@ fn ask(question: &str) -> bool {
     read.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes")
 }
 
-/// Reports the failure of one of several items, and the command that retries it if there is one.
+/// Reports a failure for one of several keys, with its retry command if there is one.
 fn report_item(context: &Context, key: &[u8], failure: &Failure, again: Option<&str>) {
     if context.global.output == Some(Format::Json) {
         note(failure.json_of(Object::new().with_bytes("key", key), again).to_string());
@@ -303,7 +303,7 @@ fn report_item(context: &Context, key: &[u8], failure: &Failure, again: Option<&
     }
 }
 
-/// Prints the receipt of a write and why it was not applied, and returns the exit code.
+/// Reports a write's receipt and any failed condition, and returns the exit code.
 pub(super) fn report_write(context: &Context, written: &Written) -> Exit {
     context.report_receipts(&written.receipt);
     if written.replayed && context.global.verbose {

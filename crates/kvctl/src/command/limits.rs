@@ -1,4 +1,4 @@
-//! `limits`: what the nodes accept, and what they fill in.
+//! `limits`: shows the request limits and defaults of each node.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::output::json::{Object, level};
 use crate::view::node_names;
 use crate::wire::{GetInfoResponse, std_duration};
 
-/// What a node reports of one limit or default.
+/// The value of one limit or default.
 #[derive(Clone, Debug, PartialEq)]
 enum Fact {
     Number(u64),
@@ -25,7 +25,7 @@ enum Fact {
 }
 
 impl Fact {
-    /// The fact in a table.
+    /// Formats the value for a table.
     fn shown(&self) -> String {
         match self {
             Fact::Time(time) => duration::show_rough(*time),
@@ -33,7 +33,7 @@ impl Fact {
         }
     }
 
-    /// The fact as a field: times in milliseconds.
+    /// Formats the value for TSV, with durations in milliseconds.
     fn plain(&self) -> String {
         match self {
             Fact::Number(number) => number.to_string(),
@@ -53,13 +53,13 @@ impl Fact {
     }
 }
 
-/// The facts of one node, or of several that report the same: names as in JSON.
+/// A node's limits and defaults, by their JSON names.
 type Facts = Vec<(&'static str, Fact)>;
 
-/// Nodes that report the same.
+/// Nodes that report identical values.
 type Group = (Vec<u64>, Facts);
 
-/// One fact, with each value and the nodes that report it.
+/// One limit, with each distinct value and the nodes that report it.
 type Row<'a> = (&'static str, Vec<(Vec<u64>, &'a Fact)>);
 
 pub async fn limits(context: &mut Context) -> Result<Exit> {
@@ -100,7 +100,7 @@ pub async fn limits(context: &mut Context) -> Result<Exit> {
     Ok(if groups.is_empty() { Exit::Unavailable } else { Exit::Done })
 }
 
-/// The nodes that answered, together where they report the same, and why the others did not.
+/// Groups nodes with identical values, and returns the errors of unreachable nodes separately.
 fn grouped(asked: Vec<NodeInfo>) -> (Vec<Group>, Vec<(String, String)>) {
     let (mut groups, mut silent) = (Vec::<Group>::new(), Vec::new());
     for node in asked {
@@ -121,7 +121,7 @@ fn grouped(asked: Vec<NodeInfo>) -> (Vec<Group>, Vec<(String, String)>) {
     (groups, silent)
 }
 
-/// Each fact with its values, and the nodes that report them.
+/// Transposes the groups into one row per limit.
 fn by_name(groups: &[Group]) -> Vec<Row<'_>> {
     let mut all: Vec<Row<'_>> = Vec::new();
     for (nodes, facts) in groups {
@@ -142,7 +142,7 @@ fn by_name(groups: &[Group]) -> Vec<Row<'_>> {
     all
 }
 
-/// The facts of a node, the same names in the same order for each.
+/// Returns a node's limits and defaults, in a fixed order.
 fn facts(info: &GetInfoResponse) -> Facts {
     let limits = info.limits.unwrap_or_default();
     let defaults = info.defaults.unwrap_or_default();

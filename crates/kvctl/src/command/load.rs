@@ -1,4 +1,4 @@
-//! Loader of `load`: stores the records of a file, many in parallel, records of one key in order.
+//! The loader, which writes records concurrently while preserving their order for each key.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -25,7 +25,7 @@ pub use progress::Progress;
 /// Number of records that are read ahead of those in flight.
 const READ_AHEAD: usize = 64;
 
-/// Result of a record that was stored.
+/// The result of storing one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stored {
     /// The key already had the value, and nothing was written.
@@ -36,7 +36,7 @@ pub struct Stored {
     pub shard: u64,
 }
 
-/// Numbers of records by result.
+/// Record counts by result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Records that were written.
@@ -63,22 +63,22 @@ pub struct Limits {
     pub in_flight: usize,
     /// Maximum number of records started per second.
     pub rate: Option<u32>,
-    /// Number of failures after which the load stops; 0 = never.
+    /// Number of failures after which the load stops, or 0 for no limit.
     pub max_failures: u64,
 }
 
 /// Result of a whole load.
 #[derive(Debug)]
 pub struct Loaded {
-    /// Numbers of records by result.
+    /// Record counts by result.
     pub counts: Counts,
-    /// The weightiest exit code that occurred.
+    /// The most severe exit code that occurred.
     pub exit: Exit,
     /// Why the load stopped before the end of the file.
     pub stopped: Option<Failure>,
 }
 
-/// Reads records in a thread of its own, because reading a file blocks.
+/// Reads records on a dedicated thread, because file reads block.
 pub fn read_records(
     input: impl io::Read + Send + 'static,
     layout: Layout,
@@ -140,7 +140,7 @@ where
     S: Fn(Bytes, Bytes) -> F,
     F: Future<Output = Result<Stored>>,
 {
-    /// A load that stores each record with `store`.
+    /// Creates a loader that writes each record with `store`.
     pub fn new(store: S, limits: Limits, journal: Option<Journal>, progress: Progress) -> Self {
         Loading {
             store,
@@ -211,7 +211,7 @@ where
             !self.busy.contains(&record.key) && self.next_begin.is_none_or(|at| at <= now)
         })?;
         if let Some(rate) = self.limits.rate {
-            // A late start is not caught up: the rate is an upper bound, not an average.
+            // Do not catch up after a delay: the rate is an upper bound, not an average.
             let due = self.next_begin.unwrap_or(now);
             let late = now.saturating_duration_since(due) > Duration::from_millis(20);
             let from = if late { now } else { due };
@@ -263,7 +263,7 @@ where
         self.progress.stored(self.counts.stored());
     }
 
-    /// Starts no more records. The first reason is kept.
+    /// Stops submitting records. Only the first failure is kept.
     fn stop(&mut self, failure: Failure) {
         self.exit = self.exit.and(failure.exit);
         self.stopped.get_or_insert(failure);

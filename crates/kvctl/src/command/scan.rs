@@ -11,7 +11,7 @@ use crate::output::shapes::row_json;
 use crate::output::table::{Align, Column, Table, Tone};
 use crate::wire::ScanRow;
 
-/// Maximum number of rows of one table; the widths of its columns fit these rows.
+/// The number of rows buffered per table, to compute its column widths.
 const TABLE_ROWS: usize = 1_000;
 
 pub async fn scan(context: &mut Context, args: ScanArgs) -> Result<Exit> {

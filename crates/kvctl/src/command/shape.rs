@@ -1,4 +1,4 @@
-//! `node`, `shard`, `moves`, `move`, `balance`, `cluster` and `events`: the cluster's shape.
+//! The administrative commands `node`, `shard`, `moves`, `move`, `balance`, `cluster` and `events`.
 
 use std::time::{Duration, Instant};
 
@@ -15,16 +15,16 @@ use crate::output::describe::plural;
 use crate::output::moves::summary;
 use crate::wire::{self, BalanceOrder, MapNodeState, ShapeReport};
 
-/// The pause between two looks at what is waited for.
+/// The polling interval while waiting for a change to complete.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// The least time between two remarks about it.
+/// The minimum interval between progress messages.
 const REMARK_PAUSE: Duration = Duration::from_secs(2);
 
-/// How long obstacles, or a meta group without a leader, are taken to pass.
+/// How long to wait for obstacles to clear, or for the meta group to elect a leader.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// An order with these fields of its request.
+/// Builds an [`Order`] from the fields of its message.
 macro_rules! order {
     ($order:ident, $request:ident { $($fields:tt)* }) => {
         Order::$order(wire::$request { $($fields)*, required_features: Vec::new() })
@@ -148,7 +148,7 @@ fn of_cluster(ClusterCommand::Set(setting): ClusterCommand, dry_run: bool) -> Or
     }
 }
 
-/// What moves. A command that waits bears with a meta group that is moved itself.
+/// Lists the moves. Retries for `patience`, because the meta group may itself be moving.
 async fn list(context: &Context, patience: Duration) -> Result<ShapeReport> {
     let begun = Instant::now();
     loop {
@@ -176,7 +176,7 @@ async fn moves(context: &mut Context, watch: Option<Duration>) -> Result<Exit> {
     }
 }
 
-/// Says what is waited for, when that has changed and not too often.
+/// Prints rate-limited progress messages, omitting repeats.
 struct Remarks(Instant, String);
 
 impl Remarks {
@@ -206,7 +206,7 @@ async fn wait_for_moves(context: &mut Context) -> Result<Exit> {
 
 async fn wait_until_gone(context: &Context, id: u64, since_epoch: u64) -> Result<Exit> {
     let mut remarks = Remarks(Instant::now(), String::new());
-    // Not "certainly not applied": the order is in the map.
+    // The change is already committed, so a failure must not be reported as "not applied".
     let blind = |why: Failure| Failure::unknown(format!("n{id} continues to leave: {why}"), None);
     loop {
         let report = list(context, PATIENCE).await.map_err(blind)?;
@@ -250,7 +250,7 @@ async fn wait_for_children(context: &Context, id: u64, ordered: &ShapeReport) ->
 
 async fn events(context: &mut Context, watch: Option<Duration>) -> Result<Exit> {
     let mut printed = 0;
-    // The first answer may be of a node that is behind; the second question is for a newer map.
+    // The first map may come from a lagging node. The second request asks for a newer one.
     context.wait_for("the cluster map", context.client.map()).await?;
     loop {
         let map = context.client.map().await?;

@@ -1,4 +1,4 @@
-//! Users, roles and rights.
+//! Output of the security commands.
 
 use std::io;
 use std::time::SystemTime;
@@ -16,7 +16,7 @@ use super::table::{Align, Column, Table, Tone};
 use crate::cli::Format;
 
 impl Output {
-    /// Prints what was done; in JSON with these fields.
+    /// Prints a confirmation. JSON output also includes `fields`.
     pub fn done(&mut self, sentence: &str, fields: Object) -> io::Result<()> {
         match self.format_or(Format::Raw) {
             Format::Json => self.json(&fields.with("summary", sentence).into()),
@@ -32,7 +32,7 @@ impl Output {
         }
     }
 
-    /// Prints `whoami`: the principal, then a line for each right.
+    /// Prints the principal, then one line per permission.
     pub fn who(&mut self, who: &WhoAmIResponse) -> io::Result<()> {
         let is_enabled = who.mode() == AuthMode::Enabled;
         if self.format_or(Format::Raw) == Format::Json {

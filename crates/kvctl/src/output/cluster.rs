@@ -170,17 +170,17 @@ fn shard_tone(shard: &ShardView) -> Tone {
     }
 }
 
-/// `-`, for a value that is not known.
+/// Returns the placeholder for an unknown value.
 fn unknown() -> String {
     "-".into()
 }
 
-/// Formats of numbers.
+/// How numbers are formatted.
 #[derive(Clone, Copy, PartialEq)]
 enum Figures {
-    /// For programs: plain integers, bytes and milliseconds.
+    /// Machine-readable: plain integers, bytes and milliseconds.
     Exact,
-    /// For people: digits in groups, sizes and times in suitable units.
+    /// Human-readable: grouped digits, and sizes and durations with units.
     Rounded,
 }
 
@@ -204,7 +204,7 @@ impl Figures {
 fn shard_cells(shard: &ShardView, figures: Figures) -> Vec<String> {
     let seen = |text: String| if shard.present.is_empty() { unknown() } else { text };
     let replicas = shard.voters.iter().map(|voter| {
-        // A replica that did not answer is in parentheses.
+        // A replica that did not respond is in parentheses.
         if shard.present.contains(voter) { format!("n{voter}") } else { format!("(n{voter})") }
     });
     vec![
@@ -372,7 +372,7 @@ fn node_json(node: &NodeView) -> Value {
     object.with("peers", peers.collect::<Vec<Value>>()).into()
 }
 
-/// The digests of a replica at the indexes at which replicas are compared.
+/// Returns the digests of a replica at the indexes at which replicas are compared.
 fn marks_json(replica: &ReplicaStatus) -> Vec<Value> {
     let marks = replica.marks.iter().map(|mark| {
         Object::new().with("applied", mark.applied).with("digest", hex::encode(&mark.digest))
@@ -428,20 +428,20 @@ fn shard_json(view: &View, shard: &ShardView) -> Value {
         .into()
 }
 
-/// The name of an enum value in JSON: `REPLICA_ROLE_PRE_CANDIDATE` is `pre_candidate`.
+/// Returns the name of an enum value in JSON: `REPLICA_ROLE_PRE_CANDIDATE` is `pre_candidate`.
 fn lower_name(name: &str, prefix: &str) -> String {
     name.strip_prefix(prefix).unwrap_or(name).to_ascii_lowercase()
 }
 
 /// The result of `locate`.
 pub struct Location<'a> {
-    /// The key asked for.
+    /// The key.
     pub key: &'a [u8],
     /// The part of it that is hashed.
     pub tag: &'a [u8],
     /// The hash of the tag.
     pub hash: u64,
-    /// The shard of the hash; `None` if no node sent a map.
+    /// The shard of the hash, or `None` if no node sent a map.
     pub place: Option<Place>,
 }
 

@@ -1,4 +1,4 @@
-//! Text forms of receipts, sizes and counts.
+//! Human-readable formatting of receipts, sizes and counts.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub fn receipt(receipt: &Receipt) -> String {
     parts.join(" · ")
 }
 
-/// Whether an answer with this receipt cannot be outdated, so that its age need not be shown.
+/// Returns whether the receipt's level rules out stale data, so that no age needs to be shown.
 pub fn is_current(receipt: &Receipt) -> bool {
     LevelRow::of_number(receipt.level).is_some_and(|row| row.needs_leader)
 }

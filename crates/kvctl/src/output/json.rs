@@ -1,5 +1,7 @@
-//! JSON of results: names as in the proto, integers as numbers, ids in hexadecimal, bytes as text
-//! if they are UTF-8, else in base64 under another name. The names are fixed forever.
+//! JSON output. Field names follow the `.proto` files and are a stable interface.
+//!
+//! Integers are numbers and ids are hexadecimal. Bytes are strings if they are valid UTF-8, and
+//! otherwise go into a field with the suffix `_base64`.
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use crate::wire::{self, std_duration};
 pub struct Object(Map<String, Value>);
 
 impl Object {
-    /// An empty object.
+    /// Creates an empty object.
     pub fn new() -> Self {
         Self::default()
     }
@@ -53,13 +55,13 @@ impl Object {
             .with_log_time(log_time)
     }
 
-    /// Adds a log time, in its two parts.
+    /// Adds a log time as its physical and logical parts.
     #[must_use]
     pub fn with_log_time(self, log_time: u64) -> Self {
         self.with("log_time_ms", log_time >> 16).with("log_time_logical", log_time & 0xffff)
     }
 
-    /// Adds the receipt of an answer, if there is one.
+    /// Adds the receipt of a response, if there is one.
     #[must_use]
     pub fn with_receipt(self, receipt: Option<&wire::Receipt>) -> Self {
         self.with_some("receipt", receipt.map(crate::output::json::receipt))
@@ -72,8 +74,7 @@ impl From<Object> for Value {
     }
 }
 
-/// A receipt with the names of the proto; the age is `age_bound_ms`, rounded up so that it stays an
-/// upper bound.
+/// Converts a receipt. `age_bound_ms` is rounded up, so that it remains an upper bound.
 pub fn receipt(receipt: &wire::Receipt) -> Value {
     Object::new()
         .with("level", level(receipt.level))
@@ -91,7 +92,7 @@ pub fn receipt(receipt: &wire::Receipt) -> Value {
         .into()
 }
 
-/// The previous value of a key.
+/// Converts a key's previous value.
 pub fn stored_value(stored: &wire::StoredValue) -> Value {
     let object = if stored.value_omitted {
         Object::new().with("value_omitted", true)
@@ -101,12 +102,12 @@ pub fn stored_value(stored: &wire::StoredValue) -> Value {
     object.with_version(stored.revision, stored.create_revision, stored.log_time).into()
 }
 
-/// The name of a level, as `--consistency` accepts it.
+/// Returns the name of a level, as `--consistency` accepts it.
 pub fn level(level: i32) -> &'static str {
     LevelRow::of_number(level).map_or("unknown", |row| row.name)
 }
 
-/// Milliseconds, rounded up.
+/// Converts a duration to milliseconds, rounding up.
 pub fn millis_up(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! Moves, the answers to orders, and events.
+//! Output of the administrative commands: moves, verification results and events.
 
 use std::io;
 use std::time::{Duration, UNIX_EPOCH};
@@ -24,10 +24,10 @@ const MOVES: [Column; 8] = [
     Column("LEFT", Align::Right),
 ];
 
-/// The end of the year 9999, after which RFC 3339 has no times.
+/// The end of the year 9999, the latest time that RFC 3339 can represent.
 const CLOCK_MS_MAX: u64 = 253_402_300_799_000;
 
-/// `2 moves under way, 5 planned, 1.2 GiB to copy`.
+/// Summarizes the moves, as in `2 moves under way, 5 planned, 1.2 GiB to copy`.
 pub fn summary(report: &ShapeReport) -> String {
     if report.moves.is_empty() {
         return "nothing moves".to_owned();
@@ -41,7 +41,7 @@ pub fn summary(report: &ShapeReport) -> String {
 }
 
 impl Output {
-    /// Prints what an order does; of a dry run also what would move.
+    /// Prints the result of an administrative request, including the planned moves of a dry run.
     pub fn order(&mut self, report: &ShapeReport, is_dry: bool) -> io::Result<()> {
         let sentence = escape(report.sentence.as_bytes());
         match self.format_or(Format::Table) {

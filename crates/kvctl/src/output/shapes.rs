@@ -12,26 +12,25 @@ use crate::wire::{
     ScanRow, StoredValue,
 };
 
-/// The answer of every write of one key.
+/// The fields common to the responses of all single-key writes.
 #[derive(Clone, Debug, Default)]
 pub struct Written {
     /// Whether the write was applied; false only if a condition did not hold.
     pub applied: bool,
-    /// Whether the key existed immediately before.
+    /// Whether the key existed before the write.
     pub found: bool,
-    /// The revision of the key now; 0 = absent.
+    /// The key's current revision, or 0 if it is absent.
     pub revision: u64,
-    /// The revision that created the key; 0 = absent.
+    /// The revision that created the key, or 0 if it is absent.
     pub create_revision: u64,
-    /// The log time of the entry at `revision`; 0 = none.
+    /// The log time of the entry at `revision`, or 0.
     pub log_time: u64,
-    /// The value of the key immediately before, if it was requested.
+    /// The key's previous value, if requested.
     pub previous: Option<StoredValue>,
     /// The sum, if this is an increment that was applied.
     pub number: Option<i64>,
-    /// Whether this is the stored answer of an earlier attempt.
+    /// Whether this is the cached response to an earlier attempt.
     pub replayed: bool,
-    /// The receipt.
     pub receipt: Option<Receipt>,
 }
 
@@ -76,14 +75,14 @@ impl Written {
             .into()
     }
 
-    /// The value that made a condition false; `None` if the key is absent.
+    /// Returns the value that failed the condition, unless it is absent or was omitted.
     fn there(&self) -> Option<&StoredValue> {
         self.previous.as_ref().filter(|stored| !stored.value_omitted)
     }
 }
 
 impl Output {
-    /// Prints the only key that was read: just its value, with a line end only on a terminal.
+    /// Prints the result of a single-key read. The raw format adds a newline only on a terminal.
     pub fn got(&mut self, key: &[u8], got: &GetResponse, with: &Encodings) -> io::Result<()> {
         match self.format_or(Format::Raw) {
             Format::Json => self.json(&got_json(key, got)),
@@ -96,7 +95,7 @@ impl Output {
         }
     }
 
-    /// Prints one of several keys that were read.
+    /// Prints one result of a multi-key read.
     pub fn got_one(&mut self, key: &[u8], got: &GetResponse, with: &Encodings) -> io::Result<()> {
         match self.format_or(Format::Tsv) {
             Format::Json => self.json(&got_json(key, got)),
@@ -109,12 +108,13 @@ impl Output {
         }
     }
 
-    /// Prints a key and its value, in a line or a row.
+    /// Prints a key and its value as a TSV line or a table row.
     pub fn pair(&mut self, key: &[u8], value: &[u8], with: &Encodings) -> io::Result<()> {
         self.entry("VALUE", &with.key_encoding.field(key), &with.value_encoding.field(value))
     }
 
-    /// Prints a write that stores a value: `OK`, or the value that made its condition false.
+    /// Prints the result of storing a value: a confirmation, or the value that failed the
+    /// condition.
     pub fn stored(&mut self, key: &[u8], it: &Written, with: &Encodings) -> io::Result<()> {
         match self.format_or(Format::Raw) {
             Format::Json => self.json(&it.json(key)),
@@ -127,7 +127,7 @@ impl Output {
         }
     }
 
-    /// Prints an increment: the sum.
+    /// Prints the new value of the counter.
     pub fn summed(&mut self, key: &[u8], it: &Written, with: &Encodings) -> io::Result<()> {
         let number = it.number.unwrap_or_default().to_string();
         match self.format_or(Format::Raw) {
@@ -139,7 +139,7 @@ impl Output {
         }
     }
 
-    /// Prints one key that was removed, in the formats with a line for each key.
+    /// Prints the result of deleting one key.
     pub fn removed(&mut self, key: &[u8], it: &Written, with: &Encodings) -> io::Result<()> {
         match self.format_or(Format::Raw) {
             Format::Json => self.json(&it.json(key)),
@@ -184,7 +184,7 @@ fn got_json(key: &[u8], got: &GetResponse) -> Value {
     object.with_receipt(got.receipt.as_ref()).into()
 }
 
-/// The JSON of one row of a scan.
+/// Converts a row to JSON.
 pub fn row_json(row: &ScanRow, with_value: bool) -> Value {
     let object = Object::new().with_bytes("key", &row.key);
     let object = if with_value { object.with_bytes("value", &row.value) } else { object };

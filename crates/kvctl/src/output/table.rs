@@ -1,4 +1,4 @@
-//! Tables: columns aligned by display width, no rules, colours by row.
+//! Borderless tables, aligned by display width and coloured by row.
 
 use std::io;
 
@@ -12,7 +12,7 @@ pub enum Tone {
     /// Normal; no colour.
     #[default]
     Plain,
-    /// A problem that is expected to pass.
+    /// A problem that is probably transient.
     Warning,
     /// An error.
     Bad,
@@ -47,7 +47,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// A table without rows.
+    /// Creates an empty table.
     pub fn new(columns: &[Column]) -> Table {
         let mut layout = Layout::new();
         layout.load_preset(presets::NOTHING);
@@ -65,14 +65,14 @@ impl Table {
         Table { layout, tones: Vec::new() }
     }
 
-    /// Adds a row; its cells must not contain line ends or control characters.
+    /// Adds a row; its cells must not contain line endings or control characters.
     pub fn row(&mut self, tone: Tone, cells: Vec<String>) {
         debug_assert!(!cells.iter().any(|cell| cell.contains(char::is_control)));
         self.layout.add_row(cells.into_iter().map(Cell::new));
         self.tones.push(tone);
     }
 
-    /// The lines of the table, coloured if `color` is set.
+    /// Returns the lines of the table, coloured if `color` is set.
     pub fn lines(&self, color: bool) -> Vec<String> {
         let mut lines: Vec<String> =
             self.layout.lines().map(|line| line.trim_end().to_owned()).collect();
@@ -97,7 +97,7 @@ impl Output {
     }
 }
 
-/// A line, coloured if `color` is set.
+/// Returns `line`, coloured if `color` is set.
 pub fn painted(tone: Tone, line: &str, color: bool) -> String {
     if color { tone.paint(line) } else { line.to_owned() }
 }

@@ -1,4 +1,4 @@
-//! Waiting messages: after half a second, a line on the terminal says what the command waits for.
+//! Terminal progress indicators for slow requests and benchmarks.
 
 use std::future::Future;
 use std::io::{self, IsTerminal as _};
@@ -10,10 +10,10 @@ use quorate_loadgen::Progress;
 use super::describe;
 use crate::duration;
 
-/// Time before the line appears.
+/// The delay before the indicator appears.
 const QUIET_TIME: Duration = Duration::from_millis(500);
 
-/// Awaits `future`; if it takes long, the terminal shows the line `waiting for …` until then.
+/// Awaits `future`, showing `waiting for …` on the terminal if it is slow.
 pub async fn notify_if_slow<T>(
     what: impl FnOnce() -> String,
     future: impl Future<Output = T>,

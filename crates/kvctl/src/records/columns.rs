@@ -1,4 +1,4 @@
-//! Takes the key and the value from the fields of a CSV or TSV record.
+//! Extracts the key and value from the fields of a CSV or TSV record.
 
 use super::lines::Dialect;
 use super::{Layout, csv_text};
@@ -8,7 +8,7 @@ use crate::encoding::{escape, unescape};
 /// Delimiters that spreadsheets and databases export.
 pub const DELIMITERS: [u8; 4] = *b";\t,|";
 
-/// The fields of a record, unquoted but not unescaped.
+/// Returns the fields of a record, unquoted but not unescaped.
 pub fn fields(text: &[u8], dialect: Dialect) -> Result<Vec<Vec<u8>>, String> {
     match dialect.format {
         RecordFormat::Csv => csv_text::fields(text, dialect.delimiter),
@@ -27,7 +27,7 @@ pub enum Value {
     Record,
 }
 
-/// Where the records of a file have their keys and values.
+/// The positions of the key and value within a file's records.
 pub struct Columns {
     pub dialect: Dialect,
     /// Index of the key field.
@@ -40,7 +40,7 @@ pub struct Columns {
 }
 
 impl Columns {
-    /// The columns that the flags select.
+    /// Returns the columns that the flags select.
     pub fn new(layout: &Layout) -> Self {
         let mut dialect = Dialect::of(layout.format);
         dialect.delimiter = layout.delimiter.unwrap_or(dialect.delimiter);
@@ -122,7 +122,7 @@ impl Columns {
         format!("expected a key and a value, found {count} field{plural}; {advice}")
     }
 
-    /// The flags that read the same columns with this delimiter.
+    /// Returns the flags that read the same columns with this delimiter.
     pub fn flags_for(&self, delimiter: u8) -> String {
         let needs_csv = self.dialect.format != RecordFormat::Csv && delimiter != b'\t';
         format!(

@@ -1,11 +1,11 @@
-//! Comma-separated values: the end of a record, and its fields.
+//! CSV record boundaries, field parsing and quoting.
 
 use std::io::{self, Read as _, Write};
 
 use super::mark;
 
-/// Tracks the quotes of a record over its lines. A quote opens a field only at its beginning, so
-/// that a stray quote within a field (`5" pipe`) is text, as for the parser.
+/// Tracks quoting across the lines of a record. As in the parser, a quote is special only at the
+/// start of a field, so `5" pipe` is plain text.
 pub struct Quotes {
     delimiter: u8,
     state: State,
@@ -23,7 +23,7 @@ enum State {
 }
 
 impl Quotes {
-    /// The state at the beginning of a record.
+    /// Returns the state at the beginning of a record.
     pub fn new(delimiter: u8) -> Self {
         Quotes { delimiter, state: State::FieldStart }
     }
@@ -40,13 +40,13 @@ impl Quotes {
         };
     }
 
-    /// Whether a quoted field is open, so that a line end does not end the record.
+    /// Returns whether a quoted field is open, so that a line ending does not end the record.
     pub fn is_open(&self) -> bool {
         self.state == State::Quoted
     }
 }
 
-/// Whether anything but spaces stands between a closing quote and the end of its field.
+/// Returns whether anything but spaces stands between a closing quote and the end of its field.
 pub fn has_text_after_quote(text: &[u8], delimiter: u8) -> bool {
     let mut quotes = Quotes::new(delimiter);
     text.iter().any(|&byte| {
@@ -55,12 +55,12 @@ pub fn has_text_after_quote(text: &[u8], delimiter: u8) -> bool {
     })
 }
 
-/// The bytes outside of quotes, for a record whose delimiter is not known.
+/// Returns the bytes outside of quotes, for a record whose delimiter is not known.
 pub fn unquoted(text: &[u8]) -> impl Iterator<Item = u8> {
     text.split(|byte| *byte == b'"').step_by(2).flatten().copied()
 }
 
-/// The fields of one record, unquoted.
+/// Returns the fields of one record, unquoted.
 pub fn fields(text: &[u8], delimiter: u8) -> Result<Vec<Vec<u8>>, String> {
     let mut reader = csv::ReaderBuilder::new()
         .has_headers(false)

@@ -40,7 +40,8 @@ impl<R: BufRead> Detector<'_, R> {
         Ok(())
     }
 
-    /// Whether the file begins exactly like a dump: ascending keys, in the bytes of `write_pair`.
+    /// Returns whether the file begins exactly like a dump: ascending keys, in the bytes of
+    /// `write_pair`.
     fn could_be_dump(&mut self, format: RecordFormat) -> Result<bool, RecordError> {
         if !self.layout.has_pairs() || self.layout.header == Some(true) {
             return Ok(false);
@@ -157,7 +158,8 @@ impl<R: BufRead> Detector<'_, R> {
         Ok(true)
     }
 
-    /// Whether a line that looks like a header must be stored, because the file may be a dump.
+    /// Returns whether a line that looks like a header must be stored, because the file may be a
+    /// dump.
     fn keeps_as_record(&mut self, line: &Line, flag: &str) -> Result<bool, RecordError> {
         let keeps = self.could_be_dump(self.columns.dialect.format)?;
         if keeps {
@@ -208,7 +210,8 @@ impl<R: BufRead> Detector<'_, R> {
     }
 }
 
-/// The delimiter of a line such as `sep=;`, which may be quoted or padded with empty fields.
+/// Returns the delimiter of a line such as `sep=;`, which may be quoted or padded with empty
+/// fields.
 fn declared_delimiter(text: &[u8]) -> Option<u8> {
     let (name, rest) = text.strip_prefix(b"\"").unwrap_or(text).split_at_checked(4)?;
     let (&delimiter, padding) = rest.split_first()?;

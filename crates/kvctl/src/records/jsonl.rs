@@ -40,7 +40,8 @@ pub fn object<'a, T: Deserialize<'a>>(text: &'a [u8]) -> Result<T, String> {
     Err(format!("expected one JSON object per line; {advice}"))
 }
 
-/// The message of a JSON error without the parser's line number: the parser sees only one line.
+/// Returns the message of a JSON error without the parser's line number: the parser sees only one
+/// line.
 fn why(error: &serde_json::Error) -> String {
     let text = escape_json_controls(&error.to_string());
     let place = format!(" at line {} column {}", error.line(), error.column());
@@ -50,7 +51,7 @@ fn why(error: &serde_json::Error) -> String {
     }
 }
 
-/// The bytes of a field that is given either as text or in base64.
+/// Returns the bytes of a field that is given either as text or in base64.
 pub fn one_of(name: &str, text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, String> {
     match (text, base64) {
         (Some(text), None) => Ok(text.into_bytes()),

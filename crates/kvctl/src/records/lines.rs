@@ -1,4 +1,4 @@
-//! Splits a file into the texts of its records, with lookahead.
+//! Splits a file into raw records, with lookahead.
 
 use std::io::{self, BufRead};
 
@@ -24,13 +24,13 @@ pub struct Dialect {
 }
 
 impl Dialect {
-    /// The dialect in which `dump` writes a format.
+    /// Returns the dialect in which `dump` writes a format.
     pub fn of(format: RecordFormat) -> Self {
         Dialect { format, delimiter: if format == RecordFormat::Csv { b',' } else { b'\t' } }
     }
 
-    /// Whether a line holds no data, like an empty row of a spreadsheet. Spaces before a delimiter
-    /// are a key.
+    /// Returns whether a line holds no data, like an empty row of a spreadsheet. Spaces before a
+    /// delimiter are a key.
     fn is_blank(self, text: &[u8]) -> bool {
         let has_fields = || self.format != RecordFormat::Jsonl && text.contains(&self.delimiter);
         text.iter().all(|byte| *byte == self.delimiter)
@@ -40,12 +40,12 @@ impl Dialect {
 
 /// The text of one record. In CSV it may span several lines.
 pub struct Line {
-    /// The line it begins on, from 1.
+    /// The line it begins on, counting from 1.
     pub number: u64,
     pub text: Vec<u8>,
-    /// The line end; empty at the end of the file.
+    /// The line ending; empty at the end of the file.
     pub ending: &'static [u8],
-    /// Bytes of the file up to and including `ending`.
+    /// The byte offset just after `ending`.
     pub end: u64,
 }
 
@@ -55,7 +55,7 @@ pub struct Lines<R> {
     buffer: Vec<u8>,
     /// Index in `buffer` of the next byte.
     position: usize,
-    /// Bytes of the file before `buffer`.
+    /// The byte offset of `buffer` in the file.
     discarded: u64,
     /// Number of the line at `position`.
     number: u64,
@@ -66,7 +66,7 @@ pub struct Lines<R> {
 }
 
 impl<R: BufRead> Lines<R> {
-    /// A reader at the beginning of `input`. Call [`Lines::start`] first.
+    /// Creates a reader. Call [`Lines::start`] before reading.
     pub fn new(input: R) -> Self {
         let buffer = Vec::new();
         Lines {
@@ -80,14 +80,14 @@ impl<R: BufRead> Lines<R> {
         }
     }
 
-    /// Skips a byte order mark and detects the line ends.
+    /// Skips a byte order mark and detects the line endings.
     pub fn start(&mut self, delimiter: u8) -> Result<(), RecordError> {
         let mut length = 0;
         while length < TEXT_BYTES_MAX && self.byte(length)?.is_some_and(|byte| byte != b'\n') {
             length += 1;
         }
         self.position = mark::length(&self.buffer).map_err(RecordError::at(1))?;
-        // TSV has no quotes, so a carriage return may be data. It is a line end if there is no
+        // TSV has no quotes, so a carriage return may be data. It is a line ending if there is no
         // line feed, or if it cuts the first line into records of equal width.
         let first = &self.buffer[self.position..length];
         let first = first.strip_suffix(b"\r").unwrap_or(first);
@@ -123,7 +123,8 @@ impl<R: BufRead> Lines<R> {
         Ok(line)
     }
 
-    /// Whether `test` holds for the records ahead, as far as they can be read. Consumes nothing.
+    /// Returns whether `test` holds for the records ahead, as far as they can be read. Consumes
+    /// nothing.
     pub fn all_ahead(
         &mut self,
         dialect: Dialect,
@@ -182,7 +183,7 @@ impl<R: BufRead> Lines<R> {
         Ok(Some(Line { number, text, ending, end: self.discarded + self.position as u64 }))
     }
 
-    /// The byte at `index` of the buffer, which is filled as needed.
+    /// Returns the byte at `index` of the buffer, which is filled as needed.
     fn byte(&mut self, index: usize) -> Result<Option<u8>, RecordError> {
         while index >= self.buffer.len() && !self.at_end {
             let chunk = match self.input.fill_buf() {

@@ -3,8 +3,8 @@
 /// U+FEFF in UTF-8.
 pub const UTF_8: &[u8] = b"\xef\xbb\xbf";
 
-/// The marks of encodings that are not supported. Those of UTF-32 are first: one begins like
-/// UTF-16.
+/// The marks of unsupported encodings. UTF-32 comes first, because its little-endian mark starts
+/// with that of UTF-16.
 const OTHERS: [(&[u8], &str); 4] = [
     (b"\xff\xfe\0\0", "UTF-32"),
     (b"\0\0\xfe\xff", "UTF-32"),
@@ -12,15 +12,15 @@ const OTHERS: [(&[u8], &str); 4] = [
     (b"\xfe\xff", "UTF-16"),
 ];
 
-/// Whether a file that begins with these bytes would be taken to have a mark.
+/// Returns whether `bytes` starts with any byte order mark.
 pub fn begins(bytes: &[u8]) -> bool {
     bytes.starts_with(UTF_8) || OTHERS.iter().any(|(mark, _)| bytes.starts_with(mark))
 }
 
-/// The length of the mark at the beginning of a file; 0 if there is none.
+/// Returns the length of the byte order mark at the start of a file, or 0 if there is none.
 ///
 /// # Errors
-/// A sentence, if the mark is that of an encoding other than UTF-8.
+/// Fails if the mark indicates an encoding other than UTF-8.
 pub fn length(start: &[u8]) -> Result<usize, String> {
     if start.starts_with(UTF_8) {
         return Ok(UTF_8.len());

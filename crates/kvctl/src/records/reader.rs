@@ -11,7 +11,7 @@ use super::notices::Notices;
 use super::{Layout, Record, RecordError, jsonl};
 use crate::cli::RecordFormat;
 
-/// Reads the records of a file, one after the other.
+/// An iterator over the records of a file.
 pub struct RecordReader<R> {
     lines: Lines<R>,
     layout: Layout,
@@ -21,7 +21,7 @@ pub struct RecordReader<R> {
 }
 
 impl<R: BufRead> RecordReader<R> {
-    /// A reader at the beginning of `input`.
+    /// Creates a reader positioned at the start of `input`.
     pub fn new(input: R, layout: Layout) -> Self {
         let (lines, columns) = (Lines::new(input), Columns::new(&layout));
         RecordReader { lines, layout, columns, notices: Notices::default(), started: false }

@@ -15,7 +15,7 @@ fn pairs(text: &[u8], layout: Layout) -> Vec<(Vec<u8>, Vec<u8>)> {
     records.map(|record| (record.key.to_vec(), record.value.to_vec())).collect()
 }
 
-/// The line and the sentence of the only error, which must be last.
+/// Returns the line and the sentence of the only error, which must be last.
 fn error(text: &[u8], layout: Layout) -> (u64, String) {
     match read(text, layout).pop().unwrap() {
         Err(RecordError::Malformed { line, message }) => (line, message),

@@ -1,18 +1,16 @@
-//! Clock offsets: the wall clocks of the nodes compared with each other, from the offsets that
-//! nodes measure to their peers.
+//! Detects clock skew from the offsets that nodes measure to their peers.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{Answer, View, node_names};
 use crate::duration;
 
-/// Maximum offset of a correct clock from the median of all, in milliseconds. Nodes keep the log
-/// time as close to the wall clock.
+/// The maximum tolerated offset from the median clock, in milliseconds. Nodes keep log time within
+/// the same distance of the wall clock.
 const OFF_MS: u64 = 500;
 
-/// Offset of each node's clock from the median of all known clocks, in milliseconds, positive if
-/// ahead. The median of an even number is the smaller of the middle two. Nodes with a clock that is
-/// compared with no other are left out.
+/// Returns how far each clock is ahead of the median, in milliseconds. Uses the lower median for an
+/// even count, and omits nodes without a measurement.
 pub(super) fn ahead_of_median(answers: &[Answer]) -> BTreeMap<u64, i64> {
     let mut edges: BTreeMap<u64, Vec<(u64, i64)>> = BTreeMap::new();
     for status in answers.iter().filter_map(|answer| answer.status.as_ref().ok()) {
@@ -39,13 +37,13 @@ pub(super) fn ahead_of_median(answers: &[Answer]) -> BTreeMap<u64, i64> {
     ahead.into_iter().map(|(node, clock)| (node, clock.saturating_sub(median))).collect()
 }
 
-/// Whether a clock with this offset, in milliseconds, is wrong.
+/// Returns whether an offset exceeds [`OFF_MS`].
 pub(super) fn is_off(ahead_ms: i64) -> bool {
     ahead_ms.unsigned_abs() > OFF_MS
 }
 
 impl View {
-    /// A sentence for each wrong clock; of two clocks it is not known which one is wrong.
+    /// Describes each skewed clock. With only two clocks, neither can be singled out.
     pub(super) fn clock_problems(&self) -> Vec<String> {
         let known = self.nodes.iter().filter_map(|node| Some((node.id?, node.clock_ahead_ms?)));
         let known: BTreeMap<u64, i64> = known.collect();

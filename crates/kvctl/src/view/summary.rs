@@ -1,4 +1,4 @@
-//! Summary of a view: one sentence, and the list of problems.
+//! The summary line and the problem list of `status`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,12 +8,12 @@ use super::{Diverged, META, NodeView, ShardView, Trouble, View};
 use crate::duration;
 use crate::wire::{MapNodeState, NodePhase};
 
-/// Maximum number of groups of shards that the sentence names; the rest is only counted.
+/// The maximum number of shard problems in the summary. Further ones are only counted.
 const GROUPS_NAMED_MAX: usize = 3;
 
 impl View {
-    /// The summary of what serves and what does not: `7 of 8 shards serve; shard 3 has no leader
-    /// for 4 s (needs 2 of n1 n2 n3; has n2)`.
+    /// Returns the summary line, such as `7 of 8 shards serve; shard 3 has no leader for 4 s (needs
+    /// 2 of n1 n2 n3; has n2)`.
     pub fn sentence(&self) -> String {
         if self.answering() == 0 {
             let refusing = self.refusing().map(|sentence| format!(": {sentence}"));
@@ -39,7 +39,7 @@ impl View {
         parts.join("; ")
     }
 
-    /// The part about nodes: `1 of 3 nodes answers; n2 n3 cannot be reached from here`.
+    /// Summarizes the nodes: `1 of 3 nodes answers; n2 n3 cannot be reached from here`.
     fn nodes_sentence(&self) -> String {
         let (answering, total) = (self.answering(), self.nodes.len());
         let nodes = if total == 1 { "node" } else { "nodes" };
@@ -51,18 +51,18 @@ impl View {
         parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
 
-    /// The part about nodes that have no place for this client: `n2 refuses this client`.
+    /// Lists the nodes that reject this client: `n2 refuses this client`.
     fn refusing(&self) -> Option<String> {
         let refusing = self.nodes.iter().filter(|node| node.refused).count();
         let verb = if refusing == 1 { "refuses" } else { "refuse" };
         match self.named(|node| node.refused) {
             Some(names) => Some(format!("{names} {verb} this client")),
-            // No map names it.
+            // The node's id is unknown.
             None => (refusing > 0).then(|| "its node refuses this client".to_owned()),
         }
     }
 
-    /// The names of such nodes; `None` if there are none.
+    /// Returns the names of the matching nodes, if there are any.
     fn named(&self, is_one: impl Fn(&NodeView) -> bool) -> Option<String> {
         let ones = self.nodes.iter().filter(|node| is_one(node));
         let mut ids: Vec<u64> = ones.filter_map(|node| node.id).collect();
@@ -70,8 +70,7 @@ impl View {
         (!ids.is_empty()).then(|| node_names(&ids))
     }
 
-    /// The part about nodes that answer but could not open their storage: `n2 could not open its
-    /// storage`.
+    /// Lists the nodes whose storage failed: `n2 could not open its storage`.
     fn storage_failed_sentence(&self) -> Option<String> {
         let failed = self.nodes.iter().filter(|node| {
             let status = node.status.as_ref();
@@ -84,7 +83,7 @@ impl View {
         Some(format!("{names} could not open {its} storage"))
     }
 
-    /// All problems, the most severe first.
+    /// Returns all problems, the most severe first.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = self.diverged();
         problems.extend(self.troubled());
@@ -124,7 +123,7 @@ impl View {
         problems
     }
 
-    /// What the map says is under way.
+    /// Describes the membership changes and moves in progress.
     fn changes(&self) -> Vec<String> {
         let Some(map) = &self.map else { return Vec::new() };
         let nodes = map.nodes.iter().filter_map(|node| match node.state() {
@@ -142,7 +141,7 @@ impl View {
         self.user_shards().filter(|shard| shard.under_replicated)
     }
 
-    /// The shards whose replicas differ. Nothing is more severe, because some answers are wrong.
+    /// Describes diverged shards. This is the most severe problem, because reads may be wrong.
     fn diverged(&self) -> Vec<String> {
         let diverged = self.shards.iter().filter_map(|shard| {
             let Diverged { index, sides } = shard.diverged.as_ref()?;
@@ -154,7 +153,7 @@ impl View {
         diverged.collect()
     }
 
-    /// The shards that do not serve, grouped by trouble and voters.
+    /// Describes the unavailable shards, grouped by cause and voters.
     fn troubled(&self) -> Vec<String> {
         type Kind<'a> = (std::mem::Discriminant<Trouble>, &'a [u64], &'a [u64], Option<u64>);
         let mut groups: Vec<(Kind, Vec<&ShardView>)> = Vec::new();
@@ -178,13 +177,13 @@ impl View {
 }
 
 impl ShardView {
-    /// The shard's name within a sentence.
+    /// Returns the shard's name for use in messages.
     pub fn name(&self) -> String {
         shards(&[self.id])
     }
 }
 
-/// A sentence about shards with the same trouble; it shows the longest time of them.
+/// Describes shards that are unavailable for the same reason, with the longest outage among them.
 fn sentence_of(members: &[&ShardView]) -> Option<String> {
     let shard = members.iter().max_by_key(|shard| &shard.trouble)?;
     let ids: Vec<u64> = members.iter().map(|shard| shard.id).collect();
@@ -214,7 +213,7 @@ fn sentence_of(members: &[&ShardView]) -> Option<String> {
     })
 }
 
-/// The names of shards: `shard 3`, `shards 3 5 7`, `shards 1–8`, `the meta group`.
+/// Formats shard ids: `shard 3`, `shards 3 5 7`, `shards 1–8`, `the meta group`.
 fn shards(ids: &[u64]) -> String {
     match ids {
         [META] => "the meta group".into(),
@@ -239,7 +238,7 @@ fn shards(ids: &[u64]) -> String {
     }
 }
 
-/// The names of one or more groups: `the meta group and shards 1–8`.
+/// Formats group ids: `the meta group and shards 1–8`.
 pub fn group_names(ids: &BTreeSet<u64>) -> String {
     match &Vec::from_iter(ids.iter().copied())[..] {
         [META, rest @ ..] if !rest.is_empty() => format!("the meta group and {}", shards(rest)),
@@ -247,7 +246,7 @@ pub fn group_names(ids: &BTreeSet<u64>) -> String {
     }
 }
 
-/// The names of nodes: `n1 n2 n3`.
+/// Formats node ids: `n1 n2 n3`.
 pub fn node_names(ids: &[u64]) -> String {
     ids.iter().map(|id| format!("n{id}")).collect::<Vec<_>>().join(" ")
 }

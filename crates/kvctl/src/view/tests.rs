@@ -133,7 +133,7 @@ fn a_shard_without_a_leader_is_in_the_sentence() {
         view.nodes.iter().map(|node| node.id).collect::<Vec<_>>(),
         [Some(1), Some(3), Some(2)]
     );
-    // n1 does not answer; the leader of shard 1 knows its progress.
+    // n1 does not respond; the leader of shard 1 knows its progress.
     assert_eq!(view.shards[1].lag.unwrap().0, 5);
 }
 

@@ -1,4 +1,4 @@
-//! Retries of a write of unknown outcome, with `--write-id`: it stays unknown until it is settled.
+//! Retrying a write with `--write-id`. Its outcome stays unknown until it is resolved.
 
 use std::io::Read as _;
 use std::net::TcpListener;

@@ -1,4 +1,4 @@
-//! Failures: exit codes, messages, and the commands that retry.
+//! Failures: exit codes, error messages and retry commands.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::process::ExitStatusExt as _;

@@ -1,4 +1,4 @@
-//! The exit codes: a row for each rule that the interface has for them, against a scripted node.
+//! The documented exit codes, checked against a scripted node.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::process::Stdio;

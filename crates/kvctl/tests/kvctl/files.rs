@@ -1,4 +1,4 @@
-//! Files as people and spreadsheets save them, and the file that `dump` leaves.
+//! Loading files from editors and spreadsheets, and the file that `dump` creates.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

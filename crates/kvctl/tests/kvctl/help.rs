@@ -1,4 +1,4 @@
-//! Golden help texts of every command: a change of one is a change of the interface.
+//! Snapshots of every help text, so that interface changes are visible.
 //!
 //! After an intended change, `cargo bless` rewrites the files.
 

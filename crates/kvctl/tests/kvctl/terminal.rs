@@ -1,4 +1,4 @@
-//! What a person at a terminal sees besides the data: questions, receipts, colours, waiting.
+//! Terminal-only output: prompts, receipts, colours and progress.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! Progress of a load: on a terminal a line with rate and time left, elsewhere nothing.
+//! The progress bar of `load`, which is shown only on a terminal.
 
 use std::io::{self, IsTerminal as _};
 
@@ -18,7 +18,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Starts the progress of a file of `size` bytes, or of unknown size.
+    /// Starts a progress bar for `size` bytes, or a spinner if the size is unknown.
     pub fn begin(size: Option<u64>, json: bool) -> Progress {
         let bar = io::stderr().is_terminal().then(|| {
             let bar = ProgressBar::with_draw_target(size, ProgressDrawTarget::stderr());

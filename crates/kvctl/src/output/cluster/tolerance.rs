@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::view::{View, group_names};
 
-/// The section as text, starting with a blank line.
+/// Returns the section as text, starting with a blank line.
 pub fn lines(view: &View) -> Vec<String> {
     let Some((tolerance, blockers)) = view.tolerance() else { return Vec::new() };
     let mut facts = if tolerance.without_quorum.is_empty() {
@@ -50,7 +50,7 @@ fn zone_failures(tolerance: &Tolerance) -> Vec<String> {
     lines
 }
 
-/// The section as a JSON object.
+/// Returns the section as a JSON object.
 pub fn json(view: &View) -> Option<Value> {
     let (tolerance, blockers) = view.tolerance()?;
     let nodes = tolerance.critical_nodes.iter();
