@@ -13,12 +13,9 @@ use crate::call::{CallOptions, SessionMode};
 use crate::config::ClientConfig;
 use crate::error::{Error, Result};
 use crate::inner::Inner;
-use crate::multi_get::MultiGet;
 use crate::pool::Pool;
-use crate::request::{Batch, CompareAndSet, Delete, Get, Increment, Put};
 use crate::retry::RetryClass;
 use crate::router::{Route, Router};
-use crate::scan::Scan;
 use crate::seed::{Resolver, Seed, SystemResolver};
 use crate::write_id::WriteId;
 
@@ -62,51 +59,6 @@ impl Client {
         let timeout = client.inner.config.timeout;
         client.inner.fetch_map(Instant::now() + timeout).await?;
         Ok(client)
-    }
-
-    /// Reads a key.
-    pub fn get(&self, key: impl Into<Bytes>) -> Get<'_> {
-        Get::new(&self.inner, key.into())
-    }
-
-    /// Reads several keys from any shards. Returns one result per key, in the same order.
-    pub fn multi_get<K: Into<Bytes>>(&self, keys: impl IntoIterator<Item = K>) -> MultiGet<'_> {
-        MultiGet::new(&self.inner, keys.into_iter().map(Into::into).collect())
-    }
-
-    /// Writes a key.
-    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put<'_> {
-        Put::new(&self.inner, key.into(), value.into())
-    }
-
-    /// Deletes a key.
-    pub fn delete(&self, key: impl Into<Bytes>) -> Delete<'_> {
-        Delete::new(&self.inner, key.into())
-    }
-
-    /// Writes a key if a condition holds. Set the condition with `if_absent`, `if_revision` or
-    /// `if_value`.
-    pub fn compare_and_set(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-    ) -> CompareAndSet<'_> {
-        CompareAndSet::new(&self.inner, key.into(), value.into())
-    }
-
-    /// Adds `delta` to the decimal integer stored at `key`. An absent key counts as 0.
-    pub fn increment(&self, key: impl Into<Bytes>, delta: i64) -> Increment<'_> {
-        Increment::new(&self.inner, key.into(), delta)
-    }
-
-    /// Applies several operations atomically. All keys must belong to the same shard.
-    pub fn batch(&self) -> Batch<'_> {
-        Batch::new(&self.inner)
-    }
-
-    /// Reads a range of keys in byte order, across all shards.
-    pub fn scan(&self) -> Scan<'_> {
-        Scan::new(&self.inner)
     }
 
     /// Opens a session for callers that construct their own [`WriteId`]s. Ordinary writes open

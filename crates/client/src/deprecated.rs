@@ -1,6 +1,6 @@
 //! Former names of renamed items, kept so that existing programs still compile.
 
-use crate::request::{Batch, CompareAndSet, Delete, Increment, Put, ResponseFuture};
+use crate::kv::{Batch, CompareAndSet, Delete, Increment, Put, ResponseFuture};
 use crate::write_id::{WriteId, WriteIdSlot};
 
 /// The former name of [`WriteIdSlot`].

@@ -88,15 +88,13 @@ mod deprecated;
 mod error;
 mod flow;
 mod inner;
-mod multi_get;
+mod kv;
 mod order;
 mod pool;
-mod request;
 mod request_id;
 mod retry;
 mod router;
 mod rpc;
-mod scan;
 mod seed;
 mod sending;
 mod session;
@@ -111,9 +109,7 @@ pub use config::{ClientConfig, Endpoint};
 #[expect(deprecated)]
 pub use deprecated::{IdentitySlot, Sending};
 pub use error::{Detail, Error, Result};
-pub use multi_get::MultiGet;
-pub use request::{Batch, CompareAndSet, Delete, Get, Increment, Put, ResponseFuture};
-pub use scan::{Rows, Scan};
+pub use kv::*;
 pub use write_id::{InvalidWriteId, WriteId, WriteIdSlot};
 
 /// The protobuf messages of the API.

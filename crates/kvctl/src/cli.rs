@@ -1,11 +1,11 @@
 //! Global options, and the argument types and parsers that several commands share.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::builder::PossibleValue;
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, ValueEnum};
 use quorate_client::WriteId;
 use quorate_client::level::{LEVELS, LevelRow};
 
@@ -13,58 +13,11 @@ use crate::duration;
 use crate::encoding::Encoding;
 use crate::wire::ReadLevel;
 
-mod auth;
-mod bench;
-mod bulk;
-mod kv;
-mod shape;
-
-pub use auth::{
-    AuditCommand, AuthCommand, CertCommand, GrantArgs, ModeCommand, RoleCommand, TokenCommand,
-    UserCommand,
-};
-pub use bench::{BenchArgs, BenchCommand, Distribution};
-pub use bulk::{DumpArgs, LoadArgs, RecordFormat, ScanArgs};
-pub use kv::{BatchArgs, CasArgs, DelArgs, GetArgs, IncrArgs, LocateArgs, PutArgs};
-
-pub use shape::{
-    BalanceCommand, ClusterCommand, MoveCommand, NodeCommand, Setting, ShapeCommand, ShardCommand,
-};
-
 /// The default endpoints, on which `kvnode dev` listens.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
 
 /// Environment variable with the endpoints, used when `--endpoints` is absent.
 const ENDPOINTS_VARIABLE: &str = "KVCTL_ENDPOINTS";
-
-const EXIT_CODES: &str = "\
-Exit codes:
-  0    done
-  1    negative answer: an absent key, a false condition, an unhealthy cluster
-  2    invalid usage
-  3    unavailable or overloaded; certainly not applied, safe to retry
-  4    the outcome of a write is unknown; the command that retries it safely is printed
-  5    rejected; a retry will be rejected too
-  70   internal error (a bug)
-  130  interrupted";
-
-const TRANSFER_NOTES: &str = "\
-The node keeps the leadership while it leads. Once it has lost it, in a restart or a failure, the
-preferred leader gets it again, after 10 s.";
-
-/// The command-line client for Quorate.
-///
-/// Data goes to standard output, and everything else to standard error.
-#[derive(Debug, Parser)]
-#[command(name = "kvctl", version, after_help = EXIT_CODES, max_term_width = 100)]
-#[command(disable_help_subcommand = true, infer_subcommands = false)]
-pub struct Cli {
-    #[command(flatten)]
-    pub global: Global,
-
-    #[command(subcommand)]
-    pub command: Command,
-}
 
 /// Options that apply to every command.
 #[derive(Clone, Debug, Args)]
@@ -231,6 +184,28 @@ impl ValueEnum for Consistency {
     }
 }
 
+/// File formats of records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum RecordFormat {
+    /// One record per line, fields separated by tabs
+    Tsv,
+    /// Comma-separated values, quoted as in RFC 4180
+    Csv,
+    /// One JSON object per line
+    Jsonl,
+}
+
+impl RecordFormat {
+    /// Infers the format from a file extension, defaulting to TSV.
+    pub fn from_path(path: &Path) -> RecordFormat {
+        match path.extension().unwrap_or_default().to_ascii_lowercase().to_str() {
+            Some("csv") => RecordFormat::Csv,
+            Some("jsonl" | "ndjson" | "json") => RecordFormat::Jsonl,
+            _ => RecordFormat::Tsv,
+        }
+    }
+}
+
 /// Output formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
@@ -244,135 +219,8 @@ pub enum Format {
     Json,
 }
 
-/// The subcommands.
-#[derive(Debug, Subcommand)]
-pub enum Command {
-    /// Store a value under a key
-    Put(PutArgs),
-    /// Print the value of a key; exit code 1 if it is absent
-    Get(GetArgs),
-    /// Delete keys; an absent key is not an error
-    Del(DelArgs),
-    /// Compare and set: store a value only if a condition holds
-    Cas(CasArgs),
-    /// Add to the integer stored under a key; an absent key counts as 0
-    Incr(IncrArgs),
-    /// Apply several operations to one shard atomically
-    Batch(BatchArgs),
-    /// Print keys and values in byte order
-    Scan(ScanArgs),
-    /// Import records from a file
-    Load(LoadArgs),
-    /// Export records in a format that load can import
-    Dump(DumpArgs),
-    /// Show where a key is stored: hash tag, hash, shard, replicas, leader
-    Locate(LocateArgs),
-    /// Show the state of the cluster and any problems; works without a quorum
-    Status(WatchArgs),
-    /// List the shards: leader, term, indexes, lag, keys, bytes
-    Shards(WatchArgs),
-    /// List the nodes: address, state, shards led, keys, bytes, disk, memory
-    Nodes(WatchArgs),
-    /// Check that every shard is available; exit code 1 if not
-    Health,
-    /// Show the nodes' limits and defaults, and any differences between nodes
-    Limits,
-    /// Measure throughput and latency
-    Bench(BenchArgs),
-    /// Transfer a shard's leadership to a node, and wait for it to take over
-    #[command(after_help = TRANSFER_NOTES)]
-    Transfer {
-        /// Shard id; 0 or meta for the meta group
-        #[arg(value_parser = shard_id)]
-        shard: u64,
-        /// New leader, such as n2 or 2, or preferred for the shard's first replica
-        #[arg(value_parser = node_id)]
-        node: u64,
-    },
-    #[command(flatten)]
-    Shape(ShapeCommand),
-    #[command(flatten)]
-    Auth(AuthCommand),
-    /// Print the versions of kvctl and of all reachable nodes
-    Version,
-    /// Print a completion script for a shell
-    Completion {
-        /// Target shell
-        #[arg(value_enum)]
-        shell: clap_complete::Shell,
-    },
-}
-
-impl Command {
-    /// Returns the command's name on the command line.
-    pub fn name(&self) -> &'static str {
-        match self {
-            Command::Put(_) => "put",
-            Command::Get(_) => "get",
-            Command::Del(_) => "del",
-            Command::Cas(_) => "cas",
-            Command::Incr(_) => "incr",
-            Command::Batch(_) => "batch",
-            Command::Scan(_) => "scan",
-            Command::Load(_) => "load",
-            Command::Dump(_) => "dump",
-            Command::Locate(_) => "locate",
-            Command::Status(_) => "status",
-            Command::Shards(_) => "shards",
-            Command::Nodes(_) => "nodes",
-            Command::Health => "health",
-            Command::Limits => "limits",
-            Command::Bench(_) => "bench",
-            Command::Transfer { .. } => "transfer",
-            Command::Shape(command) => command.name(),
-            Command::Auth(command) => command.name(),
-            Command::Version => "version",
-            Command::Completion { .. } => "completion",
-        }
-    }
-
-    /// Returns whether the command's own output reports unreachable nodes.
-    pub fn reports_nodes(&self) -> bool {
-        matches!(
-            self,
-            Command::Status(_)
-                | Command::Shards(_)
-                | Command::Nodes(_)
-                | Command::Health
-                | Command::Shape(_)
-                | Command::Auth(_)
-                | Command::Version
-        )
-    }
-
-    /// Returns whether the command is a single write, which `--write-id` can retry.
-    pub fn is_single_write(&self) -> bool {
-        match self {
-            Command::Put(_) | Command::Cas(_) | Command::Incr(_) | Command::Batch(_) => true,
-            Command::Del(args) => args.keys.len() == 1,
-            // No wildcard, so that a new write cannot be overlooked. kvctl would reject its own
-            // retry command.
-            Command::Get(_)
-            | Command::Scan(_)
-            | Command::Load(_)
-            | Command::Dump(_)
-            | Command::Locate(_)
-            | Command::Status(_)
-            | Command::Shards(_)
-            | Command::Nodes(_)
-            | Command::Health
-            | Command::Limits
-            | Command::Bench(_)
-            | Command::Transfer { .. }
-            | Command::Shape(_)
-            | Command::Auth(_)
-            | Command::Version
-            | Command::Completion { .. } => false,
-        }
-    }
-}
-
-fn shard_id(text: &str) -> Result<u64, String> {
+/// Parses a shard id. `meta` yields 0.
+pub fn shard_id(text: &str) -> Result<u64, String> {
     match text {
         "meta" => Ok(0),
         _ => text.parse().map_err(|_| "expected a shard, as 3, or meta".into()),
@@ -380,7 +228,7 @@ fn shard_id(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a node id. `preferred` yields 0.
-fn node_id(text: &str) -> Result<u64, String> {
+pub fn node_id(text: &str) -> Result<u64, String> {
     if text == "preferred" {
         return Ok(0);
     }

@@ -3,30 +3,201 @@
 //! Each key-value command has one module with its arguments, execution and output. To add a
 //! command, write its module and add a variant to [`Command`].
 
-use std::io::Read as _;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use crate::cli::Command;
-use crate::context::Context;
+use bytes::Bytes;
+use clap::{Parser, Subcommand};
+
+use self::admin::ShapeCommand;
+use self::auth::AuthCommand;
+use crate::cli::{Format, Global, WatchArgs, node_id, shard_id};
+use crate::context::{Context, Properties};
+use crate::encoding::Encoding;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
+use crate::output::json::Object;
+use crate::output::note;
 
+mod admin;
 mod auth;
 mod batch;
 mod bench;
-mod bulk;
+mod cas;
 mod cluster;
-mod dump_file;
-mod kv;
+mod del;
+mod dump;
+mod get;
+mod incr;
 mod limits;
 mod load;
+mod put;
+pub mod retry;
 mod scan;
-mod shape;
 mod verify;
+mod write;
 
 /// The maximum input for one request. It exceeds the request limit, so that the cluster reports
 /// oversized requests with its own, more precise error.
 const INPUT_BYTES_MAX: u64 = 16 << 20;
+
+const EXIT_CODES: &str = "\
+Exit codes:
+  0    done
+  1    negative answer: an absent key, a false condition, an unhealthy cluster
+  2    invalid usage
+  3    unavailable or overloaded; certainly not applied, safe to retry
+  4    the outcome of a write is unknown; the command that retries it safely is printed
+  5    rejected; a retry will be rejected too
+  70   internal error (a bug)
+  130  interrupted";
+
+const TRANSFER_NOTES: &str = "\
+The node keeps the leadership while it leads. Once it has lost it, in a restart or a failure, the
+preferred leader gets it again, after 10 s.";
+
+/// The command-line client for Quorate.
+///
+/// Data goes to standard output, and everything else to standard error.
+#[derive(Debug, Parser)]
+#[command(name = "kvctl", version, after_help = EXIT_CODES, max_term_width = 100)]
+#[command(disable_help_subcommand = true, infer_subcommands = false)]
+pub struct Cli {
+    #[command(flatten)]
+    pub global: Global,
+
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+/// The subcommands.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Store a value under a key
+    Put(put::PutArgs),
+    /// Print the value of a key; exit code 1 if it is absent
+    Get(get::GetArgs),
+    /// Delete keys; an absent key is not an error
+    Del(del::DelArgs),
+    /// Compare and set: store a value only if a condition holds
+    Cas(cas::CasArgs),
+    /// Add to the integer stored under a key; an absent key counts as 0
+    Incr(incr::IncrArgs),
+    /// Apply several operations to one shard atomically
+    Batch(batch::BatchArgs),
+    /// Print keys and values in byte order
+    Scan(scan::ScanArgs),
+    /// Import records from a file
+    Load(load::LoadArgs),
+    /// Export records in a format that load can import
+    Dump(dump::DumpArgs),
+    /// Show where a key is stored: hash tag, hash, shard, replicas, leader
+    Locate(cluster::LocateArgs),
+    /// Show the state of the cluster and any problems; works without a quorum
+    Status(WatchArgs),
+    /// List the shards: leader, term, indexes, lag, keys, bytes
+    Shards(WatchArgs),
+    /// List the nodes: address, state, shards led, keys, bytes, disk, memory
+    Nodes(WatchArgs),
+    /// Check that every shard is available; exit code 1 if not
+    Health,
+    /// Show the nodes' limits and defaults, and any differences between nodes
+    Limits,
+    /// Measure throughput and latency
+    Bench(bench::BenchArgs),
+    /// Transfer a shard's leadership to a node, and wait for it to take over
+    #[command(after_help = TRANSFER_NOTES)]
+    Transfer {
+        /// Shard id; 0 or meta for the meta group
+        #[arg(value_parser = shard_id)]
+        shard: u64,
+        /// New leader, such as n2 or 2, or preferred for the shard's first replica
+        #[arg(value_parser = node_id)]
+        node: u64,
+    },
+    #[command(flatten)]
+    Shape(ShapeCommand),
+    #[command(flatten)]
+    Auth(AuthCommand),
+    /// Print the versions of kvctl and of all reachable nodes
+    Version,
+    /// Print a completion script for a shell
+    Completion {
+        /// Target shell
+        #[arg(value_enum)]
+        shell: clap_complete::Shell,
+    },
+}
+
+impl Command {
+    /// Returns the properties that determine how the command's [`Context`] is set up.
+    pub fn properties<'a>(&self, name: &'a str) -> Properties<'a> {
+        Properties {
+            name,
+            is_single_write: self.is_single_write(),
+            is_long_running: self.takes_long(),
+            // `cert` creates the files that the environment may already name.
+            loads_tls_files: !matches!(self, Command::Auth(AuthCommand::Cert { .. })),
+        }
+    }
+
+    /// Returns whether the timeout applies to each request and not to the whole command.
+    fn takes_long(&self) -> bool {
+        match self {
+            Command::Scan(_) | Command::Load(_) | Command::Dump(_) | Command::Bench(_) => true,
+            Command::Del(args) => args.prefix.is_some(),
+            Command::Shape(command) => command.takes_long(),
+            Command::Auth(AuthCommand::Audit(_)) => true,
+            Command::Status(args) | Command::Shards(args) | Command::Nodes(args) => {
+                args.watch.is_some()
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns whether the command's own output reports unreachable nodes.
+    pub fn reports_nodes(&self) -> bool {
+        matches!(
+            self,
+            Command::Status(_)
+                | Command::Shards(_)
+                | Command::Nodes(_)
+                | Command::Health
+                | Command::Shape(_)
+                | Command::Auth(_)
+                | Command::Version
+        )
+    }
+
+    /// Returns whether the command is a single write, which `--write-id` can retry.
+    fn is_single_write(&self) -> bool {
+        match self {
+            Command::Put(_) | Command::Cas(_) | Command::Incr(_) | Command::Batch(_) => true,
+            Command::Del(args) => args.keys.len() == 1,
+            // No wildcard, so that a new write cannot be overlooked. kvctl would reject its own
+            // retry command.
+            Command::Get(_)
+            | Command::Scan(_)
+            | Command::Load(_)
+            | Command::Dump(_)
+            | Command::Locate(_)
+            | Command::Status(_)
+            | Command::Shards(_)
+            | Command::Nodes(_)
+            | Command::Health
+            | Command::Limits
+            | Command::Bench(_)
+            | Command::Transfer { .. }
+            | Command::Shape(_)
+            | Command::Auth(_)
+            | Command::Version
+            | Command::Completion { .. } => false,
+        }
+    }
+}
 
 /// Returns the file from which a single write reads its request; `-` is standard input.
 pub fn input_file(command: &Command) -> Option<&Path> {
@@ -43,7 +214,7 @@ pub fn input(command: &Command) -> Result<Vec<u8>> {
         return auth::passwords(command);
     }
     let Some(file) = input_file(command) else { return Ok(Vec::new()) };
-    let (input, _) = load::open(file)?;
+    let (input, _) = open_input(file)?;
     let mut bytes = Vec::new();
     let read = input.take(INPUT_BYTES_MAX + 1).read_to_end(&mut bytes);
     read.map_err(|error| Failure::file(file, &error))?;
@@ -56,26 +227,26 @@ pub fn input(command: &Command) -> Result<Vec<u8>> {
 /// Runs a command.
 pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
     match command {
-        Command::Put(args) => kv::put(context, args).await,
-        Command::Get(args) => kv::get(context, args).await,
-        Command::Del(args) => kv::del(context, args).await,
-        Command::Cas(args) => kv::cas(context, args).await,
-        Command::Incr(args) => kv::incr(context, args).await,
-        Command::Batch(_) => batch::batch(context).await,
-        Command::Scan(args) => scan::scan(context, args).await,
-        Command::Load(args) => bulk::load(context, args).await,
-        Command::Dump(args) => bulk::dump(context, args).await,
+        Command::Put(args) => put::run(context, args).await,
+        Command::Get(args) => get::run(context, args).await,
+        Command::Del(args) => del::run(context, args).await,
+        Command::Cas(args) => cas::run(context, args).await,
+        Command::Incr(args) => incr::run(context, args).await,
+        Command::Batch(_) => batch::run(context).await,
+        Command::Scan(args) => scan::run(context, args).await,
+        Command::Load(args) => load::run(context, args).await,
+        Command::Dump(args) => dump::run(context, args).await,
         Command::Locate(args) => cluster::locate(context, args).await,
         Command::Status(args) => cluster::status(context, args).await,
         Command::Shards(args) => cluster::shards(context, args).await,
         Command::Nodes(args) => cluster::nodes(context, args).await,
         Command::Health => cluster::health(context).await,
-        Command::Limits => limits::limits(context).await,
+        Command::Limits => limits::run(context).await,
         Command::Version => cluster::version(context).await,
         Command::Transfer { shard, node } => cluster::transfer(context, shard, node).await,
-        Command::Shape(command) => shape::run(context, command).await,
+        Command::Shape(command) => admin::run(context, command).await,
         Command::Auth(command) => auth::run(context, command).await,
-        Command::Bench(args) => bench::bench(context, args).await,
+        Command::Bench(args) => bench::run(context, args).await,
         Command::Completion { shell } => completion(context, shell),
     }
 }
@@ -83,7 +254,44 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
 fn completion(context: &mut Context, shell: clap_complete::Shell) -> Result<Exit> {
     use clap::CommandFactory as _;
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut crate::cli::Cli::command(), "kvctl", &mut script);
+    clap_complete::generate(shell, &mut Cli::command(), "kvctl", &mut script);
     context.output.bytes(&script)?;
     Ok(Exit::Done)
 }
+
+/// Opens a file, or standard input, and returns its size if it has one.
+fn open_input(path: &Path) -> Result<(Box<dyn io::Read + Send>, Option<u64>)> {
+    if path.as_os_str() == "-" {
+        return Ok((Box::new(io::stdin()), None));
+    }
+    let failed = |error| Failure::file(path, &error);
+    let file = File::open(path).map_err(failed)?;
+    let metadata = file.metadata().map_err(failed)?;
+    if metadata.is_dir() {
+        return Err(Failure::usage(format!("{}: is a directory", path.display())));
+    }
+    let size = metadata.is_file().then_some(metadata.len());
+    Ok((Box::new(file), size))
+}
+
+/// Decodes an argument.
+fn decode(encoding: Encoding, argument: &OsStr) -> Result<Bytes> {
+    let decoded = encoding.decode(argument.as_bytes());
+    decoded.map_err(|error| Failure::usage(format!("{} {error}", argument.display())))
+}
+
+/// Reports a failure for one of several keys, with its retry command if there is one.
+fn report_item(context: &Context, key: &[u8], failure: &Failure, again: Option<&str>) {
+    if context.global.output == Some(Format::Json) {
+        note(failure.json_of(Object::new().with_bytes("key", key), again).to_string());
+        return;
+    }
+    note(format!("{}: {failure}", Encoding::Utf8.field(key)));
+    if let Some(again) = again {
+        note(retry::INTRODUCTION);
+        note(format!("  {again}"));
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_client::{Client, ClientConfig, TlsFiles, WriteId};
 
-use crate::cli::{AuthCommand, Command, Format, Global};
+use crate::cli::{Format, Global};
 use crate::failure::{Failure, Result};
 use crate::interrupt::Interrupt;
 use crate::login;
@@ -24,6 +24,19 @@ const TIMEOUT_INFO: Duration = Duration::from_secs(1);
 
 /// The default per-request timeout of a long-running command. It outlasts an election.
 const TIMEOUT_EACH: Duration = Duration::from_secs(30);
+
+/// The properties of a command that affect its [`Context`].
+#[derive(Clone, Copy)]
+pub struct Properties<'a> {
+    /// The subcommand's name, for error messages.
+    pub name: &'a str,
+    /// Whether `--write-id` can retry the command.
+    pub is_single_write: bool,
+    /// Whether the timeout applies to each request instead of the whole command.
+    pub is_long_running: bool,
+    /// Whether the files named by the TLS options must exist.
+    pub loads_tls_files: bool,
+}
 
 /// The state of a running command.
 pub struct Context {
@@ -48,16 +61,16 @@ impl Context {
     /// Creates the context of a command.
     pub fn new(
         global: &Global,
-        command: &Command,
+        command: Properties<'_>,
         input: Vec<u8>,
         interrupt: Interrupt,
     ) -> Result<Context> {
         check(global, command)?;
-        let long = takes_long(command);
+        let long = command.is_long_running;
         let timeout = global.timeout.unwrap_or(if long { TIMEOUT_EACH } else { TIMEOUT });
-        let config = match command {
-            Command::Auth(AuthCommand::Cert { .. }) => ClientConfig::new(&global.endpoints)?,
-            _ => config_of(global)?,
+        let config = match command.loads_tls_files {
+            true => config_of(global)?,
+            false => ClientConfig::new(&global.endpoints)?,
         };
         let config = config.timeout(timeout).level(global.consistency.level());
         let client = client_of(global, if long { config } else { config.unary() })?;
@@ -223,7 +236,7 @@ pub fn client_of(global: &Global, config: ClientConfig) -> Result<Client> {
 }
 
 /// Rejects flags that cannot be combined.
-fn check(global: &Global, command: &Command) -> Result<()> {
+fn check(global: &Global, command: Properties<'_>) -> Result<()> {
     if global.cert.is_some() != global.tls_key.is_some() {
         return Err(Failure::usage("--cert and --key need each other"));
     }
@@ -234,25 +247,11 @@ fn check(global: &Global, command: &Command) -> Result<()> {
     if global.max_staleness.is_some() && !bounded {
         return Err(Failure::usage("--max-staleness needs --consistency bounded"));
     }
-    if global.write_id.is_some() && !command.is_single_write() {
-        let name = command.name();
+    if global.write_id.is_some() && !command.is_single_write {
+        let name = command.name;
         return Err(Failure::usage(format!(
             "--write-id retries a single write; this {name} is not a single write"
         )));
     }
     Ok(())
-}
-
-/// Returns whether the timeout applies to each request and not to the whole command.
-fn takes_long(command: &Command) -> bool {
-    match command {
-        Command::Scan(_) | Command::Load(_) | Command::Dump(_) | Command::Bench(_) => true,
-        Command::Del(args) => args.prefix.is_some(),
-        Command::Shape(command) => command.takes_long(),
-        Command::Auth(AuthCommand::Audit(_)) => true,
-        Command::Status(args) | Command::Shards(args) | Command::Nodes(args) => {
-            args.watch.is_some()
-        }
-        _ => false,
-    }
 }

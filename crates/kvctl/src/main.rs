@@ -3,7 +3,6 @@
 //! Data goes to standard output and everything else to standard error. [`command`] defines the
 //! subcommands, each of which runs with a [`context::Context`] and returns an [`exit`] code.
 
-mod again;
 mod cli;
 mod command;
 mod context;
@@ -24,9 +23,10 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Parser as _;
+use clap::{CommandFactory as _, FromArgMatches as _};
 
-use crate::cli::{Cli, Format};
+use crate::cli::Format;
+use crate::command::{Cli, retry};
 use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
@@ -38,8 +38,8 @@ const GRACE: Duration = Duration::from_millis(250);
 
 fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
-    let mut cli = match Cli::try_parse_from(&words) {
-        Ok(cli) => cli,
+    let (mut cli, name) = match parse(&words) {
+        Ok(parsed) => parsed,
         Err(error) if error.use_stderr() && asks_for_json(&words) => {
             let text = error.to_string();
             let message = text.trim().strip_prefix("error: ").unwrap_or(text.trim());
@@ -63,7 +63,7 @@ fn main() -> ExitCode {
     };
     let format = cli.global.output;
     let reads_stdin = command::input_file(&cli.command).is_some_and(|file| file.as_os_str() == "-");
-    let exit = match runtime.block_on(run(cli)) {
+    let exit = match runtime.block_on(run(cli, &name)) {
         Ok(exit) => exit,
         Err(failure) => {
             report(&failure, format, &words, reads_stdin);
@@ -75,13 +75,21 @@ fn main() -> ExitCode {
     exit.into()
 }
 
+/// Parses the command line, and also returns the name of the subcommand.
+fn parse(words: &[OsString]) -> Result<(Cli, String), clap::Error> {
+    let matches = Cli::command().try_get_matches_from(words)?;
+    let name = matches.subcommand_name().unwrap_or_default().to_owned();
+    Ok((Cli::from_arg_matches(&matches)?, name))
+}
+
 /// Runs the command within its timeout, unless Ctrl-C ends it.
-async fn run(cli: Cli) -> Result<Exit> {
+async fn run(cli: Cli, name: &str) -> Result<Exit> {
     // Read the input before starting the timeout and the signal handlers. Typing may take any time,
     // and Ctrl-C can simply kill the process because nothing has been sent.
     let input = command::input(&cli.command)?;
     let interrupt = Interrupt::listen();
-    let mut context = Context::new(&cli.global, &cli.command, input, interrupt.clone())?;
+    let properties = cli.command.properties(name);
+    let mut context = Context::new(&cli.global, properties, input, interrupt.clone())?;
     let time = context.time_for_all;
     let reports_nodes = cli.command.reports_nodes();
     let done = async {
@@ -150,7 +158,7 @@ fn report(failure: &Failure, format: Option<Format>, words: &[OsString], reads_s
     if failure.reader_gone {
         return;
     }
-    let again = failure.write().map(|write| again::command_line(words, write));
+    let again = failure.write().map(|write| retry::command_line(words, write));
     if format == Some(Format::Json) {
         note(failure.json(again.as_deref()).to_string());
         return;
@@ -160,7 +168,7 @@ fn report(failure: &Failure, format: Option<Format>, words: &[OsString], reads_s
         if reads_stdin {
             note("The retry needs the same standard input.");
         }
-        note(again::INTRODUCTION);
+        note(retry::INTRODUCTION);
         note(format!("  {again}"));
     }
 }

@@ -4,7 +4,7 @@ use std::io::{self, BufWriter, IsTerminal as _, Write};
 
 use serde_json::Value;
 
-use crate::cli::Format;
+use crate::cli::{Encodings, Format};
 use crate::output::table::{Align, Column, Table, Tone};
 
 mod auth;
@@ -12,7 +12,6 @@ pub mod cluster;
 pub mod describe;
 pub mod json;
 pub mod moves;
-pub mod shapes;
 pub mod table;
 pub mod waiting;
 
@@ -90,6 +89,11 @@ impl Output {
         entries.table.row(Tone::Plain, vec![key.to_owned(), cell.to_owned()]);
         entries.rows += 1;
         Ok(())
+    }
+
+    /// Prints a key and its value as a TSV line or a table row.
+    pub fn pair(&mut self, key: &[u8], value: &[u8], with: &Encodings) -> io::Result<()> {
+        self.entry("VALUE", &with.key_encoding.field(key), &with.value_encoding.field(value))
     }
 
     /// Prints the buffered rows.

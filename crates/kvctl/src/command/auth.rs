@@ -11,9 +11,8 @@ use quorate_client::api::change_auth_request::Change;
 use quorate_client::api::{self, AuthMode, AuthReport, Grant, PrincipalLimits};
 use quorate_tls::issue::Authority;
 
-use crate::cli::{
-    AuditCommand, AuthCommand, CertCommand, GrantArgs, ModeCommand, RoleCommand, TokenCommand,
-    UserCommand,
+use self::args::{
+    AuditCommand, CertCommand, GrantArgs, ModeCommand, RoleCommand, TokenCommand, UserCommand,
 };
 use crate::context::Context;
 use crate::exit::Exit;
@@ -22,6 +21,10 @@ use crate::output::json::Object;
 use crate::view::node_names;
 use crate::wire::std_duration;
 use crate::{duration, login, password};
+
+mod args;
+
+pub use args::AuthCommand;
 
 /// Reads the passwords that a command needs, and returns them one per line.
 pub fn passwords(command: &AuthCommand) -> Result<Vec<u8>> {

@@ -1,12 +1,13 @@
 //! `batch`: applies several operations to one shard atomically.
 
-use std::future::IntoFuture as _;
 use std::io;
+use std::path::PathBuf;
 
+use clap::Args;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::kv::single_write;
+use super::write::single_write;
 use crate::cli::Format;
 use crate::context::Context;
 use crate::encoding::{Encoding, escape};
@@ -20,6 +21,30 @@ use crate::wire::{
     BatchOperation, BatchResponse, BatchResult, CheckAction, Condition, DeleteAction, GetAction,
     IncrementAction, PutAction,
 };
+
+/// Arguments of `batch`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Each line is one operation, a JSON object:
+  {\"op\": \"put\", \"key\": K, \"value\": V}
+  {\"op\": \"delete\", \"key\": K}                (or \"del\")
+  {\"op\": \"increment\", \"key\": K, \"by\": N}    (or \"incr\"; without by: 1)
+  {\"op\": \"check\", \"key\": K, CONDITION}
+  {\"op\": \"get\", \"key\": K}
+put, delete and increment take a CONDITION too: \"if_absent\": true, \"if_revision\": N or
+\"if_value\": V. Instead of key, value and if_value: key_base64, value_base64, if_value_base64.
+
+Example; the keys share the hash tag 42 and therefore the shard:
+kvctl batch <<'END'
+{\"op\": \"check\", \"key\": \"{42}owner\", \"if_value\": \"Ada\"}
+{\"op\": \"put\", \"key\": \"{42}name\", \"value\": \"Analytical Engine\"}
+{\"op\": \"increment\", \"key\": \"{42}visits\", \"by\": 1}
+END")]
+pub struct BatchArgs {
+    /// File with the operations, or - for standard input
+    #[arg(default_value = "-")]
+    pub file: PathBuf,
+}
 
 /// One line of the input.
 #[derive(Deserialize)]
@@ -50,7 +75,7 @@ enum Op {
     Get,
 }
 
-pub async fn batch(context: &mut Context) -> Result<Exit> {
+pub async fn run(context: &mut Context) -> Result<Exit> {
     let operations = operations(&context.input)?;
     let mut call = context.client.batch();
     for operation in &operations {

@@ -1,15 +1,17 @@
 //! The cluster commands `status`, `shards`, `nodes`, `health`, `locate`, `version` and `transfer`.
 
+use std::ffi::OsString;
 use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clap::Args;
 use quorate_client::{Code, hash};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
-use super::kv::decode;
-use crate::cli::{Format, LocateArgs, WatchArgs};
+use super::decode;
+use crate::cli::{Format, WatchArgs};
 use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
@@ -141,6 +143,17 @@ fn unanswered(context: &Context, view: &View) -> Exit {
         crate::output::note(problem);
     }
     Exit::Unavailable
+}
+
+/// Arguments of `locate`.
+#[derive(Debug, Args)]
+pub struct LocateArgs {
+    /// Key to locate; it need not exist
+    pub key: OsString,
+
+    /// Encoding of the key
+    #[arg(long, value_enum, value_name = "ENCODING", default_value_t)]
+    pub key_encoding: crate::encoding::Encoding,
 }
 
 pub async fn locate(context: &mut Context, args: LocateArgs) -> Result<Exit> {

@@ -62,7 +62,7 @@ type Group = (Vec<u64>, Facts);
 /// One limit, with each distinct value and the nodes that report it.
 type Row<'a> = (&'static str, Vec<(Vec<u64>, &'a Fact)>);
 
-pub async fn limits(context: &mut Context) -> Result<Exit> {
+pub async fn run(context: &mut Context) -> Result<Exit> {
     let asked = context.wait_for("the limits", context.client.infos(TIMEOUT)).await;
     context.client.check_endpoints()?;
     let (groups, silent) = grouped(asked);

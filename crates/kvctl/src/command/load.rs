@@ -1,298 +1,254 @@
-//! The loader, which writes records concurrently while preserving their order for each key.
+//! `load`: imports the records of a file.
 
-use std::collections::HashSet;
-use std::fs::File;
-use std::future::Future;
-use std::io::{self, BufReader, LineWriter, Write};
-use std::path::Path;
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::stream::{FuturesUnordered, StreamExt as _};
-use tokio::sync::mpsc;
-use tokio::time::Instant;
+use clap::Args;
+use quorate_client::Client;
+use serde_json::json;
 
-use crate::encoding::escape;
+use self::loader::{Counts, Journal, Limits, Loading, Stored, read_records};
+use self::progress::Progress;
+use super::{decode, open_input, retry};
+use crate::cli::{Format, RecordFormat};
+use crate::context::Context;
+use crate::encoding::Encoding;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
-use crate::interrupt::Interrupt;
-use crate::output::describe::plural;
-use crate::records::{Layout, Record, RecordError, RecordReader};
+use crate::output::describe::{self, plural};
+use crate::output::{Output, note};
+use crate::records::Layout;
+use crate::wire::{PutResponse, Receipt};
 
+mod loader;
 mod progress;
-pub use progress::Progress;
 
-/// Number of records that are read ahead of those in flight.
-const READ_AHEAD: usize = 64;
+/// Arguments of `load`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Pairs (without --delimiter, --key-field and --value-field), as dump writes them:
+  tsv    key, tab, value; \\t \\n \\r \\\\ stand for tab, line feed, carriage return, backslash, and
+         \\xHH for the byte HH (hexadecimal)
+  csv    key, comma, value; quotes around fields with commas, quotes or line ends
+  jsonl  {\"key\": K, \"value\": V} on each line; key_base64 and value_base64 instead if not
+         UTF-8; other fields are ignored
+Records (with one of these flags, tsv and csv): the key is one field of the record. The value is
+the field of --value-field, or else the whole record without its line end. With tsv a record is a
+line and nothing is unescaped; with csv a quoted field may contain delimiters and line ends.
+A first line such as sep=; and a header with the columns key and value are skipped with a notice,
+unless the file is sorted and formatted exactly like a dump.
+Records with the same key are stored in the order of the file.
+A key that already has the value of its record is not written again and counts as unchanged.")]
+pub struct LoadArgs {
+    /// File to read, or - for standard input
+    pub file: PathBuf,
 
-/// The result of storing one record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stored {
-    /// The key already had the value, and nothing was written.
-    pub unchanged: bool,
-    /// The revision at which the key got the value.
-    pub revision: u64,
-    /// The shard of the key.
-    pub shard: u64,
-}
+    /// File format [default: from the file extension, or tsv]
+    #[arg(long, value_enum, value_name = "FORMAT")]
+    pub format: Option<RecordFormat>,
 
-/// Record counts by result.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
-    /// Records that were written.
-    pub put: u64,
-    /// Records whose key already had the value.
-    pub unchanged: u64,
-    /// Records that were certainly not written.
-    pub failed: u64,
-    /// Records whose outcome is unknown.
-    pub unknown: u64,
-}
+    /// Field delimiter: a single byte, or \t
+    #[arg(long, value_name = "BYTE", value_parser = delimiter)]
+    pub delimiter: Option<u8>,
 
-impl Counts {
-    /// Number of records that are stored.
-    pub fn stored(&self) -> u64 {
-        self.put + self.unchanged
-    }
-}
+    /// Field to use as the key, counting from 1 [default: 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub key_field: Option<u32>,
 
-/// Limits of a load: parallelism, rate, and failures.
-#[derive(Clone, Copy, Debug)]
-pub struct Limits {
-    /// Maximum number of records in flight.
-    pub in_flight: usize,
-    /// Maximum number of records started per second.
+    /// Field to use as the value, counting from 1
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub value_field: Option<u32>,
+
+    /// Skip the first record as a header
+    #[arg(long, conflicts_with = "no_header")]
+    pub header: bool,
+
+    /// Store the first record even if it looks like a header
+    #[arg(long)]
+    pub no_header: bool,
+
+    /// Prefix to add to every key
+    #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
+    pub key_prefix: OsString,
+
+    /// Maximum number of records per second
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: Option<u32>,
-    /// Number of failures after which the load stops, or 0 for no limit.
+
+    /// Maximum number of records in flight
+    #[arg(long, value_name = "N", default_value_t = 64)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=512))]
+    pub in_flight: u32,
+
+    /// Write a line per acknowledged record to FILE: key, revision, shard (tsv)
+    #[arg(long, value_name = "FILE")]
+    pub journal: Option<PathBuf>,
+
+    /// Stop after N failed records (0: never)
+    #[arg(long, value_name = "N", default_value_t = 100)]
     pub max_failures: u64,
 }
 
-/// Result of a whole load.
-#[derive(Debug)]
-pub struct Loaded {
-    /// Record counts by result.
-    pub counts: Counts,
-    /// The most severe exit code that occurred.
-    pub exit: Exit,
-    /// Why the load stopped before the end of the file.
-    pub stopped: Option<Failure>,
-}
-
-/// Reads records on a dedicated thread, because file reads block.
-pub fn read_records(
-    input: impl io::Read + Send + 'static,
-    layout: Layout,
-    progress: Progress,
-) -> mpsc::Receiver<Result<Record, RecordError>> {
-    let (sender, receiver) = mpsc::channel(READ_AHEAD);
-    std::thread::spawn(move || {
-        let mut reader = RecordReader::new(BufReader::with_capacity(256 << 10, input), layout);
-        loop {
-            let record = reader.next();
-            for notice in reader.take_notices() {
-                progress.notice(&notice);
-            }
-            let Some(record) = record else { break };
-            let failed = record.is_err();
-            if sender.blocking_send(record).is_err() || failed {
-                break;
-            }
-        }
-    });
-    receiver
-}
-
-/// Journal of acknowledgements, one line each: key, revision, shard.
-pub struct Journal(LineWriter<File>);
-
-impl Journal {
-    /// Creates the file. An existing file is rejected, because its lines would mix with the new
-    /// ones.
-    pub fn create(path: &Path) -> Result<Journal> {
-        let file = File::create_new(path).map_err(|error| Failure::file(path, &error))?;
-        Ok(Journal(LineWriter::new(file)))
-    }
-
-    fn acknowledged(&mut self, key: &[u8], stored: Stored) -> io::Result<()> {
-        writeln!(self.0, "{}\t{}\t{}", escape(key), stored.revision, stored.shard)
+fn delimiter(text: &str) -> Result<u8, String> {
+    match text {
+        "\\t" => Ok(b'\t'),
+        _ if text.len() == 1 && !matches!(text, "\n" | "\r" | "\"") => Ok(text.as_bytes()[0]),
+        _ => Err("expected one byte that is neither a quote nor a line end".into()),
     }
 }
 
-/// State of one load.
-pub struct Loading<S> {
-    store: S,
-    limits: Limits,
-    journal: Option<Journal>,
-    progress: Progress,
-    counts: Counts,
-    exit: Exit,
-    stopped: Option<Failure>,
-    /// Keys with a record in flight; the next record of such a key waits for it.
-    busy: HashSet<Bytes>,
-    /// Earliest start of the next record.
-    next_begin: Option<Instant>,
-}
-
-type Ended = (u64, Bytes, Result<Stored>);
-
-impl<S, F> Loading<S>
-where
-    S: Fn(Bytes, Bytes) -> F,
-    F: Future<Output = Result<Stored>>,
-{
-    /// Creates a loader that writes each record with `store`.
-    pub fn new(store: S, limits: Limits, journal: Option<Journal>, progress: Progress) -> Self {
-        Loading {
-            store,
-            limits,
-            journal,
-            progress,
-            counts: Counts::default(),
-            exit: Exit::Done,
-            stopped: None,
-            busy: HashSet::new(),
-            next_begin: None,
-        }
+pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
+    let layout = layout_of(&args)?;
+    let (input, size) = open_input(&args.file)?;
+    // Report a cluster mismatch once, not for every record. Other failures to fetch the map may be
+    // transient, and are left to the retries.
+    if context.wait_for("the cluster map", context.client.map()).await.is_err() {
+        context.client.check_endpoints()?;
     }
-
-    /// Stores all records. Stops early at a malformed record, after too many failures and on
-    /// Ctrl-C, but always waits for the records in flight.
-    pub async fn run(
-        mut self,
-        mut records: mpsc::Receiver<Result<Record, RecordError>>,
-        interrupt: &Interrupt,
-    ) -> Loaded {
-        let mut under_way = FuturesUnordered::new();
-        let mut head: Option<Record> = None;
-        let mut at_end = false;
-        let mut interrupted = std::pin::pin!(interrupt.first());
-        loop {
-            // The clock is read once for both decisions, so that a record is either due or waited
-            // for.
-            let now = Instant::now();
-            if let Some(record) = self.take_ready(&mut head, under_way.len(), now) {
-                under_way.push(self.begin(record));
-                continue;
-            }
-            let reading = head.is_none() && !at_end && self.stopped.is_none();
-            let begin_at = head.as_ref().and(self.next_begin);
-            let paced = begin_at.is_some_and(|at| at > now) && self.stopped.is_none();
-            if !reading && under_way.is_empty() && (head.is_none() || self.stopped.is_some()) {
-                break;
-            }
-            tokio::select! {
-                Some(ended) = under_way.next(), if !under_way.is_empty() => self.ended(ended),
-                record = records.recv(), if reading => match record {
-                    None => at_end = true,
-                    Some(Ok(record)) => head = Some(record),
-                    Some(Err(error)) => self.stop(unreadable(error)),
-                },
-                () = tokio::time::sleep_until(begin_at.unwrap_or_else(Instant::now)), if paced => {}
-                () = &mut interrupted, if self.stopped.is_none() => {
-                    self.stop(Failure::of(Exit::Interrupted, "interrupted"));
-                }
-            }
+    let journal = args.journal.as_deref().map(Journal::create).transpose()?;
+    let limits = Limits {
+        in_flight: args.in_flight as usize,
+        rate: args.rate,
+        max_failures: args.max_failures,
+    };
+    context.interrupt.take_first();
+    let interrupt = context.interrupt.clone();
+    let client = context.client.clone();
+    // Keep only each shard's last receipt. One per record would flood the output.
+    let receipts: Arc<Mutex<BTreeMap<u64, Receipt>>> = Arc::default();
+    let store = |key, value| {
+        let in_flight = interrupt.write_in_flight();
+        let stored = store(client.clone(), key, value, Arc::clone(&receipts));
+        async move {
+            let stored = stored.await;
+            drop(in_flight);
+            stored
         }
-        self.progress.finish();
-        Loaded { counts: self.counts, exit: self.exit, stopped: self.stopped }
-    }
+    };
+    let begun = Instant::now();
+    let json = context.global.output == Some(Format::Json);
+    let progress = Progress::begin(size, json);
+    let records = read_records(input, layout, progress.clone());
+    let loading = Loading::new(store, limits, journal, progress);
+    let loaded = loading.run(records, &interrupt).await;
+    let took = begun.elapsed();
 
-    /// Takes the next record if it may start now.
-    fn take_ready(
-        &mut self,
-        head: &mut Option<Record>,
-        under_way: usize,
-        now: Instant,
-    ) -> Option<Record> {
-        if self.stopped.is_some() || under_way >= self.limits.in_flight {
-            return None;
-        }
-        let ready = head.take_if(|record| {
-            !self.busy.contains(&record.key) && self.next_begin.is_none_or(|at| at <= now)
-        })?;
-        if let Some(rate) = self.limits.rate {
-            // Do not catch up after a delay: the rate is an upper bound, not an average.
-            let due = self.next_begin.unwrap_or(now);
-            let late = now.saturating_duration_since(due) > Duration::from_millis(20);
-            let from = if late { now } else { due };
-            self.next_begin = Some(from + Duration::from_secs(1) / rate);
-        }
-        Some(ready)
+    let counts = loaded.counts;
+    let receipts = std::mem::take(&mut *receipts.lock().unwrap_or_else(PoisonError::into_inner));
+    context.report_receipts(receipts.values());
+    if let Err(error) = print_counts(&mut context.output, counts, took) {
+        let failure = Failure::from(error);
+        let applied = counts.put > 0;
+        return Err(if applied { failure.though_applied(None) } else { failure });
     }
-
-    fn begin(&mut self, record: Record) -> impl Future<Output = Ended> + use<S, F> {
-        self.busy.insert(record.key.clone());
-        self.progress.at(record.end);
-        let stored = (self.store)(record.key.clone(), record.value);
-        async move { (record.line, record.key, stored.await) }
+    let rate = counts.stored() as f64 / took.as_secs_f64().max(0.001);
+    context.explain(format!(
+        "{} stored in {}, {} per second",
+        plural(counts.stored(), "record"),
+        crate::duration::show(took),
+        describe::count(rate as u64)
+    ));
+    if counts.unknown > 0 {
+        report_load_again(context, &args.file);
     }
-
-    fn ended(&mut self, (line, key, stored): Ended) {
-        self.busy.remove(&key);
-        match stored {
-            Ok(stored) => {
-                let count = if stored.unchanged {
-                    &mut self.counts.unchanged
-                } else {
-                    &mut self.counts.put
-                };
-                *count += 1;
-                if let Some(journal) = &mut self.journal
-                    && let Err(error) = journal.acknowledged(&key, stored)
-                {
-                    self.stop(Failure::usage(format!("the journal could not be written: {error}")));
-                }
-            }
-            Err(failure) => {
-                let count = match failure.exit {
-                    Exit::Unknown => &mut self.counts.unknown,
-                    _ => &mut self.counts.failed,
-                };
-                *count += 1;
-                self.exit = self.exit.and(failure.exit);
-                self.progress.failed(line, &failure);
-                let failures = self.counts.failed + self.counts.unknown;
-                if failures == self.limits.max_failures {
-                    self.stop(Failure::of(
-                        failure.exit,
-                        format!("stopped at line {line} after {}", plural(failures, "failure")),
-                    ));
-                }
-            }
-        }
-        self.progress.stored(self.counts.stored());
-    }
-
-    /// Stops submitting records. Only the first failure is kept.
-    fn stop(&mut self, failure: Failure) {
-        self.exit = self.exit.and(failure.exit);
-        self.stopped.get_or_insert(failure);
+    match loaded.stopped {
+        Some(failure) => Err(Failure { exit: loaded.exit, ..failure }),
+        None => Ok(loaded.exit),
     }
 }
 
-fn unreadable(error: RecordError) -> Failure {
-    match error {
-        RecordError::Malformed { line, message } => {
-            Failure::usage(format!("line {line}: {message}; nothing after it was loaded"))
+fn layout_of(args: &LoadArgs) -> Result<Layout> {
+    let format = args.format.unwrap_or_else(|| RecordFormat::from_path(&args.file));
+    let upper_case = args.file.extension().is_some_and(|it| it != it.to_ascii_lowercase());
+    let layout = Layout {
+        format,
+        delimiter: args.delimiter,
+        key_field: args.key_field.map(|number| number as usize),
+        key_prefix: decode(Encoding::Utf8, &args.key_prefix)?,
+        value_field: args.value_field.map(|number| number as usize),
+        header: (args.header || args.no_header).then_some(args.header),
+        may_be_tsv_dump: upper_case && args.format.is_none() && format != RecordFormat::Tsv,
+    };
+    if format == RecordFormat::Jsonl && (!layout.has_pairs() || args.header) {
+        return Err(Failure::usage(
+            "--delimiter, --key-field, --value-field and --header cannot be used with jsonl",
+        ));
+    }
+    Ok(layout)
+}
+
+/// Prints the command that resolves unknown outcomes by repeating the load.
+fn report_load_again(context: &Context, file: &Path) {
+    let words: Vec<_> = std::env::args_os().collect();
+    let again = retry::load_line(&words);
+    let input = if file.as_os_str() == "-" { " with the same input" } else { "" };
+    let message = format!(
+        "To settle the unknown outcomes, load again{input} (records that are \
+         already stored are not written again):"
+    );
+    if context.global.output == Some(Format::Json) {
+        note(json!({ "message": message, "ask_again": again }).to_string());
+    } else {
+        note(message);
+        note(format!("  {again}"));
+    }
+}
+
+/// Prints the counts of a load and flushes them.
+fn print_counts(output: &mut Output, counts: Counts, took: Duration) -> io::Result<()> {
+    match output.format_or(Format::Raw) {
+        Format::Json => output.json(&json!({
+            "put": counts.put,
+            "unchanged": counts.unchanged,
+            "failed": counts.failed,
+            "unknown": counts.unknown,
+            "elapsed_ms": took.as_millis() as u64,
+        })),
+        Format::Tsv => {
+            let counts = [counts.put, counts.unchanged, counts.failed, counts.unknown];
+            output.fields(&counts.map(|count| count.to_string()).each_ref().map(|c| &**c))
         }
-        RecordError::Io(error) => Failure::usage(format!("the file could not be read: {error}")),
-    }
+        Format::Raw | Format::Table => output.line(format!(
+            "{} put, {} unchanged, {} failed, {} unknown",
+            counts.put, counts.unchanged, counts.failed, counts.unknown
+        )),
+    }?;
+    output.flush()
 }
 
-/// Opens a file, or standard input, and returns its size if it has one.
-pub fn open(path: &Path) -> Result<(Box<dyn io::Read + Send>, Option<u64>)> {
-    if path.as_os_str() == "-" {
-        return Ok((Box::new(io::stdin()), None));
+/// Stores a record unless the key already has that value. A new key takes one conditional write,
+/// and a changed key takes a second, unconditional one.
+async fn store(
+    client: Client,
+    key: Bytes,
+    value: Bytes,
+    receipts: Arc<Mutex<BTreeMap<u64, Receipt>>>,
+) -> Result<Stored> {
+    let stored = |answer: PutResponse, unchanged| {
+        let stored = stored(&answer, unchanged);
+        if let Some(receipt) = answer.receipt {
+            let mut receipts = receipts.lock().unwrap_or_else(PoisonError::into_inner);
+            receipts.insert(receipt.shard, receipt);
+        }
+        stored
+    };
+    let first = client.put(key.clone(), value.clone()).if_absent().return_previous().await?;
+    if first.applied {
+        return Ok(stored(first, false));
     }
-    let failed = |error| Failure::file(path, &error);
-    let file = File::open(path).map_err(failed)?;
-    let metadata = file.metadata().map_err(failed)?;
-    if metadata.is_dir() {
-        return Err(Failure::usage(format!("{}: is a directory", path.display())));
+    let there = first.previous.as_ref().filter(|previous| !previous.value_omitted);
+    if there.is_some_and(|previous| previous.value == value) {
+        return Ok(stored(first, true));
     }
-    let size = metadata.is_file().then_some(metadata.len());
-    Ok((Box::new(file), size))
+    Ok(stored(client.put(key, value).await?, false))
 }
 
-#[cfg(test)]
-mod tests;
+fn stored(answer: &PutResponse, unchanged: bool) -> Stored {
+    let shard = answer.receipt.as_ref().map_or(0, |receipt| receipt.shard);
+    Stored { unchanged, revision: answer.revision, shard }
+}

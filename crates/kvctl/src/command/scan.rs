@@ -1,20 +1,60 @@
 //! `scan`: prints keys and values in byte order.
 
-use quorate_client::Rows;
+use std::ffi::OsString;
 
-use super::kv::decode;
-use crate::cli::{Format, ScanArgs};
+use clap::Args;
+use quorate_client::Rows;
+use serde_json::Value;
+
+use super::decode;
+use crate::cli::{Encodings, Format};
 use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::Result;
-use crate::output::shapes::row_json;
+use crate::output::json::Object;
 use crate::output::table::{Align, Column, Table, Tone};
 use crate::wire::ScanRow;
 
 /// The number of rows buffered per table, to compute its column widths.
 const TABLE_ROWS: usize = 1_000;
 
-pub async fn scan(context: &mut Context, args: ScanArgs) -> Result<Exit> {
+/// Arguments of `scan`.
+#[derive(Debug, Args)]
+pub struct ScanArgs {
+    /// Only keys that begin with PREFIX
+    #[arg(conflicts_with_all = ["start", "end"])]
+    pub prefix: Option<OsString>,
+
+    /// Lower bound (inclusive)
+    #[arg(long, value_name = "KEY")]
+    pub start: Option<OsString>,
+
+    /// Upper bound (exclusive)
+    #[arg(long, value_name = "KEY")]
+    pub end: Option<OsString>,
+
+    /// Scan in descending order
+    #[arg(long)]
+    pub reverse: bool,
+
+    /// Stop after N keys
+    #[arg(long, value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    pub limit: Option<u64>,
+
+    /// Print keys without values
+    #[arg(long)]
+    pub keys_only: bool,
+
+    /// Print only the number of keys
+    #[arg(long, conflicts_with = "keys_only")]
+    pub count: bool,
+
+    #[command(flatten)]
+    pub encodings: Encodings,
+}
+
+pub async fn run(context: &mut Context, args: ScanArgs) -> Result<Exit> {
     let with = args.encodings;
     let mut scan = context.client.scan().level(context.level());
     if let Some(staleness) = context.global.max_staleness {
@@ -107,4 +147,11 @@ fn new_table(keys_only: bool) -> Table {
     }
     columns.push(Column("REVISION", Align::Right));
     Table::new(&columns)
+}
+
+/// Converts a row to JSON.
+pub fn row_json(row: &ScanRow, with_value: bool) -> Value {
+    let object = Object::new().with_bytes("key", &row.key);
+    let object = if with_value { object.with_bytes("value", &row.value) } else { object };
+    object.with_version(row.revision, row.create_revision, row.log_time).into()
 }

@@ -10,12 +10,20 @@ use quorate_proto::v1::{
 };
 use tonic::Streaming;
 
+use super::builder::{Freshness, every_call, every_read, read_options};
 use crate::attempt::AttemptError;
+use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::inner::Inner;
-use crate::request::{Freshness, every_call, every_read, read};
 use crate::retry::{self, Backoff, Next, RetryClass};
 use crate::router::Route;
+
+impl Client {
+    /// Reads a range of keys in byte order, across all shards.
+    pub fn scan(&self) -> Scan<'_> {
+        Scan::new(&self.inner)
+    }
+}
 
 /// A request to read keys in byte order across all shards, created by [`Client::scan`].
 ///
@@ -212,7 +220,7 @@ impl Rows {
     }
 
     async fn open(&mut self) -> Result<()> {
-        let options = read(Route::Any, self.wait_until());
+        let options = read_options(Route::Any, self.wait_until());
         let mut request = self.request.clone();
         request.limit = self.left.unwrap_or(0);
         // Boxed: it is large and rarely needed, and would enlarge the future of every row.

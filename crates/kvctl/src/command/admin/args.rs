@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use super::{WatchArgs, node_id, shard_id};
+use crate::cli::{WatchArgs, node_id, shard_id};
 
 /// The administrative commands.
 #[derive(Debug, Subcommand)]
@@ -36,20 +36,6 @@ pub enum ShapeCommand {
 }
 
 impl ShapeCommand {
-    /// Returns the command's name on the command line.
-    pub fn name(&self) -> &'static str {
-        match self {
-            Self::Node(_) => "node",
-            Self::Shard(_) => "shard",
-            Self::Moves { .. } => "moves",
-            Self::Move(_) => "move",
-            Self::Balance(_) => "balance",
-            Self::Cluster(_) => "cluster",
-            Self::Events(_) => "events",
-            Self::Verify { .. } => "verify",
-        }
-    }
-
     /// Returns whether the command waits for moves, or runs until it is interrupted.
     pub fn takes_long(&self) -> bool {
         match self {

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use quorate_client::api::Right;
 use quorate_client::grant::root_grants;
 
-use super::node_id;
+use crate::cli::node_id;
 
 const PASSWORDS: &str = "\
 Passwords are asked for on a terminal, and otherwise read from standard input, a line each.";
@@ -77,28 +77,6 @@ pub enum AuthCommand {
     /// Verify the audit log of a node
     #[command(subcommand)]
     Audit(AuditCommand),
-}
-
-impl AuthCommand {
-    /// Returns the command's name on the command line.
-    pub fn name(&self) -> &'static str {
-        match self {
-            Self::Cert { .. } => "cert",
-            Self::Login { .. } => "login",
-            Self::Logout => "logout",
-            Self::Whoami => "whoami",
-            Self::Passwd { .. } => "passwd",
-            Self::Users => "users",
-            Self::User(_) => "user",
-            Self::Roles => "roles",
-            Self::Role(_) => "role",
-            Self::Grant(_) => "grant",
-            Self::Revoke(_) => "revoke",
-            Self::Token(_) => "token",
-            Self::Auth(_) => "auth",
-            Self::Audit(_) => "audit",
-        }
-    }
 }
 
 /// Subcommands of `cert`. An existing certificate is replaced, but an existing CA never is.

@@ -10,7 +10,8 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory as _, ValueEnum as _};
 use quorate_client::WriteId;
 
-use crate::cli::{Cli, Global};
+use super::Cli;
+use crate::cli::Global;
 use crate::encoding::Encoding;
 
 /// The line printed before the retry command.

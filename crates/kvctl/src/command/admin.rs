@@ -4,16 +4,18 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Error, Order};
 
+use self::args::{BalanceCommand, ClusterCommand, MoveCommand, NodeCommand, Setting, ShardCommand};
 use super::verify::verify;
-use crate::cli::{
-    BalanceCommand, ClusterCommand, MoveCommand, NodeCommand, Setting, ShapeCommand, ShardCommand,
-};
 use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::output::describe::plural;
 use crate::output::moves::summary;
 use crate::wire::{self, BalanceOrder, MapNodeState, ShapeReport};
+
+mod args;
+
+pub use args::ShapeCommand;
 
 /// The polling interval while waiting for a change to complete.
 const LOOK: Duration = Duration::from_millis(200);

@@ -16,10 +16,12 @@ use quorate_proto::v1::{
 };
 use tonic::{Code, Streaming};
 
+use super::builder::{Freshness, every_call, every_read, read_options};
+use super::get::Get;
 use crate::attempt::AttemptError;
+use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::inner::Inner;
-use crate::request::{Freshness, Get, every_call, every_read, read};
 use crate::retry::{self, Backoff, Next, RetryClass};
 use crate::router::Route;
 use crate::rpc::Rpc;
@@ -36,12 +38,19 @@ const GETS_AT_ONCE: usize = 64;
 /// The minimum time to wait for a message before trying another node.
 const PATIENCE_MIN: Duration = Duration::from_secs(1);
 
+impl Client {
+    /// Reads several keys from any shards. Returns one result per key, in the same order.
+    pub fn multi_get<K: Into<Bytes>>(&self, keys: impl IntoIterator<Item = K>) -> MultiGet<'_> {
+        MultiGet::new(&self.inner, keys.into_iter().map(Into::into).collect())
+    }
+}
+
 /// A request to read several keys, created by [`Client::multi_get`].
 ///
 /// It yields one result per key, in order. Keys fail independently, and an absent key is not an
 /// error. Each response carries the receipt and session token of its shard.
 #[derive(Debug)]
-#[must_use = "a call is sent by awaiting it"]
+#[must_use = "a request is not sent until it is awaited"]
 pub struct MultiGet<'a> {
     client: &'a Inner,
     keys: Vec<Bytes>,
@@ -97,7 +106,7 @@ impl<'a> MultiGet<'a> {
             let route = if one.is_some() { self.freshness.route() } else { Route::Any };
             let options = self.freshness.clone().wire(inner, one);
             let request = MultiGetRequest { read: options, ..request };
-            let failed = match inner.execute(request, read(route, deadline)).await {
+            let failed = match inner.execute(request, read_options(route, deadline)).await {
                 Ok(answers) => match receive(answers, deadline, left.len()).await {
                     Ok(answer) => self.take(answer, &left, results),
                     Err(error) => left.iter().map(|at| (*at, error.clone())).collect(),

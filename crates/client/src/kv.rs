@@ -1,0 +1,23 @@
+//! Key-value requests. Each module defines one `Client` method and the builder that it returns.
+//!
+//! The crate root re-exports everything that is exported here.
+
+mod batch;
+mod builder;
+mod compare_and_set;
+mod delete;
+mod get;
+mod increment;
+mod multi_get;
+mod put;
+mod scan;
+
+pub use batch::Batch;
+pub use builder::ResponseFuture;
+pub use compare_and_set::CompareAndSet;
+pub use delete::Delete;
+pub use get::Get;
+pub use increment::Increment;
+pub use multi_get::MultiGet;
+pub use put::Put;
+pub use scan::{Rows, Scan};

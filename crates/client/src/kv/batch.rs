@@ -1,0 +1,72 @@
+//! The `Batch` request.
+
+use bytes::Bytes;
+use quorate_proto::v1::batch_operation::Action;
+use quorate_proto::v1::condition::Expect;
+use quorate_proto::v1::{
+    BatchOperation, BatchRequest, BatchResponse, CheckAction, Condition, DeleteAction, GetAction,
+    IncrementAction, PutAction,
+};
+
+use super::builder::write_builder;
+use crate::client::Client;
+
+impl Client {
+    /// Applies several operations atomically. All keys must belong to the same shard.
+    pub fn batch(&self) -> Batch<'_> {
+        Batch::new(&self.inner, BatchRequest::default())
+    }
+}
+
+write_builder! {
+    /// A request to apply several operations atomically, created by [`Client::batch`]. Each key may
+    /// appear only once.
+    Batch(BatchRequest) -> BatchResponse
+}
+
+impl Batch<'_> {
+    /// Adds a put.
+    pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        let value = value.into();
+        self.act(key, Action::Put(PutAction { value }))
+    }
+
+    /// Adds a delete.
+    pub fn delete(self, key: impl Into<Bytes>) -> Self {
+        self.act(key, Action::Delete(DeleteAction {}))
+    }
+
+    /// Adds an increment.
+    pub fn increment(self, key: impl Into<Bytes>, delta: i64) -> Self {
+        self.act(key, Action::Increment(IncrementAction { delta }))
+    }
+
+    /// Adds a condition on a key that is not written.
+    pub fn check(self, key: impl Into<Bytes>, expect: Expect) -> Self {
+        self.operation(BatchOperation {
+            key: key.into(),
+            condition: Some(Condition { expect: Some(expect) }),
+            action: Some(Action::Check(CheckAction {})),
+            ..BatchOperation::default()
+        })
+    }
+
+    /// Adds a read, which returns the key's value from before the batch.
+    pub fn get(self, key: impl Into<Bytes>) -> Self {
+        self.act(key, Action::Get(GetAction {}))
+    }
+
+    /// Adds an arbitrary operation, which may have a condition.
+    pub fn operation(mut self, operation: BatchOperation) -> Self {
+        self.request.operations.push(operation);
+        self
+    }
+
+    fn act(self, key: impl Into<Bytes>, action: Action) -> Self {
+        self.operation(BatchOperation {
+            key: key.into(),
+            action: Some(action),
+            ..BatchOperation::default()
+        })
+    }
+}

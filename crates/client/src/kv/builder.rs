@@ -1,0 +1,246 @@
+//! Options and macros shared by the request builders.
+
+use std::pin::Pin;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use quorate_proto::v1::{ReadLevel, ReadOptions, SessionToken};
+
+use crate::call::{CallOptions, SessionMode};
+use crate::error::Result;
+use crate::inner::Inner;
+use crate::retry::RetryClass;
+use crate::router::Route;
+use crate::write_id::WriteIdSlot;
+
+/// The future that a request builder turns into when it is awaited.
+pub type ResponseFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
+
+/// The consistency options of a read.
+#[derive(Clone, Debug)]
+pub(crate) struct Freshness {
+    pub level: ReadLevel,
+    pub token: Option<SessionToken>,
+    pub max_staleness: Option<Duration>,
+}
+
+impl Freshness {
+    pub fn new(client: &Inner) -> Freshness {
+        Freshness { level: client.config.level, token: None, max_staleness: None }
+    }
+
+    /// Returns the preferred destination of the read.
+    pub fn route(&self) -> Route {
+        match self.level.row().needs_leader {
+            true => Route::Leader,
+            false => Route::Replica,
+        }
+    }
+
+    /// Builds the wire options. A session read without an explicit token uses the client's token,
+    /// reduced to the shard of `key` if there is one.
+    pub fn wire(self, inner: &Inner, key: Option<&Bytes>) -> Option<ReadOptions> {
+        // Without options a read is linearizable.
+        if self.level.row().level == ReadLevel::Linearizable {
+            return None;
+        }
+        let seen = || match key {
+            None => Some(inner.tokens.whole()),
+            Some(key) => {
+                let table = inner.router.table();
+                let shard = table.shard_of(key).map(|p| table.shard(p).id);
+                match shard {
+                    Some(shard) => inner.tokens.of_shard(shard, table.map.epoch),
+                    None => Some(inner.tokens.whole()),
+                }
+            }
+        };
+        let session = self.level == ReadLevel::Session;
+        Some(ReadOptions {
+            level: self.level as i32,
+            token: self.token.or_else(|| session.then(seen).flatten()),
+            max_staleness: self.max_staleness.and_then(|d| d.try_into().ok()),
+        })
+    }
+}
+
+/// Defines the builder methods that all requests share.
+macro_rules! every_call {
+    () => {
+        /// Sets the timeout for this call, including its retries.
+        pub fn timeout(mut self, timeout: std::time::Duration) -> Self {
+            self.timeout = Some(timeout);
+            self
+        }
+
+        /// Sets the keyspace. An empty string selects the default keyspace.
+        pub fn keyspace(mut self, keyspace: impl Into<String>) -> Self {
+            self.request.keyspace = keyspace.into();
+            self
+        }
+    };
+}
+
+/// Defines the builder methods that all reads share.
+macro_rules! every_read {
+    () => {
+        /// Sets the read level.
+        pub fn level(mut self, level: ReadLevel) -> Self {
+            self.freshness.level = level;
+            self
+        }
+
+        /// Selects a session read that is at least as recent as `token`. By default, session reads
+        /// use the client's own session token.
+        pub fn token(mut self, token: SessionToken) -> Self {
+            self.freshness.level = ReadLevel::Session;
+            self.freshness.token = Some(token);
+            self
+        }
+
+        /// Selects a bounded-staleness read of data that is at most `age` old.
+        pub fn max_staleness(mut self, age: Duration) -> Self {
+            self.freshness.level = ReadLevel::Bounded;
+            self.freshness.max_staleness = Some(age);
+            self
+        }
+    };
+}
+
+/// Defines the builder of a write RPC, with the options that all writes share.
+macro_rules! write_builder {
+    ($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty) => {
+        $(#[$doc])*
+        #[derive(Debug)]
+        #[must_use = "a request is not sent until it is awaited"]
+        pub struct $name<'a> {
+            client: &'a $crate::inner::Inner,
+            request: $request,
+            session: $crate::call::SessionMode,
+            slot: Option<$crate::WriteIdSlot>,
+            timeout: Option<std::time::Duration>,
+        }
+
+        impl<'a> $name<'a> {
+            fn new(client: &'a $crate::inner::Inner, mut request: $request) -> Self {
+                request.keyspace = client.config.keyspace.clone();
+                let session = $crate::kv::builder::default_session(client);
+                Self { client, request, session, slot: None, timeout: None }
+            }
+
+            $crate::kv::builder::every_call!();
+
+            /// Reuses the id of a write whose outcome is unknown, in order to retry it. The request
+            /// must be identical to the original.
+            pub fn write_id(mut self, write: $crate::WriteId) -> Self {
+                self.session = $crate::call::SessionMode::Given(write);
+                self
+            }
+
+            /// Uses a dedicated session that is closed by this write. For a program that writes
+            /// only once, this leaves the least state in the cluster.
+            pub fn one_shot(mut self) -> Self {
+                self.session = $crate::call::SessionMode::OneShot;
+                self
+            }
+
+            /// Stores the write's id in `slot` before it is first sent, so that the caller can drop
+            /// the future and retry later. An explicit [`write_id`](Self::write_id) is stored as
+            /// soon as the future is created.
+            pub fn note_write_id(mut self, slot: &$crate::WriteIdSlot) -> Self {
+                self.slot = Some(slot.clone());
+                self
+            }
+
+            /// Sends the write without a session. If the response is lost, the write is not retried
+            /// and its outcome can never be resolved.
+            pub fn without_session(mut self) -> Self {
+                self.session = $crate::call::SessionMode::None;
+                self
+            }
+        }
+
+        impl<'a> IntoFuture for $name<'a> {
+            type Output = $crate::Result<$response>;
+            type IntoFuture = $crate::ResponseFuture<'a, $response>;
+
+            fn into_future(self) -> Self::IntoFuture {
+                let Self { client, request, session, slot, timeout } = self;
+                let options = $crate::kv::builder::write_options(client, session, slot, timeout);
+                Box::pin(client.execute(request, options))
+            }
+        }
+    };
+}
+
+/// Defines the condition methods of a single-key write. `$field` holds the request's condition.
+macro_rules! conditions {
+    ($field:ident) => {
+        /// Applies the write only if the key is absent.
+        pub fn if_absent(self) -> Self {
+            self.expecting($crate::api::condition::Expect::Absent(true))
+        }
+
+        /// Applies the write only if the key has this revision. Revision 0 means absent.
+        pub fn if_revision(self, revision: u64) -> Self {
+            self.expecting($crate::api::condition::Expect::Revision(revision))
+        }
+
+        /// Applies the write only if the key has this value.
+        pub fn if_value(self, value: impl Into<bytes::Bytes>) -> Self {
+            self.expecting($crate::api::condition::Expect::Value(value.into()))
+        }
+
+        /// Sets the condition.
+        pub fn condition(mut self, condition: $crate::api::Condition) -> Self {
+            self.request.$field = Some(condition);
+            self
+        }
+
+        /// Requests the key's previous value, or its current value if the condition fails.
+        pub fn return_previous(mut self) -> Self {
+            self.request.return_previous = true;
+            self
+        }
+
+        fn expecting(self, expect: $crate::api::condition::Expect) -> Self {
+            self.condition($crate::api::Condition { expect: Some(expect) })
+        }
+    };
+}
+
+pub(super) use {conditions, every_call, every_read, write_builder};
+
+/// Returns the session mode of writes that do not set one.
+pub(super) fn default_session(client: &Inner) -> SessionMode {
+    match client.config.sessions {
+        true => SessionMode::Own,
+        false => SessionMode::None,
+    }
+}
+
+pub(super) fn write_options(
+    client: &Inner,
+    session: SessionMode,
+    slot: Option<WriteIdSlot>,
+    timeout: Option<Duration>,
+) -> CallOptions {
+    // An earlier call has sent the write: its id is known even if this call does not send it.
+    if let (Some(slot), SessionMode::Given(id)) = (&slot, &session) {
+        slot.set(id.clone());
+    }
+    CallOptions {
+        slot,
+        route: Route::Leader,
+        class: match session {
+            SessionMode::None => RetryClass::Bare,
+            _ => RetryClass::Sessioned,
+        },
+        session,
+        deadline: client.deadline(timeout),
+    }
+}
+
+pub(super) fn read_options(route: Route, deadline: Instant) -> CallOptions {
+    CallOptions { route, class: RetryClass::Read, session: SessionMode::None, slot: None, deadline }
+}

@@ -1,0 +1,30 @@
+//! The `CompareAndSet` request.
+
+use bytes::Bytes;
+use quorate_proto::v1::{CompareAndSetRequest, CompareAndSetResponse};
+
+use super::builder::{conditions, write_builder};
+use crate::client::Client;
+
+impl Client {
+    /// Writes a key if a condition holds. Set the condition with `if_absent`, `if_revision` or
+    /// `if_value`.
+    pub fn compare_and_set(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> CompareAndSet<'_> {
+        let request =
+            CompareAndSetRequest { key: key.into(), value: value.into(), ..Default::default() };
+        CompareAndSet::new(&self.inner, request)
+    }
+}
+
+write_builder! {
+    /// A request to write a key conditionally, created by [`Client::compare_and_set`].
+    CompareAndSet(CompareAndSetRequest) -> CompareAndSetResponse
+}
+
+impl CompareAndSet<'_> {
+    conditions!(expect);
+}

@@ -1,0 +1,24 @@
+//! The `Delete` request.
+
+use bytes::Bytes;
+use quorate_proto::v1::{DeleteRequest, DeleteResponse};
+
+use super::builder::{conditions, write_builder};
+use crate::client::Client;
+
+impl Client {
+    /// Deletes a key.
+    pub fn delete(&self, key: impl Into<Bytes>) -> Delete<'_> {
+        let request = DeleteRequest { key: key.into(), ..Default::default() };
+        Delete::new(&self.inner, request)
+    }
+}
+
+write_builder! {
+    /// A request to delete a key, created by [`Client::delete`].
+    Delete(DeleteRequest) -> DeleteResponse
+}
+
+impl Delete<'_> {
+    conditions!(condition);
+}

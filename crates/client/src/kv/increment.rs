@@ -1,0 +1,24 @@
+//! The `Increment` request.
+
+use bytes::Bytes;
+use quorate_proto::v1::{IncrementRequest, IncrementResponse};
+
+use super::builder::{conditions, write_builder};
+use crate::client::Client;
+
+impl Client {
+    /// Adds `delta` to the decimal integer stored at `key`. An absent key counts as 0.
+    pub fn increment(&self, key: impl Into<Bytes>, delta: i64) -> Increment<'_> {
+        let request = IncrementRequest { key: key.into(), delta, ..Default::default() };
+        Increment::new(&self.inner, request)
+    }
+}
+
+write_builder! {
+    /// A request to add to an integer, created by [`Client::increment`].
+    Increment(IncrementRequest) -> IncrementResponse
+}
+
+impl Increment<'_> {
+    conditions!(condition);
+}

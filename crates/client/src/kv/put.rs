@@ -1,0 +1,24 @@
+//! The `Put` request.
+
+use bytes::Bytes;
+use quorate_proto::v1::{PutRequest, PutResponse};
+
+use super::builder::{conditions, write_builder};
+use crate::client::Client;
+
+impl Client {
+    /// Writes a key.
+    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put<'_> {
+        let request = PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+        Put::new(&self.inner, request)
+    }
+}
+
+write_builder! {
+    /// A request to write a key, created by [`Client::put`].
+    Put(PutRequest) -> PutResponse
+}
+
+impl Put<'_> {
+    conditions!(condition);
+}

@@ -1,0 +1,60 @@
+//! `cas`: stores a value only if a condition holds.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt as _;
+
+use clap::{ArgGroup, Args};
+
+use super::write::{Written, impl_write_result, print_stored, report_write, single_write};
+use crate::cli::Encodings;
+use crate::context::Context;
+use crate::exit::Exit;
+use crate::failure::{Failure, Result};
+use crate::wire::CompareAndSetResponse;
+
+/// Arguments of `cas`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("expected").required(true)
+    .args(["expect", "absent", "expect_revision"]))]
+#[command(override_usage = "kvctl cas [OPTIONS] <KEY> \
+    <--expect VALUE|--absent|--expect-revision N> --value VALUE")]
+pub struct CasArgs {
+    /// Key to write
+    pub key: OsString,
+
+    /// Require the key to have this value
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
+    pub expect: Option<OsString>,
+
+    /// Require the key to be absent
+    #[arg(long)]
+    pub absent: bool,
+
+    /// Require the key to be at revision N
+    #[arg(long, value_name = "N")]
+    pub expect_revision: Option<u64>,
+
+    /// Value to store
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
+    pub value: OsString,
+
+    #[command(flatten)]
+    pub encodings: Encodings,
+}
+
+impl_write_result!(CompareAndSetResponse);
+
+pub async fn run(context: &mut Context, args: CasArgs) -> Result<Exit> {
+    let with = args.encodings;
+    let key = with.key(&args.key).map_err(Failure::usage)?;
+    let value = with.value(args.value.as_bytes()).map_err(Failure::usage)?;
+    let call = context.client.compare_and_set(key.clone(), value).return_previous();
+    let call = match (&args.expect, args.expect_revision) {
+        (Some(expect), _) => call.if_value(with.value(expect.as_bytes()).map_err(Failure::usage)?),
+        (None, Some(revision)) => call.if_revision(revision),
+        (None, None) => call.if_absent(),
+    };
+    let written: Written = single_write!(context, "an answer to the write", call)?.into();
+    print_stored(&mut context.output, &key, &written, &with)?;
+    Ok(report_write(context, &written))
+}

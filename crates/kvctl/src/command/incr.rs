@@ -1,0 +1,55 @@
+//! `incr`: adds to an integer.
+
+use std::ffi::OsString;
+use std::io;
+
+use clap::Args;
+
+use super::write::{Written, impl_write_result, report_write, single_write};
+use crate::cli::{Encodings, Format};
+use crate::context::Context;
+use crate::exit::Exit;
+use crate::failure::{Failure, Result};
+use crate::output::Output;
+use crate::wire::IncrementResponse;
+
+/// Arguments of `incr`.
+#[derive(Debug, Args)]
+pub struct IncrArgs {
+    /// Key to increment
+    pub key: OsString,
+
+    /// Number to add; may be negative
+    #[arg(default_value_t = 1, allow_negative_numbers = true)]
+    pub by: i64,
+
+    #[command(flatten)]
+    pub encodings: Encodings,
+}
+
+impl_write_result!(IncrementResponse, |response| response.applied.then_some(response.number));
+
+pub async fn run(context: &mut Context, args: IncrArgs) -> Result<Exit> {
+    let key = args.encodings.key(&args.key).map_err(Failure::usage)?;
+    let call = context.client.increment(key.clone(), args.by);
+    let written: Written = single_write!(context, "an answer to the write", call)?.into();
+    print_sum(&mut context.output, &key, &written, &args.encodings)?;
+    Ok(report_write(context, &written))
+}
+
+/// Prints the new value of the counter.
+pub fn print_sum(
+    output: &mut Output,
+    key: &[u8],
+    result: &Written,
+    with: &Encodings,
+) -> io::Result<()> {
+    let number = result.number.unwrap_or_default().to_string();
+    match output.format_or(Format::Raw) {
+        Format::Json => output.json(&result.json(key)),
+        Format::Raw => output.line(number),
+        Format::Tsv | Format::Table => {
+            output.entry("NUMBER", &with.key_encoding.field(key), &number)
+        }
+    }
+}

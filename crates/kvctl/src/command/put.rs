@@ -1,0 +1,70 @@
+//! `put`: stores a value, optionally under a condition.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args};
+
+use super::write::{
+    Written, condition_from_flags, impl_write_result, print_stored, report_write, single_write,
+};
+use crate::cli::Encodings;
+use crate::context::Context;
+use crate::encoding::Encoding;
+use crate::exit::Exit;
+use crate::failure::{Failure, Result};
+use crate::wire::PutResponse;
+
+/// Arguments of `put`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("content").required(true).args(["value", "stdin", "file"]))]
+#[command(override_usage = "kvctl put [OPTIONS] <KEY> <VALUE|--stdin|--file FILE>")]
+pub struct PutArgs {
+    /// Key to write
+    pub key: OsString,
+
+    /// Value to store; if it looks like an option, put -- before it
+    #[arg(allow_hyphen_values = true)]
+    pub value: Option<OsString>,
+
+    /// Read the value from standard input
+    #[arg(long)]
+    pub stdin: bool,
+
+    /// Read the value from FILE
+    #[arg(long, value_name = "FILE")]
+    pub file: Option<PathBuf>,
+
+    /// Write only if the key is absent
+    #[arg(long, conflicts_with = "if_revision")]
+    pub if_absent: bool,
+
+    /// Write only if the key is at revision N (0: absent)
+    #[arg(long, value_name = "N")]
+    pub if_revision: Option<u64>,
+
+    #[command(flatten)]
+    pub encodings: Encodings,
+}
+
+impl_write_result!(PutResponse);
+
+pub async fn run(context: &mut Context, args: PutArgs) -> Result<Exit> {
+    let with = args.encodings;
+    let key = with.key(&args.key).map_err(Failure::usage)?;
+    let value = match &args.value {
+        Some(value) => with.value(value.as_bytes()),
+        // Trailing whitespace, such as a newline, is data only in UTF-8.
+        None if with.value_encoding != Encoding::Utf8 => with.value(context.input.trim_ascii_end()),
+        None => with.value(&context.input),
+    };
+    let value = value.map_err(Failure::usage)?;
+    let mut call = context.client.put(key.clone(), value);
+    if let Some(condition) = condition_from_flags(args.if_absent, args.if_revision) {
+        call = call.condition(condition).return_previous();
+    }
+    let written: Written = single_write!(context, "an answer to the write", call)?.into();
+    print_stored(&mut context.output, &key, &written, &with)?;
+    Ok(report_write(context, &written))
+}

@@ -1,0 +1,164 @@
+//! Execution and output shared by the write commands.
+
+use std::io;
+
+use serde_json::Value;
+
+use crate::cli::{Encodings, Format};
+use crate::context::Context;
+use crate::exit::Exit;
+use crate::output::Output;
+use crate::output::json::{self, Object};
+use crate::wire::condition::Expect;
+use crate::wire::{Condition, Receipt, StoredValue};
+
+/// Sends a command's only write, using `--write-id` or else a one-shot session, and tracks it as in
+/// flight.
+macro_rules! single_write {
+    ($context:expr, $what:expr, $call:expr) => {{
+        let context: &Context = $context;
+        let again = context.write_again();
+        let slot = quorate_client::WriteIdSlot::default();
+        let in_flight = context.interrupt.single_write_in_flight(&slot);
+        let call = match again {
+            Some(id) => $call.write_id(id),
+            None => $call.one_shot(),
+        };
+        let answer = context.wait_for($what, call.note_write_id(&slot).into_future()).await;
+        drop(in_flight);
+        if answer.as_ref().is_ok_and(|answer| answer.applied) {
+            context.note_applied(slot.get());
+        }
+        answer
+    }};
+}
+
+/// The fields common to the responses of all single-key writes.
+#[derive(Clone, Debug, Default)]
+pub struct Written {
+    /// Whether the write was applied; false only if a condition did not hold.
+    pub applied: bool,
+    /// Whether the key existed before the write.
+    pub found: bool,
+    /// The key's current revision, or 0 if it is absent.
+    pub revision: u64,
+    /// The revision that created the key, or 0 if it is absent.
+    pub create_revision: u64,
+    /// The log time of the entry at `revision`, or 0.
+    pub log_time: u64,
+    /// The key's previous value, if requested.
+    pub previous: Option<StoredValue>,
+    /// The sum, if this is an increment that was applied.
+    pub number: Option<i64>,
+    /// Whether this is the cached response to an earlier attempt.
+    pub replayed: bool,
+    pub receipt: Option<Receipt>,
+}
+
+/// Implements the conversion of a response into a [`Written`]. The optional closure
+/// computes its `number`.
+macro_rules! impl_write_result {
+    ($type:ty) => {
+        impl_write_result!($type, |response| None);
+    };
+    ($type:ty, |$response:ident| $number:expr) => {
+        impl From<$type> for $crate::command::write::Written {
+            fn from($response: $type) -> Self {
+                Self {
+                    number: $number,
+                    applied: $response.applied,
+                    found: $response.found,
+                    revision: $response.revision,
+                    create_revision: $response.create_revision,
+                    log_time: $response.log_time,
+                    previous: $response.previous,
+                    replayed: $response.replayed,
+                    receipt: $response.receipt,
+                }
+            }
+        }
+    };
+}
+
+pub(super) use {impl_write_result, single_write};
+
+impl Written {
+    pub fn json(&self, key: &[u8]) -> Value {
+        Object::new()
+            .with_bytes("key", key)
+            .with("applied", self.applied)
+            .with("found", self.found)
+            .with_version(self.revision, self.create_revision, self.log_time)
+            .with_some("number", self.number)
+            .with_some("previous", self.previous.as_ref().map(json::stored_value))
+            .with("replayed", self.replayed)
+            .with_receipt(self.receipt.as_ref())
+            .into()
+    }
+
+    /// Returns the value that failed the condition, unless it is absent or was omitted.
+    fn conflicting_value(&self) -> Option<&StoredValue> {
+        self.previous.as_ref().filter(|stored| !stored.value_omitted)
+    }
+}
+
+pub fn condition_from_flags(if_absent: bool, if_revision: Option<u64>) -> Option<Condition> {
+    let expect = match (if_absent, if_revision) {
+        (true, _) => Expect::Absent(true),
+        (false, Some(revision)) => Expect::Revision(revision),
+        (false, None) => return None,
+    };
+    Some(Condition { expect: Some(expect) })
+}
+
+/// Reports a write's receipt and any failed condition, and returns the exit code.
+pub fn report_write(context: &Context, written: &Written) -> Exit {
+    context.report_receipts(&written.receipt);
+    if written.replayed && context.global.verbose {
+        context.explain("this is the stored answer of an earlier attempt");
+    }
+    if written.applied {
+        return Exit::Done;
+    }
+    context.explain(match written.found {
+        true => format!("not applied: the key is at revision {}", written.revision),
+        false => "not applied: the key is absent".into(),
+    });
+    Exit::No
+}
+
+/// Prints the result of storing a value: a confirmation, or the value that failed the
+/// condition.
+pub fn print_stored(
+    output: &mut Output,
+    key: &[u8],
+    result: &Written,
+    with: &Encodings,
+) -> io::Result<()> {
+    match output.format_or(Format::Raw) {
+        Format::Json => output.json(&result.json(key)),
+        Format::Raw if result.applied => output.line("OK"),
+        _ if result.applied => {
+            let key = with.key_encoding.field(key);
+            output.entry("REVISION", &key, &result.revision.to_string())
+        }
+        format => print_conflict(output, key, result, with, format),
+    }
+}
+
+/// Prints the value that made a condition false. The user did not ask for it, so it is escaped
+/// on a terminal.
+pub fn print_conflict(
+    output: &mut Output,
+    key: &[u8],
+    result: &Written,
+    with: &Encodings,
+    format: Format,
+) -> io::Result<()> {
+    let Some(current) = result.conflicting_value() else { return Ok(()) };
+    match format {
+        Format::Raw if output.terminal => output.line(with.value_encoding.field(&current.value)),
+        Format::Raw => output.bytes(&with.value_encoding.encode(&current.value)),
+        _ => output.pair(key, &current.value, with),
+    }
+}
