@@ -36,7 +36,7 @@ pub(crate) enum Effect {
 
 impl AttemptError {
     /// Decodes a gRPC status.
-    pub fn of_status(status: &Status) -> AttemptError {
+    pub fn from_status(status: &Status) -> AttemptError {
         if let Some((failure, request_id)) = Failure::from_details(status.details()) {
             let message = match failure.message.as_str() {
                 "" => status.message().to_owned(),
@@ -68,7 +68,7 @@ impl AttemptError {
     }
 
     /// Converts the failure of a pipelined operation.
-    pub fn of_failure(failure: Failure, request_id: &str) -> AttemptError {
+    pub fn from_failure(failure: Failure, request_id: &str) -> AttemptError {
         AttemptError {
             code: Code::from(failure.code),
             effect: effect_of(&failure),
@@ -83,7 +83,7 @@ impl AttemptError {
         AttemptError {
             code: status.code(),
             failure: None,
-            message: sentence(status),
+            message: status_message(status),
             request_id: String::new(),
             effect,
             broken,
@@ -116,7 +116,7 @@ impl AttemptError {
     }
 
     /// Creates the error for a node that accepted the request but did not respond in time.
-    pub fn silent(address: &str, waited: Duration) -> AttemptError {
+    pub fn timed_out(address: &str, waited: Duration) -> AttemptError {
         AttemptError {
             code: Code::DeadlineExceeded,
             failure: None,
@@ -128,19 +128,19 @@ impl AttemptError {
     }
 
     /// Returns whether a client-side timer expired before any response arrived.
-    pub fn is_silence(&self) -> bool {
+    pub fn is_timeout(&self) -> bool {
         matches!(self.code, Code::DeadlineExceeded | Code::Cancelled)
             && self.failure.is_none()
             && !self.broken
     }
 
     /// Returns whether the cause is specific to one node, so that another may succeed.
-    pub fn is_of_node(&self) -> bool {
+    pub fn is_node_specific(&self) -> bool {
         self.failure.as_ref().is_some_and(|failure| failure.only_this_node)
     }
 
     /// Returns whether authentication or authorization failed.
-    pub fn is_of_caller(&self) -> bool {
+    pub fn is_auth_error(&self) -> bool {
         matches!(self.code, Code::Unauthenticated | Code::PermissionDenied)
     }
 
@@ -171,7 +171,7 @@ impl AttemptError {
 
     /// Converts the error for a read, or for a write of which no attempt was applied.
     pub fn into_error(self, request_id: &str) -> Error {
-        Error::of_unchanged(self.detail(request_id))
+        Error::from_unapplied(self.detail(request_id))
     }
 }
 
@@ -208,13 +208,13 @@ fn effect_of(failure: &Failure) -> Effect {
         Outcome::Unknown => Effect::Maybe,
         // Reads have no effect. An unrecognized outcome from a newer node may have had one.
         Outcome::Unspecified => match failure.outcome {
-            0 if failure.reason().row().is_some_and(is_of_reads) => Effect::None,
+            0 if failure.reason().row().is_some_and(is_read_reason) => Effect::None,
             _ => Effect::Maybe,
         },
     }
 }
 
-fn is_of_reads(row: &quorate_proto::reason::ReasonRow) -> bool {
+fn is_read_reason(row: &quorate_proto::reason::ReasonRow) -> bool {
     row.outcome == Outcome::Unspecified
 }
 
@@ -234,7 +234,7 @@ fn has_source<E: StdError + 'static>(status: &Status) -> bool {
 const NOT_GRPC: &str = "grpc-status header missing";
 
 /// Returns the message of a status, followed by its root cause.
-fn sentence(status: &Status) -> String {
+fn status_message(status: &Status) -> String {
     if status.message().starts_with(NOT_GRPC) {
         let http = status.message().rsplit(' ').next().unwrap_or_default();
         if http == "431" {
@@ -269,7 +269,7 @@ mod tests {
 
     fn of(failure: &Failure) -> AttemptError {
         let details = failure.to_details("r-1");
-        AttemptError::of_status(&Status::with_details(Code::from(failure.code), "", details))
+        AttemptError::from_status(&Status::with_details(Code::from(failure.code), "", details))
     }
 
     #[test]
@@ -322,20 +322,20 @@ mod tests {
     #[test]
     fn only_a_connection_that_was_not_made_proves_that_nothing_was_sent() {
         let refused = tonic::ConnectError("connection refused".into());
-        let error = AttemptError::of_status(&Status::from_error(Box::new(refused)));
+        let error = AttemptError::from_status(&Status::from_error(Box::new(refused)));
         assert_eq!((error.effect, error.broken), (Effect::None, true));
         assert!(error.message.contains("connection refused"), "{}", error.message);
         let expired = Status::from_error(Box::new(tonic::TimeoutExpired(())));
-        let error = AttemptError::of_status(&expired);
+        let error = AttemptError::from_status(&expired);
         assert_eq!((error.effect, error.broken), (Effect::Maybe, false));
         assert_eq!(error.code, Code::DeadlineExceeded);
         assert_eq!(error.message, "the node accepted the request and did not answer in time");
         let other =
             Status::unimplemented("grpc-status header missing, mapped from HTTP status code 404");
-        let message = AttemptError::of_status(&other).message;
+        let message = AttemptError::from_status(&other).message;
         assert!(message.starts_with("the answer is not gRPC (HTTP status 404): "), "{message}");
         let reset = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
-        let error = AttemptError::of_status(&Status::from_error(Box::new(reset)));
+        let error = AttemptError::from_status(&Status::from_error(Box::new(reset)));
         assert_eq!((error.effect, error.broken), (Effect::Maybe, true));
         assert_eq!(error.message, "connection reset", "the cause is named once");
     }
@@ -343,7 +343,7 @@ mod tests {
     #[test]
     fn http_status_431_points_to_the_token() {
         let status = Status::unknown(format!("{NOT_GRPC}, mapped from HTTP status code 431"));
-        assert!(AttemptError::of_status(&status).message.ends_with("use a shorter bearer token"));
+        assert!(AttemptError::from_status(&status).message.ends_with("use a shorter bearer token"));
     }
 
     #[test]

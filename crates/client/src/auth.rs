@@ -20,7 +20,7 @@ macro_rules! call {
             request.set_timeout(time);
             async move { AuthClient::new(channel).$method(request).await }
         };
-        $client.at_any_node($changes, send).await
+        $client.call_any_node($changes, send).await
     }};
 }
 
@@ -43,8 +43,8 @@ impl Client {
     pub async fn login(&self, user: &str, password: &str) -> Result<LoginResponse> {
         let (user, password) = (user.to_owned(), password.to_owned());
         let request = LoginRequest { user, password, ..LoginRequest::default() };
-        let answer = call!(self.login(request), changes: false)?;
-        self.set_token(&answer.token).map(|()| answer)
+        let response = call!(self.login(request), changes: false)?;
+        self.set_token(&response.token).map(|()| response)
     }
 
     /// Changes a password, given the current one, and invalidates the user's logins.

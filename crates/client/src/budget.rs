@@ -12,25 +12,25 @@ const PER_SECOND: f64 = 10.0;
 /// The bucket's capacity, which bounds the burst of retries when an overload begins.
 const RETRIES_MAX: f64 = 100.0;
 /// The initial number of tokens.
-const RETRIES_FIRST: f64 = 10.0;
+const RETRIES_INITIAL: f64 = 10.0;
 
 /// A token bucket of retries, shared by all calls of a client.
 #[derive(Debug)]
-pub(crate) struct RetryBudget(Mutex<State>);
+pub(crate) struct RetryBudget(Mutex<Bucket>);
 
 #[derive(Debug)]
-struct State {
+struct Bucket {
     retries: f64,
     at: Instant,
 }
 
 impl RetryBudget {
     pub fn new() -> Self {
-        RetryBudget(Mutex::new(State { retries: RETRIES_FIRST, at: Instant::now() }))
+        RetryBudget(Mutex::new(Bucket { retries: RETRIES_INITIAL, at: Instant::now() }))
     }
 
     /// Records a new call. Its first attempt is free.
-    pub fn called(&self) {
+    pub fn record_call(&self) {
         let mut state = self.0.lock();
         state.retries = (state.retries + PER_CALL).min(RETRIES_MAX);
     }
@@ -68,13 +68,13 @@ mod tests {
     #[test]
     fn one_retry_for_ten_calls_and_a_few_for_the_time() {
         let budget = RetryBudget::new();
-        let begun = budget.0.lock().at;
-        assert_eq!(left(&budget, begun), 10, "single calls retry at once");
-        (0..105).for_each(|_| budget.called());
-        assert_eq!(left(&budget, begun), 10);
-        assert_eq!(left(&budget, begun + Duration::from_millis(1_060)), 11);
-        (0..100_000).for_each(|_| budget.called());
-        let later = begun + Duration::from_secs(3_600);
+        let started = budget.0.lock().at;
+        assert_eq!(left(&budget, started), 10, "single calls retry at once");
+        (0..105).for_each(|_| budget.record_call());
+        assert_eq!(left(&budget, started), 10);
+        assert_eq!(left(&budget, started + Duration::from_millis(1_060)), 11);
+        (0..100_000).for_each(|_| budget.record_call());
+        let later = started + Duration::from_secs(3_600);
         assert_eq!(left(&budget, later), 100, "nothing is saved up for an overload");
     }
 }

@@ -3,7 +3,7 @@
 //! The loop routes each attempt, attaches the write session, and determines the outcome of the call
 //! from the effects of all its attempts.
 
-mod writes;
+mod write_session;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -13,28 +13,28 @@ use futures::TryFutureExt;
 use quorate_proto::limits::{DECODE_BYTES_MAX, REQUEST_BYTES_MAX};
 use quorate_proto::v1::{Outcome, Reason};
 
-use self::writes::SESSIONS_REPLACED_MAX;
+use self::write_session::SESSIONS_REPLACED_MAX;
 use crate::attempt::{AttemptError, Effect};
 use crate::channel::Channel;
 use crate::error::{Detail, Error, Result};
-use crate::flow::Place;
-use crate::inner::Inner;
-use crate::pool::{Connection, Fitness};
-use crate::retry::{self, Backoff, Next, RetryClass};
-use crate::router::{Route, Table};
+use crate::flow::FlowPermit;
+use crate::inner::ClientInner;
+use crate::pool::{Connection, ConnectionHealth};
+use crate::retry::{self, Backoff, RetryAction, RetryClass};
+use crate::router::{Route, RoutingTable};
 use crate::rpc::{Answer, Rpc};
-use crate::sending::Sending;
-use crate::session::Ticket;
+use crate::sender::AttemptSender;
+use crate::session::SequenceGuard;
 use crate::write_id::{WriteId, WriteIdSlot};
 
 /// Minimum remaining time for another attempt.
-const REPEAT_MIN: Duration = Duration::from_millis(100);
+const RETRY_TIME_MIN: Duration = Duration::from_millis(100);
 /// After a write is shed, it is not retried in the last 1/N of the time that then remained.
 /// Overloaded nodes respond late, which would leave the outcome unknown.
-const SHED_PARTS: u32 = 10;
+const SHED_TIME_DIVISOR: u32 = 10;
 
 /// How often an attempt that has exceeded its soft timeout checks for a better node.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The largest request that the client sends: the nodes' decoding limit, less space for the route
 /// and session. Nodes enforce their lower request limit themselves.
@@ -46,11 +46,11 @@ pub(crate) enum SessionMode {
     /// No session: a read, or a write that is sent once.
     None,
     /// The next sequence number of the client's own session.
-    Own,
+    Shared,
     /// A dedicated session, which is closed by this write.
     OneShot,
     /// The session and sequence number of an earlier write whose outcome is unknown.
-    Given(WriteId),
+    Explicit(WriteId),
 }
 
 /// Routing, retry and session options for one call.
@@ -66,35 +66,35 @@ pub(crate) struct CallOptions {
 
 /// The state of one call.
 struct Call<'a> {
-    inner: &'a Inner,
+    inner: &'a ClientInner,
     options: CallOptions,
     /// The routing table of the last attempt. `shard` is a position in this table.
-    table: Arc<Table>,
+    table: Arc<RoutingTable>,
     shard: Option<usize>,
-    ticket: Option<Ticket>,
+    ticket: Option<SequenceGuard>,
     /// The nodes tried in this round. Once all have been tried, a new round starts after a backoff.
     tried: Vec<Arc<Connection>>,
     /// Whether an earlier attempt may have been applied and its outcome is still unknown.
-    maybe: bool,
+    maybe_applied: bool,
     /// Number of sessions that replaced rejected ones.
     sessions_replaced: u32,
     /// Whether the call timed out waiting for a flow-control permit.
-    held_back: bool,
+    throttled: bool,
     /// Minimum remaining time for a retry.
-    repeat_min: Duration,
+    retry_time_min: Duration,
     backoff: Backoff,
     request_id: String,
     last: Option<AttemptError>,
 }
 
-impl Inner {
+impl ClientInner {
     /// Sends a request, retrying until it succeeds, fails permanently or reaches its deadline.
     pub(crate) fn execute<R: Rpc>(
         &self,
         request: R,
         options: CallOptions,
     ) -> impl Future<Output = Result<R::Answer>> {
-        self.execute_elsewhere(request, options, None).map_ok(|(answer, _)| answer)
+        self.execute_avoiding(request, options, None).map_ok(|(response, _)| response)
     }
 
     /// Like [`Self::execute`], but prefers nodes other than `avoid`, and also returns the node that
@@ -102,24 +102,24 @@ impl Inner {
     ///
     /// Futures on rare paths are boxed, here and below. Otherwise they would enlarge the future of
     /// every call, which is copied whenever it moves.
-    async fn execute_elsewhere<R: Rpc>(
+    async fn execute_avoiding<R: Rpc>(
         &self,
         mut request: R,
         options: CallOptions,
-        not_at: Option<Arc<Connection>>,
+        avoid: Option<Arc<Connection>>,
     ) -> Result<(R::Answer, Option<Arc<Connection>>)> {
-        self.retries.called();
+        self.retries.record_call();
         let mut call = Call {
             inner: self,
             options,
             table: self.router.table(),
             shard: None,
             ticket: None,
-            tried: not_at.into_iter().collect(),
-            maybe: false,
+            tried: avoid.into_iter().collect(),
+            maybe_applied: false,
             sessions_replaced: 0,
-            held_back: false,
-            repeat_min: REPEAT_MIN,
+            throttled: false,
+            retry_time_min: RETRY_TIME_MIN,
             backoff: Backoff::default(),
             request_id: self.request_ids.next(),
             last: None,
@@ -132,54 +132,56 @@ impl Inner {
             return Err(call.give_up(AttemptError::local(Reason::TooLarge, message)));
         }
         loop {
-            if call.remaining() < call.least() {
-                return Err(call.out_of_time());
+            if call.remaining() < call.min_attempt_time() {
+                return Err(call.deadline_error());
             }
             if let Err(error) = call.prepare(&mut request).await {
-                Box::pin(call.after(error)).await?;
+                Box::pin(call.handle_failure(error)).await?;
                 continue;
             }
             match call.attempt(&request).await {
-                Ok(answer) => {
-                    self.learn(&answer);
-                    return Ok((answer, call.tried.pop()));
+                Ok(response) => {
+                    self.observe_response(&response);
+                    return Ok((response, call.tried.pop()));
                 }
-                Err(error) => Box::pin(call.after(error)).await?,
+                Err(error) => Box::pin(call.handle_failure(error)).await?,
             }
         }
     }
 
-    fn learn(&self, answer: &impl Answer) {
-        if let Some(receipt) = answer.receipt() {
-            self.router.learn_leader(receipt.shard, receipt.leader_node_id);
-            self.heard_epoch(receipt.map_epoch);
+    fn observe_response(&self, response: &impl Answer) {
+        if let Some(receipt) = response.receipt() {
+            self.router.update_leader(receipt.shard, receipt.leader_node_id);
+            self.observe_epoch(receipt.map_epoch);
         }
-        if let Some(token) = answer.token() {
-            self.tokens.note(token);
+        if let Some(token) = response.token() {
+            self.tokens.merge(token);
         }
     }
 }
 
 /// Updates the connection's health and flow control after a failed attempt, and returns `error`.
-fn noted(
+fn record_failure(
     error: AttemptError,
     connection: &Connection,
-    (begun, generation): (Instant, u64),
+    (started, generation): (Instant, u64),
 ) -> AttemptError {
-    if error.is_silence() {
-        if connection.is_silent_since(begun) {
-            connection.pass_over();
+    if error.is_timeout() {
+        if connection.is_unresponsive_since(started) {
+            connection.mark_suspect();
         }
         return error;
     }
     match error.broken {
-        true => connection.broken(generation),
-        false if error.is_of_node() => connection.turned_away(generation),
-        false => connection.answered(),
+        true => connection.close(generation),
+        false if error.is_node_specific() => connection.record_rejection(generation),
+        false => connection.record_response(),
     }
     match error.reason() {
-        Some(Reason::Overloaded) if !error.is_of_node() => connection.flow().refused(),
-        _ => connection.flow().answered(),
+        Some(Reason::Overloaded) if !error.is_node_specific() => {
+            connection.flow().record_overload()
+        }
+        _ => connection.flow().record_response(),
     }
     error
 }
@@ -191,18 +193,18 @@ impl Call<'_> {
 
     /// Returns the minimum time needed for the next attempt. A retry with less time would only turn
     /// "not applied" into "unknown".
-    fn least(&self) -> Duration {
+    fn min_attempt_time(&self) -> Duration {
         match self.last {
             None => Duration::from_nanos(1),
             // The outcome is already unknown, so a late retry cannot make it worse.
-            Some(_) if self.maybe => REPEAT_MIN,
-            Some(_) => self.repeat_min,
+            Some(_) if self.maybe_applied => RETRY_TIME_MIN,
+            Some(_) => self.retry_time_min,
         }
     }
 
     /// Sets route and session for the next attempt.
     async fn prepare<R: Rpc>(&mut self, request: &mut R) -> Result<(), AttemptError> {
-        self.inner.need_map(self.options.deadline).await;
+        self.inner.ensure_map(self.options.deadline).await;
         self.inner.clusters.check()?;
         let table = self.inner.router.table();
         self.shard = request.key().and_then(|k| table.shard_of(k));
@@ -220,13 +222,13 @@ impl Call<'_> {
     }
 
     /// Awaits a client-side resource, and fails with `message` at the deadline.
-    async fn in_time<T>(
+    async fn with_deadline<T>(
         &self,
         what: impl Future<Output = T>,
-        sentence: &str,
+        message: &str,
     ) -> Result<T, AttemptError> {
         let waited = tokio::time::timeout(self.remaining(), what).await;
-        waited.map_err(|_| AttemptError::local(Reason::Overloaded, sentence))
+        waited.map_err(|_| AttemptError::local(Reason::Overloaded, message))
     }
 
     /// Makes one attempt on the best node that has not been tried in this round.
@@ -247,54 +249,58 @@ impl Call<'_> {
         self.tried.push(Arc::clone(&connection));
         // After the soft timeout, the attempt may be abandoned for another node. A write without a
         // session cannot be repeated, so it gets all the remaining time.
-        let patience = match self.options.class {
-            RetryClass::Read | RetryClass::Sessioned if inner.config.retries => {
-                self.backoff.patience()
+        let soft_timeout = match self.options.class {
+            RetryClass::Read | RetryClass::SessionWrite if inner.config.retries => {
+                self.backoff.soft_timeout()
             }
-            RetryClass::Read | RetryClass::Sessioned | RetryClass::Bare => self.remaining(),
+            RetryClass::Read | RetryClass::SessionWrite | RetryClass::SessionlessWrite => {
+                self.remaining()
+            }
         };
-        let _place = match R::IS_WORK {
-            true => Some(self.place_at(&connection).await?),
+        let _permit = match R::IS_WORK {
+            true => Some(self.acquire_permit(&connection).await?),
             false => None,
         };
         let channel = match connection.open_channel() {
             Some(channel) => channel,
-            None => Box::pin(self.connect(&connection, patience.min(self.remaining()))).await?,
+            None => Box::pin(self.connect(&connection, soft_timeout.min(self.remaining()))).await?,
         };
         let generation = channel.1;
-        let sending = Sending {
+        let sender = AttemptSender {
             pipelined: inner.config.pipelined,
             request_id: &self.request_id,
             deadline: self.options.deadline,
         };
-        let (begun, mut wait) = (Instant::now(), patience);
-        let mut sent = std::pin::pin!(sending.send(&connection, channel, request));
+        let (started, mut wait) = (Instant::now(), soft_timeout);
+        let mut sent = std::pin::pin!(sender.send(&connection, channel, request));
         loop {
             let remaining = self.remaining();
-            let answer = tokio::time::timeout(wait.min(remaining), &mut sent).await;
-            match answer {
-                Ok(Ok(answer)) => {
-                    connection.answered();
-                    connection.flow().answered();
-                    return Ok(answer);
+            let response = tokio::time::timeout(wait.min(remaining), &mut sent).await;
+            match response {
+                Ok(Ok(response)) => {
+                    connection.record_response();
+                    connection.flow().record_response();
+                    return Ok(response);
                 }
-                Ok(Err(error)) => return Err(noted(error, &connection, (begun, generation))),
+                Ok(Err(error)) => {
+                    return Err(record_failure(error, &connection, (started, generation)));
+                }
                 Err(_) => {}
             }
-            let silent = connection.is_silent_since(begun);
+            let silent = connection.is_unresponsive_since(started);
             // Abandon the attempt only if another node has a free permit. That node may be a last
             // resort and unreachable, but finding out is cheap.
             let other = inner.router.pick(&table, self.shard, self.options.route, &self.tried);
-            let takes = other.is_some_and(|other| other.flow().has_room());
+            let has_alternative = other.is_some_and(|other| other.flow().has_capacity());
             let in_time = wait < remaining;
-            if in_time && !(takes && (silent || inner.retries.take())) {
-                wait = LOOK_AGAIN;
+            if in_time && !(has_alternative && (silent || inner.retries.take())) {
+                wait = RECHECK_INTERVAL;
                 continue;
             }
             if silent {
-                connection.pass_over();
+                connection.mark_suspect();
             }
-            return Err(AttemptError::silent(connection.address(), begun.elapsed()));
+            return Err(AttemptError::timed_out(connection.address(), started.elapsed()));
         }
     }
 
@@ -315,14 +321,17 @@ impl Call<'_> {
 
     /// Waits for a flow-control permit for at most half of the remaining time. An attempt that
     /// started later would probably time out with an unknown outcome.
-    async fn place_at<'a>(&mut self, node: &'a Arc<Connection>) -> Result<Place<'a>, AttemptError> {
+    async fn acquire_permit<'a>(
+        &mut self,
+        node: &'a Arc<Connection>,
+    ) -> Result<FlowPermit<'a>, AttemptError> {
         let address = node.address();
-        if let Some(place) = node.flow().try_enter() {
-            return Ok(place);
+        if let Some(permit) = node.flow().try_acquire() {
+            return Ok(permit);
         }
-        let (fitness, at_most) = (node.fitness(), self.remaining() / 2);
-        let Some(place) = Box::pin(node.flow().enter(at_most)).await else {
-            self.held_back = true;
+        let (health, at_most) = (node.health(), self.remaining() / 2);
+        let Some(permit) = Box::pin(node.flow().acquire(at_most)).await else {
+            self.throttled = true;
             let message = format!(
                 "{address} has as many calls of this client under way as it takes; this one \
                  waited {at_most:.1?} for its turn and was not sent"
@@ -330,28 +339,29 @@ impl Call<'_> {
             return Err(AttemptError::local(Reason::Overloaded, message));
         };
         // Earlier requests found the node unresponsive while this one waited.
-        if fitness == Fitness::Good && node.fitness() == Fitness::Poor {
+        if health == ConnectionHealth::Healthy && node.health() == ConnectionHealth::Suspect {
             let message = format!("{address} does not answer the calls before this one");
             return Err(AttemptError::unreachable(message));
         }
-        Ok(place)
+        Ok(permit)
     }
 
     /// Updates the routing state after a failed attempt, and backs off before the next one.
     ///
     /// # Errors
     /// Returns the call's final error if it will not be retried.
-    async fn after(&mut self, error: AttemptError) -> Result<()> {
-        self.maybe |= error.effect == Effect::Maybe && self.options.class != RetryClass::Read;
+    async fn handle_failure(&mut self, error: AttemptError) -> Result<()> {
+        self.maybe_applied |=
+            error.effect == Effect::Maybe && self.options.class != RetryClass::Read;
         if error.reason() == Some(Reason::Overloaded) && self.options.class != RetryClass::Read {
-            self.repeat_min = self.repeat_min.max(self.remaining() / SHED_PARTS);
+            self.retry_time_min = self.retry_time_min.max(self.remaining() / SHED_TIME_DIVISOR);
         }
         let mut known_leader = false;
         if let Some(failure) = &error.failure {
-            self.inner.heard_epoch(failure.map_epoch);
+            self.inner.observe_epoch(failure.map_epoch);
             if failure.leader_node_id != 0 {
                 let before = self.shard.map(|p| self.table.leader(p));
-                self.inner.router.learn_leader(failure.shard, failure.leader_node_id);
+                self.inner.router.update_leader(failure.shard, failure.leader_node_id);
                 let after = self.shard.map(|p| self.table.leader(p));
                 known_leader = before != after;
             }
@@ -363,26 +373,27 @@ impl Call<'_> {
             "attempt: failed"
         );
         let wait = match retry::next(self.options.class, &error) {
-            _ if !self.inner.config.retries || self.held_back => {
+            _ if !self.inner.config.retries || self.throttled => {
                 return Err(self.give_up(error));
             }
-            Next::GiveUp => return Err(self.give_up(error)),
-            Next::Elsewhere if self.tried.is_empty() => Some(self.backoff.wait(None)),
-            Next::Elsewhere => None,
+            RetryAction::GiveUp => return Err(self.give_up(error)),
+            RetryAction::TryAnotherNode if self.tried.is_empty() => Some(self.backoff.wait(None)),
+            RetryAction::TryAnotherNode => None,
             // The failure named a new leader, so try that node without a backoff.
-            Next::Wait if known_leader => None,
-            Next::Wait => {
+            RetryAction::Wait if known_leader => None,
+            RetryAction::Wait => {
                 self.tried.clear();
                 Some(self.backoff.wait(error.retry_after()))
             }
-            Next::RefreshMap => {
+            RetryAction::RefreshMap => {
                 self.tried.clear();
                 self.inner.refresh_map(self.options.deadline).await;
                 Some(self.backoff.wait(None))
             }
-            Next::NewSession => {
+            RetryAction::NewSession => {
                 self.tried.clear();
-                let earlier = self.maybe || matches!(self.options.session, SessionMode::Given(_));
+                let earlier =
+                    self.maybe_applied || matches!(self.options.session, SessionMode::Explicit(_));
                 let from_future = error.reason() == Some(Reason::SessionFromFuture);
                 match earlier {
                     // Keep the session, which may hold the response. The shard's log time will
@@ -392,13 +403,13 @@ impl Call<'_> {
                     false if self.sessions_replaced >= SESSIONS_REPLACED_MAX => {
                         return Err(self.give_up(error));
                     }
-                    false => self.take_new_session(&error).await?,
+                    false => self.replace_session(&error).await?,
                 }
             }
         };
-        let (costs, asked) = (retry::costs(&error), error.retry_after());
+        let (needs_budget, retry_after) = (retry::needs_budget(&error), error.retry_after());
         self.last = Some(error);
-        self.pause(wait, costs, asked).await
+        self.pause(wait, needs_budget, retry_after).await
     }
 
     /// Sleeps for `wait` and, if `needs_budget` is set, until the budget allows a retry.
@@ -408,48 +419,50 @@ impl Call<'_> {
     async fn pause(
         &mut self,
         wait: Option<Duration>,
-        costs: bool,
-        asked: Option<Duration>,
+        needs_budget: bool,
+        retry_after: Option<Duration>,
     ) -> Result<()> {
         let mut wait = wait;
         loop {
             if let Some(wait) = wait {
-                if wait + self.least() >= self.remaining() {
-                    return Err(self.out_of_time());
+                if wait + self.min_attempt_time() >= self.remaining() {
+                    return Err(self.deadline_error());
                 }
                 tokio::time::sleep(wait).await;
             }
-            if !costs || self.inner.retries.take() {
+            if !needs_budget || self.inner.retries.take() {
                 return Ok(());
             }
-            wait = Some(self.backoff.wait(asked));
+            wait = Some(self.backoff.wait(retry_after));
         }
     }
 
     /// Returns the final error of a call whose last attempt failed with `error`.
     fn give_up(&mut self, error: AttemptError) -> Error {
         if self.options.class == RetryClass::Read {
-            let error = match error.is_silence() {
+            let error = match error.is_timeout() {
                 true => AttemptError::local(Reason::ReadTimeout, error.message),
                 false => error,
             };
             return error.into_error(&self.request_id);
         }
-        if error.effect == Effect::Final || !(self.maybe || self.leaves_unknown(&error)) {
+        if error.effect == Effect::Final || !(self.maybe_applied || self.leaves_unknown(&error)) {
             let outcome = self.outcome_of_write(&error);
             return error.into_error(&self.request_id).with_outcome(outcome);
         }
         let write = match &self.options.session {
             SessionMode::None => None,
-            SessionMode::Given(id) => Some(id.clone()),
-            SessionMode::Own | SessionMode::OneShot => self.ticket.as_ref().map(Ticket::id),
+            SessionMode::Explicit(id) => Some(id.clone()),
+            SessionMode::Shared | SessionMode::OneShot => {
+                self.ticket.as_ref().map(SequenceGuard::id)
+            }
         };
         if let Some(ticket) = self.ticket.take() {
             ticket.keep_open();
         }
         // Even if the last attempt was certainly not applied, the write as a whole may be.
         let earlier = match error.effect {
-            Effect::None | Effect::Final if self.maybe => {
+            Effect::None | Effect::Final if self.maybe_applied => {
                 "an earlier attempt may have been applied; then: "
             }
             Effect::Maybe | Effect::None | Effect::Final => "",
@@ -469,24 +482,24 @@ impl Call<'_> {
     /// Returns whether the outcome stays unknown because an earlier call sent the same write. An
     /// invalid request is reported as such, and implies nothing about that write.
     fn leaves_unknown(&self, error: &AttemptError) -> bool {
-        matches!(self.options.session, SessionMode::Given(_)) && !error.is_invalid()
+        matches!(self.options.session, SessionMode::Explicit(_)) && !error.is_invalid()
     }
 
     /// Returns the outcome of a write that this call did not apply. If an earlier call may have
     /// sent it, only this attempt is known not to have been applied.
     fn outcome_of_write(&self, error: &AttemptError) -> Outcome {
         match &self.options.session {
-            SessionMode::Given(_) if error.effect != Effect::Final => Outcome::AttemptNotApplied,
+            SessionMode::Explicit(_) if error.effect != Effect::Final => Outcome::AttemptNotApplied,
             _ => Outcome::NotApplied,
         }
     }
 
-    fn out_of_time(&mut self) -> Error {
+    fn deadline_error(&mut self) -> Error {
         let last = self.last.take();
         let error = last.unwrap_or_else(|| {
             let reason = match self.options.class {
                 RetryClass::Read => Reason::ReadTimeout,
-                RetryClass::Sessioned | RetryClass::Bare => Reason::NoLeader,
+                RetryClass::SessionWrite | RetryClass::SessionlessWrite => Reason::NoLeader,
             };
             AttemptError::local(reason, "the deadline passed before a node could be asked")
         });

@@ -17,12 +17,12 @@ use crate::error::{Error, Result};
 
 /// The bearer token, shared by all connections of a client. `Debug` output redacts it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Bearer(Arc<RwLock<Option<HeaderValue>>>);
+pub(crate) struct BearerToken(Arc<RwLock<Option<HeaderValue>>>);
 
-impl Bearer {
+impl BearerToken {
     pub fn set(&self, token: &str) -> Result<()> {
         check_token_length(token)
-            .map_err(|failure| AttemptError::of_failure(failure, "").into_error(""))?;
+            .map_err(|failure| AttemptError::from_failure(failure, "").into_error(""))?;
         let mut value = HeaderValue::try_from(format!("Bearer {token}")).map_err(|_| {
             Error::invalid(Reason::BadRequest, "the token has characters that no token has")
         })?;
@@ -33,11 +33,11 @@ impl Bearer {
 
     pub fn metadata(&self) -> MetadataMap {
         let mut headers = HeaderMap::new();
-        self.sign(&mut headers);
+        self.add_to(&mut headers);
         MetadataMap::from_headers(headers)
     }
 
-    fn sign(&self, headers: &mut HeaderMap) {
+    fn add_to(&self, headers: &mut HeaderMap) {
         if let Some(value) = &*self.0.read() {
             headers.insert(AUTHORIZATION, value.clone());
         }
@@ -48,7 +48,7 @@ impl Bearer {
 #[derive(Clone, Debug)]
 pub(crate) struct Channel {
     pub bare: transport::Channel,
-    pub bearer: Bearer,
+    pub bearer: BearerToken,
 }
 
 impl Service<Request<Body>> for Channel {
@@ -61,7 +61,7 @@ impl Service<Request<Body>> for Channel {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        self.bearer.sign(request.headers_mut());
+        self.bearer.add_to(request.headers_mut());
         self.bare.call(request)
     }
 }
@@ -72,8 +72,8 @@ mod tests {
 
     #[test]
     fn a_token_above_the_limit_is_rejected_before_it_is_sent() {
-        Bearer::default().set(&"t".repeat(16_384)).unwrap();
-        let error = Bearer::default().set(&"t".repeat(16_385)).unwrap_err();
+        BearerToken::default().set(&"t".repeat(16_384)).unwrap();
+        let error = BearerToken::default().set(&"t".repeat(16_385)).unwrap_err();
         assert!(matches!(error, Error::Invalid(_)), "{error}");
         assert!(error.to_string().contains("16385 bytes long; the limit is 16384"), "{error}");
     }

@@ -12,7 +12,7 @@ use quorate_proto::v1::{
 use crate::call::{CallOptions, SessionMode};
 use crate::config::ClientConfig;
 use crate::error::{Error, Result};
-use crate::inner::Inner;
+use crate::inner::ClientInner;
 use crate::pool::Pool;
 use crate::retry::RetryClass;
 use crate::router::{Route, Router};
@@ -25,7 +25,7 @@ use crate::write_id::WriteId;
 /// credentials, write sessions and the session token.
 #[derive(Clone, Debug)]
 pub struct Client {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) inner: Arc<ClientInner>,
 }
 
 impl Client {
@@ -43,7 +43,7 @@ impl Client {
         let seeds =
             config.endpoints.iter().map(|e| Seed::new(e.address(), pool.clone(), resolver.clone()));
         let router = Router::new(seeds.collect());
-        Client { inner: Inner::new(config, pool, router) }
+        Client { inner: ClientInner::new(config, pool, router) }
     }
 
     /// Creates a client and fetches the cluster map.
@@ -88,8 +88,8 @@ impl Client {
         };
         let options = CallOptions {
             route: Route::Leader,
-            class: RetryClass::Sessioned,
-            session: SessionMode::Given(write.clone()),
+            class: RetryClass::SessionWrite,
+            session: SessionMode::Explicit(write.clone()),
             slot: None,
             deadline: self.inner.deadline(None),
         };
@@ -102,12 +102,12 @@ impl Client {
     /// session reads at least as recent. It is not a credential.
     #[must_use]
     pub fn token(&self) -> SessionToken {
-        self.inner.tokens.whole()
+        self.inner.tokens.get()
     }
 
     /// Merges a session token, so that later session reads are at least as recent as `token`.
     pub fn absorb_token(&self, token: &SessionToken) {
-        self.inner.tokens.note(token);
+        self.inner.tokens.merge(token);
     }
 
     /// Clears the session token. Call this after a forced recovery has changed the cluster's

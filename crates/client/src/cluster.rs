@@ -132,67 +132,67 @@ impl Client {
     /// This works without a quorum or a map. Results are ordered by node id, with unidentified
     /// endpoints last.
     pub async fn status(&self, timeout: Duration) -> Vec<NodeStatus> {
-        let ask = |mut c: ClusterClient<Channel>| async move {
+        let send = |mut c: ClusterClient<Channel>| async move {
             c.get_status(GetStatusRequest::default()).await
         };
-        let about = |status: &GetStatusResponse| (status.node_id, status.cluster_id.clone());
-        let all = self.ask_everyone(timeout, ask, about).await;
+        let identify = |status: &GetStatusResponse| (status.node_id, status.cluster_id.clone());
+        let all = self.broadcast(timeout, send, identify).await;
         let named = |(node_id, address, status)| NodeStatus { node_id, address, status };
         all.into_iter().map(named).collect()
     }
 
     /// Requests the version, limits and defaults of all known nodes, like [`Client::status`].
     pub async fn infos(&self, timeout: Duration) -> Vec<NodeInfo> {
-        let ask = |mut c: ClusterClient<Channel>| async move {
+        let send = |mut c: ClusterClient<Channel>| async move {
             c.get_info(GetInfoRequest::default()).await
         };
-        let about = |info: &GetInfoResponse| (info.node_id, info.cluster_id.clone());
-        let all = self.ask_everyone(timeout, ask, about).await;
+        let identify = |info: &GetInfoResponse| (info.node_id, info.cluster_id.clone());
+        let all = self.broadcast(timeout, send, identify).await;
         let named = |(node_id, address, info)| NodeInfo { node_id, address, info };
         all.into_iter().map(named).collect()
     }
 
     /// Sends a request to all known nodes in parallel, and returns each node's id, address and
     /// result. `identify` extracts the node id and cluster id from a response.
-    async fn ask_everyone<T, F>(
+    async fn broadcast<T, F>(
         &self,
         timeout: Duration,
-        ask: impl Fn(ClusterClient<Channel>) -> F,
-        about: impl Fn(&T) -> (u64, Bytes),
+        send: impl Fn(ClusterClient<Channel>) -> F,
+        identify: impl Fn(&T) -> (u64, Bytes),
     ) -> Vec<(Option<u64>, String, Result<T>)>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = Instant::now() + timeout;
         if self.inner.router.epoch() == 0 {
-            self.inner.need_map(deadline).await;
+            self.inner.ensure_map(deadline).await;
         }
         // Fetching the map may have used up the timeout, so restart it.
         let deadline = Instant::now() + timeout;
-        let everyone = self.inner.router.everyone();
-        let ask = &ask;
-        let asked = everyone.iter().map(|(id, connection)| async move {
-            (*id, connection, ask_node(connection, deadline, ask).await)
+        let all_connections = self.inner.router.all_connections();
+        let send = &send;
+        let asked = all_connections.iter().map(|(id, connection)| async move {
+            (*id, connection, query_node(connection, deadline, send).await)
         });
-        let mut answers = futures::future::join_all(asked).await;
-        drop_failed_aliases(&mut answers);
-        let clusters: Vec<(&str, Bytes)> = answers
+        let mut results = futures::future::join_all(asked).await;
+        drop_failed_aliases(&mut results);
+        let clusters: Vec<(&str, Bytes)> = results
             .iter()
-            .filter(|(_, connection, _)| self.inner.router.is_given(connection))
-            .filter_map(|(_, connection, answer)| {
-                Some((connection.address(), about(answer.as_ref().ok()?).1))
+            .filter(|(_, connection, _)| self.inner.router.is_seed(connection))
+            .filter_map(|(_, connection, response)| {
+                Some((connection.address(), identify(response.as_ref().ok()?).1))
             })
             .collect();
-        self.inner.clusters.note(clusters.iter().map(|(address, id)| (*address, id)));
-        let named = |(id, connection, answer): (Option<u64>, &Arc<Connection>, Result<T>)| {
-            let id = id.or(answer.as_ref().ok().map(|answer| about(answer).0));
-            (id, connection.address().to_owned(), answer)
+        self.inner.clusters.record(clusters.iter().map(|(address, id)| (*address, id)));
+        let named = |(id, connection, response): (Option<u64>, &Arc<Connection>, Result<T>)| {
+            let id = id.or(response.as_ref().ok().map(|response| identify(response).0));
+            (id, connection.address().to_owned(), response)
         };
-        let mut all: Vec<_> = answers.into_iter().map(named).collect();
+        let mut all: Vec<_> = results.into_iter().map(named).collect();
         // An endpoint may be another address of a node in the map. Keep one row per node.
-        all.sort_by_key(|(id, _, answer)| (id.unwrap_or(u64::MAX), answer.is_err()));
+        all.sort_by_key(|(id, _, response)| (id.unwrap_or(u64::MAX), response.is_err()));
         all.dedup_by(|b, a| a.0.is_some() && a.0 == b.0);
-        all.retain(|(id, _, answer)| id.is_some() || answer.is_err());
+        all.retain(|(id, _, response)| id.is_some() || response.is_err());
         all
     }
 
@@ -202,17 +202,17 @@ impl Client {
     /// [`Error::NotApplied`] if no node responds in time.
     pub async fn info(&self) -> Result<GetInfoResponse> {
         let deadline = self.inner.deadline(None);
-        let ask = |connection: Arc<Connection>| async move {
-            let ask = |mut c: ClusterClient<Channel>| async move {
+        let send = |connection: Arc<Connection>| async move {
+            let send = |mut c: ClusterClient<Channel>| async move {
                 c.get_info(GetInfoRequest::default()).await
             };
-            ask_node(&connection, deadline, ask).await
+            query_node(&connection, deadline, send).await
         };
         let nodes = self.inner.router.discover(deadline);
-        let mut asked = nodes.map(ask).buffer_unordered(usize::MAX).boxed();
+        let mut asked = nodes.map(send).buffer_unordered(usize::MAX).boxed();
         let mut last = AttemptError::unreachable("no node is known".into()).into_error("");
-        while let Some(answer) = asked.next().await {
-            match answer {
+        while let Some(response) = asked.next().await {
+            match response {
                 Ok(info) => return Ok(info),
                 Err(error) => last = error,
             }
@@ -232,26 +232,26 @@ impl Client {
         to_node: u64,
     ) -> Result<TransferLeaderResponse> {
         let deadline = self.inner.deadline(None);
-        self.inner.need_map(deadline).await;
+        self.inner.ensure_map(deadline).await;
         self.check_endpoints()?;
-        let mut everyone = self.inner.router.everyone();
+        let mut all_connections = self.inner.router.all_connections();
         let leader = self.inner.router.table().leader_of(shard);
-        everyone.sort_by_key(|(id, c)| {
+        all_connections.sort_by_key(|(id, c)| {
             (id.is_none() || *id != leader, id.is_none() && !c.has_served_map())
         });
         let mut last = None;
-        for (at, (_, connection)) in everyone.iter().enumerate() {
+        for (at, (_, connection)) in all_connections.iter().enumerate() {
             let left = deadline.saturating_duration_since(Instant::now());
             // Leave time for other nodes, in case this one is frozen.
-            let share = if at + 1 < everyone.len() { left / 2 } else { left };
-            let ask = |mut c: ClusterClient<Channel>| async move {
+            let share = if at + 1 < all_connections.len() { left / 2 } else { left };
+            let send = |mut c: ClusterClient<Channel>| async move {
                 let to_node_id = to_node;
                 let message = TransferLeaderRequest { shard, to_node_id, ..Default::default() };
                 let mut request = Request::new(message);
                 request.set_timeout(share);
                 c.transfer_leader(request).await
             };
-            match ask_node(connection, Instant::now() + share, ask).await {
+            match query_node(connection, Instant::now() + share, send).await {
                 Err(error @ Error::NotApplied(_))
                     if error.detail().reason != Some(Reason::NotTransferred) =>
                 {
@@ -268,27 +268,28 @@ impl Client {
 
 /// Keeps at most one failure for a DNS name with several addresses, and none if any address
 /// responded. Not every address is a node, and nodes that are down are reported through the map.
-fn drop_failed_aliases<T>(answers: &mut Vec<(Option<u64>, &Arc<Connection>, Result<T>)>) {
+fn drop_failed_aliases<T>(results: &mut Vec<(Option<u64>, &Arc<Connection>, Result<T>)>) {
     // Successes first, then rejections, which are more informative than timeouts.
-    answers
-        .sort_by_key(|(_, _, answer)| answer.as_ref().err().map(|e| e.detail().reason.is_none()));
+    results.sort_by_key(|(_, _, response)| {
+        response.as_ref().err().map(|e| e.detail().reason.is_none())
+    });
     let mut reported = HashSet::new();
-    answers.retain(|&(id, connection, ref answer)| {
+    results.retain(|&(id, connection, ref response)| {
         let is_first = reported.insert(connection.name().unwrap_or(connection.address()));
-        is_first || id.is_some() || answer.is_ok()
+        is_first || id.is_some() || response.is_ok()
     });
 }
 
 /// Sends one request that is safe to repeat to a node's `Cluster` service.
-async fn ask_node<T, F>(
+async fn query_node<T, F>(
     connection: &Arc<Connection>,
     deadline: Instant,
-    ask: impl FnOnce(ClusterClient<Channel>) -> F,
+    send: impl FnOnce(ClusterClient<Channel>) -> F,
 ) -> Result<T>
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
-    attempt(connection, deadline, |node| ask(cluster(node)))
+    attempt(connection, deadline, |node| send(cluster(node)))
         .await
         .map_err(|error| error.into_error(""))
 }
@@ -297,25 +298,25 @@ where
 pub(crate) async fn attempt<T, F>(
     connection: &Arc<Connection>,
     deadline: Instant,
-    ask: impl FnOnce(Channel) -> F,
+    send: impl FnOnce(Channel) -> F,
 ) -> Result<T, AttemptError>
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
-    let begun = Instant::now();
+    let started = Instant::now();
     let asked = async {
         let (channel, generation) =
             connection.channel().await.map_err(AttemptError::unreachable)?;
-        ask(channel).await.map_err(|status| {
-            let error = AttemptError::of_status(&status);
+        send(channel).await.map_err(|status| {
+            let error = AttemptError::from_status(&status);
             if error.broken {
-                connection.broken(generation);
+                connection.close(generation);
             }
             error
         })
     };
     match tokio::time::timeout_at(deadline.into(), asked).await {
         Ok(result) => result.map(Response::into_inner),
-        Err(_) => Err(AttemptError::silent(connection.address(), begun.elapsed())),
+        Err(_) => Err(AttemptError::timed_out(connection.address(), started.elapsed())),
     }
 }

@@ -11,7 +11,7 @@ use quorate_tls::{Certificates, Dialer, Files};
 
 use crate::error::{Error, Result};
 
-const NO_AUTHORITY: &str = "TLS needs the authority of the nodes' certificates (--cacert)";
+const MISSING_CA: &str = "TLS needs the authority of the nodes' certificates (--cacert)";
 
 /// The endpoints of a client and the defaults for its calls.
 #[derive(Clone, Debug)]
@@ -79,7 +79,7 @@ impl ClientConfig {
     pub fn tls(self, files: Files, server_name: Option<&str>) -> Result<Self> {
         let dialer = match files.authorities {
             Some(_) => Certificates::read(files).and_then(|it| Dialer::of_client(it, server_name)),
-            None => Err(NO_AUTHORITY.to_owned()),
+            None => Err(MISSING_CA.to_owned()),
         };
         Ok(Self { dialer: dialer.map_err(|why| Error::invalid(Reason::BadRequest, why))?, ..self })
     }
@@ -89,7 +89,7 @@ impl ClientConfig {
     #[must_use]
     pub fn lack(&self) -> Option<&'static str> {
         let wants_tls = self.endpoints.iter().any(|endpoint| endpoint.wants_tls);
-        (wants_tls && !self.dialer.has_tls()).then_some(NO_AUTHORITY)
+        (wants_tls && !self.dialer.has_tls()).then_some(MISSING_CA)
     }
 
     /// Sets the timeout for a call, including its retries.
@@ -257,7 +257,7 @@ mod tests {
             assert!(error.to_string().contains(part), "{text}: {error}");
             assert!(matches!(error, Error::Invalid(_)));
         }
-        assert_eq!(ClientConfig::new(["a:1", "HTTPS://b:1"]).unwrap().lack(), Some(NO_AUTHORITY));
+        assert_eq!(ClientConfig::new(["a:1", "HTTPS://b:1"]).unwrap().lack(), Some(MISSING_CA));
         let none: [&str; 0] = [];
         assert!(ClientConfig::new(none).is_err());
     }

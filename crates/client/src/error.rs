@@ -136,7 +136,7 @@ impl Error {
     }
 
     /// Classifies the error of a read, or of a write of which no attempt was applied.
-    pub(crate) fn of_unchanged(detail: Detail) -> Error {
+    pub(crate) fn from_unapplied(detail: Detail) -> Error {
         let detail = Box::new(detail);
         match detail.code {
             // OUT_OF_RANGE means a message too large for the other side to decode.

@@ -13,14 +13,14 @@ use quorate_proto::v1::{ClusterMap, GetMapRequest, GetMapResponse};
 use crate::attempt::AttemptError;
 use crate::budget::RetryBudget;
 use crate::channel::Channel;
-use crate::clusters::Clusters;
+use crate::cluster_check::ClusterCheck;
 use crate::config::ClientConfig;
 use crate::error::{Detail, Error, Result};
 use crate::pool::{Connection, Pool};
 use crate::request_id::RequestIds;
 use crate::router::Router;
 use crate::session::Sessions;
-use crate::token::Tokens;
+use crate::token::TokenTracker;
 
 /// The timeout for one node's response to `GetMap`.
 const MAP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,25 +29,25 @@ const MAP_TIMEOUT: Duration = Duration::from_secs(1);
 const CLUSTERS_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Minimum time between two attempts to fetch the first map.
-const MAP_PAUSE: Duration = Duration::from_millis(500);
+const MAP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// State that all calls of a client share.
 #[derive(Debug)]
-pub(crate) struct Inner {
+pub(crate) struct ClientInner {
     pub config: ClientConfig,
     pub pool: Arc<Pool>,
     pub router: Router,
     pub sessions: Sessions,
-    pub tokens: Tokens,
+    pub tokens: TokenTracker,
     pub request_ids: RequestIds,
-    pub clusters: Clusters,
+    pub clusters: ClusterCheck,
     pub retries: RetryBudget,
     /// Held while one task fetches the map, so that others wait for it. The value is the time of
     /// the last attempt.
     fetching: tokio::sync::Mutex<Option<Instant>>,
     /// Whether a background task is fetching the map.
     refreshing: AtomicBool,
-    me: Weak<Inner>,
+    me: Weak<ClientInner>,
 }
 
 /// Creates a `Cluster` stub with this crate's message size limit.
@@ -55,17 +55,17 @@ pub(crate) fn cluster(channel: Channel) -> ClusterClient<Channel> {
     ClusterClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
 }
 
-impl Inner {
+impl ClientInner {
     /// Creates the state of a client that has no map yet.
-    pub fn new(config: ClientConfig, pool: Arc<Pool>, router: Router) -> Arc<Inner> {
-        Arc::new_cyclic(|me| Inner {
+    pub fn new(config: ClientConfig, pool: Arc<Pool>, router: Router) -> Arc<ClientInner> {
+        Arc::new_cyclic(|me| ClientInner {
             config,
             pool,
             router,
             sessions: Sessions::default(),
-            tokens: Tokens::default(),
+            tokens: TokenTracker::default(),
             request_ids: RequestIds::new(),
-            clusters: Clusters::default(),
+            clusters: ClusterCheck::default(),
             retries: RetryBudget::new(),
             fetching: tokio::sync::Mutex::default(),
             refreshing: AtomicBool::new(false),
@@ -80,7 +80,7 @@ impl Inner {
 
     /// Fetches the map if there is none and no recent attempt failed. A call continues without a
     /// map, because any node can route it.
-    pub async fn need_map(&self, deadline: Instant) {
+    pub async fn ensure_map(&self, deadline: Instant) {
         if self.router.epoch() == 0 {
             // Boxed to keep the future of every call small.
             Box::pin(self.fetch_first_map(deadline)).await;
@@ -92,10 +92,10 @@ impl Inner {
         else {
             return;
         };
-        let paused = last.is_some_and(|at| at.elapsed() < MAP_PAUSE);
+        let paused = last.is_some_and(|at| at.elapsed() < MAP_RETRY_INTERVAL);
         if self.router.epoch() == 0 && !paused {
             // The call itself uses the same endpoints, and will report any failure.
-            let _ = self.ask_for_map(deadline).await;
+            let _ = self.query_map(deadline).await;
             *last = Some(Instant::now());
         }
     }
@@ -108,7 +108,7 @@ impl Inner {
             return;
         };
         if self.router.epoch() == epoch {
-            let _ = self.ask_for_map(deadline).await;
+            let _ = self.query_map(deadline).await;
             *last = Some(Instant::now());
         }
     }
@@ -116,13 +116,13 @@ impl Inner {
     /// Fetches the map unconditionally, and reports any failure.
     pub async fn fetch_map(&self, deadline: Instant) -> Result<()> {
         let mut last = self.fetching.lock().await;
-        let result = self.ask_for_map(deadline).await;
+        let result = self.query_map(deadline).await;
         *last = Some(Instant::now());
         result
     }
 
     /// Fetches the map in the background if `epoch` is newer than the known map.
-    pub fn heard_epoch(&self, epoch: u64) {
+    pub fn observe_epoch(&self, epoch: u64) {
         if epoch <= self.router.epoch() || self.refreshing.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -137,11 +137,11 @@ impl Inner {
 
     /// Queries all nodes in parallel, and stops at the first newer map. For the initial map, it
     /// waits up to [`CLUSTERS_TIMEOUT`] longer to compare the other endpoints' cluster ids.
-    async fn ask_for_map(&self, deadline: Instant) -> Result<()> {
+    async fn query_map(&self, deadline: Instant) -> Result<()> {
         let table = self.router.table();
         let (known, newer_than) = (&table.map, table.map.epoch);
         let ask = |connection: Arc<Connection>| async move {
-            (connection.address().to_owned(), whole_map(&connection, known, deadline).await)
+            (connection.address().to_owned(), get_full_map(&connection, known, deadline).await)
         };
         let mut asked =
             self.router.discover(deadline).map(ask).buffer_unordered(usize::MAX).boxed();
@@ -159,10 +159,10 @@ impl Inner {
             };
             let Some((address, result)) = next else { break };
             match result {
-                Ok(answer) => {
+                Ok(response) => {
                     answered = true;
-                    let cluster = answer.map.as_ref().map(|map| map.cluster_id.clone());
-                    if !self.router.learn_map(answer, &self.pool) {
+                    let cluster = response.map.as_ref().map(|map| map.cluster_id.clone());
+                    if !self.router.update_map(response, &self.pool) {
                         tracing::warn!(address, "map: of another cluster, ignored");
                     } else if cluster.is_some() && newer_than != 0 {
                         self.tokens.follow(&self.router.table().map);
@@ -173,17 +173,17 @@ impl Inner {
                         until.get_or_insert_with(|| Instant::now() + CLUSTERS_TIMEOUT);
                     }
                 }
-                Err(error) => last = last.filter(AttemptError::is_of_caller).or(Some(error)),
+                Err(error) => last = last.filter(AttemptError::is_auth_error).or(Some(error)),
             }
         }
         if newer_than == 0 {
-            self.clusters.note(clusters.iter().map(|(address, cluster)| (&address[..], cluster)));
+            self.clusters.record(clusters.iter().map(|(address, cluster)| (&address[..], cluster)));
             if let Err(error) = self.clusters.check() {
                 return Err(Error::Invalid(Box::new(error.detail(""))));
             }
         }
         match last {
-            Some(error) if !answered && error.is_of_caller() => Err(error.into_error("")),
+            Some(error) if !answered && error.is_auth_error() => Err(error.into_error("")),
             Some(error) if !answered => {
                 let detail = error.detail("");
                 let listed = self.router.listed();
@@ -200,45 +200,45 @@ impl Inner {
 
 /// Fetches a node's map if it is newer than `known`. The node may send only the changes since
 /// `known`, but the result always contains the full map.
-async fn whole_map(
+async fn get_full_map(
     connection: &Arc<Connection>,
     known: &ClusterMap,
     deadline: Instant,
 ) -> Result<GetMapResponse, AttemptError> {
-    let question = |changes_known| GetMapRequest {
+    let request = |changes_known| GetMapRequest {
         newer_than: known.epoch,
         changes_known,
         ..GetMapRequest::default()
     };
-    let mut answer = get_map(connection, question(CHANGES_KNOWN), deadline).await?;
-    connection.served_map();
-    answer.map = answer.take_map(known);
-    if answer.map.is_none() && answer.changes_from != 0 {
-        return get_map(connection, question(0), deadline).await;
+    let mut response = get_map(connection, request(CHANGES_KNOWN), deadline).await?;
+    connection.record_map_served();
+    response.map = response.take_map(known);
+    if response.map.is_none() && response.changes_from != 0 {
+        return get_map(connection, request(0), deadline).await;
     }
-    Ok(answer)
+    Ok(response)
 }
 
 async fn get_map(
     connection: &Arc<Connection>,
-    question: GetMapRequest,
+    request: GetMapRequest,
     deadline: Instant,
 ) -> Result<GetMapResponse, AttemptError> {
     let deadline = deadline.min(Instant::now() + MAP_TIMEOUT + connection.connect_timeout());
     let ask = async {
         let (channel, generation) =
             connection.channel().await.map_err(AttemptError::unreachable)?;
-        let answer = cluster(channel).get_map(question).await;
-        answer.map_err(|status| {
-            let error = AttemptError::of_status(&status);
+        let response = cluster(channel).get_map(request).await;
+        response.map_err(|status| {
+            let error = AttemptError::from_status(&status);
             if error.broken {
-                connection.broken(generation);
+                connection.close(generation);
             }
             error
         })
     };
     match tokio::time::timeout_at(deadline.into(), ask).await {
         Ok(result) => result.map(tonic::Response::into_inner),
-        Err(_) => Err(AttemptError::silent(connection.address(), MAP_TIMEOUT)),
+        Err(_) => Err(AttemptError::timed_out(connection.address(), MAP_TIMEOUT)),
     }
 }

@@ -75,6 +75,7 @@
 
 #![warn(clippy::must_use_candidate)]
 
+mod admin;
 mod attempt;
 mod auth;
 mod budget;
@@ -82,21 +83,20 @@ mod call;
 mod channel;
 mod client;
 mod cluster;
-mod clusters;
+mod cluster_check;
 mod config;
 mod deprecated;
 mod error;
 mod flow;
 mod inner;
 mod kv;
-mod order;
 mod pool;
 mod request_id;
 mod retry;
 mod router;
 mod rpc;
 mod seed;
-mod sending;
+mod sender;
 mod session;
 #[cfg(test)]
 mod tests;

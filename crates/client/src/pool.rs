@@ -13,17 +13,17 @@ use quorate_pipeline::Lane;
 use quorate_tls::Dialer;
 use tonic::transport::{Endpoint, Uri};
 
-use crate::channel::{Bearer, Channel};
+use crate::channel::{BearerToken, Channel};
 use crate::config::ClientConfig;
-use crate::flow::Flow;
+use crate::flow::FlowControl;
 use crate::rpc;
 
-/// The initial delay before reconnecting. It doubles up to [`GATE_MAX`].
-const GATE_MIN: Duration = Duration::from_millis(100);
-const GATE_MAX: Duration = Duration::from_secs(5);
+/// The initial delay before reconnecting. It doubles up to [`RECONNECT_BACKOFF_MAX`].
+const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// How long a node is avoided after a timeout or a node-specific rejection.
-const SUSPECT: Duration = Duration::from_secs(1);
+const SUSPECT_DURATION: Duration = Duration::from_secs(1);
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,7 +34,7 @@ pub(crate) struct Pool {
     connect_timeout: Duration,
     /// An error if an endpoint requires TLS but none is configured.
     dialer: Result<Dialer, &'static str>,
-    bearer: Bearer,
+    bearer: BearerToken,
     all: Mutex<HashMap<String, Arc<Connection>>>,
     /// Connections to the individual addresses of DNS names. Each closes when its record
     /// disappears.
@@ -43,7 +43,7 @@ pub(crate) struct Pool {
 
 impl Pool {
     pub fn new(config: &ClientConfig) -> Pool {
-        let (connect_timeout, bearer) = (config.connect_timeout, Bearer::default());
+        let (connect_timeout, bearer) = (config.connect_timeout, BearerToken::default());
         let dialer = config.lack().map_or_else(|| Ok(config.dialer.clone()), Err);
         Pool { connect_timeout, dialer, bearer, all: Mutex::default(), resolved: Mutex::default() }
     }
@@ -51,15 +51,15 @@ impl Pool {
     /// Replaces the bearer token. Open pipelines carry the old token, so they are replaced too.
     pub fn set_token(&self, token: &str) -> crate::error::Result<()> {
         self.bearer.set(token)?;
-        self.all.lock().values().for_each(|connection| connection.state.lock().lane = None);
+        self.all.lock().values().for_each(|connection| connection.state.lock().pipeline = None);
         for connection in self.resolved.lock().iter().filter_map(Weak::upgrade) {
-            connection.state.lock().lane = None;
+            connection.state.lock().pipeline = None;
         }
         Ok(())
     }
 
     /// Returns the connection to `address`, which may not be open yet.
-    pub fn at(&self, address: &str) -> Arc<Connection> {
+    pub fn connection(&self, address: &str) -> Arc<Connection> {
         let mut all = self.all.lock();
         if let Some(connection) = all.get(address) {
             return Arc::clone(connection);
@@ -81,11 +81,11 @@ impl Pool {
 
 /// The health of a connection, for routing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fitness {
+pub(crate) enum ConnectionHealth {
     /// Open, or not tried yet.
-    Good,
+    Healthy,
     /// Used only as a last resort, because of a recent connection failure, timeout or rejection.
-    Poor,
+    Suspect,
 }
 
 /// The connection to one address.
@@ -95,38 +95,38 @@ pub(crate) struct Connection {
     /// The `host:port` that resolved to `address`, if it is one of several.
     name: Option<String>,
     endpoint: Result<(Endpoint, Dialer), String>,
-    bearer: Bearer,
-    state: Mutex<State>,
+    bearer: BearerToken,
+    state: Mutex<ConnectionState>,
     /// Held while one task connects, so that the others wait for its result instead of connecting
     /// too.
     connecting: tokio::sync::Mutex<()>,
     probing: AtomicBool,
     /// Set if the node does not implement `Pipeline`.
-    serves_no_lanes: AtomicBool,
-    flow: Flow,
+    pipeline_unsupported: AtomicBool,
+    flow: FlowControl,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ConnectionState {
     channel: Option<Channel>,
     /// Incremented on each connect, so that a late failure of an old channel does not close the new
     /// one.
     generation: u64,
     /// The pipeline, and the generation of the channel that carries it.
-    lane: Option<(u64, Lane)>,
-    failed: Option<Failed>,
+    pipeline: Option<(u64, Lane)>,
+    failed: Option<ConnectFailure>,
     suspect_until: Option<Instant>,
     /// When the node last responded.
-    heard: Option<Instant>,
+    last_response: Option<Instant>,
     /// Whether `GetMap` has ever succeeded on this address.
     served_map: bool,
 }
 
 #[derive(Clone, Debug)]
-struct Failed {
+struct ConnectFailure {
     error: String,
     until: Instant,
-    gate: Duration,
+    backoff: Duration,
 }
 
 impl Connection {
@@ -157,8 +157,8 @@ impl Connection {
             state: Mutex::default(),
             connecting: tokio::sync::Mutex::default(),
             probing: AtomicBool::new(false),
-            serves_no_lanes: AtomicBool::new(false),
-            flow: Flow::default(),
+            pipeline_unsupported: AtomicBool::new(false),
+            flow: FlowControl::default(),
         }
     }
 
@@ -177,7 +177,7 @@ impl Connection {
     }
 
     /// Records a successful `GetMap`.
-    pub fn served_map(&self) {
+    pub fn record_map_served(&self) {
         self.state.lock().served_map = true;
     }
 
@@ -189,17 +189,17 @@ impl Connection {
 
     /// Returns the connection's health. Once its backoff has elapsed, a failed connection is
     /// retried in the background, so that another failure delays no call.
-    pub fn fitness(self: &Arc<Self>) -> Fitness {
+    pub fn health(self: &Arc<Self>) -> ConnectionHealth {
         let state = self.state.lock();
         if let Some(failed) = &state.failed {
             if Instant::now() >= failed.until {
                 self.probe();
             }
-            return Fitness::Poor;
+            return ConnectionHealth::Suspect;
         }
         match state.suspect_until {
-            Some(until) if Instant::now() < until => Fitness::Poor,
-            _ => Fitness::Good,
+            Some(until) if Instant::now() < until => ConnectionHealth::Suspect,
+            _ => ConnectionHealth::Healthy,
         }
     }
 
@@ -212,12 +212,12 @@ impl Connection {
             return Ok(open);
         }
         let (endpoint, dialer) = self.endpoint.as_ref().map_err(String::clone)?;
-        let begun = Instant::now();
-        let _one = self.connecting.lock().await;
+        let started = Instant::now();
+        let _guard = self.connecting.lock().await;
         if let Some(open) = self.open_channel() {
             return Ok(open);
         }
-        if let Some(error) = self.failed_since(begun) {
+        if let Some(error) = self.failed_since(started) {
             return Err(error);
         }
         match dialer.connect(endpoint).await {
@@ -228,23 +228,26 @@ impl Connection {
 
     /// Returns the channel's pipeline, opening it if necessary, or `None` if the node does not
     /// support pipelining.
-    pub fn lane(&self, channel: &Channel, generation: u64) -> Option<Lane> {
-        if self.serves_no_lanes.load(Ordering::Relaxed) {
+    pub fn pipeline(&self, channel: &Channel, generation: u64) -> Option<Lane> {
+        if self.pipeline_unsupported.load(Ordering::Relaxed) {
             return None;
         }
         let mut state = self.state.lock();
-        let known = state.lane.as_ref().filter(|(of, lane)| *of == generation && lane.is_open());
-        if let Some((_, lane)) = known {
-            return Some(lane.clone());
+        let known = state
+            .pipeline
+            .as_ref()
+            .filter(|(of, pipeline)| *of == generation && pipeline.is_open());
+        if let Some((_, pipeline)) = known {
+            return Some(pipeline.clone());
         }
-        let lane = Lane::open(rpc::kv(channel.bare.clone()), self.bearer.metadata());
-        state.lane = Some((generation, lane.clone()));
-        Some(lane)
+        let pipeline = Lane::open(rpc::kv(channel.bare.clone()), self.bearer.metadata());
+        state.pipeline = Some((generation, pipeline.clone()));
+        Some(pipeline)
     }
 
     /// Records that the node does not implement `Pipeline`.
-    pub fn serves_no_lanes(&self) {
-        self.serves_no_lanes.store(true, Ordering::Relaxed);
+    pub fn disable_pipeline(&self) {
+        self.pipeline_unsupported.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether the last attempt to connect failed.
@@ -253,43 +256,43 @@ impl Connection {
     }
 
     /// Returns the node's flow-control window.
-    pub fn flow(&self) -> &Flow {
+    pub fn flow(&self) -> &FlowControl {
         &self.flow
     }
 
     /// Returns whether no response at all has arrived since `since`, which distinguishes an
     /// unresponsive node from a slow one.
-    pub fn is_silent_since(&self, since: Instant) -> bool {
-        self.state.lock().heard.is_none_or(|heard| heard < since)
+    pub fn is_unresponsive_since(&self, since: Instant) -> bool {
+        self.state.lock().last_response.is_none_or(|last_response| last_response < since)
     }
 
     /// Records a response from the node.
-    pub fn answered(&self) {
+    pub fn record_response(&self) {
         let mut state = self.state.lock();
-        state.heard = Some(Instant::now());
+        state.last_response = Some(Instant::now());
         if state.suspect_until.is_some() {
             state.suspect_until = None;
         }
     }
 
-    /// Avoids the node for [`SUSPECT`].
-    pub fn pass_over(&self) {
-        self.state.lock().suspect_until = Some(Instant::now() + SUSPECT);
+    /// Avoids the node for [`SUSPECT_DURATION`].
+    pub fn mark_suspect(&self) {
+        self.state.lock().suspect_until = Some(Instant::now() + SUSPECT_DURATION);
     }
 
     /// Closes the connection and avoids the node after a node-specific rejection, such as its
     /// connection limit.
-    pub fn turned_away(&self, generation: u64) {
-        self.pass_over();
-        self.broken(generation);
+    pub fn record_rejection(&self, generation: u64) {
+        self.mark_suspect();
+        self.close(generation);
     }
 
     /// Drops a broken channel; the next call connects again.
-    pub fn broken(&self, generation: u64) {
+    pub fn close(&self, generation: u64) {
         let mut state = self.state.lock();
         if state.generation == generation {
             state.channel = None;
-            state.lane = None;
+            state.pipeline = None;
         }
     }
 
@@ -300,10 +303,10 @@ impl Connection {
     }
 
     /// Returns the error of a connection attempt that another task made while this one waited.
-    fn failed_since(&self, begun: Instant) -> Option<String> {
+    fn failed_since(&self, started: Instant) -> Option<String> {
         let state = self.state.lock();
         let failed = state.failed.as_ref()?;
-        (failed.until > begun + failed.gate).then(|| failed.error.clone())
+        (failed.until > started + failed.backoff).then(|| failed.error.clone())
     }
 
     fn connected(&self, channel: Channel) -> (Channel, u64) {
@@ -324,20 +327,21 @@ impl Connection {
         }
         let error = format!("{} cannot be reached: {cause}", self.name().unwrap_or(&self.address));
         let mut state = self.state.lock();
-        let gate = match &state.failed {
-            Some(failed) => (failed.gate * 2).min(GATE_MAX),
+        let backoff = match &state.failed {
+            Some(failed) => (failed.backoff * 2).min(RECONNECT_BACKOFF_MAX),
             // Common and harmless, as with the IPv6 address of `localhost`.
-            None if self.name.is_some() => GATE_MIN,
+            None if self.name.is_some() => RECONNECT_BACKOFF_MIN,
             None => {
                 tracing::warn!(
                     address = self.address,
                     error,
                     "connection: failed; other endpoints are used and this one is retried"
                 );
-                GATE_MIN
+                RECONNECT_BACKOFF_MIN
             }
         };
-        state.failed = Some(Failed { error: error.clone(), until: Instant::now() + gate, gate });
+        state.failed =
+            Some(ConnectFailure { error: error.clone(), until: Instant::now() + backoff, backoff });
         error
     }
 

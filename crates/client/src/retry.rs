@@ -15,7 +15,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// The soft timeout of the first attempt, doubled for each later one. A frozen node delays a call
 /// once by this long.
-const ATTEMPT_MIN: Duration = Duration::from_secs(1);
+const SOFT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// Determines when a request may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,19 +23,19 @@ pub(crate) enum RetryClass {
     /// A read: may always be retried.
     Read,
     /// A write in a session: may always be retried, with the same sequence.
-    Sessioned,
+    SessionWrite,
     /// A write without a session: may be retried only if it was certainly not applied.
-    Bare,
+    SessionlessWrite,
 }
 
 /// The next step after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum RetryAction {
     /// Return the error.
     GiveUp,
     /// Try another node immediately: this one cannot be reached, is shutting down, or cannot serve
     /// the call.
-    Elsewhere,
+    TryAnotherNode,
     /// Retry after a backoff.
     Wait,
     /// Fetch the map, then retry.
@@ -45,13 +45,14 @@ pub(crate) enum Next {
 }
 
 /// Returns what to do after a request of `class` failed with `error`.
-pub(crate) fn next(class: RetryClass, error: &AttemptError) -> Next {
-    if error.effect == Effect::Final || (error.effect == Effect::Maybe && class == RetryClass::Bare)
+pub(crate) fn next(class: RetryClass, error: &AttemptError) -> RetryAction {
+    if error.effect == Effect::Final
+        || (error.effect == Effect::Maybe && class == RetryClass::SessionlessWrite)
     {
-        return Next::GiveUp;
+        return RetryAction::GiveUp;
     }
-    if error.is_of_node() {
-        return Next::Elsewhere;
+    if error.is_node_specific() {
+        return RetryAction::TryAnotherNode;
     }
     let Some(reason) = error.reason() else {
         return next_without_reason(error);
@@ -61,30 +62,30 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> Next {
         | Reason::Draining
         | Reason::StorageFailed
         | Reason::ReplicaDamaged
-        | Reason::AuthUnconfirmed => Next::Elsewhere,
+        | Reason::AuthUnconfirmed => RetryAction::TryAnotherNode,
         Reason::NoLeader
         | Reason::NoQuorum
         | Reason::ReadTimeout
         | Reason::OutcomeUnknown
         | Reason::Overloaded
-        | Reason::SessionsFull => Next::Wait,
+        | Reason::SessionsFull => RetryAction::Wait,
         // These persist until an operator acts or the leader changes; the node says if a retry may
         // help.
         Reason::Quota | Reason::DiskFull => match error.retry_after() {
-            Some(_) => Next::Wait,
-            None => Next::GiveUp,
+            Some(_) => RetryAction::Wait,
+            None => RetryAction::GiveUp,
         },
-        Reason::WrongShard => Next::RefreshMap,
+        Reason::WrongShard => RetryAction::RefreshMap,
         Reason::SessionExpired
         | Reason::SequencePast
         | Reason::SessionFromFuture
         | Reason::SessionForeign
-            if class == RetryClass::Sessioned =>
+            if class == RetryClass::SessionWrite =>
         {
-            Next::NewSession
+            RetryAction::NewSession
         }
         // Without another session, only waiting helps.
-        Reason::SessionFromFuture => Next::Wait,
+        Reason::SessionFromFuture => RetryAction::Wait,
         Reason::SessionExpired
         | Reason::SequencePast
         | Reason::TooStale
@@ -108,18 +109,20 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> Next {
         | Reason::Unauthenticated
         | Reason::PermissionDenied
         | Reason::SessionForeign
-        | Reason::Internal => Next::GiveUp,
+        | Reason::Internal => RetryAction::GiveUp,
         Reason::Unspecified => next_without_reason(error),
     }
 }
 
 /// Decides by the gRPC code alone. Used for an unrecognized reason from a newer node, and for
 /// errors from tonic, a proxy or the client itself.
-fn next_without_reason(error: &AttemptError) -> Next {
+fn next_without_reason(error: &AttemptError) -> RetryAction {
     match error.code {
-        _ if error.broken => Next::Elsewhere,
-        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => Next::Elsewhere,
-        Code::Unknown | Code::Internal | Code::Aborted | Code::ResourceExhausted => Next::Wait,
+        _ if error.broken => RetryAction::TryAnotherNode,
+        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => RetryAction::TryAnotherNode,
+        Code::Unknown | Code::Internal | Code::Aborted | Code::ResourceExhausted => {
+            RetryAction::Wait
+        }
         Code::Ok
         | Code::InvalidArgument
         | Code::NotFound
@@ -129,7 +132,7 @@ fn next_without_reason(error: &AttemptError) -> Next {
         | Code::OutOfRange
         | Code::Unimplemented
         | Code::DataLoss
-        | Code::Unauthenticated => Next::GiveUp,
+        | Code::Unauthenticated => RetryAction::GiveUp,
     }
 }
 
@@ -137,9 +140,9 @@ fn next_without_reason(error: &AttemptError) -> Next {
 ///
 /// It is charged if the node is overloaded or may still be executing the previous attempt.
 /// Following a new leader or leaving an unreachable node is free.
-pub(crate) fn costs(error: &AttemptError) -> bool {
+pub(crate) fn needs_budget(error: &AttemptError) -> bool {
     // A retry after a timeout was already accounted for when the attempt was abandoned.
-    if error.broken || error.is_silence() || error.is_of_node() {
+    if error.broken || error.is_timeout() || error.is_node_specific() {
         return false;
     }
     match error.reason() {
@@ -160,16 +163,16 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     /// Returns the next delay: exponential with 50% jitter, and at least the node's `retry_after`.
-    pub fn wait(&mut self, asked: Option<Duration>) -> Duration {
+    pub fn wait(&mut self, retry_after: Option<Duration>) -> Duration {
         let ceiling = BACKOFF_MIN.saturating_mul(1 << self.waits.min(10)).min(BACKOFF_MAX);
         self.waits += 1;
-        let drawn = ceiling.mul_f64(rand::rng().random_range(0.5..=1.0));
-        drawn.max(asked.unwrap_or_default())
+        let jittered = ceiling.mul_f64(rand::rng().random_range(0.5..=1.0));
+        jittered.max(retry_after.unwrap_or_default())
     }
 
     /// Returns how long to wait for the next attempt before it may be abandoned.
-    pub fn patience(&mut self) -> Duration {
-        let timeout = ATTEMPT_MIN.saturating_mul(1 << self.attempts.min(10));
+    pub fn soft_timeout(&mut self) -> Duration {
+        let timeout = SOFT_TIMEOUT_MIN.saturating_mul(1 << self.attempts.min(10));
         self.attempts += 1;
         timeout
     }
@@ -192,7 +195,7 @@ mod tests {
     fn of_reason(reason: Reason) -> AttemptError {
         let failure = Failure::of(reason, "");
         let details = failure.to_details("");
-        AttemptError::of_status(&Status::with_details(reason.code(), "", details))
+        AttemptError::from_status(&Status::with_details(reason.code(), "", details))
     }
 
     #[test]
@@ -203,22 +206,32 @@ mod tests {
                 | Reason::Draining
                 | Reason::StorageFailed
                 | Reason::AuthUnconfirmed
-                | Reason::ReplicaDamaged => (Next::Elsewhere, Next::Elsewhere, Next::Elsewhere),
+                | Reason::ReplicaDamaged => (
+                    RetryAction::TryAnotherNode,
+                    RetryAction::TryAnotherNode,
+                    RetryAction::TryAnotherNode,
+                ),
                 Reason::NoLeader
                 | Reason::NoQuorum
                 | Reason::ReadTimeout
                 | Reason::Overloaded
-                | Reason::SessionsFull => (Next::Wait, Next::Wait, Next::Wait),
-                Reason::SessionFromFuture => (Next::Wait, Next::NewSession, Next::Wait),
-                Reason::OutcomeUnknown => (Next::Wait, Next::Wait, Next::GiveUp),
-                Reason::WrongShard => (Next::RefreshMap, Next::RefreshMap, Next::RefreshMap),
-                Reason::SessionExpired | Reason::SequencePast | Reason::SessionForeign => {
-                    (Next::GiveUp, Next::NewSession, Next::GiveUp)
+                | Reason::SessionsFull => (RetryAction::Wait, RetryAction::Wait, RetryAction::Wait),
+                Reason::SessionFromFuture => {
+                    (RetryAction::Wait, RetryAction::NewSession, RetryAction::Wait)
                 }
-                _ => (Next::GiveUp, Next::GiveUp, Next::GiveUp),
+                Reason::OutcomeUnknown => {
+                    (RetryAction::Wait, RetryAction::Wait, RetryAction::GiveUp)
+                }
+                Reason::WrongShard => {
+                    (RetryAction::RefreshMap, RetryAction::RefreshMap, RetryAction::RefreshMap)
+                }
+                Reason::SessionExpired | Reason::SequencePast | Reason::SessionForeign => {
+                    (RetryAction::GiveUp, RetryAction::NewSession, RetryAction::GiveUp)
+                }
+                _ => (RetryAction::GiveUp, RetryAction::GiveUp, RetryAction::GiveUp),
             };
             let error = of_reason(row.reason);
-            let all = [RetryClass::Read, RetryClass::Sessioned, RetryClass::Bare]
+            let all = [RetryClass::Read, RetryClass::SessionWrite, RetryClass::SessionlessWrite]
                 .map(|class| next(class, &error));
             assert_eq!(all, [read, sessioned, bare], "{:?}", row.reason);
         }
@@ -230,9 +243,10 @@ mod tests {
         for failure in [Failure { reason: 9_999, ..known.clone() }, known] {
             let code = Reason::Overloaded.code();
             let status = Status::with_details(code, "", failure.to_details(""));
-            let error = AttemptError::of_status(&status);
-            for class in [RetryClass::Read, RetryClass::Sessioned, RetryClass::Bare] {
-                assert_eq!(next(class, &error), Next::Elsewhere, "{failure:?}");
+            let error = AttemptError::from_status(&status);
+            for class in [RetryClass::Read, RetryClass::SessionWrite, RetryClass::SessionlessWrite]
+            {
+                assert_eq!(next(class, &error), RetryAction::TryAnotherNode, "{failure:?}");
             }
         }
     }
@@ -240,17 +254,18 @@ mod tests {
     #[test]
     fn an_unknown_reason_is_followed_by_what_its_code_asks_for() {
         for (code, expected) in [
-            (Code::Unavailable, Next::Elsewhere),
-            (Code::ResourceExhausted, Next::Wait),
-            (Code::Aborted, Next::Wait),
-            (Code::FailedPrecondition, Next::GiveUp),
-            (Code::InvalidArgument, Next::GiveUp),
+            (Code::Unavailable, RetryAction::TryAnotherNode),
+            (Code::ResourceExhausted, RetryAction::Wait),
+            (Code::Aborted, RetryAction::Wait),
+            (Code::FailedPrecondition, RetryAction::GiveUp),
+            (Code::InvalidArgument, RetryAction::GiveUp),
         ] {
             let failure =
                 Failure { code: code as i32, reason: 9_999, ..Failure::of(Reason::Overloaded, "") };
             let status = Status::with_details(code, "", failure.to_details(""));
-            let error = AttemptError::of_status(&status);
-            for class in [RetryClass::Read, RetryClass::Sessioned, RetryClass::Bare] {
+            let error = AttemptError::from_status(&status);
+            for class in [RetryClass::Read, RetryClass::SessionWrite, RetryClass::SessionlessWrite]
+            {
                 assert_eq!(next(class, &error), expected, "{code:?}");
             }
         }
@@ -264,19 +279,22 @@ mod tests {
                 ..Failure::of(reason, "")
             };
             let status = Status::with_details(reason.code(), "", failure.to_details(""));
-            assert_eq!(next(RetryClass::Bare, &AttemptError::of_status(&status)), Next::Wait);
-            assert_eq!(next(RetryClass::Bare, &of_reason(reason)), Next::GiveUp);
+            assert_eq!(
+                next(RetryClass::SessionlessWrite, &AttemptError::from_status(&status)),
+                RetryAction::Wait
+            );
+            assert_eq!(next(RetryClass::SessionlessWrite, &of_reason(reason)), RetryAction::GiveUp);
         }
     }
 
     #[test]
     fn a_write_that_may_have_been_applied_is_retried_only_in_a_session() {
-        let silent = AttemptError::silent("a:1", Duration::from_secs(1));
-        assert_eq!(next(RetryClass::Sessioned, &silent), Next::Elsewhere);
-        assert_eq!(next(RetryClass::Read, &silent), Next::Elsewhere);
-        assert_eq!(next(RetryClass::Bare, &silent), Next::GiveUp);
+        let silent = AttemptError::timed_out("a:1", Duration::from_secs(1));
+        assert_eq!(next(RetryClass::SessionWrite, &silent), RetryAction::TryAnotherNode);
+        assert_eq!(next(RetryClass::Read, &silent), RetryAction::TryAnotherNode);
+        assert_eq!(next(RetryClass::SessionlessWrite, &silent), RetryAction::GiveUp);
         let unreachable = AttemptError::unreachable(String::new());
-        assert_eq!(next(RetryClass::Bare, &unreachable), Next::Elsewhere);
+        assert_eq!(next(RetryClass::SessionlessWrite, &unreachable), RetryAction::TryAnotherNode);
     }
 
     #[test]
@@ -284,14 +302,16 @@ mod tests {
         let paid = [Reason::Overloaded, Reason::SessionsFull, Reason::ReadTimeout];
         for row in &REASONS {
             // A leader that stepped down leaves outcomes unknown without any overload.
-            assert_eq!(costs(&of_reason(row.reason)), paid.contains(&row.reason), "{row:?}");
+            assert_eq!(needs_budget(&of_reason(row.reason)), paid.contains(&row.reason), "{row:?}");
         }
         let late = Failure::of(Reason::OutcomeUnknown, "").to_details("");
         let late = Status::with_details(Code::DeadlineExceeded, "", late);
-        assert!(costs(&AttemptError::of_status(&late)));
-        assert!(costs(&AttemptError::of_status(&Status::resource_exhausted("of a proxy"))));
-        assert!(!costs(&AttemptError::unreachable(String::new())));
-        assert!(!costs(&AttemptError::silent("a:1", Duration::from_secs(1))));
+        assert!(needs_budget(&AttemptError::from_status(&late)));
+        assert!(needs_budget(&AttemptError::from_status(&Status::resource_exhausted(
+            "of a proxy"
+        ))));
+        assert!(!needs_budget(&AttemptError::unreachable(String::new())));
+        assert!(!needs_budget(&AttemptError::timed_out("a:1", Duration::from_secs(1))));
     }
 
     #[test]
@@ -303,9 +323,9 @@ mod tests {
             assert!(wait >= ceiling / 2 && wait <= ceiling, "{wait:?} of {ceiling:?}");
             ceiling = (ceiling * 2).min(BACKOFF_MAX);
         }
-        let asked = Duration::from_secs(3);
-        assert_eq!(backoff.wait(Some(asked)), asked);
-        assert_eq!(backoff.patience(), ATTEMPT_MIN);
-        assert_eq!(backoff.patience(), ATTEMPT_MIN * 2);
+        let retry_after = Duration::from_secs(3);
+        assert_eq!(backoff.wait(Some(retry_after)), retry_after);
+        assert_eq!(backoff.soft_timeout(), SOFT_TIMEOUT_MIN);
+        assert_eq!(backoff.soft_timeout(), SOFT_TIMEOUT_MIN * 2);
     }
 }

@@ -12,7 +12,7 @@ use quorate_proto::hash;
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, GetMapResponse, MapShard, RouteHint};
 
-use crate::pool::{Connection, Fitness, Pool};
+use crate::pool::{Connection, ConnectionHealth, Pool};
 use crate::seed::Seed;
 
 /// The preferred destination of a request. Any node can serve it, but the right one saves a hop.
@@ -28,7 +28,7 @@ pub(crate) enum Route {
 
 /// Routing table: the map and the known leaders. Replaced as a whole when the map changes.
 #[derive(Debug, Default)]
-pub(crate) struct Table {
+pub(crate) struct RoutingTable {
     pub map: ClusterMap,
     /// The last known leader of each shard of the map, or 0 if unknown.
     leaders: Vec<AtomicU64>,
@@ -37,7 +37,7 @@ pub(crate) struct Table {
     nodes: BTreeMap<u64, Arc<Connection>>,
 }
 
-impl Table {
+impl RoutingTable {
     /// Returns the position in the map of the shard that owns `key`, or `None` without a map.
     pub fn shard_of(&self, key: &[u8]) -> Option<usize> {
         hash::owner(&self.map.shards, hash::key_hash(key))
@@ -83,7 +83,7 @@ impl Table {
         self.nodes.iter().map(|(id, c)| (*id, c))
     }
 
-    fn learn_leader(&self, shard: u64, node: u64) {
+    fn update_leader(&self, shard: u64, node: u64) {
         if node == 0 || !self.nodes.contains_key(&node) {
             return;
         }
@@ -99,7 +99,7 @@ impl Table {
 /// Chooses a node for each attempt. Shared by all calls of a client.
 #[derive(Debug)]
 pub(crate) struct Router {
-    table: RwLock<Arc<Table>>,
+    table: RwLock<Arc<RoutingTable>>,
     seeds: Vec<Arc<Seed>>,
     /// A round-robin counter for requests that several nodes can serve.
     turn: AtomicUsize,
@@ -110,7 +110,7 @@ impl Router {
         Router { table: RwLock::default(), seeds, turn: AtomicUsize::new(0) }
     }
 
-    pub fn table(&self) -> Arc<Table> {
+    pub fn table(&self) -> Arc<RoutingTable> {
         Arc::clone(&self.table.read())
     }
 
@@ -119,30 +119,30 @@ impl Router {
     }
 
     /// Applies a `GetMap` response. Ignores it and returns `false` if it is from another cluster.
-    pub fn learn_map(&self, answer: GetMapResponse, pool: &Pool) -> bool {
+    pub fn update_map(&self, response: GetMapResponse, pool: &Pool) -> bool {
         let mut table = self.table.write();
-        if let Some(map) = answer.map {
+        if let Some(map) = response.map {
             if table.map.epoch != 0 && map.cluster_id != table.map.cluster_id {
                 return false;
             }
             if map.epoch > table.map.epoch {
-                *table = Arc::new(table_of(map, &table, pool));
+                *table = Arc::new(build_table(map, &table, pool));
             }
         }
-        for leader in answer.leaders {
-            table.learn_leader(leader.shard, leader.node_id);
+        for leader in response.leaders {
+            table.update_leader(leader.shard, leader.node_id);
         }
         true
     }
 
-    pub fn learn_leader(&self, shard: u64, node: u64) {
-        self.table.read().learn_leader(shard, node);
+    pub fn update_leader(&self, shard: u64, node: u64) {
+        self.table.read().update_leader(shard, node);
     }
 
     /// Returns the best connection that is not in `tried`, if any is left.
     pub fn pick(
         &self,
-        table: &Table,
+        table: &RoutingTable,
         shard: Option<usize>,
         route: Route,
         tried: &[Arc<Connection>],
@@ -167,7 +167,7 @@ impl Router {
             if tried.iter().any(|t| Arc::ptr_eq(t, connection)) {
                 return false;
             }
-            let is_good = connection.fitness() == Fitness::Good;
+            let is_good = connection.health() == ConnectionHealth::Healthy;
             if !is_good && last_resort.is_none() {
                 last_resort = Some(Arc::clone(connection));
             }
@@ -192,24 +192,25 @@ impl Router {
     /// Returns the nodes whose advertised address is unreachable and is not a configured endpoint.
     pub fn unreachable(&self) -> Vec<(u64, Arc<Connection>)> {
         let table = self.table();
-        let unreachable = table.nodes().filter(|(_, c)| c.is_unreachable() && !self.is_given(c));
+        let unreachable = table.nodes().filter(|(_, c)| c.is_unreachable() && !self.is_seed(c));
         unreachable.map(|(id, c)| (id, Arc::clone(c))).collect()
     }
 
     /// Returns whether the connection leads to a configured endpoint or one of its addresses.
-    pub fn is_given(&self, connection: &Arc<Connection>) -> bool {
+    pub fn is_seed(&self, connection: &Arc<Connection>) -> bool {
         connection.name().is_some()
             || self.seeds.iter().any(|seed| Arc::ptr_eq(&seed.given, connection))
     }
 
     /// Returns [`Self::listed`], followed by the addresses of DNS names that have several.
-    pub fn everyone(&self) -> Vec<(Option<u64>, Arc<Connection>)> {
+    pub fn all_connections(&self) -> Vec<(Option<u64>, Arc<Connection>)> {
         let mut all = self.listed();
         all.extend(self.seeds.iter().flat_map(Seed::resolved).map(|address| (None, address)));
         all
     }
 
-    /// Like [`Self::everyone`], but yields the addresses of each name as soon as it resolves.
+    /// Like [`Self::all_connections`], but yields the addresses of each name as soon as it
+    /// resolves.
     pub fn discover(&self, deadline: Instant) -> BoxStream<'static, Arc<Connection>> {
         let listed = self.listed().into_iter().map(|(_, connection)| connection);
         let lookups: FuturesUnordered<_> =
@@ -235,7 +236,7 @@ fn rotated(len: usize, turn: usize) -> impl Iterator<Item = usize> {
 }
 
 /// Builds the routing table for a new map, keeping known leaders that still hold a replica.
-fn table_of(map: ClusterMap, old: &Table, pool: &Pool) -> Table {
+fn build_table(map: ClusterMap, old: &RoutingTable, pool: &Pool) -> RoutingTable {
     let known = |shard: &MapShard| {
         let i = old.positions.get(&shard.id)?;
         let leader = old.leaders[*i].load(Ordering::Relaxed);
@@ -245,10 +246,10 @@ fn table_of(map: ClusterMap, old: &Table, pool: &Pool) -> Table {
     let leaders = map.shards.iter().map(|s| AtomicU64::new(known(s).unwrap_or(0)));
     let positions = map.shards.iter().enumerate().map(|(i, s)| (s.id, i));
     let nodes = map.nodes.iter().filter(|n| !n.client_address.is_empty());
-    Table {
+    RoutingTable {
         leaders: leaders.collect(),
         positions: positions.collect(),
-        nodes: nodes.map(|n| (n.id, pool.at(&n.client_address))).collect(),
+        nodes: nodes.map(|n| (n.id, pool.connection(&n.client_address))).collect(),
         map,
     }
 }
@@ -268,8 +269,12 @@ mod tests {
         let shard = MapShard { id: 1, last: u64::MAX, state: 9, replicas, ..MapShard::default() };
         let map = ClusterMap { epoch: 1, shards: vec![shard], ..ClusterMap::default() };
         let leaders = vec![AtomicU64::new(0)];
-        let table =
-            Table { map, leaders, positions: HashMap::from([(1, 0)]), nodes: BTreeMap::new() };
+        let table = RoutingTable {
+            map,
+            leaders,
+            positions: HashMap::from([(1, 0)]),
+            nodes: BTreeMap::new(),
+        };
         let position = table.shard_of(b"key").expect("the ranges route, whatever the state");
         assert_eq!(table.leader(position), 2);
     }

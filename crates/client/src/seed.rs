@@ -52,7 +52,7 @@ pub(crate) struct Seed {
 impl Seed {
     pub fn new(address: &str, pool: Arc<Pool>, resolver: Arc<dyn Resolver>) -> Arc<Seed> {
         Arc::new(Seed {
-            given: pool.at(address),
+            given: pool.connection(address),
             is_name: address.parse::<SocketAddr>().is_err(),
             resolved: watch::Sender::new(None),
             lookup: Mutex::default(),

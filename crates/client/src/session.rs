@@ -31,7 +31,7 @@ impl Sessions {
     /// Returns the session for new writes to `shard`, or `None` if one must be opened.
     pub fn current(&self, shard: u64) -> Option<Arc<Session>> {
         let current = self.current.lock();
-        current.get(&shard).filter(|s| s.takes_new()).cloned()
+        current.get(&shard).filter(|s| s.is_active()).cloned()
     }
 
     pub fn opening(&self, shard: u64) -> Arc<tokio::sync::Mutex<()>> {
@@ -41,7 +41,7 @@ impl Sessions {
     pub fn replace(&self, shard: u64, session: Arc<Session>) {
         let mut current = self.current.lock();
         // Drop retired sessions. Those of split or merged shards would never be replaced.
-        current.retain(|_, session| session.takes_new());
+        current.retain(|_, session| session.is_active());
         current.insert(shard, session);
         self.opening.lock().retain(|_, opening| Arc::strong_count(opening) > 1);
     }
@@ -54,15 +54,15 @@ pub(crate) struct Session {
     /// The node that opened it.
     opened_by: Option<Arc<Connection>>,
     /// The time after which it accepts no new writes.
-    no_new_after: Instant,
-    window: Mutex<Window>,
+    retire_at: Instant,
+    window: Mutex<SequenceWindow>,
     /// Notified when the window advances or the session retires.
     moved: Notify,
 }
 
 /// The sliding window of sequence numbers, starting at the lowest outstanding one.
 #[derive(Debug)]
-struct Window {
+struct SequenceWindow {
     /// Every lower sequence number is complete.
     answered_below: u64,
     /// Whether each number from `answered_below` onwards is complete. The first never is.
@@ -71,17 +71,13 @@ struct Window {
 }
 
 impl Session {
-    /// Creates a session that accepts new writes until `no_new_after`.
-    pub fn new(
-        id: Bytes,
-        no_new_after: Instant,
-        opened_by: Option<Arc<Connection>>,
-    ) -> Arc<Session> {
+    /// Creates a session that accepts new writes until `retire_at`.
+    pub fn new(id: Bytes, retire_at: Instant, opened_by: Option<Arc<Connection>>) -> Arc<Session> {
         Arc::new(Session {
             id,
             opened_by,
-            no_new_after,
-            window: Mutex::new(Window {
+            retire_at,
+            window: Mutex::new(SequenceWindow {
                 answered_below: 1,
                 answered: VecDeque::new(),
                 retired: false,
@@ -94,20 +90,20 @@ impl Session {
         self.opened_by.as_ref()
     }
 
-    pub fn takes_new(&self) -> bool {
-        Instant::now() < self.no_new_after && !self.window.lock().retired
+    pub fn is_active(&self) -> bool {
+        Instant::now() < self.retire_at && !self.window.lock().retired
     }
 
     /// Allocates the next sequence number, waiting while the window is full. Returns `None` once
     /// the session is retired.
-    pub async fn next(self: &Arc<Self>) -> Option<Ticket> {
+    pub async fn next(self: &Arc<Self>) -> Option<SequenceGuard> {
         loop {
             let moved = self.moved.notified();
             tokio::pin!(moved);
             // Registered before the window is checked, so that no notification in between is
             // missed.
             moved.as_mut().enable();
-            if !self.takes_new() {
+            if !self.is_active() {
                 return None;
             }
             if let Some(ticket) = self.try_next() {
@@ -123,14 +119,14 @@ impl Session {
         self.moved.notify_waiters();
     }
 
-    fn try_next(self: &Arc<Self>) -> Option<Ticket> {
+    fn try_next(self: &Arc<Self>) -> Option<SequenceGuard> {
         let mut window = self.window.lock();
         if window.answered.len() as u64 >= SESSION_UNANSWERED_MAX {
             return None;
         }
         let sequence = window.answered_below + window.answered.len() as u64;
         window.answered.push_back(false);
-        Some(Ticket { session: Arc::clone(self), sequence, open: true })
+        Some(SequenceGuard { session: Arc::clone(self), sequence, open: true })
     }
 
     fn answered(&self, sequence: u64) {
@@ -153,13 +149,13 @@ impl Session {
 /// is left to retry the write.
 #[derive(Debug)]
 #[must_use = "a dropped ticket counts as answered"]
-pub(crate) struct Ticket {
+pub(crate) struct SequenceGuard {
     session: Arc<Session>,
     sequence: u64,
     open: bool,
 }
 
-impl Ticket {
+impl SequenceGuard {
     pub fn session(&self) -> &Session {
         &self.session
     }
@@ -169,7 +165,7 @@ impl Ticket {
     }
 
     /// Returns the session fields to send with the write.
-    pub fn wire(&self, last: bool) -> WriteSession {
+    pub fn to_proto(&self, last: bool) -> WriteSession {
         WriteSession {
             id: self.session.id.clone(),
             sequence: self.sequence,
@@ -185,7 +181,7 @@ impl Ticket {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for SequenceGuard {
     fn drop(&mut self) {
         if self.open {
             self.session.answered(self.sequence);
@@ -200,8 +196,8 @@ mod tests {
     use super::*;
 
     fn session() -> Arc<Session> {
-        let no_new_after = Instant::now() + Duration::from_secs(60);
-        Session::new(Bytes::from_static(b"s"), no_new_after, None)
+        let retire_at = Instant::now() + Duration::from_secs(60);
+        Session::new(Bytes::from_static(b"s"), retire_at, None)
     }
 
     #[tokio::test]
@@ -210,14 +206,14 @@ mod tests {
         let first = session.next().await.unwrap();
         let second = session.next().await.unwrap();
         let third = session.next().await.unwrap();
-        assert_eq!(third.wire(false).sequence, 3);
-        assert_eq!(third.wire(false).answered_below, 1);
+        assert_eq!(third.to_proto(false).sequence, 3);
+        assert_eq!(third.to_proto(false).answered_below, 1);
         drop(second);
-        assert_eq!(third.wire(false).answered_below, 1);
+        assert_eq!(third.to_proto(false).answered_below, 1);
         drop(first);
-        assert_eq!(third.wire(false).answered_below, 3);
+        assert_eq!(third.to_proto(false).answered_below, 3);
         drop(third);
-        let fourth = session.next().await.unwrap().wire(true);
+        let fourth = session.next().await.unwrap().to_proto(true);
         assert_eq!((fourth.sequence, fourth.answered_below), (4, 4));
         assert!(fourth.last);
     }
@@ -245,9 +241,9 @@ mod tests {
         let unknown = session.next().await.unwrap();
         let other = session.next().await.unwrap();
         unknown.keep_open();
-        assert!(!session.takes_new());
+        assert!(!session.is_active());
         assert!(session.next().await.is_none());
-        assert_eq!(other.wire(false).answered_below, 1, "other writes continue");
+        assert_eq!(other.to_proto(false).answered_below, 1, "other writes continue");
     }
 
     #[tokio::test]

@@ -6,14 +6,14 @@ use quorate_proto::v1::{ClusterMap, SessionToken, SessionTokenPart};
 
 /// The merged session tokens of all responses.
 #[derive(Debug, Default)]
-pub(crate) struct Tokens {
+pub(crate) struct TokenTracker {
     seen: Mutex<SessionToken>,
 }
 
-impl Tokens {
+impl TokenTracker {
     /// Merges the token of a response. A token from a different history is ignored: the cluster may
-    /// have lost data, so session reads must fail until [`Tokens::reset`] is called.
-    pub fn note(&self, token: &SessionToken) {
+    /// have lost data, so session reads must fail until [`TokenTracker::reset`] is called.
+    pub fn merge(&self, token: &SessionToken) {
         if self.seen.lock().merge(token).is_err() {
             tracing::warn!("token: of another history; session reads fail until it is reset");
         }
@@ -27,7 +27,7 @@ impl Tokens {
         }
     }
 
-    pub fn whole(&self) -> SessionToken {
+    pub fn get(&self) -> SessionToken {
         self.seen.lock().clone()
     }
 

@@ -22,9 +22,9 @@ const ENDPOINTS_VARIABLE: &str = "KVCTL_ENDPOINTS";
 /// Options that apply to every command.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Global options")]
-pub struct Global {
-    // Uses `help` because rustdoc would treat the brackets as links. `Global::settle` reads the
-    // environment, because clap would add options that it finds there to every usage line.
+pub struct GlobalArgs {
+    // Uses `help` because rustdoc would treat the brackets as links. `GlobalArgs::resolve` reads
+    // the environment, because clap would add options that it finds there to every usage line.
     #[arg(help = "Nodes to contact, as host:port, [v6]:port or http://host:port; repeated or \
         separated by commas. All are asked in parallel, and the first to answer is used \
         [env: KVCTL_ENDPOINTS] [default: 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403]")]
@@ -108,13 +108,13 @@ pub struct Global {
     pub bearer_file: Option<PathBuf>,
 }
 
-impl Global {
+impl GlobalArgs {
     /// Applies deprecated flags, environment variables and the default endpoints.
-    pub fn settle(&mut self) {
+    pub fn resolve(&mut self) {
         if let Some((session, sequence)) = self.session_id.take().zip(self.sequence) {
             self.write_id = Some(WriteId { session, sequence });
         }
-        let Global { cacert, cert, tls_key, crl, .. } = self;
+        let GlobalArgs { cacert, cert, tls_key, crl, .. } = self;
         for (file, variable) in [
             (cacert, "KVCTL_CACERT"),
             (cert, "KVCTL_CERT"),
@@ -132,7 +132,7 @@ impl Global {
     }
 
     /// Returns the TLS and credential flags, for use in a retry command.
-    pub fn caller_flags(&self) -> Vec<String> {
+    pub fn credential_flags(&self) -> Vec<String> {
         let shown = |file: &Option<PathBuf>| file.as_ref().map(|file| file.display().to_string());
         let flags = [
             ("cacert", shown(&self.cacert)),

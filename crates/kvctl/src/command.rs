@@ -12,9 +12,9 @@ use std::path::Path;
 use bytes::Bytes;
 use clap::{Parser, Subcommand};
 
-use self::admin::ShapeCommand;
+use self::admin::AdminCommand;
 use self::auth::AuthCommand;
-use crate::cli::{Format, Global, WatchArgs, node_id, shard_id};
+use crate::cli::{Format, GlobalArgs, WatchArgs, node_id, shard_id};
 use crate::context::{Context, Properties};
 use crate::encoding::Encoding;
 use crate::exit::Exit;
@@ -67,7 +67,7 @@ preferred leader gets it again, after 10 s.";
 #[command(disable_help_subcommand = true, infer_subcommands = false)]
 pub struct Cli {
     #[command(flatten)]
-    pub global: Global,
+    pub global: GlobalArgs,
 
     #[command(subcommand)]
     pub command: Command,
@@ -119,7 +119,7 @@ pub enum Command {
         node: u64,
     },
     #[command(flatten)]
-    Shape(ShapeCommand),
+    Admin(AdminCommand),
     #[command(flatten)]
     Auth(AuthCommand),
     /// Print the versions of kvctl and of all reachable nodes
@@ -138,18 +138,18 @@ impl Command {
         Properties {
             name,
             is_single_write: self.is_single_write(),
-            is_long_running: self.takes_long(),
+            is_long_running: self.is_long_running(),
             // `cert` creates the files that the environment may already name.
             loads_tls_files: !matches!(self, Command::Auth(AuthCommand::Cert { .. })),
         }
     }
 
     /// Returns whether the timeout applies to each request and not to the whole command.
-    fn takes_long(&self) -> bool {
+    fn is_long_running(&self) -> bool {
         match self {
             Command::Scan(_) | Command::Load(_) | Command::Dump(_) | Command::Bench(_) => true,
             Command::Del(args) => args.prefix.is_some(),
-            Command::Shape(command) => command.takes_long(),
+            Command::Admin(command) => command.is_long_running(),
             Command::Auth(AuthCommand::Audit(_)) => true,
             Command::Status(args) | Command::Shards(args) | Command::Nodes(args) => {
                 args.watch.is_some()
@@ -166,7 +166,7 @@ impl Command {
                 | Command::Shards(_)
                 | Command::Nodes(_)
                 | Command::Health
-                | Command::Shape(_)
+                | Command::Admin(_)
                 | Command::Auth(_)
                 | Command::Version
         )
@@ -191,7 +191,7 @@ impl Command {
             | Command::Limits
             | Command::Bench(_)
             | Command::Transfer { .. }
-            | Command::Shape(_)
+            | Command::Admin(_)
             | Command::Auth(_)
             | Command::Version
             | Command::Completion { .. } => false,
@@ -244,7 +244,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
         Command::Limits => limits::run(context).await,
         Command::Version => cluster::version(context).await,
         Command::Transfer { shard, node } => cluster::transfer(context, shard, node).await,
-        Command::Shape(command) => admin::run(context, command).await,
+        Command::Admin(command) => admin::run(context, command).await,
         Command::Auth(command) => auth::run(context, command).await,
         Command::Bench(args) => bench::run(context, args).await,
         Command::Completion { shell } => completion(context, shell),
@@ -281,15 +281,15 @@ fn decode(encoding: Encoding, argument: &OsStr) -> Result<Bytes> {
 }
 
 /// Reports a failure for one of several keys, with its retry command if there is one.
-fn report_item(context: &Context, key: &[u8], failure: &Failure, again: Option<&str>) {
+fn report_item(context: &Context, key: &[u8], failure: &Failure, retry_command: Option<&str>) {
     if context.global.output == Some(Format::Json) {
-        note(failure.json_of(Object::new().with_bytes("key", key), again).to_string());
+        note(failure.json_of(Object::new().with_bytes("key", key), retry_command).to_string());
         return;
     }
     note(format!("{}: {failure}", Encoding::Utf8.field(key)));
-    if let Some(again) = again {
+    if let Some(retry_command) = retry_command {
         note(retry::INTRODUCTION);
-        note(format!("  {again}"));
+        note(format!("  {retry_command}"));
     }
 }
 

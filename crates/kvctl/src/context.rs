@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_client::{Client, ClientConfig, TlsFiles, WriteId};
 
-use crate::cli::{Format, Global};
+use crate::cli::{Format, GlobalArgs};
 use crate::failure::{Failure, Result};
 use crate::interrupt::Interrupt;
 use crate::login;
@@ -20,10 +20,10 @@ use crate::wire::{ReadLevel, Receipt};
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout for querying which read levels a node supports.
-const TIMEOUT_INFO: Duration = Duration::from_secs(1);
+const INFO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The default per-request timeout of a long-running command. It outlasts an election.
-const TIMEOUT_EACH: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The properties of a command that affect its [`Context`].
 #[derive(Clone, Copy)]
@@ -49,9 +49,9 @@ pub struct Context {
     /// The value, batch or passwords that were read before the command started.
     pub input: Vec<u8>,
     /// The flags that all commands share.
-    pub global: Global,
+    pub global: GlobalArgs,
     /// Timeout of the whole command, or `None` if the timeout applies to each request.
-    pub time_for_all: Option<Duration>,
+    pub total_timeout: Option<Duration>,
     token_file: Option<TokenFile>,
     /// Set once a write was applied; holds its id if it is the only write of the command.
     applied: OnceCell<Option<WriteId>>,
@@ -60,20 +60,20 @@ pub struct Context {
 impl Context {
     /// Creates the context of a command.
     pub fn new(
-        global: &Global,
+        global: &GlobalArgs,
         command: Properties<'_>,
         input: Vec<u8>,
         interrupt: Interrupt,
     ) -> Result<Context> {
         check(global, command)?;
         let long = command.is_long_running;
-        let timeout = global.timeout.unwrap_or(if long { TIMEOUT_EACH } else { TIMEOUT });
+        let timeout = global.timeout.unwrap_or(if long { REQUEST_TIMEOUT } else { TIMEOUT });
         let config = match command.loads_tls_files {
-            true => config_of(global)?,
+            true => client_config(global)?,
             false => ClientConfig::new(&global.endpoints)?,
         };
         let config = config.timeout(timeout).level(global.consistency.level());
-        let client = client_of(global, if long { config } else { config.unary() })?;
+        let client = new_client(global, if long { config } else { config.unary() })?;
         let token_file = global.token_file.as_deref().map(TokenFile::new);
         if let Some(file) = &token_file {
             file.check()?;
@@ -87,7 +87,7 @@ impl Context {
             interrupt,
             input,
             global: global.clone(),
-            time_for_all: (!long).then_some(timeout),
+            total_timeout: (!long).then_some(timeout),
             token_file,
             applied: OnceCell::new(),
         })
@@ -109,13 +109,13 @@ impl Context {
     }
 
     /// Returns the id of the write to retry, if `--write-id` names one.
-    pub fn write_again(&self) -> Option<WriteId> {
+    pub fn retry_write_id(&self) -> Option<WriteId> {
         self.global.write_id.clone()
     }
 
     /// Records that a write was applied, with its id if it is the only one. From then on no failure
     /// is reported as invalid usage.
-    pub fn note_applied(&self, write: Option<WriteId>) {
+    pub fn record_applied(&self, write: Option<WriteId>) {
         // With several writes, only the first is recorded.
         let _ = self.applied.set(write);
     }
@@ -123,20 +123,20 @@ impl Context {
     /// Adjusts a local failure, such as an output error, if a write has already been applied.
     pub fn after_writes(&self, failure: Failure) -> Failure {
         match self.applied.get() {
-            Some(write) => failure.though_applied(write.clone()),
+            Some(write) => failure.after_applied_write(write.clone()),
             None => failure,
         }
     }
 
     /// Adds the supported read levels to a failure caused by an unsupported one.
-    pub async fn name_levels(&self, mut failure: Failure) -> Failure {
-        let reason = failure.answer.as_ref().map(|answer| answer.reason);
+    pub async fn add_supported_levels(&self, mut failure: Failure) -> Failure {
+        let reason = failure.request.as_ref().map(|request| request.reason);
         let (level, name) = (self.level(), self.level().row().name);
         if !matches!(reason, Some("NOT_OFFERED" | "BAD_LEVEL")) || level == ReadLevel::Linearizable
         {
             return failure;
         }
-        let infos = self.client.infos(TIMEOUT_INFO).await;
+        let infos = self.client.infos(INFO_TIMEOUT).await;
         let known = infos.iter().filter_map(|node| node.info.as_ref().ok());
         let Some(info) = known.into_iter().find(|info| !info.levels.contains(&(level as i32)))
         else {
@@ -197,7 +197,7 @@ impl Context {
     }
 
     /// Saves the session token for the next command.
-    pub fn keep_token(&self) -> Result<()> {
+    pub fn save_session_token(&self) -> Result<()> {
         let Some(file) = &self.token_file else { return Ok(()) };
         let token = self.client.token();
         if let Some(map) = self.client.known_map()
@@ -215,7 +215,7 @@ impl Context {
 }
 
 /// Builds the client configuration from the global options.
-pub fn config_of(global: &Global) -> Result<ClientConfig> {
+pub fn client_config(global: &GlobalArgs) -> Result<ClientConfig> {
     let mut config = ClientConfig::new(&global.endpoints)?.connect_timeout(global.connect_timeout);
     let identity = global.cert.clone().zip(global.tls_key.clone());
     let files =
@@ -227,7 +227,7 @@ pub fn config_of(global: &Global) -> Result<ClientConfig> {
 }
 
 /// Creates a client with the bearer token from the flags, the environment or a saved login.
-pub fn client_of(global: &Global, config: ClientConfig) -> Result<Client> {
+pub fn new_client(global: &GlobalArgs, config: ClientConfig) -> Result<Client> {
     let client = Client::new(config);
     if let Some(token) = login::token(global)? {
         client.set_token(&token)?;
@@ -236,7 +236,7 @@ pub fn client_of(global: &Global, config: ClientConfig) -> Result<Client> {
 }
 
 /// Rejects flags that cannot be combined.
-fn check(global: &Global, command: Properties<'_>) -> Result<()> {
+fn check(global: &GlobalArgs, command: Properties<'_>) -> Result<()> {
     if global.cert.is_some() != global.tls_key.is_some() {
         return Err(Failure::usage("--cert and --key need each other"));
     }

@@ -19,7 +19,7 @@ pub fn parse_positive(text: &str) -> Result<Duration, String> {
 }
 
 /// Formats a duration roughly: `4 s`, `350 ms`, `2 min 30 s`.
-pub fn show_rough(duration: Duration) -> String {
+pub fn format_rounded(duration: Duration) -> String {
     match duration.as_millis() {
         millis @ 0..1_000 => format!("{millis} ms"),
         1_000..120_000 => format!("{} s", duration.as_secs()),
@@ -55,9 +55,9 @@ mod tests {
 
     #[test]
     fn a_rough_duration_has_whole_units() {
-        assert_eq!(show_rough(Duration::from_millis(37)), "37 ms");
-        assert_eq!(show_rough(Duration::from_millis(4_900)), "4 s");
-        assert_eq!(show_rough(Duration::from_secs(150)), "2 min 30 s");
+        assert_eq!(format_rounded(Duration::from_millis(37)), "37 ms");
+        assert_eq!(format_rounded(Duration::from_millis(4_900)), "4 s");
+        assert_eq!(format_rounded(Duration::from_secs(150)), "2 min 30 s");
     }
 
     #[test]

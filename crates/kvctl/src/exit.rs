@@ -28,7 +28,7 @@ impl Exit {
     /// The codes in order of decreasing severity. A command with many items exits with the most
     /// severe. Only a bug or an unknown outcome outranks an interruption, which leaves items
     /// unprocessed.
-    const BY_WEIGHT: [Exit; 8] = [
+    const BY_SEVERITY: [Exit; 8] = [
         Exit::Bug,
         Exit::Unknown,
         Exit::Interrupted,
@@ -42,7 +42,7 @@ impl Exit {
     /// Returns the more severe of two codes.
     #[must_use]
     pub fn and(self, other: Exit) -> Exit {
-        let weight = |exit| Exit::BY_WEIGHT.iter().position(|candidate| *candidate == exit);
+        let weight = |exit| Exit::BY_SEVERITY.iter().position(|candidate| *candidate == exit);
         if weight(other) < weight(self) { other } else { self }
     }
 
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn the_codes_are_the_documented_ones() {
-        let codes = Exit::BY_WEIGHT.map(Exit::code);
+        let codes = Exit::BY_SEVERITY.map(Exit::code);
         assert_eq!(codes, [70, 4, 130, 3, 5, 2, 1, 0]);
     }
 

@@ -19,14 +19,14 @@ pub struct Failure {
     /// A human-readable message.
     pub message: String,
     /// Details of the failed request, or `None` for a local failure.
-    pub answer: Option<Box<AnswerOfCluster>>,
+    pub request: Option<Box<RequestFailure>>,
     /// Whether standard output was closed by its reader, in which case nothing is reported.
-    pub reader_gone: bool,
+    pub broken_pipe: bool,
 }
 
 /// Details of a failed request, from the cluster or the client library.
 #[derive(Clone, Debug, Default)]
-pub struct AnswerOfCluster {
+pub struct RequestFailure {
     /// The reason as in the error table, or the name of the gRPC code if no node gave a reason.
     pub reason: &'static str,
     /// Whether the write was applied.
@@ -45,35 +45,35 @@ pub type Result<T, E = Failure> = std::result::Result<T, E>;
 impl Failure {
     /// Creates a failure for an invalid command line or input.
     pub fn usage(message: impl Into<String>) -> Failure {
-        Failure::of(Exit::Usage, message)
+        Failure::new(Exit::Usage, message)
     }
 
     /// Creates a failure with the given exit code.
-    pub fn of(exit: Exit, message: impl Into<String>) -> Failure {
-        Failure { exit, message: message.into(), answer: None, reader_gone: false }
+    pub fn new(exit: Exit, message: impl Into<String>) -> Failure {
+        Failure { exit, message: message.into(), request: None, broken_pipe: false }
     }
 
     /// Creates the failure for a write that was abandoned while in flight.
     pub fn unknown(message: impl Into<String>, write: Option<WriteId>) -> Failure {
-        let answer = AnswerOfCluster {
+        let request = RequestFailure {
             reason: "OUTCOME_UNKNOWN",
             outcome: Outcome::Unknown,
             write,
-            ..AnswerOfCluster::default()
+            ..RequestFailure::default()
         };
-        Failure { answer: Some(Box::new(answer)), ..Failure::of(Exit::Unknown, message) }
+        Failure { request: Some(Box::new(request)), ..Failure::new(Exit::Unknown, message) }
     }
 
     /// Converts a local failure that followed an applied write into an unknown outcome. The user
     /// did not get the response, but can retry to obtain it.
     #[must_use]
-    pub fn though_applied(self, write: Option<WriteId>) -> Failure {
-        if self.exit != Exit::Usage || self.answer.is_some() || self.reader_gone {
+    pub fn after_applied_write(self, write: Option<WriteId>) -> Failure {
+        if self.exit != Exit::Usage || self.request.is_some() || self.broken_pipe {
             return self;
         }
-        let answer = AnswerOfCluster { reason: "ANSWER_LOST", write, ..AnswerOfCluster::default() };
+        let request = RequestFailure { reason: "ANSWER_LOST", write, ..RequestFailure::default() };
         let message = format!("applied, but the answer could not be printed: {}", self.message);
-        Failure { answer: Some(Box::new(answer)), ..Failure::of(Exit::Unknown, message) }
+        Failure { request: Some(Box::new(request)), ..Failure::new(Exit::Unknown, message) }
     }
 
     /// Creates a failure for a file I/O error.
@@ -82,35 +82,35 @@ impl Failure {
     }
 
     /// Returns the failure as one JSON object, for `-o json`.
-    pub fn json(&self, again: Option<&str>) -> Value {
-        self.json_of(Object::new(), again)
+    pub fn json(&self, retry_command: Option<&str>) -> Value {
+        self.json_of(Object::new(), retry_command)
     }
 
     /// Returns the id of the write to retry, if its outcome is unknown and a retry is safe.
     pub fn write(&self) -> Option<&WriteId> {
-        self.answer.as_ref().and_then(|answer| answer.write.as_ref())
+        self.request.as_ref().and_then(|request| request.write.as_ref())
     }
 
     /// Like [`Failure::json`], but starts with the fields in `item`.
-    pub fn json_of(&self, item: Object, again: Option<&str>) -> Value {
-        self.object(item).with_some("ask_again", again).into()
+    pub fn json_of(&self, item: Object, retry_command: Option<&str>) -> Value {
+        self.object(item).with_some("ask_again", retry_command).into()
     }
 
     fn object(&self, item: Object) -> Object {
-        let answer = self.answer.clone().unwrap_or_default();
-        let reason = match (&self.answer, self.exit) {
-            (Some(answer), _) => answer.reason,
+        let request = self.request.clone().unwrap_or_default();
+        let reason = match (&self.request, self.exit) {
+            (Some(request), _) => request.reason,
             (_, Exit::Usage) => "USAGE",
             (_, Exit::Interrupted) => "INTERRUPTED",
             _ => "UNSPECIFIED",
         };
         item.with("reason", reason)
-            .with("outcome", outcome(answer.outcome))
+            .with("outcome", outcome(request.outcome))
             .with("message", self.message.as_str())
-            .with_some("retry_after_ms", answer.retry_after.map(millis))
+            .with_some("retry_after_ms", request.retry_after.map(millis))
             .with_some(
                 "request_id",
-                Some(answer.request_id).filter(|request_id| !request_id.is_empty()),
+                Some(request.request_id).filter(|request_id| !request_id.is_empty()),
             )
     }
 }
@@ -118,12 +118,12 @@ impl Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
-        let Some(answer) = &self.answer else { return Ok(()) };
-        if let Some(after) = answer.retry_after.filter(|after| !after.is_zero()) {
-            write!(f, "; retry after {}", crate::duration::show_rough(after))?;
+        let Some(request) = &self.request else { return Ok(()) };
+        if let Some(after) = request.retry_after.filter(|after| !after.is_zero()) {
+            write!(f, "; retry after {}", crate::duration::format_rounded(after))?;
         }
-        if !answer.request_id.is_empty() {
-            write!(f, " (request {})", answer.request_id)?;
+        if !request.request_id.is_empty() {
+            write!(f, " (request {})", request.request_id)?;
         }
         Ok(())
     }
@@ -132,9 +132,9 @@ impl fmt::Display for Failure {
 /// Output that cannot be written ends the command; a closed pipe is not an error.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
-        let reader_gone = error.kind() == io::ErrorKind::BrokenPipe;
-        let exit = if reader_gone { Exit::Done } else { Exit::Usage };
-        Failure { reader_gone, ..Failure::of(exit, format!("standard output: {}", plain(&error))) }
+        let broken_pipe = error.kind() == io::ErrorKind::BrokenPipe;
+        let exit = if broken_pipe { Exit::Done } else { Exit::Usage };
+        Failure { broken_pipe, ..Failure::new(exit, format!("standard output: {}", plain(&error))) }
     }
 }
 
@@ -175,14 +175,14 @@ impl From<Error> for Failure {
                 true => format!("the outcome is unknown: {}", detail.message),
                 false => detail.message.clone(),
             },
-            answer: Some(Box::new(AnswerOfCluster {
+            request: Some(Box::new(RequestFailure {
                 reason: detail.reason_name(),
                 outcome: if unknown { Outcome::Unknown } else { detail.outcome },
                 retry_after: detail.retry_after,
                 request_id: detail.request_id.clone(),
                 write,
             })),
-            reader_gone: false,
+            broken_pipe: false,
         }
     }
 }
@@ -307,14 +307,14 @@ mod tests {
             let failure = Failure::from(Error::Unknown { detail, write: write.clone() });
             assert_eq!(failure.exit, Exit::Unknown);
             assert_eq!(failure.json(None)["outcome"], "unknown");
-            assert_eq!(failure.answer.unwrap().write, write);
+            assert_eq!(failure.request.unwrap().write, write);
         }
     }
 
     #[test]
     fn a_failure_is_one_json_object() {
-        let mut failure = Failure::of(Exit::Unavailable, "shard 3 has no leader");
-        failure.answer = Some(Box::new(AnswerOfCluster {
+        let mut failure = Failure::new(Exit::Unavailable, "shard 3 has no leader");
+        failure.request = Some(Box::new(RequestFailure {
             reason: "NO_LEADER",
             outcome: Outcome::NotApplied,
             retry_after: Some(Duration::from_millis(250)),
@@ -338,8 +338,8 @@ mod tests {
     #[test]
     fn a_closed_pipe_is_not_a_failure() {
         let gone = Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
-        assert!(gone.reader_gone && gone.exit == Exit::Done);
+        assert!(gone.broken_pipe && gone.exit == Exit::Done);
         let full = Failure::from(io::Error::from(io::ErrorKind::StorageFull));
-        assert!(!full.reader_gone && full.exit == Exit::Usage);
+        assert!(!full.broken_pipe && full.exit == Exit::Usage);
     }
 }

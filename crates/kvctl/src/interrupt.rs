@@ -49,7 +49,7 @@ impl Interrupt {
     }
 
     /// Lets the command handle the first Ctrl-C itself; only the second one ends the process.
-    pub fn take_first(&self) {
+    pub fn defer_first_signal(&self) {
         self.ends_at.store(2, Ordering::Relaxed);
     }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use etcetera::BaseStrategy;
 use quorate_client::Endpoint;
 
-use crate::cli::Global;
+use crate::cli::GlobalArgs;
 use crate::failure::{Failure, Result};
 use crate::output::remark;
 
@@ -21,7 +21,7 @@ use crate::output::remark;
 /// name.
 const TOKEN_VARIABLE: &str = "KVCTL_TOKEN";
 
-fn files(global: &Global) -> Result<Vec<PathBuf>> {
+fn files(global: &GlobalArgs) -> Result<Vec<PathBuf>> {
     let home = etcetera::choose_base_strategy();
     let home = home.map_err(|error| Failure::usage(format!("no place for logins: {error}")))?;
     let directory = home.state_dir().unwrap_or_else(|| home.data_dir()).join("quorate/logins");
@@ -36,7 +36,7 @@ fn now() -> Duration {
 }
 
 /// Returns the bearer token from `--bearer-file`, the environment or a saved login, in that order.
-pub fn token(global: &Global) -> Result<Option<String>> {
+pub fn token(global: &GlobalArgs) -> Result<Option<String>> {
     if let Some(file) = &global.bearer_file {
         let token = quorate_tls::text::read(file).map_err(|error| Failure::file(file, &error))?;
         if token.is_empty() {
@@ -47,18 +47,18 @@ pub fn token(global: &Global) -> Result<Option<String>> {
     if let Some(token) = std::env::var(TOKEN_VARIABLE).ok().filter(|token| !token.is_empty()) {
         return Ok(Some(token));
     }
-    let kept = || {
+    let saved = || {
         let mut texts = files(global).ok()?.into_iter().map(|file| fs::read_to_string(file).ok());
         let text = texts.next()??;
         let (end, token) = text.trim().split_once(' ')?;
         let is_valid = end.parse().is_ok_and(|end: u64| now().as_secs() < end);
         (is_valid && texts.all(|other| other.as_ref() == Some(&text))).then(|| token.to_owned())
     };
-    Ok(kept())
+    Ok(saved())
 }
 
 /// Saves a login token in files that only their owner can read.
-pub fn keep(global: &Global, token: &str, ttl: Duration) -> Result<()> {
+pub fn save(global: &GlobalArgs, token: &str, ttl: Duration) -> Result<()> {
     let text = format!("{} {token}\n", (now() + ttl).as_secs());
     for file in files(global)? {
         let write = || {
@@ -76,7 +76,7 @@ pub fn keep(global: &Global, token: &str, ttl: Duration) -> Result<()> {
 }
 
 /// Deletes the saved login.
-pub fn forget(global: &Global) -> Result<()> {
+pub fn delete(global: &GlobalArgs) -> Result<()> {
     files(global)?.iter().try_for_each(|file| match fs::remove_file(file) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Failure::file(file, &error)),
         _ => Ok(()),

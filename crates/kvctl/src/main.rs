@@ -52,7 +52,7 @@ fn main() -> ExitCode {
             return ExitCode::from(if error.use_stderr() { Exit::Usage } else { Exit::Done });
         }
     };
-    cli.global.settle();
+    cli.global.resolve();
     log_to_stderr();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -90,14 +90,14 @@ async fn run(cli: Cli, name: &str) -> Result<Exit> {
     let interrupt = Interrupt::listen();
     let properties = cli.command.properties(name);
     let mut context = Context::new(&cli.global, properties, input, interrupt.clone())?;
-    let time = context.time_for_all;
+    let time = context.total_timeout;
     let reports_nodes = cli.command.reports_nodes();
     let done = async {
         let done = command::run(&mut context, cli.command).await;
         // Flush the output and save the session token even after a failure. The command's own error
         // takes precedence.
         let flushed = context.output.flush();
-        let kept = context.keep_token();
+        let kept = context.save_session_token();
         if !reports_nodes {
             context.report_fallback();
         }
@@ -109,7 +109,7 @@ async fn run(cli: Cli, name: &str) -> Result<Exit> {
         match ended {
             Ok(exit) => Ok(exit),
             Err(failure) => {
-                let failure = context.name_levels(failure).await;
+                let failure = context.add_supported_levels(failure).await;
                 Err(context.after_writes(failure))
             }
         }
@@ -139,7 +139,7 @@ async fn run(cli: Cli, name: &str) -> Result<Exit> {
 fn ended(interrupt: &Interrupt, otherwise: Exit, what: &str) -> Failure {
     let (exit, write) = interrupt.exit();
     if exit != Exit::Unknown {
-        return Failure::of(otherwise, what);
+        return Failure::new(otherwise, what);
     }
     let message = match &write {
         Some(_) => format!("{what} while a write was in flight; its outcome is unknown"),
@@ -155,21 +155,21 @@ fn ended(interrupt: &Interrupt, otherwise: Exit, what: &str) -> Failure {
 /// Reports a failure on standard error, with the command that retries the write if its outcome is
 /// unknown.
 fn report(failure: &Failure, format: Option<Format>, words: &[OsString], reads_stdin: bool) {
-    if failure.reader_gone {
+    if failure.broken_pipe {
         return;
     }
-    let again = failure.write().map(|write| retry::command_line(words, write));
+    let retry_command = failure.write().map(|write| retry::command_line(words, write));
     if format == Some(Format::Json) {
-        note(failure.json(again.as_deref()).to_string());
+        note(failure.json(retry_command.as_deref()).to_string());
         return;
     }
     note(format!("kvctl: {failure}"));
-    if let Some(again) = again {
+    if let Some(retry_command) = retry_command {
         if reads_stdin {
             note("The retry needs the same standard input.");
         }
         note(retry::INTRODUCTION);
-        note(format!("  {again}"));
+        note(format!("  {retry_command}"));
     }
 }
 

@@ -5,7 +5,7 @@ use std::io::{self, BufWriter, IsTerminal as _, Write};
 use serde_json::Value;
 
 use crate::cli::{Encodings, Format};
-use crate::output::table::{Align, Column, Table, Tone};
+use crate::output::table::{Align, Column, Severity, Table};
 
 mod auth;
 pub mod cluster;
@@ -86,14 +86,18 @@ impl Output {
             table: Table::new(&[Column("KEY", Align::Left), Column(heading, Align::Left)]),
             rows: 0,
         });
-        entries.table.row(Tone::Plain, vec![key.to_owned(), cell.to_owned()]);
+        entries.table.row(Severity::Plain, vec![key.to_owned(), cell.to_owned()]);
         entries.rows += 1;
         Ok(())
     }
 
     /// Prints a key and its value as a TSV line or a table row.
-    pub fn pair(&mut self, key: &[u8], value: &[u8], with: &Encodings) -> io::Result<()> {
-        self.entry("VALUE", &with.key_encoding.field(key), &with.value_encoding.field(value))
+    pub fn pair(&mut self, key: &[u8], value: &[u8], encodings: &Encodings) -> io::Result<()> {
+        self.entry(
+            "VALUE",
+            &encodings.key_encoding.field(key),
+            &encodings.value_encoding.field(value),
+        )
     }
 
     /// Prints the buffered rows.

@@ -7,7 +7,8 @@ use quorate_client::api::Reason;
 use quorate_tls::text;
 
 /// Reads up to `count` lines. Spaces are part of a password, and a UTF-8 byte order mark is left
-/// for [`present`]. Does not wait for the end of UTF-8 input, whose writer may keep the pipe open.
+/// for [`try_variants`]. Does not wait for the end of UTF-8 input, whose writer may keep the pipe
+/// open.
 pub fn read_lines(mut input: impl BufRead, count: usize) -> io::Result<Vec<String>> {
     let mut bytes = Vec::new();
     for _ in 0..count {
@@ -32,7 +33,7 @@ pub fn without_bom(line: &str) -> &str {
 ///
 /// If the password is rejected, tries it without trailing whitespace, which `echo` adds on Windows,
 /// and with the byte order mark, which earlier versions kept.
-pub async fn present<T>(
+pub async fn try_variants<T>(
     line: String,
     send: impl AsyncFn(String) -> Result<T, Error>,
 ) -> Result<T, Error> {

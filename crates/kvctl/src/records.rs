@@ -11,17 +11,17 @@ use bytes::Bytes;
 use crate::cli::RecordFormat;
 use crate::encoding::{escape, from_base64, to_base64};
 
+mod bom;
 mod columns;
 mod csv_text;
 mod detect;
 mod jsonl;
 mod lines;
-mod mark;
 mod notices;
 mod reader;
 
+pub use bom::length as bom_length;
 pub use jsonl::{object, one_of};
-pub use mark::length as mark_length;
 pub use reader::RecordReader;
 
 /// One record of a file.

@@ -25,7 +25,7 @@ pub struct TokenFile {
 }
 
 #[derive(Deserialize, Serialize)]
-struct Stored {
+struct StoredToken {
     cluster_id: String,
     history: String,
     map_epoch: u64,
@@ -75,7 +75,7 @@ impl TokenFile {
         let mut token = self.parse(&mut file)?.unwrap_or_default();
         token.merge(seen).map_err(|_| {
             let path = self.path.display();
-            Failure::of(
+            Failure::new(
                 Exit::Refused,
                 format!(
                     "{path} holds the token of another cluster, or of this one before a restore; \
@@ -83,7 +83,7 @@ impl TokenFile {
                 ),
             )
         })?;
-        let stored = Stored {
+        let stored = StoredToken {
             cluster_id: hex::encode(&token.cluster_id),
             history: hex::encode(&token.history),
             map_epoch: token.map_epoch,
@@ -111,7 +111,7 @@ impl TokenFile {
             let path = self.path.display();
             Failure::usage(format!("{path} does not hold a session token: {what}"))
         };
-        let stored: Stored =
+        let stored: StoredToken =
             serde_json::from_str(text).map_err(|error| wrong(error.to_string()))?;
         let id = |name: &str, text: &str| match hex::decode(text) {
             Ok(id) if id.len() == 16 => Ok(bytes::Bytes::from(id)),

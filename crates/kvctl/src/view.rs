@@ -22,7 +22,7 @@ pub const META: u64 = 0;
 
 /// The result of requesting the status from one address.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct NodeResponse {
     /// The node, if it is known.
     pub id: Option<u64>,
     /// The address, as given or from the map.
@@ -35,7 +35,7 @@ pub struct Answer {
 
 /// The state of the cluster according to its reachable nodes.
 #[derive(Debug)]
-pub struct View {
+pub struct ClusterView {
     /// The nodes, those with problems first.
     pub nodes: Vec<NodeView>,
     /// The shards in order of their ids, the meta group first.
@@ -56,11 +56,11 @@ pub struct NodeView {
     /// A description of the node's problem, to be printed after its name.
     pub problem: Option<String>,
     /// Whether the node is unreachable from this client, but connected to a reachable node.
-    pub out_of_reach: bool,
+    pub reachable_via_peers: bool,
     /// Whether the node rejected this client, because of overload or its credentials.
     pub refused: bool,
     /// Whether the node is being decommissioned.
-    pub leaves: bool,
+    pub is_leaving: bool,
     /// How far the node's wall clock is ahead of the median, in milliseconds, if known.
     pub clock_ahead_ms: Option<i64>,
 }
@@ -91,11 +91,11 @@ pub struct ShardView {
     /// Size of keys and values in bytes.
     pub bytes: u64,
     /// The nodes with an unhealthy replica, each with a description.
-    pub ailing: Vec<(u64, &'static str)>,
+    pub unhealthy: Vec<(u64, &'static str)>,
     /// Evidence that the replicas have diverged, if any.
-    pub diverged: Option<Diverged>,
+    pub diverged: Option<Divergence>,
     /// Why the shard is unavailable, or `None` if it is available.
-    pub trouble: Option<Trouble>,
+    pub unavailable: Option<Unavailability>,
     /// Whether the shard has fewer replicas than the replication factor.
     pub under_replicated: bool,
     /// Whether one of the replicas is being moved.
@@ -105,7 +105,7 @@ pub struct ShardView {
 /// Replicas that hold different rows after applying the same entries, so that some return wrong
 /// data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Diverged {
+pub struct Divergence {
     /// The lowest index at which their digests differ.
     pub index: u64,
     /// The nodes grouped by their digest at that index, largest group first.
@@ -114,14 +114,14 @@ pub struct Diverged {
 
 /// The reason why a shard is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Trouble {
+pub enum Unavailability {
     /// No reported replica leads or knows the leader.
     NoLeader {
         /// How long it has had no leader, as far as a replica knows.
         since: Option<Duration>,
     },
     /// The replicas name a leader that neither this client nor any reachable node can reach.
-    LeaderSilent {
+    LeaderUnreachable {
         /// The node of that leader.
         leader: u64,
     },
@@ -131,17 +131,17 @@ pub enum Trouble {
         leader: u64,
     },
     /// No replica is reachable.
-    Unseen,
+    NoReplicaReachable,
 }
 
-impl View {
+impl ClusterView {
     /// Merges the nodes' reports with the latest known map.
-    pub fn of(answers: Vec<Answer>, map: Option<ClusterMap>) -> View {
+    pub fn new(answers: Vec<NodeResponse>, map: Option<ClusterMap>) -> ClusterView {
         let connected = connected(&answers);
         let mut nodes = nodes(answers, &connected);
         for node in &mut nodes {
             let known = map.as_ref().zip(node.id).and_then(|(map, id)| map.node(id));
-            node.leaves = known.is_some_and(|known| known.state() == MapNodeState::Leaving);
+            node.is_leaving = known.is_some_and(|known| known.state() == MapNodeState::Leaving);
         }
         let replicas = replicas(&nodes);
         let mut ids: BTreeSet<u64> = replicas.keys().copied().collect();
@@ -156,7 +156,7 @@ impl View {
             .into_iter()
             .map(|id| shard(id, replicas.get(&id).unwrap_or(&none), map.as_ref(), &connected))
             .collect();
-        View { nodes, shards, map }
+        ClusterView { nodes, shards, map }
     }
 
     /// Returns the shards that hold keys: all but the meta group.
@@ -166,17 +166,18 @@ impl View {
 
     /// Returns the number of available shards, excluding the meta group.
     pub fn serving(&self) -> usize {
-        self.user_shards().filter(|shard| shard.trouble.is_none()).count()
+        self.user_shards().filter(|shard| shard.unavailable.is_none()).count()
     }
 
     /// Returns the number of nodes that reported their status.
-    pub fn answering(&self) -> usize {
+    pub fn responding(&self) -> usize {
         self.nodes.iter().filter(|node| node.status.is_ok()).count()
     }
 
     /// Returns whether shards exist, all are available, and none is known to have diverged.
     pub fn healthy(&self) -> bool {
-        let is_healthy = |shard: &ShardView| shard.trouble.is_none() && shard.diverged.is_none();
+        let is_healthy =
+            |shard: &ShardView| shard.unavailable.is_none() && shard.diverged.is_none();
         self.user_shards().next().is_some() && self.shards.iter().all(is_healthy)
     }
 }
@@ -185,7 +186,7 @@ impl View {
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// Returns the nodes from which a reachable node has heard recently.
-fn connected(answers: &[Answer]) -> BTreeSet<u64> {
+fn connected(answers: &[NodeResponse]) -> BTreeSet<u64> {
     let peers = answers.iter().filter_map(|answer| answer.status.as_ref().ok());
     peers
         .flat_map(|status| &status.peers)
@@ -198,16 +199,18 @@ fn connected(answers: &[Answer]) -> BTreeSet<u64> {
 }
 
 /// Returns the nodes, those with problems first.
-fn nodes(answers: Vec<Answer>, connected: &BTreeSet<u64>) -> Vec<NodeView> {
+fn nodes(answers: Vec<NodeResponse>, connected: &BTreeSet<u64>) -> Vec<NodeView> {
     let clocks = clocks::ahead_of_median(&answers);
     let mut nodes: Vec<NodeView> = answers
         .into_iter()
-        .map(|Answer { id, address, status, refused }| {
+        .map(|NodeResponse { id, address, status, refused }| {
             let unreached = status.is_err() && !refused;
-            let out_of_reach = unreached && id.is_some_and(|id| connected.contains(&id));
+            let reachable_via_peers = unreached && id.is_some_and(|id| connected.contains(&id));
             let problem = match &status {
                 Err(why) if refused => Some(format!("is up and refuses this client: {why}")),
-                Err(why) if out_of_reach => Some(format!("cannot be reached from here: {why}")),
+                Err(why) if reachable_via_peers => {
+                    Some(format!("cannot be reached from here: {why}"))
+                }
                 status => problem(status),
             };
             let clock_ahead_ms = id.and_then(|id| clocks.get(&id).copied());
@@ -216,14 +219,14 @@ fn nodes(answers: Vec<Answer>, connected: &BTreeSet<u64>) -> Vec<NodeView> {
                 address,
                 problem,
                 status,
-                out_of_reach,
+                reachable_via_peers,
                 refused,
-                leaves: false,
+                is_leaving: false,
                 clock_ahead_ms,
             }
         })
         .collect();
-    let clock_is_right = |node: &NodeView| !node.clock_ahead_ms.is_some_and(clocks::is_off);
+    let clock_is_right = |node: &NodeView| !node.clock_ahead_ms.is_some_and(clocks::is_skewed);
     nodes.sort_by_key(|node| {
         (node.problem.is_none(), clock_is_right(node), node.id.unwrap_or(u64::MAX))
     });
@@ -292,22 +295,22 @@ fn shard(
     let commit = replicas.iter().map(|(_, replica)| replica.commit).max().unwrap_or(0);
     let wanted = map.map_or(0, |map| map.replicas_wanted as usize);
     let lost = map.iter().flat_map(|map| map.replicas_of(id)).filter(|it| it.is_lost()).count();
-    let leader_or_trouble = leader_or_trouble(&voters, replicas, leader.copied(), connected);
+    let leader_if_available = leader_if_available(&voters, replicas, leader.copied(), connected);
     ShardView {
         id,
-        leader: leader_or_trouble.as_ref().ok().copied().or(leader.map(|(node, _)| *node)),
+        leader: leader_if_available.as_ref().ok().copied().or(leader.map(|(node, _)| *node)),
         term,
         commit,
         applied: furthest.map_or(0, |(_, replica)| replica.applied),
         lag: lag(commit, &voters, replicas, leader.map(|(_, replica)| *replica)),
         keys: furthest.map_or(0, |(_, replica)| replica.keys),
         bytes: furthest.map_or(0, |(_, replica)| replica.bytes),
-        ailing: replicas
+        unhealthy: replicas
             .iter()
-            .filter_map(|(node, replica)| Some((*node, ailment(replica.health())?)))
+            .filter_map(|(node, replica)| Some((*node, health_problem(replica.health())?)))
             .collect(),
         diverged: diverged(replicas),
-        trouble: leader_or_trouble.err(),
+        unavailable: leader_if_available.err(),
         under_replicated: id != META && !voters.is_empty() && voters.len() < wanted + lost,
         moves: map.is_some_and(|map| map.move_of(id).is_some()),
         voters,
@@ -354,7 +357,7 @@ fn lag(
 
 /// Compares the digests of replicas at each index for which at least two report one. The reports
 /// are from different times, which does not matter: the digest at an index never changes.
-fn diverged(replicas: &[(u64, &ReplicaStatus)]) -> Option<Diverged> {
+fn diverged(replicas: &[(u64, &ReplicaStatus)]) -> Option<Divergence> {
     let mut at: BTreeMap<u64, BTreeMap<&[u8], BTreeSet<u64>>> = BTreeMap::new();
     for (node, replica) in replicas {
         // A replica that is known to be damaged is reported as damaged instead.
@@ -371,10 +374,10 @@ fn diverged(replicas: &[(u64, &ReplicaStatus)]) -> Option<Diverged> {
     let mut sides: Vec<Vec<u64>> =
         by_digest.into_values().map(|nodes| nodes.into_iter().collect()).collect();
     sides.sort_by_key(|nodes| (std::cmp::Reverse(nodes.len()), nodes[0]));
-    Some(Diverged { index, sides })
+    Some(Divergence { index, sides })
 }
 
-fn ailment(health: ReplicaHealth) -> Option<&'static str> {
+fn health_problem(health: ReplicaHealth) -> Option<&'static str> {
     match health {
         ReplicaHealth::Ok | ReplicaHealth::Unspecified => None,
         ReplicaHealth::Scrubbing => Some("is being checked"),
@@ -384,14 +387,14 @@ fn ailment(health: ReplicaHealth) -> Option<&'static str> {
 }
 
 /// Returns the leader's node id, or the reason why the shard is unavailable.
-fn leader_or_trouble(
+fn leader_if_available(
     voters: &[u64],
     replicas: &[(u64, &ReplicaStatus)],
     leader: Option<(u64, &ReplicaStatus)>,
     connected: &BTreeSet<u64>,
-) -> Result<u64, Trouble> {
+) -> Result<u64, Unavailability> {
     if replicas.is_empty() {
-        return Err(Trouble::Unseen);
+        return Err(Unavailability::NoReplicaReachable);
     }
     let Some((leader, status)) = leader else {
         // The replica with the newest term knows the current leader best.
@@ -405,16 +408,20 @@ fn leader_or_trouble(
         {
             // The shard is available if only this client cannot reach the leader.
             let heard = connected.contains(&leader);
-            return if heard { Ok(leader) } else { Err(Trouble::LeaderSilent { leader }) };
+            return if heard {
+                Ok(leader)
+            } else {
+                Err(Unavailability::LeaderUnreachable { leader })
+            };
         }
         let since = replicas.iter().filter_map(|(_, replica)| replica.leaderless_for.as_ref());
-        return Err(Trouble::NoLeader { since: since.map(std_duration).max() });
+        return Err(Unavailability::NoLeader { since: since.map(std_duration).max() });
     };
     let hears = |progress: &&crate::wire::ReplicaProgress| {
         progress.active && voters.contains(&progress.node_id) && progress.node_id != leader
     };
     let hearing = status.progress.iter().filter(hears).count() + 1;
-    if hearing <= voters.len() / 2 { Err(Trouble::NoQuorum { leader }) } else { Ok(leader) }
+    if hearing <= voters.len() / 2 { Err(Unavailability::NoQuorum { leader }) } else { Ok(leader) }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use quorate_proto::v1::{ReadLevel, ReadOptions, SessionToken};
 
 use crate::call::{CallOptions, SessionMode};
 use crate::error::Result;
-use crate::inner::Inner;
+use crate::inner::ClientInner;
 use crate::retry::RetryClass;
 use crate::router::Route;
 use crate::write_id::WriteIdSlot;
@@ -18,15 +18,15 @@ pub type ResponseFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send +
 
 /// The consistency options of a read.
 #[derive(Clone, Debug)]
-pub(crate) struct Freshness {
+pub(crate) struct ReadConsistency {
     pub level: ReadLevel,
     pub token: Option<SessionToken>,
     pub max_staleness: Option<Duration>,
 }
 
-impl Freshness {
-    pub fn new(client: &Inner) -> Freshness {
-        Freshness { level: client.config.level, token: None, max_staleness: None }
+impl ReadConsistency {
+    pub fn new(client: &ClientInner) -> ReadConsistency {
+        ReadConsistency { level: client.config.level, token: None, max_staleness: None }
     }
 
     /// Returns the preferred destination of the read.
@@ -39,19 +39,19 @@ impl Freshness {
 
     /// Builds the wire options. A session read without an explicit token uses the client's token,
     /// reduced to the shard of `key` if there is one.
-    pub fn wire(self, inner: &Inner, key: Option<&Bytes>) -> Option<ReadOptions> {
+    pub fn to_proto(self, inner: &ClientInner, key: Option<&Bytes>) -> Option<ReadOptions> {
         // Without options a read is linearizable.
         if self.level.row().level == ReadLevel::Linearizable {
             return None;
         }
         let seen = || match key {
-            None => Some(inner.tokens.whole()),
+            None => Some(inner.tokens.get()),
             Some(key) => {
                 let table = inner.router.table();
                 let shard = table.shard_of(key).map(|p| table.shard(p).id);
                 match shard {
                     Some(shard) => inner.tokens.of_shard(shard, table.map.epoch),
-                    None => Some(inner.tokens.whole()),
+                    None => Some(inner.tokens.get()),
                 }
             }
         };
@@ -65,7 +65,7 @@ impl Freshness {
 }
 
 /// Defines the builder methods that all requests share.
-macro_rules! every_call {
+macro_rules! common_methods {
     () => {
         /// Sets the timeout for this call, including its retries.
         pub fn timeout(mut self, timeout: std::time::Duration) -> Self {
@@ -82,26 +82,26 @@ macro_rules! every_call {
 }
 
 /// Defines the builder methods that all reads share.
-macro_rules! every_read {
+macro_rules! read_methods {
     () => {
         /// Sets the read level.
         pub fn level(mut self, level: ReadLevel) -> Self {
-            self.freshness.level = level;
+            self.consistency.level = level;
             self
         }
 
         /// Selects a session read that is at least as recent as `token`. By default, session reads
         /// use the client's own session token.
         pub fn token(mut self, token: SessionToken) -> Self {
-            self.freshness.level = ReadLevel::Session;
-            self.freshness.token = Some(token);
+            self.consistency.level = ReadLevel::Session;
+            self.consistency.token = Some(token);
             self
         }
 
         /// Selects a bounded-staleness read of data that is at most `age` old.
         pub fn max_staleness(mut self, age: Duration) -> Self {
-            self.freshness.level = ReadLevel::Bounded;
-            self.freshness.max_staleness = Some(age);
+            self.consistency.level = ReadLevel::Bounded;
+            self.consistency.max_staleness = Some(age);
             self
         }
     };
@@ -114,7 +114,7 @@ macro_rules! write_builder {
         #[derive(Debug)]
         #[must_use = "a request is not sent until it is awaited"]
         pub struct $name<'a> {
-            client: &'a $crate::inner::Inner,
+            client: &'a $crate::inner::ClientInner,
             request: $request,
             session: $crate::call::SessionMode,
             slot: Option<$crate::WriteIdSlot>,
@@ -122,18 +122,18 @@ macro_rules! write_builder {
         }
 
         impl<'a> $name<'a> {
-            fn new(client: &'a $crate::inner::Inner, mut request: $request) -> Self {
+            fn new(client: &'a $crate::inner::ClientInner, mut request: $request) -> Self {
                 request.keyspace = client.config.keyspace.clone();
                 let session = $crate::kv::builder::default_session(client);
                 Self { client, request, session, slot: None, timeout: None }
             }
 
-            $crate::kv::builder::every_call!();
+            $crate::kv::builder::common_methods!();
 
             /// Reuses the id of a write whose outcome is unknown, in order to retry it. The request
             /// must be identical to the original.
             pub fn write_id(mut self, write: $crate::WriteId) -> Self {
-                self.session = $crate::call::SessionMode::Given(write);
+                self.session = $crate::call::SessionMode::Explicit(write);
                 self
             }
 
@@ -174,7 +174,7 @@ macro_rules! write_builder {
 }
 
 /// Defines the condition methods of a single-key write. `$field` holds the request's condition.
-macro_rules! conditions {
+macro_rules! condition_methods {
     ($field:ident) => {
         /// Applies the write only if the key is absent.
         pub fn if_absent(self) -> Self {
@@ -209,32 +209,32 @@ macro_rules! conditions {
     };
 }
 
-pub(super) use {conditions, every_call, every_read, write_builder};
+pub(super) use {common_methods, condition_methods, read_methods, write_builder};
 
 /// Returns the session mode of writes that do not set one.
-pub(super) fn default_session(client: &Inner) -> SessionMode {
+pub(super) fn default_session(client: &ClientInner) -> SessionMode {
     match client.config.sessions {
-        true => SessionMode::Own,
+        true => SessionMode::Shared,
         false => SessionMode::None,
     }
 }
 
 pub(super) fn write_options(
-    client: &Inner,
+    client: &ClientInner,
     session: SessionMode,
     slot: Option<WriteIdSlot>,
     timeout: Option<Duration>,
 ) -> CallOptions {
     // An earlier call has sent the write: its id is known even if this call does not send it.
-    if let (Some(slot), SessionMode::Given(id)) = (&slot, &session) {
+    if let (Some(slot), SessionMode::Explicit(id)) = (&slot, &session) {
         slot.set(id.clone());
     }
     CallOptions {
         slot,
         route: Route::Leader,
         class: match session {
-            SessionMode::None => RetryClass::Bare,
-            _ => RetryClass::Sessioned,
+            SessionMode::None => RetryClass::SessionlessWrite,
+            _ => RetryClass::SessionWrite,
         },
         session,
         deadline: client.deadline(timeout),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_proto::v1::{CompareAndSetRequest, CompareAndSetResponse};
 
-use super::builder::{conditions, write_builder};
+use super::builder::{condition_methods, write_builder};
 use crate::client::Client;
 
 impl Client {
@@ -26,5 +26,5 @@ write_builder! {
 }
 
 impl CompareAndSet<'_> {
-    conditions!(expect);
+    condition_methods!(expect);
 }

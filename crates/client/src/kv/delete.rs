@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_proto::v1::{DeleteRequest, DeleteResponse};
 
-use super::builder::{conditions, write_builder};
+use super::builder::{condition_methods, write_builder};
 use crate::client::Client;
 
 impl Client {
@@ -20,5 +20,5 @@ write_builder! {
 }
 
 impl Delete<'_> {
-    conditions!(condition);
+    condition_methods!(condition);
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::v1::{GetRequest, GetResponse, ReadLevel, SessionToken};
 
-use super::builder::{Freshness, ResponseFuture, every_call, every_read, read_options};
+use super::builder::{ReadConsistency, ResponseFuture, common_methods, read_methods, read_options};
 use crate::client::Client;
-use crate::inner::Inner;
+use crate::inner::ClientInner;
 
 impl Client {
     /// Reads a key.
@@ -20,14 +20,14 @@ impl Client {
 #[derive(Debug)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct Get<'a> {
-    client: &'a Inner,
+    client: &'a ClientInner,
     request: GetRequest,
-    freshness: Freshness,
+    consistency: ReadConsistency,
     timeout: Option<Duration>,
 }
 
 impl<'a> Get<'a> {
-    pub(crate) fn new(client: &'a Inner, key: Bytes) -> Self {
+    pub(crate) fn new(client: &'a ClientInner, key: Bytes) -> Self {
         Get {
             client,
             request: GetRequest {
@@ -35,20 +35,20 @@ impl<'a> Get<'a> {
                 keyspace: client.config.keyspace.clone(),
                 ..GetRequest::default()
             },
-            freshness: Freshness::new(client),
+            consistency: ReadConsistency::new(client),
             timeout: None,
         }
     }
 
     /// Replaces the consistency options and the keyspace.
-    pub(crate) fn with(mut self, freshness: Freshness, keyspace: String) -> Self {
-        self.freshness = freshness;
+    pub(crate) fn with(mut self, consistency: ReadConsistency, keyspace: String) -> Self {
+        self.consistency = consistency;
         self.request.keyspace = keyspace;
         self
     }
 
-    every_call!();
-    every_read!();
+    common_methods!();
+    read_methods!();
 }
 
 impl<'a> IntoFuture for Get<'a> {
@@ -57,8 +57,8 @@ impl<'a> IntoFuture for Get<'a> {
 
     fn into_future(mut self) -> Self::IntoFuture {
         let inner = self.client;
-        let options = read_options(self.freshness.route(), self.client.deadline(self.timeout));
-        self.request.read = self.freshness.wire(inner, Some(&self.request.key));
+        let options = read_options(self.consistency.route(), self.client.deadline(self.timeout));
+        self.request.read = self.consistency.to_proto(inner, Some(&self.request.key));
         Box::pin(inner.execute(self.request, options))
     }
 }

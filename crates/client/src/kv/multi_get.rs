@@ -16,13 +16,13 @@ use quorate_proto::v1::{
 };
 use tonic::{Code, Streaming};
 
-use super::builder::{Freshness, every_call, every_read, read_options};
+use super::builder::{ReadConsistency, common_methods, read_methods, read_options};
 use super::get::Get;
 use crate::attempt::AttemptError;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::inner::Inner;
-use crate::retry::{self, Backoff, Next, RetryClass};
+use crate::inner::ClientInner;
+use crate::retry::{self, Backoff, RetryAction, RetryClass};
 use crate::router::Route;
 use crate::rpc::Rpc;
 
@@ -33,10 +33,10 @@ const KEYS_BYTES_MAX: usize = 1 << 20;
 const KEY_OVERHEAD: usize = 4;
 
 /// The maximum number of concurrent `Get` requests when reading keys individually.
-const GETS_AT_ONCE: usize = 64;
+const CONCURRENT_GETS: usize = 64;
 
 /// The minimum time to wait for a message before trying another node.
-const PATIENCE_MIN: Duration = Duration::from_secs(1);
+const MESSAGE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Reads several keys from any shards. Returns one result per key, in the same order.
@@ -52,11 +52,11 @@ impl Client {
 #[derive(Debug)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct MultiGet<'a> {
-    client: &'a Inner,
+    client: &'a ClientInner,
     keys: Vec<Bytes>,
     /// The request without its keys.
     request: MultiGetRequest,
-    freshness: Freshness,
+    consistency: ReadConsistency,
     timeout: Option<Duration>,
 }
 
@@ -64,19 +64,19 @@ pub struct MultiGet<'a> {
 type Results = Vec<Option<Result<GetResponse>>>;
 
 impl<'a> MultiGet<'a> {
-    pub(crate) fn new(client: &'a Inner, keys: Vec<Bytes>) -> Self {
+    pub(crate) fn new(client: &'a ClientInner, keys: Vec<Bytes>) -> Self {
         let keyspace = client.config.keyspace.clone();
         MultiGet {
             client,
             keys,
             request: MultiGetRequest { keyspace, ..MultiGetRequest::default() },
-            freshness: Freshness::new(client),
+            consistency: ReadConsistency::new(client),
             timeout: None,
         }
     }
 
-    every_call!();
-    every_read!();
+    common_methods!();
+    read_methods!();
 
     /// Reads all keys, splitting them across requests if necessary.
     async fn run(self) -> Vec<Result<GetResponse>> {
@@ -92,65 +92,67 @@ impl<'a> MultiGet<'a> {
         results.into_iter().map(|result| result.unwrap_or_else(missing)).collect()
     }
 
-    /// Reads the keys at the indexes in `left`, retrying until each has a result.
-    async fn read(&self, mut left: Vec<usize>, deadline: Instant, results: &mut Results) {
+    /// Reads the keys at the indexes in `pending`, retrying until each has a result.
+    async fn read(&self, mut pending: Vec<usize>, deadline: Instant, results: &mut Results) {
         let inner = self.client;
         let mut backoff = Backoff::default();
         loop {
             let request = MultiGetRequest {
-                keys: left.iter().map(|at| self.keys[*at].clone()).collect(),
+                keys: pending.iter().map(|at| self.keys[*at].clone()).collect(),
                 ..self.request.clone()
             };
             let one = request.key();
             // Routing helps only if all keys belong to one shard.
-            let route = if one.is_some() { self.freshness.route() } else { Route::Any };
-            let options = self.freshness.clone().wire(inner, one);
+            let route = if one.is_some() { self.consistency.route() } else { Route::Any };
+            let options = self.consistency.clone().to_proto(inner, one);
             let request = MultiGetRequest { read: options, ..request };
             let failed = match inner.execute(request, read_options(route, deadline)).await {
-                Ok(answers) => match receive(answers, deadline, left.len()).await {
-                    Ok(answer) => self.take(answer, &left, results),
-                    Err(error) => left.iter().map(|at| (*at, error.clone())).collect(),
+                Ok(stream) => match receive(stream, deadline, pending.len()).await {
+                    Ok(response) => self.store_results(response, &pending, results),
+                    Err(error) => pending.iter().map(|at| (*at, error.clone())).collect(),
                 },
-                Err(error) if is_of_the_call(&error) => {
-                    return self.read_singly(&left, deadline, results).await;
+                Err(error) if is_request_error(&error) => {
+                    return self.read_individually(&pending, deadline, results).await;
                 }
                 Err(error) => {
-                    for at in left {
-                        note_error(&mut results[at], error.clone());
+                    for at in pending {
+                        record_error(&mut results[at], error.clone());
                     }
                     return;
                 }
             };
-            let Some(again) = self.after(failed, deadline, &mut backoff, results).await else {
+            let Some(retryable) =
+                self.handle_failures(failed, deadline, &mut backoff, results).await
+            else {
                 return;
             };
-            left = again;
+            pending = retryable;
         }
     }
 
     /// Stores the successful results of a response, and returns the keys that failed.
-    fn take(
+    fn store_results(
         &self,
-        answer: Answered,
-        left: &[usize],
+        response: CompleteResponse,
+        pending: &[usize],
         results: &mut Results,
     ) -> Vec<(usize, AttemptError)> {
         let inner = self.client;
-        inner.tokens.note(&answer.token);
-        for receipt in &answer.receipts {
-            inner.router.learn_leader(receipt.shard, receipt.leader_node_id);
-            inner.heard_epoch(receipt.map_epoch);
+        inner.tokens.merge(&response.token);
+        for receipt in &response.receipts {
+            inner.router.update_leader(receipt.shard, receipt.leader_node_id);
+            inner.observe_epoch(receipt.map_epoch);
         }
         let mut failed = Vec::new();
-        for (at, result) in left.iter().zip(answer.results) {
+        for (at, result) in pending.iter().zip(response.results) {
             match result.failure {
                 Some(failure) => {
-                    inner.router.learn_leader(failure.shard, failure.leader_node_id);
-                    failed.push((*at, AttemptError::of_failure(failure, "")));
+                    inner.router.update_leader(failure.shard, failure.leader_node_id);
+                    failed.push((*at, AttemptError::from_failure(failure, "")));
                 }
                 None => {
-                    let receipt = self.receipt(&self.keys[*at], &answer.receipts);
-                    results[*at] = Some(Ok(response(result, receipt, &answer.token)));
+                    let receipt = self.receipt(&self.keys[*at], &response.receipts);
+                    results[*at] = Some(Ok(key_response(result, receipt, &response.token)));
                 }
             }
         }
@@ -172,7 +174,7 @@ impl<'a> MultiGet<'a> {
 
     /// Records the failures and backs off. Returns the keys to retry, or `None` if all results are
     /// final.
-    async fn after(
+    async fn handle_failures(
         &self,
         failed: Vec<(usize, AttemptError)>,
         deadline: Instant,
@@ -180,51 +182,55 @@ impl<'a> MultiGet<'a> {
         results: &mut Results,
     ) -> Option<Vec<usize>> {
         let inner = self.client;
-        let (mut again, mut asked, mut refresh, mut costs) = (Vec::new(), None, false, false);
+        let (mut retryable, mut retry_after, mut refresh, mut needs_budget) =
+            (Vec::new(), None, false, false);
         for (at, error) in failed {
             let next = retry::next(RetryClass::Read, &error);
-            let may = matches!(next, Next::Elsewhere | Next::Wait | Next::RefreshMap);
-            if may && inner.config.retries {
-                refresh |= next == Next::RefreshMap;
-                costs |= retry::costs(&error);
-                asked = asked.max(error.retry_after());
-                again.push(at);
+            let can_retry = matches!(
+                next,
+                RetryAction::TryAnotherNode | RetryAction::Wait | RetryAction::RefreshMap
+            );
+            if can_retry && inner.config.retries {
+                refresh |= next == RetryAction::RefreshMap;
+                needs_budget |= retry::needs_budget(&error);
+                retry_after = retry_after.max(error.retry_after());
+                retryable.push(at);
             }
             // This error is final if there is no time for another attempt.
-            note_error(&mut results[at], error.into_error(""));
+            record_error(&mut results[at], error.into_error(""));
         }
-        if again.is_empty() {
+        if retryable.is_empty() {
             return None;
         }
         if refresh {
             inner.refresh_map(deadline).await;
         }
         loop {
-            let wait = backoff.wait(asked);
+            let wait = backoff.wait(retry_after);
             if wait >= deadline.saturating_duration_since(Instant::now()) {
                 return None;
             }
             tokio::time::sleep(wait).await;
-            if !costs || inner.retries.take() {
-                return Some(again);
+            if !needs_budget || inner.retries.store_results() {
+                return Some(retryable);
             }
         }
     }
 
     /// Reads each key with a separate `Get`. Used if the node lacks `MultiGet`, or if one invalid
     /// key fails the whole request.
-    async fn read_singly(&self, left: &[usize], deadline: Instant, results: &mut Results) {
+    async fn read_individually(&self, pending: &[usize], deadline: Instant, results: &mut Results) {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let get = |at: &usize| {
             let get = Get::new(self.client, self.keys[*at].clone());
-            let get = get.with(self.freshness.clone(), self.request.keyspace.clone());
+            let get = get.with(self.consistency.clone(), self.request.keyspace.clone());
             get.timeout(remaining).into_future()
         };
-        let gets: Vec<_> = left.iter().map(get).collect();
-        let mut answers = futures::stream::iter(gets).buffered(GETS_AT_ONCE);
-        let mut left = left.iter();
-        while let (Some(answer), Some(at)) = (answers.next().await, left.next()) {
-            results[*at] = Some(answer);
+        let gets: Vec<_> = pending.iter().map(get).collect();
+        let mut stream = futures::stream::iter(gets).buffered(CONCURRENT_GETS);
+        let mut pending = pending.iter();
+        while let (Some(response), Some(at)) = (stream.next().await, pending.next()) {
+            results[*at] = Some(response);
         }
     }
 }
@@ -239,7 +245,7 @@ impl<'a> IntoFuture for MultiGet<'a> {
 }
 
 /// Records the error for a key. A timeout does not replace an earlier, more informative error.
-fn note_error(result: &mut Option<Result<GetResponse>>, error: Error) {
+fn record_error(result: &mut Option<Result<GetResponse>>, error: Error) {
     let is_late = matches!(error.detail().code, Code::DeadlineExceeded | Code::Cancelled);
     if result.is_none() || !is_late {
         *result = Some(Err(error));
@@ -247,7 +253,7 @@ fn note_error(result: &mut Option<Result<GetResponse>>, error: Error) {
 }
 
 /// Returns whether the request was rejected as a whole, but individual reads might succeed.
-fn is_of_the_call(error: &Error) -> bool {
+fn is_request_error(error: &Error) -> bool {
     matches!(error, Error::Invalid(_)) || error.detail().code == Code::Unimplemented
 }
 
@@ -269,7 +275,7 @@ fn parts(keys: &[Bytes]) -> Vec<Range<usize>> {
 }
 
 /// A complete `MultiGet` response.
-struct Answered {
+struct CompleteResponse {
     results: Vec<MultiGetResult>,
     receipts: Vec<Receipt>,
     token: SessionToken,
@@ -277,19 +283,21 @@ struct Answered {
 
 /// Receives the whole response stream, which must contain `keys` results.
 async fn receive(
-    mut answers: Streaming<MultiGetResponse>,
+    mut stream: Streaming<MultiGetResponse>,
     deadline: Instant,
     keys: usize,
-) -> Result<Answered, AttemptError> {
+) -> Result<CompleteResponse, AttemptError> {
     let mut results = Vec::with_capacity(keys);
     loop {
         // Leave half of the remaining time for another node.
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let patience = (remaining / 2).max(PATIENCE_MIN).min(remaining);
-        let message = match tokio::time::timeout(patience, answers.message()).await {
+        let soft_timeout = (remaining / 2).max(MESSAGE_TIMEOUT_MIN).min(remaining);
+        let message = match tokio::time::timeout(soft_timeout, stream.message()).await {
             Ok(Ok(message)) => message,
-            Ok(Err(status)) => return Err(AttemptError::of_status(&status)),
-            Err(_) => return Err(AttemptError::silent("the node that reads the keys", patience)),
+            Ok(Err(status)) => return Err(AttemptError::from_status(&status)),
+            Err(_) => {
+                return Err(AttemptError::timed_out("the node that reads the keys", soft_timeout));
+            }
         };
         let Some(mut message) = message else {
             let why = "the answer ended before its last message";
@@ -301,12 +309,16 @@ async fn receive(
             let message = format!("the node answered {keys} keys with {} results", results.len());
             return Err(AttemptError::local(Reason::Internal, message));
         }
-        return Ok(Answered { results, receipts: message.receipts, token });
+        return Ok(CompleteResponse { results, receipts: message.receipts, token });
     }
 }
 
 /// Builds the response for one key.
-fn response(result: MultiGetResult, receipt: Option<Receipt>, whole: &SessionToken) -> GetResponse {
+fn key_response(
+    result: MultiGetResult,
+    receipt: Option<Receipt>,
+    whole: &SessionToken,
+) -> GetResponse {
     let token =
         receipt.as_ref().map(|receipt| SessionToken::of_receipt(whole.cluster_id.clone(), receipt));
     GetResponse {

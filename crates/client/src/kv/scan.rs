@@ -10,12 +10,12 @@ use quorate_proto::v1::{
 };
 use tonic::Streaming;
 
-use super::builder::{Freshness, every_call, every_read, read_options};
+use super::builder::{ReadConsistency, common_methods, read_methods, read_options};
 use crate::attempt::AttemptError;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::inner::Inner;
-use crate::retry::{self, Backoff, Next, RetryClass};
+use crate::inner::ClientInner;
+use crate::retry::{self, Backoff, RetryAction, RetryClass};
 use crate::router::Route;
 
 impl Client {
@@ -32,27 +32,27 @@ impl Client {
 #[derive(Debug)]
 #[must_use = "a scan is started with `rows`, `count` or `collect`"]
 pub struct Scan<'a> {
-    client: &'a Arc<Inner>,
+    client: &'a Arc<ClientInner>,
     request: ScanRequest,
-    freshness: Freshness,
+    consistency: ReadConsistency,
     timeout: Option<Duration>,
 }
 
 impl<'a> Scan<'a> {
-    pub(crate) fn new(client: &'a Arc<Inner>) -> Self {
+    pub(crate) fn new(client: &'a Arc<ClientInner>) -> Self {
         Scan {
             client,
             request: ScanRequest {
                 keyspace: client.config.keyspace.clone(),
                 ..ScanRequest::default()
             },
-            freshness: Freshness::new(client),
+            consistency: ReadConsistency::new(client),
             timeout: None,
         }
     }
 
-    every_call!();
-    every_read!();
+    common_methods!();
+    read_methods!();
 
     /// Scans only keys that begin with this prefix.
     pub fn prefix(mut self, prefix: impl Into<Bytes>) -> Self {
@@ -100,7 +100,7 @@ impl<'a> Scan<'a> {
     /// Returns a cursor over the rows.
     #[must_use]
     pub fn rows(mut self) -> Rows {
-        self.request.read = self.freshness.wire(self.client, None);
+        self.request.read = self.consistency.to_proto(self.client, None);
         Rows {
             client: Arc::clone(self.client),
             left: (self.request.limit != 0).then_some(self.request.limit),
@@ -111,7 +111,7 @@ impl<'a> Scan<'a> {
             last_key: None,
             backoff: Backoff::default(),
             deadline: None,
-            broke: None,
+            last_error: None,
             done: false,
             counted: 0,
             receipts: Vec::new(),
@@ -154,7 +154,7 @@ impl<'a> Scan<'a> {
 /// A cursor over the rows of a [`Scan`].
 #[derive(Debug)]
 pub struct Rows {
-    client: Arc<Inner>,
+    client: Arc<ClientInner>,
     /// The request for the next page.
     request: ScanRequest,
     timeout: Option<Duration>,
@@ -169,7 +169,7 @@ pub struct Rows {
     deadline: Option<Instant>,
     /// The previous attempt's error. It is reported instead of a timeout, because the final attempt
     /// has little time and hides the real cause.
-    broke: Option<AttemptError>,
+    last_error: Option<AttemptError>,
     done: bool,
     counted: u64,
     receipts: Vec<Receipt>,
@@ -225,14 +225,14 @@ impl Rows {
         request.limit = self.left.unwrap_or(0);
         // Boxed: it is large and rarely needed, and would enlarge the future of every row.
         let opened = Box::pin(self.client.execute(request, options)).await;
-        self.page = Some(opened.map_err(|error| self.out_of_time(error))?);
+        self.page = Some(opened.map_err(|error| self.deadline_error(error))?);
         Ok(())
     }
 
     /// Replaces a timeout with the previous attempt's error, if there was one.
-    fn out_of_time(&mut self, error: Error) -> Error {
+    fn deadline_error(&mut self, error: Error) -> Error {
         match error.reason() {
-            Some(Reason::ReadTimeout) => self.broke.take().map_or(error, |e| e.into_error("")),
+            Some(Reason::ReadTimeout) => self.last_error.take().map_or(error, |e| e.into_error("")),
             _ => error,
         }
     }
@@ -251,15 +251,15 @@ impl Rows {
                 );
                 return self.resume(error).await;
             }
-            Ok(Err(status)) => return self.resume(AttemptError::of_status(&status)).await,
+            Ok(Err(status)) => return self.resume(AttemptError::from_status(&status)).await,
             Err(_) => {
                 let waited = self.timeout.unwrap_or(self.client.config.timeout);
-                let silent = AttemptError::silent("the scanning node", waited);
-                return Err(self.broke.take().unwrap_or(silent).into_error(""));
+                let silent = AttemptError::timed_out("the scanning node", waited);
+                return Err(self.last_error.take().unwrap_or(silent).into_error(""));
             }
         };
         self.deadline = None;
-        self.broke = None;
+        self.last_error = None;
         self.backoff = Backoff::default();
         if let Some(row) = message.rows.last() {
             self.last_key = Some(row.key.clone());
@@ -269,18 +269,18 @@ impl Rows {
         }
         // Only the last message of a page has receipts.
         if !message.receipts.is_empty() {
-            self.page_ends(&message);
+            self.finish_page(&message);
         }
         self.pending = message.rows.into_iter();
         Ok(())
     }
 
-    fn page_ends(&mut self, message: &ScanResponse) {
+    fn finish_page(&mut self, message: &ScanResponse) {
         if let Some(token) = &message.token {
-            self.client.tokens.note(token);
+            self.client.tokens.merge(token);
         }
         for receipt in &message.receipts {
-            self.client.router.learn_leader(receipt.shard, receipt.leader_node_id);
+            self.client.router.update_leader(receipt.shard, receipt.leader_node_id);
         }
         self.receipts.extend_from_slice(&message.receipts);
         self.counted += message.count;
@@ -306,13 +306,17 @@ impl Rows {
         let next = retry::next(RetryClass::Read, &error);
         let wait = self.backoff.wait(error.retry_after());
         let remaining = self.wait_until().saturating_duration_since(Instant::now());
-        if !matches!(next, Next::Elsewhere | Next::Wait | Next::RefreshMap) || wait >= remaining {
+        if !matches!(
+            next,
+            RetryAction::TryAnotherNode | RetryAction::Wait | RetryAction::RefreshMap
+        ) || wait >= remaining
+        {
             return Err(error.into_error(""));
         }
         if let Some(last) = self.last_key.take() {
             restart_after(&mut self.request, &last);
         }
-        self.broke = Some(error);
+        self.last_error = Some(error);
         tokio::time::sleep(wait).await;
         Ok(())
     }

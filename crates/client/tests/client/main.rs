@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod deprecated;
-mod many;
+mod multi_get;
 mod outcomes;
 mod pipelined;
 mod routing;

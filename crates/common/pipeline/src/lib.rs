@@ -41,7 +41,7 @@ const FRAME_BYTES: usize = 256 << 10;
 const OPERATION_BYTES_MAX: usize = DECODE_BYTES_MAX - 5;
 
 /// The capacity of the send queue. Further operations are rejected.
-const WAITING_MAX: usize = 4_096;
+const QUEUE_CAPACITY: usize = 4_096;
 
 /// The reason why an operation got no response.
 #[derive(Clone, Debug)]
@@ -56,30 +56,30 @@ pub enum Unanswered {
 /// node ends it.
 #[derive(Clone, Debug)]
 pub struct Lane {
-    waiting: mpsc::Sender<Job>,
+    waiting: mpsc::Sender<QueuedOperation>,
 }
 
 /// A queued operation and the channel for its response.
 #[derive(Debug)]
-struct Job {
+struct QueuedOperation {
     operation: PipelineOperation,
     deadline: Instant,
     sent: Arc<AtomicBool>,
-    answer: oneshot::Sender<Result<Answer, Unanswered>>,
+    response: oneshot::Sender<Result<Answer, Unanswered>>,
 }
 
 /// The future response to an operation. Dropping it cancels the operation if it has not been sent.
 #[derive(Debug)]
 pub struct Pending {
     sent: Arc<AtomicBool>,
-    answer: oneshot::Receiver<Result<Answer, Unanswered>>,
+    response: oneshot::Receiver<Result<Answer, Unanswered>>,
 }
 
 impl Lane {
     /// Opens a stream in the background, with `metadata` as its request headers.
     #[must_use]
     pub fn open(client: KvClient<Channel>, metadata: MetadataMap) -> Self {
-        let (waiting, jobs) = mpsc::channel(WAITING_MAX);
+        let (waiting, jobs) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(run(client, metadata, jobs));
         Self { waiting }
     }
@@ -95,15 +95,16 @@ impl Lane {
     ///
     /// `deadline` becomes the operation's timeout on the node. The returned future has no timeout.
     pub fn send(&self, operation: PipelineOperation, deadline: Instant) -> Pending {
-        let (answer, pending) = oneshot::channel();
+        let (response, pending) = oneshot::channel();
         let sent = Arc::new(AtomicBool::new(false));
-        let job = Job { operation, deadline, sent: sent.clone(), answer };
+        let job = QueuedOperation { operation, deadline, sent: sent.clone(), response };
         if let Err(TrySendError::Full(job)) = self.waiting.try_send(job) {
-            let message = format!("{WAITING_MAX} operations wait to be sent to the node already");
-            job.end(&Status::resource_exhausted(message));
+            let message =
+                format!("{QUEUE_CAPACITY} operations wait to be sent to the node already");
+            job.fail(&Status::resource_exhausted(message));
         }
         // If the stream is closed, dropping the response sender resolves the future.
-        Pending { sent, answer: pending }
+        Pending { sent, response: pending }
     }
 }
 
@@ -119,8 +120,8 @@ impl Future for Pending {
     type Output = Result<Answer, Unanswered>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let answer = ready!(Pin::new(&mut self.answer).poll(context));
-        Poll::Ready(answer.unwrap_or_else(|_| {
+        let response = ready!(Pin::new(&mut self.response).poll(context));
+        Poll::Ready(response.unwrap_or_else(|_| {
             let status = Status::unavailable("the stream of operations has ended");
             Err(match self.was_sent() {
                 true => Unanswered::Lost(status),
@@ -131,78 +132,82 @@ impl Future for Pending {
 }
 
 /// Opens the stream and drives it until it closes.
-async fn run(mut client: KvClient<Channel>, metadata: MetadataMap, mut jobs: mpsc::Receiver<Job>) {
+async fn run(
+    mut client: KvClient<Channel>,
+    metadata: MetadataMap,
+    mut jobs: mpsc::Receiver<QueuedOperation>,
+) {
     // Build each frame only when the connection can take it, to batch as much as possible.
     let (frames, outgoing) = mpsc::channel(1);
     let request =
         Request::from_parts(metadata, Extensions::default(), ReceiverStream::new(outgoing));
     match client.pipeline(request).await {
-        Ok(answers) => Stream::new(jobs, frames).carry(answers.into_inner()).await,
+        Ok(answers) => StreamDriver::new(jobs, frames).drive(answers.into_inner()).await,
         Err(status) => {
             jobs.close();
             while let Ok(job) = jobs.try_recv() {
-                job.end(&status);
+                job.fail(&status);
             }
         }
     }
 }
 
-impl Job {
+impl QueuedOperation {
     /// Fails an operation that was not sent.
-    fn end(self, status: &Status) {
+    fn fail(self, status: &Status) {
         // The caller may have dropped its future.
-        let _ = self.answer.send(Err(Unanswered::NotSent(status.clone())));
+        let _ = self.response.send(Err(Unanswered::NotSent(status.clone())));
     }
 }
 
 /// The state of an open stream.
-struct Stream {
-    jobs: mpsc::Receiver<Job>,
+struct StreamDriver {
+    jobs: mpsc::Receiver<QueuedOperation>,
     /// `None` once the sending half is closed.
     frames: Option<mpsc::Sender<PipelineRequest>>,
     /// Taken from `jobs` and not sent yet.
-    waiting: VecDeque<Job>,
-    unanswered: HashMap<u64, oneshot::Sender<Result<Answer, Unanswered>>>,
+    waiting: VecDeque<QueuedOperation>,
+    in_flight: HashMap<u64, oneshot::Sender<Result<Answer, Unanswered>>>,
     credit: PipelineCredit,
     next_id: u64,
     /// Set once all handles are dropped, or the node has asked to close the stream.
     ending: bool,
 }
 
-impl Stream {
-    fn new(jobs: mpsc::Receiver<Job>, frames: mpsc::Sender<PipelineRequest>) -> Self {
+impl StreamDriver {
+    fn new(jobs: mpsc::Receiver<QueuedOperation>, frames: mpsc::Sender<PipelineRequest>) -> Self {
         Self {
             jobs,
             frames: Some(frames),
             waiting: VecDeque::new(),
-            unanswered: HashMap::new(),
+            in_flight: HashMap::new(),
             credit: PipelineCredit::default(),
             next_id: 1,
             ending: false,
         }
     }
 
-    async fn carry(mut self, mut answers: Streaming<PipelineResponse>) {
+    async fn drive(mut self, mut answers: Streaming<PipelineResponse>) {
         let mut taken = Vec::new();
         let end = loop {
-            self.forget_given_up(Instant::now());
+            self.drop_abandoned(Instant::now());
             if self.ending && self.waiting.is_empty() {
                 self.frames = None;
-                if self.unanswered.is_empty() {
+                if self.in_flight.is_empty() {
                     break Status::unavailable("the stream of operations has ended");
                 }
             }
             let has_credit = self.front_fits();
             tokio::select! {
-                answer = answers.message() => match answer {
-                    Ok(Some(frame)) => self.take(frame),
+                response = answers.message() => match response {
+                    Ok(Some(frame)) => self.receive(frame),
                     Ok(None) => break Status::unavailable("the node has ended the stream"),
                     Err(status) => break status,
                 },
-                room = reserve(self.frames.clone()), if has_credit => match room {
-                    Some(room) => {
+                permit = reserve(self.frames.clone()), if has_credit => match permit {
+                    Some(permit) => {
                         let frame = self.frame();
-                        room.send(frame);
+                        permit.send(frame);
                     }
                     None => self.frames = None,
                 },
@@ -216,35 +221,37 @@ impl Stream {
         };
         self.jobs.close();
         while let Ok(job) = self.jobs.try_recv() {
-            job.end(&end);
+            job.fail(&end);
         }
-        self.waiting.drain(..).for_each(|job| job.end(&end));
-        for answer in self.unanswered.into_values() {
+        self.waiting.drain(..).for_each(|job| job.fail(&end));
+        for response in self.in_flight.into_values() {
             // The caller may have dropped its future.
-            let _ = answer.send(Err(Unanswered::Lost(end.clone())));
+            let _ = response.send(Err(Unanswered::Lost(end.clone())));
         }
     }
 
     /// Drops cancelled and expired operations from the front of the queue.
-    fn forget_given_up(&mut self, now: Instant) {
+    fn drop_abandoned(&mut self, now: Instant) {
         while let Some(job) = self.waiting.front() {
             let late = job.deadline <= now;
-            if !late && !job.answer.is_closed() {
+            if !late && !job.response.is_closed() {
                 return;
             }
             if let Some(job) = self.waiting.pop_front() {
-                job.end(&Status::deadline_exceeded("its time was up before it could be sent"));
+                job.fail(&Status::deadline_exceeded("its time was up before it could be sent"));
             }
         }
     }
 
     /// Returns whether there is enough credit for the next queued operation.
     fn front_fits(&self) -> bool {
-        let fits = |job: &Job| self.covers(job.operation.encoded_len().min(OPERATION_BYTES_MAX));
+        let fits = |job: &QueuedOperation| {
+            self.has_credit_for(job.operation.encoded_len().min(OPERATION_BYTES_MAX))
+        };
         self.frames.is_some() && self.waiting.front().is_some_and(fits)
     }
 
-    fn covers(&self, bytes: usize) -> bool {
+    fn has_credit_for(&self, bytes: usize) -> bool {
         self.credit.operations > 0 && self.credit.bytes >= bytes as u64
     }
 
@@ -253,7 +260,7 @@ impl Stream {
         let now = Instant::now();
         let (mut operations, mut bytes) = (Vec::with_capacity(self.waiting.len()), 0);
         while operations.len() < FRAME_OPERATIONS_MAX {
-            self.forget_given_up(now);
+            self.drop_abandoned(now);
             let Some(mut job) = self.waiting.pop_front() else { break };
             job.operation.id = self.next_id;
             let left = job.deadline.saturating_duration_since(now);
@@ -261,13 +268,13 @@ impl Stream {
             job.operation.timeout = left.max(Duration::from_nanos(1)).try_into().ok();
             let length = job.operation.encoded_len();
             if length > OPERATION_BYTES_MAX {
-                job.end(&Status::out_of_range(format!(
+                job.fail(&Status::out_of_range(format!(
                     "the operation is {length} bytes long; the limit is {OPERATION_BYTES_MAX} bytes"
                 )));
                 continue;
             }
             let is_full = !operations.is_empty() && bytes + length > FRAME_BYTES;
-            if is_full || !self.covers(length) {
+            if is_full || !self.has_credit_for(length) {
                 self.waiting.push_front(job);
                 break;
             }
@@ -276,20 +283,20 @@ impl Stream {
             self.credit.operations -= 1;
             self.credit.bytes -= length as u64;
             job.sent.store(true, Ordering::Release);
-            self.unanswered.insert(job.operation.id, job.answer);
+            self.in_flight.insert(job.operation.id, job.response);
             operations.push(job.operation);
         }
         PipelineRequest { operations, ..PipelineRequest::default() }
     }
 
-    fn take(&mut self, frame: PipelineResponse) {
+    fn receive(&mut self, frame: PipelineResponse) {
         if let Some(more) = frame.credit {
             self.credit.operations = self.credit.operations.saturating_add(more.operations);
             self.credit.bytes = self.credit.bytes.saturating_add(more.bytes);
         }
-        for answer in frame.answers {
-            if let Some(caller) = self.unanswered.remove(&answer.id) {
-                let result = answer
+        for response in frame.answers {
+            if let Some(caller) = self.in_flight.remove(&response.id) {
+                let result = response
                     .result
                     .ok_or_else(|| Unanswered::Lost(Status::unknown("the answer has no result")));
                 // The caller may have dropped its future.
@@ -301,9 +308,9 @@ impl Stream {
             self.jobs.close();
             let end = Status::unavailable("the node wants the stream to end");
             while let Ok(job) = self.jobs.try_recv() {
-                job.end(&end);
+                job.fail(&end);
             }
-            self.waiting.drain(..).for_each(|job| job.end(&end));
+            self.waiting.drain(..).for_each(|job| job.fail(&end));
         }
     }
 }

@@ -15,16 +15,16 @@ use crate::wire::{self, BalanceOrder, MapNodeState, ShapeReport};
 
 mod args;
 
-pub use args::ShapeCommand;
+pub use args::AdminCommand;
 
 /// The polling interval while waiting for a change to complete.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The minimum interval between progress messages.
-const REMARK_PAUSE: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long to wait for obstacles to clear, or for the meta group to elect a leader.
-const PATIENCE: Duration = Duration::from_secs(10);
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Builds an [`Order`] from the fields of its message.
 macro_rules! order {
@@ -33,31 +33,31 @@ macro_rules! order {
     };
 }
 
-pub async fn run(context: &mut Context, command: ShapeCommand) -> Result<Exit> {
-    let (mut leaves, mut ends) = (None, None);
+pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
+    let (mut leaving_node, mut parent_shard) = (None, None);
     let order = match command {
-        ShapeCommand::Moves { wait: true, .. } => return wait_for_moves(context).await,
-        ShapeCommand::Moves { watch, .. } => return moves(context, watch.watch).await,
-        ShapeCommand::Events(watch) => return events(context, watch.watch).await,
-        ShapeCommand::Verify { shards } => return verify(context, shards).await,
-        ShapeCommand::Node(change) => {
+        AdminCommand::Moves { wait: true, .. } => return wait_for_moves(context).await,
+        AdminCommand::Moves { watch, .. } => return moves(context, watch.watch).await,
+        AdminCommand::Events(watch) => return events(context, watch.watch).await,
+        AdminCommand::Verify { shards } => return verify(context, shards).await,
+        AdminCommand::Node(change) => {
             if let NodeCommand::Decommission { node, no_wait: false } = &change.what {
-                leaves = Some(node.id).filter(|_| !change.dry_run);
+                leaving_node = Some(node.id).filter(|_| !change.dry_run);
             }
-            of_node(change.what, change.dry_run)
+            node_request(change.what, change.dry_run)
         }
-        ShapeCommand::Shard(change) => {
+        AdminCommand::Shard(change) => {
             let (ShardCommand::Split { shard, .. } | ShardCommand::Merge { shard, .. }) =
                 &change.what;
-            ends = Some(shard.id).filter(|_| !shard.no_wait && !change.dry_run);
-            of_shard(change.what, change.dry_run)
+            parent_shard = Some(shard.id).filter(|_| !shard.no_wait && !change.dry_run);
+            shard_request(change.what, change.dry_run)
         }
-        ShapeCommand::Move(change) => {
+        AdminCommand::Move(change) => {
             let MoveCommand::Cancel { shard } = change.what;
             order!(CancelMove, CancelMoveRequest { shard, dry_run: change.dry_run })
         }
-        ShapeCommand::Balance(change) => of_balance(&change.what, change.dry_run),
-        ShapeCommand::Cluster(change) => of_cluster(change.what, change.dry_run),
+        AdminCommand::Balance(change) => balance_request(&change.what, change.dry_run),
+        AdminCommand::Cluster(change) => cluster_request(change.what, change.dry_run),
     };
     let is_dry = order.changes_nothing();
     let warning = fewer_replicas_warning(context, &order).await?;
@@ -67,7 +67,7 @@ pub async fn run(context: &mut Context, command: ShapeCommand) -> Result<Exit> {
     }
     context.output.order(&report, is_dry)?;
     context.output.flush()?;
-    match (leaves, ends) {
+    match (leaving_node, parent_shard) {
         (_, Some(shard)) => wait_for_children(context, shard, &report).await,
         (Some(node), _) => wait_until_gone(context, node, report.map_epoch).await,
         (None, None) => Ok(Exit::Done),
@@ -97,7 +97,7 @@ async fn fewer_replicas_warning(context: &Context, order: &Order) -> Result<Opti
     }))
 }
 
-fn of_node(command: NodeCommand, dry_run: bool) -> Order {
+fn node_request(command: NodeCommand, dry_run: bool) -> Order {
     match command {
         NodeCommand::Admit(node) => order!(AddNode, AddNodeRequest { node_id: node.id, dry_run }),
         NodeCommand::Decommission { node, .. } => {
@@ -116,7 +116,7 @@ fn of_node(command: NodeCommand, dry_run: bool) -> Order {
     }
 }
 
-fn of_shard(command: ShardCommand, dry_run: bool) -> Order {
+fn shard_request(command: ShardCommand, dry_run: bool) -> Order {
     match command {
         ShardCommand::Split { shard, at } => {
             order!(SplitShard, SplitShardRequest { shard: shard.id, at: at.unwrap_or(0), dry_run })
@@ -128,7 +128,7 @@ fn of_shard(command: ShardCommand, dry_run: bool) -> Order {
     }
 }
 
-fn of_balance(command: &BalanceCommand, dry_run: bool) -> Order {
+fn balance_request(command: &BalanceCommand, dry_run: bool) -> Order {
     let (order, dry_run) = match command {
         BalanceCommand::Plan => (BalanceOrder::Now, true),
         BalanceCommand::On => (BalanceOrder::On, dry_run),
@@ -138,7 +138,7 @@ fn of_balance(command: &BalanceCommand, dry_run: bool) -> Order {
     order!(SetBalance, SetBalanceRequest { order: order.into(), dry_run })
 }
 
-fn of_cluster(ClusterCommand::Set(setting): ClusterCommand, dry_run: bool) -> Order {
+fn cluster_request(ClusterCommand::Set(setting): ClusterCommand, dry_run: bool) -> Order {
     let of_leaders = matches!(setting, Setting::LeaderZones(_));
     match setting {
         Setting::Replicas { count } => {
@@ -150,13 +150,13 @@ fn of_cluster(ClusterCommand::Set(setting): ClusterCommand, dry_run: bool) -> Or
     }
 }
 
-/// Lists the moves. Retries for `patience`, because the meta group may itself be moving.
-async fn list(context: &Context, patience: Duration) -> Result<ShapeReport> {
-    let begun = Instant::now();
+/// Lists the moves. Retries for `grace_period`, because the meta group may itself be moving.
+async fn list(context: &Context, grace_period: Duration) -> Result<ShapeReport> {
+    let started = Instant::now();
     loop {
         match context.client.order(Order::ListMoves(wire::ListMovesRequest::default())).await {
-            Err(Error::NotApplied(_)) if begun.elapsed() < patience => {
-                tokio::time::sleep(LOOK).await;
+            Err(Error::NotApplied(_)) if started.elapsed() < grace_period => {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             report => return Ok(report?),
         }
@@ -170,8 +170,8 @@ async fn moves(context: &mut Context, watch: Option<Duration>) -> Result<Exit> {
         return Ok(Exit::Done);
     };
     loop {
-        let report = list(context, PATIENCE).await?;
-        context.output.begin_picture()?;
+        let report = list(context, GRACE_PERIOD).await?;
+        context.output.clear_screen()?;
         context.output.moves(&report)?;
         context.output.flush()?;
         tokio::time::sleep(pause).await;
@@ -179,74 +179,75 @@ async fn moves(context: &mut Context, watch: Option<Duration>) -> Result<Exit> {
 }
 
 /// Prints rate-limited progress messages, omitting repeats.
-struct Remarks(Instant, String);
+struct ProgressReporter(Instant, String);
 
-impl Remarks {
+impl ProgressReporter {
     async fn pause(&mut self, context: &Context, first: String, report: &ShapeReport) {
         let sentence = [&[first], &report.obstacles[..]].concat().join("; ");
-        if sentence != self.1 && self.0.elapsed() >= REMARK_PAUSE {
+        if sentence != self.1 && self.0.elapsed() >= PROGRESS_INTERVAL {
             context.remark(&sentence);
             *self = Self(Instant::now(), sentence);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn wait_for_moves(context: &mut Context) -> Result<Exit> {
-    let (mut remarks, mut moved) = (Remarks(Instant::now(), String::new()), Instant::now());
+    let (mut progress, mut moved) =
+        (ProgressReporter(Instant::now(), String::new()), Instant::now());
     loop {
-        let report = list(context, PATIENCE).await?;
+        let report = list(context, GRACE_PERIOD).await?;
         if !report.moves.is_empty() {
             moved = Instant::now();
-        } else if report.obstacles.is_empty() || moved.elapsed() >= PATIENCE {
+        } else if report.obstacles.is_empty() || moved.elapsed() >= GRACE_PERIOD {
             context.output.moves(&report)?;
             return Ok(if report.obstacles.is_empty() { Exit::Done } else { Exit::No });
         }
-        remarks.pause(context, summary(&report), &report).await;
+        progress.pause(context, summary(&report), &report).await;
     }
 }
 
 async fn wait_until_gone(context: &Context, id: u64, since_epoch: u64) -> Result<Exit> {
-    let mut remarks = Remarks(Instant::now(), String::new());
+    let mut progress = ProgressReporter(Instant::now(), String::new());
     // The change is already committed, so a failure must not be reported as "not applied".
-    let blind = |why: Failure| Failure::unknown(format!("n{id} continues to leave: {why}"), None);
+    let unknown = |why: Failure| Failure::unknown(format!("n{id} continues to leave: {why}"), None);
     loop {
-        let report = list(context, PATIENCE).await.map_err(blind)?;
-        let map = context.client.map().await.map_err(|error| blind(error.into()))?;
+        let report = list(context, GRACE_PERIOD).await.map_err(unknown)?;
+        let map = context.client.map().await.map_err(|error| unknown(error.into()))?;
         match map.node(id).filter(|_| map.epoch >= since_epoch).map(wire::MapNode::state) {
             None | Some(MapNodeState::Leaving) => {}
             Some(MapNodeState::Removed) => {
                 context.remark(format!("n{id} is decommissioned"));
                 return Ok(Exit::Done);
             }
-            Some(_) => return Err(Failure::of(Exit::No, format!("n{id} is no longer leaving"))),
+            Some(_) => return Err(Failure::new(Exit::No, format!("n{id} is no longer leaving"))),
         }
         let held = map.groups().flat_map(|(_, of)| of).filter(|it| it.node_id == id).count();
         let first = match held as u64 {
             0 => format!("n{id} has handed over its replicas and is deleting its copies"),
             held => format!("n{id} still holds {}; {}", plural(held, "replica"), summary(&report)),
         };
-        remarks.pause(context, first, &report).await;
+        progress.pause(context, first, &report).await;
     }
 }
 
-async fn wait_for_children(context: &Context, id: u64, ordered: &ShapeReport) -> Result<Exit> {
-    let mut remarks = Remarks(Instant::now(), String::new());
-    let blind = |why: Failure| Failure::unknown(format!("{}: {why}", ordered.sentence), None);
+async fn wait_for_children(context: &Context, id: u64, accepted: &ShapeReport) -> Result<Exit> {
+    let mut progress = ProgressReporter(Instant::now(), String::new());
+    let unknown = |why: Failure| Failure::unknown(format!("{}: {why}", accepted.sentence), None);
     loop {
-        let report = list(context, PATIENCE).await.map_err(blind)?;
-        let map = context.client.map().await.map_err(|error| blind(error.into()))?;
-        if map.epoch >= ordered.map_epoch && map.resharding_of(id).is_none() {
+        let report = list(context, GRACE_PERIOD).await.map_err(unknown)?;
+        let map = context.client.map().await.map_err(|error| unknown(error.into()))?;
+        if map.epoch >= accepted.map_epoch && map.resharding_of(id).is_none() {
             let children = map.children_of(id);
             let is_merged =
                 map.lineage.iter().any(|it| children == [it.child] && it.second_parent > 0);
             if children.len() < 2 && !is_merged {
-                return Err(Failure::of(Exit::No, "it was given up; `kvctl events` says why"));
+                return Err(Failure::new(Exit::No, "it was given up; `kvctl events` says why"));
             }
             context.remark("done");
             return Ok(Exit::Done);
         }
-        remarks.pause(context, summary(&report), &report).await;
+        progress.pause(context, summary(&report), &report).await;
     }
 }
 

@@ -74,13 +74,13 @@ pub async fn run(context: &mut Context, command: AuthCommand) -> Result<Exit> {
         }
         AuthCommand::Login { user } => {
             let login = async |password: String| client.login(&user, &password).await;
-            let answer = password::present(password(), login).await?;
-            let ttl = answer.ttl.as_ref().map(std_duration).unwrap_or_default();
-            login::keep(&context.global, &answer.token, ttl)?;
-            let sentence = format!("logged in as {user} for {}", duration::show_rough(ttl));
-            context.output.done(&sentence, Object::new())?;
+            let response = password::try_variants(password(), login).await?;
+            let ttl = response.ttl.as_ref().map(std_duration).unwrap_or_default();
+            login::save(&context.global, &response.token, ttl)?;
+            let message = format!("logged in as {user} for {}", duration::format_rounded(ttl));
+            context.output.done(&message, Object::new())?;
         }
-        AuthCommand::Logout => login::forget(&context.global)?,
+        AuthCommand::Logout => login::delete(&context.global)?,
         AuthCommand::Whoami => context.output.who(&client.who_am_i().await?)?,
         AuthCommand::Passwd { user } => {
             let (password, new_password) = (password(), password());
@@ -88,13 +88,13 @@ pub async fn run(context: &mut Context, command: AuthCommand) -> Result<Exit> {
             let change = |password| {
                 client.change_password(api::ChangePasswordRequest { password, ..request.clone() })
             };
-            let report = password::present(password, change).await?;
-            login::forget(&context.global)?;
+            let report = password::try_variants(password, change).await?;
+            login::delete(&context.global)?;
             changed(context, "the password is changed; log in again", &report)?;
         }
         AuthCommand::Users => context.output.users(&client.auth().await?)?,
         AuthCommand::Roles => context.output.roles(&client.auth().await?)?,
-        AuthCommand::User(command) => change(context, of_user(command, password())).await?,
+        AuthCommand::User(command) => change(context, user_change(command, password())).await?,
         AuthCommand::Role(RoleCommand::Add { role }) => {
             change(context, (format!("role {role} is added"), Change::AddRole(role))).await?;
         }
@@ -105,13 +105,13 @@ pub async fn run(context: &mut Context, command: AuthCommand) -> Result<Exit> {
         AuthCommand::Revoke(args) => grant(context, args, true).await?,
         AuthCommand::Token(TokenCommand::Create { user, name, valid }) => {
             let new = api::ChangeToken { user, name, ttl: valid.try_into().ok() };
-            let answer = client.change_auth(Change::CreateToken(new)).await?;
-            context.output.token(&answer.token)?;
+            let response = client.change_auth(Change::CreateToken(new)).await?;
+            context.output.token(&response.token)?;
         }
         AuthCommand::Token(TokenCommand::Revoke { user, name }) => {
-            let sentence = format!("token {name} of {user} is revoked");
+            let message = format!("token {name} of {user} is revoked");
             let old = api::ChangeToken { user, name, ttl: None };
-            change(context, (sentence, Change::RevokeToken(old))).await?;
+            change(context, (message, Change::RevokeToken(old))).await?;
         }
         AuthCommand::Auth(command) => return mode(context, command).await,
         AuthCommand::Audit(AuditCommand::Verify { dir, node, .. }) => {
@@ -171,7 +171,7 @@ fn empty_argument_warning(command: &AuthCommand) -> Option<&'static str> {
     }
 }
 
-fn of_user(command: UserCommand, password: String) -> (String, Change) {
+fn user_change(command: UserCommand, password: String) -> (String, Change) {
     match command {
         UserCommand::Add { user, role: roles, .. } => (
             format!("user {user} is added"),
@@ -200,12 +200,12 @@ fn of_user(command: UserCommand, password: String) -> (String, Change) {
     }
 }
 
-async fn change(context: &mut Context, (sentence, change): (String, Change)) -> Result<()> {
-    let answer = context.client.change_auth(change).await?;
-    changed(context, &sentence, &answer.report.unwrap_or_default())
+async fn change(context: &mut Context, (message, change): (String, Change)) -> Result<()> {
+    let response = context.client.change_auth(change).await?;
+    changed(context, &message, &response.report.unwrap_or_default())
 }
 
-fn changed(context: &mut Context, sentence: &str, report: &AuthReport) -> Result<()> {
+fn changed(context: &mut Context, message: &str, report: &AuthReport) -> Result<()> {
     let silent = &report.silent_node_ids;
     if !silent.is_empty() {
         context.explain(format!(
@@ -215,7 +215,7 @@ fn changed(context: &mut Context, sentence: &str, report: &AuthReport) -> Result
         ));
     }
     let more = Object::new().with("revision", report.revision).with("silent_node_ids", &silent[..]);
-    Ok(context.output.done(sentence, more)?)
+    Ok(context.output.done(message, more)?)
 }
 
 async fn grant(context: &mut Context, args: GrantArgs, revoke: bool) -> Result<()> {
@@ -235,30 +235,30 @@ async fn grant(context: &mut Context, args: GrantArgs, revoke: bool) -> Result<(
     let grants: Vec<Grant> = args.rights.iter().map(of).collect::<Result<_>>()?;
     let named: Vec<String> = grants.iter().map(Grant::to_string).collect();
     let has = if revoke { "no longer has" } else { "has" };
-    let sentence = format!("role {} {has} {}", args.role, named.join(", "));
+    let message = format!("role {} {has} {}", args.role, named.join(", "));
     let request = api::ChangeGrantRequest { role: args.role, grants, revoke, ..Default::default() };
     let report = context.client.change_grant(request).await?;
-    changed(context, &sentence, &report)
+    changed(context, &message, &report)
 }
 
 async fn mode(context: &mut Context, command: ModeCommand) -> Result<Exit> {
-    let (sentence, wanted) = match command {
+    let (message, wanted) = match command {
         ModeCommand::Enable => ("auth is enabled", Change::Enable(true)),
         ModeCommand::Disable => ("auth is disabled", Change::Enable(false)),
         ModeCommand::RotateKey => ("all logins have ended", Change::RotateKey(api::RotateKey {})),
         ModeCommand::Status => {
-            let (sentence, is_enabled) = match context.client.who_am_i().await?.mode() {
+            let (message, is_enabled) = match context.client.who_am_i().await?.mode() {
                 AuthMode::Enabled => ("auth is enabled", true),
                 AuthMode::Enabling => {
                     ("enabling has not ended; run `kvctl auth enable` again", false)
                 }
                 AuthMode::Unspecified => ("auth is disabled", false),
             };
-            context.output.done(sentence, Object::new().with("enabled", is_enabled))?;
+            context.output.done(message, Object::new().with("enabled", is_enabled))?;
             return Ok(if is_enabled { Exit::Done } else { Exit::No });
         }
     };
-    change(context, (sentence.to_owned(), wanted)).await.map(|()| Exit::Done)
+    change(context, (message.to_owned(), wanted)).await.map(|()| Exit::Done)
 }
 
 async fn verify(context: &mut Context, directory: &Path, node: Option<u64>) -> Result<Exit> {
@@ -268,7 +268,7 @@ async fn verify(context: &mut Context, directory: &Path, node: Option<u64>) -> R
         Some(node) => context.client.audit_anchor(node).await?,
         None => api::AuditAnchor::default(),
     };
-    let (is_whole, sentence) = match quorate_auth::audit::verify(directory, &anchor) {
+    let (is_intact, message) = match quorate_auth::audit::verify(directory, &anchor) {
         Err(why) => (false, why),
         Ok(_) if !anchor.faults.is_empty() => {
             (false, format!("the node found at a start: {}", anchor.faults.join("; ")))
@@ -282,6 +282,6 @@ async fn verify(context: &mut Context, directory: &Path, node: Option<u64>) -> R
             (true, format!("lines {} to {} are whole, {anchored}", log.first, log.last))
         }
     };
-    context.output.done(&sentence, Object::new().with("whole", is_whole))?;
-    Ok(if is_whole { Exit::Done } else { Exit::No })
+    context.output.done(&message, Object::new().with("whole", is_intact))?;
+    Ok(if is_intact { Exit::Done } else { Exit::No })
 }

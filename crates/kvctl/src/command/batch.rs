@@ -14,7 +14,7 @@ use crate::encoding::{Encoding, escape};
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::output::json::{self, Object};
-use crate::records::{mark_length, object, one_of};
+use crate::records::{bom_length, object, one_of};
 use crate::wire::batch_operation::Action;
 use crate::wire::condition::Expect;
 use crate::wire::{
@@ -49,7 +49,7 @@ pub struct BatchArgs {
 /// One line of the input.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Line {
+struct BatchLine {
     op: Op,
     key: Option<String>,
     key_base64: Option<String>,
@@ -81,13 +81,13 @@ pub async fn run(context: &mut Context) -> Result<Exit> {
     for operation in &operations {
         call = call.operation(operation.clone());
     }
-    let answer = single_write!(context, "an answer to the batch", call)?;
-    print(context, &operations, &answer)?;
-    context.report_receipts(&answer.receipt);
-    if answer.applied {
+    let response = single_write!(context, "an answer to the batch", call)?;
+    print(context, &operations, &response)?;
+    context.report_receipts(&response.receipt);
+    if response.applied {
         return Ok(Exit::Done);
     }
-    for (operation, result) in operations.iter().zip(&answer.results) {
+    for (operation, result) in operations.iter().zip(&response.results) {
         if !result.condition_held {
             let key = escape(&operation.key);
             context.explain(match result.found {
@@ -102,14 +102,14 @@ pub async fn run(context: &mut Context) -> Result<Exit> {
 /// Parses one operation per line; ignores blank lines.
 fn operations(input: &[u8]) -> Result<Vec<BatchOperation>> {
     let mut operations = Vec::new();
-    let input = &input[mark_length(input).map_err(|error| wrong(0, &error))?..];
+    let input = &input[bom_length(input).map_err(|error| line_error(0, &error))?..];
     let lines = input
         .split(|byte| *byte == b'\n')
         .flat_map(|line| line.strip_suffix(b"\r").unwrap_or(line).split(|byte| *byte == b'\r'));
-    for (place, line) in lines.enumerate() {
-        let line = str::from_utf8(line).map_err(|_| wrong(place, &"is not UTF-8"))?;
+    for (index, line) in lines.enumerate() {
+        let line = str::from_utf8(line).map_err(|_| line_error(index, &"is not UTF-8"))?;
         if !line.trim().is_empty() {
-            operations.push(operation(line).map_err(|error| wrong(place, &error))?);
+            operations.push(operation(line).map_err(|error| line_error(index, &error))?);
         }
     }
     match operations.is_empty() {
@@ -118,12 +118,12 @@ fn operations(input: &[u8]) -> Result<Vec<BatchOperation>> {
     }
 }
 
-fn wrong(place: usize, error: &dyn std::fmt::Display) -> Failure {
-    Failure::usage(format!("line {}: {error}", place + 1))
+fn line_error(index: usize, error: &dyn std::fmt::Display) -> Failure {
+    Failure::usage(format!("line {}: {error}", index + 1))
 }
 
 fn operation(text: &str) -> Result<BatchOperation, String> {
-    let line: Line = object(text.as_bytes())?;
+    let line: BatchLine = object(text.as_bytes())?;
     let given = |field: &str, is_given: bool, wanted: bool| match (is_given, wanted) {
         (true, false) => Err(format!("{field} is not allowed with this operation")),
         _ => Ok(()),
@@ -166,7 +166,7 @@ fn reject_null(text: &str, fields: &[&str]) -> Result<(), String> {
     }
 }
 
-fn condition(line: &Line) -> Result<Option<Condition>, String> {
+fn condition(line: &BatchLine) -> Result<Option<Condition>, String> {
     let value = match (&line.if_value, &line.if_value_base64) {
         (None, None) => None,
         (text, base64) => Some(one_of("if_value", text.clone(), base64.clone())?),
@@ -187,17 +187,17 @@ fn condition(line: &Line) -> Result<Option<Condition>, String> {
 fn print(
     context: &mut Context,
     operations: &[BatchOperation],
-    answer: &BatchResponse,
+    response: &BatchResponse,
 ) -> io::Result<()> {
     let output = &mut context.output;
     let format = output.format_or(Format::Tsv);
-    for (operation, result) in operations.iter().zip(&answer.results) {
+    for (operation, result) in operations.iter().zip(&response.results) {
         match format {
-            Format::Json => output.json(&result_json(operation, result, answer))?,
+            Format::Json => output.json(&result_json(operation, result, response))?,
             _ => {
                 let shown = match &operation.action {
                     Some(Action::Get(_)) if result.found => Encoding::Utf8.field(&result.value),
-                    Some(Action::Increment(_)) if answer.applied => result.number.to_string(),
+                    Some(Action::Increment(_)) if response.applied => result.number.to_string(),
                     Some(Action::Get(_)) | None => continue,
                     Some(_) => result.revision.to_string(),
                 };
@@ -208,7 +208,11 @@ fn print(
     Ok(())
 }
 
-fn result_json(operation: &BatchOperation, result: &BatchResult, answer: &BatchResponse) -> Value {
+fn result_json(
+    operation: &BatchOperation,
+    result: &BatchResult,
+    response: &BatchResponse,
+) -> Value {
     let (op, is_get) = match &operation.action {
         Some(Action::Put(_)) => ("put", false),
         Some(Action::Delete(_)) => ("delete", false),
@@ -220,7 +224,7 @@ fn result_json(operation: &BatchOperation, result: &BatchResult, answer: &BatchR
     let mut object = Object::new()
         .with("op", op)
         .with_bytes("key", &operation.key)
-        .with("applied", answer.applied)
+        .with("applied", response.applied)
         .with("condition_held", result.condition_held)
         .with("found", result.found);
     if is_get && result.value_omitted {
@@ -228,14 +232,14 @@ fn result_json(operation: &BatchOperation, result: &BatchResult, answer: &BatchR
     } else if is_get && result.found {
         object = object.with_bytes("value", &result.value);
     }
-    if op == "increment" && answer.applied {
+    if op == "increment" && response.applied {
         object = object.with("number", result.number);
     }
     object
         .with_version(result.revision, result.create_revision, result.log_time)
         .with_some("previous", result.previous.as_ref().map(json::stored_value))
-        .with("replayed", answer.replayed)
-        .with_receipt(answer.receipt.as_ref())
+        .with("replayed", response.replayed)
+        .with_receipt(response.receipt.as_ref())
         .into()
 }
 

@@ -8,13 +8,13 @@ use quorate_loadgen::{Kind, OperationReport, Plan, Progress, Report};
 use serde_json::Value;
 
 use crate::cli::Format;
-use crate::context::{Context, client_of, config_of};
+use crate::context::{Context, client_config, new_client};
 use crate::duration;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::output::describe::plural;
 use crate::output::json::Object;
-use crate::output::table::{Align, Column, Table, Tone};
+use crate::output::table::{Align, Column, Severity, Table};
 use crate::output::{describe, note, waiting};
 
 const COLUMNS: [Column; 9] = [
@@ -44,9 +44,9 @@ pub struct BenchArgs {
 #[derive(Debug, Subcommand)]
 pub enum BenchCommand {
     /// Benchmark writes, each with a new value
-    Put(LoadShape),
+    Put(WorkloadArgs),
     /// Benchmark reads at the --consistency level, after writing the keys
-    Get(LoadShape),
+    Get(WorkloadArgs),
     /// Benchmark a mix of reads and writes
     Mixed {
         /// Percentage of operations that are reads
@@ -55,13 +55,13 @@ pub enum BenchCommand {
         reads: u8,
 
         #[command(flatten)]
-        shape: LoadShape,
+        workload: WorkloadArgs,
     },
 }
 
 /// Arguments shared by all workloads.
 #[derive(Clone, Debug, Args)]
-pub struct LoadShape {
+pub struct WorkloadArgs {
     /// Number of clients, each with one operation in flight; ignored with --rate
     #[arg(long, value_name = "N", default_value_t = 64)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=4096))]
@@ -131,37 +131,38 @@ pub enum Distribution {
 }
 
 pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
-    let (kind, shape) = match args.command {
-        BenchCommand::Put(shape) => (Kind::Put, shape),
-        BenchCommand::Get(shape) => (Kind::Get, shape),
-        BenchCommand::Mixed { reads, shape } => (Kind::Mixed { reads }, shape),
+    let (kind, workload) = match args.command {
+        BenchCommand::Put(workload) => (Kind::Put, workload),
+        BenchCommand::Get(workload) => (Kind::Get, workload),
+        BenchCommand::Mixed { reads, workload } => (Kind::Mixed { reads }, workload),
     };
     let timeout = context.global.timeout.unwrap_or(Duration::from_secs(30));
-    let connections = shape.connections.unwrap_or(shape.clients.div_ceil(CLIENTS_PER_CONNECTION));
-    let mut config = config_of(&context.global)?.timeout(timeout);
-    if shape.no_retries {
+    let connections =
+        workload.connections.unwrap_or(workload.clients.div_ceil(CLIENTS_PER_CONNECTION));
+    let mut config = client_config(&context.global)?.timeout(timeout);
+    if workload.no_retries {
         config = config.without_retries();
     }
-    if shape.unary {
+    if workload.unary {
         config = config.unary();
     }
-    let clients = (0..connections).map(|_| client_of(&context.global, config.clone()));
+    let clients = (0..connections).map(|_| new_client(&context.global, config.clone()));
     let clients = clients.collect::<Result<Vec<_>>>()?;
     let plan = Plan {
         kind,
-        clients: shape.clients,
-        duration: shape.duration,
-        count: shape.count,
-        value_size: shape.value_size as usize,
-        keys: shape.keys,
-        distribution: match shape.distribution {
+        clients: workload.clients,
+        duration: workload.duration,
+        count: workload.count,
+        value_size: workload.value_size as usize,
+        keys: workload.keys,
+        distribution: match workload.distribution {
             Distribution::Uniform => quorate_loadgen::Distribution::Uniform,
             Distribution::Zipf => quorate_loadgen::Distribution::Zipf,
         },
-        key_prefix: shape.key_prefix,
-        rate: shape.rate,
-        in_flight: shape.in_flight,
-        seed: shape.seed,
+        key_prefix: workload.key_prefix,
+        rate: workload.rate,
+        in_flight: workload.in_flight,
+        seed: workload.seed,
         level: context.level(),
         max_staleness: context.global.max_staleness,
         timeout,
@@ -169,7 +170,7 @@ pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
     // An unreachable cluster is reported immediately, not after a run in which everything fails.
     context.wait_for("the cluster map", context.client.map()).await?;
     let progress = Arc::new(Progress::default());
-    context.interrupt.take_first();
+    context.interrupt.defer_first_signal();
     let interrupt = context.interrupt.clone();
     let running = quorate_loadgen::run(&clients, plan.clone(), Arc::clone(&progress));
     let stop = async {
@@ -203,7 +204,7 @@ fn failed(error: quorate_loadgen::BenchError) -> Failure {
             Failure { message, ..Failure::from(error) }
         }
         quorate_loadgen::BenchError::TooManyKeys { .. } => Failure::usage(message),
-        quorate_loadgen::BenchError::Worker(_) => Failure::of(Exit::Bug, message),
+        quorate_loadgen::BenchError::Worker(_) => Failure::new(Exit::Bug, message),
     }
 }
 
@@ -250,8 +251,9 @@ fn print(context: &mut Context, plan: &Plan, connections: u32, report: &Report) 
                     describe::count(operation.failed()),
                 ];
                 cells.extend(times.map(duration::show));
-                let tone = if operation.failed() > 0 { Tone::Warning } else { Tone::Plain };
-                table.row(tone, cells);
+                let severity =
+                    if operation.failed() > 0 { Severity::Warning } else { Severity::Plain };
+                table.row(severity, cells);
             }
             context.output.table(&table)?;
             let load = match plan.rate {

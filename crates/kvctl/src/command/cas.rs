@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use clap::{ArgGroup, Args};
 
-use super::write::{Written, impl_write_result, print_stored, report_write, single_write};
+use super::write::{WriteOutput, impl_write_output, print_stored, report_write, single_write};
 use crate::cli::Encodings;
 use crate::context::Context;
 use crate::exit::Exit;
@@ -42,19 +42,21 @@ pub struct CasArgs {
     pub encodings: Encodings,
 }
 
-impl_write_result!(CompareAndSetResponse);
+impl_write_output!(CompareAndSetResponse);
 
 pub async fn run(context: &mut Context, args: CasArgs) -> Result<Exit> {
-    let with = args.encodings;
-    let key = with.key(&args.key).map_err(Failure::usage)?;
-    let value = with.value(args.value.as_bytes()).map_err(Failure::usage)?;
+    let encodings = args.encodings;
+    let key = encodings.key(&args.key).map_err(Failure::usage)?;
+    let value = encodings.value(args.value.as_bytes()).map_err(Failure::usage)?;
     let call = context.client.compare_and_set(key.clone(), value).return_previous();
     let call = match (&args.expect, args.expect_revision) {
-        (Some(expect), _) => call.if_value(with.value(expect.as_bytes()).map_err(Failure::usage)?),
+        (Some(expect), _) => {
+            call.if_value(encodings.value(expect.as_bytes()).map_err(Failure::usage)?)
+        }
         (None, Some(revision)) => call.if_revision(revision),
         (None, None) => call.if_absent(),
     };
-    let written: Written = single_write!(context, "an answer to the write", call)?.into();
-    print_stored(&mut context.output, &key, &written, &with)?;
+    let written: WriteOutput = single_write!(context, "an answer to the write", call)?.into();
+    print_stored(&mut context.output, &key, &written, &encodings)?;
     Ok(report_write(context, &written))
 }

@@ -16,9 +16,9 @@ use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::output::Output;
-use crate::output::cluster::{Location, Place};
+use crate::output::cluster::{KeyLocation, ShardPlacement};
 use crate::output::json::Object;
-use crate::view::{Answer, View};
+use crate::view::{ClusterView, NodeResponse};
 use crate::wire::ClusterMap;
 
 /// The timeout for one node's status or info response.
@@ -41,21 +41,21 @@ pub async fn nodes(context: &mut Context, args: WatchArgs) -> Result<Exit> {
 async fn show(
     context: &mut Context,
     args: &WatchArgs,
-    print: fn(&mut Output, &View) -> io::Result<()>,
+    print: fn(&mut Output, &ClusterView) -> io::Result<()>,
     names_problems: bool,
 ) -> Result<Exit> {
     let Some(pause) = args.watch else {
-        let view = look(context).await?;
+        let view = fetch_view(context).await?;
         print(&mut context.output, &view)?;
-        return Ok(match view.answering() {
-            0 if names_problems => unanswered(context, &view),
+        return Ok(match view.responding() {
+            0 if names_problems => report_unreachable(context, &view),
             0 => Exit::Unavailable,
             _ => Exit::Done,
         });
     };
     loop {
-        let view = look(context).await?;
-        context.output.begin_picture()?;
+        let view = fetch_view(context).await?;
+        context.output.clear_screen()?;
         print(&mut context.output, &view)?;
         context.output.flush()?;
         tokio::time::sleep(pause).await;
@@ -63,23 +63,23 @@ async fn show(
 }
 
 pub async fn health(context: &mut Context) -> Result<Exit> {
-    let view = look(context).await?;
-    let sentence = view.sentence();
+    let view = fetch_view(context).await?;
+    let sentence = view.summary();
     match context.output.format_or(Format::Raw) {
         Format::Json => context.output.json(
             &Object::new().with("healthy", view.healthy()).with("summary", sentence).into(),
         )?,
         _ => context.output.line(sentence)?,
     }
-    Ok(match (view.answering(), view.healthy()) {
-        (0, _) => unanswered(context, &view),
+    Ok(match (view.responding(), view.healthy()) {
+        (0, _) => report_unreachable(context, &view),
         (_, true) => Exit::Done,
         (_, false) => Exit::No,
     })
 }
 
 /// Requests the status of all nodes in parallel.
-async fn look(context: &Context) -> Result<View> {
+async fn fetch_view(context: &Context) -> Result<ClusterView> {
     let ask = || context.wait_for("the nodes' status", context.client.status(TIMEOUT));
     let mut asked = ask().await;
     context.client.check_endpoints()?;
@@ -92,16 +92,16 @@ async fn look(context: &Context) -> Result<View> {
     // If every request failed and credentials were rejected, report that instead of an outage.
     let mut errors = asked.iter().filter_map(|node| node.status.as_ref().err());
     let is_unanswered = asked.iter().all(|node| node.status.is_err());
-    if let Some(error) = errors.find(|error| is_unanswered && is_of_caller(error)) {
+    if let Some(error) = errors.find(|error| is_unanswered && is_auth_error(error)) {
         return Err(error.clone().into());
     }
-    let answers = asked.into_iter().map(|node| Answer {
+    let responses = asked.into_iter().map(|node| NodeResponse {
         id: node.node_id,
         refused: node.status.as_ref().is_err_and(refuses),
-        status: node.status.map_err(|error| why_silent(&error.detail().message, &node.address)),
+        status: node.status.map_err(|error| short_error(&error.detail().message, &node.address)),
         address: node.address,
     });
-    Ok(View::of(answers.collect(), context.client.known_map()))
+    Ok(ClusterView::new(responses.collect(), context.client.known_map()))
 }
 
 /// Updates the client's map until `suffices` accepts it or no node offers a newer one in time.
@@ -120,22 +120,22 @@ pub(super) async fn refresh_map(context: &Context, suffices: impl Fn(&ClusterMap
 
 /// Returns whether the node is up, but rejected this client for overload or its credentials.
 fn refuses(error: &quorate_client::Error) -> bool {
-    error.detail().code == Code::ResourceExhausted || is_of_caller(error)
+    error.detail().code == Code::ResourceExhausted || is_auth_error(error)
 }
 
-fn is_of_caller(error: &quorate_client::Error) -> bool {
+fn is_auth_error(error: &quorate_client::Error) -> bool {
     matches!(error.detail().code, Code::Unauthenticated | Code::PermissionDenied)
 }
 
 /// Shortens an error message for a node's row, by removing the address and the OS error number.
-fn why_silent(message: &str, address: &str) -> String {
+fn short_error(message: &str, address: &str) -> String {
     let own = message.strip_prefix(address).map_or(message, str::trim_start);
     let own = own.strip_prefix("cannot be reached: ").unwrap_or(own);
     own.split(" (os error").next().unwrap_or(own).to_owned()
 }
 
 /// Reports on standard error that no node responded, because standard output may be a file.
-fn unanswered(context: &Context, view: &View) -> Exit {
+fn report_unreachable(context: &Context, view: &ClusterView) -> Exit {
     if context.global.output == Some(Format::Json) {
         return Exit::Unavailable;
     }
@@ -163,7 +163,7 @@ pub async fn locate(context: &mut Context, args: LocateArgs) -> Result<Exit> {
     }
     let tag = Bytes::copy_from_slice(hash::hash_tag(&key));
     let found = context.wait_for("the cluster map", context.client.locate(key.clone())).await;
-    let place = found.as_ref().ok().map(|at| Place {
+    let place = found.as_ref().ok().map(|at| ShardPlacement {
         shard: at.shard,
         range: (at.first, at.last),
         shard_epoch: at.shard_epoch,
@@ -172,7 +172,7 @@ pub async fn locate(context: &mut Context, args: LocateArgs) -> Result<Exit> {
         leader: Some(at.leader_node_id).filter(|node| *node != 0),
     });
     // Tag and hash depend only on the key and are printed even when no node responds.
-    let at = Location { key: &key, tag: &tag, hash: hash::key_hash(&key), place };
+    let at = KeyLocation { key: &key, tag: &tag, hash: hash::key_hash(&key), place };
     context.output.location(&at)?;
     found?;
     Ok(Exit::Done)
@@ -181,12 +181,12 @@ pub async fn locate(context: &mut Context, args: LocateArgs) -> Result<Exit> {
 /// Transfers the leadership of a shard and prints the node that leads it now.
 pub async fn transfer(context: &mut Context, shard: u64, node: u64) -> Result<Exit> {
     let asked = context.client.transfer_leader(shard, node);
-    let answer = context.wait_for("the new leader", asked).await?;
-    let leader = answer.leader_node_id;
+    let response = context.wait_for("the new leader", asked).await?;
+    let leader = response.leader_node_id;
     match context.output.format_or(Format::Raw) {
         Format::Json => context
             .output
-            .json(&json!({ "shard": shard, "leader_node_id": leader, "term": answer.term }))?,
+            .json(&json!({ "shard": shard, "leader_node_id": leader, "term": response.term }))?,
         _ => context.output.line(format!("n{leader}"))?,
     }
     Ok(if leader == node || node == 0 { Exit::Done } else { Exit::No })
@@ -195,7 +195,7 @@ pub async fn transfer(context: &mut Context, shard: u64, node: u64) -> Result<Ex
 /// Prints the versions. It succeeds even if no node responds, because kvctl's own version is known.
 pub async fn version(context: &mut Context) -> Result<Exit> {
     let own = env!("CARGO_PKG_VERSION");
-    let view = look(context).await?;
+    let view = fetch_view(context).await?;
     let mut nodes: Vec<(u64, String)> = Vec::new();
     for node in &view.nodes {
         if let Ok(status) = &node.status {
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn the_reason_of_a_missing_answer_repeats_neither_address_nor_error_number() {
-        let why = |message| why_silent(message, "h:1");
+        let why = |message| short_error(message, "h:1");
         assert_eq!(
             why("h:1 cannot be reached: Connection refused (os error 111)"),
             "Connection refused"

@@ -8,7 +8,8 @@ use clap::{ArgGroup, Args};
 use futures::stream::{self, StreamExt as _};
 
 use super::write::{
-    Written, condition_from_flags, impl_write_result, print_conflict, report_write, single_write,
+    WriteOutput, condition_from_flags, impl_write_output, print_conflict, report_write,
+    single_write,
 };
 use super::{decode, report_item, retry};
 use crate::cli::{Encodings, Format};
@@ -20,7 +21,7 @@ use crate::output::describe::plural;
 use crate::wire::{Condition, DeleteResponse};
 
 /// The maximum number of concurrent deletes.
-const AT_ONCE: usize = 64;
+const CONCURRENCY: usize = 64;
 
 /// Arguments of `del`.
 #[derive(Debug, Args)]
@@ -52,32 +53,35 @@ pub struct DelArgs {
     pub encodings: Encodings,
 }
 
-impl_write_result!(DeleteResponse);
+impl_write_output!(DeleteResponse);
 
 pub async fn run(context: &mut Context, args: DelArgs) -> Result<Exit> {
-    let with = args.encodings;
+    let encodings = args.encodings;
     if let Some(prefix) = &args.prefix {
         // An empty prefix is valid: every key begins with it.
-        let prefix = decode(with.key_encoding, prefix)?;
-        return del_prefix(context, prefix, args.yes, &with).await;
+        let prefix = decode(encodings.key_encoding, prefix)?;
+        return del_prefix(context, prefix, args.yes, &encodings).await;
     }
-    let keys: Vec<Bytes> =
-        args.keys.iter().map(|key| with.key(key).map_err(Failure::usage)).collect::<Result<_>>()?;
+    let keys: Vec<Bytes> = args
+        .keys
+        .iter()
+        .map(|key| encodings.key(key).map_err(Failure::usage))
+        .collect::<Result<_>>()?;
     let condition = condition_from_flags(args.if_absent, args.if_revision);
     if let [key] = &keys[..] {
         let mut call = context.client.delete(key.clone());
         if let Some(condition) = condition {
             call = call.condition(condition).return_previous();
         }
-        let written: Written = single_write!(context, "an answer to the delete", call)?.into();
-        print_deleted(&mut context.output, key, &written, &with)?;
+        let written: WriteOutput = single_write!(context, "an answer to the delete", call)?.into();
+        print_deleted(&mut context.output, key, &written, &encodings)?;
         if written.applied {
-            say_removed(context, u64::from(written.found))?;
+            print_count(context, u64::from(written.found))?;
         }
         return Ok(report_write(context, &written));
     }
-    let (removed, exit) = remove(context, stream::iter(keys), condition, &with).await?;
-    say_removed(context, removed)?;
+    let (removed, exit) = remove(context, stream::iter(keys), condition, &encodings).await?;
+    print_count(context, removed)?;
     Ok(exit)
 }
 
@@ -87,11 +91,11 @@ async fn del_prefix(
     context: &mut Context,
     prefix: Bytes,
     confirmed: bool,
-    with: &Encodings,
+    encodings: &Encodings,
 ) -> Result<Exit> {
     let scan = context.client.scan().prefix(prefix.clone());
     let count = context.wait_for("the number of keys", scan.count()).await?;
-    let what = counted(count, &with.key_encoding.field(&prefix));
+    let what = describe_keys(count, &encodings.key_encoding.field(&prefix));
     let asks = io::stdin().is_terminal() && io::stderr().is_terminal();
     if prefix.is_empty() && !confirmed && !asks {
         return Err(Failure::usage(format!(
@@ -100,7 +104,7 @@ async fn del_prefix(
     }
     if count > 0 && !confirmed && asks {
         let asked =
-            tokio::task::spawn_blocking(move || ask(&format!("Remove {what}? [y/N] "))).await;
+            tokio::task::spawn_blocking(move || confirm(&format!("Remove {what}? [y/N] "))).await;
         if !asked.unwrap_or(false) {
             context.remark("nothing was removed");
             return Ok(Exit::No);
@@ -121,8 +125,8 @@ async fn del_prefix(
         };
         std::future::ready(key)
     });
-    let (removed, exit) = remove(context, keys, None, with).await?;
-    say_removed(context, removed)?;
+    let (removed, exit) = remove(context, keys, None, encodings).await?;
+    print_count(context, removed)?;
     match failed.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner) {
         Some(error) => {
             let failure = Failure::from(error);
@@ -134,7 +138,7 @@ async fn del_prefix(
 }
 
 /// Describes the keys to delete, such as `2 keys that begin with a/`.
-fn counted(count: u64, prefix: &str) -> String {
+fn describe_keys(count: u64, prefix: &str) -> String {
     let keys = plural(count, "key");
     let begin = if count == 1 { "begins" } else { "begin" };
     match prefix {
@@ -148,79 +152,79 @@ async fn remove(
     context: &mut Context,
     keys: impl stream::Stream<Item = Bytes>,
     condition: Option<Condition>,
-    with: &Encodings,
+    encodings: &Encodings,
 ) -> Result<(u64, Exit)> {
     let client = context.client.clone();
     let interrupt = context.interrupt.clone();
-    let answers = keys.map(|key| {
+    let responses = keys.map(|key| {
         let mut call = client.delete(key.clone());
         if let Some(condition) = &condition {
             call = call.condition(condition.clone()).return_previous();
         }
         let in_flight = interrupt.write_in_flight();
         async move {
-            let answer = call.await;
+            let response = call.await;
             drop(in_flight);
-            (key, answer)
+            (key, response)
         }
     });
-    let mut answers = std::pin::pin!(answers.buffered(AT_ONCE));
+    let mut responses = std::pin::pin!(responses.buffered(CONCURRENCY));
     let (mut removed, mut exit) = (0, Exit::Done);
-    while let Some((key, answer)) =
-        context.wait_for("an answer to the delete", answers.next()).await
+    while let Some((key, response)) =
+        context.wait_for("an answer to the delete", responses.next()).await
     {
-        match answer {
-            Ok(answer) => {
-                let written = Written::from(answer);
+        match response {
+            Ok(response) => {
+                let written = WriteOutput::from(response);
                 removed += u64::from(written.applied && written.found);
                 if written.applied {
-                    context.note_applied(None);
+                    context.record_applied(None);
                 }
-                print_deleted(&mut context.output, &key, &written, with)?;
+                print_deleted(&mut context.output, &key, &written, encodings)?;
                 exit = exit.and(report_write(context, &written));
             }
             Err(error) => {
                 let failure = Failure::from(error);
                 exit = exit.and(failure.exit);
                 let words: Vec<_> = std::env::args_os().collect();
-                let again = failure.write().map(|write| {
-                    retry::delete_line(&words, &context.global, with.key_encoding, &key, write)
+                let retry_command = failure.write().map(|write| {
+                    retry::delete_line(&words, &context.global, encodings.key_encoding, &key, write)
                 });
-                report_item(context, &key, &failure, again.as_deref());
+                report_item(context, &key, &failure, retry_command.as_deref());
             }
         }
     }
     Ok((removed, exit))
 }
 
-fn ask(question: &str) -> bool {
+fn confirm(question: &str) -> bool {
     let _ = write!(io::stderr(), "{question}");
-    let mut answer = String::new();
-    let read = io::stdin().lock().read_line(&mut answer);
-    read.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes")
+    let mut response = String::new();
+    let read = io::stdin().lock().read_line(&mut response);
+    read.is_ok() && matches!(response.trim(), "y" | "Y" | "yes")
 }
 
 /// Prints the result of deleting one key.
 pub fn print_deleted(
     output: &mut Output,
     key: &[u8],
-    result: &Written,
-    with: &Encodings,
+    result: &WriteOutput,
+    encodings: &Encodings,
 ) -> io::Result<()> {
     match output.format_or(Format::Raw) {
         Format::Json => output.json(&result.json(key)),
-        format if !result.applied => print_conflict(output, key, result, with, format),
+        format if !result.applied => print_conflict(output, key, result, encodings, format),
         // The number of removed keys is printed once, at the end.
         Format::Raw => Ok(()),
         Format::Tsv | Format::Table => {
             let revision = result.revision.to_string();
-            output.entry("REVISION", &with.key_encoding.field(key), &revision)
+            output.entry("REVISION", &encodings.key_encoding.field(key), &revision)
         }
     }
 }
 
 /// Prints the number of deleted keys in the raw format, which has no per-key output.
-fn say_removed(context: &mut Context, removed: u64) -> Result<()> {
+fn print_count(context: &mut Context, removed: u64) -> Result<()> {
     if context.output.format_or(Format::Raw) == Format::Raw {
         context.output.line(removed.to_string())?;
     }

@@ -29,27 +29,31 @@ pub struct GetArgs {
 }
 
 pub async fn run(context: &mut Context, args: GetArgs) -> Result<Exit> {
-    let with = args.encodings;
-    let keys: Vec<Bytes> =
-        args.keys.iter().map(|key| with.key(key).map_err(Failure::usage)).collect::<Result<_>>()?;
+    let encodings = args.encodings;
+    let keys: Vec<Bytes> = args
+        .keys
+        .iter()
+        .map(|key| encodings.key(key).map_err(Failure::usage))
+        .collect::<Result<_>>()?;
     if let [key] = &keys[..] {
-        let got = context.wait_for("an answer to the read", read(context, key.clone())).await?;
-        context.report_receipts(&got.receipt);
-        print_single(&mut context.output, key, &got, &with)?;
-        return Ok(report_absent(context, key, got.found));
+        let response =
+            context.wait_for("an answer to the read", read(context, key.clone())).await?;
+        context.report_receipts(&response.receipt);
+        print_single(&mut context.output, key, &response, &encodings)?;
+        return Ok(report_absent(context, key, response.found));
     }
     let mut call = context.client.multi_get(keys.clone()).level(context.level());
     if let Some(staleness) = context.global.max_staleness {
         call = call.max_staleness(staleness);
     }
-    let answers = context.wait_for("an answer to the read", call.into_future()).await;
+    let responses = context.wait_for("an answer to the read", call.into_future()).await;
     let mut exit = Exit::Done;
-    for (key, answer) in keys.iter().zip(answers) {
-        match answer.map_err(Failure::from) {
-            Ok(got) => {
-                context.report_receipts(&got.receipt);
-                print_item(&mut context.output, key, &got, &with)?;
-                exit = exit.and(report_absent(context, key, got.found));
+    for (key, response) in keys.iter().zip(responses) {
+        match response.map_err(Failure::from) {
+            Ok(response) => {
+                context.report_receipts(&response.receipt);
+                print_item(&mut context.output, key, &response, &encodings)?;
+                exit = exit.and(report_absent(context, key, response.found));
             }
             Err(failure) => {
                 exit = exit.and(failure.exit);
@@ -81,17 +85,17 @@ fn report_absent(context: &Context, key: &[u8], found: bool) -> Exit {
 pub fn print_single(
     output: &mut Output,
     key: &[u8],
-    got: &GetResponse,
-    with: &Encodings,
+    response: &GetResponse,
+    encodings: &Encodings,
 ) -> io::Result<()> {
     match output.format_or(Format::Raw) {
-        Format::Json => output.json(&got_json(key, got)),
-        _ if !got.found => Ok(()),
+        Format::Json => output.json(&response_json(key, response)),
+        _ if !response.found => Ok(()),
         Format::Raw => {
-            output.bytes(&with.value_encoding.encode(&got.value))?;
+            output.bytes(&encodings.value_encoding.encode(&response.value))?;
             if output.terminal { output.bytes(b"\n") } else { Ok(()) }
         }
-        Format::Tsv | Format::Table => output.pair(key, &got.value, with),
+        Format::Tsv | Format::Table => output.pair(key, &response.value, encodings),
     }
 }
 
@@ -99,29 +103,29 @@ pub fn print_single(
 pub fn print_item(
     output: &mut Output,
     key: &[u8],
-    got: &GetResponse,
-    with: &Encodings,
+    response: &GetResponse,
+    encodings: &Encodings,
 ) -> io::Result<()> {
     match output.format_or(Format::Tsv) {
-        Format::Json => output.json(&got_json(key, got)),
-        _ if !got.found => Ok(()),
+        Format::Json => output.json(&response_json(key, response)),
+        _ if !response.found => Ok(()),
         Format::Raw => {
-            output.bytes(&with.value_encoding.encode(&got.value))?;
+            output.bytes(&encodings.value_encoding.encode(&response.value))?;
             output.bytes(b"\n")
         }
-        Format::Tsv | Format::Table => output.pair(key, &got.value, with),
+        Format::Tsv | Format::Table => output.pair(key, &response.value, encodings),
     }
 }
 
-fn got_json(key: &[u8], got: &GetResponse) -> Value {
-    let object = Object::new().with_bytes("key", key).with("found", got.found);
-    let object = match got.found {
-        true => object.with_bytes("value", &got.value).with_version(
-            got.revision,
-            got.create_revision,
-            got.log_time,
+fn response_json(key: &[u8], response: &GetResponse) -> Value {
+    let object = Object::new().with_bytes("key", key).with("found", response.found);
+    let object = match response.found {
+        true => object.with_bytes("value", &response.value).with_version(
+            response.revision,
+            response.create_revision,
+            response.log_time,
         ),
         false => object,
     };
-    object.with_receipt(got.receipt.as_ref()).into()
+    object.with_receipt(response.receipt.as_ref()).into()
 }

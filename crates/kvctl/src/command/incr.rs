@@ -5,7 +5,7 @@ use std::io;
 
 use clap::Args;
 
-use super::write::{Written, impl_write_result, report_write, single_write};
+use super::write::{WriteOutput, impl_write_output, report_write, single_write};
 use crate::cli::{Encodings, Format};
 use crate::context::Context;
 use crate::exit::Exit;
@@ -27,12 +27,12 @@ pub struct IncrArgs {
     pub encodings: Encodings,
 }
 
-impl_write_result!(IncrementResponse, |response| response.applied.then_some(response.number));
+impl_write_output!(IncrementResponse, |response| response.applied.then_some(response.number));
 
 pub async fn run(context: &mut Context, args: IncrArgs) -> Result<Exit> {
     let key = args.encodings.key(&args.key).map_err(Failure::usage)?;
     let call = context.client.increment(key.clone(), args.by);
-    let written: Written = single_write!(context, "an answer to the write", call)?.into();
+    let written: WriteOutput = single_write!(context, "an answer to the write", call)?.into();
     print_sum(&mut context.output, &key, &written, &args.encodings)?;
     Ok(report_write(context, &written))
 }
@@ -41,15 +41,15 @@ pub async fn run(context: &mut Context, args: IncrArgs) -> Result<Exit> {
 pub fn print_sum(
     output: &mut Output,
     key: &[u8],
-    result: &Written,
-    with: &Encodings,
+    result: &WriteOutput,
+    encodings: &Encodings,
 ) -> io::Result<()> {
     let number = result.number.unwrap_or_default().to_string();
     match output.format_or(Format::Raw) {
         Format::Json => output.json(&result.json(key)),
         Format::Raw => output.line(number),
         Format::Tsv | Format::Table => {
-            output.entry("NUMBER", &with.key_encoding.field(key), &number)
+            output.entry("NUMBER", &encodings.key_encoding.field(key), &number)
         }
     }
 }

@@ -17,18 +17,18 @@ use crate::wire::{GetInfoResponse, std_duration};
 
 /// The value of one limit or default.
 #[derive(Clone, Debug, PartialEq)]
-enum Fact {
+enum LimitValue {
     Number(u64),
     Time(Duration),
     Level(&'static str),
     Levels(Vec<&'static str>),
 }
 
-impl Fact {
+impl LimitValue {
     /// Formats the value for a table.
     fn shown(&self) -> String {
         match self {
-            Fact::Time(time) => duration::show_rough(*time),
+            LimitValue::Time(time) => duration::format_rounded(*time),
             _ => self.plain(),
         }
     }
@@ -36,31 +36,31 @@ impl Fact {
     /// Formats the value for TSV, with durations in milliseconds.
     fn plain(&self) -> String {
         match self {
-            Fact::Number(number) => number.to_string(),
-            Fact::Time(time) => time.as_millis().to_string(),
-            Fact::Level(level) => (*level).to_owned(),
-            Fact::Levels(levels) => levels.join(","),
+            LimitValue::Number(number) => number.to_string(),
+            LimitValue::Time(time) => time.as_millis().to_string(),
+            LimitValue::Level(level) => (*level).to_owned(),
+            LimitValue::Levels(levels) => levels.join(","),
         }
     }
 
     fn json(&self) -> Value {
         match self {
-            Fact::Number(number) => (*number).into(),
-            Fact::Time(time) => (time.as_millis() as u64).into(),
-            Fact::Level(level) => (*level).into(),
-            Fact::Levels(levels) => levels.clone().into(),
+            LimitValue::Number(number) => (*number).into(),
+            LimitValue::Time(time) => (time.as_millis() as u64).into(),
+            LimitValue::Level(level) => (*level).into(),
+            LimitValue::Levels(levels) => levels.clone().into(),
         }
     }
 }
 
 /// A node's limits and defaults, by their JSON names.
-type Facts = Vec<(&'static str, Fact)>;
+type NodeLimits = Vec<(&'static str, LimitValue)>;
 
 /// Nodes that report identical values.
-type Group = (Vec<u64>, Facts);
+type Group = (Vec<u64>, NodeLimits);
 
 /// One limit, with each distinct value and the nodes that report it.
-type Row<'a> = (&'static str, Vec<(Vec<u64>, &'a Fact)>);
+type Row<'a> = (&'static str, Vec<(Vec<u64>, &'a LimitValue)>);
 
 pub async fn run(context: &mut Context) -> Result<Exit> {
     let asked = context.wait_for("the limits", context.client.infos(TIMEOUT)).await;
@@ -73,15 +73,16 @@ pub async fn run(context: &mut Context) -> Result<Exit> {
         Format::Json => {
             for (nodes, facts) in &groups {
                 let of = Object::new().with("nodes", nodes.clone());
-                let add =
-                    |object: Object, (name, fact): &(&str, Fact)| object.with(name, fact.json());
+                let add = |object: Object, (name, fact): &(&str, LimitValue)| {
+                    object.with(name, fact.json())
+                };
                 context.output.json(&facts.iter().fold(of, add).into())?;
             }
         }
         Format::Table => {
             for (name, values) in by_name(&groups) {
                 let name = name.trim_end_matches("_ms");
-                let of = |(nodes, fact): &(Vec<u64>, &Fact)| match values.len() {
+                let of = |(nodes, fact): &(Vec<u64>, &LimitValue)| match values.len() {
                     1 => fact.shown(),
                     _ => format!("{} ({})", fact.shown(), node_names(nodes)),
                 };
@@ -143,7 +144,7 @@ fn by_name(groups: &[Group]) -> Vec<Row<'_>> {
 }
 
 /// Returns a node's limits and defaults, in a fixed order.
-fn facts(info: &GetInfoResponse) -> Facts {
+fn facts(info: &GetInfoResponse) -> NodeLimits {
     let limits = info.limits.unwrap_or_default();
     let defaults = info.defaults.unwrap_or_default();
     let numbers = [
@@ -163,15 +164,16 @@ fn facts(info: &GetInfoResponse) -> Facts {
         ("timeout_max_ms", defaults.timeout_max),
         ("session_ttl_ms", defaults.session_ttl),
     ];
-    let time = |time: Option<_>| Fact::Time(time.as_ref().map(std_duration).unwrap_or_default());
+    let time =
+        |time: Option<_>| LimitValue::Time(time.as_ref().map(std_duration).unwrap_or_default());
     let levels = info.levels.iter().map(|number| level(*number)).collect();
     numbers
         .into_iter()
-        .map(|(name, number)| (name, Fact::Number(number)))
+        .map(|(name, number)| (name, LimitValue::Number(number)))
         .chain(times.into_iter().map(|(name, of)| (name, time(of))))
         .chain([
-            ("level", Fact::Level(defaults.level().row().name)),
-            ("levels", Fact::Levels(levels)),
+            ("level", LimitValue::Level(defaults.level().row().name)),
+            ("levels", LimitValue::Levels(levels)),
         ])
         .collect()
 }

@@ -12,8 +12,8 @@ use clap::Args;
 use quorate_client::Client;
 use serde_json::json;
 
-use self::loader::{Counts, Journal, Limits, Loading, Stored, read_records};
-use self::progress::Progress;
+use self::loader::{Journal, LoadCounts, LoadLimits, Loader, StoredRecord, read_records};
+use self::progress::LoadProgress;
 use super::{decode, open_input, retry};
 use crate::cli::{Format, RecordFormat};
 use crate::context::Context;
@@ -111,12 +111,12 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
         context.client.check_endpoints()?;
     }
     let journal = args.journal.as_deref().map(Journal::create).transpose()?;
-    let limits = Limits {
+    let limits = LoadLimits {
         in_flight: args.in_flight as usize,
         rate: args.rate,
         max_failures: args.max_failures,
     };
-    context.interrupt.take_first();
+    context.interrupt.defer_first_signal();
     let interrupt = context.interrupt.clone();
     let client = context.client.clone();
     // Keep only each shard's last receipt. One per record would flood the output.
@@ -130,13 +130,13 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
             stored
         }
     };
-    let begun = Instant::now();
+    let started = Instant::now();
     let json = context.global.output == Some(Format::Json);
-    let progress = Progress::begin(size, json);
+    let progress = LoadProgress::begin(size, json);
     let records = read_records(input, layout, progress.clone());
-    let loading = Loading::new(store, limits, journal, progress);
-    let loaded = loading.run(records, &interrupt).await;
-    let took = begun.elapsed();
+    let loader = Loader::new(store, limits, journal, progress);
+    let loaded = loader.run(records, &interrupt).await;
+    let took = started.elapsed();
 
     let counts = loaded.counts;
     let receipts = std::mem::take(&mut *receipts.lock().unwrap_or_else(PoisonError::into_inner));
@@ -144,7 +144,7 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     if let Err(error) = print_counts(&mut context.output, counts, took) {
         let failure = Failure::from(error);
         let applied = counts.put > 0;
-        return Err(if applied { failure.though_applied(None) } else { failure });
+        return Err(if applied { failure.after_applied_write(None) } else { failure });
     }
     let rate = counts.stored() as f64 / took.as_secs_f64().max(0.001);
     context.explain(format!(
@@ -154,7 +154,7 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
         describe::count(rate as u64)
     ));
     if counts.unknown > 0 {
-        report_load_again(context, &args.file);
+        print_retry_command(context, &args.file);
     }
     match loaded.stopped {
         Some(failure) => Err(Failure { exit: loaded.exit, ..failure }),
@@ -183,24 +183,24 @@ fn layout_of(args: &LoadArgs) -> Result<Layout> {
 }
 
 /// Prints the command that resolves unknown outcomes by repeating the load.
-fn report_load_again(context: &Context, file: &Path) {
+fn print_retry_command(context: &Context, file: &Path) {
     let words: Vec<_> = std::env::args_os().collect();
-    let again = retry::load_line(&words);
+    let retry_command = retry::load_line(&words);
     let input = if file.as_os_str() == "-" { " with the same input" } else { "" };
     let message = format!(
         "To settle the unknown outcomes, load again{input} (records that are \
          already stored are not written again):"
     );
     if context.global.output == Some(Format::Json) {
-        note(json!({ "message": message, "ask_again": again }).to_string());
+        note(json!({ "message": message, "ask_again": retry_command }).to_string());
     } else {
         note(message);
-        note(format!("  {again}"));
+        note(format!("  {retry_command}"));
     }
 }
 
 /// Prints the counts of a load and flushes them.
-fn print_counts(output: &mut Output, counts: Counts, took: Duration) -> io::Result<()> {
+fn print_counts(output: &mut Output, counts: LoadCounts, took: Duration) -> io::Result<()> {
     match output.format_or(Format::Raw) {
         Format::Json => output.json(&json!({
             "put": counts.put,
@@ -228,10 +228,10 @@ async fn store(
     key: Bytes,
     value: Bytes,
     receipts: Arc<Mutex<BTreeMap<u64, Receipt>>>,
-) -> Result<Stored> {
-    let stored = |answer: PutResponse, unchanged| {
-        let stored = stored(&answer, unchanged);
-        if let Some(receipt) = answer.receipt {
+) -> Result<StoredRecord> {
+    let stored = |response: PutResponse, unchanged| {
+        let stored = stored(&response, unchanged);
+        if let Some(receipt) = response.receipt {
             let mut receipts = receipts.lock().unwrap_or_else(PoisonError::into_inner);
             receipts.insert(receipt.shard, receipt);
         }
@@ -241,14 +241,14 @@ async fn store(
     if first.applied {
         return Ok(stored(first, false));
     }
-    let there = first.previous.as_ref().filter(|previous| !previous.value_omitted);
-    if there.is_some_and(|previous| previous.value == value) {
+    let current = first.previous.as_ref().filter(|previous| !previous.value_omitted);
+    if current.is_some_and(|previous| previous.value == value) {
         return Ok(stored(first, true));
     }
     Ok(stored(client.put(key, value).await?, false))
 }
 
-fn stored(answer: &PutResponse, unchanged: bool) -> Stored {
-    let shard = answer.receipt.as_ref().map_or(0, |receipt| receipt.shard);
-    Stored { unchanged, revision: answer.revision, shard }
+fn stored(response: &PutResponse, unchanged: bool) -> StoredRecord {
+    let shard = response.receipt.as_ref().map_or(0, |receipt| receipt.shard);
+    StoredRecord { unchanged, revision: response.revision, shard }
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 
 use super::write::{
-    Written, condition_from_flags, impl_write_result, print_stored, report_write, single_write,
+    WriteOutput, condition_from_flags, impl_write_output, print_stored, report_write, single_write,
 };
 use crate::cli::Encodings;
 use crate::context::Context;
@@ -48,23 +48,25 @@ pub struct PutArgs {
     pub encodings: Encodings,
 }
 
-impl_write_result!(PutResponse);
+impl_write_output!(PutResponse);
 
 pub async fn run(context: &mut Context, args: PutArgs) -> Result<Exit> {
-    let with = args.encodings;
-    let key = with.key(&args.key).map_err(Failure::usage)?;
+    let encodings = args.encodings;
+    let key = encodings.key(&args.key).map_err(Failure::usage)?;
     let value = match &args.value {
-        Some(value) => with.value(value.as_bytes()),
+        Some(value) => encodings.value(value.as_bytes()),
         // Trailing whitespace, such as a newline, is data only in UTF-8.
-        None if with.value_encoding != Encoding::Utf8 => with.value(context.input.trim_ascii_end()),
-        None => with.value(&context.input),
+        None if encodings.value_encoding != Encoding::Utf8 => {
+            encodings.value(context.input.trim_ascii_end())
+        }
+        None => encodings.value(&context.input),
     };
     let value = value.map_err(Failure::usage)?;
     let mut call = context.client.put(key.clone(), value);
     if let Some(condition) = condition_from_flags(args.if_absent, args.if_revision) {
         call = call.condition(condition).return_previous();
     }
-    let written: Written = single_write!(context, "an answer to the write", call)?.into();
-    print_stored(&mut context.output, &key, &written, &with)?;
+    let written: WriteOutput = single_write!(context, "an answer to the write", call)?.into();
+    print_stored(&mut context.output, &key, &written, &encodings)?;
     Ok(report_write(context, &written))
 }

@@ -11,7 +11,7 @@ use clap::{CommandFactory as _, ValueEnum as _};
 use quorate_client::WriteId;
 
 use super::Cli;
-use crate::cli::Global;
+use crate::cli::GlobalArgs;
 use crate::encoding::Encoding;
 
 /// The line printed before the retry command.
@@ -34,7 +34,7 @@ pub fn command_line(words: &[OsString], id: &WriteId) -> String {
 /// Returns the command that retries one key of a multi-key `del`, with the options in `words`.
 pub fn delete_line(
     words: &[OsString],
-    global: &Global,
+    global: &GlobalArgs,
     encoding: Encoding,
     key: &[u8],
     id: &WriteId,
@@ -43,7 +43,7 @@ pub fn delete_line(
     line.extend(["--endpoints".into(), global.endpoints.join(",").into(), "del".into()]);
     line.extend(delete_options(words).unwrap_or_default());
     // These may have come from the environment.
-    for flag in global.caller_flags() {
+    for flag in global.credential_flags() {
         let name = flag.split_inclusive('=').next().unwrap_or_default();
         if !line.iter().any(|word| word.as_bytes().starts_with(name.as_bytes())) {
             line.push(flag.into());
@@ -138,7 +138,7 @@ mod tests {
         let session = "ab".repeat(24);
         let words = ["kvctl", "--session-id", &session, "--sequence=7", "--session=f", "del", "k"];
         let mut global = Cli::try_parse_from(words).unwrap().global;
-        global.settle();
+        global.resolve();
         assert_eq!((global.write_id, global.token_file), (Some(id()), Some("f".into())));
         assert_eq!(again(&words), "kvctl --session-id ID --sequence=7 --session=f del k");
     }

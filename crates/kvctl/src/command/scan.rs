@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::Result;
 use crate::output::json::Object;
-use crate::output::table::{Align, Column, Table, Tone};
+use crate::output::table::{Align, Column, Severity, Table};
 use crate::wire::ScanRow;
 
 /// The number of rows buffered per table, to compute its column widths.
@@ -55,19 +55,19 @@ pub struct ScanArgs {
 }
 
 pub async fn run(context: &mut Context, args: ScanArgs) -> Result<Exit> {
-    let with = args.encodings;
+    let encodings = args.encodings;
     let mut scan = context.client.scan().level(context.level());
     if let Some(staleness) = context.global.max_staleness {
         scan = scan.max_staleness(staleness);
     }
     if let Some(prefix) = &args.prefix {
-        scan = scan.prefix(decode(with.key_encoding, prefix)?);
+        scan = scan.prefix(decode(encodings.key_encoding, prefix)?);
     }
     if let Some(start) = &args.start {
-        scan = scan.start(decode(with.key_encoding, start)?);
+        scan = scan.start(decode(encodings.key_encoding, start)?);
     }
     if let Some(end) = &args.end {
-        scan = scan.end(decode(with.key_encoding, end)?);
+        scan = scan.end(decode(encodings.key_encoding, end)?);
     }
     if args.reverse {
         scan = scan.reverse();
@@ -98,11 +98,11 @@ pub async fn run(context: &mut Context, args: ScanArgs) -> Result<Exit> {
 }
 
 async fn print(context: &mut Context, args: &ScanArgs, rows: &mut Rows) -> Result<()> {
-    let with = &args.encodings;
+    let encodings = &args.encodings;
     let cells = |row: &ScanRow| {
-        let mut cells = vec![with.key_encoding.field(&row.key)];
+        let mut cells = vec![encodings.key_encoding.field(&row.key)];
         if !args.keys_only {
-            cells.push(with.value_encoding.field(&row.value));
+            cells.push(encodings.value_encoding.field(&row.value));
         }
         cells
     };
@@ -115,9 +115,9 @@ async fn print(context: &mut Context, args: &ScanArgs, rows: &mut Rows) -> Resul
             Format::Tsv => output.line(cells(&row).join("\t"))?,
             Format::Raw => {
                 let shown = if args.keys_only {
-                    with.key_encoding.encode(&row.key)
+                    encodings.key_encoding.encode(&row.key)
                 } else {
-                    with.value_encoding.encode(&row.value)
+                    encodings.value_encoding.encode(&row.value)
                 };
                 output.bytes(&shown)?;
                 output.bytes(b"\n")?;
@@ -125,7 +125,7 @@ async fn print(context: &mut Context, args: &ScanArgs, rows: &mut Rows) -> Resul
             Format::Table => {
                 let mut cells = cells(&row);
                 cells.push(row.revision.to_string());
-                table.row(Tone::Plain, cells);
+                table.row(Severity::Plain, cells);
                 in_table += 1;
                 if in_table == TABLE_ROWS {
                     output.table(&std::mem::replace(&mut table, new_table(args.keys_only)))?;

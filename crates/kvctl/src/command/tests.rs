@@ -6,7 +6,7 @@ use super::del::print_deleted;
 use super::get::{print_item, print_single};
 use super::incr::print_sum;
 use super::scan::row_json;
-use super::write::{Written, print_stored};
+use super::write::{WriteOutput, print_stored};
 use crate::cli::{Encodings, Format};
 use crate::encoding::Encoding;
 use crate::output::Output;
@@ -107,7 +107,7 @@ fn a_get_on_a_terminal_ends_the_line() {
     assert_eq!(written.text(), "v\n");
 }
 
-fn written() -> Written {
+fn written() -> WriteOutput {
     PutResponse {
         applied: true,
         found: true,
@@ -148,7 +148,7 @@ fn a_false_condition_prints_what_is_there() {
         create_revision: 5,
         log_time: 1 << 16,
     };
-    let refused = Written { applied: false, previous: Some(previous), ..written() };
+    let refused = WriteOutput { applied: false, previous: Some(previous), ..written() };
     for print in [print_stored, print_deleted] {
         let text = printed(|output| print(output, b"k", &refused, &TEXT));
         assert_eq!(text[..3], ["there", "there", "k\tthere\n"]);
@@ -163,14 +163,15 @@ fn a_false_condition_prints_what_is_there() {
             text[4]
         );
     }
-    let absent = Written { applied: false, found: false, ..Default::default() };
+    let absent = WriteOutput { applied: false, found: false, ..Default::default() };
     let text = printed(|output| print_stored(output, b"k", &absent, &TEXT));
     assert_eq!(text[..4], ["", "", "", ""]);
 }
 
 #[test]
 fn an_increment_prints_the_sum_and_a_removal_the_revision() {
-    let sum: Written = IncrementResponse { applied: true, number: -5, ..Default::default() }.into();
+    let sum: WriteOutput =
+        IncrementResponse { applied: true, number: -5, ..Default::default() }.into();
     let text = printed(|output| print_sum(output, b"k", &sum, &TEXT));
     assert_eq!(text[..3], ["-5\n", "-5\n", "k\t-5\n"]);
     assert!(

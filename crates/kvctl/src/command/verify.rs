@@ -55,7 +55,7 @@ async fn check(
     run: u64,
 ) -> Result<Option<Vec<ReplicaCheck>>> {
     let is_replaced = |map: &ClusterMap| !map.children_of(shard).is_empty();
-    let (begun, mut has_retried) = (Instant::now(), false);
+    let (started, mut has_retried) = (Instant::now(), false);
     loop {
         let request = VerifyShardRequest { shard, run, ..VerifyShardRequest::default() };
         let report = match context.client.order(Order::VerifyShard(request)).await {
@@ -78,7 +78,7 @@ async fn check(
         let is_changing = map.resharding_of(shard).is_some();
         let may_settle =
             has(ReplicaVerdict::Uncompared) || has(ReplicaVerdict::Silent) && is_changing;
-        let waits = may_settle && begun.elapsed() < SETTLE_TIMEOUT;
+        let waits = may_settle && started.elapsed() < SETTLE_TIMEOUT;
         if !has(ReplicaVerdict::Reading) && !waits {
             return Ok(Some(report.checks));
         }

@@ -17,25 +17,25 @@ use crate::wire::{Condition, Receipt, StoredValue};
 macro_rules! single_write {
     ($context:expr, $what:expr, $call:expr) => {{
         let context: &Context = $context;
-        let again = context.write_again();
+        let again = context.retry_write_id();
         let slot = quorate_client::WriteIdSlot::default();
         let in_flight = context.interrupt.single_write_in_flight(&slot);
         let call = match again {
             Some(id) => $call.write_id(id),
             None => $call.one_shot(),
         };
-        let answer = context.wait_for($what, call.note_write_id(&slot).into_future()).await;
+        let response = context.wait_for($what, call.note_write_id(&slot).into_future()).await;
         drop(in_flight);
-        if answer.as_ref().is_ok_and(|answer| answer.applied) {
-            context.note_applied(slot.get());
+        if response.as_ref().is_ok_and(|response| response.applied) {
+            context.record_applied(slot.get());
         }
-        answer
+        response
     }};
 }
 
 /// The fields common to the responses of all single-key writes.
 #[derive(Clone, Debug, Default)]
-pub struct Written {
+pub struct WriteOutput {
     /// Whether the write was applied; false only if a condition did not hold.
     pub applied: bool,
     /// Whether the key existed before the write.
@@ -55,14 +55,14 @@ pub struct Written {
     pub receipt: Option<Receipt>,
 }
 
-/// Implements the conversion of a response into a [`Written`]. The optional closure
+/// Implements the conversion of a response into a [`WriteOutput`]. The optional closure
 /// computes its `number`.
-macro_rules! impl_write_result {
+macro_rules! impl_write_output {
     ($type:ty) => {
-        impl_write_result!($type, |response| None);
+        impl_write_output!($type, |response| None);
     };
     ($type:ty, |$response:ident| $number:expr) => {
-        impl From<$type> for $crate::command::write::Written {
+        impl From<$type> for $crate::command::write::WriteOutput {
             fn from($response: $type) -> Self {
                 Self {
                     number: $number,
@@ -80,9 +80,9 @@ macro_rules! impl_write_result {
     };
 }
 
-pub(super) use {impl_write_result, single_write};
+pub(super) use {impl_write_output, single_write};
 
-impl Written {
+impl WriteOutput {
     pub fn json(&self, key: &[u8]) -> Value {
         Object::new()
             .with_bytes("key", key)
@@ -112,7 +112,7 @@ pub fn condition_from_flags(if_absent: bool, if_revision: Option<u64>) -> Option
 }
 
 /// Reports a write's receipt and any failed condition, and returns the exit code.
-pub fn report_write(context: &Context, written: &Written) -> Exit {
+pub fn report_write(context: &Context, written: &WriteOutput) -> Exit {
     context.report_receipts(&written.receipt);
     if written.replayed && context.global.verbose {
         context.explain("this is the stored answer of an earlier attempt");
@@ -132,17 +132,17 @@ pub fn report_write(context: &Context, written: &Written) -> Exit {
 pub fn print_stored(
     output: &mut Output,
     key: &[u8],
-    result: &Written,
-    with: &Encodings,
+    result: &WriteOutput,
+    encodings: &Encodings,
 ) -> io::Result<()> {
     match output.format_or(Format::Raw) {
         Format::Json => output.json(&result.json(key)),
         Format::Raw if result.applied => output.line("OK"),
         _ if result.applied => {
-            let key = with.key_encoding.field(key);
+            let key = encodings.key_encoding.field(key);
             output.entry("REVISION", &key, &result.revision.to_string())
         }
-        format => print_conflict(output, key, result, with, format),
+        format => print_conflict(output, key, result, encodings, format),
     }
 }
 
@@ -151,14 +151,16 @@ pub fn print_stored(
 pub fn print_conflict(
     output: &mut Output,
     key: &[u8],
-    result: &Written,
-    with: &Encodings,
+    result: &WriteOutput,
+    encodings: &Encodings,
     format: Format,
 ) -> io::Result<()> {
     let Some(current) = result.conflicting_value() else { return Ok(()) };
     match format {
-        Format::Raw if output.terminal => output.line(with.value_encoding.field(&current.value)),
-        Format::Raw => output.bytes(&with.value_encoding.encode(&current.value)),
-        _ => output.pair(key, &current.value, with),
+        Format::Raw if output.terminal => {
+            output.line(encodings.value_encoding.field(&current.value))
+        }
+        Format::Raw => output.bytes(&encodings.value_encoding.encode(&current.value)),
+        _ => output.pair(key, &current.value, encodings),
     }
 }

@@ -12,15 +12,15 @@ use serde_json::Value;
 
 use super::Output;
 use super::json::Object;
-use super::table::{Align, Column, Table, Tone};
+use super::table::{Align, Column, Severity, Table};
 use crate::cli::Format;
 
 impl Output {
     /// Prints a confirmation. JSON output also includes `fields`.
-    pub fn done(&mut self, sentence: &str, fields: Object) -> io::Result<()> {
+    pub fn done(&mut self, message: &str, fields: Object) -> io::Result<()> {
         match self.format_or(Format::Raw) {
-            Format::Json => self.json(&fields.with("summary", sentence).into()),
-            _ => self.line(sentence),
+            Format::Json => self.json(&fields.with("summary", message).into()),
+            _ => self.line(message),
         }
     }
 
@@ -103,7 +103,7 @@ impl Output {
             Format::Table => {
                 let columns: Vec<_> = headings.iter().map(|it| Column(it, Align::Left)).collect();
                 let mut table = Table::new(&columns);
-                rows.for_each(|(cells, _)| table.row(Tone::Plain, cells));
+                rows.for_each(|(cells, _)| table.row(Severity::Plain, cells));
                 self.table(&table)
             }
         }

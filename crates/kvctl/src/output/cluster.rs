@@ -7,12 +7,12 @@ use serde_json::Value;
 
 use super::describe;
 use super::json::Object;
-use super::table::{Align, Column, Table, Tone, painted};
+use super::table::{Align, Column, Severity, Table, painted};
 use super::{Output, color_wanted};
 use crate::cli::Format;
 use crate::duration;
 use crate::encoding::escape;
-use crate::view::{META, NodeView, ShardView, Trouble, View, node_names};
+use crate::view::{ClusterView, META, NodeView, ShardView, Unavailability, node_names};
 use crate::wire::{DiskLevel, DiskStatus, GetStatusResponse, NodePhase, ReplicaRole};
 use crate::wire::{ReplicaStatus, std_duration};
 
@@ -49,12 +49,12 @@ const NODES: [Column; 12] = [
 
 impl Output {
     /// Prints `status`: the summary, the problems, then the nodes.
-    pub fn status(&mut self, view: &View) -> io::Result<()> {
+    pub fn status(&mut self, view: &ClusterView) -> io::Result<()> {
         let problems = view.problems();
         match self.format_or(Format::Table) {
             Format::Json => {
                 let value = Object::new()
-                    .with("summary", view.sentence())
+                    .with("summary", view.summary())
                     .with("healthy", view.healthy())
                     .with("shards", view.user_shards().count())
                     .with("serving", view.serving())
@@ -63,20 +63,20 @@ impl Output {
                     .with_some("fault_tolerance", tolerance::json(view));
                 self.json(&value.into())
             }
-            Format::Raw => self.line(view.sentence()),
+            Format::Raw => self.line(view.summary()),
             Format::Tsv => {
-                self.fields(&["summary", &view.sentence()])?;
+                self.fields(&["summary", &view.summary()])?;
                 problems
                     .iter()
                     .try_for_each(|problem| self.fields(&["problem", &escape(problem.as_bytes())]))
             }
             Format::Table => {
                 let color = self.color;
-                let tone = if view.healthy() { Tone::Plain } else { Tone::Bad };
-                self.line(painted(tone, &view.sentence(), color))?;
+                let severity = if view.healthy() { Severity::Plain } else { Severity::Error };
+                self.line(painted(severity, &view.summary(), color))?;
                 for problem in &problems {
                     let line = format!("  • {}", escape(problem.as_bytes()));
-                    self.line(painted(Tone::Warning, &line, color))?;
+                    self.line(painted(Severity::Warning, &line, color))?;
                 }
                 self.line("")?;
                 self.table(&nodes_table(view))?;
@@ -88,7 +88,7 @@ impl Output {
     }
 
     /// Prints `shards`: one row or object per shard.
-    pub fn shards(&mut self, view: &View) -> io::Result<()> {
+    pub fn shards(&mut self, view: &ClusterView) -> io::Result<()> {
         match self.format_or(Format::Table) {
             Format::Json => {
                 view.shards.iter().try_for_each(|shard| self.json(&shard_json(view, shard)))
@@ -96,7 +96,7 @@ impl Output {
             Format::Raw | Format::Tsv => view
                 .shards
                 .iter()
-                .try_for_each(|shard| self.cells(&shard_cells(shard, Figures::Exact))),
+                .try_for_each(|shard| self.cells(&shard_cells(shard, NumberFormat::Exact))),
             Format::Table => {
                 // Until a shard is split or merged, the ranges are even and in the order of the
                 // ids.
@@ -106,11 +106,11 @@ impl Output {
                 let mut shards = Vec::from_iter(&view.shards);
                 shards.sort_by_key(|shard| first(shard));
                 for shard in shards {
-                    let mut cells = shard_cells(shard, Figures::Rounded);
+                    let mut cells = shard_cells(shard, NumberFormat::Rounded);
                     cells.extend(
                         map.map(|_| first(shard).map_or_else(unknown, |it| format!("{it:016x}"))),
                     );
-                    table.row(shard_tone(shard), cells);
+                    table.row(shard_severity(shard), cells);
                 }
                 self.table(&table)
             }
@@ -118,12 +118,13 @@ impl Output {
     }
 
     /// Prints `nodes`: one row or object per node.
-    pub fn nodes(&mut self, view: &View) -> io::Result<()> {
+    pub fn nodes(&mut self, view: &ClusterView) -> io::Result<()> {
         match self.format_or(Format::Table) {
             Format::Json => view.nodes.iter().try_for_each(|node| self.json(&node_json(node))),
-            Format::Raw | Format::Tsv => {
-                view.nodes.iter().try_for_each(|node| self.cells(&node_cells(node, Figures::Exact)))
-            }
+            Format::Raw | Format::Tsv => view
+                .nodes
+                .iter()
+                .try_for_each(|node| self.cells(&node_cells(node, NumberFormat::Exact))),
             Format::Table => self.table(&nodes_table(view)),
         }
     }
@@ -134,7 +135,7 @@ impl Output {
     }
 
     /// Clears the screen before a watched table is printed again.
-    pub fn begin_picture(&mut self) -> io::Result<()> {
+    pub fn clear_screen(&mut self) -> io::Result<()> {
         if self.terminal && color_wanted() {
             // Cursor home, then clear to the end, so that the screen does not flicker.
             self.bytes(b"\x1b[H\x1b[J")?;
@@ -143,30 +144,30 @@ impl Output {
     }
 }
 
-fn nodes_table(view: &View) -> Table {
+fn nodes_table(view: &ClusterView) -> Table {
     let mut table = Table::new(&NODES);
     for node in &view.nodes {
-        let tone = match (&node.problem, &node.status) {
-            (None, _) => Tone::Plain,
-            (Some(_), Err(_)) => Tone::Bad,
+        let severity = match (&node.problem, &node.status) {
+            (None, _) => Severity::Plain,
+            (Some(_), Err(_)) => Severity::Error,
             (Some(_), Ok(status)) => match status.phase() {
-                NodePhase::StorageFailed => Tone::Bad,
-                _ => Tone::Warning,
+                NodePhase::StorageFailed => Severity::Error,
+                _ => Severity::Warning,
             },
         };
-        table.row(tone, node_cells(node, Figures::Rounded));
+        table.row(severity, node_cells(node, NumberFormat::Rounded));
     }
     table
 }
 
-fn shard_tone(shard: &ShardView) -> Tone {
+fn shard_severity(shard: &ShardView) -> Severity {
     if shard.diverged.is_some() {
-        return Tone::Bad;
+        return Severity::Error;
     }
-    match (&shard.trouble, shard.under_replicated || !shard.ailing.is_empty()) {
-        (Some(_), _) => Tone::Bad,
-        (None, true) => Tone::Warning,
-        (None, false) => Tone::Plain,
+    match (&shard.unavailable, shard.under_replicated || !shard.unhealthy.is_empty()) {
+        (Some(_), _) => Severity::Error,
+        (None, true) => Severity::Warning,
+        (None, false) => Severity::Plain,
     }
 }
 
@@ -177,31 +178,31 @@ fn unknown() -> String {
 
 /// How numbers are formatted.
 #[derive(Clone, Copy, PartialEq)]
-enum Figures {
+enum NumberFormat {
     /// Machine-readable: plain integers, bytes and milliseconds.
     Exact,
     /// Human-readable: grouped digits, and sizes and durations with units.
     Rounded,
 }
 
-impl Figures {
+impl NumberFormat {
     fn count(self, count: u64) -> String {
-        if self == Figures::Exact { count.to_string() } else { describe::count(count) }
+        if self == NumberFormat::Exact { count.to_string() } else { describe::count(count) }
     }
 
     fn bytes(self, bytes: u64) -> String {
-        if self == Figures::Exact { bytes.to_string() } else { describe::bytes(bytes) }
+        if self == NumberFormat::Exact { bytes.to_string() } else { describe::bytes(bytes) }
     }
 
     fn duration(self, duration: Duration) -> String {
         match self {
-            Figures::Exact => millis(duration).to_string(),
-            Figures::Rounded => duration::show_rough(duration),
+            NumberFormat::Exact => millis(duration).to_string(),
+            NumberFormat::Rounded => duration::format_rounded(duration),
         }
     }
 }
 
-fn shard_cells(shard: &ShardView, figures: Figures) -> Vec<String> {
+fn shard_cells(shard: &ShardView, numbers: NumberFormat) -> Vec<String> {
     let seen = |text: String| if shard.present.is_empty() { unknown() } else { text };
     let replicas = shard.voters.iter().map(|voter| {
         // A replica that did not respond is in parentheses.
@@ -213,35 +214,35 @@ fn shard_cells(shard: &ShardView, figures: Figures) -> Vec<String> {
         shard.leader.map_or_else(unknown, |leader| format!("n{leader}")),
         replicas.collect::<Vec<_>>().join(" "),
         seen(shard.term.to_string()),
-        seen(figures.count(shard.commit)),
-        seen(figures.count(shard.applied)),
-        shard.lag.map_or_else(unknown, |(lag, _)| figures.count(lag)),
-        seen(figures.count(shard.keys)),
-        seen(figures.bytes(shard.bytes)),
+        seen(numbers.count(shard.commit)),
+        seen(numbers.count(shard.applied)),
+        shard.lag.map_or_else(unknown, |(lag, _)| numbers.count(lag)),
+        seen(numbers.count(shard.keys)),
+        seen(numbers.bytes(shard.bytes)),
     ]
 }
 
 fn state(shard: &ShardView) -> &'static str {
-    match &shard.trouble {
-        Some(Trouble::NoLeader { .. }) => "no leader",
-        Some(Trouble::LeaderSilent { .. }) => "leader silent",
-        Some(Trouble::NoQuorum { .. }) => "no quorum",
-        Some(Trouble::Unseen) => "unseen",
+    match &shard.unavailable {
+        Some(Unavailability::NoLeader { .. }) => "no leader",
+        Some(Unavailability::LeaderUnreachable { .. }) => "leader silent",
+        Some(Unavailability::NoQuorum { .. }) => "no quorum",
+        Some(Unavailability::NoReplicaReachable) => "unseen",
         None if shard.diverged.is_some() => "diverged",
         None if shard.moves => "moves",
         None if shard.under_replicated => "thin",
-        None if !shard.ailing.is_empty() => "ailing",
+        None if !shard.unhealthy.is_empty() => "ailing",
         None => "serves",
     }
 }
 
-fn node_cells(node: &NodeView, figures: Figures) -> Vec<String> {
+fn node_cells(node: &NodeView, numbers: NumberFormat) -> Vec<String> {
     let name = node.id.map_or_else(unknown, |id| format!("n{id}"));
     let address = escape(node.address.as_bytes());
     let Ok(status) = &node.status else {
         let state = match () {
             () if node.refused => "refuses us",
-            () if node.out_of_reach => "out of reach",
+            () if node.reachable_via_peers => "out of reach",
             () => "silent",
         };
         let mut cells = vec![name, address, state.into()];
@@ -249,20 +250,20 @@ fn node_cells(node: &NodeView, figures: Figures) -> Vec<String> {
         return cells;
     };
     let total = totals(status);
-    let bytes = |value: Option<u64>| value.map_or_else(unknown, |value| figures.bytes(value));
+    let bytes = |value: Option<u64>| value.map_or_else(unknown, |value| numbers.bytes(value));
     vec![
         name,
         address,
-        if node.leaves && status.ready { "leaving" } else { node_state(status) }.into(),
+        if node.is_leaving && status.ready { "leaving" } else { node_state(status) }.into(),
         total.leads.to_string(),
         total.replicas.to_string(),
-        figures.count(total.keys),
-        figures.bytes(total.bytes),
+        numbers.count(total.keys),
+        numbers.bytes(total.bytes),
         bytes(status.disk.as_ref().map(|disk| disk.used_bytes)),
         bytes(status.disk.as_ref().map(|disk| disk.free_bytes)),
         bytes(status.disk.as_ref().map(|disk| disk.reusable_bytes)),
         bytes(status.memory.as_ref().map(|memory| memory.resident_bytes)),
-        status.uptime.as_ref().map_or_else(unknown, |up| figures.duration(std_duration(up))),
+        status.uptime.as_ref().map_or_else(unknown, |up| numbers.duration(std_duration(up))),
     ]
 }
 
@@ -380,7 +381,7 @@ fn marks_json(replica: &ReplicaStatus) -> Vec<Value> {
     marks.map(Value::from).collect()
 }
 
-fn shard_json(view: &View, shard: &ShardView) -> Value {
+fn shard_json(view: &ClusterView, shard: &ShardView) -> Value {
     let mut replicas: Vec<Value> = Vec::new();
     for node in &view.nodes {
         let Ok(status) = &node.status else { continue };
@@ -415,7 +416,7 @@ fn shard_json(view: &View, shard: &ShardView) -> Value {
     Object::new()
         .with("shard", shard.id)
         .with("state", state(shard).replace(' ', "_"))
-        .with("serves", shard.trouble.is_none())
+        .with("serves", shard.unavailable.is_none())
         .with("leader_node_id", shard.leader.unwrap_or(0))
         .with("term", shard.term)
         .with("commit", shard.commit)
@@ -434,7 +435,7 @@ fn lower_name(name: &str, prefix: &str) -> String {
 }
 
 /// The result of `locate`.
-pub struct Location<'a> {
+pub struct KeyLocation<'a> {
     /// The key.
     pub key: &'a [u8],
     /// The part of it that is hashed.
@@ -442,11 +443,11 @@ pub struct Location<'a> {
     /// The hash of the tag.
     pub hash: u64,
     /// The shard of the hash, or `None` if no node sent a map.
-    pub place: Option<Place>,
+    pub place: Option<ShardPlacement>,
 }
 
 /// The shard that owns a hash, from the cluster map.
-pub struct Place {
+pub struct ShardPlacement {
     /// The id of the shard.
     pub shard: u64,
     /// Its first and last hash, both inclusive.
@@ -463,7 +464,7 @@ pub struct Place {
 
 impl Output {
     /// Prints `locate`.
-    pub fn location(&mut self, at: &Location<'_>) -> io::Result<()> {
+    pub fn location(&mut self, at: &KeyLocation<'_>) -> io::Result<()> {
         let hash = format!("{:016x}", at.hash);
         if self.format_or(Format::Table) == Format::Json {
             let object = Object::new()

@@ -14,7 +14,7 @@ pub fn receipt(receipt: &Receipt) -> String {
     match &receipt.age_bound {
         Some(age) => {
             let age = Duration::from_millis(json::millis_up(std_duration(age)));
-            parts.push(format!("at most {} old", duration::show_rough(age)));
+            parts.push(format!("at most {} old", duration::format_rounded(age)));
         }
         None if !is_current(receipt) => parts.push("of unknown age".to_owned()),
         None => {}

@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use super::Output;
 use super::describe::{bytes, plural};
-use super::table::{Align, Column, Table, Tone};
+use super::table::{Align, Column, Severity, Table};
 use crate::cli::Format;
-use crate::duration::show_rough;
+use crate::duration::format_rounded;
 use crate::encoding::escape;
 use crate::wire::{MapEvent, MoveStage, MoveStatus, ReplicaCheck, ShapeReport};
 
@@ -33,9 +33,9 @@ pub fn summary(report: &ShapeReport) -> String {
         return "nothing moves".to_owned();
     }
     let planned = report.moves.iter().filter(|one| one.stage() == MoveStage::Planned).count();
-    let begun = plural((report.moves.len() - planned) as u64, "move");
+    let started = plural((report.moves.len() - planned) as u64, "move");
     format!(
-        "{begun} under way, {planned} planned, {} to copy",
+        "{started} under way, {planned} planned, {} to copy",
         bytes(report.moves.iter().map(left).sum())
     )
 }
@@ -77,7 +77,7 @@ impl Output {
                     return Ok(());
                 }
                 let mut table = Table::new(&MOVES);
-                report.moves.iter().for_each(|one| table.row(Tone::Plain, cells(one, bytes)));
+                report.moves.iter().for_each(|one| table.row(Severity::Plain, cells(one, bytes)));
                 self.line("")?;
                 self.table(&table)
             }
@@ -141,7 +141,7 @@ fn cells(one: &MoveStatus, size: fn(u64) -> String) -> Vec<String> {
     let time = left(one).checked_div(one.bytes_per_second).map(Duration::from_secs);
     let mut cells = vec![shard_name(one.shard), what, escape(one.why.as_bytes()), stage(one)];
     cells.extend([one.copied_bytes, one.bytes, one.bytes_per_second].map(size));
-    cells.push(time.map_or_else(|| "?".to_owned(), show_rough));
+    cells.push(time.map_or_else(|| "?".to_owned(), format_rounded));
     cells
 }
 

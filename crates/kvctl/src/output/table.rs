@@ -8,22 +8,22 @@ use super::Output;
 
 /// Severity of a row, shown as its colour.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Tone {
+pub enum Severity {
     /// Normal; no colour.
     #[default]
     Plain,
     /// A problem that is probably transient.
     Warning,
     /// An error.
-    Bad,
+    Error,
 }
 
-impl Tone {
+impl Severity {
     fn paint(self, line: &str) -> String {
         match self {
-            Tone::Plain => line.to_owned(),
-            Tone::Warning => format!("\x1b[33m{line}\x1b[0m"),
-            Tone::Bad => format!("\x1b[31m{line}\x1b[0m"),
+            Severity::Plain => line.to_owned(),
+            Severity::Warning => format!("\x1b[33m{line}\x1b[0m"),
+            Severity::Error => format!("\x1b[31m{line}\x1b[0m"),
         }
     }
 }
@@ -43,7 +43,7 @@ pub enum Align {
 /// A table: rows under headings.
 pub struct Table {
     layout: Layout,
-    tones: Vec<Tone>,
+    severities: Vec<Severity>,
 }
 
 impl Table {
@@ -62,14 +62,14 @@ impl Table {
                 });
             }
         }
-        Table { layout, tones: Vec::new() }
+        Table { layout, severities: Vec::new() }
     }
 
     /// Adds a row; its cells must not contain line endings or control characters.
-    pub fn row(&mut self, tone: Tone, cells: Vec<String>) {
+    pub fn row(&mut self, severity: Severity, cells: Vec<String>) {
         debug_assert!(!cells.iter().any(|cell| cell.contains(char::is_control)));
         self.layout.add_row(cells.into_iter().map(Cell::new));
-        self.tones.push(tone);
+        self.severities.push(severity);
     }
 
     /// Returns the lines of the table, coloured if `color` is set.
@@ -77,11 +77,11 @@ impl Table {
         let mut lines: Vec<String> =
             self.layout.lines().map(|line| line.trim_end().to_owned()).collect();
         if color {
-            let tones = [None].into_iter().chain(self.tones.iter().copied().map(Some));
-            for (line, tone) in lines.iter_mut().zip(tones) {
-                *line = match tone {
+            let severities = [None].into_iter().chain(self.severities.iter().copied().map(Some));
+            for (line, severity) in lines.iter_mut().zip(severities) {
+                *line = match severity {
                     None => format!("\x1b[1m{line}\x1b[0m"),
-                    Some(tone) => tone.paint(line),
+                    Some(severity) => severity.paint(line),
                 };
             }
         }
@@ -98,8 +98,8 @@ impl Output {
 }
 
 /// Returns `line`, coloured if `color` is set.
-pub fn painted(tone: Tone, line: &str, color: bool) -> String {
-    if color { tone.paint(line) } else { line.to_owned() }
+pub fn painted(severity: Severity, line: &str, color: bool) -> String {
+    if color { severity.paint(line) } else { line.to_owned() }
 }
 
 #[cfg(test)]
@@ -108,8 +108,8 @@ mod tests {
 
     fn sample() -> Table {
         let mut table = Table::new(&[Column("KEY", Align::Left), Column("BYTES", Align::Right)]);
-        table.row(Tone::Plain, vec!["世界".into(), "7".into()]);
-        table.row(Tone::Bad, vec!["longer".into(), "34924".into()]);
+        table.row(Severity::Plain, vec!["世界".into(), "7".into()]);
+        table.row(Severity::Error, vec!["longer".into(), "34924".into()]);
         table
     }
 

@@ -11,7 +11,7 @@ use super::describe;
 use crate::duration;
 
 /// The delay before the indicator appears.
-const QUIET_TIME: Duration = Duration::from_millis(500);
+const DELAY: Duration = Duration::from_millis(500);
 
 /// Awaits `future`, showing `waiting for …` on the terminal if it is slow.
 pub async fn notify_if_slow<T>(
@@ -25,7 +25,7 @@ pub async fn notify_if_slow<T>(
     tokio::select! {
         biased;
         done = &mut future => return done,
-        () = tokio::time::sleep(QUIET_TIME) => {}
+        () = tokio::time::sleep(DELAY) => {}
     }
     let line = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
     // The template is a constant that parses; the default is only a fallback.
@@ -54,7 +54,7 @@ pub async fn show_progress<T>(
     if let Ok(style) = ProgressStyle::with_template("{msg}") {
         line.set_style(style);
     }
-    let mut begun: Option<Instant> = None;
+    let mut started: Option<Instant> = None;
     loop {
         tokio::select! {
             biased;
@@ -68,9 +68,9 @@ pub async fn show_progress<T>(
             false => format!("storing the keys: {}", describe::count(progress.prepared())),
             true => {
                 let left =
-                    measured.saturating_sub(begun.get_or_insert_with(Instant::now).elapsed());
+                    measured.saturating_sub(started.get_or_insert_with(Instant::now).elapsed());
                 let done = describe::count(progress.done());
-                format!("{done} operations, {} left", duration::show_rough(left))
+                format!("{done} operations, {} left", duration::format_rounded(left))
             }
         });
     }

@@ -18,7 +18,7 @@ pub fn fields(text: &[u8], dialect: Dialect) -> Result<Vec<Vec<u8>>, String> {
 
 /// The part of a record that becomes the value.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Value {
+pub enum ValueSource {
     /// The second of two fields.
     Second,
     /// The field at this index.
@@ -32,7 +32,7 @@ pub struct Columns {
     pub dialect: Dialect,
     /// Index of the key field.
     pub key: usize,
-    pub value: Value,
+    pub value: ValueSource,
     /// Number of fields of the header, or else of the first record.
     pub width: Option<usize>,
     /// Whether fields of TSV have backslash escapes.
@@ -45,9 +45,9 @@ impl Columns {
         let mut dialect = Dialect::of(layout.format);
         dialect.delimiter = layout.delimiter.unwrap_or(dialect.delimiter);
         let value = match layout.value_field {
-            Some(number) => Value::Field(number - 1),
-            None if layout.has_pairs() => Value::Second,
-            None => Value::Record,
+            Some(number) => ValueSource::Field(number - 1),
+            None if layout.has_pairs() => ValueSource::Second,
+            None => ValueSource::Record,
         };
         let key = layout.key_field.unwrap_or(1) - 1;
         Columns { dialect, key, value, width: None, escaped: layout.has_pairs() }
@@ -71,19 +71,19 @@ impl Columns {
             }
         };
         let value = match self.value {
-            Value::Record => text.to_vec(),
+            ValueSource::Record => text.to_vec(),
             // Spreadsheets pad all rows to the same width.
-            Value::Second if (2..=width).contains(&count) && !has_data_after(2) => {
+            ValueSource::Second if (2..=width).contains(&count) && !has_data_after(2) => {
                 field("value", 1)?
             }
-            Value::Second => return Err(self.not_a_pair(text, count)),
-            Value::Field(_) if has_data_after(width) => {
+            ValueSource::Second => return Err(self.not_a_pair(text, count)),
+            ValueSource::Field(_) if has_data_after(width) => {
                 return Err(format!(
                     "the record has {count} fields, but the first has {width}; a field that \
                      contains the delimiter needs quotes and --format csv"
                 ));
             }
-            Value::Field(index) => field("value", index)?,
+            ValueSource::Field(index) => field("value", index)?,
         };
         Ok((field("key", self.key)?, value))
     }
@@ -91,7 +91,7 @@ impl Columns {
     /// Rejects stray quotes, which the parser would drop or which have merged several lines.
     fn check_quotes(&self, text: &[u8]) -> Result<(), String> {
         if self.dialect.format == RecordFormat::Csv
-            && (self.value != Value::Record || text.contains(&b'\n') || text.contains(&b'\r'))
+            && (self.value != ValueSource::Record || text.contains(&b'\n') || text.contains(&b'\r'))
             && csv_text::has_text_after_quote(text, self.dialect.delimiter)
         {
             return Err(
@@ -129,7 +129,7 @@ impl Columns {
             "{}--delimiter '{}'{}",
             if needs_csv { "--format csv " } else { "" },
             escape(&[delimiter]),
-            if self.value == Value::Second { " --value-field 2" } else { "" },
+            if self.value == ValueSource::Second { " --value-field 2" } else { "" },
         )
     }
 }

@@ -2,17 +2,17 @@
 
 use std::io::{self, Read as _, Write};
 
-use super::mark;
+use super::bom;
 
 /// Tracks quoting across the lines of a record. As in the parser, a quote is special only at the
 /// start of a field, so `5" pipe` is plain text.
 pub struct Quotes {
     delimiter: u8,
-    state: State,
+    state: QuoteState,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum State {
+enum QuoteState {
     FieldStart,
     Plain,
     Quoted,
@@ -25,24 +25,24 @@ enum State {
 impl Quotes {
     /// Returns the state at the beginning of a record.
     pub fn new(delimiter: u8) -> Self {
-        Quotes { delimiter, state: State::FieldStart }
+        Quotes { delimiter, state: QuoteState::FieldStart }
     }
 
     /// Advances by one byte of the record.
     pub fn push(&mut self, byte: u8) {
         self.state = match (self.state, byte) {
-            (State::FieldStart | State::QuoteSeen, b'"') => State::Quoted,
-            (State::Quoted, b'"') => State::QuoteSeen,
-            (State::Quoted, _) => State::Quoted,
-            (_, byte) if byte == self.delimiter => State::FieldStart,
-            (State::QuoteSeen | State::AfterQuote, _) => State::AfterQuote,
-            _ => State::Plain,
+            (QuoteState::FieldStart | QuoteState::QuoteSeen, b'"') => QuoteState::Quoted,
+            (QuoteState::Quoted, b'"') => QuoteState::QuoteSeen,
+            (QuoteState::Quoted, _) => QuoteState::Quoted,
+            (_, byte) if byte == self.delimiter => QuoteState::FieldStart,
+            (QuoteState::QuoteSeen | QuoteState::AfterQuote, _) => QuoteState::AfterQuote,
+            _ => QuoteState::Plain,
         };
     }
 
     /// Returns whether a quoted field is open, so that a line ending does not end the record.
     pub fn is_open(&self) -> bool {
-        self.state == State::Quoted
+        self.state == QuoteState::Quoted
     }
 }
 
@@ -51,7 +51,7 @@ pub fn has_text_after_quote(text: &[u8], delimiter: u8) -> bool {
     let mut quotes = Quotes::new(delimiter);
     text.iter().any(|&byte| {
         quotes.push(byte);
-        quotes.state == State::AfterQuote && byte != b' '
+        quotes.state == QuoteState::AfterQuote && byte != b' '
     })
 }
 
@@ -79,7 +79,7 @@ pub fn fields(text: &[u8], delimiter: u8) -> Result<Vec<Vec<u8>>, String> {
 /// order mark, which a reader would drop or refuse at the beginning of a file.
 pub fn write(output: &mut impl Write, fields: &[&[u8]]) -> io::Result<()> {
     let quote = match fields.first() {
-        Some(first) if mark::begins(first) => csv::QuoteStyle::Always,
+        Some(first) if bom::is_present(first) => csv::QuoteStyle::Always,
         _ => csv::QuoteStyle::Necessary,
     };
     let mut writer =

@@ -5,10 +5,10 @@
 
 use std::io::BufRead;
 
-use super::columns::{Columns, DELIMITERS, Value, fields};
+use super::columns::{Columns, DELIMITERS, ValueSource, fields};
 use super::lines::{Dialect, Line, Lines};
 use super::notices::Notices;
-use super::{Layout, RecordError, csv_text, mark, write_pair};
+use super::{Layout, RecordError, bom, csv_text, write_pair};
 use crate::cli::RecordFormat::{self, Csv, Jsonl, Tsv};
 use crate::encoding::escape;
 
@@ -54,7 +54,7 @@ impl<R: BufRead> Detector<'_, R> {
             let same = write_pair(&mut dumped, format, &key, &value).is_ok()
                 && dumped == [&line.text, line.ending].concat();
             // The first release quoted fewer keys that begin like a byte order mark.
-            let same = same || mark::begins(&key);
+            let same = same || bom::is_present(&key);
             offset += (line.text.len() + line.ending.len()) as u64;
             let ascending = previous < key;
             previous = key;
@@ -148,7 +148,7 @@ impl<R: BufRead> Detector<'_, R> {
         self.columns.dialect = header.dialect;
         self.columns.width = Some(header.width);
         if self.layout.has_pairs() {
-            (self.columns.key, self.columns.value) = (header.key, Value::Field(header.value));
+            (self.columns.key, self.columns.value) = (header.key, ValueSource::Field(header.value));
             if header.width > 2 {
                 let notice = "only the columns key and value are stored; with --key-field N the \
                               whole record is the value";

@@ -10,7 +10,7 @@ use crate::encoding::escape_json_controls;
 
 /// Other fields are ignored, so that `scan -o json` can be loaded too.
 #[derive(Default, Deserialize, Serialize)]
-struct Line {
+struct JsonRecord {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -22,7 +22,7 @@ struct Line {
 }
 
 pub fn parse(text: &[u8]) -> Result<(Vec<u8>, Vec<u8>), String> {
-    let line: Line = object(text)
+    let line: JsonRecord = object(text)
         .map_err(|error| format!("is not a JSON object with a key and a value: {error}"))?;
     let key = one_of("key", line.key, line.key_base64)?;
     let value = one_of("value", line.value, line.value_base64)?;
@@ -33,7 +33,7 @@ pub fn parse(text: &[u8]) -> Result<(Vec<u8>, Vec<u8>), String> {
 pub fn object<'a, T: Deserialize<'a>>(text: &'a [u8]) -> Result<T, String> {
     let advice = match text.trim_ascii() {
         [b'{'] => "jq -c . converts indented JSON",
-        [b'{', ..] => return serde_json::from_slice(text).map_err(|error| why(&error)),
+        [b'{', ..] => return serde_json::from_slice(text).map_err(|error| describe(&error)),
         [b'[', ..] => "jq -c '.[]' converts an array",
         _ => "remove comments and other text",
     };
@@ -42,7 +42,7 @@ pub fn object<'a, T: Deserialize<'a>>(text: &'a [u8]) -> Result<T, String> {
 
 /// Returns the message of a JSON error without the parser's line number: the parser sees only one
 /// line.
-fn why(error: &serde_json::Error) -> String {
+fn describe(error: &serde_json::Error) -> String {
     let text = escape_json_controls(&error.to_string());
     let place = format!(" at line {} column {}", error.line(), error.column());
     match text.strip_suffix(&place) {
@@ -64,7 +64,7 @@ pub fn one_of(name: &str, text: Option<String>, base64: Option<String>) -> Resul
 }
 
 pub fn write(output: &mut impl Write, key: &[u8], value: &[u8]) -> io::Result<()> {
-    let mut line = Line::default();
+    let mut line = JsonRecord::default();
     match str::from_utf8(key) {
         Ok(text) => line.key = Some(text.to_owned()),
         Err(_) => line.key_base64 = Some(to_base64(key)),

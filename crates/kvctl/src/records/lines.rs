@@ -3,7 +3,7 @@
 use std::io::{self, BufRead};
 
 use super::csv_text::Quotes;
-use super::{RecordError, mark};
+use super::{RecordError, bom};
 use crate::cli::RecordFormat;
 
 /// Maximum length of the text of one record: a value of 1 MiB and a key of 4 KiB fit with every
@@ -86,7 +86,7 @@ impl<R: BufRead> Lines<R> {
         while length < TEXT_BYTES_MAX && self.byte(length)?.is_some_and(|byte| byte != b'\n') {
             length += 1;
         }
-        self.position = mark::length(&self.buffer).map_err(RecordError::at(1))?;
+        self.position = bom::length(&self.buffer).map_err(RecordError::at(1))?;
         // TSV has no quotes, so a carriage return may be data. It is a line ending if there is no
         // line feed, or if it cuts the first line into records of equal width.
         let first = &self.buffer[self.position..length];

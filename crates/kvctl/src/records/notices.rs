@@ -1,6 +1,6 @@
 //! Notices about input that is valid, but may not mean what its author intended.
 
-use super::columns::{Columns, Value};
+use super::columns::{Columns, ValueSource};
 use super::lines::Line;
 use crate::cli::RecordFormat::{Csv, Jsonl, Tsv};
 
@@ -41,7 +41,7 @@ impl Notices {
         if format == Tsv && line.text.contains(&b'\r') {
             self.add(line, "a carriage return within the line is stored as data");
         }
-        if columns.value == Value::Record {
+        if columns.value == ValueSource::Record {
             return;
         }
         if let Some(title) = self.possible_title.filter(|title| line.number > title + 1) {

@@ -72,10 +72,11 @@ fn the_bytes_of_a_dump_are_fixed() {
 #[test]
 fn a_delimited_file_gives_a_field_and_the_whole_line() {
     let text = b"0041;LATIN CAPITAL LETTER A;Lu\r\n\n0042;\"B\\t;Lu";
-    let mut with = layout(RecordFormat::Tsv);
-    with.delimiter = Some(b';');
-    with.key_prefix = Bytes::from_static(b"u/");
-    let records: Vec<Record> = read(text, with.clone()).into_iter().map(Result::unwrap).collect();
+    let mut encodings = layout(RecordFormat::Tsv);
+    encodings.delimiter = Some(b';');
+    encodings.key_prefix = Bytes::from_static(b"u/");
+    let records: Vec<Record> =
+        read(text, encodings.clone()).into_iter().map(Result::unwrap).collect();
     assert_eq!(records[0].key, "u/0041");
     assert_eq!(records[0].value, "0041;LATIN CAPITAL LETTER A;Lu");
     assert_eq!((records[0].line, records[0].end), (1, 32));
@@ -84,22 +85,22 @@ fn a_delimited_file_gives_a_field_and_the_whole_line() {
     assert_eq!((records[1].line, records[1].end), (3, text.len() as u64));
     assert_eq!(records.len(), 2);
 
-    with.key_field = Some(3);
-    assert_eq!(pairs(b"a;b;c", with.clone())[0].0, b"u/c");
-    with.key_field = Some(4);
+    encodings.key_field = Some(3);
+    assert_eq!(pairs(b"a;b;c", encodings.clone())[0].0, b"u/c");
+    encodings.key_field = Some(4);
     assert_eq!(
-        error(b"a;b;c;d\na;b;c\n", with),
+        error(b"a;b;c;d\na;b;c\n", encodings),
         (2, "the record has 3 fields; expected a field 4".into())
     );
 }
 
 #[test]
 fn a_quoted_field_may_contain_line_ends() {
-    let mut with = layout(RecordFormat::Csv);
-    with.key_field = Some(2);
+    let mut encodings = layout(RecordFormat::Csv);
+    encodings.key_field = Some(2);
     let text = b"\"a\r\nb\",k1,5\" pipe\n\"x\",\"k,\"\"2\",\n";
     assert_eq!(
-        pairs(text, with),
+        pairs(text, encodings),
         [
             (b"k1".to_vec(), b"\"a\r\nb\",k1,5\" pipe".to_vec()),
             (b"k,\"2".to_vec(), b"\"x\",\"k,\"\"2\",".to_vec()),
@@ -147,7 +148,7 @@ fn what_scan_prints_as_json_can_be_loaded() {
 
 #[test]
 fn a_byte_order_mark_at_the_beginning_is_not_part_of_the_first_record() {
-    let mark = "\u{feff}";
+    let bom = "\u{feff}";
     for (format, text) in [
         (RecordFormat::Tsv, "k\tv\n"),
         (RecordFormat::Csv, "k,v\r\n"),
@@ -155,7 +156,7 @@ fn a_byte_order_mark_at_the_beginning_is_not_part_of_the_first_record() {
         (RecordFormat::Jsonl, "{\"key\":\"k\",\"value\":\"v\"}\n"),
         (RecordFormat::Tsv, "\r\nk\tv"),
     ] {
-        let file = format!("{mark}{text}");
+        let file = format!("{bom}{text}");
         assert_eq!(pairs(file.as_bytes(), layout(format)), [(b"k".to_vec(), b"v".to_vec())]);
         // A reader that returns one byte at a time, as from a slow pipe.
         let slow = io::BufReader::with_capacity(1, file.as_bytes());
@@ -166,16 +167,16 @@ fn a_byte_order_mark_at_the_beginning_is_not_part_of_the_first_record() {
     }
     let mut whole = layout(RecordFormat::Csv);
     whole.key_field = Some(1);
-    let file = format!("{mark}\"a\nb\",c\n");
+    let file = format!("{bom}\"a\nb\",c\n");
     assert_eq!(
         pairs(file.as_bytes(), whole),
         [(b"a\nb".to_vec(), b"\"a\nb\",c".to_vec())],
         "the quote after the mark opens a field"
     );
-    let later = format!("a\tb\n{mark}k\tv\n");
+    let later = format!("a\tb\n{bom}k\tv\n");
     let later = pairs(later.as_bytes(), layout(RecordFormat::Tsv));
     assert_eq!(later[1].0, "\u{feff}k".as_bytes(), "only the beginning of a file has a mark");
-    assert!(read(mark.as_bytes(), layout(RecordFormat::Tsv)).is_empty());
+    assert!(read(bom.as_bytes(), layout(RecordFormat::Tsv)).is_empty());
 }
 
 #[test]
@@ -201,8 +202,8 @@ fn files_in_another_encoding_than_utf_8_are_refused_with_a_sentence() {
             let Err(RecordError::Malformed { line: 1, message }) = first else {
                 panic!("{format:?}: {first:?}");
             };
-            let begins = format!("the file begins with the byte order mark of {encoding}; ");
-            assert!(message.starts_with(&begins), "{format:?}: {message}");
+            let is_present = format!("the file begins with the byte order mark of {encoding}; ");
+            assert!(message.starts_with(&is_present), "{format:?}: {message}");
         }
     }
 }

@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Answer, View, node_names};
+use super::{ClusterView, NodeResponse, node_names};
 use crate::duration;
 
 /// The maximum tolerated offset from the median clock, in milliseconds. Nodes keep log time within
 /// the same distance of the wall clock.
-const OFF_MS: u64 = 500;
+const SKEW_MAX_MS: u64 = 500;
 
 /// Returns how far each clock is ahead of the median, in milliseconds. Uses the lower median for an
 /// even count, and omits nodes without a measurement.
-pub(super) fn ahead_of_median(answers: &[Answer]) -> BTreeMap<u64, i64> {
+pub(super) fn ahead_of_median(answers: &[NodeResponse]) -> BTreeMap<u64, i64> {
     let mut edges: BTreeMap<u64, Vec<(u64, i64)>> = BTreeMap::new();
     for status in answers.iter().filter_map(|answer| answer.status.as_ref().ok()) {
         for peer in &status.peers {
@@ -37,19 +37,20 @@ pub(super) fn ahead_of_median(answers: &[Answer]) -> BTreeMap<u64, i64> {
     ahead.into_iter().map(|(node, clock)| (node, clock.saturating_sub(median))).collect()
 }
 
-/// Returns whether an offset exceeds [`OFF_MS`].
-pub(super) fn is_off(ahead_ms: i64) -> bool {
-    ahead_ms.unsigned_abs() > OFF_MS
+/// Returns whether an offset exceeds [`SKEW_MAX_MS`].
+pub(super) fn is_skewed(ahead_ms: i64) -> bool {
+    ahead_ms.unsigned_abs() > SKEW_MAX_MS
 }
 
-impl View {
+impl ClusterView {
     /// Describes each skewed clock. With only two clocks, neither can be singled out.
     pub(super) fn clock_problems(&self) -> Vec<String> {
         let known = self.nodes.iter().filter_map(|node| Some((node.id?, node.clock_ahead_ms?)));
         let known: BTreeMap<u64, i64> = known.collect();
-        let off = known.iter().filter(|(_, ahead)| is_off(**ahead));
+        let off = known.iter().filter(|(_, ahead)| is_skewed(**ahead));
         let sentence = |(node, ahead): (&u64, &i64)| {
-            let by = duration::show_rough(std::time::Duration::from_millis(ahead.unsigned_abs()));
+            let by =
+                duration::format_rounded(std::time::Duration::from_millis(ahead.unsigned_abs()));
             if known.len() == 2 {
                 let both: Vec<u64> = known.keys().copied().collect();
                 return format!("the clocks of {} are {by} apart", node_names(&both));
@@ -69,14 +70,14 @@ mod tests {
 
     /// Three nodes. Each row has the reporting node, the other node, and how far the other's clock
     /// is ahead.
-    fn view(said: &[(u64, u64, i64)]) -> View {
+    fn view(said: &[(u64, u64, i64)]) -> ClusterView {
         let mut answers = healthy_three();
         for (by, of, offset) in said {
             let Ok(status) = &mut answers[*by as usize - 1].status else { unreachable!() };
             let clock_offset_ms = Some(*offset);
             status.peers.push(PeerStatus { node_id: *of, clock_offset_ms, ..Default::default() });
         }
-        View::of(answers, Some(map(2)))
+        ClusterView::new(answers, Some(map(2)))
     }
 
     #[test]

@@ -4,48 +4,48 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_placement::groups_at_zone_risk;
 
-use super::{Diverged, META, NodeView, ShardView, Trouble, View};
+use super::{ClusterView, Divergence, META, NodeView, ShardView, Unavailability};
 use crate::duration;
 use crate::wire::{MapNodeState, NodePhase};
 
 /// The maximum number of shard problems in the summary. Further ones are only counted.
 const GROUPS_NAMED_MAX: usize = 3;
 
-impl View {
+impl ClusterView {
     /// Returns the summary line, such as `7 of 8 shards serve; shard 3 has no leader for 4 s (needs
     /// 2 of n1 n2 n3; has n2)`.
-    pub fn sentence(&self) -> String {
-        if self.answering() == 0 {
+    pub fn summary(&self) -> String {
+        if self.responding() == 0 {
             let refusing = self.refusing().map(|sentence| format!(": {sentence}"));
             return format!("no node answers{}", refusing.unwrap_or_default());
         }
         let total = self.user_shards().count();
         if total == 0 {
-            return format!("{}; the cluster has no map yet", self.nodes_sentence());
+            return format!("{}; the cluster has no map yet", self.nodes_summary());
         }
         let serving = self.serving();
         let mut parts = vec![format!("{serving} of {total} shards serve")];
         let mut groups = self.diverged();
-        groups.extend(self.troubled());
+        groups.extend(self.unavailable_shards());
         let more = groups.split_off(groups.len().min(GROUPS_NAMED_MAX));
         parts.extend(groups);
         if !more.is_empty() {
             parts.push(format!("{} more problems", more.len()));
         }
-        if parts.len() == 1 || self.answering() < self.nodes.len() {
-            parts.push(self.nodes_sentence());
+        if parts.len() == 1 || self.responding() < self.nodes.len() {
+            parts.push(self.nodes_summary());
         }
-        parts.extend(self.storage_failed_sentence());
+        parts.extend(self.storage_summary());
         parts.join("; ")
     }
 
     /// Summarizes the nodes: `1 of 3 nodes answers; n2 n3 cannot be reached from here`.
-    fn nodes_sentence(&self) -> String {
-        let (answering, total) = (self.answering(), self.nodes.len());
+    fn nodes_summary(&self) -> String {
+        let (responding, total) = (self.responding(), self.nodes.len());
         let nodes = if total == 1 { "node" } else { "nodes" };
-        let verb = if answering == 1 { "answers" } else { "answer" };
-        let sentence = format!("{answering} of {total} {nodes} {verb}");
-        let hidden = self.named(|node| node.out_of_reach);
+        let verb = if responding == 1 { "answers" } else { "answer" };
+        let sentence = format!("{responding} of {total} {nodes} {verb}");
+        let hidden = self.named(|node| node.reachable_via_peers);
         let hidden = hidden.map(|names| format!("{names} cannot be reached from here"));
         let parts = [Some(sentence), hidden, self.refusing()];
         parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
@@ -71,7 +71,7 @@ impl View {
     }
 
     /// Lists the nodes whose storage failed: `n2 could not open its storage`.
-    fn storage_failed_sentence(&self) -> Option<String> {
+    fn storage_summary(&self) -> Option<String> {
         let failed = self.nodes.iter().filter(|node| {
             let status = node.status.as_ref();
             status.is_ok_and(|status| status.phase() == NodePhase::StorageFailed)
@@ -86,7 +86,7 @@ impl View {
     /// Returns all problems, the most severe first.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = self.diverged();
-        problems.extend(self.troubled());
+        problems.extend(self.unavailable_shards());
         for node in &self.nodes {
             if let Some(problem) = &node.problem {
                 problems.push(match node.id {
@@ -100,8 +100,9 @@ impl View {
             problems.extend(status.warnings.iter().map(|it| format!("n{} {it}", status.node_id)));
         }
         for shard in &self.shards {
-            for (node, ailment) in &shard.ailing {
-                problems.push(format!("the replica of {} on n{node} {ailment}", shard.name()));
+            for (node, health_problem) in &shard.unhealthy {
+                problems
+                    .push(format!("the replica of {} on n{node} {health_problem}", shard.name()));
             }
         }
         problems.extend(self.changes());
@@ -144,7 +145,7 @@ impl View {
     /// Describes diverged shards. This is the most severe problem, because reads may be wrong.
     fn diverged(&self) -> Vec<String> {
         let diverged = self.shards.iter().filter_map(|shard| {
-            let Diverged { index, sides } = shard.diverged.as_ref()?;
+            let Divergence { index, sides } = shard.diverged.as_ref()?;
             let sides: Vec<String> = sides.iter().map(|nodes| node_names(nodes)).collect();
             let sides = sides.join(" | ");
             let name = shard.name();
@@ -154,17 +155,22 @@ impl View {
     }
 
     /// Describes the unavailable shards, grouped by cause and voters.
-    fn troubled(&self) -> Vec<String> {
-        type Kind<'a> = (std::mem::Discriminant<Trouble>, &'a [u64], &'a [u64], Option<u64>);
+    fn unavailable_shards(&self) -> Vec<String> {
+        type Kind<'a> = (std::mem::Discriminant<Unavailability>, &'a [u64], &'a [u64], Option<u64>);
         let mut groups: Vec<(Kind, Vec<&ShardView>)> = Vec::new();
         for shard in &self.shards {
-            let Some(trouble) = &shard.trouble else { continue };
-            let leader = match trouble {
-                Trouble::LeaderSilent { leader } | Trouble::NoQuorum { leader } => Some(*leader),
-                Trouble::NoLeader { .. } | Trouble::Unseen => None,
+            let Some(unavailable) = &shard.unavailable else { continue };
+            let leader = match unavailable {
+                Unavailability::LeaderUnreachable { leader }
+                | Unavailability::NoQuorum { leader } => Some(*leader),
+                Unavailability::NoLeader { .. } | Unavailability::NoReplicaReachable => None,
             };
-            let kind =
-                (std::mem::discriminant(trouble), &shard.voters[..], &shard.present[..], leader);
+            let kind = (
+                std::mem::discriminant(unavailable),
+                &shard.voters[..],
+                &shard.present[..],
+                leader,
+            );
             match groups.iter_mut().find(|(known, members)| {
                 *known == kind && members[0].id != META && shard.id != META
             }) {
@@ -172,7 +178,7 @@ impl View {
                 None => groups.push((kind, vec![shard])),
             }
         }
-        groups.into_iter().filter_map(|(_, members)| sentence_of(&members)).collect()
+        groups.into_iter().filter_map(|(_, members)| describe_outage(&members)).collect()
     }
 }
 
@@ -184,8 +190,8 @@ impl ShardView {
 }
 
 /// Describes shards that are unavailable for the same reason, with the longest outage among them.
-fn sentence_of(members: &[&ShardView]) -> Option<String> {
-    let shard = members.iter().max_by_key(|shard| &shard.trouble)?;
+fn describe_outage(members: &[&ShardView]) -> Option<String> {
+    let shard = members.iter().max_by_key(|shard| &shard.unavailable)?;
     let ids: Vec<u64> = members.iter().map(|shard| shard.id).collect();
     let (names, has) = (shards(&ids), if ids.len() == 1 { "has" } else { "have" });
     let is = if ids.len() == 1 { "is" } else { "are" };
@@ -197,19 +203,21 @@ fn sentence_of(members: &[&ShardView]) -> Option<String> {
             format!(" (needs {quorum} of {}; has {present})", node_names(voters))
         }
     };
-    Some(match shard.trouble.as_ref()? {
-        Trouble::NoLeader { since } => {
-            let since = since.map(|since| format!(" for {}", duration::show_rough(since)));
+    Some(match shard.unavailable.as_ref()? {
+        Unavailability::NoLeader { since } => {
+            let since = since.map(|since| format!(" for {}", duration::format_rounded(since)));
             format!("{names} {has} no leader{}{}", since.unwrap_or_default(), needs(&shard.present))
         }
-        Trouble::LeaderSilent { leader } => {
+        Unavailability::LeaderUnreachable { leader } => {
             format!("{names} {is} led by n{leader}, which does not answer")
         }
-        Trouble::NoQuorum { leader } => {
+        Unavailability::NoQuorum { leader } => {
             let led = format!("{names} {is} led by n{leader}, which hears from no quorum");
             format!("{led}{}", needs(&shard.present))
         }
-        Trouble::Unseen => format!("{names} {has} no replica that answers{}", needs(&[])),
+        Unavailability::NoReplicaReachable => {
+            format!("{names} {has} no replica that answers{}", needs(&[]))
+        }
     })
 }
 

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_placement::{Faults, Tolerance};
 
-use super::View;
+use super::ClusterView;
 use crate::wire::{ClusterMap, ReplicaHealth};
 
-impl View {
+impl ClusterView {
     /// Returns which further failures the cluster survives and what blocks an improvement, or
     /// `None` without a map or a response.
     pub fn tolerance(&self) -> Option<(Tolerance, Vec<String>)> {
-        let map = self.map.as_ref().filter(|_| self.answering() > 0)?;
+        let map = self.map.as_ref().filter(|_| self.responding() > 0)?;
         let faults = self.faults(map);
         let tolerance = Tolerance::of(map, &faults);
         let blockers = tolerance.blockers(map, &faults);
@@ -25,7 +25,9 @@ impl View {
             let Some(id) = node.id else { continue };
             let Ok(status) = &node.status else {
                 // A node that only this client cannot use still votes.
-                faults.unreachable.extend((!node.out_of_reach && !node.refused).then_some(id));
+                faults
+                    .unreachable
+                    .extend((!node.reachable_via_peers && !node.refused).then_some(id));
                 continue;
             };
             let replicas = status.replicas.iter();

@@ -6,7 +6,7 @@ use quorate_client::api::Reason;
 use quorate_fake_cluster::{Calls, FakeCluster, REQUEST_ID, Step};
 use rustix::process::Signal;
 
-use crate::endings::{send, wait};
+use crate::failures::{send, wait};
 use crate::{call, program, run};
 
 #[test]

@@ -10,7 +10,7 @@ use quorate_client::api::{Failure, Outcome, Reason};
 use quorate_fake_cluster::{FakeCluster, Row, Step, failure};
 use rustix::process::Signal;
 
-use crate::endings::{send, wait};
+use crate::failures::{send, wait};
 use crate::{Called, program};
 
 /// A reason and an outcome of a version to come.

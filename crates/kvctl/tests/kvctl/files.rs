@@ -8,7 +8,7 @@ use quorate_client::api::Reason;
 use quorate_fake_cluster::{Calls, FakeCluster, Step};
 use rustix::process::Signal;
 
-use crate::endings::{send, wait};
+use crate::failures::{send, wait};
 use crate::{call, call_with, program};
 
 /// Runs `load ARGUMENTS` on a file with this text. Checks the exit code, the stored rows (as

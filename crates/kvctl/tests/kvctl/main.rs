@@ -3,16 +3,16 @@
 // The lint exempts only functions marked as tests, not their helpers.
 #![allow(clippy::unwrap_used)]
 
-mod asked_again;
 mod batch;
 mod bulk;
 mod cluster;
-mod endings;
 mod exits;
+mod failures;
 mod files;
 mod help;
 mod keys;
 mod placement;
+mod retries;
 mod terminal;
 
 use std::ffi::OsStr;

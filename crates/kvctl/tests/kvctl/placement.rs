@@ -7,7 +7,7 @@ use quorate_fake_cluster::{FakeCluster, Step};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::endings::{send, wait};
+use crate::failures::{send, wait};
 use crate::{call, program};
 
 /// One node per letter. The meta group and shard 1 are on the first three, shard 2 on the last.

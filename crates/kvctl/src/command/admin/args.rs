@@ -6,11 +6,11 @@ use crate::cli::{WatchArgs, node_id, shard_id};
 
 /// The administrative commands.
 #[derive(Debug, Subcommand)]
-pub enum ShapeCommand {
+pub enum AdminCommand {
     /// Admit, decommission, remove, replace or label a node
-    Node(Change<NodeCommand>),
+    Node(WithDryRun<NodeCommand>),
     /// Split a shard, or merge two
-    Shard(Change<ShardCommand>),
+    Shard(WithDryRun<ShardCommand>),
     /// List running and planned replica moves: progress, rate, time left
     Moves {
         #[command(flatten)]
@@ -20,11 +20,11 @@ pub enum ShapeCommand {
         wait: bool,
     },
     /// Cancel a move
-    Move(Change<MoveCommand>),
+    Move(WithDryRun<MoveCommand>),
     /// Preview, run, enable or disable rebalancing
-    Balance(Change<BalanceCommand>),
+    Balance(WithDryRun<BalanceCommand>),
     /// Change the replication factor or the zone constraints
-    Cluster(Change<ClusterCommand>),
+    Cluster(WithDryRun<ClusterCommand>),
     /// List recent joins, moves, repairs and removals
     Events(WatchArgs),
     /// Scrub replicas and compare their digests; exit code 1 unless all pass
@@ -35,9 +35,9 @@ pub enum ShapeCommand {
     },
 }
 
-impl ShapeCommand {
+impl AdminCommand {
     /// Returns whether the command waits for moves, or runs until it is interrupted.
-    pub fn takes_long(&self) -> bool {
+    pub fn is_long_running(&self) -> bool {
         match self {
             Self::Node(change) => matches!(change.what, NodeCommand::Decommission { .. }),
             Self::Moves { watch, wait } => *wait || watch.watch.is_some(),
@@ -50,7 +50,7 @@ impl ShapeCommand {
 
 /// A subcommand that supports `--dry-run`.
 #[derive(Debug, Args)]
-pub struct Change<T: Subcommand> {
+pub struct WithDryRun<T: Subcommand> {
     #[command(subcommand)]
     pub what: T,
     /// Show what would happen without changing anything

@@ -12,7 +12,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::progress::Progress;
+use super::progress::LoadProgress;
 use crate::encoding::escape;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
@@ -25,7 +25,7 @@ const READ_AHEAD: usize = 64;
 
 /// The result of storing one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredRecord {
     /// The key already had the value, and nothing was written.
     pub unchanged: bool,
     /// The revision at which the key got the value.
@@ -36,7 +36,7 @@ pub struct Stored {
 
 /// Record counts by result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct LoadCounts {
     /// Records that were written.
     pub put: u64,
     /// Records whose key already had the value.
@@ -47,7 +47,7 @@ pub struct Counts {
     pub unknown: u64,
 }
 
-impl Counts {
+impl LoadCounts {
     /// Number of records that are stored.
     pub fn stored(&self) -> u64 {
         self.put + self.unchanged
@@ -56,7 +56,7 @@ impl Counts {
 
 /// Limits of a load: parallelism, rate, and failures.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct LoadLimits {
     /// Maximum number of records in flight.
     pub in_flight: usize,
     /// Maximum number of records started per second.
@@ -67,9 +67,9 @@ pub struct Limits {
 
 /// Result of a whole load.
 #[derive(Debug)]
-pub struct Loaded {
+pub struct LoadSummary {
     /// Record counts by result.
-    pub counts: Counts,
+    pub counts: LoadCounts,
     /// The most severe exit code that occurred.
     pub exit: Exit,
     /// Why the load stopped before the end of the file.
@@ -80,7 +80,7 @@ pub struct Loaded {
 pub fn read_records(
     input: impl io::Read + Send + 'static,
     layout: Layout,
-    progress: Progress,
+    progress: LoadProgress,
 ) -> mpsc::Receiver<Result<Record, RecordError>> {
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
     std::thread::spawn(move || {
@@ -111,18 +111,18 @@ impl Journal {
         Ok(Journal(LineWriter::new(file)))
     }
 
-    fn acknowledged(&mut self, key: &[u8], stored: Stored) -> io::Result<()> {
+    fn acknowledged(&mut self, key: &[u8], stored: StoredRecord) -> io::Result<()> {
         writeln!(self.0, "{}\t{}\t{}", escape(key), stored.revision, stored.shard)
     }
 }
 
 /// State of one load.
-pub struct Loading<S> {
+pub struct Loader<S> {
     store: S,
-    limits: Limits,
+    limits: LoadLimits,
     journal: Option<Journal>,
-    progress: Progress,
-    counts: Counts,
+    progress: LoadProgress,
+    counts: LoadCounts,
     exit: Exit,
     stopped: Option<Failure>,
     /// Keys with a record in flight; the next record of such a key waits for it.
@@ -131,21 +131,26 @@ pub struct Loading<S> {
     next_begin: Option<Instant>,
 }
 
-type Ended = (u64, Bytes, Result<Stored>);
+type Completion = (u64, Bytes, Result<StoredRecord>);
 
-impl<S, F> Loading<S>
+impl<S, F> Loader<S>
 where
     S: Fn(Bytes, Bytes) -> F,
-    F: Future<Output = Result<Stored>>,
+    F: Future<Output = Result<StoredRecord>>,
 {
     /// Creates a loader that writes each record with `store`.
-    pub fn new(store: S, limits: Limits, journal: Option<Journal>, progress: Progress) -> Self {
-        Loading {
+    pub fn new(
+        store: S,
+        limits: LoadLimits,
+        journal: Option<Journal>,
+        progress: LoadProgress,
+    ) -> Self {
+        Loader {
             store,
             limits,
             journal,
             progress,
-            counts: Counts::default(),
+            counts: LoadCounts::default(),
             exit: Exit::Done,
             stopped: None,
             busy: HashSet::new(),
@@ -159,8 +164,8 @@ where
         mut self,
         mut records: mpsc::Receiver<Result<Record, RecordError>>,
         interrupt: &Interrupt,
-    ) -> Loaded {
-        let mut under_way = FuturesUnordered::new();
+    ) -> LoadSummary {
+        let mut in_flight = FuturesUnordered::new();
         let mut head: Option<Record> = None;
         let mut at_end = false;
         let mut interrupted = std::pin::pin!(interrupt.first());
@@ -168,18 +173,18 @@ where
             // The clock is read once for both decisions, so that a record is either due or waited
             // for.
             let now = Instant::now();
-            if let Some(record) = self.take_ready(&mut head, under_way.len(), now) {
-                under_way.push(self.begin(record));
+            if let Some(record) = self.take_ready(&mut head, in_flight.len(), now) {
+                in_flight.push(self.begin(record));
                 continue;
             }
             let reading = head.is_none() && !at_end && self.stopped.is_none();
             let begin_at = head.as_ref().and(self.next_begin);
             let paced = begin_at.is_some_and(|at| at > now) && self.stopped.is_none();
-            if !reading && under_way.is_empty() && (head.is_none() || self.stopped.is_some()) {
+            if !reading && in_flight.is_empty() && (head.is_none() || self.stopped.is_some()) {
                 break;
             }
             tokio::select! {
-                Some(ended) = under_way.next(), if !under_way.is_empty() => self.ended(ended),
+                Some(ended) = in_flight.next(), if !in_flight.is_empty() => self.ended(ended),
                 record = records.recv(), if reading => match record {
                     None => at_end = true,
                     Some(Ok(record)) => head = Some(record),
@@ -187,22 +192,22 @@ where
                 },
                 () = tokio::time::sleep_until(begin_at.unwrap_or_else(Instant::now)), if paced => {}
                 () = &mut interrupted, if self.stopped.is_none() => {
-                    self.stop(Failure::of(Exit::Interrupted, "interrupted"));
+                    self.stop(Failure::new(Exit::Interrupted, "interrupted"));
                 }
             }
         }
         self.progress.finish();
-        Loaded { counts: self.counts, exit: self.exit, stopped: self.stopped }
+        LoadSummary { counts: self.counts, exit: self.exit, stopped: self.stopped }
     }
 
     /// Takes the next record if it may start now.
     fn take_ready(
         &mut self,
         head: &mut Option<Record>,
-        under_way: usize,
+        in_flight: usize,
         now: Instant,
     ) -> Option<Record> {
-        if self.stopped.is_some() || under_way >= self.limits.in_flight {
+        if self.stopped.is_some() || in_flight >= self.limits.in_flight {
             return None;
         }
         let ready = head.take_if(|record| {
@@ -218,14 +223,14 @@ where
         Some(ready)
     }
 
-    fn begin(&mut self, record: Record) -> impl Future<Output = Ended> + use<S, F> {
+    fn begin(&mut self, record: Record) -> impl Future<Output = Completion> + use<S, F> {
         self.busy.insert(record.key.clone());
         self.progress.at(record.end);
         let stored = (self.store)(record.key.clone(), record.value);
         async move { (record.line, record.key, stored.await) }
     }
 
-    fn ended(&mut self, (line, key, stored): Ended) {
+    fn ended(&mut self, (line, key, stored): Completion) {
         self.busy.remove(&key);
         match stored {
             Ok(stored) => {
@@ -251,7 +256,7 @@ where
                 self.progress.failed(line, &failure);
                 let failures = self.counts.failed + self.counts.unknown;
                 if failures == self.limits.max_failures {
-                    self.stop(Failure::of(
+                    self.stop(Failure::new(
                         failure.exit,
                         format!("stopped at line {line} after {}", plural(failures, "failure")),
                     ));

@@ -10,16 +10,16 @@ use crate::output::{describe, note};
 
 /// The progress line, if standard error is a terminal.
 #[derive(Clone)]
-pub struct Progress {
+pub struct LoadProgress {
     bar: Option<ProgressBar>,
-    begun: std::time::Instant,
+    started: std::time::Instant,
     /// Failures are printed as JSON.
     json: bool,
 }
 
-impl Progress {
+impl LoadProgress {
     /// Starts a progress bar for `size` bytes, or a spinner if the size is unknown.
-    pub fn begin(size: Option<u64>, json: bool) -> Progress {
+    pub fn begin(size: Option<u64>, json: bool) -> LoadProgress {
         let bar = io::stderr().is_terminal().then(|| {
             let bar = ProgressBar::with_draw_target(size, ProgressDrawTarget::stderr());
             let template = match size {
@@ -32,13 +32,13 @@ impl Progress {
             }
             bar
         });
-        Progress { bar, begun: std::time::Instant::now(), json }
+        LoadProgress { bar, started: std::time::Instant::now(), json }
     }
 
     /// Progress that prints no line.
     #[cfg(test)]
-    pub fn silent() -> Progress {
-        Progress { bar: None, begun: std::time::Instant::now(), json: false }
+    pub fn silent() -> LoadProgress {
+        LoadProgress { bar: None, started: std::time::Instant::now(), json: false }
     }
 
     /// Sets the position up to which the file was read.
@@ -51,7 +51,7 @@ impl Progress {
     /// Sets the number of records that were stored.
     pub fn stored(&self, records: u64) {
         if let Some(bar) = &self.bar {
-            let rate = records as f64 / self.begun.elapsed().as_secs_f64().max(0.001);
+            let rate = records as f64 / self.started.elapsed().as_secs_f64().max(0.001);
             let (records, rate) = (describe::count(records), describe::count(rate as u64));
             bar.set_message(format!("{records} records  {rate}/s"));
         }

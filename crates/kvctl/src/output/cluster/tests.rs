@@ -8,10 +8,10 @@ fn printed(format: Option<Format>, print: impl Fn(&mut Output) -> io::Result<()>
     written.text()
 }
 
-fn view() -> View {
+fn view() -> ClusterView {
     let mut answers = healthy_three();
     answers[1] = silent(2);
-    View::of(answers, Some(map(2)))
+    ClusterView::new(answers, Some(map(2)))
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn status_as_json_is_one_object() {
 
 #[test]
 fn locate_prints_tag_hash_and_shard() {
-    let place = Place {
+    let place = ShardPlacement {
         shard: 3,
         range: (0x4000_0000_0000_0000, 0x5fff_ffff_ffff_ffff),
         shard_epoch: 1,
@@ -91,7 +91,7 @@ fn locate_prints_tag_hash_and_shard() {
         replicas: vec![2, 3, 1],
         leader: Some(3),
     };
-    let at = Location { key: b"a{b}", tag: b"b", hash: 0x4a, place: Some(place) };
+    let at = KeyLocation { key: b"a{b}", tag: b"b", hash: 0x4a, place: Some(place) };
     assert_eq!(
         printed(None, |output| output.location(&at)),
         "tag       b\nhash      000000000000004a\nshard     3\n\
@@ -103,7 +103,7 @@ fn locate_prints_tag_hash_and_shard() {
          \"first\":\"4000000000000000\",\"last\":\"5fffffffffffffff\",\"shard_epoch\":1,\
          \"map_epoch\":2,\"replica_node_ids\":[2,3,1],\"leader_node_id\":3}\n"
     );
-    let offline = Location { place: None, ..at };
+    let offline = KeyLocation { place: None, ..at };
     assert_eq!(
         printed(Some(Format::Tsv), |output| output.location(&offline)),
         "tag\tb\nhash\t000000000000004a\n"
@@ -123,7 +123,7 @@ fn nodes_show_the_room_on_their_disks() {
         level: DiskLevel::Ok.into(),
     };
     answers[0].status.as_mut().unwrap().disk = Some(disk);
-    let view = View::of(answers, Some(map(2)));
+    let view = ClusterView::new(answers, Some(map(2)));
     let tsv = printed(Some(Format::Tsv), |output| output.nodes(&view));
     let row: Vec<&str> = tsv.lines().next().unwrap().split('\t').collect();
     let of = |wanted: &str| row[NODES.iter().position(|column| column.0 == wanted).unwrap()];

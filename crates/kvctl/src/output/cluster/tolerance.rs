@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use quorate_placement::Tolerance;
 use serde_json::{Value, json};
 
-use crate::view::{View, group_names};
+use crate::view::{ClusterView, group_names};
 
 /// Returns the section as text, starting with a blank line.
-pub fn lines(view: &View) -> Vec<String> {
+pub fn lines(view: &ClusterView) -> Vec<String> {
     let Some((tolerance, blockers)) = view.tolerance() else { return Vec::new() };
     let mut facts = if tolerance.without_quorum.is_empty() {
         [vec![node_failures(&tolerance)], zone_failures(&tolerance)].concat()
@@ -51,7 +51,7 @@ fn zone_failures(tolerance: &Tolerance) -> Vec<String> {
 }
 
 /// Returns the section as a JSON object.
-pub fn json(view: &View) -> Option<Value> {
+pub fn json(view: &ClusterView) -> Option<Value> {
     let (tolerance, blockers) = view.tolerance()?;
     let nodes = tolerance.critical_nodes.iter();
     let nodes = nodes.map(|(id, groups)| json!({ "node_id": id, "groups_at_risk": groups }));

@@ -4,51 +4,56 @@ use std::collections::HashMap;
 use super::*;
 use crate::cli::RecordFormat;
 
-fn limits() -> Limits {
-    Limits { in_flight: 8, rate: None, max_failures: 0 }
+fn limits() -> LoadLimits {
+    LoadLimits { in_flight: 8, rate: None, max_failures: 0 }
 }
 
-async fn load<S, F>(text: &str, limits: Limits, journal: Option<Journal>, store: S) -> Loaded
+async fn load<S, F>(
+    text: &str,
+    limits: LoadLimits,
+    journal: Option<Journal>,
+    store: S,
+) -> LoadSummary
 where
     S: Fn(Bytes, Bytes) -> F,
-    F: Future<Output = Result<Stored>>,
+    F: Future<Output = Result<StoredRecord>>,
 {
     let records = read_records(
         io::Cursor::new(text.to_owned().into_bytes()),
         Layout::pairs(RecordFormat::Tsv),
-        Progress::silent(),
+        LoadProgress::silent(),
     );
-    let loading = Loading::new(store, limits, journal, Progress::silent());
-    loading.run(records, &Interrupt::listen()).await
+    let loader = Loader::new(store, limits, journal, LoadProgress::silent());
+    loader.run(records, &Interrupt::listen()).await
 }
 
-fn put(revision: u64) -> Stored {
-    Stored { unchanged: false, revision, shard: 1 }
+fn put(revision: u64) -> StoredRecord {
+    StoredRecord { unchanged: false, revision, shard: 1 }
 }
 
 #[tokio::test]
 async fn many_at_a_time_but_each_key_in_order() {
     let text: String = (0..300).map(|i| format!("{}\t{i}\n", i % 7)).collect();
-    let (under_way, most) = (Cell::new(0), Cell::new(0));
+    let (in_flight, most) = (Cell::new(0), Cell::new(0));
     let last: RefCell<HashMap<Bytes, u32>> = RefCell::default();
     let loaded = load(&text, limits(), None, |key: Bytes, value: Bytes| {
-        under_way.set(under_way.get() + 1);
-        most.set(most.get().max(under_way.get()));
-        let (under_way, last) = (&under_way, &last);
+        in_flight.set(in_flight.get() + 1);
+        most.set(most.get().max(in_flight.get()));
+        let (in_flight, last) = (&in_flight, &last);
         async move {
             // The first records take longest, so that the order is not kept by accident.
             let number: u32 = str::from_utf8(&value).unwrap().parse().unwrap();
             for _ in 0..(7 - number % 7) * 3 {
                 tokio::task::yield_now().await;
             }
-            under_way.set(under_way.get() - 1);
+            in_flight.set(in_flight.get() - 1);
             let before = last.borrow_mut().insert(key, number);
             assert!(before.is_none_or(|before| before < number), "{before:?} after {number}");
             Ok(put(1))
         }
     })
     .await;
-    assert_eq!(loaded.counts, Counts { put: 300, ..Counts::default() });
+    assert_eq!(loaded.counts, LoadCounts { put: 300, ..LoadCounts::default() });
     assert_eq!(loaded.exit, Exit::Done);
     assert!(most.get() > 1 && most.get() <= 8, "{} at a time", most.get());
 }
@@ -74,14 +79,14 @@ async fn failures_are_counted_and_the_weightiest_decides() {
     let text = "a\t\nb\t\nc\t\nd\t\n";
     let loaded = load(text, limits(), None, |key: Bytes, _| async move {
         match &key[..] {
-            b"a" => Err(Failure::of(Exit::Unavailable, "no leader")),
-            b"b" => Err(Failure::of(Exit::Unknown, "lost")),
-            b"c" => Ok(Stored { unchanged: true, ..put(1) }),
+            b"a" => Err(Failure::new(Exit::Unavailable, "no leader")),
+            b"b" => Err(Failure::new(Exit::Unknown, "lost")),
+            b"c" => Ok(StoredRecord { unchanged: true, ..put(1) }),
             _ => Ok(put(2)),
         }
     })
     .await;
-    assert_eq!(loaded.counts, Counts { put: 1, unchanged: 1, failed: 1, unknown: 1 });
+    assert_eq!(loaded.counts, LoadCounts { put: 1, unchanged: 1, failed: 1, unknown: 1 });
     assert_eq!(loaded.exit, Exit::Unknown);
     assert!(loaded.stopped.is_none());
 }
@@ -89,9 +94,9 @@ async fn failures_are_counted_and_the_weightiest_decides() {
 #[tokio::test]
 async fn too_many_failures_stop_the_load() {
     let text: String = (0..1_000).map(|i| format!("{i}\t\n")).collect();
-    let limits = Limits { in_flight: 4, rate: None, max_failures: 10 };
+    let limits = LoadLimits { in_flight: 4, rate: None, max_failures: 10 };
     let loaded = load(&text, limits, None, |_, _| async {
-        Err(Failure::of(Exit::Unavailable, "no leader"))
+        Err(Failure::new(Exit::Unavailable, "no leader"))
     })
     .await;
     // Records in flight when the tenth failed are counted too.
@@ -103,11 +108,11 @@ async fn too_many_failures_stop_the_load() {
 #[tokio::test(start_paused = true)]
 async fn the_rate_is_an_upper_bound() {
     let text: String = (0..50).map(|i| format!("{i}\t\n")).collect();
-    let begun = Instant::now();
-    let limits = Limits { rate: Some(200), ..limits() };
+    let started = Instant::now();
+    let limits = LoadLimits { rate: Some(200), ..limits() };
     let loaded = load(&text, limits, None, |_, _| async { Ok(put(1)) }).await;
     assert_eq!(loaded.counts.put, 50);
-    let took = begun.elapsed();
+    let took = started.elapsed();
     assert!(took >= Duration::from_millis(49 * 5), "50 records at 200/s took {took:?}");
 }
 
@@ -116,14 +121,14 @@ async fn the_journal_has_a_line_for_each_acknowledgement() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("journal");
     let journal = Journal::create(&path).unwrap();
-    let limits = Limits { in_flight: 1, ..limits() };
+    let limits = LoadLimits { in_flight: 1, ..limits() };
     let loaded = load(
         "a\\t\t1\nb\t2\nc\t3\n",
         limits,
         Some(journal),
         |key: Bytes, value: Bytes| async move {
             let revision = str::from_utf8(&value).unwrap().parse().unwrap();
-            if key == "b" { Err(Failure::of(Exit::Unknown, "lost")) } else { Ok(put(revision)) }
+            if key == "b" { Err(Failure::new(Exit::Unknown, "lost")) } else { Ok(put(revision)) }
         },
     )
     .await;
@@ -137,8 +142,8 @@ async fn the_journal_has_a_line_for_each_acknowledgement() {
 #[tokio::test]
 async fn a_record_that_becomes_due_during_the_check_does_not_stall_the_load() {
     let text: String = (0..100_000).map(|i| format!("{i}\t\n")).collect();
-    let limits = Limits { rate: Some(100_000), ..limits() };
-    let loading = load(&text, limits, None, |_, _| async { Ok(put(1)) });
-    let loaded = tokio::time::timeout(Duration::from_secs(20), loading).await;
+    let limits = LoadLimits { rate: Some(100_000), ..limits() };
+    let loader = load(&text, limits, None, |_, _| async { Ok(put(1)) });
+    let loaded = tokio::time::timeout(Duration::from_secs(20), loader).await;
     assert_eq!(loaded.expect("the load does not stall").counts.put, 100_000);
 }

@@ -27,12 +27,12 @@ impl Client {
     /// - [`Error::Unknown`] if the response was lost. The request can then be sent again.
     pub async fn order(&self, order: Order) -> Result<ShapeReport> {
         let send = |channel, time| send(cluster(channel), order.clone(), time);
-        Ok(self.at_any_node(!order.changes_nothing(), send).await?.unwrap_or_default())
+        Ok(self.call_any_node(!order.changes_nothing(), send).await?.unwrap_or_default())
     }
 
     /// Sends a request that any node can serve. `send` receives the remaining time. If `changes` is
     /// set, the request is not retried once it may have arrived.
-    pub(crate) async fn at_any_node<T, F>(
+    pub(crate) async fn call_any_node<T, F>(
         &self,
         changes: bool,
         send: impl Fn(Channel, Duration) -> F,
@@ -41,11 +41,11 @@ impl Client {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = self.inner.deadline(None);
-        self.inner.need_map(deadline).await;
+        self.inner.ensure_map(deadline).await;
         self.check_endpoints()?;
-        let everyone = self.inner.router.everyone();
+        let all_connections = self.inner.router.all_connections();
         // Operators often act while nodes are failing, so probe for a responsive node first.
-        let mut alive: Vec<_> = everyone
+        let mut alive: Vec<_> = all_connections
             .iter()
             .map(|(_, connection)| {
                 Box::pin(async move {
@@ -53,7 +53,7 @@ impl Client {
                     match attempt(connection, deadline, ask).await {
                         // An auth error shows that the node is up, and the actual request may need
                         // no permission.
-                        Err(error) if !error.is_of_caller() => Err(error),
+                        Err(error) if !error.is_auth_error() => Err(error),
                         _ => Ok(connection),
                     }
                 })
@@ -68,7 +68,7 @@ impl Client {
             };
             let left = deadline.saturating_duration_since(Instant::now());
             let error = match attempt(connection, deadline, |node| send(node, left)).await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(error) => error,
             };
             if error.effect == Effect::Maybe && changes {
@@ -93,7 +93,7 @@ async fn send(
         ($method:ident, $message:ident) => {{
             let mut request = Request::new($message);
             request.set_timeout(time);
-            Ok(node.$method(request).await?.map(|answer| answer.report))
+            Ok(node.$method(request).await?.map(|response| response.report))
         }};
     }
     match order {

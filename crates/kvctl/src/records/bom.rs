@@ -13,8 +13,8 @@ const OTHERS: [(&[u8], &str); 4] = [
 ];
 
 /// Returns whether `bytes` starts with any byte order mark.
-pub fn begins(bytes: &[u8]) -> bool {
-    bytes.starts_with(UTF_8) || OTHERS.iter().any(|(mark, _)| bytes.starts_with(mark))
+pub fn is_present(bytes: &[u8]) -> bool {
+    bytes.starts_with(UTF_8) || OTHERS.iter().any(|(bom, _)| bytes.starts_with(bom))
 }
 
 /// Returns the length of the byte order mark at the start of a file, or 0 if there is none.
@@ -25,7 +25,7 @@ pub fn length(start: &[u8]) -> Result<usize, String> {
     if start.starts_with(UTF_8) {
         return Ok(UTF_8.len());
     }
-    match OTHERS.iter().find(|(mark, _)| start.starts_with(mark)) {
+    match OTHERS.iter().find(|(bom, _)| start.starts_with(bom)) {
         None => Ok(0),
         Some((_, encoding)) => Err(format!(
             "the file begins with the byte order mark of {encoding}; it must be UTF-8 \

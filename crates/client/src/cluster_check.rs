@@ -11,31 +11,32 @@ use crate::attempt::AttemptError;
 
 /// The result of the check. A mismatch is permanent.
 #[derive(Debug, Default)]
-pub(crate) struct Clusters {
-    mixed: OnceLock<String>,
+pub(crate) struct ClusterCheck {
+    mismatch: OnceLock<String>,
 }
 
-impl Clusters {
+impl ClusterCheck {
     /// Records the cluster of each endpoint that responded.
-    pub fn note<'a>(&self, endpoints: impl IntoIterator<Item = (&'a str, &'a Bytes)>) {
-        if let Some(sentence) = mixed(endpoints) {
-            tracing::warn!(why = sentence, "endpoints: of several clusters");
+    pub fn record<'a>(&self, endpoints: impl IntoIterator<Item = (&'a str, &'a Bytes)>) {
+        if let Some(message) = mismatch(endpoints) {
+            // Log filters know this module by its former name.
+            tracing::warn!(target: "quorate_client::clusters", why = message, "endpoints: of several clusters");
             // Keep the first mismatch.
-            let _ = self.mixed.set(sentence);
+            let _ = self.mismatch.set(message);
         }
     }
 
     /// Fails if the endpoints were found to belong to different clusters.
     pub fn check(&self) -> Result<(), AttemptError> {
-        match self.mixed.get() {
-            Some(sentence) => Err(AttemptError::local(Reason::BadRequest, sentence.as_str())),
+        match self.mismatch.get() {
+            Some(message) => Err(AttemptError::local(Reason::BadRequest, message.as_str())),
             None => Ok(()),
         }
     }
 }
 
 /// Lists the endpoints of each cluster, smallest group first. Returns `None` for a single cluster.
-fn mixed<'a>(endpoints: impl IntoIterator<Item = (&'a str, &'a Bytes)>) -> Option<String> {
+fn mismatch<'a>(endpoints: impl IntoIterator<Item = (&'a str, &'a Bytes)>) -> Option<String> {
     let mut clusters: BTreeMap<&Bytes, Vec<&str>> = BTreeMap::new();
     for (address, cluster) in endpoints {
         // A node that is still bootstrapping has no cluster id.
@@ -48,11 +49,11 @@ fn mixed<'a>(endpoints: impl IntoIterator<Item = (&'a str, &'a Bytes)>) -> Optio
     }
     let mut groups: Vec<(&Bytes, Vec<&str>)> = clusters.into_iter().collect();
     groups.sort_by_key(|(_, addresses)| addresses.len());
-    let of = |(cluster, addresses): &(&Bytes, Vec<&str>)| {
+    let describe = |(cluster, addresses): &(&Bytes, Vec<&str>)| {
         let verb = if addresses.len() == 1 { "belongs" } else { "belong" };
-        format!("{} {verb} to cluster {}", addresses.join(" and "), short(cluster))
+        format!("{} {verb} to cluster {}", addresses.join(" and "), short_id(cluster))
     };
-    let groups: Vec<String> = groups.iter().map(of).collect();
+    let groups: Vec<String> = groups.iter().map(describe).collect();
     Some(format!(
         "the given endpoints belong to several clusters: {}; give the nodes of one",
         groups.join(", but ")
@@ -60,8 +61,8 @@ fn mixed<'a>(endpoints: impl IntoIterator<Item = (&'a str, &'a Bytes)>) -> Optio
 }
 
 /// Returns the first four bytes of a cluster id in hexadecimal.
-fn short(cluster: &Bytes) -> String {
-    cluster.iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+fn short_id(cluster: &Bytes) -> String {
+    hex::encode(&cluster[..cluster.len().min(4)])
 }
 
 #[cfg(test)]
@@ -72,9 +73,9 @@ mod tests {
     fn the_smallest_cluster_is_named_first() {
         let (one, other) = (Bytes::from(vec![0xab; 16]), Bytes::from(vec![0x12; 16]));
         let forming = Bytes::new();
-        assert_eq!(mixed([("a:1", &one), ("b:1", &one), ("c:1", &forming)]), None);
+        assert_eq!(mismatch([("a:1", &one), ("b:1", &one), ("c:1", &forming)]), None);
         assert_eq!(
-            mixed([("a:1", &one), ("b:1", &other), ("c:1", &one)]).unwrap(),
+            mismatch([("a:1", &one), ("b:1", &other), ("c:1", &one)]).unwrap(),
             "the given endpoints belong to several clusters: b:1 belongs to cluster 12121212, \
              but a:1 and \
              c:1 belong to cluster abababab; give the nodes of one"

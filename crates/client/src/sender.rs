@@ -14,14 +14,14 @@ use crate::pool::Connection;
 use crate::rpc::{self, Rpc};
 
 /// The parameters shared by all attempts of a call.
-pub(crate) struct Sending<'a> {
+pub(crate) struct AttemptSender<'a> {
     /// Whether to use the connection's pipeline.
     pub pipelined: bool,
     pub request_id: &'a str,
     pub deadline: Instant,
 }
 
-impl Sending<'_> {
+impl AttemptSender<'_> {
     /// Sends a request over an open channel and waits for the response.
     ///
     /// The node is given the call's whole deadline. While it may still be executing the request, a
@@ -35,23 +35,23 @@ impl Sending<'_> {
         let (channel, generation) = channel;
         if self.pipelined
             && let Some(operation) = request.operation()
-            && let Some(lane) = connection.lane(&channel, generation)
+            && let Some(pipeline) = connection.pipeline(&channel, generation)
         {
             let operation = PipelineOperation {
                 request_id: self.request_id.to_owned(),
                 operation: Some(operation),
                 ..PipelineOperation::default()
             };
-            match lane.send(operation, self.deadline).await {
+            match pipeline.send(operation, self.deadline).await {
                 Ok(Answer::Failure(failure)) => {
-                    return Err(AttemptError::of_failure(failure, self.request_id));
+                    return Err(AttemptError::from_failure(failure, self.request_id));
                 }
-                Ok(answer) => return R::in_answer(answer).ok_or_else(other_kind),
+                Ok(response) => return R::in_answer(response).ok_or_else(other_kind),
                 Err(Unanswered::NotSent(status)) if status.code() == Code::Unimplemented => {
-                    connection.serves_no_lanes();
+                    connection.disable_pipeline();
                 }
                 Err(Unanswered::NotSent(status)) => {
-                    let error = AttemptError::of_status(&status);
+                    let error = AttemptError::from_status(&status);
                     return Err(AttemptError { effect: Effect::None, ..error });
                 }
                 Err(Unanswered::Lost(status)) => return Err(lost(&status)),
@@ -68,13 +68,13 @@ impl Sending<'_> {
         if let Ok(id) = MetadataValue::try_from(self.request_id) {
             metadata.insert("x-request-id", id);
         }
-        for differs in ["x-request-id", "grpc-timeout"] {
+        for header in ["x-request-id", "grpc-timeout"] {
             // These values never repeat, so keep them out of the HPACK table.
-            metadata.get_mut(differs).into_iter().for_each(|value| value.set_sensitive(true));
+            metadata.get_mut(header).into_iter().for_each(|value| value.set_sensitive(true));
         }
         match R::send(rpc::kv(channel), envelope).await {
-            Ok(answer) => Ok(answer.into_inner()),
-            Err(status) => Err(AttemptError::of_status(&status)),
+            Ok(response) => Ok(response.into_inner()),
+            Err(status) => Err(AttemptError::from_status(&status)),
         }
     }
 }
@@ -86,7 +86,7 @@ fn lost(status: &Status) -> AttemptError {
         code: Code::Unknown,
         failure: None,
         effect: Effect::Maybe,
-        ..AttemptError::of_status(status)
+        ..AttemptError::from_status(status)
     }
 }
 

@@ -10,21 +10,21 @@ use quorate_proto::v1::{OpenSessionRequest, OpenSessionResponse, Reason, WriteSe
 use super::{Call, CallOptions, SessionMode};
 use crate::attempt::AttemptError;
 use crate::error::{Detail, Result};
-use crate::inner::Inner;
+use crate::inner::ClientInner;
 use crate::pool::Connection;
 use crate::retry::RetryClass;
 use crate::router::Route;
-use crate::session::{Session, Ticket};
+use crate::session::{SequenceGuard, Session};
 
 /// The maximum number of rejected sessions that one call replaces. Each rejection costs a log
 /// entry. A session created at the shard's reported log time is normally accepted.
 pub(super) const SESSIONS_REPLACED_MAX: u32 = 8;
 
 /// A new session, and the node that opened it.
-pub(crate) type Opened = (OpenSessionResponse, Option<Arc<Connection>>);
+pub(crate) type OpenedSession = (OpenSessionResponse, Option<Arc<Connection>>);
 
 /// A session that a shard rejected.
-struct Refused {
+struct RejectedSession {
     /// Whether it was created in the shard's future; otherwise it has expired.
     from_future: bool,
     /// The shard's log time, or 0 if not reported.
@@ -33,15 +33,15 @@ struct Refused {
     opened_by: Option<Arc<Connection>>,
 }
 
-impl Inner {
+impl ClientInner {
     /// Opens a session, preferably on a node other than `avoid`. The future is boxed because it is
     /// recursive: one call runs inside another.
     pub(crate) fn open_session(
         &self,
         request: OpenSessionRequest,
-        not_at: Option<Arc<Connection>>,
+        avoid: Option<Arc<Connection>>,
         deadline: Instant,
-    ) -> Pin<Box<dyn Future<Output = Result<Opened>> + Send + '_>> {
+    ) -> Pin<Box<dyn Future<Output = Result<OpenedSession>> + Send + '_>> {
         let options = CallOptions {
             route: Route::Any,
             class: RetryClass::Read,
@@ -49,13 +49,13 @@ impl Inner {
             slot: None,
             deadline,
         };
-        Box::pin(self.execute_elsewhere(request, options, not_at))
+        Box::pin(self.execute_avoiding(request, options, avoid))
     }
 }
 
 /// Returns the error for a write whose session could not be opened. The write was never sent, so
 /// the reason must not suggest a read or a lost response.
-fn not_opened(detail: &Detail) -> AttemptError {
+fn open_error(detail: &Detail) -> AttemptError {
     let reason = match detail.reason {
         None | Some(Reason::ReadTimeout | Reason::OutcomeUnknown) => Reason::NoLeader,
         Some(reason) => reason,
@@ -69,7 +69,7 @@ impl Call<'_> {
     pub(super) async fn write_session(&mut self) -> Result<Option<WriteSession>, AttemptError> {
         Ok(match &self.options.session {
             SessionMode::None => None,
-            SessionMode::Given(id) => Some(WriteSession {
+            SessionMode::Explicit(id) => Some(WriteSession {
                 id: id.session.clone(),
                 sequence: id.sequence,
                 // All that is known is that every sequence number at least one window below this
@@ -77,23 +77,23 @@ impl Call<'_> {
                 answered_below: id.sequence.saturating_sub(SESSION_UNANSWERED_MAX - 1).max(1),
                 last: false,
             }),
-            SessionMode::Own | SessionMode::OneShot => {
+            SessionMode::Shared | SessionMode::OneShot => {
                 let last = self.options.session == SessionMode::OneShot;
                 if self.ticket.is_none() {
-                    self.ticket = Some(self.new_ticket(last, None).await?);
+                    self.ticket = Some(self.allocate_sequence(last, None).await?);
                 }
-                self.ticket.as_ref().map(|t| t.wire(last))
+                self.ticket.as_ref().map(|t| t.to_proto(last))
             }
         })
     }
 
     /// Allocates a sequence number in the shard's session or, if `one_shot`, in a dedicated new
     /// session. `rejected` describes the session being replaced.
-    async fn new_ticket(
+    async fn allocate_sequence(
         &self,
         one_shot: bool,
-        refused: Option<&Refused>,
-    ) -> Result<Ticket, AttemptError> {
+        rejected: Option<&RejectedSession>,
+    ) -> Result<SequenceGuard, AttemptError> {
         let inner = self.inner;
         let shard = match self.shard {
             Some(position) => self.table.shard(position).id,
@@ -106,23 +106,23 @@ impl Call<'_> {
             };
             let session = match current {
                 Some(session) => session,
-                None if one_shot => self.open(shard, refused).await?,
+                None if one_shot => self.open(shard, rejected).await?,
                 None => {
                     let opening = inner.sessions.opening(shard);
-                    let waits = "no session was opened until the deadline";
-                    let _one = self.in_time(opening.lock(), waits).await?;
+                    let message = "no session was opened until the deadline";
+                    let _guard = self.with_deadline(opening.lock(), message).await?;
                     match inner.sessions.current(shard) {
                         Some(opened_meanwhile) => opened_meanwhile,
                         None => {
-                            let session = self.open(shard, refused).await?;
+                            let session = self.open(shard, rejected).await?;
                             inner.sessions.replace(shard, Arc::clone(&session));
                             session
                         }
                     }
                 }
             };
-            let waits = "the session had too many unanswered writes until the deadline";
-            if let Some(ticket) = self.in_time(session.next(), waits).await? {
+            let message = "the session had too many unanswered writes until the deadline";
+            if let Some(ticket) = self.with_deadline(session.next(), message).await? {
                 return Ok(ticket);
             }
         }
@@ -131,42 +131,42 @@ impl Call<'_> {
     async fn open(
         &self,
         shard: u64,
-        refused: Option<&Refused>,
+        rejected: Option<&RejectedSession>,
     ) -> Result<Arc<Session>, AttemptError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let deadline = self.options.deadline;
         let mut request = OpenSessionRequest { shard, ..OpenSessionRequest::default() };
-        match refused {
-            Some(refused) if refused.from_future => request.not_after = refused.log_time,
-            Some(refused) => request.not_before = refused.log_time,
+        match rejected {
+            Some(rejected) if rejected.from_future => request.not_after = rejected.log_time,
+            Some(rejected) => request.not_before = rejected.log_time,
             None => {}
         }
-        let not_at = refused.and_then(|refused| refused.opened_by.clone());
-        let opened = self.inner.open_session(request, not_at, deadline).await;
-        let (answer, opened_by) = opened.map_err(|error| not_opened(error.detail()))?;
-        let ttl = answer.ttl.and_then(|t| Duration::try_from(t).ok());
+        let avoid = rejected.and_then(|rejected| rejected.opened_by.clone());
+        let opened = self.inner.open_session(request, avoid, deadline).await;
+        let (response, opened_by) = opened.map_err(|error| open_error(error.detail()))?;
+        let ttl = response.ttl.and_then(|t| Duration::try_from(t).ok());
         let ttl = ttl.unwrap_or(SESSION_TTL);
-        Ok(Session::new(answer.session_id, begun + ttl / 2, opened_by))
+        Ok(Session::new(response.session_id, started + ttl / 2, opened_by))
     }
 
     /// Replaces a session that the shard rejected. The new one is opened on another node, with its
     /// creation time bounded by the shard's log time.
-    pub(super) async fn take_new_session(
+    pub(super) async fn replace_session(
         &mut self,
         error: &AttemptError,
     ) -> Result<Option<Duration>> {
-        let mut refused = Refused {
+        let mut rejected = RejectedSession {
             from_future: error.reason() == Some(Reason::SessionFromFuture),
             log_time: error.failure.as_ref().map_or(0, |f| f.log_time),
             opened_by: None,
         };
         if let Some(ticket) = self.ticket.take() {
             ticket.session().retire();
-            refused.opened_by = ticket.session().opened_by().cloned();
+            rejected.opened_by = ticket.session().opened_by().cloned();
         }
         self.sessions_replaced += 1;
         let one_shot = self.options.session == SessionMode::OneShot;
-        match self.new_ticket(one_shot, Some(&refused)).await {
+        match self.allocate_sequence(one_shot, Some(&rejected)).await {
             Ok(ticket) => self.ticket = Some(ticket),
             Err(error) => return Err(self.give_up(error)),
         }

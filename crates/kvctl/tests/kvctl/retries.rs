@@ -9,7 +9,7 @@ use quorate_client::api::Reason;
 use quorate_fake_cluster::{Calls, FakeCluster, Step};
 use rustix::process::Signal;
 
-use crate::endings::{again, send, wait};
+use crate::failures::{again, send, wait};
 use crate::{Called, call, program, run};
 
 /// Runs a printed command line in a shell.
