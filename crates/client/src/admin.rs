@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_proto::order::Order;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{GetInfoRequest, ShapeReport};
 use tonic::{Code, Request, Response, Status};
 
+use crate::AdminRequest;
 use crate::attempt::Effect;
 use crate::channel::Channel;
 use crate::client::Client;
@@ -25,9 +25,9 @@ impl Client {
     /// - [`Error::Refused`] if the change would be unsafe.
     /// - [`Error::NotApplied`] while the meta group has no leader.
     /// - [`Error::Unknown`] if the response was lost. The request can then be sent again.
-    pub async fn order(&self, order: Order) -> Result<ShapeReport> {
-        let send = |channel, time| send(cluster(channel), order.clone(), time);
-        Ok(self.call_any_node(!order.changes_nothing(), send).await?.unwrap_or_default())
+    pub async fn admin(&self, request: AdminRequest) -> Result<ShapeReport> {
+        let send = |channel, time| send(cluster(channel), request.clone(), time);
+        Ok(self.call_any_node(!request.changes_nothing(), send).await?.unwrap_or_default())
     }
 
     /// Sends a request that any node can serve. `send` receives the remaining time. If `changes` is
@@ -86,7 +86,7 @@ impl Client {
 
 async fn send(
     mut node: ClusterClient<Channel>,
-    order: Order,
+    request: AdminRequest,
     time: Duration,
 ) -> Result<Response<Option<ShapeReport>>, Status> {
     macro_rules! call {
@@ -96,19 +96,19 @@ async fn send(
             Ok(node.$method(request).await?.map(|response| response.report))
         }};
     }
-    match order {
-        Order::AddNode(it) => call!(add_node, it),
-        Order::Decommission(it) => call!(decommission, it),
-        Order::RemoveNode(it) => call!(remove_node, it),
-        Order::ReplaceNode(it) => call!(replace_node, it),
-        Order::LabelNode(it) => call!(label_node, it),
-        Order::SetReplicas(it) => call!(set_replicas, it),
-        Order::SetZones(it) => call!(set_zones, it),
-        Order::SetBalance(it) => call!(set_balance, it),
-        Order::SplitShard(it) => call!(split_shard, it),
-        Order::MergeShards(it) => call!(merge_shards, it),
-        Order::CancelMove(it) => call!(cancel_move, it),
-        Order::VerifyShard(it) => call!(verify_shard, it),
-        Order::ListMoves(it) => call!(list_moves, it),
+    match request {
+        AdminRequest::AddNode(it) => call!(add_node, it),
+        AdminRequest::Decommission(it) => call!(decommission, it),
+        AdminRequest::RemoveNode(it) => call!(remove_node, it),
+        AdminRequest::ReplaceNode(it) => call!(replace_node, it),
+        AdminRequest::LabelNode(it) => call!(label_node, it),
+        AdminRequest::SetReplicas(it) => call!(set_replicas, it),
+        AdminRequest::SetZones(it) => call!(set_zones, it),
+        AdminRequest::SetBalance(it) => call!(set_balance, it),
+        AdminRequest::SplitShard(it) => call!(split_shard, it),
+        AdminRequest::MergeShards(it) => call!(merge_shards, it),
+        AdminRequest::CancelMove(it) => call!(cancel_move, it),
+        AdminRequest::VerifyShard(it) => call!(verify_shard, it),
+        AdminRequest::ListMoves(it) => call!(list_moves, it),
     }
 }

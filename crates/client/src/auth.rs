@@ -31,8 +31,8 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`](crate::Error::Invalid) if the token is longer than 16 KiB or contains
     /// characters that are not allowed in an HTTP header.
-    pub fn set_token(&self, token: &str) -> Result<()> {
-        self.inner.pool.set_token(quorate_tls::text::trim(token))
+    pub fn set_bearer_token(&self, token: &str) -> Result<()> {
+        self.inner.pool.set_bearer_token(quorate_tls::text::trim(token))
     }
 
     /// Logs in, and authenticates all later requests as `user`. The login is not renewed
@@ -44,7 +44,7 @@ impl Client {
         let (user, password) = (user.to_owned(), password.to_owned());
         let request = LoginRequest { user, password, ..LoginRequest::default() };
         let response = call!(self.login(request), changes: false)?;
-        self.set_token(&response.token).map(|()| response)
+        self.set_bearer_token(&response.token).map(|()| response)
     }
 
     /// Changes a password, given the current one, and invalidates the user's logins.

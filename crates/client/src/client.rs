@@ -101,7 +101,7 @@ impl Client {
     /// Pass it to another client's [`absorb_token`](Self::absorb_token) to make that client's
     /// session reads at least as recent. It is not a credential.
     #[must_use]
-    pub fn token(&self) -> SessionToken {
+    pub fn session_token(&self) -> SessionToken {
         self.inner.tokens.get()
     }
 

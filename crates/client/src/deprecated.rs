@@ -1,5 +1,10 @@
 //! Former names of renamed items, kept so that existing programs still compile.
 
+use quorate_proto::v1::{SessionToken, ShapeReport};
+
+use crate::AdminRequest;
+use crate::client::Client;
+use crate::error::Result;
 use crate::kv::{Batch, CompareAndSet, Delete, Increment, Put, ResponseFuture};
 use crate::write_id::{WriteId, WriteIdSlot};
 
@@ -10,6 +15,24 @@ pub type IdentitySlot = WriteIdSlot;
 /// The former name of [`ResponseFuture`].
 #[deprecated(note = "renamed to `ResponseFuture`")]
 pub type Sending<'a, T> = ResponseFuture<'a, T>;
+
+impl Client {
+    /// The former name of [`admin`](Self::admin).
+    pub async fn order(&self, order: AdminRequest) -> Result<ShapeReport> {
+        self.admin(order).await
+    }
+
+    /// The former name of [`session_token`](Self::session_token).
+    #[must_use]
+    pub fn token(&self) -> SessionToken {
+        self.session_token()
+    }
+
+    /// The former name of [`set_bearer_token`](Self::set_bearer_token).
+    pub fn set_token(&self, token: &str) -> Result<()> {
+        self.set_bearer_token(token)
+    }
+}
 
 macro_rules! write_aliases {
     ($($builder:ident),+) => {$(

@@ -115,6 +115,9 @@ pub use write_id::{InvalidWriteId, WriteId, WriteIdSlot};
 /// The protobuf messages of the API.
 pub use quorate_proto::v1 as api;
 
+/// A request for [`Client::admin`].
+pub use quorate_proto::order::Order as AdminRequest;
+
 /// The former name of [`AdminRequest`].
 pub use quorate_proto::order::Order;
 

@@ -49,7 +49,7 @@ impl Pool {
     }
 
     /// Replaces the bearer token. Open pipelines carry the old token, so they are replaced too.
-    pub fn set_token(&self, token: &str) -> crate::error::Result<()> {
+    pub fn set_bearer_token(&self, token: &str) -> crate::error::Result<()> {
         self.bearer.set(token)?;
         self.all.lock().values().for_each(|connection| connection.state.lock().pipeline = None);
         for connection in self.resolved.lock().iter().filter_map(Weak::upgrade) {

@@ -41,8 +41,13 @@ pub struct GlobalArgs {
     pub max_staleness: Option<Duration>,
 
     /// Load and save the session token in FILE, for session reads across commands
-    #[arg(long, global = true, value_name = "FILE", alias = "session")]
-    pub token_file: Option<PathBuf>,
+    #[arg(long, global = true, value_name = "FILE")]
+    pub session_token_file: Option<PathBuf>,
+
+    /// Former name of --session-token-file
+    #[arg(long, global = true, value_name = "FILE", alias = "session", hide_short_help = true)]
+    #[arg(conflicts_with = "session_token_file")]
+    token_file: Option<PathBuf>,
 
     /// Retry a write under its original id, so that it is applied only once
     #[arg(long, global = true, value_name = "HEX/N")]
@@ -102,8 +107,8 @@ pub struct GlobalArgs {
     #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
     pub server_name: Option<String>,
 
-    #[arg(help = "File with a token or a JWT, which counts instead of a login or a certificate \
-        [env: KVCTL_TOKEN, the token itself]")]
+    #[arg(help = "Read a bearer token or JWT from FILE; overrides a login or certificate \
+        [env: KVCTL_BEARER_TOKEN or KVCTL_TOKEN, holding the token itself]")]
     #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
     pub bearer_file: Option<PathBuf>,
 }
@@ -111,6 +116,7 @@ pub struct GlobalArgs {
 impl GlobalArgs {
     /// Applies deprecated flags, environment variables and the default endpoints.
     pub fn resolve(&mut self) {
+        self.session_token_file = self.session_token_file.take().or(self.token_file.take());
         if let Some((session, sequence)) = self.session_id.take().zip(self.sequence) {
             self.write_id = Some(WriteId { session, sequence });
         }

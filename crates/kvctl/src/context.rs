@@ -74,7 +74,7 @@ impl Context {
         };
         let config = config.timeout(timeout).level(global.consistency.level());
         let client = new_client(global, if long { config } else { config.unary() })?;
-        let token_file = global.token_file.as_deref().map(TokenFile::new);
+        let token_file = global.session_token_file.as_deref().map(TokenFile::new);
         if let Some(file) = &token_file {
             file.check()?;
             if let Some(token) = file.read()? {
@@ -199,7 +199,7 @@ impl Context {
     /// Saves the session token for the next command.
     pub fn save_session_token(&self) -> Result<()> {
         let Some(file) = &self.token_file else { return Ok(()) };
-        let token = self.client.token();
+        let token = self.client.session_token();
         if let Some(map) = self.client.known_map()
             && !token.cluster_id.is_empty()
             && (token.cluster_id != map.cluster_id || token.history != map.history)
@@ -230,7 +230,7 @@ pub fn client_config(global: &GlobalArgs) -> Result<ClientConfig> {
 pub fn new_client(global: &GlobalArgs, config: ClientConfig) -> Result<Client> {
     let client = Client::new(config);
     if let Some(token) = login::token(global)? {
-        client.set_token(&token)?;
+        client.set_bearer_token(&token)?;
     }
     Ok(client)
 }

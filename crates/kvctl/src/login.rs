@@ -19,7 +19,7 @@ use crate::output::remark;
 
 /// The environment variables for the bearer token, in order of precedence. The second is the former
 /// name.
-const TOKEN_VARIABLE: &str = "KVCTL_TOKEN";
+const TOKEN_VARIABLES: [&str; 2] = ["KVCTL_BEARER_TOKEN", "KVCTL_TOKEN"];
 
 fn files(global: &GlobalArgs) -> Result<Vec<PathBuf>> {
     let home = etcetera::choose_base_strategy();
@@ -44,7 +44,9 @@ pub fn token(global: &GlobalArgs) -> Result<Option<String>> {
         }
         return Ok(Some(token));
     }
-    if let Some(token) = std::env::var(TOKEN_VARIABLE).ok().filter(|token| !token.is_empty()) {
+    if let Some(token) =
+        TOKEN_VARIABLES.iter().flat_map(std::env::var).find(|token| !token.is_empty())
+    {
         return Ok(Some(token));
     }
     let saved = || {

@@ -2,8 +2,8 @@
 #![expect(deprecated)]
 
 use bytes::Bytes;
-use quorate_client::api::Reason;
-use quorate_client::{IdentitySlot, Sending, WriteId};
+use quorate_client::api::{Reason, VerifyShardRequest};
+use quorate_client::{AdminRequest, IdentitySlot, Order, Sending, WriteId};
 use quorate_fake_cluster::FakeCluster;
 
 use crate::client;
@@ -37,4 +37,24 @@ fn of_name_is_the_inverse_of_name() {
     assert_eq!(Reason::of_name("NO_LEADER"), Some(Reason::NoLeader));
     assert_eq!(Reason::of_name("REASON_NO_LEADER"), None);
     assert_eq!(Reason::of_name("UNSPECIFIED"), None);
+}
+
+#[tokio::test]
+async fn renamed_client_methods_work_under_both_names() {
+    let fake = FakeCluster::single();
+    let client = client(&fake).await;
+
+    client.put("k", "v").await.unwrap();
+    assert!(!client.session_token().parts.is_empty());
+    assert_eq!(client.token(), client.session_token());
+
+    let verify = VerifyShardRequest { shard: 1, ..Default::default() };
+    let report = client.admin(AdminRequest::VerifyShard(verify.clone())).await.unwrap();
+    assert_eq!(report.checks.len(), 1);
+    assert_eq!(client.order(Order::VerifyShard(verify)).await.unwrap(), report);
+
+    for (token, is_valid) in [("token\n", true), ("to\nken", false)] {
+        assert_eq!(client.set_bearer_token(token).is_ok(), is_valid);
+        assert_eq!(client.set_token(token).is_ok(), is_valid);
+    }
 }

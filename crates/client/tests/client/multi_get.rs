@@ -50,7 +50,7 @@ async fn many_keys_are_one_call_and_come_with_their_receipts() {
         assert_eq!((receipt.shard, receipt.index), (1, 10));
         assert_eq!(got.token.unwrap().index_of(1), 10);
     }
-    assert_eq!(client.token().index_of(1), 10, "it was seen");
+    assert_eq!(client.session_token().index_of(1), 10, "it was seen");
     assert_eq!(client.multi_get(Vec::<Bytes>::new()).await.len(), 0);
     let _ = client.multi_get(["k1"]).level(ReadLevel::Stale).await;
     let _ = client.multi_get(["k1", "k2"]).token(SessionToken::default()).await;

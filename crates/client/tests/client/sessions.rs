@@ -232,10 +232,10 @@ async fn session_reads_carry_what_was_seen_and_no_more() {
     assert_eq!((token.cluster_id, token.history), (CLUSTER, HISTORY));
 
     // A token is merged: the greater index of each shard is kept.
-    let mut kept = client.token();
+    let mut kept = client.session_token();
     kept.parts[0].index = 100;
     client.absorb_token(&kept);
-    assert_eq!(client.token().index_of(1), 100);
+    assert_eq!(client.session_token().index_of(1), 100);
     client.get("k").level(ReadLevel::Session).await.unwrap();
     let read = fake.state().reads[1].1.clone();
     assert_eq!(read.token.unwrap().index_of(1), 100);
@@ -243,7 +243,7 @@ async fn session_reads_carry_what_was_seen_and_no_more() {
     // A token of another history changes nothing; a reset drops the own one.
     let foreign = SessionToken { history: Bytes::from_static(b"another-history!"), ..kept };
     client.absorb_token(&foreign);
-    assert_eq!(client.token().history, HISTORY);
+    assert_eq!(client.session_token().history, HISTORY);
     client.reset_token();
-    assert!(client.token().parts.is_empty());
+    assert!(client.session_token().parts.is_empty());
 }

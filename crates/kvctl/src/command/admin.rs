@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_client::{Error, Order};
+use quorate_client::{AdminRequest, Error};
 
 use self::args::{BalanceCommand, ClusterCommand, MoveCommand, NodeCommand, Setting, ShardCommand};
 use super::verify::verify;
@@ -26,16 +26,16 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait for obstacles to clear, or for the meta group to elect a leader.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Builds an [`Order`] from the fields of its message.
-macro_rules! order {
-    ($order:ident, $request:ident { $($fields:tt)* }) => {
-        Order::$order(wire::$request { $($fields)*, required_features: Vec::new() })
+/// Builds an [`AdminRequest`] from the fields of its message.
+macro_rules! request {
+    ($variant:ident, $request:ident { $($fields:tt)* }) => {
+        AdminRequest::$variant(wire::$request { $($fields)*, required_features: Vec::new() })
     };
 }
 
 pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
     let (mut leaving_node, mut parent_shard) = (None, None);
-    let order = match command {
+    let request = match command {
         AdminCommand::Moves { wait: true, .. } => return wait_for_moves(context).await,
         AdminCommand::Moves { watch, .. } => return moves(context, watch.watch).await,
         AdminCommand::Events(watch) => return events(context, watch.watch).await,
@@ -54,18 +54,18 @@ pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
         }
         AdminCommand::Move(change) => {
             let MoveCommand::Cancel { shard } = change.what;
-            order!(CancelMove, CancelMoveRequest { shard, dry_run: change.dry_run })
+            request!(CancelMove, CancelMoveRequest { shard, dry_run: change.dry_run })
         }
         AdminCommand::Balance(change) => balance_request(&change.what, change.dry_run),
         AdminCommand::Cluster(change) => cluster_request(change.what, change.dry_run),
     };
-    let is_dry = order.changes_nothing();
-    let warning = fewer_replicas_warning(context, &order).await?;
-    let report = context.wait_for("the meta group", context.client.order(order)).await?;
+    let is_dry = request.changes_nothing();
+    let warning = fewer_replicas_warning(context, &request).await?;
+    let report = context.wait_for("the meta group", context.client.admin(request)).await?;
     if let Some(warning) = warning {
         context.remark(warning);
     }
-    context.output.order(&report, is_dry)?;
+    context.output.admin_result(&report, is_dry)?;
     context.output.flush()?;
     match (leaving_node, parent_shard) {
         (_, Some(shard)) => wait_for_children(context, shard, &report).await,
@@ -75,8 +75,11 @@ pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
 }
 
 /// Returns a warning if the request lowers the replication factor.
-async fn fewer_replicas_warning(context: &Context, order: &Order) -> Result<Option<String>> {
-    let Order::SetReplicas(request) = order else { return Ok(None) };
+async fn fewer_replicas_warning(
+    context: &Context,
+    request: &AdminRequest,
+) -> Result<Option<String>> {
+    let AdminRequest::SetReplicas(request) = request else { return Ok(None) };
     let map = context.wait_for("the cluster map", context.client.map()).await?;
     let (old, new) = (map.replicas_wanted, request.replicas);
     if new >= old {
@@ -97,55 +100,58 @@ async fn fewer_replicas_warning(context: &Context, order: &Order) -> Result<Opti
     }))
 }
 
-fn node_request(command: NodeCommand, dry_run: bool) -> Order {
+fn node_request(command: NodeCommand, dry_run: bool) -> AdminRequest {
     match command {
-        NodeCommand::Admit(node) => order!(AddNode, AddNodeRequest { node_id: node.id, dry_run }),
+        NodeCommand::Admit(node) => request!(AddNode, AddNodeRequest { node_id: node.id, dry_run }),
         NodeCommand::Decommission { node, .. } => {
-            order!(Decommission, DecommissionRequest { node_id: node.id, dry_run })
+            request!(Decommission, DecommissionRequest { node_id: node.id, dry_run })
         }
         NodeCommand::Remove { node, even_so } => {
-            order!(RemoveNode, RemoveNodeRequest { node_id: node.id, even_so, dry_run })
+            request!(RemoveNode, RemoveNodeRequest { node_id: node.id, even_so, dry_run })
         }
         NodeCommand::Replace { node, even_so } => {
-            order!(ReplaceNode, ReplaceNodeRequest { node_id: node.id, even_so, dry_run })
+            request!(ReplaceNode, ReplaceNodeRequest { node_id: node.id, even_so, dry_run })
         }
         NodeCommand::Label { node, labels } => {
             let labels = labels.into_iter().collect();
-            order!(LabelNode, LabelNodeRequest { node_id: node.id, labels, dry_run })
+            request!(LabelNode, LabelNodeRequest { node_id: node.id, labels, dry_run })
         }
     }
 }
 
-fn shard_request(command: ShardCommand, dry_run: bool) -> Order {
+fn shard_request(command: ShardCommand, dry_run: bool) -> AdminRequest {
     match command {
         ShardCommand::Split { shard, at } => {
-            order!(SplitShard, SplitShardRequest { shard: shard.id, at: at.unwrap_or(0), dry_run })
+            request!(
+                SplitShard,
+                SplitShardRequest { shard: shard.id, at: at.unwrap_or(0), dry_run }
+            )
         }
         ShardCommand::Merge { shard, neighbour } => {
             let neighbour = neighbour.unwrap_or(0);
-            order!(MergeShards, MergeShardsRequest { shard: shard.id, neighbour, dry_run })
+            request!(MergeShards, MergeShardsRequest { shard: shard.id, neighbour, dry_run })
         }
     }
 }
 
-fn balance_request(command: &BalanceCommand, dry_run: bool) -> Order {
-    let (order, dry_run) = match command {
+fn balance_request(command: &BalanceCommand, dry_run: bool) -> AdminRequest {
+    let (action, dry_run) = match command {
         BalanceCommand::Plan => (BalanceOrder::Now, true),
         BalanceCommand::On => (BalanceOrder::On, dry_run),
         BalanceCommand::Off => (BalanceOrder::Off, dry_run),
         BalanceCommand::Now => (BalanceOrder::Now, dry_run),
     };
-    order!(SetBalance, SetBalanceRequest { order: order.into(), dry_run })
+    request!(SetBalance, SetBalanceRequest { order: action.into(), dry_run })
 }
 
-fn cluster_request(ClusterCommand::Set(setting): ClusterCommand, dry_run: bool) -> Order {
+fn cluster_request(ClusterCommand::Set(setting): ClusterCommand, dry_run: bool) -> AdminRequest {
     let of_leaders = matches!(setting, Setting::LeaderZones(_));
     match setting {
         Setting::Replicas { count } => {
-            order!(SetReplicas, SetReplicasRequest { replicas: count, dry_run })
+            request!(SetReplicas, SetReplicasRequest { replicas: count, dry_run })
         }
         Setting::ReplicaZones(it) | Setting::LeaderZones(it) => {
-            order!(SetZones, SetZonesRequest { of_leaders, zones: it.zones, dry_run })
+            request!(SetZones, SetZonesRequest { of_leaders, zones: it.zones, dry_run })
         }
     }
 }
@@ -154,7 +160,8 @@ fn cluster_request(ClusterCommand::Set(setting): ClusterCommand, dry_run: bool) 
 async fn list(context: &Context, grace_period: Duration) -> Result<ShapeReport> {
     let started = Instant::now();
     loop {
-        match context.client.order(Order::ListMoves(wire::ListMovesRequest::default())).await {
+        match context.client.admin(AdminRequest::ListMoves(wire::ListMovesRequest::default())).await
+        {
             Err(Error::NotApplied(_)) if started.elapsed() < grace_period => {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

@@ -139,7 +139,7 @@ mod tests {
         let words = ["kvctl", "--session-id", &session, "--sequence=7", "--session=f", "del", "k"];
         let mut global = Cli::try_parse_from(words).unwrap().global;
         global.resolve();
-        assert_eq!((global.write_id, global.token_file), (Some(id()), Some("f".into())));
+        assert_eq!((global.write_id, global.session_token_file), (Some(id()), Some("f".into())));
         assert_eq!(again(&words), "kvctl --session-id ID --sequence=7 --session=f del k");
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use quorate_client::{Error, Order};
+use quorate_client::{AdminRequest, Error};
 
 use super::cluster::refresh_map;
 use crate::context::Context;
@@ -58,7 +58,7 @@ async fn check(
     let (started, mut has_retried) = (Instant::now(), false);
     loop {
         let request = VerifyShardRequest { shard, run, ..VerifyShardRequest::default() };
-        let report = match context.client.order(Order::VerifyShard(request)).await {
+        let report = match context.client.admin(AdminRequest::VerifyShard(request)).await {
             Err(error @ Error::Invalid(_)) => {
                 update(context, map, is_replaced).await;
                 return if is_replaced(map) { Ok(None) } else { Err(error.into()) };

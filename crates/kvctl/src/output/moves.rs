@@ -42,7 +42,7 @@ pub fn summary(report: &ShapeReport) -> String {
 
 impl Output {
     /// Prints the result of an administrative request, including the planned moves of a dry run.
-    pub fn order(&mut self, report: &ShapeReport, is_dry: bool) -> io::Result<()> {
+    pub fn admin_result(&mut self, report: &ShapeReport, is_dry: bool) -> io::Result<()> {
         let sentence = escape(report.sentence.as_bytes());
         match self.format_or(Format::Table) {
             Format::Json => {

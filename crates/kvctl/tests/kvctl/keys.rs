@@ -225,10 +225,25 @@ fn a_token_file_carries_what_was_seen() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("session");
     let path = file.to_str().unwrap();
-    call(&fake, &["put", "k", "v", "--token-file", path]).ends(0);
+    call(&fake, &["put", "k", "v", "--session-token-file", path]).ends(0);
     let kept = std::fs::read_to_string(&file).unwrap();
     assert!(kept.ends_with("\"map_epoch\":1,\"parts\":[{\"shard\":1,\"index\":1}]}\n"), "{kept}");
-    let words = ["get", "k", "--token-file", path, "--consistency", "session"];
-    assert_eq!(call(&fake, &words).ends(0), "v");
-    assert_eq!(asked(&fake), [(ReadLevel::Session, true)]);
+    for flag in ["--session-token-file", "--token-file", "--session"] {
+        let words = ["get", "k", flag, path, "--consistency", "session"];
+        assert_eq!(call(&fake, &words).ends(0), "v");
+    }
+    assert_eq!(asked(&fake), [(ReadLevel::Session, true); 3]);
+    call(&fake, &["get", "k", "--session-token-file", path, "--token-file", path]).ends(2);
+}
+
+/// A malformed token exits with code 2, which shows which variable was used.
+#[test]
+fn the_bearer_token_variable_takes_precedence_over_its_former_name() {
+    let fake = FakeCluster::single();
+    for (current, former, code) in [("a\nb", "ok", 2), ("ok", "a\nb", 0), ("", "a\nb", 2)] {
+        let mut command = crate::program();
+        command.env("KVCTL_BEARER_TOKEN", current).env("KVCTL_TOKEN", former);
+        command.args(["--endpoints", &fake.addresses[0], "put", "k", "v"]);
+        crate::run(command, b"").ends(code);
+    }
 }

@@ -45,7 +45,7 @@ impl Called {
 /// The program, without the environment variables that it would read.
 fn program() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-    for name in ["KVCTL_ENDPOINTS", "KVCTL_LOG", "COLUMNS"] {
+    for name in ["KVCTL_ENDPOINTS", "KVCTL_LOG", "KVCTL_BEARER_TOKEN", "KVCTL_TOKEN", "COLUMNS"] {
         command.env_remove(name);
     }
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
