@@ -65,6 +65,13 @@ pub struct NodeView {
     pub clock_ahead_ms: Option<i64>,
 }
 
+impl NodeView {
+    /// Returns whether neither this client nor any reachable node can reach the node.
+    fn is_down(&self) -> bool {
+        self.status.is_err() && !self.reachable_via_peers && !self.refused
+    }
+}
+
 /// The state of one shard.
 #[derive(Debug)]
 pub struct ShardView {

@@ -186,22 +186,42 @@ async fn moves(context: &mut Context, watch: Option<Duration>) -> Result<Exit> {
 }
 
 /// Prints rate-limited progress messages, omitting repeats.
-struct ProgressReporter(Instant, String);
+struct ProgressReporter {
+    printed_at: Instant,
+    printed: String,
+}
 
 impl ProgressReporter {
-    async fn pause(&mut self, context: &Context, first: String, report: &ShapeReport) {
-        let sentence = [&[first], &report.obstacles[..]].concat().join("; ");
-        if sentence != self.1 && self.0.elapsed() >= PROGRESS_INTERVAL {
-            context.remark(&sentence);
-            *self = Self(Instant::now(), sentence);
+    fn new() -> Self {
+        Self { printed_at: Instant::now(), printed: String::new() }
+    }
+
+    /// Prints `message` if it is due, and sleeps until the next poll.
+    async fn tick(&mut self, context: &Context, message: String) {
+        if message != self.printed && self.printed_at.elapsed() >= PROGRESS_INTERVAL {
+            context.remark(&message);
+            *self = Self { printed_at: Instant::now(), printed: message };
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
+fn with_obstacles(message: String, report: &ShapeReport) -> String {
+    [&[message], &report.obstacles[..]].concat().join("; ")
+}
+
+/// Returns the progress message of `moves --wait`. Once only obstacles remain, they are just
+/// counted, because the final report lists them.
+fn moves_progress(report: &ShapeReport) -> String {
+    if !report.moves.is_empty() {
+        return with_obstacles(summary(report), report);
+    }
+    let obstacles = plural(report.obstacles.len() as u64, "obstacle");
+    format!("waiting up to {} s for {obstacles} to clear", GRACE_PERIOD.as_secs())
+}
+
 async fn wait_for_moves(context: &mut Context) -> Result<Exit> {
-    let (mut progress, mut moved) =
-        (ProgressReporter(Instant::now(), String::new()), Instant::now());
+    let (mut progress, mut moved) = (ProgressReporter::new(), Instant::now());
     loop {
         let report = list(context, GRACE_PERIOD).await?;
         if !report.moves.is_empty() {
@@ -210,12 +230,12 @@ async fn wait_for_moves(context: &mut Context) -> Result<Exit> {
             context.output.moves(&report)?;
             return Ok(if report.obstacles.is_empty() { Exit::Done } else { Exit::No });
         }
-        progress.pause(context, summary(&report), &report).await;
+        progress.tick(context, moves_progress(&report)).await;
     }
 }
 
 async fn wait_until_gone(context: &Context, id: u64, since_epoch: u64) -> Result<Exit> {
-    let mut progress = ProgressReporter(Instant::now(), String::new());
+    let mut progress = ProgressReporter::new();
     // The change is already committed, so a failure must not be reported as "not applied".
     let unknown = |why: Failure| Failure::unknown(format!("n{id} continues to leave: {why}"), None);
     loop {
@@ -234,12 +254,12 @@ async fn wait_until_gone(context: &Context, id: u64, since_epoch: u64) -> Result
             0 => format!("n{id} has handed over its replicas and is deleting its copies"),
             held => format!("n{id} still holds {}; {}", plural(held, "replica"), summary(&report)),
         };
-        progress.pause(context, first, &report).await;
+        progress.tick(context, with_obstacles(first, &report)).await;
     }
 }
 
 async fn wait_for_children(context: &Context, id: u64, accepted: &ShapeReport) -> Result<Exit> {
-    let mut progress = ProgressReporter(Instant::now(), String::new());
+    let mut progress = ProgressReporter::new();
     let unknown = |why: Failure| Failure::unknown(format!("{}: {why}", accepted.sentence), None);
     loop {
         let report = list(context, GRACE_PERIOD).await.map_err(unknown)?;
@@ -254,7 +274,7 @@ async fn wait_for_children(context: &Context, id: u64, accepted: &ShapeReport) -
             context.remark("done");
             return Ok(Exit::Done);
         }
-        progress.pause(context, summary(&report), &report).await;
+        progress.tick(context, with_obstacles(summary(&report), &report)).await;
     }
 }
 
@@ -271,5 +291,18 @@ async fn events(context: &mut Context, watch: Option<Duration>) -> Result<Exit> 
         let Some(pause) = watch else { return Ok(Exit::Done) };
         context.output.flush()?;
         tokio::time::sleep(pause).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_does_not_repeat_the_final_report() {
+        let mut report = ShapeReport { obstacles: vec!["zone risk".into()], ..Default::default() };
+        assert_eq!(moves_progress(&report), "waiting up to 10 s for 1 obstacle to clear");
+        report.moves.push(wire::MoveStatus::default());
+        assert!(moves_progress(&report).ends_with("; zone risk"));
     }
 }

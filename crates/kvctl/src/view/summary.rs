@@ -95,6 +95,7 @@ impl ClusterView {
                 });
             }
         }
+        problems.extend(self.nodes.iter().filter_map(|node| self.removal_hint(node)));
         problems.extend(self.clock_problems());
         for status in self.nodes.iter().filter_map(|node| node.status.as_ref().ok()) {
             problems.extend(status.warnings.iter().map(|it| format!("n{} {it}", status.node_id)));
@@ -122,6 +123,19 @@ impl ClusterView {
             problems.push(format!("ZONE_RISK: {groups} would not survive the loss of a zone"));
         }
         problems
+    }
+
+    /// Suggests removing a member that is down and has no replicas left. Repair moves a dead node's
+    /// replicas away, but leaves the node in the map.
+    fn removal_hint(&self, node: &NodeView) -> Option<String> {
+        let id = node.id.filter(|_| node.is_down() && self.responding() > 0)?;
+        let map = self.map.as_ref()?;
+        let mut replicas = map.groups().flat_map(|(_, replicas)| replicas);
+        let is_removable = map.node(id)?.state() == MapNodeState::Unspecified
+            && replicas.all(|replica| replica.node_id != id);
+        is_removable.then(|| {
+            format!("n{id} holds no replicas; if it will not return, run `kvctl node remove {id}`")
+        })
     }
 
     /// Describes the membership changes and moves in progress.

@@ -332,3 +332,20 @@ fn the_problem_of_a_full_disk_names_the_accepted_writes() {
     let critical = format!("{node} rejects all writes, even deletes: its disk is full");
     assert_eq!(problems(DiskLevel::Critical), [critical]);
 }
+
+#[test]
+fn a_dead_node_without_replicas_gets_a_removal_hint() {
+    let has_hint = |fourth: NodeResponse, holds_replica: bool| {
+        let mut map = map(2);
+        map.nodes.push(MapNode { id: 4, ..Default::default() });
+        if holds_replica {
+            map.meta_replicas = replica_ids(&[1, 2, 4]);
+        }
+        let view = ClusterView::new([healthy_three(), vec![fourth]].concat(), Some(map));
+        view.problems().concat().contains("`kvctl node remove 4`")
+    };
+    assert!(has_hint(silent(4), false));
+    assert!(!has_hint(silent(4), true));
+    assert!(!has_hint(answer(4, Vec::new()), false));
+    assert!(!has_hint(NodeResponse { refused: true, ..silent(4) }, false));
+}

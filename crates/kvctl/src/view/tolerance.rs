@@ -25,9 +25,7 @@ impl ClusterView {
             let Some(id) = node.id else { continue };
             let Ok(status) = &node.status else {
                 // A node that only this client cannot use still votes.
-                faults
-                    .unreachable
-                    .extend((!node.reachable_via_peers && !node.refused).then_some(id));
+                faults.unreachable.extend(node.is_down().then_some(id));
                 continue;
             };
             let replicas = status.replicas.iter();

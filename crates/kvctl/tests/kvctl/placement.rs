@@ -37,7 +37,7 @@ fn status_names_the_zone_the_groups_and_the_blocker() {
 
 Fault tolerance:
   survives the loss of any one node
-  survives the loss of zone b or c
+  survives the loss of any one of these zones: b, c
   does not survive the loss of zone a; at risk: the meta group and shard 1
   cause: {blocker}
 "

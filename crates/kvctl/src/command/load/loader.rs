@@ -276,7 +276,7 @@ where
 fn unreadable(error: RecordError) -> Failure {
     match error {
         RecordError::Malformed { line, message } => {
-            Failure::usage(format!("line {line}: {message}; nothing after it was loaded"))
+            Failure::usage(format!("line {line}: {message}; this and later lines were not loaded"))
         }
         RecordError::Io(error) => Failure::usage(format!("the file could not be read: {error}")),
     }

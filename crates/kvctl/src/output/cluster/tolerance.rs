@@ -44,9 +44,12 @@ fn zone_failures(tolerance: &Tolerance) -> Vec<String> {
             lines.push(format!("does not survive the loss of zone {zone}; at risk: {groups}"));
         }
     }
-    if !safe.is_empty() {
-        lines.insert(0, format!("survives the loss of zone {}", safe.join(" or ")));
-    }
+    let zones = match &safe[..] {
+        [] => return lines,
+        [zone] => format!("zone {zone}"),
+        zones => format!("any one of these zones: {}", zones.join(", ")),
+    };
+    lines.insert(0, format!("survives the loss of {zones}"));
     lines
 }
 
