@@ -2,9 +2,12 @@
 
 use std::io;
 
+use anstyle::{AnsiColor, Style};
 use comfy_table::{Cell, CellAlignment, ContentArrangement, Table as Layout, presets};
 
 use super::Output;
+
+const HEADING: Style = Style::new().bold();
 
 /// Severity of a row, shown as its colour.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,11 +23,12 @@ pub enum Severity {
 
 impl Severity {
     fn paint(self, line: &str) -> String {
-        match self {
-            Severity::Plain => line.to_owned(),
-            Severity::Warning => format!("\x1b[33m{line}\x1b[0m"),
-            Severity::Error => format!("\x1b[31m{line}\x1b[0m"),
-        }
+        let style = match self {
+            Severity::Plain => Style::new(),
+            Severity::Warning => AnsiColor::Yellow.on_default(),
+            Severity::Error => AnsiColor::Red.on_default(),
+        };
+        format!("{style}{line}{style:#}")
     }
 }
 
@@ -80,7 +84,7 @@ impl Table {
             let severities = [None].into_iter().chain(self.severities.iter().copied().map(Some));
             for (line, severity) in lines.iter_mut().zip(severities) {
                 *line = match severity {
-                    None => format!("\x1b[1m{line}\x1b[0m"),
+                    None => format!("{HEADING}{line}{HEADING:#}"),
                     Some(severity) => severity.paint(line),
                 };
             }
