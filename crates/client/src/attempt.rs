@@ -55,7 +55,7 @@ impl AttemptError {
         if has_source::<tonic::TimeoutExpired>(status) {
             return AttemptError {
                 code: Code::DeadlineExceeded,
-                message: "the node accepted the request and did not answer in time".into(),
+                message: "the node accepted the request but did not respond in time".into(),
                 ..AttemptError::plain(status, Effect::Maybe, false)
             };
         }
@@ -243,8 +243,7 @@ fn status_message(status: &Status) -> String {
                 .to_owned();
         }
         return format!(
-            "the answer is not gRPC (HTTP status {http}): this is not the port for clients of \
-             Quorate"
+            "the response is not gRPC (HTTP status {http}): this is not a Quorate client port"
         );
     }
     let mut last = None;
@@ -329,11 +328,11 @@ mod tests {
         let error = AttemptError::from_status(&expired);
         assert_eq!((error.effect, error.broken), (Effect::Maybe, false));
         assert_eq!(error.code, Code::DeadlineExceeded);
-        assert_eq!(error.message, "the node accepted the request and did not answer in time");
+        assert_eq!(error.message, "the node accepted the request but did not respond in time");
         let other =
             Status::unimplemented("grpc-status header missing, mapped from HTTP status code 404");
         let message = AttemptError::from_status(&other).message;
-        assert!(message.starts_with("the answer is not gRPC (HTTP status 404): "), "{message}");
+        assert!(message.starts_with("the response is not gRPC (HTTP status 404): "), "{message}");
         let reset = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
         let error = AttemptError::from_status(&Status::from_error(Box::new(reset)));
         assert_eq!((error.effect, error.broken), (Effect::Maybe, true));

@@ -179,7 +179,7 @@ fn record_failure(
     }
     match error.reason() {
         Some(Reason::Overloaded) if !error.is_node_specific() => {
-            connection.flow().record_overload()
+            connection.flow().record_overload();
         }
         _ => connection.flow().record_response(),
     }
@@ -333,14 +333,14 @@ impl Call<'_> {
         let Some(permit) = Box::pin(node.flow().acquire(at_most)).await else {
             self.throttled = true;
             let message = format!(
-                "{address} has as many calls of this client under way as it takes; this one \
-                 waited {at_most:.1?} for its turn and was not sent"
+                "too many requests in flight to {address}; this request was queued for \
+                 {at_most:.1?} and was not sent"
             );
             return Err(AttemptError::local(Reason::Overloaded, message));
         };
         // Earlier requests found the node unresponsive while this one waited.
         if health == ConnectionHealth::Healthy && node.health() == ConnectionHealth::Suspect {
-            let message = format!("{address} does not answer the calls before this one");
+            let message = format!("{address} is not responding to earlier requests");
             return Err(AttemptError::unreachable(message));
         }
         Ok(permit)
@@ -501,7 +501,7 @@ impl Call<'_> {
                 RetryClass::Read => Reason::ReadTimeout,
                 RetryClass::SessionWrite | RetryClass::SessionlessWrite => Reason::NoLeader,
             };
-            AttemptError::local(reason, "the deadline passed before a node could be asked")
+            AttemptError::local(reason, "the deadline passed before the request could be sent")
         });
         self.give_up(error)
     }

@@ -24,7 +24,7 @@ impl BearerToken {
         check_token_length(token)
             .map_err(|failure| AttemptError::from_failure(failure, "").into_error(""))?;
         let mut value = HeaderValue::try_from(format!("Bearer {token}")).map_err(|_| {
-            Error::invalid(Reason::BadRequest, "the token has characters that no token has")
+            Error::invalid(Reason::BadRequest, "the bearer token contains invalid characters")
         })?;
         value.set_sensitive(true);
         *self.0.write() = Some(value);

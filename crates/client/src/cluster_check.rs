@@ -20,7 +20,11 @@ impl ClusterCheck {
     pub fn record<'a>(&self, endpoints: impl IntoIterator<Item = (&'a str, &'a Bytes)>) {
         if let Some(message) = mismatch(endpoints) {
             // Log filters know this module by its former name.
-            tracing::warn!(target: "quorate_client::clusters", why = message, "endpoints: of several clusters");
+            tracing::warn!(
+                target: "quorate_client::clusters",
+                why = message,
+                "endpoints: cluster ids differ"
+            );
             // Keep the first mismatch.
             let _ = self.mismatch.set(message);
         }
@@ -55,7 +59,7 @@ fn mismatch<'a>(endpoints: impl IntoIterator<Item = (&'a str, &'a Bytes)>) -> Op
     };
     let groups: Vec<String> = groups.iter().map(describe).collect();
     Some(format!(
-        "the given endpoints belong to several clusters: {}; give the nodes of one",
+        "the endpoints belong to several clusters: {}; use the endpoints of only one cluster",
         groups.join(", but ")
     ))
 }
@@ -76,9 +80,9 @@ mod tests {
         assert_eq!(mismatch([("a:1", &one), ("b:1", &one), ("c:1", &forming)]), None);
         assert_eq!(
             mismatch([("a:1", &one), ("b:1", &other), ("c:1", &one)]).unwrap(),
-            "the given endpoints belong to several clusters: b:1 belongs to cluster 12121212, \
+            "the endpoints belong to several clusters: b:1 belongs to cluster 12121212, \
              but a:1 and \
-             c:1 belong to cluster abababab; give the nodes of one"
+             c:1 belong to cluster abababab; use the endpoints of only one cluster"
         );
     }
 }

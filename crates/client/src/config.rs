@@ -11,7 +11,7 @@ use quorate_tls::{Certificates, Dialer, Files};
 
 use crate::error::{Error, Result};
 
-const MISSING_CA: &str = "TLS needs the authority of the nodes' certificates (--cacert)";
+const MISSING_CA: &str = "TLS requires a CA certificate to verify the nodes (--cacert)";
 
 /// The endpoints of a client and the defaults for its calls.
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ impl ClientConfig {
         let endpoints: Vec<Endpoint> =
             endpoints.iter().map(|e| e.as_ref().parse()).collect::<Result<_>>()?;
         if endpoints.is_empty() {
-            let message = "no endpoint is given; expected at least one";
+            let message = "at least one endpoint is required";
             return Err(Error::invalid(Reason::BadRequest, message));
         }
         Ok(ClientConfig {

@@ -163,7 +163,10 @@ impl ClientInner {
                     answered = true;
                     let cluster = response.map.as_ref().map(|map| map.cluster_id.clone());
                     if !self.router.update_map(response, &self.pool) {
-                        tracing::warn!(address, "map: of another cluster, ignored");
+                        tracing::warn!(
+                            address,
+                            "map: ignored because it belongs to another cluster"
+                        );
                     } else if cluster.is_some() && newer_than != 0 {
                         self.tokens.follow(&self.router.table().map);
                         return Ok(());

@@ -91,5 +91,5 @@ fn lost(status: &Status) -> AttemptError {
 }
 
 fn other_kind() -> AttemptError {
-    lost(&Status::unknown("the answer is of another kind than the operation"))
+    lost(&Status::unknown("the response type does not match the operation"))
 }

@@ -15,7 +15,9 @@ impl TokenTracker {
     /// have lost data, so session reads must fail until [`TokenTracker::reset`] is called.
     pub fn merge(&self, token: &SessionToken) {
         if self.seen.lock().merge(token).is_err() {
-            tracing::warn!("token: of another history; session reads fail until it is reset");
+            tracing::warn!(
+                "session token: cluster history changed; session reads fail until it is reset"
+            );
         }
     }
 

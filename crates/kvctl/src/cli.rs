@@ -26,7 +26,7 @@ pub struct GlobalArgs {
     // Uses `help` because rustdoc would treat the brackets as links. `GlobalArgs::resolve` reads
     // the environment, because clap would add options that it finds there to every usage line.
     #[arg(help = "Nodes to contact, as host:port, [v6]:port or http://host:port; repeated or \
-        separated by commas. All are asked in parallel, and the first to answer is used \
+        separated by commas. All are tried in parallel, and the first to respond is used \
         [env: KVCTL_ENDPOINTS] [default: 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403]")]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub endpoints: Vec<String>,
@@ -81,15 +81,15 @@ pub struct GlobalArgs {
     #[arg(default_value = "2s")]
     pub connect_timeout: Duration,
 
-    #[arg(help = "Use TLS, and trust the authorities in this PEM file [env: KVCTL_CACERT]")]
+    #[arg(help = "Use TLS, and trust the CA certificates in this PEM file [env: KVCTL_CACERT]")]
     #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
     pub cacert: Option<PathBuf>,
 
-    #[arg(help = "Certificate of this client; its common name is the user [env: KVCTL_CERT]")]
+    #[arg(help = "Client certificate; its common name is the user name [env: KVCTL_CERT]")]
     #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
     pub cert: Option<PathBuf>,
 
-    #[arg(help = "Private key of that certificate [env: KVCTL_KEY]")]
+    #[arg(help = "Private key of the client certificate [env: KVCTL_KEY]")]
     #[arg(
         long = "key",
         id = "tls_key",
@@ -99,7 +99,7 @@ pub struct GlobalArgs {
     )]
     pub tls_key: Option<PathBuf>,
 
-    #[arg(help = "Refuse nodes whose certificates are in this revocation list [env: KVCTL_CRL]")]
+    #[arg(help = "Reject nodes whose certificates are in this revocation list [env: KVCTL_CRL]")]
     #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
     pub crl: Option<PathBuf>,
 
@@ -229,7 +229,7 @@ pub enum Format {
 pub fn shard_id(text: &str) -> Result<u64, String> {
     match text {
         "meta" => Ok(0),
-        _ => text.parse().map_err(|_| "expected a shard, as 3, or meta".into()),
+        _ => text.parse().map_err(|_| "expected a shard id such as 3, or meta".into()),
     }
 }
 
@@ -240,7 +240,7 @@ pub fn node_id(text: &str) -> Result<u64, String> {
     }
     let number = text.strip_prefix('n').unwrap_or(text).parse();
     let number = number.ok().filter(|id| *id != 0);
-    number.ok_or_else(|| "expected a node, as n2 or 2, or preferred".into())
+    number.ok_or_else(|| "expected a node id such as n2 or 2, or preferred".into())
 }
 
 /// Parses the session part of a write id.
@@ -276,7 +276,7 @@ impl Encodings {
         use std::os::unix::ffi::OsStrExt as _;
         let key = self.key_encoding.decode(argument.as_bytes());
         let key = key.map_err(|error| format!("the key {} {error}", argument.display()))?;
-        if key.is_empty() { Err("a key has at least one byte".into()) } else { Ok(key) }
+        if key.is_empty() { Err("the key must not be empty".into()) } else { Ok(key) }
     }
 
     /// Decodes a value from an argument or a file.

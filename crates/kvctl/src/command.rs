@@ -46,18 +46,18 @@ const INPUT_BYTES_MAX: u64 = 16 << 20;
 
 const EXIT_CODES: &str = "\
 Exit codes:
-  0    done
-  1    negative answer: an absent key, a false condition, an unhealthy cluster
+  0    success
+  1    negative result: an absent key, a false condition, an unhealthy cluster
   2    invalid usage
   3    unavailable or overloaded; certainly not applied, safe to retry
-  4    the outcome of a write is unknown; the command that retries it safely is printed
+  4    the outcome of a write is unknown; a safe retry command is printed
   5    rejected; a retry will be rejected too
   70   internal error (a bug)
   130  interrupted";
 
 const TRANSFER_NOTES: &str = "\
-The node keeps the leadership while it leads. Once it has lost it, in a restart or a failure, the
-preferred leader gets it again, after 10 s.";
+Leadership stays on the chosen node until the node loses it, through a restart or a failure. It
+then returns to the preferred leader after 10 s.";
 
 /// The command-line client for Quorate.
 ///

@@ -144,7 +144,7 @@ impl Context {
         };
         let served: Vec<_> = info.levels.iter().map(|served| json::level(*served)).collect();
         failure.message = format!(
-            "n{} serves no {name} reads, only {} ({})",
+            "n{} does not support {name} reads, only {} ({})",
             info.node_id,
             served.join(", "),
             failure.message
@@ -188,7 +188,7 @@ impl Context {
         if !nodes.is_empty() {
             self.remark(format!(
                 "{} cannot be reached from here at the address{} that the cluster advertises ({}); \
-                 the given endpoints forward instead",
+                 requests are forwarded by the given endpoints",
                 node_names(&nodes),
                 if nodes.len() == 1 { "" } else { "es" },
                 addresses.join(", "),
@@ -238,7 +238,7 @@ pub fn new_client(global: &GlobalArgs, config: ClientConfig) -> Result<Client> {
 /// Rejects flags that cannot be combined.
 fn check(global: &GlobalArgs, command: Properties<'_>) -> Result<()> {
     if global.cert.is_some() != global.tls_key.is_some() {
-        return Err(Failure::usage("--cert and --key need each other"));
+        return Err(Failure::usage("--cert and --key must be used together"));
     }
     let bounded = global.consistency.level() == ReadLevel::Bounded;
     if bounded && global.max_staleness.is_none() {

@@ -72,7 +72,7 @@ impl Failure {
             return self;
         }
         let request = RequestFailure { reason: "ANSWER_LOST", write, ..RequestFailure::default() };
-        let message = format!("applied, but the answer could not be printed: {}", self.message);
+        let message = format!("applied, but the response could not be printed: {}", self.message);
         Failure { request: Some(Box::new(request)), ..Failure::new(Exit::Unknown, message) }
     }
 

@@ -23,7 +23,9 @@ const TOKEN_VARIABLES: [&str; 2] = ["KVCTL_BEARER_TOKEN", "KVCTL_TOKEN"];
 
 fn files(global: &GlobalArgs) -> Result<Vec<PathBuf>> {
     let home = etcetera::choose_base_strategy();
-    let home = home.map_err(|error| Failure::usage(format!("no place for logins: {error}")))?;
+    let home = home.map_err(|error| {
+        Failure::usage(format!("cannot locate the directory for saved logins: {error}"))
+    })?;
     let directory = home.state_dir().unwrap_or_else(|| home.data_dir()).join("quorate/logins");
     let scheme = if global.cacert.is_some() { "https" } else { "http" };
     let file =

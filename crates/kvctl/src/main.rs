@@ -125,7 +125,7 @@ async fn run(cli: Cli, name: &str) -> Result<Exit> {
             Some(time) => tokio::time::sleep(time + GRACE).await,
             None => std::future::pending().await,
         }
-        ended(&interrupt, Exit::Unavailable, "the timeout (--timeout) has passed")
+        ended(&interrupt, Exit::Unavailable, "timed out (--timeout)")
     };
     tokio::select! {
         biased;

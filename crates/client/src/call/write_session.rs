@@ -109,7 +109,7 @@ impl Call<'_> {
                 None if one_shot => self.open(shard, rejected).await?,
                 None => {
                     let opening = inner.sessions.opening(shard);
-                    let message = "no session was opened until the deadline";
+                    let message = "timed out waiting for a session to be opened";
                     let _guard = self.with_deadline(opening.lock(), message).await?;
                     match inner.sessions.current(shard) {
                         Some(opened_meanwhile) => opened_meanwhile,
@@ -121,7 +121,7 @@ impl Call<'_> {
                     }
                 }
             };
-            let message = "the session had too many unanswered writes until the deadline";
+            let message = "timed out because the session has too many outstanding writes";
             if let Some(ticket) = self.with_deadline(session.next(), message).await? {
                 return Ok(ticket);
             }

@@ -39,7 +39,7 @@ impl ReadConsistency {
 
     /// Builds the wire options. A session read without an explicit token uses the client's token,
     /// reduced to the shard of `key` if there is one.
-    pub fn to_proto(self, inner: &ClientInner, key: Option<&Bytes>) -> Option<ReadOptions> {
+    pub fn into_proto(self, inner: &ClientInner, key: Option<&Bytes>) -> Option<ReadOptions> {
         // Without options a read is linearizable.
         if self.level.row().level == ReadLevel::Linearizable {
             return None;

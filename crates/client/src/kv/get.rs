@@ -7,6 +7,7 @@ use quorate_proto::v1::{GetRequest, GetResponse, ReadLevel, SessionToken};
 
 use super::builder::{ReadConsistency, ResponseFuture, common_methods, read_methods, read_options};
 use crate::client::Client;
+use crate::error::Result;
 use crate::inner::ClientInner;
 
 impl Client {
@@ -58,7 +59,7 @@ impl<'a> IntoFuture for Get<'a> {
     fn into_future(mut self) -> Self::IntoFuture {
         let inner = self.client;
         let options = read_options(self.consistency.route(), self.client.deadline(self.timeout));
-        self.request.read = self.consistency.to_proto(inner, Some(&self.request.key));
+        self.request.read = self.consistency.into_proto(inner, Some(&self.request.key));
         Box::pin(inner.execute(self.request, options))
     }
 }

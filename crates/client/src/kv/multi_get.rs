@@ -86,7 +86,7 @@ impl<'a> MultiGet<'a> {
             self.read(part.collect(), deadline, &mut results).await;
         }
         let missing = || {
-            let message = "the node left a key out of its answer";
+            let message = "the response is missing a key";
             Err(AttemptError::local(Reason::Internal, message).into_error(""))
         };
         results.into_iter().map(|result| result.unwrap_or_else(missing)).collect()
@@ -104,7 +104,7 @@ impl<'a> MultiGet<'a> {
             let one = request.key();
             // Routing helps only if all keys belong to one shard.
             let route = if one.is_some() { self.consistency.route() } else { Route::Any };
-            let options = self.consistency.clone().to_proto(inner, one);
+            let options = self.consistency.clone().into_proto(inner, one);
             let request = MultiGetRequest { read: options, ..request };
             let failed = match inner.execute(request, read_options(route, deadline)).await {
                 Ok(stream) => match receive(stream, deadline, pending.len()).await {
@@ -211,7 +211,7 @@ impl<'a> MultiGet<'a> {
                 return None;
             }
             tokio::time::sleep(wait).await;
-            if !needs_budget || inner.retries.store_results() {
+            if !needs_budget || inner.retries.take() {
                 return Some(retryable);
             }
         }
@@ -300,13 +300,13 @@ async fn receive(
             }
         };
         let Some(mut message) = message else {
-            let why = "the answer ended before its last message";
+            let why = "the response stream ended early";
             return Err(AttemptError::unreachable(why.to_owned()));
         };
         results.append(&mut message.results);
         let Some(token) = message.token else { continue };
         if results.len() != keys {
-            let message = format!("the node answered {keys} keys with {} results", results.len());
+            let message = format!("the node returned {} results for {keys} keys", results.len());
             return Err(AttemptError::local(Reason::Internal, message));
         }
         return Ok(CompleteResponse { results, receipts: message.receipts, token });

@@ -100,7 +100,7 @@ impl<'a> Scan<'a> {
     /// Returns a cursor over the rows.
     #[must_use]
     pub fn rows(mut self) -> Rows {
-        self.request.read = self.consistency.to_proto(self.client, None);
+        self.request.read = self.consistency.into_proto(self.client, None);
         Rows {
             client: Arc::clone(self.client),
             left: (self.request.limit != 0).then_some(self.request.limit),
@@ -246,9 +246,8 @@ impl Rows {
         let message = match tokio::time::timeout_at(deadline.into(), page.message()).await {
             Ok(Ok(Some(message))) => message,
             Ok(Ok(None)) => {
-                let error = AttemptError::unreachable(
-                    "the scan's stream ended before its last message".into(),
-                );
+                let error =
+                    AttemptError::unreachable("the scan's response stream ended early".into());
                 return self.resume(error).await;
             }
             Ok(Err(status)) => return self.resume(AttemptError::from_status(&status)).await,

@@ -99,8 +99,7 @@ impl Lane {
         let sent = Arc::new(AtomicBool::new(false));
         let job = QueuedOperation { operation, deadline, sent: sent.clone(), response };
         if let Err(TrySendError::Full(job)) = self.waiting.try_send(job) {
-            let message =
-                format!("{QUEUE_CAPACITY} operations wait to be sent to the node already");
+            let message = format!("the send queue is full ({QUEUE_CAPACITY} operations)");
             job.fail(&Status::resource_exhausted(message));
         }
         // If the stream is closed, dropping the response sender resolves the future.
@@ -122,7 +121,7 @@ impl Future for Pending {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let response = ready!(Pin::new(&mut self.response).poll(context));
         Poll::Ready(response.unwrap_or_else(|_| {
-            let status = Status::unavailable("the stream of operations has ended");
+            let status = Status::unavailable("the pipeline is closed");
             Err(match self.was_sent() {
                 true => Unanswered::Lost(status),
                 false => Unanswered::NotSent(status),
@@ -194,14 +193,14 @@ impl StreamDriver {
             if self.ending && self.waiting.is_empty() {
                 self.frames = None;
                 if self.in_flight.is_empty() {
-                    break Status::unavailable("the stream of operations has ended");
+                    break Status::unavailable("the pipeline is closed");
                 }
             }
             let has_credit = self.front_fits();
             tokio::select! {
                 response = answers.message() => match response {
                     Ok(Some(frame)) => self.receive(frame),
-                    Ok(None) => break Status::unavailable("the node has ended the stream"),
+                    Ok(None) => break Status::unavailable("the node closed the pipeline"),
                     Err(status) => break status,
                 },
                 permit = reserve(self.frames.clone()), if has_credit => match permit {
@@ -238,7 +237,7 @@ impl StreamDriver {
                 return;
             }
             if let Some(job) = self.waiting.pop_front() {
-                job.fail(&Status::deadline_exceeded("its time was up before it could be sent"));
+                job.fail(&Status::deadline_exceeded("the operation timed out before it was sent"));
             }
         }
     }
@@ -298,7 +297,7 @@ impl StreamDriver {
             if let Some(caller) = self.in_flight.remove(&response.id) {
                 let result = response
                     .result
-                    .ok_or_else(|| Unanswered::Lost(Status::unknown("the answer has no result")));
+                    .ok_or_else(|| Unanswered::Lost(Status::unknown("the response has no result")));
                 // The caller may have dropped its future.
                 let _ = caller.send(result);
             }
@@ -306,7 +305,7 @@ impl StreamDriver {
         if frame.ending && !self.ending {
             self.ending = true;
             self.jobs.close();
-            let end = Status::unavailable("the node wants the stream to end");
+            let end = Status::unavailable("the node is closing the pipeline");
             while let Ok(job) = self.jobs.try_recv() {
                 job.fail(&end);
             }

@@ -237,7 +237,9 @@ async fn wait_for_moves(context: &mut Context) -> Result<Exit> {
 async fn wait_until_gone(context: &Context, id: u64, since_epoch: u64) -> Result<Exit> {
     let mut progress = ProgressReporter::new();
     // The change is already committed, so a failure must not be reported as "not applied".
-    let unknown = |why: Failure| Failure::unknown(format!("n{id} continues to leave: {why}"), None);
+    let unknown = |why: Failure| {
+        Failure::unknown(format!("n{id} is still being decommissioned: {why}"), None)
+    };
     loop {
         let report = list(context, GRACE_PERIOD).await.map_err(unknown)?;
         let map = context.client.map().await.map_err(|error| unknown(error.into()))?;
@@ -247,7 +249,12 @@ async fn wait_until_gone(context: &Context, id: u64, since_epoch: u64) -> Result
                 context.remark(format!("n{id} is decommissioned"));
                 return Ok(Exit::Done);
             }
-            Some(_) => return Err(Failure::new(Exit::No, format!("n{id} is no longer leaving"))),
+            Some(_) => {
+                return Err(Failure::new(
+                    Exit::No,
+                    format!("n{id} is no longer being decommissioned"),
+                ));
+            }
         }
         let held = map.groups().flat_map(|(_, of)| of).filter(|it| it.node_id == id).count();
         let first = match held as u64 {
@@ -269,7 +276,10 @@ async fn wait_for_children(context: &Context, id: u64, accepted: &ShapeReport) -
             let is_merged =
                 map.lineage.iter().any(|it| children == [it.child] && it.second_parent > 0);
             if children.len() < 2 && !is_merged {
-                return Err(Failure::new(Exit::No, "it was given up; `kvctl events` says why"));
+                return Err(Failure::new(
+                    Exit::No,
+                    "the split or merge was aborted; see `kvctl events`",
+                ));
             }
             context.remark("done");
             return Ok(Exit::Done);

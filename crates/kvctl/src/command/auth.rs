@@ -43,13 +43,15 @@ pub fn passwords(command: &AuthCommand) -> Result<Vec<u8>> {
     let mut ask = |prompt: &str| {
         let read = if is_typed { rpassword::prompt_password(prompt).ok() } else { piped.next() };
         let given = read.filter(|line| !password::without_bom(line).is_empty());
-        given.ok_or_else(|| Failure::usage("a password is needed: typed, or as a line of input"))
+        given.ok_or_else(|| {
+            Failure::usage("a password is required; type it or pass it on standard input")
+        })
     };
     let mut lines = Vec::from_iter(old.then(|| ask("Password: ")).transpose()?);
     if new {
         let password = ask("New password: ")?;
         if is_typed && ask("New password again: ")? != password {
-            return Err(Failure::usage("the two passwords differ"));
+            return Err(Failure::usage("the passwords do not match"));
         }
         lines.push(password::without_bom(&password).to_owned());
     }
@@ -131,7 +133,9 @@ fn cert(context: &Context, directory: &Path, what: CertCommand) -> Result<String
             return Ok(format!("ca.crt, ca.key and ca.crl in {}", directory.display()));
         }
         CertCommand::Revoke { files } => return Ok(open()?.revoke(&files)?.display().to_string()),
-        CertCommand::Node { node: 0, .. } => return Err("expected a node, as n2 or 2".to_owned()),
+        CertCommand::Node { node: 0, .. } => {
+            return Err("expected a node id such as n2 or 2".to_owned());
+        }
         CertCommand::Node { node, host, valid } => open()?.node(node, &host, now + valid)?,
         CertCommand::Client { user, valid } => open()?.client(&user, now + valid)?,
     };
@@ -228,7 +232,7 @@ async fn grant(context: &mut Context, args: GrantArgs, revoke: bool) -> Result<(
             Ok(Grant::of(*right))
         }
         _ => Err(Failure::usage(format!(
-            "the right {} needs one of --prefix, --range, --exact and --all-keys",
+            "the {} permission needs one of --prefix, --range, --exact and --all-keys",
             right.name()
         ))),
     };

@@ -81,7 +81,7 @@ pub async fn run(context: &mut Context) -> Result<Exit> {
     for operation in &operations {
         call = call.operation(operation.clone());
     }
-    let response = single_write!(context, "an answer to the batch", call)?;
+    let response = single_write!(context, call)?;
     print(context, &operations, &response)?;
     context.report_receipts(&response.receipt);
     if response.applied {

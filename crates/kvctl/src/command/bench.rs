@@ -258,7 +258,7 @@ fn print(context: &mut Context, plan: &Plan, connections: u32, report: &Report) 
             context.output.table(&table)?;
             let load = match plan.rate {
                 None => plural(plan.clients.into(), "client"),
-                Some(rate) => format!("{} begun per second", plural(rate.into(), "operation")),
+                Some(rate) => format!("{} started per second", plural(rate.into(), "operation")),
             };
             note(format!(
                 "{load} on {}, {}, values of {}",
@@ -272,10 +272,16 @@ fn print(context: &mut Context, plan: &Plan, connections: u32, report: &Report) 
                     note(format!("{name}: {count} failed with {reason}, first: {sentence}"));
                 }
                 if operation.unknown > 0 {
-                    note(format!("{name}: {} of the failed are unknown", operation.unknown));
+                    note(format!(
+                        "{name}: {} of the failures have an unknown outcome",
+                        operation.unknown
+                    ));
                 }
                 if operation.late > 0 {
-                    note(format!("{name}: {} done after the time", operation.late));
+                    note(format!(
+                        "{name}: {} completed after the measurement ended",
+                        operation.late
+                    ));
                 }
             }
             if report.skipped > 0 {

@@ -56,7 +56,7 @@ pub async fn run(context: &mut Context, args: CasArgs) -> Result<Exit> {
         (None, Some(revision)) => call.if_revision(revision),
         (None, None) => call.if_absent(),
     };
-    let written: WriteOutput = single_write!(context, "an answer to the write", call)?.into();
+    let written: WriteOutput = single_write!(context, call)?.into();
     print_stored(&mut context.output, &key, &written, &encodings)?;
     Ok(report_write(context, &written))
 }

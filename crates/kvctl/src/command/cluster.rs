@@ -159,7 +159,7 @@ pub struct LocateArgs {
 pub async fn locate(context: &mut Context, args: LocateArgs) -> Result<Exit> {
     let key = decode(args.key_encoding, &args.key)?;
     if key.is_empty() {
-        return Err(Failure::usage("a key has at least one byte"));
+        return Err(Failure::usage("the key must not be empty"));
     }
     let tag = Bytes::copy_from_slice(hash::hash_tag(&key));
     let found = context.wait_for("the cluster map", context.client.locate(key.clone())).await;

@@ -73,7 +73,7 @@ pub async fn run(context: &mut Context, args: DelArgs) -> Result<Exit> {
         if let Some(condition) = condition {
             call = call.condition(condition).return_previous();
         }
-        let written: WriteOutput = single_write!(context, "an answer to the delete", call)?.into();
+        let written: WriteOutput = single_write!(context, call)?.into();
         print_deleted(&mut context.output, key, &written, &encodings)?;
         if written.applied {
             print_count(context, u64::from(written.found))?;
@@ -170,9 +170,7 @@ async fn remove(
     });
     let mut responses = std::pin::pin!(responses.buffered(CONCURRENCY));
     let (mut removed, mut exit) = (0, Exit::Done);
-    while let Some((key, response)) =
-        context.wait_for("an answer to the delete", responses.next()).await
-    {
+    while let Some((key, response)) = context.wait_for("a response", responses.next()).await {
         match response {
             Ok(response) => {
                 let written = WriteOutput::from(response);

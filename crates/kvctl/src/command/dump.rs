@@ -21,7 +21,7 @@ mod file;
 /// Arguments of `dump`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Each page reads every shard at one index of that shard; shards are not read at one instant.")]
+A dump is not a point-in-time snapshot: each page reads each shard at its own log index.")]
 pub struct DumpArgs {
     /// Only keys that begin with PREFIX
     pub prefix: Option<OsString>,

@@ -36,8 +36,7 @@ pub async fn run(context: &mut Context, args: GetArgs) -> Result<Exit> {
         .map(|key| encodings.key(key).map_err(Failure::usage))
         .collect::<Result<_>>()?;
     if let [key] = &keys[..] {
-        let response =
-            context.wait_for("an answer to the read", read(context, key.clone())).await?;
+        let response = context.wait_for("a response", read(context, key.clone())).await?;
         context.report_receipts(&response.receipt);
         print_single(&mut context.output, key, &response, &encodings)?;
         return Ok(report_absent(context, key, response.found));
@@ -46,7 +45,7 @@ pub async fn run(context: &mut Context, args: GetArgs) -> Result<Exit> {
     if let Some(staleness) = context.global.max_staleness {
         call = call.max_staleness(staleness);
     }
-    let responses = context.wait_for("an answer to the read", call.into_future()).await;
+    let responses = context.wait_for("a response", call.into_future()).await;
     let mut exit = Exit::Done;
     for (key, response) in keys.iter().zip(responses) {
         match response.map_err(Failure::from) {

@@ -32,7 +32,7 @@ impl_write_output!(IncrementResponse, |response| response.applied.then_some(resp
 pub async fn run(context: &mut Context, args: IncrArgs) -> Result<Exit> {
     let key = args.encodings.key(&args.key).map_err(Failure::usage)?;
     let call = context.client.increment(key.clone(), args.by);
-    let written: WriteOutput = single_write!(context, "an answer to the write", call)?.into();
+    let written: WriteOutput = single_write!(context, call)?.into();
     print_sum(&mut context.output, &key, &written, &args.encodings)?;
     Ok(report_write(context, &written))
 }

@@ -98,7 +98,7 @@ fn delimiter(text: &str) -> Result<u8, String> {
     match text {
         "\\t" => Ok(b'\t'),
         _ if text.len() == 1 && !matches!(text, "\n" | "\r" | "\"") => Ok(text.as_bytes()[0]),
-        _ => Err("expected one byte that is neither a quote nor a line end".into()),
+        _ => Err("expected one byte that is neither a quote nor a newline".into()),
     }
 }
 
@@ -188,7 +188,7 @@ fn print_retry_command(context: &Context, file: &Path) {
     let retry_command = retry::load_line(&words);
     let input = if file.as_os_str() == "-" { " with the same input" } else { "" };
     let message = format!(
-        "To settle the unknown outcomes, load again{input} (records that are \
+        "To resolve the unknown outcomes, load again{input} (records that are \
          already stored are not written again):"
     );
     if context.global.output == Some(Format::Json) {

@@ -66,7 +66,7 @@ pub async fn run(context: &mut Context, args: PutArgs) -> Result<Exit> {
     if let Some(condition) = condition_from_flags(args.if_absent, args.if_revision) {
         call = call.condition(condition).return_previous();
     }
-    let written: WriteOutput = single_write!(context, "an answer to the write", call)?.into();
+    let written: WriteOutput = single_write!(context, call)?.into();
     print_stored(&mut context.output, &key, &written, &encodings)?;
     Ok(report_write(context, &written))
 }

@@ -15,16 +15,16 @@ use crate::wire::{Condition, Receipt, StoredValue};
 /// Sends a command's only write, using `--write-id` or else a one-shot session, and tracks it as in
 /// flight.
 macro_rules! single_write {
-    ($context:expr, $what:expr, $call:expr) => {{
+    ($context:expr, $call:expr) => {{
         let context: &Context = $context;
-        let again = context.retry_write_id();
         let slot = quorate_client::WriteIdSlot::default();
         let in_flight = context.interrupt.single_write_in_flight(&slot);
-        let call = match again {
+        let call = match context.retry_write_id() {
             Some(id) => $call.write_id(id),
             None => $call.one_shot(),
         };
-        let response = context.wait_for($what, call.note_write_id(&slot).into_future()).await;
+        let future = call.note_write_id(&slot).into_future();
+        let response = context.wait_for("a response", future).await;
         drop(in_flight);
         if response.as_ref().is_ok_and(|response| response.applied) {
             context.record_applied(slot.get());
@@ -102,6 +102,7 @@ impl WriteOutput {
     }
 }
 
+/// Converts `--if-absent` and `--if-revision` into a condition.
 pub fn condition_from_flags(if_absent: bool, if_revision: Option<u64>) -> Option<Condition> {
     let expect = match (if_absent, if_revision) {
         (true, _) => Expect::Absent(true),
@@ -115,7 +116,7 @@ pub fn condition_from_flags(if_absent: bool, if_revision: Option<u64>) -> Option
 pub fn report_write(context: &Context, written: &WriteOutput) -> Exit {
     context.report_receipts(&written.receipt);
     if written.replayed && context.global.verbose {
-        context.explain("this is the stored answer of an earlier attempt");
+        context.explain("this is the cached response to an earlier attempt");
     }
     if written.applied {
         return Exit::Done;

@@ -73,7 +73,8 @@ impl<R: BufRead> Detector<'_, R> {
             self.notices.add(&first, "read as CSV; for a TSV dump use --format tsv");
         } else {
             self.columns.dialect = tsv;
-            self.notices.add(&first, "read as a TSV dump despite its name; --format decides");
+            self.notices
+                .add(&first, "read as a TSV dump despite its name; use --format to override");
         }
         Ok(())
     }

@@ -171,7 +171,7 @@ fn calls_through_the_given_endpoint_are_reported_once() {
     let fake = FakeCluster::single();
     fake.state().map.as_mut().unwrap().nodes[0].client_address = "127.0.0.1:1".into();
     let remark = "n1 cannot be reached from here at the address that the cluster advertises \
-                (127.0.0.1:1); the given endpoints forward instead";
+                (127.0.0.1:1); requests are forwarded by the given endpoints";
     let put = call(&fake, &["put", "k", "v"]);
     assert_eq!(put.stderr, format!("{remark}\n"));
     assert_eq!(put.ends(0), "OK\n");
@@ -285,7 +285,7 @@ fn an_applied_write_whose_answer_cannot_be_printed_is_4() {
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
     let lost =
-        "applied, but the answer could not be printed: standard output: No space left on device";
+        "applied, but the response could not be printed: standard output: No space left on device";
     let (code, stderr) = called(&["incr", "n"], b"");
     assert!(stderr.starts_with(&format!("kvctl: {lost}\n")), "{stderr}");
     assert_eq!(code, Some(4), "{stderr}");

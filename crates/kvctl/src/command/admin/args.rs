@@ -197,17 +197,17 @@ pub struct Zones {
 }
 
 fn member(text: &str) -> Result<u64, &'static str> {
-    node_id(text).ok().filter(|id| *id != 0).ok_or("expected a node, as n2 or 2")
+    node_id(text).ok().filter(|id| *id != 0).ok_or("expected a node id such as n2 or 2")
 }
 
 fn hash(text: &str) -> Result<u64, &'static str> {
     let digits = Some(text.strip_prefix("0x").unwrap_or(text)).filter(|digits| digits.len() == 16);
     let hash = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
     hash.filter(|hash| *hash > 0)
-        .ok_or("expected 16 hexadecimal digits, not all 0, as 8000000000000000")
+        .ok_or("expected 16 hexadecimal digits, not all 0, such as 8000000000000000")
 }
 
 fn label(text: &str) -> Result<(String, String), &'static str> {
-    let (name, value) = text.split_once('=').ok_or("expected LABEL=VALUE, as zone=a")?;
+    let (name, value) = text.split_once('=').ok_or("expected LABEL=VALUE, such as zone=a")?;
     Ok((name.to_owned(), value.to_owned()))
 }

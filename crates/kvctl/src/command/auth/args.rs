@@ -10,17 +10,17 @@ use quorate_client::grant::root_grants;
 use crate::cli::node_id;
 
 const PASSWORDS: &str = "\
-Passwords are asked for on a terminal, and otherwise read from standard input, a line each.";
+On a terminal, kvctl prompts for passwords. Otherwise it reads one per line from standard input.";
 
 const RIGHTS: &str = "\
-Rights about keys, with one of --prefix, --range, --exact and --all-keys:
-  read      get and scan; conditions, previous values and sums
+Key permissions, which need --prefix, --range, --exact or --all-keys:
+  read      get and scan; conditions, previous values and increment results
   write     put, delete, increment
-  watch     kept for watches
-  admin     grant and revoke these four
-Rights about the cluster:
-  discover  see the map and the API; part of every other right
-  monitor   see the status of nodes, and moves
+  watch     reserved for future use
+  admin     grant and revoke key permissions
+Cluster permissions:
+  discover  read the cluster map and API schema; implied by every other permission
+  monitor   read node status and replica moves
   cluster   change nodes, shards and leaders
   security  change users and roles
   backup    read all keys";
