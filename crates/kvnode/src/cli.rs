@@ -1,4 +1,4 @@
-//! The command line of `kvnode`.
+//! Argument parsing and subcommand dispatch.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -28,22 +28,22 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a whole cluster on this machine, to try things out
+    /// Run a local cluster for development
     Dev(DevArgs),
-    /// Run one node
+    /// Run a node
     Start(Box<StartArgs>),
-    /// Ask a node for its health; the answer is the exit code
+    /// Check a node's health; exits with 0 if healthy and 1 if not
     Health(HealthArgs),
-    /// Show what is in the data directory of a node that is stopped; exit code 1 names damage
+    /// Inspect a stopped node's data directory; exits with 1 if it is damaged
     Inspect(InspectArgs),
-    /// Move the Raft log of a node that is stopped to another store
+    /// Migrate a stopped node's Raft log to another store
     MigrateLog(MigrateLogArgs),
-    /// Save what the survivors have when a majority is gone for good
+    /// Recover a cluster that has permanently lost its quorum
     #[command(subcommand)]
     Recover(RecoverCommand),
-    /// Make the secret that the nodes of a cluster prove to each other
+    /// Generate the shared secret that authenticates nodes to each other
     Secret(SecretArgs),
-    /// Get into a cluster again whose administrators are locked out
+    /// Regain access to a cluster whose administrators are locked out
     #[command(subcommand)]
     Auth(AuthCommand),
     /// Show the configuration
@@ -51,7 +51,7 @@ enum Command {
     Config(ConfigCommand),
     /// Print the completion script for a shell
     Completion {
-        /// Shell to complete for
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
     /// Print the version
@@ -62,47 +62,48 @@ enum Command {
 struct StartArgs {
     #[command(flatten)]
     settings: ConfigArgs,
-    /// End as soon as standard input is closed: the process that holds its other end is gone
+    /// Exit when standard input is closed, which indicates that the parent process has exited
     #[arg(long, hide = true)]
     exit_with_parent: bool,
-    /// For tests only: milliseconds by which the wall clock of this node is made wrong
+    /// For tests only: offset the wall clock by this many milliseconds
     #[arg(long, hide = true, default_value_t = 0, allow_negative_numbers = true)]
     clock_offset_ms: i64,
-    /// For tests only: microseconds that the wall clock of this node gains in each second
+    /// For tests only: make the wall clock drift by this many microseconds per second
     #[arg(long, hide = true, default_value_t = 0, allow_negative_numbers = true)]
     clock_drift_ppm: i64,
-    /// For tests only: the feature level that this node pretends to have
+    /// For tests only: override the feature level of this node
     #[arg(long, hide = true)]
     feature_level: Option<u32>,
 }
 
 #[derive(Debug, Args)]
 struct MigrateLogArgs {
-    /// Data directory of a node that is stopped
+    /// Data directory of a stopped node
     #[arg(long, value_name = "DIR")]
     #[arg(value_parser = config::path_parser())]
     data_dir: PathBuf,
-    /// Store to move it to: file, which is faster, or sled
+    /// Destination store: file (faster) or sled
     #[arg(long, value_name = "STORE", default_value = "file")]
     to: LogStore,
 }
 
 #[derive(Debug, Args)]
 struct SecretArgs {
-    /// File to write it to; an existing one is never overwritten [default: standard output]
+    /// Output file; an existing file is never overwritten [default: standard output]
     #[arg(long, value_name = "FILE")]
     #[arg(value_parser = config::path_parser())]
     out: Option<PathBuf>,
-    /// Keep the file if there is one with a secret
+    /// Succeed without changes if the file already contains a secret
     #[arg(long, requires = "out")]
     if_absent: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum AuthCommand {
-    /// Mark a stopped node; once a majority of the meta group runs with the mark, auth is disabled
+    /// Mark a stopped node for an auth reset; auth is disabled once a majority of the meta group
+    /// has restarted with the mark
     Reset {
-        /// Data directory of a node that is stopped
+        /// Data directory of a stopped node
         #[arg(long, value_name = "DIR")]
         #[arg(value_parser = config::path_parser())]
         data_dir: PathBuf,
@@ -111,31 +112,30 @@ enum AuthCommand {
 
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
-    /// Print every effective setting and where it came from, and how the memory is divided
+    /// Print each setting's effective value and source, and the memory budget
     Show(Box<ConfigArgs>),
 }
 
 #[derive(Debug, Args)]
 struct HealthArgs {
-    /// Ask whether the node takes requests [default]
+    /// Check readiness: the node accepts requests [default]
     #[arg(long, conflicts_with = "live")]
     ready: bool,
-    /// Ask whether the node's threads make progress, even if it does not take requests yet
+    /// Check liveness: the node's threads are making progress, even if it is not ready
     #[arg(long)]
     live: bool,
-    /// Client address of the node [default: --listen of a node started with the same environment
-    /// and --config]
+    /// Client address of the node [default: the listen setting from the environment or --config]
     #[arg(long, value_name = "HOST:PORT")]
     endpoint: Option<String>,
-    /// TOML file with the settings of the node [env: QUORATE_CONFIG]
+    /// The node's TOML configuration file [env: QUORATE_CONFIG]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// How long to wait for the answer: 2s, 500ms, or a number of seconds [default: 2s]
+    /// How long to wait for a response: 2s, 500ms, or a number of seconds [default: 2s]
     #[arg(long, value_name = "DURATION", value_parser = timeout)]
     timeout: Option<Duration>,
 }
 
-/// Runs the command line of this process and says how it ends.
+/// Parses the arguments, runs the subcommand and returns its exit code.
 pub fn main() -> ExitCode {
     match run(Cli::parse()) {
         Ok(code) => {
@@ -251,7 +251,7 @@ fn show(args: ConfigArgs) -> Result<u8, Fatal> {
     for warning in environment.warnings() {
         eprintln!("kvnode: {warning}");
     }
-    // The table comes first, because it shows where a refused value came from.
+    // Validate after printing, because the table shows where an invalid value came from.
     resolved.config.validate_shown().map_err(usage)?;
     Ok(0)
 }
@@ -259,7 +259,7 @@ fn show(args: ConfigArgs) -> Result<u8, Fatal> {
 fn health(args: HealthArgs) -> Result<u8, Fatal> {
     let question = if args.live { Question::Live } else { Question::Ready };
     let endpoint = match args.endpoint {
-        // Not by the parser of the command line: that repeats what it refuses, a password too.
+        // Parsed here because clap echoes invalid values, which could contain a password.
         Some(endpoint) => endpoint
             .parse::<HostPort>()
             .map_err(|reason| Fatal::Usage(format!("--endpoint: {reason}")))?,
@@ -279,7 +279,7 @@ fn health(args: HealthArgs) -> Result<u8, Fatal> {
     Ok(u8::from(!well))
 }
 
-/// A duration as the settings take it, or plain seconds.
+/// Parses a non-zero duration. A bare number means seconds.
 fn timeout(text: &str) -> Result<Duration, String> {
     let timeout = match text.parse() {
         Ok(seconds) => Duration::from_secs(seconds),
@@ -291,7 +291,7 @@ fn timeout(text: &str) -> Result<Duration, String> {
     Ok(timeout)
 }
 
-/// Reads the configuration file, if there is one, and puts all layers together.
+/// Reads the configuration file, if any, and merges it with the flags and the environment.
 fn resolve(args: ConfigArgs, environment: &Environment) -> Result<Resolved, Fatal> {
     let path = match &args.config {
         Some(path) => Some(path.clone()),
@@ -322,7 +322,7 @@ fn usage(error: ConfigError) -> Fatal {
     Fatal::Usage(error.to_string())
 }
 
-/// Prints to standard output. A reader that went away is not a reason to fail.
+/// Prints to standard output, ignoring errors such as a closed pipe.
 fn print(text: &str) {
     let mut out = std::io::stdout().lock();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());

@@ -1,11 +1,9 @@
-//! `kvnode dev`: a whole cluster on this machine, of real processes.
+//! `kvnode dev`: runs a local cluster with one process per node.
 //!
-//! Each node is a child process that runs `kvnode start`, in a process group of its own: Ctrl-C
-//! reaches this process alone, which then ends its children in order. This process holds the other
-//! end of each child's standard input and never writes to it. When this process ends, however it
-//! ends, the kernel closes that pipe and the children see the end of their input; on Linux it kills
-//! them as well, the paused ones too ([`exit_with_parent`]). So no child is orphaned, even by `kill
-//! -9`.
+//! Each child runs `kvnode start` in its own process group, so Ctrl-C reaches only the supervisor,
+//! which then stops the nodes gracefully. The supervisor holds each child's standard input open.
+//! However it exits, even by SIGKILL, the kernel closes those pipes and the children exit too. On
+//! Linux this also covers paused children; see [`exit_with_parent`].
 
 mod child;
 mod console;
@@ -32,66 +30,65 @@ use place::Place;
 use supervisor::Supervisor;
 use tls::DevTls;
 
-/// Metrics are served this far above the port of the node.
+/// Offset from a node's client port to its metrics port.
 const METRICS_OFFSET: u16 = 50;
-/// The other nodes are served this far above the port of the node.
+/// Offset from a node's client port to its peer port.
 const PEERS_OFFSET: u16 = 100;
-/// What the nodes log where it is shown: each change of a role would bury what a user wants to
-/// read.
+/// The default filter with `--logs`. It hides role changes, which would drown out everything else.
 const CALM: &str = "info,quorate_multiraft::group=warn";
-/// So that the three kinds of ports do not meet.
+/// Keeps the client, metrics and peer port ranges from overlapping.
 const NODES_MAX: u16 = 15;
 
 /// The flags of `kvnode dev`.
 #[derive(Debug, Clone, Args)]
 pub struct DevArgs {
-    /// Nodes of the cluster, 1 to 15
+    /// Number of nodes, 1 to 15
     #[arg(long, value_name = "N", default_value_t = 3,
           value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     nodes: u16,
-    /// Shards of the cluster, 1 to 4096
+    /// Number of shards, 1 to 4096
     #[arg(long, value_name = "N", default_value_t = 8,
           value_parser = clap::value_parser!(u32).range(1..=SHARDS_MAX as i64))]
     shards: u32,
-    /// Port of the first node; the others follow, the metrics 50 above, and the ports among the
-    /// nodes 100 above [default: the one that the data was made with, else 7401]
+    /// Client port of the first node; other nodes use the next ports. Metrics ports are 50 higher
+    /// and peer ports 100 higher [default: the existing cluster's port, else 7401]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=65_400))]
     base_port: Option<u16>,
-    /// Keep the data here [default: the user's data directory, found again next time]
+    /// Directory for the cluster's data [default: quorate/dev in the user's data directory]
     #[arg(long, value_name = "DIR", conflicts_with = "ephemeral")]
     #[arg(value_parser = config::path_parser())]
     data_dir: Option<PathBuf>,
-    /// Keep the data in a temporary directory and delete it at the end
+    /// Store the data in a temporary directory and delete it on exit
     #[arg(long)]
     ephemeral: bool,
-    /// Delete the data of earlier runs first
+    /// Delete the data from earlier runs before starting
     #[arg(long, conflicts_with = "ephemeral")]
     fresh: bool,
-    /// Make certificates, and let in only who has one; prints the lines that kvctl needs
+    /// Generate certificates, require mutual TLS, and print the variables that kvctl needs
     #[arg(long)]
     tls: bool,
-    /// Show what the nodes log, each line behind the name of its node; it is in files in any case
+    /// Also print the nodes' logs to the terminal, prefixed with the node name
     #[arg(long)]
     logs: bool,
-    /// Run this program in place of the nodes
+    /// Binary to run for each node instead of kvnode
     #[arg(long, hide = true, value_name = "FILE")]
     node_binary: Option<PathBuf>,
 }
 
-/// What one node of the cluster is started with.
+/// The launch parameters of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct NodePlan {
     id: u16,
     client: SocketAddr,
     metrics: SocketAddr,
     arguments: Vec<String>,
-    /// The file that takes what the node logs.
+    /// The node's log file.
     log: PathBuf,
-    /// Whether all of that is shown as well.
+    /// Whether the whole log is also printed to the terminal.
     shows_log: bool,
 }
 
-/// Runs a cluster until it is asked to stop. The result is the exit code.
+/// Runs a cluster until it is stopped, and returns the exit code.
 ///
 /// # Errors
 /// The cluster could not be started.
@@ -109,7 +106,7 @@ pub fn run(args: &DevArgs) -> Result<u8, Fatal> {
     let tls = args.tls.then(|| DevTls::make(place.directory(), args.nodes));
     let tls = tls.transpose().map_err(Fatal::Usage)?;
     let plans = plans(args, &place, tls.as_ref());
-    // One thread, and it is the one that starts the children and waits for them.
+    // Single-threaded, because children are killed when the thread that spawned them exits.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -128,14 +125,14 @@ impl DevArgs {
     }
 }
 
-/// Where a node serves clients, metrics and the other nodes.
+/// Returns a node's client, metrics and peer addresses.
 fn addresses(args: &DevArgs, id: u16) -> [SocketAddr; 3] {
     let port = args.first_port() + id - 1;
     [0, METRICS_OFFSET, PEERS_OFFSET]
         .map(|offset| SocketAddr::from((Ipv4Addr::LOCALHOST, port + offset)))
 }
 
-/// A port that is taken is found before anything is started, and not by one child among three.
+/// Checks that all ports are free, so that a conflict is reported before any node starts.
 fn check_ports(args: &DevArgs) -> Result<(), Fatal> {
     for id in 1..=args.nodes {
         for address in addresses(args, id) {
@@ -153,10 +150,10 @@ fn check_ports(args: &DevArgs) -> Result<(), Fatal> {
 fn plans(args: &DevArgs, place: &Place, tls: Option<&DevTls>) -> Vec<NodePlan> {
     let nodes: Vec<String> =
         (1..=args.nodes).map(|id| format!("{id}={}", addresses(args, id)[2])).collect();
-    // The nodes share one machine, and with it what one node would take of it.
+    // The nodes share one machine, so they split one node's default budget.
     let memory = (config::default_memory() / u64::from(args.nodes)).max(MEMORY_MIN);
     let replicas = if args.nodes >= 3 { 3 } else { 1 };
-    // A flag would win over the filter that the user set.
+    // Passing the flag would override a filter set in the environment.
     let unfiltered = std::env::var_os(Key::LogLevel.env()).is_none_or(|filter| filter.is_empty());
     let plan = |id| {
         let [client, metrics, peers] = addresses(args, id);
@@ -173,7 +170,7 @@ fn plans(args: &DevArgs, place: &Place, tls: Option<&DevTls>) -> Vec<NodePlan> {
             (Key::Shards, args.shards.to_string()),
             (Key::Replicas, replicas.to_string()),
             (Key::Memory, memory.to_string()),
-            // Far below 4,096 with the node's own files: what a plain user may open everywhere.
+            // Keeps the node well below the common limit of 4,096 open files.
             (Key::MaxConnections, "448".to_owned()),
             (Key::LogFormat, "text".to_owned()),
         ];
@@ -193,17 +190,16 @@ fn plans(args: &DevArgs, place: &Place, tls: Option<&DevTls>) -> Vec<NodePlan> {
     (1..=args.nodes).map(plan).collect()
 }
 
-/// Ends this process as soon as the other end of its standard input is closed, which the kernel
-/// does when the process that holds it ends. It ends immediately: no process is left to
-/// wait for a slow stop, and a store that survives a power cut survives this.
+/// Makes this process exit when its standard input closes, which happens when the parent exits.
+/// There is no graceful shutdown: nobody would wait for it, and the store is crash-safe.
 ///
-/// A paused process cannot read its input, so on Linux the kernel is asked to kill it in that case.
-/// It counts the thread that started this process as the parent; `kvnode dev` has one thread only.
+/// A paused process cannot read its input, so on Linux the kernel is also asked to kill it. That
+/// signal is sent when the *thread* that spawned this process exits.
 pub fn exit_with_parent() {
     if let Err(error) = quorate_platform::kill_on_parent_exit() {
         tracing::warn!("cannot ask to be ended with the parent process: {error}");
     }
-    // The parent may have ended before that: the end of the input is seen all the same.
+    // End of input also catches a parent that exited before the call above.
     let watch = || {
         drain(std::io::stdin().lock());
         std::process::exit(0);
@@ -226,7 +222,7 @@ fn drain(mut input: impl Read) {
     }
 }
 
-/// Prints a line of this process's own. A terminal that went away is noticed elsewhere.
+/// Prints a line to standard output. Errors are ignored; a closed terminal is detected elsewhere.
 fn say(line: &str) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{line}").and_then(|()| out.flush());

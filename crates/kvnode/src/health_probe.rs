@@ -1,4 +1,4 @@
-//! `kvnode health`: asks a node, over the standard gRPC health service, whether it is well.
+//! `kvnode health`: probes a node through the standard gRPC health service.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -11,12 +11,12 @@ use tonic_health::pb::health_client::HealthClient;
 use quorate_config::HostPort;
 use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 
-/// What is asked.
+/// The kind of health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Question {
-    /// Does the node take requests?
+    /// The node accepts requests.
     Ready,
-    /// Do its threads move?
+    /// The node's threads are making progress.
     Live,
 }
 
@@ -36,7 +36,7 @@ impl Question {
     }
 }
 
-/// How a node that listens at `listen` is reached from its own machine.
+/// Returns the address at which local clients can reach a node bound to `listen`.
 #[must_use]
 pub fn reachable(listen: SocketAddr) -> HostPort {
     let ip = match listen.ip() {
@@ -47,10 +47,10 @@ pub fn reachable(listen: SocketAddr) -> HostPort {
     SocketAddr::new(ip, listen.port()).into()
 }
 
-/// Asks the node at `endpoint`. Both results are a sentence; an error is any other answer than yes.
+/// Probes the node at `endpoint`. Both variants of the result hold the message to print.
 ///
 /// # Errors
-/// The node is not well, does not know, or could not be asked in time.
+/// The node does not report `SERVING`, is unreachable, or does not respond in time.
 pub fn ask(endpoint: &HostPort, question: Question, timeout: Duration) -> Result<String, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -76,7 +76,7 @@ async fn check(endpoint: &HostPort, question: Question) -> Result<ServingStatus,
     let request = HealthCheckRequest { service: question.service().to_owned() };
     match HealthClient::new(channel).check(request).await {
         Ok(response) => Ok(response.into_inner().status()),
-        // The transport failed after the connection stood, or something else than a node answered.
+        // The transport failed after connecting, or the server has no health service.
         Err(status)
             if std::error::Error::source(&status).is_some()
                 || status.code() == tonic::Code::Unimplemented =>
@@ -91,7 +91,7 @@ async fn check(endpoint: &HostPort, question: Question) -> Result<ServingStatus,
     }
 }
 
-/// The cause at the bottom, which is the one that says something ("Connection refused").
+/// Returns the innermost error, which is the informative one (such as "Connection refused").
 fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {
@@ -164,7 +164,7 @@ mod tests {
     fn a_node_that_is_not_there_is_a_sentence() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = HostPort::from(listener.local_addr().unwrap());
-        // It accepts nothing and says nothing, so the question runs into its timeout.
+        // The listener never responds, so the probe times out.
         let silent = ask(&endpoint, Question::Ready, Duration::from_millis(50));
         assert_eq!(silent, Err(format!("not ready: {endpoint} gave no answer in 50ms")));
         drop(listener);

@@ -1,4 +1,4 @@
-//! `kvnode inspect`: what is in the data directory of a node that is stopped.
+//! `kvnode inspect`: reports the contents of a stopped node's data directory.
 
 mod text;
 
@@ -10,45 +10,42 @@ use quorate_node::inspect::{CopyPlace, Inspection, Source, read};
 use quorate_node::{Fatal, log};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The exit code after Ctrl-C, as shells have it.
+/// The conventional exit code after SIGINT.
 const INTERRUPTED: u8 = 130;
 
 /// The arguments of `kvnode inspect`.
 #[derive(Debug, Args)]
 pub struct InspectArgs {
-    /// Data directory of a node that is stopped; it is copied, and stays as it is
+    /// Data directory of a stopped node; it is copied and never modified
     #[arg(long, value_name = "DIR")]
     #[arg(value_parser = quorate_config::path_parser())]
     data_dir: PathBuf,
-    /// Form of the report
+    /// Output format
     #[arg(short, long, value_name = "FORM", default_value = "text")]
     output: Form,
-    /// Print the committed entries instead, of all shards or of one, as JSON lines without keys
-    /// and values
+    /// Print the committed entries of one or all shards instead, as JSON lines without keys or
+    /// values
     #[arg(long, value_name = "SHARD", num_args = 0..=1, conflicts_with = "output")]
     #[expect(clippy::option_option, reason = "the flag, and its value")]
     entries: Option<Option<u64>>,
-    /// Directory for the copy, which is removed at the end [default: that of TMPDIR, or else the
-    /// one that the data directory is in]
+    /// Directory for the temporary copy [default: TMPDIR, or else the parent of the data directory]
     #[arg(long, value_name = "DIR")]
     #[arg(value_parser = quorate_config::path_parser())]
     copy_dir: Option<PathBuf>,
 }
 
-/// The form of the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Form {
-    /// For people
+    /// Human-readable text
     Text,
     /// One JSON object
     Json,
 }
 
-/// Inspects the directory and prints what was found; gives the exit code: 0 if nothing is wrong, 1
-/// for damage.
+/// Inspects the directory and prints the report. Returns exit code 0, or 1 if it found damage.
 ///
 /// # Errors
-/// It is not the data directory of a node that is stopped, or cannot be copied.
+/// The path is not a stopped node's data directory, or cannot be copied.
 pub fn run(args: InspectArgs) -> Result<u8, Fatal> {
     let source = Source::open(&args.data_dir)?;
     let place = CopyPlace::new(&source, args.copy_dir.as_deref())?;
@@ -67,7 +64,7 @@ pub fn run(args: InspectArgs) -> Result<u8, Fatal> {
             _ = terminate.recv() => Ok(INTERRUPTED),
         }
     });
-    // After a signal the work is left as it is: it ends with the process.
+    // After a signal, abandon the blocking task instead of waiting for it.
     runtime.shutdown_background();
     place.remove();
     code
@@ -88,7 +85,7 @@ fn inspect(source: Source, copy: &Path, args: &InspectArgs) -> Result<u8, Fatal>
                 line.map_err(|error| Fatal::Bug(error.to_string()))? + "\n"
             }
         };
-        // A reader that went away is not a reason to fail.
+        // A closed pipe is not an error.
         let _ = io::stdout().lock().write_all(text.as_bytes());
         return Ok(inspection.code());
     };
@@ -108,13 +105,13 @@ fn inspect(source: Source, copy: &Path, args: &InspectArgs) -> Result<u8, Fatal>
         serde_json::to_writer(&mut out, line)?;
         out.write_all(b"\n")
     });
-    // As above.
+    // A closed pipe is not an error.
     let _ = printed.and_then(|()| out.flush());
     report_problems(&inspection);
     Ok(inspection.code())
 }
 
-/// Prints what is wrong to standard error, where it does not mix with the entries.
+/// Prints the problems to standard error, to keep them apart from the entries.
 fn report_problems(inspection: &Inspection) {
     for problem in &inspection.report.problems {
         log::line(&format!("kvnode: {}", text::problem(problem)));

@@ -1,5 +1,5 @@
-//! `kvnode`, the Quorate server: the command line, a local cluster for a first look (`dev`), the
-//! health probe of containers, and the log. What a node does is in `quorate_node`.
+//! `kvnode`, the Quorate server binary: the command line, logging setup, the local `dev` cluster
+//! and the health probe. The node itself is implemented in `quorate_node`.
 
 #![allow(rustdoc::broken_intra_doc_links, reason = "the comments of flags are help texts")]
 
@@ -14,13 +14,13 @@ mod telemetry;
 use std::ffi::c_long;
 use std::process::ExitCode;
 
-/// Not that of glibc, which keeps what is freed for the thread that allocated it: each thread that
-/// reads a large shard would then hold the cache of the storage engine once more.
+/// glibc's allocator keeps freed memory in per-thread arenas, so every thread that reads a large
+/// shard would retain as much again as sled's cache.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// From this size on, in KiB, what is freed goes back to the system at once. Else that takes
-/// seconds, in which a node that serves large values takes more than `--memory` allows.
+/// Freed blocks of at least this many KiB are returned to the OS immediately. Otherwise that takes
+/// seconds, during which a node serving large values would exceed `--memory`.
 const RETURNED_FROM_KIB: c_long = 256;
 
 fn main() -> ExitCode {

@@ -1,4 +1,4 @@
-//! `kvnode recover`: what can be saved when a majority is gone for good, and saving it.
+//! `kvnode recover`: plans and applies a forced recovery after a permanent loss of quorum.
 
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
@@ -9,29 +9,30 @@ use quorate_node::Fatal;
 use quorate_node::recover::{Recovery, Saved};
 use quorate_proto::v1::{AuthMode, AuthState};
 
-/// The two steps.
+/// The subcommands of `kvnode recover`.
 #[derive(Debug, Subcommand)]
 pub enum RecoverCommand {
-    /// Say of each shard what can be saved; nothing is changed
+    /// Show what can be recovered for each shard, without changing anything
     Plan(Survivors),
-    /// Make the survivors the whole cluster, with a new history
+    /// Rebuild the cluster from the surviving nodes, under a new history id
     Apply {
         #[command(flatten)]
         survivors: Survivors,
-        /// Confirm that the other nodes never run again, and what only they had is lost
+        /// Confirm that the other nodes will never run again, and that data held only by them is
+        /// lost
         #[arg(long, required = true)]
         accept_loss: bool,
     },
 }
 
-/// The nodes that are left.
+/// The arguments shared by `plan` and `apply`.
 #[derive(Debug, Args)]
 pub struct Survivors {
-    /// Data directory of a survivor, which is stopped; once for each
+    /// Data directory of a stopped surviving node; repeat for each survivor
     #[arg(long, value_name = "DIR", required = true)]
     #[arg(value_parser = quorate_config::path_parser())]
     data_dir: Vec<PathBuf>,
-    /// Directory for the copies that are read, as for inspect
+    /// Directory for the temporary copies, as in `kvnode inspect`
     #[arg(long, value_name = "DIR")]
     #[arg(value_parser = quorate_config::path_parser())]
     copy_dir: Option<PathBuf>,
@@ -40,7 +41,7 @@ pub struct Survivors {
     sessions: bool,
 }
 
-/// Returns what is to be printed.
+/// Runs the subcommand and returns its output.
 ///
 /// # Errors
 /// A directory cannot be used.
@@ -105,7 +106,7 @@ fn row(shard: u64, saved: Option<&Saved>) -> Vec<String> {
         format!("n{}", saved.node),
         saved.through.to_string(),
         saved.undecided.to_string(),
-        // The log has no time before its first write.
+        // A shard has no log time before its first write.
         if saved.time_ms == 0 {
             "-".to_owned()
         } else {

@@ -1,5 +1,4 @@
-//! The seeded bug of a test build: the environment names it, and the log says how often the node
-//! has made the mistake.
+//! Enables the seeded bug named in the environment, in test builds, and logs how often it triggers.
 
 use std::thread;
 use std::time::Duration;
@@ -9,13 +8,13 @@ use quorate_config::Environment;
 use quorate_node::Fatal;
 use tracing::{info, warn};
 
-/// How often the count is looked at: soon enough for the log of a node that is killed.
+/// Short, so that the count is likely to be logged before a test kills the node.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The bug that the environment names, if any. From here on the log says when it is reached.
+/// Returns the bug named in the environment, if any, and starts logging its trigger count.
 ///
 /// # Errors
-/// A sentence with all names, for a bug that there is not.
+/// The name is unknown. The message lists the valid names.
 pub fn of_environment(environment: &Environment) -> Result<Bugs, Fatal> {
     // `VARIABLE` is `None` in a release, so the compiler removes the rest.
     let Some(name) = VARIABLE.and_then(|variable| environment.get(variable)) else {

@@ -1,4 +1,4 @@
-//! The command line from outside: what is printed where, and the exit code.
+//! Black-box tests of the command line's output and exit codes.
 
 #![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 
@@ -7,7 +7,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
-/// Runs `kvnode` with these variables of its own and no others; gives exit code, stdout, stderr.
+/// Runs `kvnode` with only these `QUORATE_*` variables. Returns the exit code, stdout and stderr.
 fn kvnode(variables: &[(&str, &str)], arguments: &[&str]) -> (i32, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvnode"));
     command.args(arguments);
@@ -218,7 +218,7 @@ fn too_few_files_for_the_connections_is_a_sentence() {
     command.args(["-c", "ulimit -n 300; exec \"$@\"", "sh", kvnode, "start", &data_dir]);
     let (code, _, err) = run(&[("QUORATE_LOG_FORMAT", "json")], &mut command);
     assert_eq!(code, 2, "{err}");
-    // By now the log has begun, and it is one object per line.
+    // Logging has started by this point, so the error is a JSON line.
     assert!(err.starts_with('{') && err.lines().count() == 1, "{err}");
     assert!(err.contains("\"level\":\"ERROR\"") && err.contains("\"exit_code\":2"), "{err}");
     assert!(
@@ -355,6 +355,6 @@ fn the_sample_file_has_every_setting_with_its_default() {
             assert_eq!(shown.value, default.value, "{}", shown.key);
         }
     }
-    // As it is shipped it changes nothing.
+    // The unmodified file changes no setting.
     assert_eq!(resolved(Some((Path::new("node.toml"), &text))).config, defaults.config);
 }

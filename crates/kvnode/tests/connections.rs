@@ -1,5 +1,4 @@
-//! The limit on client connections, on a real node: more sockets than it accepts keep no client
-//! out.
+//! Tests of the connection limit on a real node: excess sockets must not lock clients out.
 
 #![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 
@@ -16,7 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Killed when the test ends, however it ends.
+/// A node process that is killed on drop.
 struct Node(Child);
 
 impl Drop for Node {
@@ -46,7 +45,7 @@ fn question() -> AskRequest {
     AskRequest { nonce: vec![1; 32].into(), ..AskRequest::default() }
 }
 
-/// Asks as a node that knows the secret does, by the form that `raft.proto` gives to a proof.
+/// Sends a peer request with proof of the secret, as specified in `raft.proto`.
 async fn ask_with_proof(channel: &Channel, secret: &ClusterSecret) -> AskResponse {
     let question = question();
     let (questions, receiver) = tokio::sync::mpsc::channel(2);
@@ -70,8 +69,7 @@ async fn ask_with_proof(channel: &Channel, secret: &ClusterSecret) -> AskRespons
     answers.message().await.expect("the proof is right").unwrap()
 }
 
-/// The limit of open files that a node of these arguments asks for, from the sentence with which it
-/// refuses less.
+/// Returns the open-file limit that these arguments require, parsed from the startup error.
 fn files_needed(arguments: &[String]) -> u64 {
     let kvnode = env!("CARGO_BIN_EXE_kvnode");
     let refused = Command::new("sh")
@@ -162,7 +160,7 @@ async fn more_connections_than_the_limit_keep_neither_clients_nor_peers_out() {
     for _ in 0..300 {
         idle.push(tokio::net::TcpStream::connect(&address).await.unwrap());
     }
-    // Each asks once and stays: those that were idle for longest yield to the others.
+    // Each client sends one request and stays connected. The longest-idle ones are evicted.
     let mut clients = Vec::new();
     for _ in 0..20 {
         let channel = channel(&address).await.unwrap();
@@ -173,11 +171,11 @@ async fn more_connections_than_the_limit_keep_neither_clients_nor_peers_out() {
     for client in &mut clients {
         client.get_info(GetInfoRequest::default()).await.expect("it connects anew");
     }
-    // A client of the listener for clients finds no node there.
+    // The client listener does not offer the peer services.
     let mut wrong = PeerClient::new(channel(&address).await.unwrap());
     let refused = wrong.ask(tokio_stream::once(question())).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::Unimplemented, "{refused:?}");
-    // The one for nodes is not filled by the other, and challenges who asks.
+    // The peer listener has its own limit, and challenges the caller.
     for _ in 0..300 {
         idle.push(tokio::net::TcpStream::connect(&peers).await.unwrap());
     }

@@ -1,5 +1,5 @@
-//! `kvnode dev` with nodes that are shell scripts, but for one test: starting, ending, and who ends
-//! with whom. What the real nodes do beside that is tested with the whole system.
+//! Tests of process supervision in `kvnode dev`, mostly with shell scripts as nodes. The system
+//! tests cover the resulting cluster.
 
 #![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 
@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Far above what anything here takes; only a failure waits for it.
+/// A generous timeout that only a failing test reaches.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A node that ends when its input does, as real ones do.
+/// A fake node that exits when its input closes, like a real one.
 const NODE: &str = "#!/bin/sh\necho \"up $*\"\nwhile read -r line; do :; done\n";
 
-/// A running `kvnode dev` and what it says.
+/// A running `kvnode dev` and its output.
 struct Dev {
     child: Child,
     stdin: Option<ChildStdin>,
@@ -91,7 +91,7 @@ impl Dev {
         }
     }
 
-    /// The process of a node, from the line that introduces it.
+    /// Returns a node's pid, parsed from the banner.
     fn pid(&mut self, node: &str) -> Pid {
         let line = self.line(&[node, "pid "]);
         let rest = line.split("pid ").nth(1).unwrap();
@@ -137,7 +137,7 @@ fn until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// The state letter of a process; `None` for one that has ended, even if it was not waited for yet.
+/// Returns the state letter of a process, or `None` if it has exited or is a zombie.
 fn state(pid: Pid) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
     let letter = stat.rsplit_once(')')?.1.trim_start().chars().next()?;
@@ -229,7 +229,7 @@ fn killed_itself_it_leaves_no_node_behind_not_even_a_paused_one() {
 
 #[test]
 fn a_node_that_does_not_end_is_killed_by_the_second_signal() {
-    // It ignores the request to end, and its input.
+    // This node ignores SIGTERM and the end of its input.
     let node = "#!/bin/sh\ntrap '' TERM\necho up\nwhile :; do read -r line || :; done\n";
     let mut dev = Dev::start(node, &["--nodes", "1", "--base-port", &base_port(1)]);
     let pid = dev.pid("n1");

@@ -1,4 +1,5 @@
-//! The log of a real node, whose reader stands still or is slow, and which strangers try to fill.
+//! Tests of a node's logging when the reader is slow or stalled, or when unauthenticated callers
+//! try to flood it.
 
 #![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 
@@ -18,7 +19,7 @@ const FULL: usize = 1 << 20;
 /// A test that waits for longer than this fails.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Killed when the test ends, however it ends.
+/// A node process that is killed on drop.
 struct Node {
     process: Child,
     /// Read by the test alone.

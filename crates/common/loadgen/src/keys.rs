@@ -1,21 +1,21 @@
-//! Which key an operation takes, and what it writes.
+//! Key selection and value generation.
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 
-/// How often each key is taken.
+/// The distribution from which keys are drawn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Distribution {
-    /// All keys equally.
+    /// All keys are equally likely.
     Uniform,
-    /// Rank r about 1/r^0.99 as often as the first: few keys often, most seldom.
+    /// The key of rank r has a probability roughly proportional to 1/r^0.99.
     Zipf,
 }
 
-/// The exponent that YCSB made customary.
+/// YCSB's default exponent.
 const ZIPF_EXPONENT: f64 = 0.99;
 
-/// Chooses keys; the same seed chooses the same ones.
+/// Chooses keys pseudo-randomly. The seed determines the sequence.
 #[derive(Clone, Debug)]
 pub struct KeyChooser {
     random: StdRng,
@@ -24,7 +24,7 @@ pub struct KeyChooser {
 }
 
 impl KeyChooser {
-    /// A chooser of numbers below `keys`, which must be at least 1.
+    /// Creates a chooser over `0..keys`, which must not be empty.
     pub fn new(distribution: Distribution, keys: u64, seed: u64) -> Self {
         assert!(keys >= 1, "no keys to choose from");
         let zipf = match distribution {
@@ -34,7 +34,7 @@ impl KeyChooser {
         KeyChooser { random: StdRng::seed_from_u64(seed), keys, zipf }
     }
 
-    /// The number of the next key.
+    /// Returns the index of the next key.
     pub fn next_key(&mut self) -> u64 {
         match &self.zipf {
             None => self.random.random_range(0..self.keys),
@@ -42,14 +42,14 @@ impl KeyChooser {
         }
     }
 
-    /// Whether the next operation is one of `percent` in a hundred.
+    /// Returns `true` with a probability of `percent` in 100.
     pub fn one_of(&mut self, percent: u8) -> bool {
         self.random.random_range(0..100) < percent
     }
 }
 
-/// Zipf-distributed ranks by inversion, after Gray and others, "Quickly generating billion-record
-/// synthetic databases" (SIGMOD 1994), §3.2.
+/// Samples Zipf-distributed ranks by inversion, following Gray et al., "Quickly generating
+/// billion-record synthetic databases" (SIGMOD 1994), §3.2.
 #[derive(Clone, Debug)]
 struct Zipf {
     keys: u64,
@@ -67,7 +67,7 @@ impl Zipf {
         Zipf { keys, alpha: 1.0 / (1.0 - ZIPF_EXPONENT), zeta, eta }
     }
 
-    /// The rank, from 0, at `uniform` in 0..1.
+    /// Maps `uniform`, in `0.0..1.0`, to a zero-based rank.
     fn rank(&self, uniform: f64) -> u64 {
         let place = uniform * self.zeta;
         if place < 1.0 || self.keys == 1 {
@@ -81,8 +81,8 @@ impl Zipf {
     }
 }
 
-/// The sum of 1/i^0.99 for i in 1..=n: exact for the first ten thousand, then by the integral
-/// (Euler and Maclaurin), whose error is far below what a benchmark could show.
+/// Returns the sum of 1/i^0.99 for i in `1..=n`. Terms after the first 10,000 use the
+/// Euler-Maclaurin approximation, whose error is negligible here.
 fn harmonic(n: u64) -> f64 {
     const EXACT: u64 = 10_000;
     let exact = n.min(EXACT);
@@ -96,24 +96,24 @@ fn harmonic(n: u64) -> f64 {
     sum
 }
 
-/// Makes values, no two of them equal: a store may skip the write of a value that is there already,
-/// and a benchmark that repeats its values would measure nothing.
+/// Generates unique values. A store may skip a write that does not change the value, which would
+/// distort the benchmark.
 #[derive(Debug)]
 pub struct ValueMaker {
-    /// Run (8 bytes), client (4), then what fills up the value.
+    /// The run id (8 bytes), client id (4), counter (4) and padding.
     template: Vec<u8>,
     written: u32,
 }
 
-/// The least size of a value: run, client and number must fit.
+/// The smallest value that fits the run id, client id and counter.
 pub const VALUE_SIZE_MIN: usize = 16;
 
 impl ValueMaker {
-    /// Values of `size` bytes for one client of one run.
+    /// Creates a generator of `size`-byte values for one client in one run.
     pub fn new(run: u64, client: u32, size: usize) -> Self {
         assert!(size >= VALUE_SIZE_MIN, "values of {size} bytes cannot all differ");
         let mut template = vec![0; size];
-        // Random, so that compression anywhere on the way cannot flatter the result.
+        // Random padding keeps compression from improving the result.
         StdRng::seed_from_u64(run ^ u64::from(client)).fill_bytes(&mut template);
         template[..8].copy_from_slice(&run.to_be_bytes());
         template[8..12].copy_from_slice(&client.to_be_bytes());

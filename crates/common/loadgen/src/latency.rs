@@ -1,15 +1,15 @@
-//! Latencies, kept exactly enough and printed as what matters.
+//! Latency histograms and their percentiles.
 
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-/// The longest latency that the histogram resolves: one minute. The client gives up long before.
+/// The largest latency that the histogram resolves: one minute.
 const MICROS_MAX: u64 = 60_000_000;
 
-/// The latencies of one kind of operation, in microseconds, to three significant digits.
+/// A latency histogram in microseconds, with three significant digits.
 ///
-/// Each worker has its own and they are merged at the end, so that recording costs no sharing.
+/// Each worker has its own, to avoid contention. They are merged at the end.
 #[derive(Clone, Debug)]
 pub struct Latencies(Histogram<u64>);
 
@@ -23,24 +23,24 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Counts one operation.
+    /// Records one operation.
     pub fn record(&mut self, latency: Duration) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(MICROS_MAX);
         self.0.saturating_record(micros.max(1));
     }
 
-    /// Adds those of another worker.
+    /// Adds the samples of `other`.
     pub fn merge(&mut self, other: &Latencies) {
-        // Both have the same bounds, so that no value of one is out of the other's range.
+        // Cannot fail, because both histograms have the same bounds.
         self.0.add(&other.0).unwrap_or_else(|error| panic!("equal bounds do not add: {error}"));
     }
 
-    /// How many operations were counted.
+    /// Returns the number of samples.
     pub fn count(&self) -> u64 {
         self.0.len()
     }
 
-    /// The figures to print.
+    /// Returns the mean, percentiles and maximum.
     pub fn summary(&self) -> LatencySummary {
         let at = |quantile| Duration::from_micros(self.0.value_at_quantile(quantile));
         LatencySummary {
@@ -59,15 +59,15 @@ impl Latencies {
 pub struct LatencySummary {
     /// The arithmetic mean.
     pub mean: Duration,
-    /// Half of the operations took at most this.
+    /// The median.
     pub p50: Duration,
-    /// Nine in ten.
+    /// The 90th percentile.
     pub p90: Duration,
-    /// Ninety-nine in a hundred.
+    /// The 99th percentile.
     pub p99: Duration,
-    /// 999 in a thousand.
+    /// The 99.9th percentile.
     pub p999: Duration,
-    /// The slowest.
+    /// The maximum.
     pub max: Duration,
 }
 

@@ -1,14 +1,13 @@
-//! Load generation for Quorate over a few connections, for a bounded time: a closed loop of as many
-//! clients as asked for, each with one operation under way, or an open loop, in which operations
-//! begin at a rate whatever the answers do.
+//! A load generator for Quorate.
 //!
-//! What makes the figures mean something:
-//! - No value is ever written twice ([`ValueMaker`]).
-//! - Each worker counts for itself; histograms are merged at the end ([`Latencies`]).
-//! - In an open loop latency is counted from when an operation *should* have begun, and a store
-//!   which stalls is not asked less meanwhile and flattered by it (coordinated omission). What
-//!   could not even begin, because too much was under way, is counted.
-//! - Only operations that end within the measured time count for the throughput.
+//! A run is either a closed loop, in which each client has one operation in flight, or an open
+//! loop, in which operations start at a fixed rate regardless of responses. To keep results valid:
+//!
+//! - No value is written twice ([`ValueGenerator`]).
+//! - Each worker has its own histogram ([`Latencies`]).
+//! - An open loop measures latency from an operation's *scheduled* start, which avoids coordinated
+//!   omission. Operations skipped at the in-flight limit are counted.
+//! - Throughput includes only operations that finish within the measurement window.
 
 mod keys;
 mod latency;

@@ -1,4 +1,4 @@
-//! What a run does.
+//! The parameters of a run.
 
 use std::time::Duration;
 
@@ -6,22 +6,22 @@ use quorate_client::api::ReadLevel;
 
 use crate::keys::Distribution;
 
-/// Which operations a run consists of.
+/// The operation mix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Writes alone.
+    /// Only writes.
     Put,
-    /// Reads alone, of keys that are stored before the clock starts.
+    /// Only reads, of keys that are preloaded before the measurement.
     Get,
-    /// Both.
+    /// Reads and writes.
     Mixed {
-        /// Reads in a hundred operations.
+        /// The percentage of reads.
         reads: u8,
     },
 }
 
 impl Kind {
-    /// How many in a hundred operations are reads.
+    /// Returns the percentage of reads.
     pub fn reads(self) -> u8 {
         match self {
             Kind::Put => 0,
@@ -31,43 +31,42 @@ impl Kind {
     }
 }
 
-/// What a run does, and how much of it.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Which operations.
+    /// The operation mix.
     pub kind: Kind,
-    /// Workers of a closed loop; each has one operation under way. At least 1.
+    /// The number of closed-loop workers, each with one operation in flight. At least 1.
     pub clients: u32,
-    /// How long is measured.
+    /// The length of the measurement window.
     pub duration: Duration,
-    /// Operations after which the run ends early.
+    /// Stops the run early after this many operations.
     pub count: Option<u64>,
-    /// Bytes of a value, at least [`crate::VALUE_SIZE_MIN`].
+    /// The value size in bytes, at least [`crate::VALUE_SIZE_MIN`].
     pub value_size: usize,
-    /// Number of different keys, at least 1.
+    /// The number of distinct keys, at least 1.
     pub keys: u64,
-    /// Which of them are taken.
+    /// The distribution from which keys are drawn.
     pub distribution: Distribution,
-    /// What each key begins with.
+    /// The prefix of every key.
     pub key_prefix: String,
-    /// Makes the loop an open one: this number of operations begins per second, whatever became of
-    /// those before them.
+    /// If set, runs an open loop that starts this many operations per second.
     pub rate: Option<u32>,
-    /// The most operations of an open loop that are under way. One that is due beyond that is
-    /// skipped, and counted. At least 1.
+    /// The open loop's limit on operations in flight, at least 1. Operations beyond it are skipped
+    /// and counted.
     pub in_flight: u32,
-    /// Seed of the choice of keys.
+    /// The seed for key selection.
     pub seed: u64,
-    /// The level of reads.
+    /// The consistency level of reads.
     pub level: ReadLevel,
-    /// The greatest age of reads at the bounded level.
+    /// The staleness limit for bounded reads.
     pub max_staleness: Option<Duration>,
-    /// How long one operation may take.
+    /// The timeout for each operation.
     pub timeout: Duration,
 }
 
 impl Plan {
-    /// The key with a number. All are of one length, so that they cost the same.
+    /// Returns the key with this index. All keys have the same length, and so the same cost.
     pub fn key(&self, number: u64) -> String {
         format!("{}{number:012}", self.key_prefix)
     }

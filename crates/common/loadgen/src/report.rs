@@ -1,32 +1,32 @@
-//! What a run measured.
+//! The results of a run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::latency::Latencies;
 
-/// The figures of one kind of operation.
+/// The results for one kind of operation.
 #[derive(Clone, Debug, Default)]
 pub struct OperationReport {
-    /// Latencies of the operations that succeeded within the measured time.
+    /// Latencies of the operations that succeeded within the measurement window.
     pub latencies: Latencies,
-    /// Operations that failed, by reason; writes of unknown outcome are among them.
+    /// Failure counts by reason, including writes with an unknown outcome.
     pub failures: BTreeMap<&'static str, u64>,
-    /// What the first failure of each reason said.
+    /// The first error message for each reason.
     pub sentences: BTreeMap<&'static str, String>,
-    /// Of the failures, writes whose outcome is unknown.
+    /// The number of failed writes whose outcome is unknown.
     pub unknown: u64,
-    /// Operations that succeeded after the measured time.
+    /// The number of operations that succeeded after the measurement window.
     pub late: u64,
 }
 
 impl OperationReport {
-    /// Operations that succeeded within the measured time.
+    /// Returns the number of operations that succeeded within the measurement window.
     pub fn succeeded(&self) -> u64 {
         self.latencies.count()
     }
 
-    /// Operations that failed.
+    /// Returns the number of failed operations.
     pub fn failed(&self) -> u64 {
         self.failures.values().sum()
     }
@@ -44,30 +44,29 @@ impl OperationReport {
     }
 }
 
-/// The figures of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// How long was measured.
+    /// The actual length of the measurement window.
     pub elapsed: Duration,
     /// Writes.
     pub put: OperationReport,
     /// Reads.
     pub get: OperationReport,
-    /// Operations of an open loop that were due and did not begin, because the most that may be
-    /// under way were.
+    /// The number of open-loop operations skipped at the in-flight limit.
     pub skipped: u64,
-    /// The run was asked to end before its time.
+    /// Whether the run was interrupted.
     pub ended_early: bool,
 }
 
 impl Report {
-    /// The operations that there were, by name.
+    /// Returns the name and results of each kind of operation that ran.
     pub fn operations(&self) -> impl Iterator<Item = (&'static str, &OperationReport)> {
         let all = [("put", &self.put), ("get", &self.get)];
         all.into_iter().filter(|(_, report)| report.succeeded() + report.failed() > 0)
     }
 
-    /// Operations of one kind per second.
+    /// Returns the successful operations per second of `report`.
     pub fn rate(&self, report: &OperationReport) -> f64 {
         report.succeeded() as f64 / self.elapsed.as_secs_f64().max(1e-9)
     }

@@ -1,4 +1,4 @@
-//! The run itself.
+//! The closed-loop and open-loop drivers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,29 +14,29 @@ use crate::keys::{KeyChooser, ValueMaker};
 use crate::plan::{Kind, Plan};
 use crate::report::Report;
 
-/// How long storing the keys that are to be read may take.
+/// The time limit for preloading keys.
 const PREPARATION_MAX: Duration = Duration::from_secs(120);
 
-/// The least number of workers that store the keys to be read, however few clients are measured.
+/// The minimum number of workers that preload keys.
 const PREPARATION_WORKERS: u32 = 64;
 
-/// How long a worker rests after a failure: the client has tried again by itself already, and a
-/// failure that comes at once must not become a busy loop.
+/// The pause after a failure, which keeps immediate failures from causing a busy loop. The client
+/// has already retried by then.
 const REST: Duration = Duration::from_millis(10);
 
-/// Why there is no report.
+/// An error that aborts a run.
 #[derive(Debug)]
 pub enum BenchError {
-    /// The keys to read could not be stored.
+    /// A write failed while preloading keys.
     Preparation(Error),
-    /// There were too many keys to store them in time.
+    /// Preloading exceeded its time limit.
     TooManyKeys {
-        /// Keys that were stored.
+        /// The number of keys stored.
         stored: u64,
-        /// Keys that were to be stored.
+        /// The number of keys requested.
         keys: u64,
     },
-    /// A worker panicked, which is a defect.
+    /// A worker panicked.
     Worker(String),
 }
 
@@ -68,27 +68,27 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Keys stored for being read later.
+    /// Returns the number of keys preloaded so far.
     pub fn prepared(&self) -> u64 {
         self.prepared.load(Ordering::Relaxed)
     }
 
-    /// Operations that ended.
+    /// Returns the number of completed operations.
     pub fn done(&self) -> u64 {
         self.done.load(Ordering::Relaxed)
     }
 
-    /// Whether the clock runs.
+    /// Returns whether the measurement has started.
     pub fn measuring(&self) -> bool {
         self.measuring.load(Ordering::Relaxed)
     }
 
-    /// Waits until the clock runs: what is only written to be read is then stored. For one waiter.
+    /// Waits until preloading is done and the measurement starts. Supports only one waiter.
     pub async fn begun_measuring(&self) {
         self.measured.notified().await;
     }
 
-    /// Ends the run: nothing more is begun, and what was measured is reported.
+    /// Stops starting operations. The run then reports its results so far.
     pub fn end(&self) {
         self.end.store(true, Ordering::Relaxed);
     }
@@ -98,19 +98,19 @@ impl Progress {
     }
 }
 
-/// What all workers share.
+/// State shared by all workers.
 struct Shared {
     plan: Plan,
     progress: Arc<Progress>,
     run: u64,
     begun: Instant,
     end: Instant,
-    /// Operations that were due, which numbers them for rate and count.
+    /// The number of operations scheduled so far.
     numbers: AtomicU64,
 }
 
 impl Shared {
-    /// When the next operation is due; `None` when the run is over.
+    /// Returns the next operation's scheduled start, or `None` if the run is over.
     fn next_due(&self) -> Option<Instant> {
         if self.progress.ended() {
             return None;
@@ -130,10 +130,10 @@ impl Shared {
     }
 }
 
-/// Runs the plan over these clients, one per connection wanted; at least one.
+/// Runs `plan` over `connections`, which must not be empty.
 ///
-/// It takes at most the plan's duration and one timeout, and what comes before it: for plans that
-/// read, storing the keys, which is bounded too.
+/// Takes at most the plan's duration plus one timeout. A plan with reads first preloads the keys,
+/// which has its own time limit.
 pub async fn run(
     connections: &[Client],
     plan: Plan,
@@ -178,14 +178,13 @@ pub async fn run(
         report.merge(&part);
         last = last.max(ended);
     }
-    // Only what ended in time was counted; a run that ended by its count ended with its last
-    // operation.
+    // The window closes at the deadline, or with the last operation if the run stopped early.
     report.elapsed = last.min(shared.end).duration_since(begun);
     report.ended_early = progress.ended();
     Ok(report)
 }
 
-/// The end of one operation.
+/// A completed operation.
 struct Ended {
     reads: bool,
     due: Instant,
@@ -193,7 +192,7 @@ struct Ended {
     result: Result<(), Error>,
 }
 
-/// Carries one operation out; `value` = none for a read.
+/// Writes `value`, or reads the key if `value` is `None`.
 async fn operate(
     client: &Client,
     plan: &Plan,
@@ -209,7 +208,7 @@ async fn operate(
     Ended { reads, due, at: Instant::now(), result }
 }
 
-/// The counts of one task.
+/// One worker's results.
 struct Tally {
     shared: Arc<Shared>,
     report: Report,
@@ -231,7 +230,7 @@ impl Tally {
                 operation.latencies.record(ended.at.duration_since(ended.due));
                 self.last = self.last.max(ended.at);
             }
-            // It was begun in time and ended after it: no part of what was measured.
+            // Finished after the measurement window.
             Ok(()) => {
                 operation.late += 1;
                 self.last = end;
@@ -246,8 +245,8 @@ impl Tally {
         }
     }
 
-    /// The counts, and when the last operation ended. Without a count, the run lasts its duration,
-    /// even where the last operation failed before its end.
+    /// Returns the results and the end of this worker's window. Unless the run has a count or was
+    /// stopped, that is the deadline, even if the last operation failed before it.
     fn end(mut self) -> (Report, Instant) {
         if self.shared.plan.count.is_none() && !self.shared.progress.ended() {
             self.last = self.shared.end;
@@ -256,7 +255,7 @@ impl Tally {
     }
 }
 
-/// What the operations of one task take and write.
+/// Generates one worker's keys and values.
 struct Choices {
     keys: KeyChooser,
     values: ValueMaker,
@@ -268,12 +267,12 @@ impl Choices {
         let seed = plan.seed.wrapping_add(u64::from(task).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         Choices {
             keys: KeyChooser::new(plan.distribution, plan.keys, seed),
-            // The store of the keys that are read takes the numbers after the tasks'.
+            // Preloading uses client ids above those of the workers.
             values: ValueMaker::new(shared.run, task, plan.value_size),
         }
     }
 
-    /// The key of the next operation, and the value that it writes; none for a read.
+    /// Returns the next key, with a value if the operation is a write.
     fn next_operation(&mut self, plan: &Plan) -> (String, Option<Vec<u8>>) {
         let key = plan.key(self.keys.next_key());
         let reads = self.keys.one_of(plan.kind.reads());
@@ -281,7 +280,7 @@ impl Choices {
     }
 }
 
-/// One worker of a closed loop: an operation after the other, until the run is over.
+/// Runs operations back to back until the run is over.
 async fn work(client: Client, worker: u32, shared: Arc<Shared>) -> (Report, Instant) {
     let plan = &shared.plan;
     let mut choices = Choices::new(&shared, worker);
@@ -297,7 +296,7 @@ async fn work(client: Client, worker: u32, shared: Arc<Shared>) -> (Report, Inst
     tally.end()
 }
 
-/// Begins the operations of an open loop when they are due, and waits for their ends afterwards.
+/// Starts operations on schedule, then waits for those still in flight.
 async fn begin_on_time(
     client: Client,
     task: u32,
@@ -308,10 +307,10 @@ async fn begin_on_time(
     let mut tally = Tally::new(Arc::clone(&shared));
     let mut under_way = JoinSet::new();
     while let Some(due) = shared.next_due() {
-        // A timer counts whole milliseconds: even one that is due already may take one to fire.
+        // Timers have millisecond resolution, so even an expired one may take that long to fire.
         match due > Instant::now() {
             true => tokio::time::sleep_until(due).await,
-            // Behind time, it must not keep its thread from those under way.
+            // When behind schedule, avoid starving the operations in flight.
             false => tokio::task::consume_budget().await,
         }
         while let Some(ended) = under_way.try_join_next() {
@@ -335,9 +334,8 @@ async fn begin_on_time(
     tally.end()
 }
 
-/// The result of a task that is never aborted.
+/// Unwraps the result of a task that is never aborted, propagating its panic.
 fn joined<T>(ended: Result<T, tokio::task::JoinError>) -> T {
-    // A panic of the task continues here, as if this task had done the work itself.
     ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
@@ -349,7 +347,7 @@ async fn read(client: &Client, plan: &Plan, key: String) -> Result<(), Error> {
     get.await.map(drop)
 }
 
-/// Stores every key once, so that reads find something.
+/// Writes every key once, so that reads find a value.
 async fn prepare(
     connections: &[Client],
     plan: &Plan,
@@ -382,8 +380,7 @@ async fn prepare(
             Ok::<(), Error>(())
         });
     }
-    // Those under way are waited for, and one of unknown outcome is reported before one that was
-    // refused.
+    // Wait for all writes in flight. Report an unknown outcome in preference to a rejection.
     let mut worst: Option<Error> = None;
     while let Some(worked) = workers.join_next().await {
         let worked = worked.map_err(|error| BenchError::Worker(error.to_string()))?;

@@ -1,5 +1,5 @@
-//! The operating system interfaces that only Linux has, each with a fallback for other Unix
-//! systems. The rest of `kvnode` and `kvctl` uses only portable interfaces.
+//! Linux-specific system interfaces, each with a fallback for other Unix systems. The rest of
+//! `kvnode` and `kvctl` uses only portable interfaces.
 
 mod memory;
 mod proc;

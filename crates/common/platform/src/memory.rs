@@ -1,4 +1,4 @@
-//! The memory that this process may use.
+//! Detects the memory limit of this process.
 
 use std::path::Path;
 
@@ -20,9 +20,9 @@ fn limit_under(root: &Path) -> Option<u64> {
     machine.into_iter().chain(limit).min()
 }
 
-/// The files that may contain a limit, for a line of /proc/self/cgroup: of the group itself and of
-/// each group above it. In a container the path is often that of the host, while the container's
-/// own group is mounted at the top, so the top is always included.
+/// Returns the limit files of the cgroup in a line of `/proc/self/cgroup` and of its ancestors. The
+/// root is always included, because a container often sees the host's path while its own cgroup is
+/// mounted at the root.
 fn cgroup_files(line: &str) -> Vec<String> {
     let mut fields = line.splitn(3, ':');
     let (Some(_), Some(controllers), Some(path)) = (fields.next(), fields.next(), fields.next())
@@ -51,7 +51,7 @@ fn cgroup_limit(text: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// A file system with these files.
+    /// Creates a temporary root directory with these files.
     fn machine(files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         for (path, text) in files {

@@ -1,4 +1,4 @@
-//! Readings from `/proc`. Each is `None` on a system that does not have the file.
+//! Process and system statistics from `/proc`. Each function returns `None` if its file is missing.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Parsers of durations and sizes, shared by the flags and settings of all programs.
+//! Duration and size parsers, shared by the flags and settings of all binaries.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! One node of a dev cluster: the process that runs it, if any.
+//! Manages the child process of one dev cluster node.
 
 use std::io;
 use std::path::Path;
@@ -16,19 +16,18 @@ use tokio::time::timeout;
 use super::NodePlan;
 use super::log::Log;
 
-/// A longer line of a child is cut: what it could make this process hold is bounded.
+/// Longer output lines are truncated, to bound memory use.
 const LONGEST_LINE: usize = 64 * 1024;
 
-/// How long the output of a process that has ended is waited for. A process that it left behind
-/// could hold the output open.
+/// How long to wait for the remaining output after a child exits. A grandchild could keep the pipes
+/// open.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
 /// A node and its process.
 pub(super) struct Node {
-    /// What it is started with.
     pub(super) plan: NodePlan,
     process: Option<Process>,
-    /// One for what a process writes to each of its outputs, whichever process of the node it is.
+    /// Shared by stdout and stderr, and kept across restarts.
     log: Arc<Mutex<Log>>,
 }
 
@@ -36,13 +35,13 @@ struct Process {
     child: Child,
     pid: Pid,
     paused: bool,
-    /// They copy what the process writes.
+    /// Tasks that copy stdout and stderr to the log.
     pumps: Vec<JoinHandle<()>>,
-    /// Never written to: the child ends when this end of the pipe is closed.
+    /// Never written to. The child exits when this pipe closes.
     _lifeline: Option<ChildStdin>,
 }
 
-/// What a node is doing, as far as its parent knows.
+/// The state of a node's process, as known to the supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     Running(Pid),
@@ -64,7 +63,7 @@ impl Node {
         }
     }
 
-    /// Starts the process of a node that has none.
+    /// Starts the node, which must be stopped.
     pub(super) fn spawn(&mut self, program: &Path) -> io::Result<Pid> {
         assert!(self.process.is_none(), "node {} already has a process", self.plan.id);
         let mut child = Command::new(program)
@@ -89,13 +88,13 @@ impl Node {
         Ok(pid)
     }
 
-    /// Waits until the process ends; forever while there is none. May be dropped and called again.
+    /// Waits for the process to exit, or forever if there is none. Cancel-safe.
     pub(super) async fn ended(&mut self) -> io::Result<ExitStatus> {
         let Some(process) = &mut self.process else { return std::future::pending().await };
         let status = process.child.wait().await;
-        // Its last words come before the report of its end.
+        // Print the remaining output before the exit is reported.
         let last_words = async {
-            // Each leaves the list as it ends, since this future may be dropped and begun again.
+            // Remove each task as it finishes, so that it is not polled again after cancellation.
             while let Some(pump) = process.pumps.last_mut() {
                 let _ = pump.await;
                 process.pumps.pop();
@@ -106,10 +105,10 @@ impl Node {
         status
     }
 
-    /// Sends a signal to the process, if there is one that has not ended.
+    /// Sends a signal to the process, unless it has been reaped.
     pub(super) fn signal(&self, signal: Signal) {
         if let Some(process) = &self.process
-            // Until the child is waited for its id is its own, so no other process can be hit.
+            // The pid cannot be reused until the child is reaped.
             && process.child.id().is_some()
         {
             let _ = kill_process(process.pid, signal);
@@ -123,7 +122,7 @@ impl Node {
         }
     }
 
-    /// Lets a paused process go on.
+    /// Resumes a paused process.
     pub(super) fn go_on(&mut self) {
         self.signal(Signal::CONT);
         if let Some(process) = &mut self.process {
@@ -131,7 +130,7 @@ impl Node {
         }
     }
 
-    /// Asks the process to end in order. A paused one is woken, or it could not.
+    /// Requests a graceful shutdown, and resumes the process so that it can handle the signal.
     pub(super) fn terminate(&mut self) {
         self.log.lock().end();
         self.signal(Signal::TERM);
@@ -139,7 +138,7 @@ impl Node {
     }
 }
 
-/// Copies the lines of a child into the log of its node.
+/// Copies a child's output to the node's log, line by line.
 async fn pump(stream: impl AsyncRead + Unpin, log: Arc<Mutex<Log>>) {
     let mut reader = BufReader::new(stream);
     let mut line = Vec::new();
@@ -152,7 +151,8 @@ async fn pump(stream: impl AsyncRead + Unpin, log: Arc<Mutex<Log>>) {
     }
 }
 
-/// Reads a line without its end, at most [`LONGEST_LINE`] bytes of it. `false` at the end.
+/// Reads a line without its newline, truncated to [`LINE_BYTES_MAX`]. Returns `false` at the end of
+/// input.
 async fn read_line(
     reader: &mut (impl AsyncBufReadExt + Unpin),
     line: &mut Vec<u8>,

@@ -1,19 +1,19 @@
-//! The console of a dev cluster: the commands that are typed while it runs.
+//! The interactive console of a dev cluster.
 
 use std::io::BufRead;
 
 use tokio::sync::mpsc;
 
-/// A line that was typed.
+/// A console command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Command {
-    /// `kill 2`: end the node as a power cut would.
+    /// `kill 2`: sends SIGKILL to the node.
     Kill(u16),
-    /// `pause 2`: stop the process without ending it.
+    /// `pause 2`: sends SIGSTOP to the node.
     Pause(u16),
-    /// `start 2`: start it again, or let it continue.
+    /// `start 2`: restarts or resumes the node.
     Start(u16),
-    /// `status`: the state of each node.
+    /// `status`: prints the state of each node.
     Status,
     /// `help`.
     Help,
@@ -21,14 +21,14 @@ pub(super) enum Command {
     Quit,
 }
 
-/// The help of the console.
+/// The output of `help`.
 pub(super) const HELP: &str = "  kill N    end node N immediately, as kill -9 does
   pause N   stop node N; it keeps its memory and its connections
   start N   start node N again, or let it continue
   status    print the state of each node
   quit      end all nodes, then this program (also Ctrl-C)";
 
-/// Parses a line; an empty one is not a command.
+/// Parses a line. Returns `None` if it is blank.
 pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let node = |verb: &str, text: &str| {
@@ -52,7 +52,7 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
     Ok(Some(command))
 }
 
-/// Reads commands from the terminal on a thread of its own, until the input ends.
+/// Spawns a thread that reads commands from the terminal until the end of input.
 pub(super) fn read_commands() -> mpsc::Receiver<Command> {
     let (sender, receiver) = mpsc::channel(16);
     let read = move || {

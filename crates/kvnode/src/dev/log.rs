@@ -1,4 +1,4 @@
-//! Where the lines of a node go: all into a file, and to the terminal those that its user must see.
+//! Writes a node's output to its log file, and echoes important lines to the terminal.
 
 use std::fs::{File, rename};
 use std::io::{self, Write};
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use super::say;
 use crate::telemetry::has_colour;
 
-/// A file that would become longer is put aside as `NAME.old`, in place of the one before it.
+/// At this size the file is rotated to `NAME.old`, replacing the previous one.
 const LONGEST_FILE: u64 = 16 << 20;
 
 /// The log of one node.
@@ -20,25 +20,25 @@ pub(super) struct Log {
     written: u64,
     failed: bool,
     shows_all: bool,
-    /// Its node ends together with all others, so their absence is expected.
+    /// The whole cluster is stopping, so warnings about unreachable peers are expected.
     ends: bool,
     longest: u64,
 }
 
 impl Log {
-    /// The log of the node with this id; nothing is opened yet.
+    /// Creates the log of node `id`. The file is opened on the first write.
     pub(super) fn new(id: u16, path: PathBuf, shows_all: bool) -> Self {
         let label = label(id);
         let longest = LONGEST_FILE;
         Self { label, path, file: None, written: 0, failed: false, shows_all, ends: false, longest }
     }
 
-    /// From now on warnings are not shown, unless everything is.
+    /// Stops echoing warnings, unless `--logs` is set.
     pub(super) fn end(&mut self) {
         self.ends = true;
     }
 
-    /// Takes a line of the node.
+    /// Records one line of output.
     pub(super) fn line(&mut self, line: &str) {
         if let Err(error) = self.append(line)
             && !std::mem::replace(&mut self.failed, true)
@@ -46,7 +46,7 @@ impl Log {
             say(&format!("the log {} cannot be written: {error}", self.path.display()));
         }
         if self.shows_all || is_for_everybody(line, self.ends) {
-            // Nothing waits for its reader: this process must see its nodes and Ctrl-C.
+            // Non-blocking, so that a stalled terminal cannot hold up the supervisor.
             quorate_node::log::line(&format!("{} {line}", self.label));
         }
     }
@@ -66,15 +66,15 @@ impl Log {
                 self.file.insert(file)
             }
         };
-        // In one write, so that a reader that follows the file sees whole lines.
+        // A single write, so that `tail -f` sees whole lines.
         file.write_all(text.as_bytes())?;
         self.written += length;
         Ok(())
     }
 }
 
-/// Whether the line is shown without `--logs`: warnings, errors, and lines outside of the log, such
-/// as the last words of a node; warnings only before the nodes end.
+/// Whether a line is echoed without `--logs`: errors, warnings unless the cluster is stopping, and
+/// output that is not a log record.
 fn is_for_everybody(line: &str, ends: bool) -> bool {
     let mut words = line.split_whitespace();
     let stamp = words.next().unwrap_or_default();
@@ -88,7 +88,7 @@ fn is_for_everybody(line: &str, ends: bool) -> bool {
 
 /// The prefix of a node's lines.
 fn label(id: u16) -> String {
-    /// Colours that can be read on a light and on a dark ground.
+    /// Colours that are legible on both light and dark backgrounds.
     const COLOURS: [u8; 6] = [36, 33, 35, 32, 34, 31];
     let plain = format!("n{id} |");
     if has_colour(&io::stderr()) {

@@ -1,4 +1,4 @@
-//! Where a dev cluster keeps its data.
+//! The data directory of a dev cluster.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
@@ -12,27 +12,27 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::DevArgs;
 
-/// Holds what the cluster was created with. It also marks a directory as one that `--fresh` may
-/// empty.
+/// The file that records the cluster's creation parameters. `--fresh` only deletes data in a
+/// directory that has it.
 const MARKER: &str = "dev-cluster";
-/// Begins the line of the marker with the first port.
+/// Prefix of the marker line that holds the base port.
 const PORT: &str = "base-port=";
-/// Ends the marker of a cluster with separate peer ports, which the first release did not have.
+/// The marker's last line if peers have separate ports, which they did not in the first release.
 const APART: &str = "peers=apart\n";
-/// What the nodes prove to each other.
+/// The file that holds the cluster secret.
 const SECRET: &str = "secret";
 
-/// The directory of a dev cluster, held by this process alone.
+/// The exclusively locked directory of a dev cluster.
 #[derive(Debug)]
 pub(super) struct Place {
     directory: PathBuf,
-    /// Locked as long as this process lives; the kernel releases it however the process ends.
+    /// The kernel releases the lock when this process exits.
     _lock: File,
     ephemeral: bool,
 }
 
 impl Place {
-    /// Finds or creates the directory.
+    /// Opens or creates the directory, and locks it.
     pub(super) fn open(args: &DevArgs) -> Result<Self, Fatal> {
         let directory = match &args.data_dir {
             Some(directory) => directory.clone(),
@@ -42,7 +42,7 @@ impl Place {
         let failed = |error: io::Error| {
             Fatal::Usage(format!("cannot use {} for the data: {error}", directory.display()))
         };
-        // Absolute, because the children and the user may look from elsewhere.
+        // The path is printed and passed to children, so it must not be relative.
         let directory = std::path::absolute(&directory).map_err(failed)?;
         let failed = |error: io::Error| {
             Fatal::Usage(format!("cannot use {} for the data: {error}", directory.display()))
@@ -70,17 +70,17 @@ impl Place {
         Ok(place)
     }
 
-    /// The directory of all nodes.
+    /// The parent of all node directories.
     pub(super) fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Whether the data is deleted at the end.
+    /// Whether the data is deleted on exit.
     pub(super) const fn is_ephemeral(&self) -> bool {
         self.ephemeral
     }
 
-    /// The file with the secret of the cluster.
+    /// The path of the cluster secret.
     pub(super) fn secret(&self) -> PathBuf {
         self.directory.join(SECRET)
     }
@@ -90,12 +90,12 @@ impl Place {
         self.directory.join(format!("n{id}"))
     }
 
-    /// What the node logs.
+    /// The path of a node's log file.
     pub(super) fn log(&self, id: u16) -> PathBuf {
         self.directory.join(format!("n{id}.log"))
     }
 
-    /// Deletes the data if it was not meant to last.
+    /// Releases the directory, deleting it if it is ephemeral.
     pub(super) fn close(self) {
         if self.ephemeral
             && let Err(error) = fs::remove_dir_all(&self.directory)
@@ -104,8 +104,7 @@ impl Place {
         }
     }
 
-    /// Deletes what earlier runs left, and nothing else: only in a marked directory, only nodes and
-    /// their logs.
+    /// Deletes the node directories, logs, secret and marker. Does nothing if there is no marker.
     fn empty(&self) -> io::Result<()> {
         if !self.directory.join(MARKER).exists() {
             return Ok(());
@@ -125,13 +124,13 @@ impl Place {
                 _ => {}
             }
         }
-        // An older version did not make one.
+        // The first release did not create a secret.
         let _ = fs::remove_file(self.secret());
         fs::remove_file(self.directory.join(MARKER))
     }
 
-    /// A cluster keeps the nodes, shards and ports it was created with: its nodes know each other
-    /// by their ports.
+    /// Checks the flags against the marker, or writes the marker of a new cluster. The node count,
+    /// shard count and ports cannot change, because nodes find each other by port.
     fn compare_or_mark(&self, args: &DevArgs) -> Result<(), Fatal> {
         let path = self.directory.join(MARKER);
         let DevArgs { nodes, shards, .. } = args;
@@ -158,14 +157,14 @@ impl Place {
     }
 }
 
-/// The lines of a marker as they would be written on the command line.
+/// Formats a marker as command-line flags.
 fn as_flags(marker: &str) -> String {
     let flag = |line: &str| format!("--{}", line.replace('=', " "));
     let flags: Vec<_> = marker.lines().filter(|line| *line != APART.trim_end()).map(flag).collect();
     flags.join(" ")
 }
 
-/// The first port of the cluster whose data is found and kept.
+/// Returns the base port of the existing cluster, if its data will be reused.
 pub(super) fn stored_port(args: &DevArgs) -> Option<u16> {
     if args.fresh || args.ephemeral {
         return None;
@@ -180,7 +179,7 @@ fn failed_at(directory: &Path) -> impl Fn(io::Error) -> Fatal {
     move |error| Fatal::Usage(format!("cannot use {directory} for the data: {error}"))
 }
 
-/// Written beside and renamed, so that a crash leaves no half of it.
+/// Writes the marker atomically, by renaming a temporary file.
 fn write_marker(directory: &Path, text: &str) -> io::Result<()> {
     let beside = directory.join(format!("{MARKER}.new"));
     let mut file = File::create(&beside)?;
@@ -189,7 +188,7 @@ fn write_marker(directory: &Path, text: &str) -> io::Result<()> {
     fs::rename(&beside, directory.join(MARKER))
 }
 
-/// The place that is found again next time.
+/// Returns the default, persistent directory.
 fn usual() -> Result<PathBuf, Fatal> {
     let strategy = etcetera::choose_base_strategy().map_err(|error| {
         Fatal::Usage(format!("cannot find your data directory: {error}; name one with --data-dir"))

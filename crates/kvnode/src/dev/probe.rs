@@ -1,4 +1,4 @@
-//! What the nodes of a dev cluster say of themselves.
+//! Polls the status of a dev cluster's nodes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,20 +12,20 @@ use quorate_tls::Dialer;
 use tonic::Code;
 use tonic::transport::Endpoint;
 
-/// How long one node may take to answer; it is on this machine.
+/// The timeout for probing one node, which is local.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The phase of a node that shows its status only to users, of which this process is none.
+/// The phase shown for a node that denies the status request because auth is enabled.
 pub(super) const LOCKED: &str = "checks its callers";
 
-/// One node's answer, reduced to what dev shows.
+/// The parts of a node's status that the supervisor shows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Report {
-    /// How far the node is in its life.
+    /// The node's lifecycle phase.
     pub(super) phase: &'static str,
-    /// Whether it takes requests.
+    /// Whether the node accepts requests.
     pub(super) ready: bool,
-    /// The shards it leads, without the meta group.
+    /// The shards that the node leads, excluding the meta group.
     pub(super) leads: BTreeSet<u64>,
     /// The epoch of its map; 0 if it has none.
     map_epoch: u64,
@@ -33,7 +33,7 @@ pub(super) struct Report {
     shards: Vec<u64>,
 }
 
-/// Asks a node how it stands; `None` if it does not answer.
+/// Fetches a node's status, or returns `None` if it does not respond.
 pub(super) async fn ask(dialer: &Dialer, node: SocketAddr) -> Option<Report> {
     let question = async {
         let endpoint = Endpoint::from_shared(format!("http://{node}")).ok()?;
@@ -52,7 +52,7 @@ pub(super) async fn ask(dialer: &Dialer, node: SocketAddr) -> Option<Report> {
     tokio::time::timeout(TIMEOUT, question).await.ok().flatten()
 }
 
-/// Asks all nodes at once.
+/// Fetches the status of all nodes concurrently.
 pub(super) async fn ask_all(
     dialer: &Dialer,
     nodes: impl IntoIterator<Item = SocketAddr>,

@@ -1,4 +1,4 @@
-//! Starts the nodes of a dev cluster, watches them, and ends them.
+//! Starts, monitors and stops the nodes of a dev cluster.
 
 use std::io::{self, IsTerminal};
 use std::net::SocketAddr;
@@ -21,10 +21,10 @@ use super::place::Place;
 use super::tls::DevTls;
 use super::{NodePlan, console, probe, say};
 
-/// How long the nodes may take to end in order: longer than a drain (5 s to hand over leaderships,
-/// 20 s to finish what is in flight) and a checkpoint.
+/// The timeout for a graceful shutdown. It covers a drain (5 s for leadership transfers and 20 s
+/// for requests in flight) and a checkpoint.
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
-/// How often the nodes are asked whether the cluster is ready.
+/// The interval between readiness probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The processes of a dev cluster.
@@ -46,9 +46,10 @@ impl Supervisor {
         Self { program, nodes, shows_logs, tls }
     }
 
-    /// Starts all nodes and runs until `quit`, a signal, or the end of the terminal; then ends
-    /// them. Without a terminal a node could not be started again, so it also ends with the last of
-    /// them, and that is not a success.
+    /// Starts all nodes, runs until `quit`, a signal or the end of console input, and stops them.
+    ///
+    /// Without a console, nodes cannot be restarted, so this returns exit code 1 once all of them
+    /// have exited.
     pub(super) async fn run(
         mut self,
         place: &Place,
@@ -84,7 +85,7 @@ impl Supervisor {
                 sentence = &mut ready => {
                     say(&sentence);
                     if self.shows_logs {
-                        // What was said at the start is far above by now.
+                        // The banner has scrolled out of view by now.
                         self.suggest();
                     }
                 }
@@ -102,7 +103,7 @@ impl Supervisor {
         self.nodes.iter().all(|node| node.state() == State::Stopped)
     }
 
-    /// What a user wants to know and copy.
+    /// Prints the nodes' addresses, the data and log paths, and example commands.
     fn introduce(&self, place: &Place, takes_commands: bool) {
         for node in &self.nodes {
             let (State::Running(pid) | State::Paused(pid)) = node.state() else { continue };
@@ -122,7 +123,7 @@ impl Supervisor {
         }
     }
 
-    /// Lines to copy.
+    /// Prints commands that the user can copy.
     fn suggest(&self) {
         let clients: Vec<_> = self.nodes.iter().map(|node| node.plan.client).collect();
         let kvctl = kvctl_words(&clients);
@@ -140,7 +141,7 @@ impl Supervisor {
     fn report_end(&self, at: usize, status: &io::Result<ExitStatus>) {
         let NodePlan { id, log, .. } = &self.nodes[at].plan;
         let how = match status {
-            // It ended by itself, so it said why.
+            // It was not killed, so its log has the reason.
             Ok(status) if status.code().is_some() => {
                 format!("{}; its log is {}", ending(*status), log.display())
             }
@@ -167,7 +168,7 @@ impl Supervisor {
         }
     }
 
-    /// Does something to a node that has a process; says so if it has none.
+    /// Calls `act` on a running or paused node. Otherwise prints an error and returns `false`.
     fn with_running(&mut self, id: u16, act: impl FnOnce(&mut Node)) -> bool {
         match self.find(id) {
             Some(node) if node.state() == State::Stopped => {
@@ -228,7 +229,7 @@ impl Supervisor {
         });
     }
 
-    /// Ends all nodes in order; a second signal, or too long a wait, ends them at once.
+    /// Stops all nodes gracefully. Kills them on another signal or after [`STOP_TIMEOUT`].
     async fn stop_all(&mut self, stop: &mut StopSignals) {
         if self.all_stopped() {
             return;
@@ -263,7 +264,7 @@ impl Supervisor {
     }
 }
 
-/// How a process ended, as a sentence without its subject.
+/// Describes an exit status, as a phrase to follow the node's name.
 fn ending(status: ExitStatus) -> String {
     use std::os::unix::process::ExitStatusExt;
     match (status.code(), status.signal()) {
@@ -274,7 +275,7 @@ fn ending(status: ExitStatus) -> String {
     }
 }
 
-/// The next process that ends, by its place.
+/// Waits for any node to exit, and returns its index and status.
 async fn next_end(nodes: &mut [Node]) -> (usize, io::Result<ExitStatus>) {
     let ends = nodes.iter_mut().map(|node| Box::pin(node.ended()));
     let (status, at, _) = select_all(ends).await;
@@ -288,7 +289,7 @@ async fn next_command(commands: &mut Option<mpsc::Receiver<Command>>) -> Command
     }
 }
 
-/// Asks until every node is ready and every shard has a leader; the result is the sentence to say.
+/// Polls until every node is ready and every shard has a leader. Returns the message to print.
 async fn until_ready(dialer: Dialer, clients: Vec<SocketAddr>) -> String {
     loop {
         let reports = probe::ask_all(&dialer, clients.iter().copied()).await;
@@ -304,8 +305,8 @@ async fn until_ready(dialer: Dialer, clients: Vec<SocketAddr>) -> String {
     }
 }
 
-/// How the command-line tool is called from here: the program beside this one, or by cargo where
-/// this one was built by it and the tool was not yet.
+/// Returns the command that runs `kvctl` against this cluster. Prefers the binary next to this one,
+/// then `cargo run` if this one is in a Cargo target directory, then `PATH`.
 fn kvctl_words(clients: &[SocketAddr]) -> String {
     let beside = |name| std::env::current_exe().ok().map(|this| this.with_file_name(name));
     let tool = match beside("kvctl") {
@@ -314,13 +315,13 @@ fn kvctl_words(clients: &[SocketAddr]) -> String {
             let short = here.as_ref().and_then(|here| tool.strip_prefix(here).ok());
             short.unwrap_or(&tool).display().to_string()
         }
-        // Where cargo puts programs it also keeps this directory.
+        // A `deps` directory identifies Cargo's output directory.
         _ if beside("deps").is_some_and(|deps| deps.is_dir()) => {
             "cargo run --release --bin kvctl --".to_owned()
         }
         _ => "kvctl".to_owned(),
     };
-    // The tool asks the usual ports by itself.
+    // kvctl tries the default ports without being told.
     if clients.first().is_none_or(|first| first.port() == DEFAULT_PORT) {
         return tool;
     }
@@ -328,7 +329,7 @@ fn kvctl_words(clients: &[SocketAddr]) -> String {
     format!("{tool} --endpoints {}", endpoints.join(","))
 }
 
-/// The signals that end a dev cluster.
+/// The signals that stop a dev cluster.
 struct StopSignals {
     interrupt: unix::Signal,
     terminate: unix::Signal,
@@ -350,7 +351,7 @@ impl StopSignals {
     async fn received(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {
-                // The terminal shows ^C where the next line would begin.
+                // Move past the `^C` that the terminal echoed.
                 if io::stdout().is_terminal() {
                     say("");
                 }

@@ -1,4 +1,4 @@
-//! The supervisor with shell scripts for nodes, driven as by a terminal.
+//! Tests of the console commands, with shell scripts as nodes.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -16,8 +16,7 @@ struct Cli {
     dev: DevArgs,
 }
 
-/// Each start of a node adds its process id to the file named in its data directory. Only what the
-/// shell itself brings is used.
+/// A fake node that appends its pid to `pids` in its data directory. Uses only shell builtins.
 const NODE: &str = "#!/bin/sh
 for flag in \"$@\"; do case $flag in --data-dir=*) dir=${flag#*=};; esac; done
 echo $$ >> \"$dir/pids\"
@@ -35,13 +34,13 @@ async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// The processes a node had, oldest first.
+/// Returns the pids that a node has had, oldest first.
 fn pids(place: &Place, id: u16) -> Vec<u32> {
     let text = fs::read_to_string(place.node(id).join("pids")).unwrap_or_default();
     text.lines().map(|line| line.parse().unwrap()).collect()
 }
 
-/// The state letter of a process, `None` when it has ended and was waited for.
+/// Returns the state letter of a process, or `None` once it has been reaped.
 fn state(pid: u32) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(')')?.1.trim_start().chars().next()
@@ -68,7 +67,7 @@ async fn nodes_are_killed_paused_and_started_by_command() {
 
         commands.send(Command::Kill(2)).await.unwrap();
         until("n2 is gone", || state(first).is_none().then_some(())).await;
-        // Commands for nodes that are not there change nothing.
+        // Commands for stopped or unknown nodes have no effect.
         commands.send(Command::Pause(2)).await.unwrap();
         commands.send(Command::Kill(9)).await.unwrap();
         commands.send(Command::Start(2)).await.unwrap();
@@ -80,7 +79,7 @@ async fn nodes_are_killed_paused_and_started_by_command() {
         until("n2 continues", || (state(second) != Some('T')).then_some(())).await;
         commands.send(Command::Start(2)).await.unwrap();
 
-        // A paused node ends with the others.
+        // `quit` also stops a paused node.
         commands.send(Command::Pause(1)).await.unwrap();
         until("n1 is stopped", || (state(other) == Some('T')).then_some(())).await;
         commands.send(Command::Quit).await.unwrap();

@@ -1,4 +1,4 @@
-//! The certificates of a dev cluster: an authority that stays, and new ones of it at each start.
+//! TLS for a dev cluster: a persistent CA, and certificates that are reissued on every start.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -9,15 +9,15 @@ use quorate_tls::{Certificates, Dialer};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// What was made.
+/// The generated certificates.
 pub(super) struct DevTls {
     directory: PathBuf,
-    /// Calls as the user `root`.
+    /// Connects as the user `root`.
     pub(super) dialer: Dialer,
 }
 
 impl DevTls {
-    /// Makes the certificates of these nodes and of the user `root` in the data of the cluster.
+    /// Issues certificates for the nodes and for the user `root`, in `certs` under `data`.
     pub(super) fn make(data: &Path, nodes: u16) -> Result<Self, String> {
         let (directory, now) = (data.join("certs"), SystemTime::now());
         let authority = match directory.join("ca.crt").exists() {
@@ -35,7 +35,7 @@ impl DevTls {
         self.directory.join(name).display().to_string()
     }
 
-    /// The settings of a node.
+    /// Returns the TLS settings of node `id`.
     pub(super) fn settings(&self, id: u16) -> [(Key, String); 4] {
         [
             (Key::Cert, self.file(&format!("node-{id}.crt"))),
@@ -45,7 +45,7 @@ impl DevTls {
         ]
     }
 
-    /// The lines that make kvctl call as `root`.
+    /// Returns the shell commands that make kvctl connect as `root`.
     pub(super) fn exports(&self) -> [String; 3] {
         [("CACERT", "ca.crt"), ("CERT", "client-root.crt"), ("KEY", "client-root.key")]
             .map(|(name, file)| format!("export KVCTL_{name}='{}'", self.file(file)))

@@ -1,9 +1,9 @@
-//! The report for people.
+//! Formats an inspection report as text.
 
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use quorate_node::inspect::{Group, Problem, Report};
 
-/// The whole report, with a line end.
+/// Renders the report, with a trailing newline.
 pub fn of(report: &Report) -> String {
     let mut lines = vec![
         row("node", &format!("{}, boot counter {}", report.node_id, report.boot_counter)),
@@ -70,7 +70,7 @@ fn last_run(name: &'static str) -> &'static str {
     }
 }
 
-/// The columns of the table of groups: heading, and whether it holds numbers.
+/// Each column's heading, and whether it is numeric.
 const COLUMNS: [(&str, bool); 16] = [
     ("SHARD", true),
     ("REPLICA", true),
@@ -148,7 +148,7 @@ fn cells(group: &Group) -> [String; COLUMNS.len()] {
     ]
 }
 
-/// What is wrong, and where, in one line.
+/// Formats a problem and its location on one line.
 pub fn problem(problem: &Problem) -> String {
     let record = problem.record.map(|record| format!("record {record}"));
     let tree = problem.tree.as_ref().map(|tree| format!("tree {tree}"));

@@ -1,4 +1,4 @@
-//! Damaged directories: what is damaged has a name, and the rest is still printed.
+//! Tests with damaged directories: the report names the damage and still shows the rest.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::node::{Node, VALUE, home, inspect, write_everything};
 use crate::{group, report_of};
 
-/// The directory of a node that has ended in order.
+/// The directory of a node that shut down cleanly.
 async fn ended(store: &str) -> tempfile::TempDir {
     let home = home();
     let node = Node::start(home.path(), store).await;
@@ -19,7 +19,7 @@ async fn ended(store: &str) -> tempfile::TempDir {
     home
 }
 
-/// Flips a bit in each place where the value is; gives the number of places.
+/// Flips a bit in each occurrence of the value, and returns their number.
 fn flip_values(path: &Path) -> usize {
     let mut bytes = fs::read(path).unwrap();
     let found = |at: &usize| bytes[*at..].starts_with(VALUE.as_bytes());

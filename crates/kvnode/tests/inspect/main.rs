@@ -1,5 +1,5 @@
-//! `kvnode inspect` on the directories of real nodes: what it says is what the node said and what
-//! was written, damage has a name, and the directory stays as it was.
+//! Tests of `kvnode inspect` on real data directories. The report must match the node's status and
+//! the writes made, and the directory must stay unchanged.
 
 #![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 
@@ -62,7 +62,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Inspects as JSON, and holds that the directory stays as it is and no copy is left.
+/// Returns the JSON report, and asserts that the directory is unchanged and no copy remains.
 fn report_of(home: &Path, expected: i32) -> Value {
     let before = snapshot(&home.join("data"));
     let (code, out, err) = inspect(home, &["-o", "json"]);
@@ -176,7 +176,7 @@ fn entries_match(entries: &[Value], written: &[Written], has_answers: bool) {
     }
 }
 
-/// The names of the fields are forever.
+/// The field names are a stable interface.
 #[tokio::test]
 async fn the_shapes_are_fixed() {
     let home = node::home();

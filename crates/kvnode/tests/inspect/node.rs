@@ -1,4 +1,4 @@
-//! A real node, writes of each kind, and the program under test.
+//! Fixtures that run a node, make every kind of write, and run `kvnode inspect`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -98,7 +98,7 @@ impl Node {
         KvClient::new(self.channel.clone())
     }
 
-    /// Ends it in order.
+    /// Shuts the node down gracefully.
     pub fn terminate(mut self) {
         let pid = rustix::process::Pid::from_raw(self.process.id().try_into().unwrap()).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();

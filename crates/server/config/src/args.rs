@@ -1,4 +1,4 @@
-//! Command-line flags of the settings.
+//! Command-line flags for the settings.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,12 +8,12 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use super::Key;
 use super::kinds::Value;
 
-/// The settings of a node on the command line. Each can also be given in the environment
-/// (`--peer-listen` is `QUORATE_PEER_LISTEN`) and in the file of `--config` (`peer-listen`); a flag
-/// wins over the environment, the environment over the file.
+/// A node's settings as flags. Each can also be set in the environment (`QUORATE_PEER_LISTEN` for
+/// `--peer-listen`) or in the `--config` file (`peer-listen`). Flags override the environment,
+/// which overrides the file.
 #[derive(Debug, Clone, Args)]
 pub struct ConfigArgs {
-    /// TOML file with settings, each named like its flag [env: QUORATE_CONFIG]
+    /// TOML configuration file; its keys are named like the flags [env: QUORATE_CONFIG]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     #[command(flatten)]
@@ -21,20 +21,20 @@ pub struct ConfigArgs {
 }
 
 impl ConfigArgs {
-    /// The arguments with only a configuration file.
+    /// Creates arguments that name only a configuration file.
     #[must_use]
     pub fn from_file(config: Option<PathBuf>) -> Self {
         Self { config, given: Given::default() }
     }
 
-    /// The layer of the settings that were given as flags.
+    /// Returns the settings that were passed as flags.
     #[must_use]
     pub fn into_layer(self) -> BTreeMap<Key, String> {
         self.given.0
     }
 }
 
-/// The flags that were given, as text.
+/// The unparsed values of the flags that were passed.
 #[derive(Debug, Clone, Default)]
 struct Given(BTreeMap<Key, String>);
 
@@ -60,8 +60,8 @@ impl FromArgMatches for Given {
     }
 }
 
-/// The flag of one row of the table. Its help is the first paragraph of the row's `doc` and, if the
-/// row has a plain one, its `default`.
+/// Builds the flag for a setting. Its help is the first paragraph of `doc`, followed by `default`
+/// if the setting has a constant one.
 pub(super) fn flag<T: Value>(name: &'static str, doc: &[&str], default: &[T]) -> Arg {
     let paragraph = doc.iter().map(|line| line.trim()).take_while(|line| !line.is_empty());
     let default = default.iter().map(|value| format!("[default: {}]", value.written()));

@@ -1,9 +1,9 @@
-//! Values of the settings of the audit log.
+//! Value types for the audit log settings.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// An enum whose values are words.
+/// Declares enums that are parsed from and displayed as keywords.
 macro_rules! words {
     ($(#[$about:meta] $name:ident { $(#[$doc:meta] $value:ident $word:literal,)+ })+) => {$(
         #[$about]
@@ -30,34 +30,35 @@ macro_rules! words {
 }
 
 words! {
-    /// Which calls of a verb are written.
+    /// Which requests of one category are logged.
     AuditLevel {
-        /// None.
+        /// No requests.
         None "none",
-        /// Those that were refused for who made them.
+        /// Requests that were denied to the caller.
         Denied "denied",
-        /// All.
+        /// All requests.
         All "all",
     }
-    /// How keys are written.
+    /// How keys appear in the audit log.
     AuditKeys {
-        /// As they are, escaped.
+        /// As escaped text.
         Plain "plain",
         /// As hashes.
         Hash "hash",
     }
-    /// What becomes of a call whose line cannot be written.
+    /// What happens to a request whose audit record cannot be written.
     AuditFull {
-        /// It is served, and counted.
+        /// The request is served, and the missing record is counted.
         DropAndCount "drop-and-count",
-        /// It is refused.
+        /// The request is rejected.
         Block "block",
     }
 }
 
 const VERBS: [&str; 4] = ["read", "write", "admin", "login"];
 
-/// The levels of the verbs read, write, admin and login. One that is not named keeps its default.
+/// The levels for read, write, admin and login requests, in that order. Omitted ones keep their
+/// defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AuditLevels(pub [AuditLevel; 4]);
 

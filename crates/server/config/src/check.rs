@@ -1,4 +1,4 @@
-//! Checks of single values, which their rows name, and of combinations of settings.
+//! Validation of individual settings and of their combinations.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -11,12 +11,12 @@ use quorate_proto::limits::{REPLICAS_MAX, VALUE_BYTES_CEILING};
 
 use super::{Config, ConfigError, Key};
 
-/// Limits of the idle time and the age of a connection: long enough to be useful, and short enough
-/// not to overflow a clock.
+/// Valid range for a connection's idle timeout and maximum age. The upper bound prevents clock
+/// overflow.
 pub(super) const LIFETIME: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(365 * 24 * 3600);
 
-/// The check that a value is in a range.
+/// Returns a validator that requires a value in `range`.
 pub(super) fn within<T: Value + PartialOrd>(
     range: RangeInclusive<T>,
 ) -> impl Fn(Key, &T) -> Result<(), ConfigError> {
@@ -48,14 +48,13 @@ pub(super) fn enough_memory(key: Key, plan: &MemoryPlan) -> Result<(), ConfigErr
     Ok(())
 }
 
-/// Checks `max-value-size` in bytes, because the error of a value that is too large has its length
-/// in bytes.
+/// Validates `max-value-size`. The message counts bytes, to match the error for an oversized value.
 pub(super) fn value_size(key: Key, size: &Size) -> Result<(), ConfigError> {
     within(1..=VALUE_BYTES_CEILING)(key, &size.0)
 }
 
-/// With a slower move a sender would take the receiver for one that stands still; a smaller audit
-/// log is gone before it is read.
+/// Requires at least 1 MiB. At a lower move rate the sender would consider the receiver stalled,
+/// and a smaller audit log would rotate away before it is read.
 pub(super) fn large_enough(key: Key, size: &Size) -> Result<(), ConfigError> {
     if size.0 < 1 << 20 { reject(key, size, "must be at least 1MiB") } else { Ok(()) }
 }
@@ -94,8 +93,7 @@ pub(super) fn validate(config: &Config, data_dir: DataDir) -> Result<(), ConfigE
     }
 }
 
-/// Checks the addresses. By default each follows from the one before, so only the first error is
-/// reported.
+/// Validates the addresses. Each defaults to the previous one, so only the first error is reported.
 fn check_addresses(config: &Config) -> Result<(), ConfigError> {
     check_listeners(config)?;
     check_advertised(Key::Advertise, &config.advertise)?;
@@ -149,7 +147,7 @@ fn check_names(config: &Config) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// One tick of the Raft core, whose times are whole ticks.
+/// The length of a Raft tick. Raft timeouts are multiples of it.
 const TICK: Duration = Duration::from_millis(10);
 /// Maximum election timeout; a longer one is probably a mistake in the unit.
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -243,7 +241,7 @@ fn check_join(config: &Config) -> Result<(), ConfigError> {
     reject(Key::Join, config.join.written(), reason)
 }
 
-/// Settings that do nothing, or less than they seem to, without another.
+/// Rejects settings that are ineffective without another setting.
 fn check_needed(config: &Config) -> Result<(), ConfigError> {
     let Config { cert, key, client_ca, peer_cert, peer_key, peer_ca, crl, .. } = config;
     let serves_peers = config.peer_listen.is_some() && peer_cert.is_some();

@@ -1,9 +1,9 @@
-//! Error types: each error of a configuration is a sentence.
+//! Configuration errors.
 
 use super::Key;
 use super::source::Source;
 
-/// An error of a configuration.
+/// An invalid configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// A value cannot be parsed or is outside its limits.
@@ -11,24 +11,24 @@ pub enum ConfigError {
     Value {
         /// The setting.
         key: Key,
-        /// Its value as it was given.
+        /// The unparsed value.
         value: String,
-        /// Where it was given.
+        /// Where the value was set.
         origin: Source,
         /// What is wrong, and what is expected.
         reason: String,
     },
-    /// A value cannot be parsed and is not repeated, because it may contain a password.
+    /// A value cannot be parsed. The message omits it, because it may contain a password.
     #[error("{key} ({origin}): {reason}")]
     Hidden {
         /// The setting.
         key: Key,
-        /// Where it was given.
+        /// Where the value was set.
         origin: Source,
         /// What is wrong, and what is expected, without any part of the value.
         reason: String,
     },
-    /// A value outside its limits, or a combination of settings, is rejected.
+    /// A value is out of range, or settings conflict.
     #[error("{0}")]
     Refused(String),
     /// The configuration file cannot be read or parsed.

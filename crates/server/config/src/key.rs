@@ -1,12 +1,12 @@
-//! Names of the settings.
+//! The names under which a setting is accepted.
 
 use std::fmt;
 
 use super::Key;
 
 impl Key {
-    /// The environment variable. That of the log filter is short, as in other programs; every other
-    /// name follows from the key.
+    /// Returns the name of the environment variable. It is derived from the key, except for the
+    /// conventional `QUORATE_LOG`.
     #[must_use]
     pub fn env(self) -> String {
         match self {
@@ -15,7 +15,7 @@ impl Key {
         }
     }
 
-    /// The setting of this name.
+    /// Looks up a setting by its name or alias.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|key| key.name() == name)

@@ -1,4 +1,4 @@
-//! Types of values: how each is parsed, written, and named in the help.
+//! The [`SettingValue`] trait, which parses and formats the type of a setting.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,24 +14,24 @@ use super::log::{LogFilter, LogFormat};
 use super::memory::MemoryPlan;
 use super::value::{self, FilePath, HostPort, LogStore, Size};
 
-/// A type of values. What it writes can be parsed again.
+/// A type that a setting can have. `parse` accepts the output of `format`.
 pub trait Value: Sized {
-    /// The word for a value in the help.
+    /// The placeholder shown in `--help`.
     const NAME: &'static str;
-    /// The value of a flag without one; `None` if the flag needs a value.
+    /// The value implied by a flag without an argument, or `None` if an argument is required.
     const BARE: Option<&'static str> = None;
 
     /// Parses a value.
     ///
     /// # Errors
-    /// A sentence that says what was expected.
+    /// A message that says what was expected.
     fn parse(text: &str) -> Result<Self, String>;
 
-    /// The value as on the command line; empty if there is none.
+    /// Formats the value in command-line syntax. An unset value is empty.
     fn written(&self) -> String;
 }
 
-/// Implements [`Value`] with a function that parses and a function that writes.
+/// Implements [`SettingValue`] from a placeholder, a parser and a formatter.
 macro_rules! values {
     ($($type:ty, $name:literal, $parse:expr, $written:expr;)+) => {
         $(impl Value for $type {

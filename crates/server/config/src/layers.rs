@@ -1,4 +1,4 @@
-//! Layers of settings as text: flags, environment and file, before values are parsed.
+//! Merges the unparsed settings from flags, the environment and the configuration file.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,14 +8,13 @@ use toml::de::{DeTable, DeValue};
 use super::source::Source;
 use super::{ConfigError, Key};
 
-/// The environment variables of this program.
+/// The `QUORATE_*` environment variables.
 #[derive(Debug, Clone, Default)]
 pub struct Environment(BTreeMap<String, String>);
 
-/// The prefix of all variables of this program.
 const PREFIX: &str = "QUORATE_";
 
-/// Variables with the prefix that are not settings: those of the tests and the fault switches.
+/// Variables that control the test suites. Nodes inherit them and must not warn about them.
 const FOREIGN: [&str; 6] = [
     "QUORATE_BIN_DIR",
     "QUORATE_KILLS",
@@ -29,8 +28,8 @@ const FOREIGN: [&str; 6] = [
 pub const CONFIG_VARIABLE: &str = "QUORATE_CONFIG";
 
 impl Environment {
-    /// The environment of this process. In variables that are not UTF-8 the invalid bytes are
-    /// replaced, so that they cause an error where they are used and are not silently ignored.
+    /// Reads this process's environment. Invalid UTF-8 is replaced, so that such a variable causes
+    /// an error where it is used instead of being ignored.
     #[must_use]
     pub fn of_process() -> Self {
         let variables = std::env::vars_os();
@@ -39,19 +38,19 @@ impl Environment {
         }))
     }
 
-    /// An environment of these variables.
+    /// Creates an environment from name-value pairs.
     pub fn from_pairs(pairs: impl IntoIterator<Item = (String, String)>) -> Self {
         Self(pairs.into_iter().filter(|(name, _)| name.starts_with(PREFIX)).collect())
     }
 
-    /// The value of a variable. An empty one counts as not set, because compose files set empty
-    /// variables.
+    /// Returns a variable's value. An empty variable counts as unset, because Compose files produce
+    /// those.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 
-    /// A sentence for each variable that has the prefix but is not known.
+    /// Returns a warning for each unknown `QUORATE_*` variable.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let known: Vec<String> = Key::ALL.iter().map(|key| key.env()).collect();
@@ -72,17 +71,18 @@ impl Environment {
     }
 }
 
-/// The settings of the three layers above the defaults, as text.
+/// The explicitly set values, unparsed, each from its highest-priority source.
 #[derive(Debug, Clone, Default)]
 pub struct Layers {
     values: BTreeMap<Key, (String, Source)>,
 }
 
 impl Layers {
-    /// Merges the layers. `file` is the path and the text of the configuration file.
+    /// Merges the layers. `file` is the path and contents of the configuration file.
     ///
     /// # Errors
-    /// The file is not TOML, or contains an unknown key or a value of an unsupported type.
+    /// The file is not valid TOML, or has an unknown key or a value of an unsupported type; or one
+    /// layer has a setting under both its name and its alias.
     pub fn new(
         flags: BTreeMap<Key, String>,
         environment: &Environment,
@@ -101,17 +101,17 @@ impl Layers {
         Ok(Self { values })
     }
 
-    /// The text and the source of a setting; none if it has its default.
+    /// Returns a setting's unparsed value and its source, or `None` if it is not set.
     #[must_use]
     pub fn get(&self, key: Key) -> Option<&(String, Source)> {
         self.values.get(&key)
     }
 }
 
-/// The text of a configuration file, which may begin with a byte order mark.
+/// Decodes a configuration file, which may start with a byte order mark.
 ///
 /// # Errors
-/// A sentence, if it is not UTF-8.
+/// The file is not UTF-8.
 pub fn utf8_text(bytes: Vec<u8>) -> Result<String, String> {
     let is_utf16 = bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff");
     String::from_utf8(bytes).map_err(|error| match is_utf16 {
@@ -163,8 +163,7 @@ fn lookalike_hint(line: &str) -> Option<String> {
     })
 }
 
-/// A TOML value as the text of the same setting on the command line, where a list of strings is
-/// separated by commas.
+/// Converts a TOML value to command-line syntax. Lists become comma-separated.
 fn scalar_text(value: &DeValue<'_>) -> Option<String> {
     match value {
         DeValue::String(text) => Some(text.clone().into_owned()),
@@ -178,9 +177,9 @@ fn scalar_text(value: &DeValue<'_>) -> Option<String> {
     }
 }
 
-/// The candidate that is most similar to `name`, if one is similar enough.
+/// Returns the candidate most similar to `name`, if any is close enough to suggest.
 fn nearest<'a>(name: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    // The common prefix says nothing about which variable was meant.
+    // The shared prefix would inflate every score.
     let plain = |name: &str| name.trim_start_matches(PREFIX).to_lowercase().replace('_', "-");
     let written = plain(name);
     let scored =

@@ -1,12 +1,11 @@
-//! Settings of a node: their names, defaults, sources and checks.
+//! Node configuration: the names, defaults, sources and validation of all settings.
 //!
-//! A setting has one name everywhere: `--peer-listen` on the command line, `QUORATE_PEER_LISTEN` in
-//! the environment, `peer-listen` in the TOML file of `--config`. The first of these that is
-//! present wins; otherwise the default holds. Every layer is text until [`resolve`] parses it, so
-//! that the error of a value is the same in every layer.
+//! A setting comes from a flag (`--peer-listen`), an environment variable (`QUORATE_PEER_LISTEN`),
+//! a key in the `--config` file (`peer-listen`) or its default, in that order of priority. Values
+//! remain text until [`resolve`] parses them, so every source produces the same errors.
 //!
-//! **Boundary.** This crate reads flags, the environment and one file, and opens nothing else. What
-//! a value means for the node is decided where it is used.
+//! This crate does not open the files that settings refer to. The code that uses a setting
+//! interprets it.
 
 mod args;
 mod audit;
@@ -52,14 +51,13 @@ pub use show::table;
 pub use source::Source;
 pub use value::{FilePath, HostPort, LogStore, Size};
 
-/// The default port of a node.
+/// The default client port.
 pub const DEFAULT_PORT: u16 = 7401;
 
 rows::settings! {
-    /// The configuration of a node: all defaults filled in, all addresses parsed, checked by
-    /// [`Config::validate`].
+    /// A node's parsed configuration, with defaults applied. Check it with [`Config::validate`].
     pub struct Config |reader| {
-        /// Id of this node; never reuse it for another node of the cluster
+        /// Unique id of this node; never reuse it within a cluster
         ///
         /// From 1 to 4,294,967,295.
         NodeId "node-id" node_id: NodeId = NodeId(1);
@@ -67,13 +65,14 @@ rows::settings! {
         /// Data directory
         DataDir "data-dir" data_dir: PathBuf => (PathBuf::new(), "not set");
 
-        /// Address to serve clients on
+        /// Address to listen on for clients
         Listen "listen" listen: SocketAddr = (Ipv4Addr::LOCALHOST, DEFAULT_PORT).into();
 
-        /// Address to serve other nodes on; with a secret never that of --listen [default: its
-        /// entry in --initial-cluster; --listen without --secret-file; nowhere for a node alone]
+        /// Address to listen on for peers; must differ from --listen if --secret-file is set
+        /// [default: this node's entry in --initial-cluster; --listen without --secret-file; none
+        /// for a single node]
         ///
-        /// An entry with a name is served at its port and the IP address of `listen`.
+        /// If the entry has a host name, its port is combined with the IP address of `listen`.
         PeerListen "peer-listen" peer_listen: Option<SocketAddr> =>
             match reader.initial_among_others(node_id) {
                 Some(_) if !reader.is_given(Key::SecretFile) => (Some(listen), "as listen"),
@@ -81,13 +80,13 @@ rows::settings! {
                 None => (None, "none: a node alone"),
             };
 
-        /// Address to serve /metrics, /livez and /readyz on [default: nowhere]
+        /// Address to serve /metrics, /livez and /readyz on [default: none]
         MetricsListen "metrics-listen" metrics_listen: Option<SocketAddr> => (None, "none");
 
-        /// Address at which other nodes reach this one [default: its entry in --initial-cluster,
-        /// else --peer-listen or, for a node alone, --listen]
+        /// Address advertised to peers [default: this node's entry in --initial-cluster, else
+        /// --peer-listen, else --listen]
         ///
-        /// Names are resolved at each connection.
+        /// Host names are resolved for every connection.
         Advertise "advertise" advertise: HostPort =>
             match (reader.initial_address(node_id), peer_listen) {
                 (Some(address), _) => (address, "the entry in initial-cluster"),
@@ -95,14 +94,14 @@ rows::settings! {
                 (None, None) => (listen.into(), "as listen"),
             };
 
-        /// Address at which clients reach this node [default: --listen; --advertise for a node
-        /// with one listener]
+        /// Address advertised to clients [default: --listen; --advertise for a node with one
+        /// listener]
         AdvertiseClient "advertise-client" advertise_client: HostPort => match peer_listen {
             Some(peers) if peers != listen => (listen.into(), "as listen"),
             _ => (advertise.clone(), "as advertise"),
         };
 
-        /// Name that all nodes of the cluster share, which keeps two clusters apart
+        /// Name of the cluster; peers with a different name are rejected
         ClusterName "cluster-name" cluster_name: String = "quorate".to_owned();
 
         /// Peer addresses of all initial members; later used only to find peers [default: only this
@@ -112,21 +111,21 @@ rows::settings! {
 
         /// Peer addresses of members of a running cluster to join [default: none]
         ///
-        /// A node with this setting never founds a cluster.
+        /// A node with this setting never bootstraps a cluster.
         Join "join" join: Vec<HostPort> => (Vec::new(), "none");
 
         /// File with the secret that authenticates nodes to each other, created by `kvnode secret`
         /// [default: peers are not authenticated; a single node generates its own]
         SecretFile "secret-file" secret_file: Option<FilePath> => (None, "none");
 
-        /// Shards of a new cluster, 1 to 4096
+        /// Number of shards in a new cluster, 1 to 4096
         ///
-        /// Only read at its formation.
+        /// Only used at bootstrap.
         Shards "shards" shards: u32 = 64, check within(1..=SHARDS_MAX as u32);
 
-        /// Replicas of each shard of a new cluster: 1, 3, 5 or 7
+        /// Number of replicas per shard in a new cluster: 1, 3, 5 or 7
         ///
-        /// Only read at its formation.
+        /// Only used at bootstrap.
         Replicas "replicas" replicas: u32 = 3, check replica_count;
 
         /// Where to store the Raft log: sled or file [default: file; an existing data directory
@@ -137,13 +136,13 @@ rows::settings! {
         /// Locality labels; the replicas of a shard are spread over localities [default: none]
         Locality "locality" locality: BTreeMap<String, String> => (BTreeMap::new(), "");
 
-        /// Memory for caches, logs and queues, at least 128MiB [default: a quarter of the memory of
-        /// the machine or control group, at most 2GiB]
+        /// Memory budget for caches, logs and queues, at least 128MiB [default: a quarter of the
+        /// machine's memory or cgroup limit, at most 2GiB]
         Memory "memory" memory: MemoryPlan =>
             (MemoryPlan::new(reader.default_memory), "a quarter of the memory, at most 2GiB"),
             check enough_memory;
 
-        /// Largest value accepted
+        /// Maximum size of a value
         MaxValueSize "max-value-size" max_value_size: Size = Size(1 << 20), check value_size;
 
         /// Maximum number of client connections per listener
@@ -153,19 +152,15 @@ rows::settings! {
         MaxCallsPerConnection "max-calls-per-connection" max_calls_per_connection: u32 = 256,
             check within(1..=1 << 16);
 
-        /// Time without a call in flight after which a client connection is closed; ±10 %
-        ///
-        /// Each connection draws its own time from this range.
+        /// Close client connections that have been idle for this long, with ±10% jitter
         MaxConnectionIdle "max-connection-idle" max_connection_idle: Duration
             = Duration::from_secs(5 * 60), check within(LIFETIME);
 
-        /// Age at which a client connection is closed, once its calls have ended; ±10 %
-        ///
-        /// Each connection draws its own age from this range.
+        /// Gracefully close client connections at this age, with ±10% jitter
         MaxConnectionAge "max-connection-age" max_connection_age: Duration
             = Duration::from_secs(60 * 60), check within(LIFETIME);
 
-        /// Heartbeat interval of a leader
+        /// Interval between a leader's heartbeats
         Heartbeat "heartbeat" heartbeat: Duration = Duration::from_millis(100);
 
         /// Minimum election timeout
@@ -176,41 +171,42 @@ rows::settings! {
 
         /// Serve `lease` reads from the leader's lease, without contacting a quorum
         ///
-        /// For all nodes of a cluster. Such reads are linearizable as long as no two clocks differ
-        /// in rate by more than 1 %.
+        /// Set it on all nodes. Lease reads are linearizable as long as clock rates differ by at
+        /// most 1%.
         LeaseReads "lease-reads" lease_reads: bool = false;
 
-        /// Idle time after which a shard stops sending heartbeats; 0ms = never
+        /// Idle time after which a shard quiesces and stops sending heartbeats; 0ms = never
         ///
-        /// Its replicas then exchange no heartbeats of their own until it is used again.
+        /// The next request wakes the shard.
         RestAfter "rest-after" rest_after: Duration = Duration::from_secs(10);
 
         /// Time after which an unreachable node's replicas are rebuilt elsewhere; 0ms = no repairs
         ///
-        /// For all nodes of a cluster. Replicas that are damaged, or differ from their majority,
-        /// are rebuilt at once, unless it is 0ms.
+        /// Use the same value on all nodes. Damaged or divergent replicas are rebuilt immediately,
+        /// unless it is 0ms.
         RepairAfter "repair-after" repair_after: Duration = Duration::from_secs(10 * 60);
 
-        /// Bytes per second at which this node receives the snapshots of its new replicas
+        /// Maximum rate, in bytes per second, at which this node receives snapshots for new
+        /// replicas
         MoveRate "move-rate" move_rate: Size = Size(16 << 20), check large_enough;
 
         /// Snapshot transfer rate, in bytes per second, while the cluster is serving client traffic
         /// [default: an eighth of --move-rate, at least 1MiB]
         ///
-        /// Repairs keep --move-rate until clients use up the processors. A shard whose writes would
-        /// outrun its move always does.
+        /// Repairs are throttled only while clients saturate the CPU. A move is not throttled if it
+        /// could then not keep up with the writes to its shard.
         MoveRateBusy "move-rate-busy" move_rate_busy: Size =>
             (Size((move_rate.0 / 8).max(1 << 20)), "an eighth of move-rate, at least 1MiB"),
             check large_enough;
 
-        /// Size of keys and values above which a shard is split; 0B = never
+        /// Split a shard when its keys and values exceed this size; 0B = never
         ShardSplitBytes "shard-split-bytes" shard_split_bytes: Size = Size(512 << 20);
 
-        /// Reads and writes per second, over a minute, above which a shard is split; 0 = never
+        /// Split a shard when it exceeds this many reads and writes per second over a minute; 0 =
+        /// never
         ShardSplitLoad "shard-split-load" shard_split_load: u32 = 50_000;
 
-        /// Allow listening on addresses other than loopback without encryption, and peers at such
-        /// addresses without --secret-file
+        /// Allow non-loopback listeners without TLS, and non-loopback peers without --secret-file
         Insecure "insecure" insecure: bool = false;
 
         /// PEM file with this node's certificate; enables TLS for clients and /metrics. All TLS
@@ -234,16 +230,16 @@ rows::settings! {
         /// between nodes]
         PeerCa "peer-ca" peer_ca: Option<FilePath> => (None, "none");
 
-        /// PEM file with revocation lists, for clients and nodes alike [default: none]
+        /// PEM file with revocation lists for client and node certificates [default: none]
         Crl "crl" crl: Option<FilePath> => (None, "none");
 
         /// Accept plaintext connections until this time, such as 2027-01-31T18:00:00Z, while a
         /// running cluster switches to TLS [default: never]
         TlsMigrate "tls-migrate" tls_migrate: Option<SystemTime> => (None, "none");
 
-        /// Time for which the node serves after the meta group has last confirmed users and roles
+        /// How long the node keeps serving after the meta group last confirmed its users and roles
         ///
-        /// A revocation holds everywhere within it.
+        /// Revocations take effect on all nodes within this time.
         AuthLease "auth-lease" auth_lease: Duration = Duration::from_secs(10),
             check within(Duration::from_secs(1)..=Duration::from_secs(60));
 
@@ -258,13 +254,13 @@ rows::settings! {
         /// Required value of a JWT's `iss` claim
         JwtIssuer "jwt-issuer" jwt_issuer: Option<String> => (None, "none");
 
-        /// What the claim `aud` of a JWT must have
+        /// Audience that a JWT's `aud` claim must contain
         JwtAudience "jwt-audience" jwt_audience: String = "quorate".to_owned();
 
-        /// Claim of a JWT with the name of its user; dots select a nested claim
+        /// JWT claim that holds the user name; dots select a nested claim
         JwtUserClaim "jwt-user-claim" jwt_user_claim: String = "sub".to_owned();
 
-        /// Claim of a JWT with its roles; dots select a nested claim, as in `realm_access.roles`
+        /// JWT claim that holds the roles; dots select a nested claim, as in `realm_access.roles`
         JwtRolesClaim "jwt-roles-claim" jwt_roles_claim: String = "roles".to_owned();
 
         /// Directory for this node's audit log [default: no audit log]
@@ -273,34 +269,33 @@ rows::settings! {
         /// Requests to audit: none, denied or all, for each of read, write, admin and login
         AuditLevel "audit-level" audit_level: AuditLevels = AuditLevels::default();
 
-        /// Keys in the audit log: plain, or hash for the first 16 bytes of their SHA-256
+        /// How keys appear in the audit log: plain, or hash (the first 16 bytes of their SHA-256)
         AuditKeys "audit-keys" audit_keys: AuditKeys = AuditKeys::Plain;
 
         /// What to do when the audit log cannot keep up: drop-and-count serves requests without
         /// logging them, block rejects them
         AuditFull "audit-full" audit_full: AuditFull = AuditFull::DropAndCount;
 
-        /// Size of the audit log, in eight files; the oldest is deleted
+        /// Maximum total size of the audit log, which rotates through eight files
         AuditSize "audit-size" audit_size: Size = Size(1 << 30), check large_enough;
 
-        /// Describe the API to tools such as grpcurl
+        /// Enable gRPC server reflection, for tools such as grpcurl
         Reflection "reflection" reflection: bool = true;
 
-        /// Allow core dumps, which hold keys, values and secrets
+        /// Allow core dumps, which can contain keys, values and secrets
         CoreDumps "core-dumps" core_dumps: bool = false;
 
-        /// Least severe log line written, or a filter such as info,quorate_raft=debug
-        /// [env: QUORATE_LOG]
+        /// Minimum log level, or a filter such as info,quorate_raft=debug [env: QUORATE_LOG]
         LogLevel "log-level" log_filter: LogFilter = LogFilter::of_level("info");
 
-        /// Format of log lines: auto, text or json [default: auto = text on a terminal]
+        /// Log format: text, json, or auto (text on a terminal, otherwise json) [default: auto]
         LogFormat "log-format" log_format: LogFormat => (LogFormat::Auto, "");
     } with {
-        /// Whether `shards` was given and is not the default.
+        /// Whether `shards` was set explicitly.
         shards_given: bool = reader.is_given(Key::Shards);
-        /// Whether `replicas` was given and is not the default.
+        /// Whether `replicas` was set explicitly.
         replicas_given: bool = reader.is_given(Key::Replicas);
-        /// The mistake to make in a build that has them; `kvnode` sets it.
+        /// The seeded bug to enable in a test build. Set by `kvnode`.
         bugs: Bugs = Bugs::default();
     }
 }
@@ -328,19 +323,18 @@ impl Config {
         check::without_secret(self)
     }
 
-    /// Checks the limits of each value and the combination of settings.
+    /// Validates each setting and their combination.
     ///
     /// # Errors
-    /// All rejected settings, each with its limit, flag and variable.
+    /// Lists every invalid setting with its limit, flag and variable.
     pub fn validate(&self) -> Result<(), ConfigError> {
         check::validate(self, check::DataDir::Needed)
     }
 
-    /// As [`Config::validate`], for settings that are only shown: the data directory may be
-    /// missing.
+    /// Like [`Config::validate`], but does not require a data directory.
     ///
     /// # Errors
-    /// As [`Config::validate`].
+    /// See [`Config::validate`].
     pub fn validate_shown(&self) -> Result<(), ConfigError> {
         check::validate(self, check::DataDir::MayMiss)
     }

@@ -1,16 +1,16 @@
-//! Settings of the log: its format and its filter.
+//! Value types for the log format and filter settings.
 
 use std::fmt;
 use std::str::FromStr;
 
 use tracing_subscriber::EnvFilter;
 
-/// Formats of log lines.
+/// The format of log output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
     /// Text if stderr is a terminal, else JSON.
     Auto,
-    /// Text for people.
+    /// Human-readable text.
     Text,
     /// One JSON object per line.
     Json,
@@ -39,12 +39,12 @@ impl fmt::Display for LogFormat {
     }
 }
 
-/// A checked filter of log lines: a level or a list such as `info,quorate_raft=debug`.
+/// A validated log filter: a level, or directives such as `info,quorate_raft=debug`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogFilter(String);
 
 impl LogFilter {
-    /// The filter that accepts lines of this level and more severe ones.
+    /// Creates a filter that enables `level` and above.
     pub(super) fn of_level(level: &'static str) -> Self {
         Self(level.to_owned())
     }
@@ -70,21 +70,21 @@ impl fmt::Display for LogFilter {
     }
 }
 
-/// The levels, from none to all lines.
+/// The levels, from least to most verbose.
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
-/// Checks a filter: a level or a list such as `info,quorate_raft=debug`.
+/// Validates a filter.
 ///
 /// # Errors
-/// The filter cannot be parsed, or a word in it is not a level. The library would treat such a word
-/// as the name of a module, so that a misspelt level would suppress all lines.
+/// The filter cannot be parsed, or contains a bare word that is not a level. `EnvFilter` would
+/// treat that word as a module name, so a misspelt level would disable all logging.
 fn check_filter(filter: &str) -> Result<(), String> {
     let expected = format!(
         "expected one of {}, or a filter such as info,quorate_raft=debug",
         LEVELS.join(", ")
     );
     let is_level = |word: &str| LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level));
-    // Within brackets a comma is not a separator; then only the library checks the filter.
+    // Commas inside brackets are not separators, so leave such filters to `EnvFilter`.
     if !filter.contains('[')
         && filter.split(',').map(str::trim).any(|word| !word.contains('=') && !is_level(word))
     {

@@ -1,76 +1,78 @@
-//! Memory plan: the division of `--memory` among caches, logs and queues.
+//! Divides the `--memory` budget among caches, logs and queues.
 //!
-//! # Outside the plan
+//! # Overhead
 //!
-//! A node takes more than `--memory`, by what no share bounds. `BESIDE` lists it, measured under
-//! values of 1 MiB, which are the worst: the program at rest; buffers of whole segments in the
-//! storage engine; its cache, which has 256 parts and in each keeps the page used last, however
-//! small the share is; the record that is being written to the log, whose buffer may just double;
-//! and what peers send and receive, 2 MiB for each lane of a connection to another node. Not listed
-//! are the storage engine's table of pages and the filters of keys, which grow with the rows, and
-//! the session rows of a shard while it is split or merged.
+//! A node also uses memory that no share covers. `OVERHEAD` estimates it for the worst case, 1 MiB
+//! values:
 //!
-//! # Connections of clients
+//! - the idle process;
+//! - sled's segment buffers;
+//! - sled's cache, whose 256 shards each retain their latest page regardless of the limit;
+//! - the buffer for the log record being written, which may have just doubled.
 //!
-//! HTTP/2 lets a client send what no call has asked for. A connection has a window of a quarter of
-//! `bodies`, between 1 and 8 MiB, over all its streams, each of which has one of 1 MiB; the other
-//! way a stream may queue 32 KiB. By these alone, 1,024 connections of 256 calls could hold 8 GiB
-//! of requests and as much of answers. They do not: of a request whose headers have come a task
-//! takes each frame as it arrives, and counts it as `bodies` or refuses the call, which frees it.
-//! So in the window is only what came since the task ran last, or what a Pipeline sends while it
-//! waits for `bodies`: together no more than that share again, and one message. An answer is handed
-//! over in pieces of 16 KiB that count until the reader has taken them, and its last KiB, which
-//! does not count. What is left per call of a client that reads nothing is that KiB and its task,
-//! for 30 s; and per connection some 64 KiB that wait for its socket.
+//! Each lane of a peer connection adds 2 MiB. The estimate excludes sled's page table and the key
+//! filters, which grow with the row count, and a shard's session rows during a split or merge.
+//!
+//! # Client connections
+//!
+//! HTTP/2 lets a client send data before the server reads it. The connection window is a quarter of
+//! `bodies`, between 1 and 8 MiB. Each stream has a 1 MiB window and a 32 KiB send buffer. With
+//! only these limits, 1,024 connections of 256 streams could hold 8 GiB in each direction.
+//!
+//! Therefore a request's task reads each frame on arrival, and either charges it to `bodies` or
+//! rejects the request. The windows hold only data received since the task last ran, or sent by a
+//! Pipeline stream that is waiting for `bodies`: in total at most one more such share plus one
+//! message. Responses are sent in 16 KiB chunks that stay charged until they are consumed, except
+//! for the last KiB. A client that never reads thus pins that KiB and a task per request, for 30 s,
+//! and about 64 KiB of unsent data per connection.
 
 use super::value::format_bytes;
 
-/// The minimum of `--memory`.
+/// The smallest valid `--memory`.
 pub const MEMORY_MIN: u64 = 128 << 20;
-/// The maximum of the default of `--memory`.
+/// Upper bound on the default `--memory`.
 const MEMORY_DEFAULT_MAX: u64 = 2 << 30;
-/// Assumed memory of a machine that does not report how much it has.
+/// The memory to assume if the system does not report any.
 const ASSUMED_MACHINE: u64 = 4 << 30;
 
-/// What a node takes outside the plan, in bytes; see the head of this module.
+/// Fixed memory use outside the budget, in bytes. See the module documentation.
 const BESIDE: [(&str, u64); 4] = [
     ("program", 16 << 20),
-    // One that is filled, one that is written, two that are about to be freed.
+    // One being filled, one being written, and two about to be freed.
     ("segments of the storage engine", 4 * (8 << 20)),
     ("parts of its cache", 40 << 20),
-    // Up to 4 MiB and the largest command, twice.
+    // Up to 4 MiB plus the largest command, doubled.
     ("record of the log", 2 * (6 << 20)),
 ];
-/// The same for each peer: the windows of its two lanes for messages, and what was asked of them.
+/// The receive windows of a peer's two message lanes, plus the data read from them.
 const BESIDE_EACH_PEER: u64 = 2 * 2 * (2 << 20);
-/// The same for each call of a client that does not read: the last of its answer, and its task.
+/// The tail of an unread response, plus its task.
 const BESIDE_EACH_CALL: u64 = 16 << 10;
 
-/// The shares of `--memory`, all in bytes. Their sum is below the total; the rest is for code,
-/// stacks, connections and the overhead of the allocator.
+/// The shares of `--memory`, in bytes. They sum to less than the total, leaving room for code,
+/// stacks, connections and allocator overhead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {
     /// The total, as configured.
     pub total: u64,
-    /// Page cache of the storage engine. It keeps whatever passes, also the rows of a snapshot, and
-    /// the operating system has the same pages once more: so it is small unless a node is given
-    /// more than any gets by default.
+    /// sled's page cache. It admits every page, including those of snapshots, and duplicates the OS
+    /// page cache, so it stays small unless the budget exceeds the largest default.
     pub engine_cache: u64,
     /// Applied state that is not yet checkpointed, over all shards. At this size proposals are
     /// rejected; a follower stops applying at twice this size, so it counts twice in the sum.
     pub delta: u64,
-    /// Raft log in memory, over all groups; more forces checkpoints.
+    /// In-memory Raft log of all groups. Exceeding it forces checkpoints.
     pub log_node: u64,
-    /// Raft log in memory of one group; more forces a checkpoint of its shard.
+    /// In-memory Raft log of one group. Exceeding it forces a checkpoint of that shard.
     pub log_group: u64,
-    /// Rows that clients have read or written of late.
+    /// Cache of recently read or written rows.
     pub value_cache: u64,
     /// Queued messages to all peers.
     pub transport_queue: u64,
-    /// Requests of clients that wait for their proposal, application or answer: half as they came,
-    /// half as commands that are not in the log yet.
+    /// Client requests in flight: half for the requests themselves, and half for commands that are
+    /// not yet in the log.
     pub request_queue: u64,
-    /// Requests that are being received and answers that are not taken yet, over all connections.
+    /// Partly received requests and unconsumed responses, across all connections.
     pub bodies: u64,
 }
 
@@ -78,8 +80,8 @@ impl MemoryPlan {
     /// Divides `total` bytes.
     #[must_use]
     pub fn new(total: u64) -> Self {
-        // Beyond these caps more does not help: 128 MiB of delta and 512 MiB of log hold several
-        // seconds of writes at the full rate, so a large node uses the rest for caches.
+        // Larger shares would not help: 128 MiB of delta and 512 MiB of log hold several seconds of
+        // writes at full speed. A large node uses the rest for caches.
         let log_node = (total / 4).min(512 << 20);
         Self {
             total,
@@ -94,21 +96,20 @@ impl MemoryPlan {
         }
     }
 
-    /// The part of `request_queue` for requests as they came.
+    /// Returns the part of `request_queue` for admitted requests.
     #[must_use]
     pub const fn requests_held(&self) -> u64 {
         self.request_queue / 2
     }
 
-    /// The part of `request_queue` for commands that wait to be proposed, and for messages of
-    /// peers beside them.
+    /// Returns the part of `request_queue` for queued proposals and incoming peer messages.
     #[must_use]
     pub const fn commands_queued(&self) -> u64 {
         self.request_queue / 2
     }
 
-    /// What a node takes at most, with what is outside the plan, among `nodes` nodes and beside
-    /// `calls` calls whose answers are not read.
+    /// Estimates peak memory use, including overhead, in a cluster of `nodes` nodes with `calls`
+    /// unread responses.
     #[must_use]
     pub fn with_all_beside(&self, nodes: u64, calls: u64) -> u64 {
         let beside: u64 = BESIDE.iter().map(|(_, bytes)| bytes).sum();
@@ -116,7 +117,7 @@ impl MemoryPlan {
         self.total.saturating_add(beside + each)
     }
 
-    /// The shares with their names, to show.
+    /// Returns the shares with their display names.
     #[must_use]
     pub fn shares(&self) -> [(&'static str, u64); 8] {
         [
@@ -131,7 +132,7 @@ impl MemoryPlan {
         ]
     }
 
-    /// Maximum of all shares together.
+    /// Returns the memory in use when every share is full.
     #[must_use]
     pub const fn committed(&self) -> u64 {
         // One group's log is part of the node's.
@@ -145,8 +146,8 @@ impl MemoryPlan {
     }
 }
 
-/// The default of `--memory`: a quarter of the memory of the machine or of the control group, at
-/// least [`MEMORY_MIN`] and at most 2 GiB.
+/// Returns the default `--memory`: a quarter of the machine's memory or cgroup limit, clamped
+/// between [`MEMORY_MIN`] and 2 GiB.
 #[must_use]
 pub fn default_memory() -> u64 {
     default_of(quorate_platform::memory_limit().unwrap_or(ASSUMED_MACHINE))
@@ -154,7 +155,7 @@ pub fn default_memory() -> u64 {
 
 /// The default for a machine of `available` bytes.
 pub(super) fn default_of(available: u64) -> u64 {
-    // Whole MiB, so that the value is readable and can be used as a flag.
+    // Round down to whole MiB for readability.
     let quarter = available / 4 / (1 << 20) * (1 << 20);
     quarter.clamp(MEMORY_MIN, MEMORY_DEFAULT_MAX)
 }
@@ -191,7 +192,7 @@ mod tests {
     fn the_shares_and_what_is_beside_them_add_up() {
         let plan = MemoryPlan::new(MEMORY_MIN);
         assert_eq!(plan.requests_held() + plan.commands_queued(), plan.request_queue);
-        // Named twice in the sum is only the delta, and one group's log is in the node's.
+        // The delta counts twice, and a group's log is part of the node's.
         let named: u64 = plan.shares().iter().map(|(_, share)| share).sum();
         assert_eq!(plan.committed(), named + plan.delta - plan.log_group);
         let mib = |bytes: u64| bytes >> 20;

@@ -1,4 +1,4 @@
-//! Resolution: parses layers of text into a [`Config`].
+//! Parses the merged [`Layers`] into a [`Config`].
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,13 @@ use super::{Config, ConfigError, Key};
 pub struct Effective {
     /// The setting.
     pub key: Key,
-    /// Its value, as on the command line; empty if there is none.
+    /// The value in command-line syntax, or empty if unset.
     pub value: String,
     /// The source of the value.
     pub source: Source,
 }
 
-/// A parsed configuration. It is not checked yet: see [`Config::validate`].
+/// A parsed configuration that has not yet been [validated](Config::validate).
 #[derive(Debug, Clone)]
 pub struct Resolved {
     /// The settings of the node. The data directory is empty if none was given.
@@ -41,7 +41,7 @@ pub fn resolve(layers: &Layers, default_memory: u64) -> Result<Resolved, ConfigE
     Ok(Resolved { config, settings })
 }
 
-/// Reader of the settings: the layers, and the facts of the machine that defaults need.
+/// The inputs for resolving settings: the layers and the machine-dependent defaults.
 pub(super) struct Reader<'a> {
     layers: &'a Layers,
     /// The default of `--memory`, in bytes.
@@ -49,7 +49,7 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// The value of a setting from its layer, else its default. Adds it with its source to
+    /// Parses a setting or computes its default, and records the value and its source in
     /// `settings`.
     pub fn read<T: Value>(
         &self,
@@ -68,7 +68,7 @@ impl Reader<'_> {
         Ok(value)
     }
 
-    /// Whether a setting is given and does not have its default.
+    /// Returns whether the setting was set explicitly.
     pub fn is_given(&self, key: Key) -> bool {
         self.layers.get(key).is_some()
     }
@@ -85,13 +85,13 @@ impl Reader<'_> {
         }
     }
 
-    /// The address of a node in `initial-cluster`, if that was given. An entry that cannot be
-    /// parsed is reported when `initial-cluster` itself is read.
+    /// Returns a node's address in `initial-cluster`, if set. Parse errors are reported when
+    /// `initial-cluster` itself is read.
     pub fn initial_address(&self, node: NodeId) -> Option<HostPort> {
         self.initial_cluster()?.remove(&node)
     }
 
-    /// The same, where `initial-cluster` has other nodes too.
+    /// Like [`Self::initial_address`], but `None` for a single-node cluster.
     pub fn initial_among_others(&self, node: NodeId) -> Option<HostPort> {
         let mut nodes = self.initial_cluster()?;
         if nodes.len() > 1 { nodes.remove(&node) } else { None }

@@ -1,36 +1,34 @@
-//! Macro for the table of settings: one row is one setting.
+//! The `settings!` macro, which generates the configuration types from one row per setting.
 //!
-//! A row of the table in `lib.rs` reads like this:
+//! A row in `lib.rs` looks like this:
 //!
 //! ```text
-//! /// Address to serve other nodes on [default: as --listen]
+//! /// Address to listen on for peers [default: --listen]
 //! ///
-//! /// The same address as `listen` means one listener for both.
+//! /// May be the same as `listen`.
 //! PeerListen "peer-listen" peer_listen: SocketAddr => (listen, "as listen");
 //! ```
 //!
-//! | part | here | what it gives |
-//! |---|---|---|
-//! | first paragraph | `Address to serve …` | the help of the flag, and the doc of the field |
-//! | other paragraphs | `The same address …` | the doc of the field only |
-//! | variant | `PeerListen` | [`Key::PeerListen`](crate::Key::PeerListen) |
-//! | name | `"peer-listen"` | the flag, the key in the file, and with it the variable |
-//! | field | `peer_listen` | the field of [`Config`](crate::Config) |
-//! | type | `SocketAddr` | its [`Value`]: parser, written form, word for it in the help |
-//! | `= VALUE` | – | the default; the help gets ` [default: VALUE]` |
-//! | `=> (VALUE, "why")` | `(listen, "as listen")` | a default that follows from something |
-//! | `, check CHECK` | – | the [check](crate::check) of this value without the others |
+//! | Part | Purpose |
+//! |---|---|
+//! | First paragraph | The flag's help and the field's documentation |
+//! | Other paragraphs | The field's documentation only |
+//! | `PeerListen` | The variant of [`Key`](crate::Key) |
+//! | `"peer-listen"` | The flag and TOML key; also determines the environment variable |
+//! | `peer_listen` | The field of [`Config`](crate::Config) |
+//! | `SocketAddr` | The field's type, which implements [`SettingValue`] |
+//! | `= VALUE` | A constant default, which is appended to the help |
+//! | `=> (VALUE, "why")` | A computed default, which the help must describe itself |
+//! | `, check CHECK` | An optional [validator](crate::validate) for this value alone |
 //!
-//! A row has one of the two kinds of default. The help of a default that is computed has to
-//! describe it. A default may use the fields of the rows above its own, and the [`Reader`] by the
-//! name between the bars. The order of the rows is the order of `--help` and of `config show`. The
-//! fields behind `with` are computed and are not settings.
+//! A default may use the fields of earlier rows, and the [`Resolver`] under the name between the
+//! bars. Rows appear in `--help` and `config show` in table order. The fields after `with` are
+//! computed and are not settings.
 //!
-//! [`Value`]: crate::kinds::Value
-//! [`Reader`]: crate::resolve::Reader
+//! [`SettingValue`]: crate::setting_value::SettingValue
+//! [`Resolver`]: crate::resolve::Resolver
 
-/// Generates from the rows `Key` with `ALL`, `name` and `flag`, and the struct with `read` and
-/// `errors`.
+/// Generates `Key` and the configuration struct from the rows.
 macro_rules! settings {
     (
         $(#[$about:meta])*
@@ -44,7 +42,7 @@ macro_rules! settings {
             $($(#[$about_more:meta])+ $more:ident: $more_type:ty = $computed:expr;)*
         }
     ) => {
-        /// One setting. The order is the one of `--help` and `config show`.
+        /// Identifies a setting. Variants are ordered as in `--help` and `config show`.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Key {
             $(#[doc = concat!("See [`Config::", stringify!($field), "`].")] $key,)+
@@ -54,7 +52,7 @@ macro_rules! settings {
             /// Every setting, in order.
             pub const ALL: [Self; [$(Self::$key),+].len()] = [$(Self::$key),+];
 
-            /// The name in the file, and behind `--` on the command line.
+            /// Returns the TOML key, which is also the long flag's name.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$key => $name,)+ }
@@ -86,7 +84,7 @@ macro_rules! settings {
                 Ok((Self { $($field,)+ $($more,)* }, settings))
             }
 
-            /// The errors of the checks of the rows.
+            /// Runs each row's validator and returns the errors.
             fn errors(&self) -> Vec<ConfigError> {
                 let checked = [
                     $($($check(Key::$key, &self.$field),)?)+

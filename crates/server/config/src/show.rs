@@ -1,10 +1,10 @@
-//! Table of `kvnode config show`.
+//! The output of `kvnode config show`.
 
 use super::Resolved;
 use super::value::format_bytes;
 
-/// The effective value of every setting with its source, and below them the shares of the memory
-/// and what a node takes beside them.
+/// Formats every setting's effective value and source, followed by the memory shares and the
+/// overhead.
 #[must_use]
 pub fn table(resolved: &Resolved) -> String {
     let rows = resolved.settings.iter().map(|setting| {

@@ -1,4 +1,4 @@
-//! Sources of values.
+//! Tracks where a setting's value came from.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -8,11 +8,11 @@ use std::path::PathBuf;
 pub enum Source {
     /// The command line.
     Flag,
-    /// This variable of the environment.
+    /// The named environment variable.
     Environment(String),
-    /// This line of the configuration file.
+    /// A line of the configuration file.
     File(PathBuf, usize),
-    /// The default, with what it was computed from, or empty.
+    /// The default, with an optional note on how it was derived.
     Default(&'static str),
 }
 

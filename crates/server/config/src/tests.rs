@@ -1,4 +1,4 @@
-//! Tests of layers, sources, and the sentence of every error.
+//! Tests of precedence, defaults and error messages.
 
 mod corpus;
 mod no_secret;
@@ -10,7 +10,7 @@ use super::*;
 
 const GIB: u64 = 1 << 30;
 
-/// The flags, variables and file of a start.
+/// The flags, variables and file that a node is started with.
 #[derive(Default)]
 struct Start<'a> {
     flags: &'a [(Key, &'a str)],
@@ -30,7 +30,7 @@ impl Start<'_> {
         resolve(&Layers::new(flags, &self.environment(), file)?, 2 * GIB)
     }
 
-    /// The error of the whole start.
+    /// Returns the parse or validation error.
     fn refusal(&self) -> String {
         let refused = self.resolve().and_then(|resolved| resolved.config.validate());
         refused.expect_err("the start is refused").to_string()

@@ -1,4 +1,4 @@
-//! Values of settings: addresses, sizes, durations, with their parsers and formatters.
+//! Addresses, sizes and other setting values, with their parsers and formatters.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use quorate_raft::NodeId;
 
-/// Stores of the Raft log.
+/// The storage backend for the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogStore {
     /// The database that also holds the applied state.
     Sled,
-    /// A plain append-only file.
+    /// Append-only files.
     File,
 }
 
@@ -39,21 +39,22 @@ impl fmt::Display for LogStore {
     }
 }
 
-/// An address that others connect to: a name or an IP address, and a port. A name is kept as a
-/// name, so that it is resolved again at each connection. It is normalised, to lower case and the
-/// shortest form of an IP address, because nodes compare the addresses of their plans as text. A
-/// final dot of a name stays, because it keeps search domains from being appended.
+/// A host name or IP address, and a port.
+///
+/// Names are stored unresolved, so that each connection looks them up again. Nodes compare
+/// addresses as text during bootstrap, so names are lowercased and IPv6 addresses are
+/// canonicalised. A trailing dot is kept, because it disables DNS search domains.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostPort {
-    /// A DNS name or an IP address, an IPv6 one without brackets.
+    /// A DNS name or an IP address. IPv6 addresses have no brackets.
     pub host: String,
     /// The TCP port, never 0.
     pub port: u16,
 }
 
 impl HostPort {
-    /// Whether the host is the unspecified address, "every address of this machine", to which other
-    /// machines cannot connect.
+    /// Whether the host is a wildcard address such as `0.0.0.0`, which other machines cannot
+    /// connect to.
     #[must_use]
     pub fn is_unspecified(&self) -> bool {
         self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
@@ -65,8 +66,8 @@ impl HostPort {
         self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
 
-    /// The address to listen on that is reached at this one: its port, at its IP address, or at
-    /// that of `listen` where it has a name.
+    /// Returns the address to bind in order to be reachable at this one. For a host name, it uses
+    /// the IP address of `listen`.
     #[must_use]
     pub fn listened(&self, listen: SocketAddr) -> SocketAddr {
         let ip = match self.host.as_str() {
@@ -114,7 +115,7 @@ impl FromStr for HostPort {
     }
 }
 
-/// Rejects an address with more than a host and a port.
+/// Rejects an address with a URL scheme or user information.
 fn is_bare(text: &str) -> Result<(), String> {
     no_user_information(text)?;
     if text.contains("://") {
@@ -124,7 +125,7 @@ fn is_bare(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Rejects user information, the part before an `@`, without repeating it: it may be a password.
+/// Rejects user information (`user:password@`) without echoing it.
 fn no_user_information(text: &str) -> Result<(), String> {
     if has_user_information(text) {
         let reason = "an address has no user information; leave out the part before the `@`";
@@ -133,7 +134,7 @@ fn no_user_information(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether an invalid value may contain a password and must not be repeated.
+/// Whether an invalid value may contain a password, and so must not be echoed.
 pub(super) fn has_user_information(text: &str) -> bool {
     text.contains('@')
 }
@@ -148,9 +149,8 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// An address to listen on: an IP address, or `localhost`. Other names are rejected, because the
-/// address of a name can change, and with it which machines can reach the node. Port 0 means any
-/// free port.
+/// Parses a listen address, whose host is an IP address or `localhost`. Other names are rejected,
+/// because a DNS change could alter who can reach the node. Port 0 selects a free port.
 pub(super) fn parse_listen(text: &str) -> Result<SocketAddr, String> {
     is_bare(text)?;
     if let Some(port) = text.strip_prefix("localhost:")
@@ -166,7 +166,7 @@ pub(super) fn parse_listen(text: &str) -> Result<SocketAddr, String> {
 
 /// Parses nodes and their peer addresses: `1=host:port,2=host:port`.
 pub(super) fn parse_initial_cluster(text: &str) -> Result<BTreeMap<NodeId, HostPort>, String> {
-    // Checked before the text is split: a password with a comma would be split and repeated.
+    // Check before splitting, or part of a password that contains a comma would be echoed.
     no_user_information(text)?;
     let mut nodes = BTreeMap::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
@@ -240,7 +240,7 @@ pub(super) fn format_locality(labels: &BTreeMap<String, String>) -> String {
     parts.join(",")
 }
 
-/// A number of bytes, written in binary units.
+/// A size in bytes, displayed in binary units.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Size(pub usize);
 

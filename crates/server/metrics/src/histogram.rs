@@ -1,4 +1,4 @@
-//! Histogram that is cheap to observe from many threads.
+//! A lock-free histogram. The one in `prometheus-client` takes a write lock for each observation.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,16 +8,16 @@ use std::time::Duration;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::{MetricType, TypedMetric};
 
-/// A histogram with fixed buckets. An observation is two relaxed additions and no lock, so that hot
-/// paths of several threads can share one. The parts are read one after the other: a scrape may
-/// miss an observation made meanwhile, but the count that it reports is the sum of its buckets.
+/// A histogram with fixed buckets. An observation is two relaxed atomic additions, so hot paths on
+/// several threads can share one. A scrape is not atomic and may miss concurrent observations, but
+/// its count always equals the sum of its buckets.
 #[derive(Clone)]
 pub struct Histogram(Arc<Inner>);
 
 struct Inner {
     /// Upper bounds of the buckets, in the unit of the observations (nanoseconds for latencies).
     bounds: Box<[u64]>,
-    /// One count per bound, and one for the values above all of them.
+    /// One count per bound, plus the `+Inf` bucket.
     counts: Box<[AtomicU64]>,
     sum: AtomicU64,
     /// The number of observed units in one reported unit.
@@ -35,7 +35,7 @@ impl Histogram {
         Self::new(MICROS.iter().map(|micros| micros * 1_000).collect(), 1e9)
     }
 
-    /// Numbers of things, in powers of two from 1 to 4,096.
+    /// Counts, in powers of two from 1 to 4,096.
     #[must_use]
     pub fn count() -> Self {
         Self::new((0..=12).map(|power| 1 << power).collect(), 1.0)
@@ -52,15 +52,15 @@ impl Histogram {
         Self(Arc::new(Inner { bounds, counts, sum: AtomicU64::new(0), scale }))
     }
 
-    /// Adds an observation.
+    /// Records a value.
     pub fn observe(&self, value: u64) {
         let bucket = self.0.bounds.partition_point(|bound| *bound < value);
-        // There is one count more than there are bounds, so the bucket exists.
+        // In range, because `counts` is one longer than `bounds`.
         self.0.counts[bucket].fetch_add(1, Ordering::Relaxed);
         self.0.sum.fetch_add(value, Ordering::Relaxed);
     }
 
-    /// Adds the observation of a latency.
+    /// Records a latency.
     pub fn observe_duration(&self, duration: Duration) {
         self.observe(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
     }

@@ -1,11 +1,10 @@
-//! Metrics: one row for each, and a histogram that is cheap to observe.
+//! Prometheus metrics: a macro that declares them, and a lock-free histogram.
 //!
-//! Each crate that counts declares its rows with [`metrics!`]: a row is the doc comment, the name
-//! and the kind, and the doc comment is the help text that operators read. The node registers the
-//! rows of all crates in one registry.
+//! Each crate declares its metrics with [`metrics!`], where the doc comment becomes the help text.
+//! The node adds them all to one registry.
 //!
-//! Names are stable forever. Counters end in `_total`, latencies are in seconds, sizes in bytes. No
-//! label ever holds a key or anything else that a client chooses.
+//! Metric names are a stable interface. Counters end in `_total`, latencies are in seconds, and
+//! sizes are in bytes. Labels never contain keys or other client-controlled values.
 
 mod histogram;
 pub mod process;

@@ -1,4 +1,4 @@
-//! Process metrics from the operating system, under the names that are usual with Prometheus.
+//! The standard Prometheus `process_*` metrics.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ use quorate_platform::{open_files, process_cpu_seconds, resident_bytes};
 #[derive(Debug)]
 struct Process;
 
-/// Adds the metrics of the process to a registry, under names without a prefix.
+/// Registers the process metrics, whose names have no prefix.
 pub fn register(registry: &mut Registry) {
     registry.register_collector(Box::new(Process));
 }

@@ -1,4 +1,4 @@
-//! Rows of metrics, and their registration.
+//! The `metrics!` macro, which declares and registers a struct of metrics.
 
 use prometheus_client::registry::{Metric, Registry};
 
@@ -50,12 +50,12 @@ macro_rules! metrics {
     ) => {
         $(#[$about])*
         ///
-        /// The fields are handles: cheap to clone and to count on, without a look-up.
+        /// The fields are handles, which are cheap to clone and need no lookup to update.
         #[derive(Clone, Debug)]
         pub struct $name { $($(#[doc = $help])+ pub $row: $crate::metric_type!($kind),)+ }
 
         impl $name {
-            /// Registers all metrics, at zero, in this registry.
+            /// Creates the metrics and adds them to `registry`.
             #[must_use]
             pub fn register(
                 registry: &mut $crate::prometheus_client::registry::Registry,
@@ -73,7 +73,7 @@ macro_rules! metrics {
     };
 }
 
-/// The type of a kind of metric.
+/// Expands to the type for a kind of metric.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! metric_type {
@@ -94,7 +94,7 @@ macro_rules! metric_type {
     };
 }
 
-/// A metric of a kind, at zero.
+/// Expands to a new metric of the given kind.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! metric_new {

@@ -1,6 +1,5 @@
-//! `kvbench` as a whole: tiny plans over the release `kvnode`, and over etcd where it is installed.
-//! What the figures are is not the question here, but that all are there and none is absurd, and
-//! that nothing is left behind.
+//! End-to-end tests of `kvbench` with tiny plans, against `kvnode` and, if installed, etcd. They
+//! check that the results are complete and plausible, and that no process or file is left behind.
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -15,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// The least plan that has every slice, without how long these are.
+/// The smallest plan that has every trial. It does not set their duration.
 const TINY: [&str; 8] = [
     "--rounds=1",
     "--clients=1,4",
@@ -27,10 +26,10 @@ const TINY: [&str; 8] = [
     "--output=json",
 ];
 
-/// Slices that are soon over.
+/// A short trial duration.
 const SHORT: &str = "--duration=700ms";
 
-/// How long the end of a process may take to be seen.
+/// How long to wait for a process to exit.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn kvbench(directory: &Path, more: &[&str]) -> Command {
@@ -50,8 +49,7 @@ fn directory() -> TempDir {
     tempfile::Builder::new().prefix("quorate-test-").tempdir().expect("a directory")
 }
 
-/// The processes that have this directory in their command line, but for `kvbench` itself: its
-/// servers.
+/// Returns the pids of the servers whose data is under `directory`.
 fn servers(directory: &Path) -> Vec<i32> {
     let place = format!("{}/kvbench-", directory.display());
     let all = fs::read_dir("/proc").expect("/proc").flatten();
@@ -79,7 +77,7 @@ fn list<'v>(of: &'v Value, name: &str) -> &'v Vec<Value> {
     of[name].as_array().unwrap_or_else(|| panic!("{name} is a list: {of}"))
 }
 
-/// Checks every figure of every slice, and that there are those of each contender.
+/// Checks that every contender has results for every trial, and that they are plausible.
 fn assert_plausible(report: &Value, contenders: &[&str]) {
     let samples = list(report, "samples");
     // One load, and each operation by each number of clients.
@@ -191,7 +189,7 @@ fn the_slower_of_two_programs_is_told_apart() {
     let (directory, beside) = (directory(), directory());
     let slower = beside.path().join("kvnode");
     let kvnode = binaries::path("kvnode");
-    // Its nodes take two calls of a connection at a time.
+    // These nodes allow only two concurrent requests per connection.
     let script = format!("#!/bin/sh\nQUORATE_MAX_CALLS_PER_CONNECTION=2 exec {kvnode:?} \"$@\"\n");
     fs::write(&slower, script).expect("it is written");
     fs::set_permissions(&slower, Permissions::from_mode(0o700)).expect("it is this test's own");
@@ -207,7 +205,7 @@ fn the_slower_of_two_programs_is_told_apart() {
     assert_nothing_is_left(directory.path());
 }
 
-/// The chapters that take a minute together; the others are of the same parts.
+/// Runs the scenarios that fit into a minute. The others use the same code.
 #[test]
 #[ignore = "full tier"]
 fn a_table_has_every_figure_of_its_chapters() {
@@ -231,7 +229,7 @@ fn a_table_has_every_figure_of_its_chapters() {
         let (noop, stores) = medians.split_last().expect("some");
         let is_figure = |one: &Value| one.as_f64().is_some_and(|one| one > 0.0);
         assert!(stores.iter().all(is_figure), "{line}");
-        // Servers that do nothing take part where ours are compared with them.
+        // The no-op servers must have a result wherever they are the baseline.
         let is_compared = line["title"].as_str().is_some_and(|title| title.contains("do nothing"));
         assert!(is_figure(noop) || !is_compared && noop.is_null(), "{line}");
         // Such an operation takes a round trip at least, in microseconds.
@@ -243,7 +241,7 @@ fn a_table_has_every_figure_of_its_chapters() {
     assert_nothing_is_left(directory.path());
 }
 
-/// Starts a run that takes long, and waits until it measures.
+/// Starts a long run and waits until it is measuring.
 fn started(directory: &Path) -> Child {
     let mut child =
         kvbench(directory, &["--without-etcd", "--duration=300s"]).spawn().expect("kvbench runs");
@@ -312,7 +310,7 @@ fn what_cannot_be_is_a_sentence_and_a_code() {
         assert_eq!(output.status.code(), Some(2), "{arguments:?}: {error}");
         assert!(error.contains(sentence), "{arguments:?}: {error}");
     }
-    // What only the node can refuse, it does in its own words.
+    // An error that only the node can detect is reported with the node's message.
     let directory = directory();
     let more = ["--without-etcd", "--log-store=rocks", SHORT];
     let output = kvbench(directory.path(), &more).output().expect("kvbench runs");

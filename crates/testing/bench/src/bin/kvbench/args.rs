@@ -1,4 +1,4 @@
-//! The command line, and the checks that clap cannot make.
+//! Argument parsing and validation.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,13 +14,13 @@ use super::slice::{Shape, Work};
 use super::table::{self, Chapter, Entrant, Extent};
 use super::visit::plural;
 
-/// Calls that `kvnode` allows on one connection by default (`--max-calls-per-connection`).
+/// The default of `kvnode --max-calls-per-connection`.
 const CALLS_PER_CONNECTION: u32 = 256;
 
-/// Shards of a cluster of ours, unless another number is asked for.
+/// The default number of shards.
 const SHARDS: u32 = 8;
 
-/// How the comparison is made, for `--help`: a reader of the figures must know.
+/// The benchmark method, shown by `--help`.
 const CHOICES: &str = "\
 How the stores are compared:
   Clusters    Three processes on 127.0.0.1 with data directories of their own below one --dir. In
@@ -50,7 +50,7 @@ How the stores are compared:
 The servers end with this program and their data is removed. Only after kill -9 of it does etcd
 continue; kvnode ends even then.";
 
-/// Measures three nodes of Quorate beside three of etcd, on this machine
+/// Benchmark a three-node Quorate cluster against etcd on this machine
 #[derive(Debug, Parser)]
 #[command(name = "kvbench", version, max_term_width = 100, after_long_help = CHOICES)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -58,42 +58,42 @@ pub(super) struct Args {
     #[command(subcommand)]
     pub(super) command: Option<Command>,
 
-    /// etcd's server program, 3.4 or later [default: etcd in PATH]
+    /// etcd binary, version 3.4 or later [default: etcd in PATH]
     #[arg(long, value_name = "FILE", conflicts_with = "without_etcd")]
     pub(super) etcd: Option<PathBuf>,
 
-    /// Compare with this other kvnode in place of etcd. The load goes to and fro between both
-    /// clusters several times a second, which shows a few per cent on a noisy machine
+    /// Compare with another kvnode binary instead of etcd. The load alternates between the clusters
+    /// several times a second, which resolves differences of a few percent on a noisy machine
     #[arg(long, value_name = "FILE", conflicts_with = "etcd")]
     pub(super) versus: Option<PathBuf>,
 
     #[command(flatten)]
     pub(super) common: Common,
 
-    /// Shards of Quorate's cluster; each has three replicas
+    /// Number of Quorate shards, each with three replicas
     #[arg(long, value_name = "N", default_value_t = SHARDS)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub(super) shards: u32,
 
-    /// Store of Quorate's log, as kvnode --log-store takes it [default: that of kvnode]
+    /// Value for kvnode --log-store [default: kvnode's default]
     #[arg(long, value_name = "STORE")]
     pub(super) log_store: Option<String>,
 
-    /// Numbers of clients, each measured for itself
+    /// Numbers of concurrent clients, each measured separately
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_values_t = [1, 64, 256])]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub(super) clients: Vec<u32>,
 
-    /// What the clients do, each measured for itself
+    /// Workloads, each measured separately
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', default_value = "put,get")]
     pub(super) operations: Vec<Work>,
 
-    /// HTTP/2 connections to each of the three nodes, which the clients share
+    /// Number of HTTP/2 connections per node, shared by the clients
     #[arg(long, value_name = "N", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=64))]
     pub(super) connections: u32,
 
-    /// Number of different keys, all stored before anything is measured
+    /// Number of distinct keys, all loaded before the workloads run
     #[arg(long, value_name = "N", default_value_t = 100_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub(super) keys: u64,
@@ -103,45 +103,45 @@ pub(super) struct Args {
     #[arg(value_parser = value_size)]
     pub(super) value_size: u32,
 
-    /// Rounds; quartiles of fewer than three mean little
+    /// Number of rounds; use at least three for meaningful quartiles
     #[arg(long, value_name = "N", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(super) rounds: u32,
 
-    /// How long each slice is measured
+    /// Measured duration of each trial
     #[arg(long, value_name = "DURATION", default_value = "4s", value_parser = duration)]
     pub(super) duration: Duration,
 
-    /// How long each slice runs before it is measured
+    /// Warm-up time before each trial
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = duration)]
     pub(super) warm_up: Duration,
 }
 
-/// What every measurement is given.
+/// The flags shared by all modes.
 #[derive(Debug, clap::Args)]
 pub(super) struct Common {
-    /// Measure Quorate alone
+    /// Measure only Quorate
     #[arg(long)]
     pub(super) without_etcd: bool,
 
-    /// Quorate's server program, a release build [default: kvnode beside this program]
+    /// Release build of kvnode [default: kvnode next to this binary]
     #[arg(long, value_name = "FILE")]
     pub(super) kvnode: Option<PathBuf>,
 
-    /// Directory below which the servers keep their data [default: that for temporary files]
+    /// Parent directory for the servers' data [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     pub(super) dir: Option<PathBuf>,
 
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub(super) output: Output,
 }
 
 impl Common {
-    /// With what clusters are made, but for etcd's program.
+    /// Returns the cluster configuration, without an etcd binary.
     ///
     /// # Errors
-    /// The server of ours is not there.
+    /// The `kvnode` binary is missing.
     fn setup(&self, shards: u32, log_store: Option<String>) -> Result<Setup, Fatal> {
         let kvnode = kvnode(self.kvnode.as_ref())?;
         let directory = self.dir.clone().unwrap_or_else(std::env::temp_dir);
@@ -149,15 +149,14 @@ impl Common {
     }
 }
 
-/// What else can be measured.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Measure everything that is promised about speed and size, which takes more than an hour
+    /// Run the full benchmark suite, which takes more than an hour
     Table(TableArgs),
-    /// Serve as one of the nodes that do nothing, until the standard input ends
+    /// Run a no-op server until standard input is closed
     #[command(hide = true)]
     Noop {
-        /// Where clients reach it
+        /// Address to listen on
         listen: SocketAddr,
     },
 }
@@ -165,33 +164,33 @@ pub(super) enum Command {
 /// The command line of `kvbench table`.
 #[derive(Debug, clap::Args)]
 pub(super) struct TableArgs {
-    /// etcd's server programs; in each row the better one counts [default: etcd in PATH]
+    /// etcd binaries; each row is compared with the best of them [default: etcd in PATH]
     #[arg(long, value_name = "FILE,…", value_delimiter = ',', conflicts_with = "without_etcd")]
     pub(super) etcd: Vec<PathBuf>,
 
     #[command(flatten)]
     pub(super) common: Common,
 
-    /// Chapters of the table [default: all]
+    /// Scenarios to run [default: all]
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     pub(super) only: Vec<Chapter>,
 
-    /// Rounds of the chapters whose visits take a minute or two
+    /// Number of rounds; cache, age, size and leader always run once
     #[arg(long, value_name = "N", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(super) rounds: u32,
 
-    /// Do a little of everything, which shows that it works, and not how fast it is
+    /// Run a quick smoke test, whose results are not meaningful
     #[arg(long, conflicts_with = "rounds")]
     pub(super) short: bool,
 
-    /// Draw rates and latencies against the number of clients too, into this file (SVG)
+    /// Also plot throughput and latency by number of clients to this SVG file
     #[arg(long, value_name = "FILE")]
     pub(super) plot: Option<PathBuf>,
 }
 
 impl TableArgs {
-    /// What is measured, and how much of it.
+    /// Returns the scenarios to run and their scale.
     pub(super) fn chapters(&self) -> (Vec<Chapter>, Extent) {
         let all = Chapter::value_variants();
         let wanted = |chapter: &Chapter| self.only.is_empty() || self.only.contains(chapter);
@@ -200,10 +199,10 @@ impl TableArgs {
         (all.iter().copied().filter(wanted).chain(plot).collect(), extent)
     }
 
-    /// Who is measured.
+    /// Returns the configurations to measure.
     ///
     /// # Errors
-    /// A program is not there, or an etcd does not say its version.
+    /// A binary is missing, or etcd does not report its version.
     pub(super) fn entrants(&self) -> Result<Vec<Entrant>, Fatal> {
         let setup = self.common.setup(SHARDS, None)?;
         let etcds = match &self.etcd[..] {
@@ -215,13 +214,13 @@ impl TableArgs {
     }
 }
 
-/// Forms of the result.
+/// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(super) enum Output {
     /// A table of medians and ratios
     #[default]
     Table,
-    /// One object with these, and with the figures of each round
+    /// One JSON object, which also has the results of each round
     Json,
 }
 
@@ -229,7 +228,7 @@ fn value_size(text: &str) -> Result<u32, String> {
     quorate_units::parse_size_in(text, VALUE_SIZE_MIN as u32..=1_048_576)
 }
 
-/// A duration of up to an hour; at least a millisecond, so that there is something to count.
+/// Parses a duration from 1 ms to 1 h.
 fn duration(text: &str) -> Result<Duration, String> {
     let parsed = quorate_units::parse_duration(text);
     let expected = "expected a duration from 1ms to 1h, such as 500ms or 4s";
@@ -241,14 +240,14 @@ fn duration(text: &str) -> Result<Duration, String> {
 }
 
 impl Args {
-    /// What is to be done.
+    /// Returns the benchmark plan.
     ///
     /// # Errors
-    /// More calls would be on one connection than a node allows.
+    /// There are too few connections for the clients, or too few keys for a workload.
     pub(super) fn plan(&self) -> Result<Plan, Fatal> {
         let most = self.clients.iter().copied().max().unwrap_or_default();
         let allowed = CALLS_PER_CONNECTION * self.connections;
-        // Clients take the connections of all nodes in turn, and may meet at those of one.
+        // Clients rotate over all nodes, so they may all use the same node at once.
         if most > allowed {
             return Err(Fatal::Usage(format!(
                 "{most} clients (--clients) may meet on {} to one node, and a node takes \
@@ -284,10 +283,10 @@ impl Args {
         Ok(Plan { rounds, operations: self.operations.clone(), clients, connections, shape })
     }
 
-    /// With what it is done.
+    /// Returns the cluster configuration.
     ///
     /// # Errors
-    /// A program is not there.
+    /// A binary is missing.
     pub(super) fn setup(&self) -> Result<Setup, Fatal> {
         let setup = self.common.setup(self.shards, self.log_store.clone())?;
         if let Some(other) = self.versus.as_ref().filter(|other| !other.is_file()) {
@@ -299,13 +298,13 @@ impl Args {
         Ok(Setup { etcd, ..setup })
     }
 
-    /// How many connections each contender has.
+    /// Returns the number of connections to the whole cluster.
     pub(super) fn connections_in_all(&self) -> u32 {
         self.connections * NODES as u32
     }
 }
 
-/// The server of ours: this one, or that beside this program.
+/// Locates `kvnode`, by default next to this binary.
 fn kvnode(named: Option<&PathBuf>) -> Result<PathBuf, Fatal> {
     let kvnode = match named {
         Some(kvnode) => kvnode.clone(),
@@ -321,7 +320,7 @@ fn kvnode(named: Option<&PathBuf>) -> Result<PathBuf, Fatal> {
     Ok(kvnode)
 }
 
-/// The server of etcd: this one, or that in PATH.
+/// Locates etcd, by default in `PATH`.
 fn etcd(named: Option<&PathBuf>) -> Result<PathBuf, Fatal> {
     let none = "no etcd is in PATH: install Debian's etcd-server, name one (--etcd FILE), or \
                 measure Quorate alone (--without-etcd)";

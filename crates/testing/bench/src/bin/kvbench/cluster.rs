@@ -1,8 +1,7 @@
-//! Three servers of one store on this machine, started anew for each visit.
+//! Starts and monitors a local three-node cluster.
 //!
-//! Both stores run alike: three processes on 127.0.0.1, data directories beside each other, their
-//! own defaults for durability, which is an fdatasync of the log on a majority before a write is
-//! acknowledged.
+//! Both stores run as three processes on 127.0.0.1, on the same file system and with their default
+//! durability: a majority syncs its log before a write is acknowledged.
 
 mod etcd;
 mod noop;
@@ -23,28 +22,26 @@ use super::process::Process;
 use super::slice::Servers;
 use super::usage::{self, Usage};
 
-/// Nodes of a cluster, and replicas of everything in it.
+/// The number of nodes, which is also the replication factor.
 pub(super) const NODES: usize = 3;
 
 /// How long a cluster may take to become ready; a second or two is usual.
 const READY_PATIENCE: Duration = Duration::from_secs(60);
 
-/// How often is looked whether it is.
+/// The interval between readiness probes.
 const READY_PERIOD: Duration = Duration::from_millis(50);
 
-/// Which store a cluster is of.
+/// The store that a cluster runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Ours.
     Quorate,
-    /// The other one.
     Etcd,
-    /// None: its servers [do nothing](crate::noop).
+    /// [No-op servers](crate::noop).
     Noop,
 }
 
 impl Kind {
-    /// The name that people know.
+    /// Returns the display name.
     pub(super) fn name(self) -> &'static str {
         match self {
             Kind::Quorate => "quorate",
@@ -53,7 +50,7 @@ impl Kind {
         }
     }
 
-    /// The metric that counts the syncs of the log of one node, where there is a log.
+    /// Returns the name of the metric that counts log syncs, if the store has a log.
     fn syncs(self) -> Option<&'static str> {
         match self {
             Kind::Quorate => Some("quorate_fsync_seconds_count"),
@@ -63,39 +60,38 @@ impl Kind {
     }
 }
 
-/// What clusters are made with.
+/// The parameters for starting a cluster.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Setup {
-    /// The server of ours.
+    /// The `kvnode` binary.
     pub(super) kvnode: PathBuf,
-    /// The server of etcd; `None` = ours alone is measured.
+    /// The etcd binary, or `None` to measure only Quorate.
     pub(super) etcd: Option<PathBuf>,
-    /// Shards of a cluster of ours.
+    /// The number of Quorate shards.
     pub(super) shards: u32,
-    /// What `kvnode --log-store` gets; `None` = its default.
+    /// Overrides `kvnode --log-store`.
     pub(super) log_store: Option<String>,
-    /// What `kvnode --memory` gets; `None` = its default.
+    /// Overrides `kvnode --memory`.
     pub(super) memory: Option<&'static str>,
-    /// How long it takes from one node to another, each way; `None` = as loopback has it.
+    /// The one-way delay to add between nodes.
     pub(super) delay: Option<Duration>,
-    /// Where the directories of clusters are made.
+    /// The parent of the clusters' temporary directories.
     pub(super) directory: PathBuf,
 }
 
-/// Where one node is reached, `host:port` each.
+/// A node's addresses, as `host:port`.
 #[derive(Debug)]
 struct Places {
     client: String,
     peer: String,
-    /// Where its metrics are.
     pages: String,
-    /// What is between the other nodes and `peer`.
+    /// The proxy in front of `peer`, if a delay is configured.
     relay: Option<Relay>,
     _leases: Vec<quorate_ports::Port>,
 }
 
 impl Places {
-    /// Where the other nodes call it.
+    /// Returns the address that peers connect to.
     fn advertised(&self) -> String {
         self.relay.as_ref().map_or_else(|| self.peer.clone(), |relay| relay.address.to_string())
     }
@@ -104,29 +100,29 @@ impl Places {
 #[derive(Debug)]
 struct Node {
     process: Process,
-    /// What it is started with.
+    /// The binary and its arguments.
     command: (PathBuf, Vec<String>),
     data: PathBuf,
     log: PathBuf,
     places: Places,
 }
 
-/// A running cluster. It ends, and its data is removed, with this value.
+/// A running cluster. Dropping it kills the servers and deletes their data.
 #[derive(Debug)]
 pub(super) struct Cluster {
     kind: Kind,
-    /// Shards, of a cluster of ours.
+    /// The number of Quorate shards.
     shards: u32,
-    // The processes end before their directory is removed: fields are dropped in this order.
+    // Field order matters: the processes must exit before their directory is deleted.
     nodes: Vec<Node>,
     _directory: TempDir,
 }
 
 impl Cluster {
-    /// Starts a new, empty cluster and waits until it serves everything.
+    /// Starts an empty cluster and waits until it is ready.
     ///
     /// # Errors
-    /// A server cannot be started, ends, or is not ready within a minute; with the end of its log.
+    /// A server cannot be started, exits, or is not ready within a minute.
     pub(super) async fn start(kind: Kind, setup: &Setup) -> Result<Cluster, Fatal> {
         let directory = tempfile::Builder::new().prefix("kvbench-").tempdir_in(&setup.directory);
         let cannot = format!("cannot make a directory in {} (--dir)", setup.directory.display());
@@ -149,25 +145,25 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Kills a node by SIGKILL, and returns once it has ended.
+    /// Sends SIGKILL to a node and waits for it to exit.
     pub(super) fn kill(&mut self, node: usize) {
         self.nodes[node].process.kill();
     }
 
-    /// Starts a node again that has ended, with the data it has.
+    /// Restarts a stopped node with its existing data.
     ///
     /// # Errors
-    /// Its program cannot be run.
+    /// The binary cannot be run.
     pub(super) fn start_again(&mut self, node: usize) -> Result<(), Fatal> {
         let node = &mut self.nodes[node];
         node.process = start(&node.command, &node.log)?;
         Ok(())
     }
 
-    /// Which node leads: etcd's only group, or the first shard of ours.
+    /// Returns the index of the leader; for Quorate, the leader of shard 1.
     ///
     /// # Errors
-    /// None does for a minute.
+    /// There is no leader for a minute.
     pub(super) async fn leader(&self) -> Result<usize, Fatal> {
         let begun = Instant::now();
         while begun.elapsed() < READY_PATIENCE {
@@ -187,10 +183,10 @@ impl Cluster {
         Err(Fatal::machine(format!("cannot find the leader of {}", self.kind.name()))(none))
     }
 
-    /// Waits until every node is ready and everything has a leader.
+    /// Waits until every node is ready and every Raft group has a leader.
     ///
     /// # Errors
-    /// A node ends, or is not ready within a minute; with the end of its log.
+    /// A node exits, or is not ready within a minute. The error includes the tail of its log.
     pub(super) async fn wait_ready(&mut self) -> Result<(), Fatal> {
         let begun = Instant::now();
         loop {
@@ -215,7 +211,7 @@ impl Cluster {
         }
     }
 
-    /// The addresses for clients, `host:port`.
+    /// Returns the client addresses, as `host:port`.
     pub(super) fn endpoints(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.places.client.clone()).collect()
     }
@@ -265,7 +261,6 @@ impl Servers for Cluster {
     }
 }
 
-/// Starts a server with its program and arguments.
 fn start((program, arguments): &(PathBuf, Vec<String>), log: &Path) -> Result<Process, Fatal> {
     let cannot = format!("cannot start {}", program.display());
     Process::start(program, arguments, log.to_owned()).map_err(Fatal::machine(cannot))
@@ -276,8 +271,8 @@ fn data(home: &Path, id: usize) -> PathBuf {
     home.join(format!("n{id}"))
 }
 
-/// Three ports for each node. Not those that the kernel hands out: any connection could take one
-/// before its server binds it, or while that is killed.
+/// Reserves three ports per node. Ephemeral ports would not do: an outgoing connection could take
+/// one before the server binds it, or while the server is down.
 fn lease(delay: Option<Duration>) -> std::io::Result<Vec<Places>> {
     let ports = quorate_ports::try_lease(3 * NODES)?;
     let places = ports.chunks_exact(3).map(|three| {
@@ -292,15 +287,15 @@ fn lease(delay: Option<Duration>) -> std::io::Result<Vec<Places>> {
     places.collect()
 }
 
-/// What a program prints about its version: the first line.
+/// Returns the first line of a binary's version output.
 ///
 /// # Errors
-/// It cannot be run, or refuses.
+/// The binary cannot be run, or fails.
 pub(super) fn version(program: &Path, argument: &str) -> Result<String, Fatal> {
     run(program, &[argument]).map(|output| output.lines().next().unwrap_or_default().to_owned())
 }
 
-/// Runs a program to its end and returns what it printed.
+/// Runs a binary to completion and returns its standard output.
 fn run(program: &Path, arguments: &[&str]) -> Result<String, Fatal> {
     let cannot = || format!("cannot run {} {}", program.display(), arguments.join(" "));
     let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
@@ -313,10 +308,10 @@ fn run(program: &Path, arguments: &[&str]) -> Result<String, Fatal> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Makes the directory of a node.
+/// Creates a node's data directory.
 fn make_data(home: &Path, id: usize) -> Result<String, Fatal> {
     let data = data(home, id);
-    // As both stores want it: for the user alone.
+    // Both stores expect a private directory.
     let mut builder = fs::DirBuilder::new();
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
     builder.create(&data).map_err(Fatal::machine(format!("cannot make {}", data.display())))?;

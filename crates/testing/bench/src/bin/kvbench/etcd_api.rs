@@ -1,4 +1,4 @@
-//! The part of etcd's API that is called, and served by [`noop`](super::noop).
+//! Generated code for the subset of etcd's API that is benchmarked.
 #![allow(missing_docs, clippy::all)]
 
 tonic::include_proto!("etcdserverpb");

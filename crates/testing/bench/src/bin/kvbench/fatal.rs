@@ -1,35 +1,33 @@
-//! Why a run ends without figures.
+//! The error type of `kvbench`.
 
 use std::io;
 use std::time::Duration;
 
-/// Why a run ends without figures. Each is a sentence for people.
+/// An error that aborts the benchmark.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Fatal {
-    /// The command line asks for what cannot be.
+    /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),
-    /// A signal asked this process to end.
+    /// The process received a termination signal.
     #[error("interrupted; the servers are ended and their data is removed")]
     Interrupted,
-    /// Something on this machine failed: `what` was to be done.
+    /// An I/O operation failed.
     #[error("{what}: {error}")]
     Machine {
-        /// What was to be done, as "cannot …".
+        /// The context, in the form "cannot …".
         what: String,
-        /// Why it failed.
         error: io::Error,
     },
-    /// A server ended by itself.
+    /// A server exited unexpectedly.
     #[error("node {node} of {store} ended by itself ({how}); the end of its log:\n{log}")]
     Ended {
-        /// The name of the store.
         store: &'static str,
-        /// The number of the node, from 1.
+        /// The one-based node number.
         node: usize,
-        /// Its exit status.
+        /// The exit status.
         how: String,
-        /// The end of its log.
+        /// The tail of the node's log.
         log: String,
     },
     /// A cluster did not become ready.
@@ -38,35 +36,31 @@ pub(super) enum Fatal {
         patience.as_secs()
     )]
     NotReady {
-        /// The name of the store.
         store: &'static str,
-        /// The number of a node that is not ready, from 1.
+        /// The one-based number of a node that is not ready.
         node: usize,
-        /// What it lacks.
         why: String,
-        /// How long it was waited for.
         patience: Duration,
-        /// The end of its log.
+        /// The tail of the node's log.
         log: String,
     },
-    /// A slice has no figures.
+    /// A trial produced no result.
     #[error("{slice}: {why}")]
     Slice {
-        /// What was measured: the store, the operation, the clients.
+        /// The trial's name: its store, workload and number of clients.
         slice: String,
-        /// Why there is nothing to report.
         why: String,
     },
 }
 
 impl Fatal {
-    /// A failure of the machine, for `map_err`.
+    /// Returns a function that adds context to an I/O error, for `map_err`.
     pub(super) fn machine(what: impl Into<String>) -> impl FnOnce(io::Error) -> Fatal {
         let what = what.into();
         move |error| Fatal::Machine { what, error }
     }
 
-    /// The exit code: 2 bad usage, 130 interrupted, else 1.
+    /// Returns the process exit code.
     pub(super) fn code(&self) -> u8 {
         match self {
             Fatal::Usage(_) => 2,

@@ -1,32 +1,32 @@
-//! `kvbench`: the ruler of speed. One command starts three of our nodes and three of etcd in turn,
-//! drives both with the same loop, and prints what an operation costs in each.
+//! `kvbench` compares Quorate with etcd. It starts a three-node cluster of each in turn, drives
+//! both with the same closed loop, and reports the cost per operation.
 //!
-//! | module | what it does |
+//! | Module | Purpose |
 //! |---|---|
-//! | `args` | the command line; its help says how the stores are compared, choice by choice |
-//! | `rounds` | who is visited when, and what a visit consists of |
-//! | `visit` | a cluster of its own, and the ways to reach it |
-//! | `table` | everything that is promised, measured by one command |
-//! | `versus`, `turns` | two programs of ours; clusters that take turns under one load |
-//! | `slice` | the closed loop, and the readings before and after it |
-//! | `store` | the three ways to reach a store, behind one trait |
-//! | `cluster`, `process` | the servers: started, watched, ended, removed |
-//! | `noop` | a server that does nothing: what gRPC alone takes |
-//! | `usage`, `page` | processor time, memory, disk; metrics over HTTP |
-//! | `stats`, `report` | medians, quartiles, paired ratios; the table and JSON |
+//! | `args` | The command line, whose help describes the method |
+//! | `rounds` | The order of measurements |
+//! | `testbed` | A fresh cluster and its client connections |
+//! | `table` | The full benchmark suite |
+//! | `versus`, `interleave` | Comparing two `kvnode` binaries under alternating load |
+//! | `trial` | One closed-loop measurement |
+//! | `store` | One trait over the three kinds of client |
+//! | `cluster`, `process` | Starting, monitoring and stopping servers |
+//! | `noop` | A server that shows the cost of gRPC alone |
+//! | `usage`, `http` | CPU, memory and disk usage; scraping metrics |
+//! | `stats`, `report` | Medians, quartiles and paired ratios; text and JSON output |
 //!
-//! Why it is fair, or where it is not:
-//! - Both stores run with their defaults and their full durability, on one file system, one after
-//!   the other and never side by side. A cluster is new at each visit: a database that grew in an
-//!   earlier slice would otherwise be charged to a later one.
-//! - A bare client knows no leader: of three operations two reach a follower in both stores. What a
-//!   store does then, it pays for.
-//! - Our keys are divided among shards, as they are in use; etcd has one group. `--shards 1` makes
-//!   ours one too.
-//! - Processor time, not throughput, is what holds on another machine: here the servers and the
-//!   load share the processors, and the throughput ends where these do.
-//! - The disk is that of the machine. Where its syncs are slow they decide every latency; where
-//!   they cost nothing (a file system in memory, which is reported), the figures are of no use.
+//! # Fairness
+//!
+//! - Both stores run with their defaults and full durability, on one file system, and never at the
+//!   same time. Every round uses fresh clusters, so database growth does not carry over.
+//! - Bare clients do not route to leaders. In both stores, two of three requests reach a follower,
+//!   and the cost of forwarding is included.
+//! - Quorate is sharded, as in production, while etcd has one Raft group. `--shards 1` removes that
+//!   difference.
+//! - CPU time per operation carries over to other machines better than throughput, because the
+//!   servers and the load generator compete for the same cores.
+//! - Results depend on the disk. Slow syncs dominate latency, and on tmpfs, which causes a warning,
+//!   the results are meaningless.
 
 mod args;
 mod cluster;
@@ -61,7 +61,7 @@ use report::{Machine, Report};
 use table::Sheet;
 use visit::plural;
 
-/// The load shares the processors with the servers, and takes less of them with this one.
+/// Reduces the CPU time that the load generator takes from the servers.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -83,7 +83,7 @@ fn run(args: &Args) -> Result<(), Fatal> {
     }
 }
 
-/// The whole table.
+/// Runs `kvbench table`.
 fn make_table(args: &TableArgs) -> Result<(), Fatal> {
     let (chapters, extent) = args.chapters();
     let entrants = args.entrants()?;
@@ -102,7 +102,7 @@ fn make_table(args: &TableArgs) -> Result<(), Fatal> {
     })
 }
 
-/// What is asked for on the command line, for both stores.
+/// Runs the comparison specified by the flags.
 fn compare(args: &Args) -> Result<(), Fatal> {
     let plan = args.plan()?;
     let setup = args.setup()?;
@@ -127,15 +127,15 @@ fn compare(args: &Args) -> Result<(), Fatal> {
     })
 }
 
-/// What came of a run, unless a signal ended it.
+/// Runs a future to completion, unless a termination signal arrives first.
 fn measured<T>(run: impl Future<Output = Result<T, Fatal>>) -> Result<T, Fatal> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(Fatal::machine("cannot start the runtime"))?;
-    // On this thread, which lives longest: servers of ours end with the thread that started them.
+    // Stay on the main thread: a `kvnode` is killed when the thread that spawned it exits.
     runtime.block_on(async {
         tokio::select! {
             result = run => result,
-            // The clusters end where the other branch is dropped.
+            // Dropping the other branch stops the clusters.
             error = interrupted() => Err(error),
         }
     })
@@ -150,7 +150,7 @@ fn print(report: serde_json::Result<String>) -> Result<(), Fatal> {
     printed.map_err(Fatal::machine("cannot print the report"))
 }
 
-/// Waits for a signal that asks this process to end.
+/// Waits for a termination signal.
 async fn interrupted() -> Fatal {
     let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
     let signals: std::io::Result<Vec<_>> = kinds.into_iter().map(signal).collect();
@@ -166,7 +166,7 @@ async fn interrupted() -> Fatal {
     Fatal::Interrupted
 }
 
-/// What is measured, and on what.
+/// Describes the machine and the server versions.
 fn machine(setup: &Setup) -> Result<Machine, Fatal> {
     let etcd = setup.etcd.as_ref().map(|etcd| cluster::version(etcd, "--version"));
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
@@ -180,9 +180,9 @@ fn machine(setup: &Setup) -> Result<Machine, Fatal> {
     })
 }
 
-/// What makes figures worthless, as sentences.
+/// Returns warnings about conditions that invalidate the results.
 fn notes(directory: &Path) -> Vec<String> {
-    /// The magic number of a file system in memory.
+    /// `TMPFS_MAGIC` from statfs(2).
     const TMPFS: u64 = 0x0102_1994;
     let mut notes = Vec::new();
     if cfg!(debug_assertions) {
@@ -195,7 +195,7 @@ fn notes(directory: &Path) -> Vec<String> {
     notes
 }
 
-/// What a reader of the table must know.
+/// Describes the run's parameters, for printing below the table.
 fn legend(args: &Args, machine: &Machine) -> String {
     let etcd = machine.etcd.as_deref().map(|version| format!(" and {version}"));
     let store = machine.log_store.as_deref().map(|store| format!(", log in {store}"));

@@ -1,5 +1,5 @@
-//! A server that does nothing: it answers the calls of etcd at once. What it takes is what gRPC
-//! alone takes, and no server can be faster.
+//! A server that responds to etcd's requests without doing any work. It shows the cost of gRPC
+//! alone.
 
 use std::net::SocketAddr;
 
@@ -44,14 +44,14 @@ impl Kv for Noop {
     }
 }
 
-/// Answers with values of this size, until the standard input ends.
+/// Serves values of `value_size` bytes until standard input is closed.
 ///
 /// # Errors
 /// The address cannot be bound.
 pub(super) async fn serve(listen: SocketAddr, value_size: usize) -> Result<(), Fatal> {
     let noop = Noop { value: Bytes::from(vec![b'.'; value_size]) };
     let ended = async {
-        // Its parent writes nothing, and the pipe closes with it.
+        // The parent never writes, so this returns when it exits.
         let _ = tokio::io::stdin().read_u8().await;
     };
     let server = Server::builder().add_service(KvServer::new(noop));

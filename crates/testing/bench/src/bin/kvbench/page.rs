@@ -1,4 +1,4 @@
-//! Pages over HTTP: readiness and metrics.
+//! A minimal HTTP client for health checks and metrics.
 
 use std::io;
 use std::time::Duration;
@@ -7,18 +7,18 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// A page on this machine is there within this time, under any load.
+/// Enough for a local server under any load.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// A longer page is cut: what a server could make this process hold is bounded.
+/// Longer responses are truncated, to bound memory use.
 const LONGEST: u64 = 8 << 20;
 
-/// The body of the page at `path` of `host:port`.
+/// Fetches `path` from `address` and returns the body.
 ///
-/// HTTP/1.0 is enough: the answer comes in one piece, and the connection ends with it.
+/// Uses HTTP/1.0, so the response is not chunked and ends when the connection closes.
 ///
 /// # Errors
-/// The server is not reached, answers with another status than 200, or takes longer than 10 s.
+/// The server is unreachable, returns a status other than 200, or takes longer than 10 s.
 pub(super) async fn get(address: &str, path: &str) -> io::Result<String> {
     let fetch = async {
         let mut stream = TcpStream::connect(address).await?;
@@ -32,7 +32,7 @@ pub(super) async fn get(address: &str, path: &str) -> io::Result<String> {
     timeout(PATIENCE, fetch).await.unwrap_or_else(|_| Err(late()))
 }
 
-/// The body of an answer with status 200.
+/// Extracts the body of a response, which must have status 200.
 fn body(answer: &str) -> io::Result<String> {
     let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((answer, ""));
     match head.split_whitespace().nth(1) {
@@ -44,17 +44,17 @@ fn body(answer: &str) -> io::Result<String> {
     }
 }
 
-/// The sum over all labels of a metric in Prometheus' text format; `None` if it is not there.
+/// Sums all series of a metric in the Prometheus text format. Returns `None` if there are none.
 pub(super) fn metric(page: &str, name: &str) -> Option<f64> {
     let mut sum = None;
     for line in page.lines() {
         let Some(rest) = line.strip_prefix(name) else { continue };
         let value = match rest.strip_prefix('{') {
-            // A label's value may hold a brace; the number comes behind the last one.
+            // Label values may contain braces, so split at the last one.
             Some(labels) => labels.rsplit_once('}').map(|(_, value)| value),
             None => rest.strip_prefix(' '),
         };
-        // A time stamp may stand behind the value.
+        // A timestamp may follow the value.
         let number = value.and_then(|value| value.split_whitespace().next()?.parse::<f64>().ok());
         if let Some(number) = number {
             *sum.get_or_insert(0.0) += number;

@@ -1,4 +1,4 @@
-//! A server as a child process, which ends with this value.
+//! A server process that is killed on drop.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use super::usage::{self, Usage};
 
-/// How much of a log is shown, in bytes: some twenty lines.
+/// How many bytes of a log to show in errors: about twenty lines.
 const TAIL: u64 = 3_000;
 
-/// Variables of the environment that would change what a server does.
+/// Prefixes of the environment variables that would reconfigure a server.
 const SETTINGS: [&str; 2] = ["QUORATE_", "ETCD_"];
 
-/// Without it etcd refuses to run on some kinds of machines.
+/// etcd requires this variable on some architectures.
 const ARCHITECTURE: &str = "ETCD_UNSUPPORTED_ARCH";
 
-/// Where the servers of `deploy/pgo.sh` write their profile, unless they are killed.
+/// Set by `deploy/pgo.sh`. Instrumented servers write their profile only if they exit normally.
 const PROFILE: &str = "LLVM_PROFILE_FILE";
-/// How long that may take.
+/// How long to wait for a normal exit.
 const EXIT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// A running server.
@@ -31,17 +31,17 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Starts a program, whose output goes into the file `log`.
+    /// Spawns a server whose output goes to the file `log`.
     ///
-    /// It is called on the thread that lives longest: on Linux a `kvnode` ends with the thread that
-    /// started it.
+    /// Call this on the main thread: on Linux, `kvnode` is killed when the thread that spawned it
+    /// exits.
     ///
     /// # Errors
-    /// The log cannot be made, or the program cannot be run.
+    /// The log cannot be created, or the binary cannot be run.
     pub(super) fn start(program: &Path, arguments: &[String], log: PathBuf) -> io::Result<Process> {
         let output = File::options().create(true).append(true).open(&log)?;
-        // Our allocator forbids huge pages to this process, and etcd would inherit that. A kernel
-        // that refuses this has refused the allocator too.
+        // mimalloc disables transparent huge pages for this process, and etcd would inherit that.
+        // If this call fails, so did mimalloc's.
         #[cfg(target_os = "linux")]
         let _ = rustix::thread::disable_transparent_huge_pages(false);
         let mut command = Command::new(program);
@@ -53,17 +53,17 @@ impl Process {
         }
         let child = command
             .args(arguments)
-            // The other end of the pipe closes when this process ends, however it ends.
+            // The pipe closes when this process exits, for any reason.
             .stdin(Stdio::piped())
             .stdout(output.try_clone()?)
             .stderr(output)
-            // Ctrl-C on a terminal reaches this process alone, which ends its children.
+            // Ctrl-C must reach only this process, which then stops its children.
             .process_group(0)
             .spawn()?;
         Ok(Process { child, log })
     }
 
-    /// How the process ended; `None` while it runs.
+    /// Returns the exit status, or `None` if the process is still running.
     pub(super) fn end(&mut self) -> Option<String> {
         match self.child.try_wait() {
             Ok(None) => None,
@@ -72,14 +72,14 @@ impl Process {
         }
     }
 
-    /// Kills the process by SIGKILL, and waits for its end.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(super) fn kill(&mut self) {
-        // It has ended already, or it ends now.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Closes its input, at which a server of ours exits, and waits a while for that.
+    /// Closes standard input, which makes `kvnode` exit, and waits up to [`EXIT_TIMEOUT`].
     fn let_end(&mut self) {
         drop(self.child.stdin.take());
         let began = Instant::now();
@@ -88,15 +88,15 @@ impl Process {
         }
     }
 
-    /// What the process takes.
+    /// Returns the process's resource usage.
     ///
     /// # Errors
-    /// It has ended.
+    /// The process has exited.
     pub(super) fn usage(&self) -> io::Result<Usage> {
         usage::of_process(self.child.id())
     }
 
-    /// The end of what the process wrote, from the beginning of a line.
+    /// Returns the last lines of the process's output.
     pub(super) fn last_words(&self) -> String {
         let read = || -> io::Result<String> {
             let mut file = File::open(&self.log)?;
@@ -120,8 +120,8 @@ impl Process {
 }
 
 impl Drop for Process {
-    /// Kills the process and waits for its end, so that its files can be removed afterwards. Its
-    /// data is thrown away, and an orderly end would only take time.
+    /// Kills and reaps the process, so that its files can be deleted. The data is discarded, so a
+    /// graceful shutdown is unnecessary.
     fn drop(&mut self) {
         if std::env::var_os(PROFILE).is_some() {
             self.let_end();

@@ -1,4 +1,4 @@
-//! What is printed: one table for people, or one object for machines.
+//! Summarises the results as a text table or as JSON.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::rounds::{Contender, Plan, Sample};
 use super::slice::{Figures, Work};
 use super::stats::{Spread, ratios};
 
-/// One figure of a slice: its name in JSON, what people read, how it is read and shown.
+/// A reported quantity: its JSON name, title, accessor and formatter.
 struct Measure {
     name: &'static str,
     title: &'static str,
@@ -17,7 +17,7 @@ struct Measure {
     show: fn(f64) -> String,
 }
 
-/// The name of the figure that has no ratio: mostly it is 0.
+/// The failure count has no ratio, because it is usually 0.
 const FAILED: &str = "failed";
 
 const MEASURES: [Measure; 9] = [
@@ -75,20 +75,20 @@ fn mebibytes(bytes: f64) -> String {
     format!("{:.0}", bytes / f64::from(1 << 20))
 }
 
-/// What was measured with what; the head of a report.
+/// The machine and the software under test.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Machine {
-    /// Processors that this process may use.
+    /// The number of CPUs available to this process.
     pub(super) processors: usize,
-    /// Load average of the last minute, before the first round.
+    /// The one-minute load average before the first round.
     pub(super) load: f64,
-    /// Version of our nodes.
+    /// The version of `kvnode`.
     pub(super) kvnode: String,
-    /// Version of etcd; `None` = not measured.
+    /// The version of etcd, if it was measured.
     pub(super) etcd: Option<String>,
-    /// Shards of our clusters.
+    /// The number of Quorate shards.
     pub(super) shards: u32,
-    /// The store of their logs; `None` = the default.
+    /// Quorate's log store, if overridden.
     pub(super) log_store: Option<String>,
 }
 
@@ -97,13 +97,13 @@ pub(super) struct Machine {
 pub(super) struct Report<'a> {
     machine: &'a Machine,
     plan: &'a Plan,
-    /// All slices in the order in which they were measured.
+    /// All trials, in the order in which they ran.
     samples: &'a [Sample],
     medians: Vec<Medians>,
     ratios: Vec<Ratios>,
 }
 
-/// Of each figure the median over the rounds.
+/// The median of each quantity across rounds.
 #[derive(Debug, Serialize)]
 struct Medians {
     operation: Work,
@@ -113,7 +113,7 @@ struct Medians {
     figures: BTreeMap<&'static str, Option<f64>>,
 }
 
-/// Of each figure the ratio to etcd's of the same round: the median and the quartiles of these.
+/// The median and quartiles of each quantity's per-round ratio to etcd.
 #[derive(Debug, Serialize)]
 struct Ratios {
     operation: Work,
@@ -125,7 +125,7 @@ struct Ratios {
 }
 
 impl<'a> Report<'a> {
-    /// The report of these slices, of which every round has the same.
+    /// Summarises `samples`. Every round must have the same trials.
     pub(super) fn new(machine: &'a Machine, plan: &'a Plan, samples: &'a [Sample]) -> Report<'a> {
         let first: Vec<&Sample> = samples.iter().filter(|sample| sample.round == 1).collect();
         let of = |sample: &Sample, contender, measure: &Measure| {
@@ -205,7 +205,7 @@ impl<'a> Report<'a> {
                     .iter()
                     .map(|contender| self.median(*contender, operation, clients, measure.name))
                     .collect();
-                // Reads sync nothing, and failures are seldom: such a line would say nothing.
+                // Omit uninformative rows: syncs for reads, and zero failures.
                 let none_failed = measure.name == FAILED && medians.iter().all(|m| *m == Some(0.0));
                 if none_failed || medians.iter().all(Option::is_none) {
                     continue;

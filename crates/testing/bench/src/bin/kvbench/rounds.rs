@@ -1,8 +1,8 @@
-//! The plan of rounds: who is visited when, and what a visit consists of.
+//! Runs a comparison in rounds.
 //!
-//! In each round every contender is visited once, and every second round goes the other way round
-//! (A B C, C B A, A B C): what changes on the machine over minutes meets all alike. A visit starts
-//! an empty cluster, stores all keys, and then measures; so every visit finds the same state.
+//! Each round measures every contender once. The order alternates (A B C, C B A), so that drift in
+//! the machine's speed affects all of them equally. Each contender gets a fresh cluster with all
+//! keys loaded, and so starts from the same state.
 
 use serde::Serialize;
 
@@ -11,23 +11,23 @@ use super::fatal::Fatal;
 use super::slice::{Figures, Shape, Work};
 use super::visit::{Visit, Way};
 
-/// Clients that store the keys; more than is measured with little, so that it is done soon.
+/// The number of clients that load the keys.
 pub(super) const LOAD_CLIENTS: u32 = 64;
 
-/// What is compared: a store and the way to reach it.
+/// A combination of store and client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Contender {
-    /// Our nodes by bare unary calls.
+    /// Quorate, through generated gRPC stubs.
     QuorateBare,
-    /// Our nodes by the native client.
+    /// Quorate, through `quorate_client`.
     QuorateNative,
-    /// etcd by the same bare unary calls.
+    /// etcd, through generated gRPC stubs.
     Etcd,
 }
 
 impl Contender {
-    /// The name that people read.
+    /// Returns the display name.
     pub(super) fn name(self) -> &'static str {
         match self {
             Contender::QuorateBare => "quorate bare",
@@ -45,39 +45,33 @@ impl Contender {
     }
 }
 
-/// What a run does.
+/// The parameters of a comparison.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Plan {
-    /// How often every contender is visited.
+    /// How many times each contender is measured.
     pub(super) rounds: u32,
-    /// What is measured.
     pub(super) operations: Vec<Work>,
-    /// The numbers of clients, each a slice of its own.
+    /// The numbers of clients, each measured in a separate trial.
     pub(super) clients: Vec<u32>,
     /// Connections to each node.
     pub(super) connections: u32,
-    /// What the slices have in common.
     #[serde(flatten)]
     pub(super) shape: Shape,
 }
 
-/// The figures of one slice, and which one it was.
+/// A trial's parameters and results.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Sample {
-    /// The round, from 1.
+    /// The one-based round number.
     pub(super) round: u32,
-    /// Who was measured.
     pub(super) contender: Contender,
-    /// What was done.
     pub(super) operation: Work,
-    /// By how many clients.
     pub(super) clients: u32,
-    /// What was measured.
     #[serde(flatten)]
     pub(super) figures: Figures,
 }
 
-/// Who is visited in a round, in order.
+/// Returns the order of the contenders in a round.
 fn order(round: u32, with_etcd: bool) -> Vec<Contender> {
     let mut all = vec![Contender::QuorateBare, Contender::Etcd, Contender::QuorateNative];
     all.retain(|contender| with_etcd || *contender != Contender::Etcd);
@@ -87,16 +81,16 @@ fn order(round: u32, with_etcd: bool) -> Vec<Contender> {
     all
 }
 
-/// The slices of a visit, in order.
+/// Returns the trials to run on each cluster, in order.
 fn slices(operations: &[Work], clients: &[u32]) -> Vec<(Work, u32)> {
     let all = operations.iter().flat_map(|work| clients.iter().map(|clients| (*work, *clients)));
     [(Work::Load, LOAD_CLIENTS)].into_iter().chain(all).collect()
 }
 
-/// Carries out the whole plan; progress goes to standard error.
+/// Runs the plan, printing progress to standard error.
 ///
 /// # Errors
-/// A cluster does not start or a slice has no figures: half a comparison is none.
+/// A cluster does not start, or a trial fails. Partial results are discarded.
 pub(super) async fn run(plan: &Plan, setup: &Setup) -> Result<Vec<Sample>, Fatal> {
     let mut samples = Vec::new();
     for round in 1..=plan.rounds {

@@ -1,8 +1,8 @@
-//! One slice of a visit: a closed loop of some clients for some seconds, and what it took.
+//! A trial: one closed-loop measurement of a workload with a fixed number of clients.
 //!
-//! Operations count when they end between two readings of the processor times; operations of the
-//! warm-up before and the last ones under way do not. Syncs are read while nothing is under way,
-//! and divided by all writes that were acknowledged between the readings, warm-up included.
+//! An operation counts if it finishes between the two CPU time readings, which excludes the warm-up
+//! and the operations still in flight at the end. Sync counters are read while the cluster is idle,
+//! and divided by all writes acknowledged in between, including the warm-up.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,80 +20,81 @@ use super::fatal::Fatal;
 use super::store::{Freshness, Refusal, Store};
 use super::usage::{self, Usage};
 
-/// How long the operations under way at the end of a slice may take.
+/// How long to wait for operations in flight at the end of a trial.
 const LAST_PATIENCE: Duration = Duration::from_secs(10);
 
-/// How long storing all keys may take.
+/// The time limit for loading all keys.
 const LOAD_PATIENCE: Duration = Duration::from_secs(600);
 
-/// How long a client rests after a failure, which must not become a busy loop.
+/// The pause after a failure, which prevents a busy loop.
 const REST: Duration = Duration::from_millis(10);
 
-/// The servers that a slice drives, as far as it reads what they take.
+/// Monitors the servers during a trial.
 pub(super) trait Servers {
-    /// Checks that every server still runs.
+    /// Checks that every server is still running.
     ///
     /// # Errors
-    /// One has ended.
+    /// A server has exited.
     fn check_alive(&mut self) -> Result<(), Fatal>;
 
-    /// What all servers together have taken so far.
+    /// Returns the total resource usage of the servers.
     ///
     /// # Errors
-    /// A server has ended.
+    /// A server has exited.
     fn usage(&self) -> Result<Usage, Fatal>;
 
-    /// Syncs of the logs of all servers so far.
+    /// Returns the total number of log syncs.
     ///
     /// # Errors
-    /// A server's metrics cannot be read, or do not count its syncs.
+    /// A server's sync counter cannot be read.
     fn syncs(&self) -> impl Future<Output = Result<f64, Fatal>>;
 
-    /// Bytes that the data of all servers takes on the disk, as allocated.
+    /// Returns the total disk space allocated to the data directories, in bytes.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// A directory cannot be read.
     fn disk(&self) -> Result<u64, Fatal>;
 }
 
-/// Rows of a scan.
+/// The number of rows per scan.
 const ROWS: u64 = 1_000;
 
-/// Keys that a bundle writes.
+/// The number of keys per bundle.
 const BUNDLE: u64 = 128;
 
-/// Writes in a hundred operations of a mixed load.
+/// The percentage of writes in the mixed workload.
 const WRITES: u8 = 10;
 
-/// The keys that a client swaps. They are its own, so that it knows their revisions.
+/// The number of keys that each client swaps. No other client writes them, so it knows their
+/// revisions.
 const OWN_KEYS: u64 = 16;
 
-/// What the clients of a slice do.
+/// The operations that clients run during a trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Work {
-    /// Store every key once; this slice ends when that is done, and the writes that failed are
-    /// repeated.
+    /// Write every key once, retrying failures. The trial lasts until all are stored.
     #[value(skip)]
     Load,
-    /// Write keys that exist
+    /// Overwrite existing keys
     Put,
-    /// Read keys that exist, linearizably
+    /// Linearizable reads of existing keys
     Get,
-    /// Read keys from any node as it has them; etcd calls this serializable
+    /// Reads from any node's local state, which etcd calls serializable
     StaleGet,
     /// Nine linearizable reads for each write
     Mixed,
-    /// Write keys on the condition that they are at a known revision
+    /// Compare-and-set on a known revision
     Swap,
-    /// Read 1,000 keys in order, linearizably
+    /// Linearizable scans of 1,000 keys
     Scan,
-    /// Write 128 keys at a time: etcd in one transaction, ours side by side; each key counts
+    /// Write 128 keys at a time, as one transaction in etcd and concurrent puts in Quorate; each
+    /// key counts as an operation
     Bundle,
 }
 
 impl Work {
-    /// The name of the operation.
+    /// Returns the display name.
     pub(super) fn name(self) -> &'static str {
         match self {
             Work::Load => "load",
@@ -107,80 +108,79 @@ impl Work {
         }
     }
 
-    /// Whether it changes anything.
+    /// Whether the workload includes writes.
     pub(super) fn writes(self) -> bool {
         !matches!(self, Work::Get | Work::StaleGet | Work::Scan)
     }
 
-    /// How many operations there are in one that a client has under way.
+    /// Returns how many operations each iteration of a client counts as.
     pub(super) fn size(self) -> u64 {
         if self == Work::Bundle { BUNDLE } else { 1 }
     }
 }
 
-/// What all slices of a run have in common.
+/// The parameters shared by all trials of a run.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Shape {
-    /// Number of different keys, at least 1; all are taken equally often.
+    /// The number of distinct keys, at least 1. They are chosen uniformly.
     pub(super) keys: u64,
-    /// Bytes of a value.
+    /// The value size in bytes.
     pub(super) value_size: usize,
-    /// How long the loop runs before it counts.
+    /// How long to run before measuring.
     #[serde(serialize_with = "seconds")]
     pub(super) warm_up: Duration,
-    /// How long it counts.
+    /// How long to measure.
     #[serde(serialize_with = "seconds")]
     pub(super) duration: Duration,
 }
 
-/// A duration as JSON has it: in seconds.
+/// Serializes a duration as seconds.
 fn seconds<S: serde::Serializer>(duration: &Duration, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_f64(duration.as_secs_f64())
 }
 
-/// Which slice.
+/// The parameters specific to one trial.
 #[derive(Clone, Debug)]
 pub(super) struct Slice {
-    /// What the clients do.
     pub(super) work: Work,
-    /// How many there are; each has one operation under way.
+    /// The number of clients, each with one operation in flight.
     pub(super) clients: u32,
-    /// What messages call it.
+    /// The name used in messages.
     pub(super) name: String,
-    /// Makes its values and its choice of keys differ from those of other slices.
+    /// A unique id that seeds the trial's keys and values.
     pub(super) number: u64,
 }
 
-/// What a slice measured.
+/// The results of a trial.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Figures {
-    /// Operations that were answered in the measured time.
+    /// The number of operations that succeeded in the measurement window.
     pub(super) operations: u64,
-    /// Operations that failed in the measured time; they are in no other figure.
+    /// The number of operations that failed in the window. Other results exclude them.
     pub(super) failed: u64,
-    /// What the first of them said.
+    /// The first error message.
     pub(super) first_failure: Option<String>,
-    /// The measured time, in seconds.
+    /// The length of the window.
     pub(super) seconds: f64,
     /// Operations per second.
     pub(super) per_second: f64,
-    /// Half of the operations took at most this, in microseconds.
+    /// The median latency.
     pub(super) p50_us: f64,
-    /// Ninety-nine in a hundred took at most this, in microseconds.
+    /// The 99th percentile latency.
     pub(super) p99_us: f64,
-    /// Processor time of all servers together for one operation, in microseconds.
+    /// The CPU time per operation, summed over all servers.
     pub(super) server_cpu_us: f64,
-    /// Processor time of this process for one operation, in microseconds.
+    /// The CPU time per operation of this process.
     pub(super) client_cpu_us: f64,
-    /// Syncs of the logs of all servers for one acknowledged write; `None` for reads.
+    /// Log syncs per acknowledged write, summed over all servers. `None` for reads.
     pub(super) syncs_per_write: Option<f64>,
-    /// Resident memory of all servers together at the end, in bytes.
+    /// The servers' total resident memory at the end.
     pub(super) memory_bytes: u64,
-    /// What their data directories take on the disk after the end, in bytes.
+    /// The servers' total disk usage at the end.
     pub(super) disk_bytes: u64,
 }
 
-/// Where a slice stands: which operations count.
+/// The phase of a trial, which determines whether operations count.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 enum Phase {
@@ -191,7 +191,7 @@ enum Phase {
 
 struct Shared {
     phase: AtomicU8,
-    /// The next key that is stored.
+    /// The next key to load.
     next_key: AtomicU64,
     shape: Shape,
     slice: Slice,
@@ -207,13 +207,13 @@ impl Shared {
     }
 }
 
-/// The counts of one client.
+/// One client's results.
 #[derive(Default)]
 struct Tally {
     latencies: Latencies,
     failed: u64,
     first_failure: Option<String>,
-    /// Writes that were acknowledged, whether or not they count.
+    /// Acknowledged writes, including those outside the measurement window.
     writes: u64,
 }
 
@@ -226,12 +226,12 @@ impl Tally {
     }
 }
 
-/// Runs a slice against a cluster that does nothing else.
+/// Runs a trial against an otherwise idle cluster.
 ///
-/// It is bounded in time: by warm-up, duration and 10 s, or 10 minutes for a load.
+/// Takes at most the warm-up and the duration plus 10 s, or 10 minutes when loading keys.
 ///
 /// # Errors
-/// No operation succeeded, one had no answer in 10 s after the end, or a server ended.
+/// No operation succeeded, the time limit was exceeded, or a server exited.
 pub(super) async fn run<S: Store>(
     store: &S,
     cluster: &mut impl Servers,
@@ -252,7 +252,7 @@ pub(super) async fn run<S: Store>(
     let syncs_before = cluster.syncs().await?;
     let mut clients = JoinSet::new();
     if slice.work == Work::Load {
-        // What was begun before the first reading would not count.
+        // Loading has no warm-up, so every operation counts.
         shared.enter(Phase::Measured);
     }
     let mut before = (cluster.usage()?, this_process()?, Instant::now());
@@ -263,7 +263,7 @@ pub(super) async fn run<S: Store>(
     let joined = |clients: JoinSet<Tally>, patience| timeout(patience, clients.join_all());
     let after = if slice.work == Work::Load {
         let tallies = joined(clients, LOAD_PATIENCE).await.map_err(|_| {
-            // Each client has a key under way.
+            // Each client has one key in flight.
             let begun = shared.next_key.load(Ordering::Relaxed).min(shape.keys);
             let stored = begun.saturating_sub(u64::from(slice.clients));
             let seconds = LOAD_PATIENCE.as_secs();
@@ -313,11 +313,11 @@ pub(super) async fn run<S: Store>(
     })
 }
 
-/// One operation, ready to be carried out.
+/// An operation that is ready to execute.
 enum Operation {
     Put(Bytes, Bytes),
     Get(Bytes, Freshness),
-    /// Writes one of the client's own keys, of this number, if it is at this revision.
+    /// A compare-and-set: the key index, expected revision and new value.
     Swap(u64, u64, Bytes),
     Scan(u64),
     Bundle(Vec<(Bytes, Bytes)>),
@@ -330,20 +330,20 @@ struct Client<S> {
     shared: Arc<Shared>,
     keys: KeyChooser,
     values: ValueMaker,
-    /// The revisions of its own keys, by their numbers.
+    /// The revisions of this client's keys, by key index.
     revisions: HashMap<u64, u64>,
 }
 
-/// Bytes of a key.
+/// The key size in bytes.
 pub(super) const KEY_SIZE: usize = 18;
 
-/// The key of a number. All are of one length, so that they cost the same.
+/// Returns the key with this index. All keys have the same length, and so the same cost.
 fn key(number: u64) -> Bytes {
     Bytes::from(format!("bench/{number:012}"))
 }
 
 impl<S: Store> Client<S> {
-    /// The next operation, which takes this key.
+    /// Builds the next operation, for the key index `chosen`.
     async fn prepare(&mut self, chosen: u64) -> Result<Operation, Refusal> {
         let mut value = || Bytes::from(self.values.next_value());
         Ok(match self.shared.slice.work {
@@ -354,7 +354,7 @@ impl<S: Store> Client<S> {
             Work::Swap => {
                 let clients = u64::from(self.shared.slice.clients);
                 let keys = self.shared.shape.keys;
-                // Of as many keys in a row as there are clients each has one.
+                // A client owns the indexes that equal its number modulo `clients`.
                 let own = self.number + clients * (chosen % OWN_KEYS);
                 let own = own % (keys - keys % clients).max(1);
                 let revision = match self.revisions.get(&own) {
@@ -372,7 +372,7 @@ impl<S: Store> Client<S> {
         })
     }
 
-    /// Carries it out, and returns how many keys it wrote.
+    /// Executes an operation and returns the number of keys written.
     async fn carry_out(&mut self, operation: Operation) -> Result<u64, Refusal> {
         let Shape { keys, value_size, .. } = self.shared.shape;
         match operation {
@@ -382,7 +382,7 @@ impl<S: Store> Client<S> {
                 check(found.value.len(), value_size, "bytes of a value").map(|()| 0)
             }
             Operation::Swap(own, revision, value) => {
-                // What becomes of it is not known if it has no answer.
+                // If the request fails, the revision is unknown.
                 self.revisions.remove(&own);
                 let revision = self.store.swap(key(own), revision, value).await?;
                 self.revisions.insert(own, revision);
@@ -397,7 +397,7 @@ impl<S: Store> Client<S> {
     }
 }
 
-/// One client: an operation after the other, until the slice is over.
+/// Runs one client's operations back to back until the trial is over.
 async fn work<S: Store>(mut store: S, number: u32, shared: Arc<Shared>) -> Tally {
     let Shape { keys, value_size, .. } = shared.shape;
     let slice = &shared.slice;
@@ -449,7 +449,7 @@ async fn work<S: Store>(mut store: S, number: u32, shared: Arc<Shared>) -> Tally
     tally
 }
 
-/// An answer that is not what was written does not count.
+/// Fails a read whose size differs from what was written.
 fn check(read: usize, written: usize, what: &str) -> Result<(), Refusal> {
     if read == written {
         return Ok(());

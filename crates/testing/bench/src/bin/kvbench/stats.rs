@@ -1,21 +1,18 @@
-//! Medians, quartiles, and ratios of pairs.
+//! Medians, quartiles and paired ratios.
 
 use serde::Serialize;
 
-/// A median with its quartiles: half of the rounds lie between these.
+/// A median with its lower and upper quartiles.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(super) struct Spread {
-    /// The median.
     pub(super) median: f64,
-    /// A quarter lies at or below it.
     pub(super) lower_quartile: f64,
-    /// A quarter lies at or above it.
     pub(super) upper_quartile: f64,
 }
 
 impl Spread {
-    /// The spread of some values; `None` of none. Between two values it is interpolated linearly
-    /// (type 7 of Hyndman and Fan, the default of R and NumPy).
+    /// Computes the quartiles, or returns `None` if `values` is empty. Interpolates linearly
+    /// (Hyndman and Fan's type 7, the default in R and NumPy).
     pub(super) fn of(mut values: Vec<f64>) -> Option<Spread> {
         values.sort_by(f64::total_cmp);
         let at = |quantile: f64| {
@@ -28,8 +25,7 @@ impl Spread {
     }
 }
 
-/// The ratios of pairs, each of one round. A pair of which one is missing, or the second is 0, has
-/// none.
+/// Returns the ratio of each pair, skipping incomplete pairs and zero denominators.
 pub(super) fn ratios(pairs: impl IntoIterator<Item = (Option<f64>, Option<f64>)>) -> Vec<f64> {
     let ratio = |(ours, theirs): (Option<f64>, Option<f64>)| match (ours, theirs) {
         (Some(ours), Some(theirs)) if theirs != 0.0 => Some(ours / theirs),

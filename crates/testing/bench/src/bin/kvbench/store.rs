@@ -1,5 +1,4 @@
-//! The ways to reach a store, behind one trait: the loop that measures does not know which it
-//! drives.
+//! A common interface to the stores' clients, so that one loop can drive all of them.
 
 mod bare;
 mod etcd;
@@ -11,45 +10,43 @@ pub(super) use bare::Bare;
 pub(super) use etcd::Etcd;
 pub(super) use native::Native;
 
-/// Why an operation has no answer, as a sentence.
+/// The error message of a failed operation.
 #[derive(Debug)]
 pub(super) struct Refusal(pub(super) String);
 
 impl<E: std::error::Error> From<E> for Refusal {
-    /// In the words of the store.
     fn from(error: E) -> Refusal {
         Refusal(error.to_string())
     }
 }
 
-/// How fresh a read has to be.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Freshness {
-    /// It reflects every write that was acknowledged before it began.
+    /// Reflects every write acknowledged before the read began.
     Linearizable,
-    /// The node that is asked answers from its own state; etcd calls it serializable.
+    /// Served from the node's local state. etcd calls this serializable.
     Stale,
 }
 
-/// A key as it was read.
+/// The result of a read.
 #[derive(Clone, Debug)]
 pub(super) struct Found {
-    /// Its value.
     pub(super) value: Bytes,
-    /// The revision of its last write.
+    /// The revision of the key's last write.
     pub(super) revision: u64,
 }
 
-/// A way to reach a store, of one client of the closed loop. A clone shares its connections.
+/// A client of a store. Clones share their connections.
 pub(super) trait Store: Clone + Send + 'static {
-    /// Puts this client's first operation on another connection than those of its neighbours.
+    /// Selects the first connection by client number, to spread clients over the connections.
     fn begin_at(&mut self, client: usize);
 
     /// Writes a key.
     fn put(&mut self, key: Bytes, value: Bytes)
     -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Writes keys that differ, and waits for all.
+    /// Writes distinct keys and waits for all of them.
     fn put_all(
         &mut self,
         bundle: Vec<(Bytes, Bytes)>,
@@ -70,12 +67,12 @@ pub(super) trait Store: Clone + Send + 'static {
         value: Bytes,
     ) -> impl Future<Output = Result<u64, Refusal>> + Send;
 
-    /// Reads up to `rows` keys with their values, from this key on; returns how many there were.
+    /// Reads up to `rows` keys and values, starting at `from`. Returns the number read.
     fn scan(&mut self, from: Bytes, rows: u64)
     -> impl Future<Output = Result<u64, Refusal>> + Send;
 }
 
-/// Writes keys as single operations that are all under way at once.
+/// Writes keys with concurrent single puts.
 async fn side_by_side<S: Store>(store: S, bundle: Vec<(Bytes, Bytes)>) -> Result<(), Refusal> {
     let put = |(number, (key, value))| {
         let mut store = store.clone();
@@ -88,7 +85,7 @@ async fn side_by_side<S: Store>(store: S, bundle: Vec<(Bytes, Bytes)>) -> Result
     all.into_iter().collect()
 }
 
-/// Connections that are used in turn, one operation each: what the routing of a bare client is.
+/// Rotates through connections, one operation at a time.
 #[derive(Clone, Debug)]
 struct Rotation<C> {
     connections: Vec<C>,
@@ -96,7 +93,7 @@ struct Rotation<C> {
 }
 
 impl<C> Rotation<C> {
-    /// Over at least one connection.
+    /// `connections` must not be empty.
     fn new(connections: Vec<C>) -> Rotation<C> {
         assert!(!connections.is_empty(), "no connection to use");
         Rotation { connections, next: 0 }
@@ -106,7 +103,6 @@ impl<C> Rotation<C> {
         self.next = client % self.connections.len();
     }
 
-    /// Each connection, once.
     fn all(&mut self) -> impl Iterator<Item = &mut C> {
         self.connections.iter_mut()
     }
@@ -118,12 +114,12 @@ impl<C> Rotation<C> {
     }
 }
 
-/// A refusal for an absent key: every key was written before the first read.
+/// The error for a missing key. All keys are loaded before the first read.
 fn absent(key: &Bytes) -> Refusal {
     Refusal(format!("the key {} is absent", String::from_utf8_lossy(key)))
 }
 
-/// A refusal for a key that was written by another client than its own.
+/// The error for a failed compare-and-set.
 fn swapped(key: &Bytes) -> Refusal {
     Refusal(format!("the key {} is at another revision", String::from_utf8_lossy(key)))
 }

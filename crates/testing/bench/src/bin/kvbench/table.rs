@@ -1,12 +1,12 @@
-//! `kvbench table`: everything that is promised about speed and size, measured by one command.
+//! `kvbench table`: the full benchmark suite.
 //!
-//! | module | what it does |
+//! | Module | Purpose |
 //! |---|---|
-//! | `chapters` | what is measured: each chapter visits every entrant, and notes readings |
-//! | `silence` | how long no write is acknowledged when a leader is killed |
-//! | `rows` | which readings are compared, and what is wanted |
-//! | `sheet` | medians and ratios, as a table |
-//! | `plot` | rates and latencies against the number of clients |
+//! | `scenarios` | The measurements to run on each entrant |
+//! | `failover` | The write outage after a leader is killed |
+//! | `rows` | Which readings are compared |
+//! | `summary` | The table of medians and ratios |
+//! | `plot` | Throughput and latency by number of clients |
 
 mod chapters;
 mod plot;
@@ -25,13 +25,13 @@ pub(super) use chapters::Chapter;
 pub(super) use plot::plot;
 pub(super) use sheet::Sheet;
 
-/// Bytes of a value, but for the chapters that say another size.
+/// The value size in bytes, unless a scenario overrides it.
 pub(super) const VALUE_SIZE: usize = 256;
 
-/// Who is measured: a store, and how it is set up.
+/// A store and configuration to measure.
 #[derive(Clone, Debug)]
 pub(super) struct Entrant {
-    /// What people read.
+    /// The display name.
     pub(super) name: String,
     pub(super) kind: Kind,
     pub(super) setup: Setup,
@@ -39,24 +39,24 @@ pub(super) struct Entrant {
 
 #[cfg(test)]
 impl Entrant {
-    /// One that is never started.
+    /// Creates an entrant that is never started.
     fn named(name: &str, kind: Kind) -> Entrant {
         Entrant { name: name.to_owned(), kind, setup: Setup::default() }
     }
 }
 
-/// What a visit has found, by name.
+/// The measurements from one round, by name.
 pub(super) type Readings = BTreeMap<String, f64>;
 
-/// Everything that was found.
+/// The readings of all entrants and rounds.
 #[derive(Debug, Default)]
 pub(super) struct Found {
-    /// By entrant and round.
+    /// Keyed by entrant index and round.
     by: BTreeMap<(usize, u32), Readings>,
 }
 
 impl Found {
-    /// The readings of one name of an entrant, by round.
+    /// Returns an entrant's readings named `name`, by round.
     fn of(&self, entrant: usize, name: &str) -> BTreeMap<u32, f64> {
         let mine = self.by.iter().filter(|((who, _), _)| *who == entrant);
         mine.filter_map(|((_, round), found)| Some((*round, *found.get(name)?))).collect()
@@ -67,29 +67,29 @@ impl Found {
     }
 }
 
-/// How much of everything is done.
+/// The sizes and durations that the scenarios use.
 #[derive(Clone, Debug)]
 pub(super) struct Extent {
-    /// How often each entrant is visited where a visit is short.
+    /// The number of rounds for short scenarios.
     pub(super) rounds: u32,
-    /// The slices about speed.
+    /// The default trial parameters.
     pub(super) shape: Shape,
-    /// The keys of a large store.
+    /// The number of keys in the `size` scenario.
     pub(super) many_keys: u64,
-    /// The keys of a store with little memory.
+    /// The number of keys in the `cache` scenario.
     pub(super) uncached_keys: u64,
-    /// Slices of steady overwriting, and how long one is.
+    /// The number and length of the trials in the `age` scenario.
     pub(super) minutes: (u32, Duration),
-    /// Puts after which the size on the disk is read.
+    /// The number of puts after which disk usage is measured.
     pub(super) overwritten: u64,
     /// How many leaders are killed.
     pub(super) kills: u32,
-    /// How long an idle cluster is watched.
+    /// How long an idle cluster is measured.
     pub(super) idle: Duration,
 }
 
 impl Extent {
-    /// What the figures of the README are made with.
+    /// The scale for real measurements.
     pub(super) fn full(rounds: u32) -> Extent {
         let (warm_up, duration) = (Duration::from_secs(1), Duration::from_secs(4));
         Extent {
@@ -104,7 +104,7 @@ impl Extent {
         }
     }
 
-    /// Enough to see that everything works, and for no figure.
+    /// The scale for a smoke test.
     pub(super) fn short() -> Extent {
         let (warm_up, duration) = (Duration::from_millis(50), Duration::from_millis(300));
         Extent {
@@ -120,11 +120,10 @@ impl Extent {
     }
 }
 
-/// The stores that are compared: ours with each store of its log, each etcd, and servers that do
-/// nothing.
+/// Returns the entrants: Quorate with each log store, each etcd binary, and the no-op servers.
 ///
 /// # Errors
-/// An etcd does not say its version.
+/// An etcd binary does not report its version.
 pub(super) fn entrants(setup: &Setup, etcds: &[PathBuf]) -> Result<Vec<Entrant>, Fatal> {
     let ours = ["sled", "file"].map(|store| {
         let setup = Setup { log_store: Some(store.to_owned()), ..setup.clone() };
@@ -141,10 +140,10 @@ pub(super) fn entrants(setup: &Setup, etcds: &[PathBuf]) -> Result<Vec<Entrant>,
     ours.into_iter().map(Ok).chain(theirs).chain([Ok(noop)]).collect()
 }
 
-/// Visits every entrant for each chapter; progress goes to standard error.
+/// Runs each scenario on the entrants that it applies to, printing progress to standard error.
 ///
 /// # Errors
-/// A cluster does not start, or a slice has no figures.
+/// A cluster does not start, or a trial fails.
 pub(super) async fn run(
     chapters: &[Chapter],
     extent: &Extent,
@@ -154,7 +153,7 @@ pub(super) async fn run(
     for chapter in chapters {
         let rounds = if chapter.is_long() { 1 } else { extent.rounds };
         for round in 1..=rounds {
-            // Every second round goes the other way round, as those of a comparison do.
+            // Alternate the order, to cancel out drift in the machine's speed.
             let mut order: Vec<usize> = (0..entrants.len()).collect();
             if round % 2 == 0 {
                 order.reverse();

@@ -1,9 +1,9 @@
-//! Clusters of ours that take turns under one load, to compare them on a noisy machine.
+//! Interleaves load across Quorate clusters, to compare them on a noisy machine.
 //!
-//! The speed of a shared machine changes within seconds, by more than such clusters differ. So all
-//! of them run all the time, and the load goes from one to the next several times a second. What a
-//! cluster does while idle, or puts off, such as a checkpoint, may fall into another's turn: it is
-//! not for differences in that, nor for etcd.
+//! A shared machine's speed varies within seconds, by more than the clusters differ. All clusters
+//! therefore keep running while the load switches between them several times a second. Idle or
+//! deferred work, such as a checkpoint, may fall into another cluster's turn, so this method cannot
+//! compare such work and does not suit etcd.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use super::fatal::Fatal;
 use super::slice::{Figures, Shape, Work};
 use super::visit::{Visit, Way};
 
-/// How long a turn is measured.
+/// The measured length of a turn.
 const TURN: Duration = Duration::from_millis(200);
-/// How long it runs before that: all clients begin at once, which they do not later.
+/// Excludes the burst at the start of a turn, when all clients send at once.
 const TURN_WARM_UP: Duration = Duration::from_millis(30);
 
-/// The figures of several turns together.
+/// Results averaged over several turns.
 #[derive(Debug, Serialize)]
 pub(super) struct Mean {
     pub(super) per_second: f64,
@@ -26,7 +26,7 @@ pub(super) struct Mean {
 }
 
 impl Mean {
-    /// Of sums: the processor time of one turn is only a few ticks of its clock.
+    /// Computes the means from totals, because one turn's CPU time is only a few clock ticks.
     pub(super) fn of(turns: &[Figures]) -> Mean {
         let sum = |of: fn(&Figures) -> f64| turns.iter().map(of).sum::<f64>();
         let operations = sum(|turn| turn.operations as f64);
@@ -37,11 +37,11 @@ impl Mean {
     }
 }
 
-/// Loads the clusters by turns, each for the warm-up and the duration of the shape in all. Returns
-/// the turns of each, in the order of the visits.
+/// Warms up each cluster, then alternates the load until each has been measured for the configured
+/// duration. Returns the results of each cluster's turns, in input order.
 ///
 /// # Errors
-/// An operation fails, or a server ends.
+/// An operation fails, or a server exits.
 pub(super) async fn take(
     visits: &mut [Visit],
     way: Way,

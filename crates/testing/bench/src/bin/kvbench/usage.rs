@@ -1,4 +1,4 @@
-//! What processes and directories take, as Linux counts it.
+//! Measures CPU, memory and disk usage on Linux.
 
 use std::fs;
 use std::io;
@@ -6,19 +6,19 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// What a process has taken so far.
+/// The resource usage of a process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Usage {
-    /// Processor time of all its threads, also of those that ended, in user and kernel mode.
+    /// User and system CPU time of all threads, including those that have exited.
     pub(super) cpu: Duration,
-    /// Resident memory in bytes; mapped files count with the pages that are in memory.
+    /// Resident memory in bytes, including resident pages of mapped files.
     pub(super) resident: u64,
 }
 
-/// What the process with this id takes.
+/// Returns the resource usage of a process.
 ///
 /// # Errors
-/// There is no such process, or `/proc` has another form than Linux documents.
+/// The process does not exist, or its `/proc` files are malformed.
 pub(super) fn of_process(pid: u32) -> io::Result<Usage> {
     let malformed = |file: &str| {
         let message = format!("/proc/{pid}/{file} has a form that is not known here");
@@ -33,10 +33,10 @@ pub(super) fn of_process(pid: u32) -> io::Result<Usage> {
     Ok(Usage { cpu, resident })
 }
 
-/// `utime` + `stime` of the text of `/proc/PID/stat`, in clock ticks.
+/// Parses `utime` + `stime`, in clock ticks, from `/proc/PID/stat`.
 ///
-/// The second field is the program's name in parentheses, which may hold spaces and parentheses
-/// itself: the fields are counted from the last one.
+/// The second field is the command name in parentheses. It may contain spaces and parentheses, so
+/// fields are counted from the last `)`.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
     // Field 3, the state, is the first here; `utime` is field 14 and `stime` field 15.
@@ -46,7 +46,7 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
     user.checked_add(kernel)
 }
 
-/// `VmRSS` of the text of `/proc/PID/status`, in bytes; a zombie has none, which is 0.
+/// Parses `VmRSS`, in bytes, from `/proc/PID/status`. Returns 0 for a zombie, which has none.
 fn resident_bytes(status: &str) -> Option<u64> {
     let mut lines = status.lines();
     let Some(line) = lines.find_map(|line| line.strip_prefix("VmRSS:")) else {
@@ -56,13 +56,12 @@ fn resident_bytes(status: &str) -> Option<u64> {
     kibibytes.checked_mul(1024)
 }
 
-/// Bytes of all files below a directory, as allocated on the disk. What vanishes meanwhile is not
-/// counted.
+/// Returns the bytes allocated to all files under a directory, ignoring files deleted meanwhile.
 ///
 /// # Errors
 /// A directory or file cannot be read.
 pub(super) fn of_directory(directory: &Path) -> io::Result<u64> {
-    /// The unit of `st_blocks`, whatever the file system's blocks are.
+    /// The unit of `st_blocks`, regardless of the file system's block size.
     const BLOCK: u64 = 512;
     let mut bytes = 0;
     let mut open = vec![directory.to_owned()];

@@ -1,6 +1,6 @@
-//! `kvbench --versus`: what a change of `kvnode` gains, to a few per cent on a noisy machine.
+//! `kvbench --versus`: compares two `kvnode` binaries.
 //!
-//! A cluster of each program runs all the time, and they take [`turns`].
+//! It uses [`interleave`] to resolve differences of a few percent on a noisy machine.
 
 use comfy_table::{Table, presets};
 use serde::Serialize;
@@ -14,7 +14,7 @@ use super::stats::Spread;
 use super::turns::{self, Mean};
 use super::visit::{Visit, Way};
 
-/// One kind of load, on this program and on the other.
+/// The results of one workload on both binaries.
 #[derive(Debug, Serialize)]
 pub(super) struct Row {
     contender: Contender,
@@ -22,11 +22,11 @@ pub(super) struct Row {
     clients: u32,
     this: Mean,
     other: Mean,
-    /// The rate of this one to the other's, over the rounds.
+    /// The per-round throughput ratio of `this` to `other`.
     ratio: Option<Spread>,
 }
 
-/// Carries out a plan for both; progress goes to standard error.
+/// Runs the plan on both binaries, printing progress to standard error.
 ///
 /// # Errors
 /// A cluster does not start, or an operation fails.
@@ -69,7 +69,7 @@ async fn row(
     Ok(Row { contender, operation, clients, this, other, ratio: Spread::of(ratios) })
 }
 
-/// The rows for people.
+/// Formats the rows as a text table.
 pub(super) fn table(rows: &[Row]) -> String {
     let mut table = Table::new();
     let titles = ["WAY", "OPERATION", "CLIENTS", "THIS", "OTHER", "THIS / OTHER"];

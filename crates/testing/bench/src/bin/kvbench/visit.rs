@@ -1,4 +1,4 @@
-//! A visit: a cluster that was started for it alone, and the ways to reach it.
+//! A fresh cluster with client connections, on which trials run.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,16 +10,16 @@ use super::fatal::Fatal;
 use super::slice::{self, Figures, Shape, Slice, Work};
 use super::store::{Bare, Etcd, Native, Refusal};
 
-/// How the clients of a slice reach the store.
+/// The kind of client that a trial uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Way {
-    /// By generated code on a channel, which both stores have.
+    /// Generated gRPC stubs.
     Bare,
-    /// By our own client. Of etcd there is none.
+    /// `quorate_client`. Other stores fall back to `Bare`.
     Native,
 }
 
-/// A store that clients reach in one of these ways.
+/// A client of any kind.
 #[derive(Clone)]
 pub(super) enum Reach {
     Bare(Bare),
@@ -27,27 +27,27 @@ pub(super) enum Reach {
     Etcd(Etcd),
 }
 
-/// A cluster and the connections to it. It ends with this value.
+/// A cluster and the connections to it. Dropping it stops the cluster.
 #[derive(Debug)]
 pub(super) struct Visit {
     pub(super) cluster: Cluster,
     kind: Kind,
-    /// What messages call the store.
+    /// The store's name in messages.
     name: String,
     channels: Vec<Channel>,
     natives: Vec<Client>,
 }
 
-/// A number with its noun.
+/// Formats a count with its noun, pluralised if needed.
 pub(super) fn plural(count: u32, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
 impl Visit {
-    /// Starts an empty cluster, and opens this number of connections to each node.
+    /// Starts an empty cluster and opens `connections` connections to each node.
     ///
     /// # Errors
-    /// The cluster does not start, or does not take a connection.
+    /// The cluster does not start, or refuses a connection.
     pub(super) async fn start(
         name: &str,
         kind: Kind,
@@ -64,10 +64,10 @@ impl Visit {
         Ok(Visit { cluster, kind, name: name.to_owned(), channels, natives })
     }
 
-    /// Lets some clients work, and returns what it took.
+    /// Runs a trial and prints its throughput to standard error.
     ///
     /// # Errors
-    /// Those of [`slice::run`].
+    /// See [`trial::run`].
     pub(super) async fn measure(
         &mut self,
         way: Way,
@@ -80,7 +80,7 @@ impl Visit {
         Ok(figures)
     }
 
-    /// The same without a line of progress, and with what messages call the slice.
+    /// Runs a trial without printing, and returns its name and results.
     pub(super) async fn slice(
         &mut self,
         way: Way,
@@ -88,7 +88,7 @@ impl Visit {
         clients: u32,
         shape: &Shape,
     ) -> Result<(String, Figures), Fatal> {
-        /// No two slices of a run have a number in common, so no value is written twice.
+        /// Gives each trial a unique id, so that no value is written twice.
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let name = format!("{}: {}, {}", self.name, work.name(), plural(clients, "client"));
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -103,7 +103,7 @@ impl Visit {
         Ok((name, figures))
     }
 
-    /// What a client of this cluster calls.
+    /// Returns a client for this cluster.
     pub(super) fn reach(&self, way: Way) -> Reach {
         match (self.kind, way) {
             (Kind::Etcd | Kind::Noop, _) => Reach::Etcd(Etcd::new(self.channels.clone())),
@@ -112,11 +112,10 @@ impl Visit {
         }
     }
 
-    /// Lets etcd forget what was overwritten, which it does only when asked, and give back the
-    /// disk. Ours does so by itself.
+    /// Compacts and defragments etcd. Quorate reclaims space automatically.
     ///
     /// # Errors
-    /// A node refuses.
+    /// A node rejects the request.
     pub(super) async fn compact(&self) -> Result<(), Fatal> {
         match self.kind {
             Kind::Quorate | Kind::Noop => Ok(()),
@@ -130,7 +129,7 @@ impl Visit {
     }
 }
 
-/// Connections to the nodes, node by node in turn.
+/// Opens `each` connections to every node, ordered so that neighbours go to different nodes.
 async fn connect(endpoints: &[String], each: u32) -> Result<Vec<Channel>, Fatal> {
     let mut channels = Vec::new();
     for _ in 0..each {

@@ -1,4 +1,4 @@
-//! A cluster of etcd: how its nodes are started, and when it is ready.
+//! Command lines and readiness checks for an etcd cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -6,14 +6,13 @@ use super::{Places, Setup, make_data};
 use crate::fatal::Fatal;
 use crate::page;
 
-/// The most that etcd's database may hold, in bytes. Its default of 2 GiB would end the writes of a
-/// long run; the limit itself costs nothing.
+/// etcd's backend quota in bytes. A long run would exceed the default of 2 GiB, and raising it
+/// costs nothing.
 const QUOTA: u64 = 8 << 30;
 
-/// The program and the arguments of each node. Makes its directory.
+/// Creates each node's directory and returns its binary and arguments.
 ///
-/// What is not named here is etcd's default, among it the durability, and that nothing compacts by
-/// itself: a run is too short for it.
+/// Other settings keep etcd's defaults, including full durability and no automatic compaction.
 pub(super) fn commands(
     setup: &Setup,
     home: &Path,
@@ -52,8 +51,8 @@ pub(super) async fn leads(places: &Places) -> bool {
     page::metric(&page, "etcd_server_is_leader") == Some(1.0)
 }
 
-/// The place in the list of a node that is not ready, and what it lacks; `None` once all nodes are.
-/// A node of etcd is healthy when it has a leader and has made a linearizable read.
+/// Returns the index of a node that is not ready, and the reason. An etcd node is healthy when it
+/// has a leader and can serve a linearizable read.
 pub(super) async fn lacking(places: &[&Places]) -> Option<(usize, String)> {
     for (at, node) in places.iter().enumerate() {
         if let Err(error) = page::get(&node.pages, "/health").await {

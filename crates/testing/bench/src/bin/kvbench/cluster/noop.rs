@@ -1,4 +1,4 @@
-//! Three servers that [do nothing](crate::noop): how they are started, and when they are ready.
+//! Command lines and readiness checks for the [no-op servers](crate::noop).
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 use super::{Places, make_data};
 use crate::fatal::Fatal;
 
-/// The program and the arguments of each node. Makes its directory, which stays empty.
+/// Creates each node's directory, which stays empty, and returns its binary and arguments.
 pub(super) fn commands(
     home: &Path,
     places: &[Places],
@@ -21,7 +21,7 @@ pub(super) fn commands(
     (1..).zip(places).map(command).collect()
 }
 
-/// The place in the list of a node that does not listen; `None` once all do.
+/// Returns the index of a node that is not listening, and the reason.
 pub(super) async fn lacking(places: &[&Places]) -> Option<(usize, String)> {
     for (at, node) in places.iter().enumerate() {
         if let Err(error) = TcpStream::connect(&node.client).await {

@@ -1,4 +1,4 @@
-//! A cluster of ours: how its nodes are started, and when it is ready.
+//! Command lines and readiness checks for a Quorate cluster.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,12 +11,12 @@ use tonic::transport::Endpoint;
 use super::{NODES, Places, Setup, make_data, run};
 use crate::fatal::Fatal;
 
-/// A node that takes longer to say how it stands is not ready.
+/// A node that takes longer to report its status counts as not ready.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(2);
 
-/// The program and the arguments of each node. Makes its directory, and the secret of all.
+/// Creates the secret and each node's directory, and returns each node's binary and arguments.
 ///
-/// What is not named here is the node's default.
+/// Other settings keep their defaults.
 pub(super) fn commands(
     setup: &Setup,
     home: &Path,
@@ -51,8 +51,8 @@ pub(super) fn commands(
     (1..).zip(places).map(command).collect()
 }
 
-/// The place in the list of a node that is not ready, and what it lacks; `None` once all nodes are,
-/// and every shard has a leader.
+/// Returns the index of a node that is not ready, and the reason; or `None` once all nodes are
+/// ready and every shard has a leader.
 pub(super) async fn lacking(places: &[&Places], shards: u32) -> Option<(usize, String)> {
     let mut led = BTreeSet::new();
     for (at, node) in places.iter().enumerate() {
@@ -64,7 +64,7 @@ pub(super) async fn lacking(places: &[&Places], shards: u32) -> Option<(usize, S
         }
         led.extend(led_by(&status));
     }
-    // Shard 0, the cluster's own, has a leader too.
+    // Include shard 0, the meta group.
     let missing = (0..=u64::from(shards)).find(|shard| !led.contains(shard))?;
     Some((0, format!("knows no leader of shard {missing}")))
 }

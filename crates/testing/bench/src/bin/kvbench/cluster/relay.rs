@@ -1,6 +1,6 @@
-//! Relays that make nodes on one machine seem some way apart: loopback hides round trips.
+//! A TCP proxy that adds latency between nodes, because loopback hides the cost of round trips.
 //!
-//! They have threads of their own, because the timers of the runtime count whole milliseconds.
+//! It uses threads, because tokio's timers have only millisecond resolution.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -9,21 +9,21 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The most that is read at once.
+/// The size of the read buffer.
 const PIECE_BYTES: usize = 64 << 10;
-/// Pieces under way in one direction of a connection. With as many its sender waits.
+/// The number of chunks in flight per direction at which the sender blocks.
 const PIECES_MAX: usize = 256;
 
-/// Takes connections until it is dropped. Each lasts until one of its ends closes it.
+/// Accepts connections until it is dropped. Established ones last until either side closes them.
 #[derive(Debug)]
 pub(super) struct Relay {
-    /// Where it listens.
+    /// The listen address.
     pub(super) address: SocketAddr,
     ends: Arc<AtomicBool>,
 }
 
 impl Relay {
-    /// Passes connections on to `to`, and all that is sent either way after `delay`.
+    /// Starts a proxy to `to` that delays each direction by `delay`.
     ///
     /// # Errors
     /// No port is free.
@@ -34,7 +34,7 @@ impl Relay {
         thread::spawn(move || {
             let callers = listener.incoming().take_while(|_| !ends.load(Ordering::Acquire));
             for caller in callers.flatten() {
-                // The server may not listen yet; its caller tries again.
+                // The server may not be listening yet. The caller will retry.
                 let _ = TcpStream::connect(&to).and_then(|server| {
                     pass(caller.try_clone()?, server.try_clone()?, delay)?;
                     pass(server, caller, delay)
@@ -48,12 +48,12 @@ impl Relay {
 impl Drop for Relay {
     fn drop(&mut self) {
         self.ends.store(true, Ordering::Release);
-        // Its thread waits for a caller.
+        // Wake the thread that is blocked in `accept`.
         let _ = TcpStream::connect(self.address);
     }
 }
 
-/// Passes one direction on. Reading continues meanwhile, so that delays do not add up.
+/// Forwards one direction. A separate thread keeps reading, so that delays do not accumulate.
 fn pass(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
     to.set_nodelay(true)?;
     let (pieces, under_way) = mpsc::sync_channel(PIECES_MAX);
@@ -68,7 +68,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<(
             thread::sleep(due.saturating_duration_since(Instant::now()));
             to.write_all(&piece)
         });
-        // An end that has left is seen by the other direction too.
+        // The opposite direction detects a closed socket independently.
         let _ = passed.and_then(|()| to.shutdown(Shutdown::Write));
     });
     Ok(())

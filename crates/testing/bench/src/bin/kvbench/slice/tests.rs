@@ -1,4 +1,4 @@
-//! Slices over a store and servers that are made up, in a time that stands still unless all wait.
+//! Tests of trials against a fake store, with a paused clock.
 
 use std::cell::Cell;
 use std::sync::Mutex;
@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use super::super::store::Found;
 use super::*;
 
-/// What a made-up store was asked and does.
+/// The requests that the fake store received.
 #[derive(Default)]
 struct Asked {
     /// Keys that were written, in order.
@@ -24,9 +24,9 @@ struct Scripted {
     asked: Arc<Mutex<Asked>>,
     /// How long an operation takes.
     takes: Duration,
-    /// Every n-th write of all fails; 0 = none.
+    /// Every nth write fails, or none if 0.
     fails_each: usize,
-    /// Bytes of what is read.
+    /// The size of the values that reads return.
     reads: usize,
 }
 
@@ -145,14 +145,14 @@ async fn measure_of(
 async fn the_warm_up_is_in_no_figure_but_that_of_syncs() {
     let store = Scripted::new(Duration::from_millis(10));
     let figures = measure(&store, Work::Put, 4).await.unwrap();
-    // Four clients for 2 s at 10 ms; who ends at the very edge may count or not.
+    // Four clients for 2 s at 10 ms each. Operations at the boundary may or may not count.
     assert!((790..=808).contains(&figures.operations), "{figures:?}");
     assert!((figures.seconds - 2.0).abs() < 0.01, "{figures:?}");
     assert!((figures.per_second - 400.0).abs() < 5.0, "{figures:?}");
     assert!((9_900.0..=11_100.0).contains(&figures.p50_us), "{figures:?}");
     // 800 ms of CPU for 800 operations.
     assert!((figures.server_cpu_us - 1_000.0).abs() < 15.0, "{figures:?}");
-    // The made-up servers sync three times for each write, those of the warm-up too.
+    // The fake servers sync three times per write, including the warm-up.
     assert_eq!(figures.syncs_per_write, Some(3.0));
     assert_eq!((figures.memory_bytes, figures.disk_bytes, figures.failed), (7, 9, 0));
 }
@@ -168,7 +168,7 @@ async fn a_load_stores_every_key_and_repeats_what_failed() {
     assert_eq!(figures.first_failure.as_deref(), Some("it is full"));
     let keys: std::collections::BTreeSet<&Bytes> = asked.written.iter().collect();
     assert_eq!(keys.len(), 50, "every key");
-    // What failed is in the syncs of these servers, and not among the acknowledged writes.
+    // Failed writes cause syncs here, but are not acknowledged.
     assert_eq!(figures.syncs_per_write, Some(3.0 * asked.written.len() as f64 / 50.0));
 }
 
@@ -214,13 +214,13 @@ async fn each_sort_of_work_does_what_its_name_says() {
     let (reads, stale, writes) = counts(&store);
     assert!(stale == 0 && (6..14).contains(&(reads / writes)), "{reads} reads, {writes} writes");
 
-    // Of 50 keys each of seven clients has seven.
+    // Each of the seven clients owns seven of the 50 keys.
     let store = fresh();
     let figures = measure(&store, Work::Swap, 7).await.unwrap();
     assert_eq!((figures.failed, figures.syncs_per_write), (0, Some(3.0)));
     assert_eq!(store.asked.lock().unwrap().revisions.len(), 49);
 
-    // Each of 200 bundles of two clients in two seconds counts with all its keys.
+    // Two clients write 200 bundles in two seconds, and every key counts.
     let store = Scripted::new(Duration::from_millis(20));
     let figures = measure_of(&store, Work::Bundle, 2, 500).await.unwrap();
     assert!((figures.per_second - 100.0 * 128.0).abs() < 500.0, "{figures:?}");

@@ -1,4 +1,4 @@
-//! Our nodes over bare unary calls: generated code on a channel, no retries, no sessions, no map.
+//! A Quorate client made of generated gRPC stubs, without routing, sessions or retries.
 
 use bytes::Bytes;
 use quorate_client::api::kv_client::KvClient;
@@ -10,12 +10,12 @@ use tonic::transport::Channel;
 
 use super::{Found, Freshness, Refusal, Rotation, Store, absent, side_by_side, swapped};
 
-/// A bare client of ours.
+/// A bare Quorate client.
 #[derive(Clone, Debug)]
 pub(crate) struct Bare(Rotation<KvClient<Channel>>);
 
 impl Bare {
-    /// Over these connections, at least one.
+    /// `channels` must not be empty.
     pub(crate) fn new(channels: Vec<Channel>) -> Bare {
         Bare(Rotation::new(channels.into_iter().map(KvClient::new).collect()))
     }

@@ -1,4 +1,4 @@
-//! etcd over the same bare unary calls.
+//! An etcd client made of generated gRPC stubs.
 
 use bytes::Bytes;
 use tonic::transport::Channel;
@@ -12,7 +12,7 @@ use crate::etcd_api::{
     compare, request_op,
 };
 
-/// A bare client of etcd.
+/// A bare etcd client.
 #[derive(Clone, Debug)]
 pub(crate) struct Etcd {
     keys: Rotation<KvClient<Channel>>,
@@ -20,14 +20,14 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    /// Over these connections, at least one.
+    /// `channels` must not be empty.
     pub(crate) fn new(channels: Vec<Channel>) -> Etcd {
         let care = channels.iter().cloned().map(MaintenanceClient::new).collect();
         let keys = channels.into_iter().map(KvClient::new).collect();
         Etcd { keys: Rotation::new(keys), care: Rotation::new(care) }
     }
 
-    /// Forgets every version of a key but the newest, and gives the room back, node by node.
+    /// Compacts to the latest revision, then defragments each node.
     pub(crate) async fn compact(&mut self) -> Result<(), Refusal> {
         let any = RangeRequest { key: Bytes::from_static(b"none"), ..RangeRequest::default() };
         let answer = self.keys.next().range(any).await.map_err(Refusal::from)?.into_inner();
@@ -80,7 +80,7 @@ impl Store for Etcd {
     }
 
     async fn scan(&mut self, from: Bytes, rows: u64) -> Result<u64, Refusal> {
-        // A range that ends with this byte has every greater key.
+        // A range end of `\0` means no upper bound.
         let (range_end, limit) = (Bytes::from_static(b"\0"), rows.cast_signed());
         let request = RangeRequest { key: from, range_end, limit, serializable: false };
         let answer = self.keys.next().range(request).await;

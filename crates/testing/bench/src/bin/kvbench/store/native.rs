@@ -1,5 +1,4 @@
-//! Our nodes over the native client, as its users have it: routed to the leader, writes in a
-//! session, retried.
+//! An adapter for `quorate_client`, which has leader routing, sessions and retries.
 
 use bytes::Bytes;
 use quorate_client::Client;
@@ -12,7 +11,7 @@ use super::{Found, Freshness, Refusal, Rotation, Store, absent, side_by_side, sw
 pub(crate) struct Native(Rotation<Client>);
 
 impl Native {
-    /// Over these clients, at least one.
+    /// `clients` must not be empty.
     pub(crate) fn new(clients: Vec<Client>) -> Native {
         Native(Rotation::new(clients))
     }

@@ -1,4 +1,4 @@
-//! What is measured. Each chapter visits every entrant with a cluster of its own.
+//! The benchmark scenarios. Each starts a fresh cluster for every entrant.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -15,59 +15,59 @@ use crate::slice::{Figures, Servers as _, Shape, Work};
 use crate::turns::{self, Mean};
 use crate::visit::{Visit, Way};
 
-/// Bytes of a large value.
+/// The value size in the `large` scenario.
 const LARGE: usize = 64 << 10;
 
-/// Large values are this many times fewer than others.
+/// Scenarios that need a small data set divide the number of keys by this.
 const FEWER: u64 = 50;
 
-/// The way from one node to another where they are apart.
+/// The one-way delay between nodes in the `apart` scenario.
 const DELAY: Duration = Duration::from_millis(1);
 
-/// The least that a node may be given. Its cache then holds some 36,000 rows.
+/// The minimum `--memory`, at which the cache holds about 36,000 rows.
 const LITTLE_MEMORY: &str = "128MiB";
 
-/// A part of the table that has clusters of its own.
+/// A group of related measurements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(in super::super) enum Chapter {
-    /// Rates and latencies of every operation
+    /// Throughput and latency of every operation
     Speed,
     /// Values of 64 KiB
     Large,
-    /// Nodes that are 1 ms apart, each way
+    /// A one-way delay of 1 ms between nodes
     Apart,
     /// Ten times as many keys as the cache holds
     Cache,
-    /// Ten minutes of overwriting, and the disk it takes
+    /// Throughput and disk usage over ten minutes of overwrites
     Age,
-    /// A million keys: their puts, memory, and a start after kill -9
+    /// A million keys: load rate, memory usage and restart time after kill -9
     Size,
-    /// Time without writes when a leader is killed
+    /// Write outage after the leader is killed
     Leader,
-    /// Clusters of 1 to 256 shards, which run together and are loaded by turns
+    /// Clusters of 1 to 256 shards under interleaved load
     Shards,
-    /// What a cluster takes that nothing is asked
+    /// CPU usage of an idle cluster
     Idle,
-    /// Rates and latencies by 1 to 256 clients, for --plot
+    /// Throughput and latency with 1 to 256 clients, for --plot
     #[value(skip)]
     Curve,
 }
 
 impl fmt::Display for Chapter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The one that no argument names is the plot's.
+        // Only `Curve` has no command-line name.
         let value = self.to_possible_value();
         f.write_str(value.as_ref().map_or("plot", |value| value.get_name()))
     }
 }
 
 impl Chapter {
-    /// Whether one round is enough, because it has many measurements itself or takes minutes.
+    /// Whether the scenario runs only once, because it takes minutes or repeats internally.
     pub(super) fn is_long(self) -> bool {
         matches!(self, Chapter::Cache | Chapter::Age | Chapter::Size | Chapter::Leader)
     }
 
-    /// Whether it has readings of this store.
+    /// Whether the scenario applies to this store.
     pub(super) fn is_of(self, kind: Kind) -> bool {
         match kind {
             Kind::Quorate => true,
@@ -93,7 +93,7 @@ impl Chapter {
     }
 }
 
-/// A cluster with all keys of a shape.
+/// Starts a cluster and loads all keys.
 async fn loaded(entrant: &Entrant, shape: &Shape) -> Result<(Visit, Figures), Fatal> {
     let mut visit = empty(entrant).await?;
     let figures = visit.measure(Way::Bare, Work::Load, LOAD_CLIENTS, shape).await?;
@@ -104,12 +104,12 @@ async fn empty(entrant: &Entrant) -> Result<Visit, Fatal> {
     Visit::start(&entrant.name, entrant.kind, &entrant.setup, 1).await
 }
 
-/// The same entrant with another number of shards, if it is ours.
+/// Returns a copy of `entrant` with another number of shards. This affects only Quorate.
 fn with_shards(entrant: &Entrant, shards: u32) -> Entrant {
     Entrant { setup: Setup { shards, ..entrant.setup.clone() }, ..entrant.clone() }
 }
 
-/// What is done, and by how many clients.
+/// Pairs of workload and number of clients.
 type Slices = &'static [(Work, u32)];
 
 async fn speed(entrant: &Entrant, extent: &Extent) -> Result<Readings, Fatal> {
@@ -180,7 +180,7 @@ async fn cache(entrant: &Entrant, extent: &Extent) -> Result<Readings, Fatal> {
     let (mut visit, _) = loaded(&Entrant { setup, ..entrant.clone() }, &all).await?;
     let few = Shape { keys: all.keys / FEWER, ..all.clone() };
     let mut readings = Readings::new();
-    // The first slice has the checkpoints that the load left, and fills the cache.
+    // The first trial warms the cache and absorbs the checkpoints left over from loading.
     for (name, shape) in [("cached", &few), ("cached", &few), ("uncached", &all)] {
         let figures = visit.measure(Way::Bare, Work::Get, 64, shape).await?;
         readings.insert(name.to_owned(), figures.per_second);
@@ -199,7 +199,7 @@ async fn age(entrant: &Entrant, extent: &Extent) -> Result<Readings, Fatal> {
         if minute == 1 {
             readings.insert("first minute".to_owned(), figures.per_second);
         }
-        // The last one wins.
+        // Overwritten by each later trial.
         readings.insert("last minute".to_owned(), figures.per_second);
         let before = written;
         written += figures.operations;
@@ -235,7 +235,7 @@ async fn size(entrant: &Entrant, extent: &Extent) -> Result<Readings, Fatal> {
 }
 
 async fn leader(entrant: &Entrant, extent: &Extent) -> Result<Readings, Fatal> {
-    // One group, as etcd has: what its leader does not take, none does.
+    // Use one shard, like etcd, so that all writes depend on one leader.
     let mut visit = empty(&with_shards(entrant, 1)).await?;
     let silence = silence::median(&mut visit, extent.kills).await?;
     Ok(Readings::from([("silence".to_owned(), silence.as_secs_f64() * 1e6)]))
@@ -252,10 +252,10 @@ async fn shards(entrant: &Entrant, extent: &Extent) -> Result<Readings, Fatal> {
     Ok(SHARDS.iter().map(|shards| format!("shards {shards}")).zip(rates).collect())
 }
 
-/// The numbers of clients of the plot.
+/// The numbers of clients on the plot's x axis.
 pub(super) const CURVE: [u32; 5] = [1, 4, 16, 64, 256];
 
-/// The name of a reading of the plot.
+/// Returns the name of the reading for a point on the plot.
 pub(super) fn curve(work: Work, clients: u32, figure: &str) -> String {
     format!("curve {} {clients} {figure}", work.name())
 }
@@ -278,7 +278,7 @@ async fn idle(entrant: &Entrant, extent: &Extent) -> Result<Readings, Fatal> {
     let many = (entrant.kind == Kind::Quorate).then(|| ("idle 256", with_shards(entrant, 256)));
     for (name, entrant) in [("idle", entrant.clone())].into_iter().chain(many) {
         let visit = empty(&entrant).await?;
-        // A start leaves some work for the seconds after it.
+        // Let the background work from startup finish.
         sleep(extent.idle).await;
         let (before, begun) = (visit.cluster.usage()?, Instant::now());
         sleep(extent.idle).await;

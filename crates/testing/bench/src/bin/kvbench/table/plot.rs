@@ -1,4 +1,4 @@
-//! The plot: rates and latencies against the number of clients, as SVG.
+//! Plots throughput and latency by number of clients, as SVG.
 
 use std::error::Error;
 
@@ -12,11 +12,11 @@ use crate::slice::Work;
 /// Width and height, in pixels.
 const SIZE: (u32, u32) = (960, 640);
 
-/// The colours of the entrants: ours cold, theirs warm, and different to readers who see no red.
+/// A colour-blind-safe palette: blues for Quorate and oranges for etcd.
 const COLOURS: [RGBColor; 4] =
     [RGBColor(0, 90, 181), RGBColor(86, 180, 233), RGBColor(213, 94, 0), RGBColor(230, 159, 0)];
 
-/// One curve: what the legend calls it, and its points by the place of the number of clients.
+/// A curve's label, colour and points. The x coordinate is an index into [`CURVE`].
 type Curve = (String, RGBColor, Vec<(f64, f64)>);
 
 fn curves(found: &Found, entrants: &[Entrant], work: Work, figure: &str, unit: f64) -> Vec<Curve> {
@@ -31,11 +31,10 @@ fn curves(found: &Found, entrants: &[Entrant], work: Work, figure: &str, unit: f
     all.filter(|(_, _, points): &Curve| !points.is_empty()).collect()
 }
 
-/// Draws puts and gets: on the left their rates, on the right the latency that ninety-nine in a
-/// hundred do not exceed.
+/// Plots puts and gets, with throughput on the left and p99 latency on the right.
 ///
 /// # Errors
-/// The drawing is larger than its area.
+/// The plot does not fit its area.
 pub(in super::super) fn plot(found: &Found, entrants: &[Entrant]) -> Result<String, String> {
     let mut svg = String::new();
     draw(&mut svg, found, entrants).map_err(|error| error.to_string())?;

@@ -1,36 +1,36 @@
-//! The rows of the table: which readings are compared, and what is wanted.
+//! The rows of the table, and the readings that each one compares.
 
 use super::chapters::Chapter;
 
-/// What a reading is, for how it is shown.
+/// The unit of a reading, which determines its format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unit {
     /// A rate.
     PerSecond,
-    /// A time, read in microseconds.
+    /// A duration in microseconds.
     Time,
-    /// Processor time of all servers for one operation, in microseconds.
+    /// The servers' total CPU time per operation, in microseconds.
     Processor,
     /// Memory or disk, in bytes.
     Bytes,
-    /// Syncs of the logs of all servers for one write.
+    /// The servers' total log syncs per write.
     Syncs,
-    /// How many times something else.
+    /// A dimensionless factor.
     Times,
-    /// A part of one processor.
+    /// A fraction of one CPU.
     Share,
 }
 
-/// With what our reading is compared.
+/// The denominator of a row's ratio.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Against {
-    /// This reading of etcd; of several etcds the better one.
+    /// The named reading of the best etcd.
     Etcd(&'static str),
-    /// This reading of servers that do nothing.
+    /// The named reading of the no-op servers.
     Noop(&'static str),
     /// Another reading of the same store.
     Itself(&'static str),
-    /// Nothing.
+    /// The row has no ratio.
     Nothing,
 }
 
@@ -53,13 +53,13 @@ pub(super) struct Row {
     pub(super) chapter: Chapter,
     pub(super) title: &'static str,
     pub(super) unit: Unit,
-    /// The name of our reading.
+    /// The name of Quorate's reading.
     pub(super) ours: &'static str,
     pub(super) against: Against,
     pub(super) wanted: Wanted,
 }
 
-/// A row that has etcd's reading of the same name beside ours.
+/// Creates a row whose baseline is etcd's reading of the same name.
 const fn row(
     chapter: Chapter,
     title: &'static str,
@@ -81,7 +81,7 @@ use Chapter::{Age, Apart, Cache, Idle, Large, Leader, Shards, Size, Speed};
 use Unit::{Bytes, PerSecond, Processor, Share, Syncs, Time, Times};
 use Wanted::{AtLeast, AtMost, Within};
 
-/// All rows, in their order.
+/// All rows, in display order.
 pub(super) const ROWS: &[Row] = &[
     row(Speed, "put, 256 clients", PerSecond, "put 256 rate", AtLeast(2.0)),
     row(Speed, "put, 256 clients, p99", Time, "put 256 p99", AtMost(1.0)),

@@ -1,4 +1,4 @@
-//! The table: medians of all entrants, the ratio of ours to theirs, and whether it is as wanted.
+//! Builds the table of each entrant's medians and Quorate's ratio to the baseline.
 
 use std::collections::BTreeMap;
 
@@ -12,22 +12,21 @@ use crate::cluster::Kind;
 use crate::report::{Machine, show_ratio};
 use crate::stats::{Spread, ratios};
 
-/// A row with its figures.
+/// A row with its results.
 #[derive(Clone, Debug, Serialize)]
 struct Line {
     title: &'static str,
     #[serde(skip)]
     unit: Unit,
-    /// The median of each entrant, as far as it has one.
+    /// Each entrant's median, if it was measured.
     medians: Vec<Option<f64>>,
-    /// Of the better one of ours to the better one of theirs, or to itself.
+    /// The ratio of the best Quorate configuration to the baseline.
     ratio: Option<Spread>,
     wanted: String,
-    /// `None` = nothing is wanted, or a figure is missing.
     met: Option<bool>,
 }
 
-/// All rows of the chapters that were measured.
+/// The results of all scenarios that ran.
 #[derive(Debug, Serialize)]
 pub(in super::super) struct Sheet {
     machine: Machine,
@@ -40,7 +39,7 @@ pub(super) fn median(readings: &BTreeMap<u32, f64>) -> Option<f64> {
 }
 
 impl Unit {
-    /// Whether more of it is better.
+    /// Whether higher values are better.
     fn is_rate(self) -> bool {
         self == Unit::PerSecond
     }
@@ -71,7 +70,7 @@ impl Wanted {
 }
 
 impl Row {
-    /// The best of these entrants by the medians of their readings, and those.
+    /// Returns the entrant with the best median, and its readings.
     fn best(
         &self,
         found: &Found,
@@ -120,7 +119,7 @@ impl Row {
 }
 
 impl Sheet {
-    /// The rows of these chapters.
+    /// Computes the rows of the given scenarios.
     pub(in super::super) fn new(
         machine: Machine,
         chapters: &[Chapter],
@@ -133,12 +132,12 @@ impl Sheet {
         Sheet { machine, entrants: names, lines }
     }
 
-    /// The sheet as one JSON object.
+    /// Formats the table as a JSON object.
     pub(in super::super) fn json(&self) -> serde_json::Result<String> {
         serde_json::to_string_pretty(self)
     }
 
-    /// The sheet in Markdown, to be read and to be copied into a page.
+    /// Formats the table as Markdown.
     pub(in super::super) fn markdown(&self) -> String {
         let mut table = Table::new();
         table.load_preset(presets::ASCII_MARKDOWN);
@@ -175,7 +174,7 @@ mod tests {
         ours.into_iter().chain(theirs).collect()
     }
 
-    /// The line of a row of which the entrants have these readings in each of two rounds.
+    /// Computes a row from each entrant's readings in two rounds.
     fn line(row: Row, readings: [[f64; 2]; 4]) -> Line {
         let mut found = Found::default();
         for (at, rounds) in readings.into_iter().enumerate() {
@@ -198,7 +197,7 @@ mod tests {
         let readings = [[10.0, 30.0], [30.0, 90.0], [5.0, 5.0], [10.0, 45.0]];
         let rate = line(row(Unit::PerSecond, etcd, Wanted::AtLeast(2.5)), readings);
         assert_eq!(rate.medians, [Some(20.0), Some(60.0), Some(5.0), Some(27.5)]);
-        // 30 to 10 and 90 to 45; of medians it would be 2.2.
+        // The median of 30/10 and 90/45. The ratio of the medians would be 2.2.
         assert_eq!((rate.ratio.unwrap().median, rate.met), (2.5, Some(true)));
         let time = line(row(Unit::Time, etcd, Wanted::AtMost(3.9)), readings);
         assert_eq!((time.ratio.unwrap().median, time.met), (4.0, Some(false)));

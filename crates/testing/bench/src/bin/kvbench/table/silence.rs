@@ -1,4 +1,4 @@
-//! How long no write is acknowledged when a leader is killed.
+//! Measures the write outage after a leader is killed.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -13,19 +13,19 @@ use crate::stats::Spread;
 use crate::store::Store;
 use crate::visit::{Reach, Visit, Way};
 
-/// Clients that write without a pause, each to another node after each attempt.
+/// The number of clients. Each writes continuously, rotating over the nodes.
 const CLIENTS: u32 = 8;
 
-/// How long a client waits for one answer: a node that waits for a leader holds up nothing.
+/// Short, so that a node that is waiting for a leader does not block a client.
 const ATTEMPT: Duration = Duration::from_millis(100);
 
-/// How long a client rests after a failure.
+/// The pause after a failure.
 const REST: Duration = Duration::from_millis(5);
 
-/// How long writes may fail.
+/// A longer outage aborts the benchmark.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The writes that were acknowledged: when each began and when it ended.
+/// The start and end times of the acknowledged writes.
 #[derive(Clone, Debug, Default)]
 struct Acknowledged(Arc<Mutex<Vec<(Instant, Instant)>>>);
 
@@ -35,8 +35,8 @@ impl Acknowledged {
         all.push((begun, Instant::now()));
     }
 
-    /// The longest time between two of them, up to the first that began after `killed`; `None` =
-    /// there is none yet.
+    /// Returns the longest gap between acknowledgements, up to the first write that started after
+    /// `killed`; or `None` if there is no such write yet.
     fn longest_pause(&self, killed: Instant) -> Option<Duration> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let end = all.iter().position(|(begun, _)| *begun > killed)?;
@@ -44,14 +44,14 @@ impl Acknowledged {
         pauses.max()
     }
 
-    /// Begins anew, as if a write had just been acknowledged.
+    /// Resets the history, as if a write had just been acknowledged.
     fn begin(&self) {
         let now = Instant::now();
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = vec![(now, now)];
     }
 }
 
-/// Writes until its task is ended.
+/// Writes until the task is aborted.
 async fn write(mut store: impl Store, client: u32, acknowledged: Acknowledged) {
     let mut values = ValueMaker::new(u64::MAX, client, 64);
     store.begin_at(client as usize);
@@ -65,10 +65,10 @@ async fn write(mut store: impl Store, client: u32, acknowledged: Acknowledged) {
     }
 }
 
-/// Kills the leader `kills` times, and returns the median of the times without a write.
+/// Kills the leader `kills` times and returns the median outage.
 ///
 /// # Errors
-/// Writes fail for a minute, or a node does not come back.
+/// Writes fail for a minute, or a node does not restart.
 pub(super) async fn median(visit: &mut Visit, kills: u32) -> Result<Duration, Fatal> {
     let acknowledged = Acknowledged::default();
     let mut clients = JoinSet::new();
