@@ -40,7 +40,7 @@ struct Given(BTreeMap<Key, String>);
 
 impl Args for Given {
     fn augment_args(command: Command) -> Command {
-        command.args(Key::ALL.map(Key::flag))
+        command.args(Key::ALL.map(|key| key.flag().visible_aliases(key.alias())))
     }
 
     fn augment_args_for_update(command: Command) -> Command {

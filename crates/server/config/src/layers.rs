@@ -53,7 +53,7 @@ impl Environment {
     /// Returns a warning for each unknown `QUORATE_*` variable.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let known: Vec<String> = Key::ALL.iter().map(|key| key.env()).collect();
+        let known: Vec<String> = Key::ALL.into_iter().flat_map(Key::variables).collect();
         let is_known = |name: &str| {
             known.iter().any(|known| known == name)
                 || [Some(CONFIG_VARIABLE), quorate_bugs::VARIABLE].contains(&Some(name))
@@ -93,9 +93,13 @@ impl Layers {
             None => BTreeMap::new(),
         };
         for key in Key::ALL {
-            if let Some(value) = environment.get(&key.env()) {
-                values.insert(key, (value.to_owned(), Source::Environment(key.env())));
+            let mut set = key.variables().filter_map(|name| Some((environment.get(&name)?, name)));
+            let Some((value, name)) = set.next() else { continue };
+            if let Some((_, alias)) = set.next() {
+                let message = format!("{name} and its alias {alias} are both set; unset one");
+                return Err(ConfigError::Refused(message));
             }
+            values.insert(key, (value.to_owned(), Source::Environment(name)));
         }
         values.extend(flags.into_iter().map(|(key, value)| (key, (value, Source::Flag))));
         Ok(Self { values })
@@ -133,7 +137,8 @@ fn read_file(path: &Path, text: &str) -> Result<BTreeMap<Key, (String, Source)>,
         let line = line_at(name.span().start);
         let name = name.get_ref();
         let Some(key) = Key::from_name(name) else {
-            let hint = nearest(name, Key::ALL.iter().map(|key| key.name()))
+            let aliases = Key::ALL.into_iter().filter_map(Key::alias);
+            let hint = nearest(name, Key::ALL.into_iter().map(Key::name).chain(aliases))
                 .map_or_else(String::new, |near| format!("; did you mean {near}?"));
             return Err(ConfigError::File(format!("{}: unknown key {name}{hint}", at(line))));
         };
@@ -145,7 +150,10 @@ fn read_file(path: &Path, text: &str) -> Result<BTreeMap<Key, (String, Source)>,
                 at(line)
             ))
         })?;
-        values.insert(key, (value, Source::File(path.to_owned(), line)));
+        if let Some((_, other)) = values.insert(key, (value, Source::File(path.to_owned(), line))) {
+            let message = format!("{}: {name} is also set under another name at {other}", at(line));
+            return Err(ConfigError::File(message));
+        }
     }
     Ok(values)
 }

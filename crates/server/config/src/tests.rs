@@ -1,5 +1,6 @@
 //! Tests of precedence, defaults and error messages.
 
+mod alias;
 mod corpus;
 mod no_secret;
 mod spellings;
