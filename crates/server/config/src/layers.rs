@@ -15,14 +15,8 @@ pub struct Environment(BTreeMap<String, String>);
 const PREFIX: &str = "QUORATE_";
 
 /// Variables that control the test suites. Nodes inherit them and must not warn about them.
-const FOREIGN: [&str; 6] = [
-    "QUORATE_BIN_DIR",
-    "QUORATE_KILLS",
-    "QUORATE_REQUIRE",
-    "QUORATE_ROUNDS",
-    "QUORATE_SEED",
-    "QUORATE_SKIPPED",
-];
+const FOREIGN: [&str; 5] =
+    ["QUORATE_BIN_DIR", "QUORATE_KILLS", "QUORATE_REQUIRE", "QUORATE_ROUNDS", "QUORATE_SEED"];
 
 /// The variable that names the configuration file.
 pub const CONFIG_VARIABLE: &str = "QUORATE_CONFIG";

@@ -236,7 +236,7 @@ fn a_table_has_every_figure_of_its_chapters() {
         if line["title"].as_str().is_some_and(|it| it.contains("apart") && it.ends_with("p50")) {
             assert!(stores.iter().all(|one| one.as_f64() >= Some(2_000.0)), "{line}");
         }
-        assert!(line["met"].is_boolean() || line["wanted"] == "–", "{line}");
+        assert!(line["ratio"]["median"].is_number(), "{line}");
     }
     assert_nothing_is_left(directory.path());
 }

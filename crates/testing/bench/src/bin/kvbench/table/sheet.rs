@@ -6,7 +6,7 @@ use comfy_table::{Cell, CellAlignment, Table, presets};
 use serde::Serialize;
 
 use super::chapters::Chapter;
-use super::rows::{Against, ROWS, Row, Unit, Wanted};
+use super::rows::{Against, ROWS, Row, Unit};
 use super::{Entrant, Found};
 use crate::cluster::Kind;
 use crate::report::{Machine, show_ratio};
@@ -22,8 +22,6 @@ struct Line {
     medians: Vec<Option<f64>>,
     /// The ratio of the best Quorate configuration to the baseline.
     ratio: Option<Spread>,
-    wanted: String,
-    met: Option<bool>,
 }
 
 /// The results of all scenarios that ran.
@@ -54,17 +52,6 @@ impl Unit {
             Unit::Syncs => format!("{value:.2}"),
             Unit::Times => format!("{value:.1} ×"),
             Unit::Share => format!("{:.1} %", value * 1e2),
-        }
-    }
-}
-
-impl Wanted {
-    fn show(self, unit: Unit) -> String {
-        match self {
-            Wanted::AtLeast(ratio) => format!("≥ {ratio}"),
-            Wanted::AtMost(ratio) => format!("≤ {ratio}"),
-            Wanted::Within(value) => format!("≤ {}", unit.show(value)),
-            Wanted::Nothing => "–".to_owned(),
         }
     }
 }
@@ -107,14 +94,7 @@ impl Row {
             let pair = |(round, mine): (&u32, &f64)| (Some(*mine), theirs.get(round).copied());
             Spread::of(ratios(ours.iter().map(pair)))
         });
-        let met = match self.wanted {
-            Wanted::AtLeast(least) => ratio.map(|ratio| ratio.median >= least),
-            Wanted::AtMost(most) => ratio.map(|ratio| ratio.median <= most),
-            Wanted::Within(most) => ours.as_ref().and_then(median).map(|value| value <= most),
-            Wanted::Nothing => None,
-        };
-        let wanted = self.wanted.show(self.unit);
-        Line { title: self.title, unit: self.unit, medians: medians.collect(), ratio, wanted, met }
+        Line { title: self.title, unit: self.unit, medians: medians.collect(), ratio }
     }
 }
 
@@ -142,14 +122,13 @@ impl Sheet {
         let mut table = Table::new();
         table.load_preset(presets::ASCII_MARKDOWN);
         let head = ["what"].into_iter().chain(self.entrants.iter().map(String::as_str));
-        table.set_header(head.chain(["ratio", "wanted", "met"]));
+        table.set_header(head.chain(["ratio"]));
         for line in &self.lines {
             let none = || "–".to_owned();
             let medians = line.medians.iter();
             let medians = medians.map(|median| median.map_or_else(none, |it| line.unit.show(it)));
             let ratio = line.ratio.map_or_else(none, show_ratio);
-            let met = line.met.map_or_else(none, |met| if met { "yes" } else { "no" }.to_owned());
-            let cells = medians.chain([ratio, line.wanted.clone(), met]);
+            let cells = medians.chain([ratio]);
             let cells = cells.map(|text| Cell::new(text).set_alignment(CellAlignment::Right));
             table.add_row([Cell::new(line.title)].into_iter().chain(cells));
         }
@@ -187,41 +166,35 @@ mod tests {
         row.line(&found, &entrants())
     }
 
-    fn row(unit: Unit, against: Against, wanted: Wanted) -> Row {
-        Row { chapter: Chapter::Speed, title: "it", unit, ours: "it", against, wanted }
+    fn row(unit: Unit, against: Against) -> Row {
+        Row { chapter: Chapter::Speed, title: "it", unit, ours: "it", against }
     }
 
     #[test]
     fn the_better_one_of_each_side_is_compared_round_by_round() {
         let etcd = Against::Etcd("it");
         let readings = [[10.0, 30.0], [30.0, 90.0], [5.0, 5.0], [10.0, 45.0]];
-        let rate = line(row(Unit::PerSecond, etcd, Wanted::AtLeast(2.5)), readings);
+        let rate = line(row(Unit::PerSecond, etcd), readings);
         assert_eq!(rate.medians, [Some(20.0), Some(60.0), Some(5.0), Some(27.5)]);
         // The median of 30/10 and 90/45. The ratio of the medians would be 2.2.
-        assert_eq!((rate.ratio.unwrap().median, rate.met), (2.5, Some(true)));
-        let time = line(row(Unit::Time, etcd, Wanted::AtMost(3.9)), readings);
-        assert_eq!((time.ratio.unwrap().median, time.met), (4.0, Some(false)));
+        assert_eq!(rate.ratio.unwrap().median, 2.5);
+        let time = line(row(Unit::Time, etcd), readings);
+        assert_eq!(time.ratio.unwrap().median, 4.0);
     }
 
     #[test]
-    fn ours_may_be_compared_with_itself_or_a_limit() {
+    fn the_baseline_may_be_the_same_store_or_absent() {
         let readings = [[10.0, 30.0], [8.0, 8.0], [1.0, 1.0], [1.0, 1.0]];
-        let itself = row(Unit::PerSecond, Against::Itself("own"), Wanted::AtLeast(2.1));
+        let itself = row(Unit::PerSecond, Against::Itself("own"));
         let itself = line(itself, readings);
-        assert_eq!((itself.ratio.unwrap().median, itself.met), (2.0, Some(false)));
-        let limit = |most| {
-            let row = row(Unit::Processor, Against::Nothing, Wanted::Within(most));
-            let line = line(row, readings);
-            assert_eq!(line.ratio, None);
-            line.met
-        };
-        assert_eq!((limit(8.0), limit(7.9)), (Some(true), Some(false)));
+        assert_eq!(itself.ratio.unwrap().median, 2.0);
+        assert_eq!(line(row(Unit::Processor, Against::Nothing), readings).ratio, None);
     }
 
     #[test]
-    fn what_was_not_measured_is_neither_met_nor_missed() {
-        let row = row(Unit::Time, Against::Etcd("other"), Wanted::AtMost(1.0));
+    fn a_missing_baseline_gives_no_ratio() {
+        let row = row(Unit::Time, Against::Etcd("other"));
         let line = line(row, [[1.0, 1.0]; 4]);
-        assert_eq!((line.ratio, line.met), (None, None));
+        assert_eq!(line.ratio, None);
     }
 }
