@@ -80,6 +80,7 @@ pub struct DevArgs {
 struct NodePlan {
     id: u16,
     client: SocketAddr,
+    peers: SocketAddr,
     metrics: SocketAddr,
     arguments: Vec<String>,
     /// The node's log file.
@@ -181,6 +182,7 @@ fn plans(args: &DevArgs, place: &Place, tls: Option<&DevTls>) -> Vec<NodePlan> {
         NodePlan {
             id,
             client,
+            peers,
             metrics,
             arguments: first.into_iter().chain(flags).collect(),
             log: place.log(id),

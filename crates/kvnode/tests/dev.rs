@@ -430,3 +430,11 @@ exit 20
     lines.sort_unstable();
     assert_eq!(lines, ["a warning", "an error", "detail", "listening", "storage failed"]);
 }
+
+#[test]
+fn the_banner_shows_the_client_and_peer_addresses() {
+    let port = base_port(1);
+    let mut dev = Dev::start(NODE, &["--nodes", "1", "--base-port", &port]);
+    let peer_port = port.parse::<u16>().unwrap() + 100;
+    dev.line(&[&format!("clients 127.0.0.1:{port}  peers 127.0.0.1:{peer_port}  metrics ")]);
+}

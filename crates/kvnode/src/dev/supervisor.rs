@@ -107,10 +107,11 @@ impl Supervisor {
     fn introduce(&self, place: &Place, takes_commands: bool) {
         for node in &self.nodes {
             let (State::Running(pid) | State::Paused(pid)) = node.state() else { continue };
-            let NodePlan { id, client, metrics, .. } = &node.plan;
+            let NodePlan { id, client, peers, metrics, .. } = &node.plan;
             let scheme = if self.tls.is_some() { "https" } else { "http" };
             say(&format!(
-                "n{id}  pid {pid}  clients and nodes {client}  metrics {scheme}://{metrics}/metrics"
+                "n{id}  pid {pid}  clients {client}  peers {peers}  \
+                 metrics {scheme}://{metrics}/metrics"
             ));
         }
         let fate = if place.is_ephemeral() { " (deleted at the end)" } else { "" };
