@@ -4,6 +4,8 @@ use std::fs::{File, rename};
 use std::io::{self, Write};
 use std::path::PathBuf;
 
+use anstyle::AnsiColor::{self, Blue, Cyan, Green, Magenta, Red, Yellow};
+
 use super::say;
 use crate::telemetry::has_colour;
 
@@ -89,11 +91,11 @@ fn is_for_everybody(line: &str, ends: bool) -> bool {
 /// The prefix of a node's lines.
 fn label(id: u16) -> String {
     /// Colours that are legible on both light and dark backgrounds.
-    const COLOURS: [u8; 6] = [36, 33, 35, 32, 34, 31];
+    const COLOURS: [AnsiColor; 6] = [Cyan, Yellow, Magenta, Green, Blue, Red];
     let plain = format!("n{id} |");
     if has_colour(&io::stderr()) {
-        let colour = COLOURS[usize::from(id - 1) % COLOURS.len()];
-        format!("\x1b[{colour}m{plain}\x1b[0m")
+        let colour = COLOURS[usize::from(id - 1) % COLOURS.len()].on_default();
+        format!("{colour}{plain}{colour:#}")
     } else {
         plain
     }

@@ -47,7 +47,12 @@ impl DevTls {
 
     /// Returns the shell commands that make kvctl connect as `root`.
     pub(super) fn exports(&self) -> [String; 3] {
-        [("CACERT", "ca.crt"), ("CERT", "client-root.crt"), ("KEY", "client-root.key")]
-            .map(|(name, file)| format!("export KVCTL_{name}='{}'", self.file(file)))
+        [("CACERT", "ca.crt"), ("CERT", "client-root.crt"), ("KEY", "client-root.key")].map(
+            |(name, file)| {
+                // Quoting fails only on NUL, which the path of an existing file cannot contain.
+                let path = self.file(file);
+                format!("export KVCTL_{name}={}", shlex::try_quote(&path).unwrap_or_default())
+            },
+        )
     }
 }
