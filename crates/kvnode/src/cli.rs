@@ -13,7 +13,7 @@ use quorate_node::{Fatal, Migrated, secret};
 use quorate_proto::version::VERSION;
 
 use crate::dev::{self, DevArgs};
-use crate::health_probe::{self, Question};
+use crate::health_probe::{self, ProbeKind};
 use crate::inspect::{self, InspectArgs};
 use crate::recover::{self, RecoverCommand};
 use crate::telemetry;
@@ -215,7 +215,7 @@ fn start(args: StartArgs) -> Result<(), Fatal> {
     if args.exit_with_parent {
         dev::exit_with_parent();
     }
-    let bugs = crate::seeded::of_environment(&environment)?;
+    let bugs = crate::seeded::from_environment(&environment)?;
     quorate_node::run(config::Config { bugs, ..resolved.config })
 }
 
@@ -257,7 +257,7 @@ fn show(args: ConfigArgs) -> Result<u8, Fatal> {
 }
 
 fn health(args: HealthArgs) -> Result<u8, Fatal> {
-    let question = if args.live { Question::Live } else { Question::Ready };
+    let kind = if args.live { ProbeKind::Live } else { ProbeKind::Ready };
     let endpoint = match args.endpoint {
         // Parsed here because clap echoes invalid values, which could contain a password.
         Some(endpoint) => endpoint
@@ -266,17 +266,17 @@ fn health(args: HealthArgs) -> Result<u8, Fatal> {
         None => {
             let settings = ConfigArgs::from_file(args.config);
             let resolved = resolve(settings, &Environment::of_process())?;
-            health_probe::reachable(resolved.config.listen)
+            health_probe::local_address(resolved.config.listen)
         }
     };
     let timeout = args.timeout.unwrap_or(Duration::from_secs(2));
-    let answer = health_probe::ask(&endpoint, question, timeout);
-    let (well, sentence) = match answer {
-        Ok(sentence) => (true, sentence),
-        Err(sentence) => (false, sentence),
+    let result = health_probe::probe(&endpoint, kind, timeout);
+    let (healthy, message) = match result {
+        Ok(message) => (true, message),
+        Err(message) => (false, message),
     };
-    print(&format!("{sentence}\n"));
-    Ok(u8::from(!well))
+    print(&format!("{message}\n"));
+    Ok(u8::from(!healthy))
 }
 
 /// Parses a non-zero duration. A bare number means seconds.
@@ -301,7 +301,7 @@ fn resolve(args: ConfigArgs, environment: &Environment) -> Result<Resolved, Fata
         Some(path) => {
             let read = config::expand_home(path.clone())
                 .and_then(|path| std::fs::read(path).map_err(|error| error.to_string()));
-            let text = read.and_then(config::utf8_text).map_err(|reason| {
+            let text = read.and_then(config::decode_utf8).map_err(|reason| {
                 Fatal::Usage(format!(
                     "cannot read the configuration file {}: {reason} (--config or {})",
                     path.display(),

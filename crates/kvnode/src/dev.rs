@@ -7,8 +7,8 @@
 
 mod child;
 mod console;
+mod directory;
 mod log;
-mod place;
 mod probe;
 mod supervisor;
 mod tls;
@@ -26,7 +26,7 @@ use quorate_proto::limits::SHARDS_MAX;
 
 use quorate_node::Fatal;
 
-use place::Place;
+use directory::ClusterDir;
 use supervisor::Supervisor;
 use tls::DevTls;
 
@@ -35,7 +35,7 @@ const METRICS_OFFSET: u16 = 50;
 /// Offset from a node's client port to its peer port.
 const PEERS_OFFSET: u16 = 100;
 /// The default filter with `--logs`. It hides role changes, which would drown out everything else.
-const CALM: &str = "info,quorate_multiraft::group=warn";
+const QUIET_FILTER: &str = "info,quorate_multiraft::group=warn";
 /// Keeps the client, metrics and peer port ranges from overlapping.
 const NODES_MAX: u16 = 15;
 
@@ -77,7 +77,7 @@ pub struct DevArgs {
 
 /// The launch parameters of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct NodePlan {
+struct NodeSpec {
     id: u16,
     client: SocketAddr,
     peers: SocketAddr,
@@ -94,19 +94,19 @@ struct NodePlan {
 /// # Errors
 /// The cluster could not be started.
 pub fn run(args: &DevArgs) -> Result<u8, Fatal> {
-    let program = match &args.node_binary {
-        Some(program) => program.clone(),
+    let binary = match &args.node_binary {
+        Some(binary) => binary.clone(),
         None => std::env::current_exe().map_err(|error| {
             Fatal::Usage(format!("cannot find this program's own file: {error}"))
         })?,
     };
-    let base_port = args.base_port.or_else(|| place::stored_port(args));
+    let base_port = args.base_port.or_else(|| directory::stored_port(args));
     let args = &DevArgs { base_port, ..args.clone() };
     check_ports(args)?;
-    let place = Place::open(args)?;
-    let tls = args.tls.then(|| DevTls::make(place.directory(), args.nodes));
+    let dir = ClusterDir::open(args)?;
+    let tls = args.tls.then(|| DevTls::generate(dir.directory(), args.nodes));
     let tls = tls.transpose().map_err(Fatal::Usage)?;
-    let plans = plans(args, &place, tls.as_ref());
+    let specs = specs(args, &dir, tls.as_ref());
     // Single-threaded, because children are killed when the thread that spawned them exits.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -114,9 +114,9 @@ pub fn run(args: &DevArgs) -> Result<u8, Fatal> {
         .map_err(|error| Fatal::Bug(format!("cannot start the runtime: {error}")))?;
     let interactive = std::io::stdin().is_terminal();
     let commands = interactive.then(console::read_commands);
-    let supervisor = Supervisor::new(program, plans, args.logs, tls);
-    let result = runtime.block_on(supervisor.run(&place, commands));
-    place.close();
+    let supervisor = Supervisor::new(binary, specs, args.logs, tls);
+    let result = runtime.block_on(supervisor.run(&dir, commands));
+    dir.close();
     result
 }
 
@@ -148,7 +148,7 @@ fn check_ports(args: &DevArgs) -> Result<(), Fatal> {
     Ok(())
 }
 
-fn plans(args: &DevArgs, place: &Place, tls: Option<&DevTls>) -> Vec<NodePlan> {
+fn specs(args: &DevArgs, dir: &ClusterDir, tls: Option<&DevTls>) -> Vec<NodeSpec> {
     let nodes: Vec<String> =
         (1..=args.nodes).map(|id| format!("{id}={}", addresses(args, id)[2])).collect();
     // The nodes share one machine, so they split one node's default budget.
@@ -156,18 +156,18 @@ fn plans(args: &DevArgs, place: &Place, tls: Option<&DevTls>) -> Vec<NodePlan> {
     let replicas = if args.nodes >= 3 { 3 } else { 1 };
     // Passing the flag would override a filter set in the environment.
     let unfiltered = std::env::var_os(Key::LogLevel.env()).is_none_or(|filter| filter.is_empty());
-    let plan = |id| {
+    let spec = |id| {
         let [client, metrics, peers] = addresses(args, id);
         let settings = [
             (Key::NodeId, id.to_string()),
-            (Key::DataDir, place.node(id).display().to_string()),
+            (Key::DataDir, dir.node(id).display().to_string()),
             (Key::Listen, client.to_string()),
             (Key::PeerListen, peers.to_string()),
             (Key::MetricsListen, metrics.to_string()),
             (Key::Advertise, peers.to_string()),
             (Key::AdvertiseClient, client.to_string()),
             (Key::InitialCluster, nodes.join(",")),
-            (Key::SecretFile, place.secret().display().to_string()),
+            (Key::SecretFile, dir.secret().display().to_string()),
             (Key::Shards, args.shards.to_string()),
             (Key::Replicas, replicas.to_string()),
             (Key::Memory, memory.to_string()),
@@ -175,21 +175,21 @@ fn plans(args: &DevArgs, place: &Place, tls: Option<&DevTls>) -> Vec<NodePlan> {
             (Key::MaxConnections, "448".to_owned()),
             (Key::LogFormat, "text".to_owned()),
         ];
-        let log = (args.logs && unfiltered).then(|| (Key::LogLevel, CALM.to_owned()));
+        let log = (args.logs && unfiltered).then(|| (Key::LogLevel, QUIET_FILTER.to_owned()));
         let settings = settings.into_iter().chain(tls.into_iter().flat_map(|tls| tls.settings(id)));
         let flags = settings.chain(log).map(|(key, value)| format!("--{key}={value}"));
         let first = ["start".to_owned(), "--exit-with-parent".to_owned()];
-        NodePlan {
+        NodeSpec {
             id,
             client,
             peers,
             metrics,
             arguments: first.into_iter().chain(flags).collect(),
-            log: place.log(id),
+            log: dir.log(id),
             shows_log: args.logs,
         }
     };
-    (1..=args.nodes).map(plan).collect()
+    (1..=args.nodes).map(spec).collect()
 }
 
 /// Makes this process exit when its standard input closes, which happens when the parent exits.
@@ -225,7 +225,7 @@ fn drain(mut input: impl Read) {
 }
 
 /// Prints a line to standard output. Errors are ignored; a closed terminal is detected elsewhere.
-fn say(line: &str) {
+fn print_line(line: &str) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{line}").and_then(|()| out.flush());
 }

@@ -13,14 +13,14 @@ use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 
 /// The kind of health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Question {
+pub enum ProbeKind {
     /// The node accepts requests.
     Ready,
     /// The node's threads are making progress.
     Live,
 }
 
-impl Question {
+impl ProbeKind {
     const fn service(self) -> &'static str {
         match self {
             Self::Ready => READY_SERVICE,
@@ -28,7 +28,7 @@ impl Question {
         }
     }
 
-    const fn word(self) -> &'static str {
+    const fn name(self) -> &'static str {
         match self {
             Self::Ready => "ready",
             Self::Live => "live",
@@ -38,7 +38,7 @@ impl Question {
 
 /// Returns the address at which local clients can reach a node bound to `listen`.
 #[must_use]
-pub fn reachable(listen: SocketAddr) -> HostPort {
+pub fn local_address(listen: SocketAddr) -> HostPort {
     let ip = match listen.ip() {
         ip if !ip.is_unspecified() => ip,
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -51,29 +51,29 @@ pub fn reachable(listen: SocketAddr) -> HostPort {
 ///
 /// # Errors
 /// The node does not report `SERVING`, is unreachable, or does not respond in time.
-pub fn ask(endpoint: &HostPort, question: Question, timeout: Duration) -> Result<String, String> {
+pub fn probe(endpoint: &HostPort, kind: ProbeKind, timeout: Duration) -> Result<String, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| format!("cannot start: {error}"))?;
-    let word = question.word();
-    let answer =
-        runtime.block_on(async { tokio::time::timeout(timeout, check(endpoint, question)).await });
-    match answer {
-        Ok(Ok(ServingStatus::Serving)) => Ok(format!("{word}: {endpoint}")),
-        Ok(Ok(_)) => Err(format!("not {word}: {endpoint} says so itself")),
-        Ok(Err(reason)) => Err(format!("not {word}: {endpoint}: {reason}")),
-        Err(_) => Err(format!("not {word}: {endpoint} gave no answer in {timeout:?}")),
+    let name = kind.name();
+    let result =
+        runtime.block_on(async { tokio::time::timeout(timeout, check(endpoint, kind)).await });
+    match result {
+        Ok(Ok(ServingStatus::Serving)) => Ok(format!("{name}: {endpoint}")),
+        Ok(Ok(_)) => Err(format!("not {name}: {endpoint} says so itself")),
+        Ok(Err(reason)) => Err(format!("not {name}: {endpoint}: {reason}")),
+        Err(_) => Err(format!("not {name}: {endpoint} gave no answer in {timeout:?}")),
     }
 }
 
-async fn check(endpoint: &HostPort, question: Question) -> Result<ServingStatus, String> {
+async fn check(endpoint: &HostPort, kind: ProbeKind) -> Result<ServingStatus, String> {
     let channel = Endpoint::from_shared(format!("http://{endpoint}"))
         .map_err(|error| error.to_string())?
         .connect()
         .await
-        .map_err(|error| format!("cannot connect: {}", innermost(&error)))?;
-    let request = HealthCheckRequest { service: question.service().to_owned() };
+        .map_err(|error| format!("cannot connect: {}", root_cause(&error)))?;
+    let request = HealthCheckRequest { service: kind.service().to_owned() };
     match HealthClient::new(channel).check(request).await {
         Ok(response) => Ok(response.into_inner().status()),
         // The transport failed after connecting, or the server has no health service.
@@ -82,7 +82,7 @@ async fn check(endpoint: &HostPort, question: Question) -> Result<ServingStatus,
                 || status.code() == tonic::Code::Unimplemented =>
         {
             let why = match std::error::Error::source(&status) {
-                Some(source) => innermost(source),
+                Some(source) => root_cause(source),
                 None => status.message().to_owned(),
             };
             Err(format!("what answers there is not a node's client port (--listen): {why}"))
@@ -92,7 +92,7 @@ async fn check(endpoint: &HostPort, question: Question) -> Result<ServingStatus,
 }
 
 /// Returns the innermost error, which is the informative one (such as "Connection refused").
-fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {
         cause = next;
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn an_unspecified_address_is_reached_over_loopback() {
-        let reach = |text: &str| reachable(text.parse().unwrap()).to_string();
+        let reach = |text: &str| local_address(text.parse().unwrap()).to_string();
         assert_eq!(reach("0.0.0.0:7401"), "127.0.0.1:7401");
         assert_eq!(reach("[::]:7401"), "[::1]:7401");
         assert_eq!(reach("10.1.2.3:7401"), "10.1.2.3:7401");
@@ -133,9 +133,9 @@ mod tests {
                 .add_service(service)
                 .serve_with_incoming(TcpListenerStream::new(listener)),
         );
-        let ready = ask(&endpoint, Question::Ready, TIMEOUT);
+        let ready = probe(&endpoint, ProbeKind::Ready, TIMEOUT);
         assert_eq!(ready, Err(format!("not ready: {endpoint} says so itself")));
-        assert_eq!(ask(&endpoint, Question::Live, TIMEOUT), Ok(format!("live: {endpoint}")));
+        assert_eq!(probe(&endpoint, ProbeKind::Live, TIMEOUT), Ok(format!("live: {endpoint}")));
     }
 
     #[test]
@@ -153,11 +153,11 @@ mod tests {
             std::sync::Arc::new(health),
             std::future::pending(),
         ));
-        let answer = ask(&endpoint, Question::Ready, TIMEOUT).unwrap_err();
-        let sentence = format!(
+        let result = probe(&endpoint, ProbeKind::Ready, TIMEOUT).unwrap_err();
+        let message = format!(
             "not ready: {endpoint}: what answers there is not a node's client port (--listen)"
         );
-        assert!(answer.starts_with(&sentence), "{answer}");
+        assert!(result.starts_with(&message), "{result}");
     }
 
     #[test]
@@ -165,10 +165,10 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = HostPort::from(listener.local_addr().unwrap());
         // The listener never responds, so the probe times out.
-        let silent = ask(&endpoint, Question::Ready, Duration::from_millis(50));
+        let silent = probe(&endpoint, ProbeKind::Ready, Duration::from_millis(50));
         assert_eq!(silent, Err(format!("not ready: {endpoint} gave no answer in 50ms")));
         drop(listener);
-        let gone = ask(&endpoint, Question::Ready, TIMEOUT).unwrap_err();
+        let gone = probe(&endpoint, ProbeKind::Ready, TIMEOUT).unwrap_err();
         assert!(gone.contains("cannot connect: Connection refused"), "{gone}");
     }
 }

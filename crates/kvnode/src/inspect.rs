@@ -21,8 +21,8 @@ pub struct InspectArgs {
     #[arg(value_parser = quorate_config::path_parser())]
     data_dir: PathBuf,
     /// Output format
-    #[arg(short, long, value_name = "FORM", default_value = "text")]
-    output: Form,
+    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
+    output: OutputFormat,
     /// Print the committed entries of one or all shards instead, as JSON lines without keys or
     /// values
     #[arg(long, value_name = "SHARD", num_args = 0..=1, conflicts_with = "output")]
@@ -35,7 +35,7 @@ pub struct InspectArgs {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Form {
+enum OutputFormat {
     /// Human-readable text
     Text,
     /// One JSON object
@@ -48,12 +48,12 @@ enum Form {
 /// The path is not a stopped node's data directory, or cannot be copied.
 pub fn run(args: InspectArgs) -> Result<u8, Fatal> {
     let source = Source::open(&args.data_dir)?;
-    let place = CopyPlace::new(&source, args.copy_dir.as_deref())?;
+    let scratch = CopyPlace::new(&source, args.copy_dir.as_deref())?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| Fatal::Bug(format!("cannot start: {error}")))?;
-    let copied = place.path().to_owned();
+    let copied = scratch.path().to_owned();
     let code = runtime.block_on(async {
         let mut interrupt = listen(SignalKind::interrupt())?;
         let mut terminate = listen(SignalKind::terminate())?;
@@ -66,7 +66,7 @@ pub fn run(args: InspectArgs) -> Result<u8, Fatal> {
     });
     // After a signal, abandon the blocking task instead of waiting for it.
     runtime.shutdown_background();
-    place.remove();
+    scratch.remove();
     code
 }
 
@@ -79,8 +79,8 @@ fn inspect(source: Source, copy: &Path, args: &InspectArgs) -> Result<u8, Fatal>
     let Some(shard) = args.entries else {
         let report = &inspection.report;
         let text = match args.output {
-            Form::Text => text::of(report),
-            Form::Json => {
+            OutputFormat::Text => text::render(report),
+            OutputFormat::Json => {
                 let line = serde_json::to_string(report);
                 line.map_err(|error| Fatal::Bug(error.to_string()))? + "\n"
             }
@@ -90,14 +90,14 @@ fn inspect(source: Source, copy: &Path, args: &InspectArgs) -> Result<u8, Fatal>
         return Ok(inspection.code());
     };
     if let Some(wanted) = shard
-        && inspection.shards().all(|there| there != wanted)
+        && inspection.shards().all(|present| present != wanted)
     {
-        let there: Vec<String> = inspection.shards().map(|shard| shard.to_string()).collect();
+        let present: Vec<String> = inspection.shards().map(|shard| shard.to_string()).collect();
         report_problems(&inspection);
         return Err(Fatal::Usage(format!(
             "{} has no replica of shard {wanted}, only of these: {} (--entries)",
             args.data_dir.display(),
-            if there.is_empty() { "none".to_owned() } else { there.join(", ") }
+            if present.is_empty() { "none".to_owned() } else { present.join(", ") }
         )));
     }
     let mut out = BufWriter::new(io::stdout().lock());

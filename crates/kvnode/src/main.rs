@@ -21,10 +21,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Freed blocks of at least this many KiB are returned to the OS immediately. Otherwise that takes
 /// seconds, during which a node serving large values would exceed `--memory`.
-const RETURNED_FROM_KIB: c_long = 256;
+const PURGE_THRESHOLD_KIB: c_long = 256;
 
 fn main() -> ExitCode {
-    mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_immediate_size, RETURNED_FROM_KIB);
+    mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_immediate_size, PURGE_THRESHOLD_KIB);
     quorate_node::install_panic_hook();
     cli::main()
 }

@@ -9,13 +9,13 @@ use quorate_node::Fatal;
 use tracing::{info, warn};
 
 /// Short, so that the count is likely to be logged before a test kills the node.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the bug named in the environment, if any, and starts logging its trigger count.
 ///
 /// # Errors
 /// The name is unknown. The message lists the valid names.
-pub fn of_environment(environment: &Environment) -> Result<Bugs, Fatal> {
+pub fn from_environment(environment: &Environment) -> Result<Bugs, Fatal> {
     // `VARIABLE` is `None` in a release, so the compiler removes the rest.
     let Some(name) = VARIABLE.and_then(|variable| environment.get(variable)) else {
         return Ok(Bugs::default());
@@ -37,7 +37,7 @@ pub fn of_environment(environment: &Environment) -> Result<Bugs, Fatal> {
 fn report() {
     let mut logged = 0;
     loop {
-        thread::sleep(LOOK_INTERVAL);
+        thread::sleep(POLL_INTERVAL);
         let count = Bugs::reached();
         if count > logged {
             info!(count, "seeded bug: reached");

@@ -43,7 +43,7 @@ impl KeyChooser {
     }
 
     /// Returns `true` with a probability of `percent` in 100.
-    pub fn one_of(&mut self, percent: u8) -> bool {
+    pub fn chance(&mut self, percent: u8) -> bool {
         self.random.random_range(0..100) < percent
     }
 }
@@ -99,7 +99,7 @@ fn harmonic(n: u64) -> f64 {
 /// Generates unique values. A store may skip a write that does not change the value, which would
 /// distort the benchmark.
 #[derive(Debug)]
-pub struct ValueMaker {
+pub struct ValueGenerator {
     /// The run id (8 bytes), client id (4), counter (4) and padding.
     template: Vec<u8>,
     written: u32,
@@ -108,7 +108,7 @@ pub struct ValueMaker {
 /// The smallest value that fits the run id, client id and counter.
 pub const VALUE_SIZE_MIN: usize = 16;
 
-impl ValueMaker {
+impl ValueGenerator {
     /// Creates a generator of `size`-byte values for one client in one run.
     pub fn new(run: u64, client: u32, size: usize) -> Self {
         assert!(size >= VALUE_SIZE_MIN, "values of {size} bytes cannot all differ");
@@ -117,7 +117,7 @@ impl ValueMaker {
         StdRng::seed_from_u64(run ^ u64::from(client)).fill_bytes(&mut template);
         template[..8].copy_from_slice(&run.to_be_bytes());
         template[8..12].copy_from_slice(&client.to_be_bytes());
-        ValueMaker { template, written: 0 }
+        ValueGenerator { template, written: 0 }
     }
 
     /// The next value.
@@ -189,7 +189,7 @@ mod tests {
         let mut seen = BTreeSet::new();
         for run in [1, 2] {
             for client in [0, 1] {
-                let mut maker = ValueMaker::new(run, client, VALUE_SIZE_MIN);
+                let mut maker = ValueGenerator::new(run, client, VALUE_SIZE_MIN);
                 for _ in 0..1_000 {
                     let value = maker.next_value();
                     assert_eq!(value.len(), VALUE_SIZE_MIN);

@@ -15,7 +15,7 @@ mod plan;
 mod report;
 mod run;
 
-pub use keys::{Distribution, KeyChooser, VALUE_SIZE_MIN, ValueMaker};
+pub use keys::{Distribution, KeyChooser, VALUE_SIZE_MIN, ValueGenerator};
 pub use latency::{Latencies, LatencySummary};
 pub use plan::{Kind, Plan};
 pub use report::{OperationReport, Report};

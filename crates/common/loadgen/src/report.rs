@@ -38,8 +38,8 @@ impl OperationReport {
         for (reason, count) in &other.failures {
             *self.failures.entry(reason).or_default() += count;
         }
-        for (reason, sentence) in &other.sentences {
-            self.sentences.entry(reason).or_insert_with(|| sentence.clone());
+        for (reason, message) in &other.sentences {
+            self.sentences.entry(reason).or_insert_with(|| message.clone());
         }
     }
 }

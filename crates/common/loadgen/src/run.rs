@@ -10,19 +10,19 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::keys::{KeyChooser, ValueMaker};
+use crate::keys::{KeyChooser, ValueGenerator};
 use crate::plan::{Kind, Plan};
 use crate::report::Report;
 
 /// The time limit for preloading keys.
-const PREPARATION_MAX: Duration = Duration::from_secs(120);
+const PRELOAD_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The minimum number of workers that preload keys.
-const PREPARATION_WORKERS: u32 = 64;
+const PRELOAD_WORKERS: u32 = 64;
 
 /// The pause after a failure, which keeps immediate failures from causing a busy loop. The client
 /// has already retried by then.
-const REST: Duration = Duration::from_millis(10);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 
 /// An error that aborts a run.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl fmt::Display for BenchError {
                 write!(f, "the keys to read could not be stored: {error}")
             }
             BenchError::TooManyKeys { stored, keys } => {
-                let seconds = PREPARATION_MAX.as_secs();
+                let seconds = PRELOAD_TIMEOUT.as_secs();
                 write!(f, "only {stored} of {keys} keys could be stored in {seconds} s; take fewer")
             }
             BenchError::Worker(what) => write!(f, "a worker failed: {what}"),
@@ -99,23 +99,23 @@ impl Progress {
 }
 
 /// State shared by all workers.
-struct Shared {
+struct RunState {
     plan: Plan,
     progress: Arc<Progress>,
     run: u64,
-    begun: Instant,
+    started: Instant,
     end: Instant,
     /// The number of operations scheduled so far.
-    numbers: AtomicU64,
+    scheduled: AtomicU64,
 }
 
-impl Shared {
+impl RunState {
     /// Returns the next operation's scheduled start, or `None` if the run is over.
     fn next_due(&self) -> Option<Instant> {
         if self.progress.ended() {
             return None;
         }
-        let number = self.numbers.fetch_add(1, Ordering::Relaxed);
+        let number = self.scheduled.fetch_add(1, Ordering::Relaxed);
         if self.plan.count.is_some_and(|count| number >= count) {
             return None;
         }
@@ -123,7 +123,7 @@ impl Shared {
             None => Instant::now(),
             Some(rate) => {
                 let nanos = u128::from(number) * 1_000_000_000 / u128::from(rate.max(1));
-                self.begun + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX >> 2))
+                self.started + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX >> 2))
             }
         };
         (due < self.end).then_some(due)
@@ -142,14 +142,14 @@ pub async fn run(
     assert!(!connections.is_empty(), "no client to run with");
     let run = rand::random();
     if plan.kind != Kind::Put {
-        prepare(connections, &plan, run, &progress).await?;
+        preload(connections, &plan, run, &progress).await?;
     }
-    let begun = Instant::now();
-    let shared = Arc::new(Shared {
-        end: begun + plan.duration,
-        begun,
+    let started = Instant::now();
+    let shared = Arc::new(RunState {
+        end: started + plan.duration,
+        started,
         run,
-        numbers: AtomicU64::new(0),
+        scheduled: AtomicU64::new(0),
         progress: Arc::clone(&progress),
         plan,
     });
@@ -160,32 +160,32 @@ pub async fn run(
         None => {
             for worker in 0..shared.plan.clients {
                 let client = connections[worker as usize % connections.len()].clone();
-                workers.spawn(work(client, worker, Arc::clone(&shared)));
+                workers.spawn(closed_loop(client, worker, Arc::clone(&shared)));
             }
         }
         Some(_) => {
-            let places = Arc::new(Semaphore::new(shared.plan.in_flight as usize));
+            let permits = Arc::new(Semaphore::new(shared.plan.in_flight as usize));
             for (number, client) in connections.iter().enumerate() {
-                let (client, places) = (client.clone(), Arc::clone(&places));
-                workers.spawn(begin_on_time(client, number as u32, Arc::clone(&shared), places));
+                let (client, permits) = (client.clone(), Arc::clone(&permits));
+                workers.spawn(open_loop(client, number as u32, Arc::clone(&shared), permits));
             }
         }
     }
     let mut report = Report::default();
-    let mut last = begun;
-    while let Some(worked) = workers.join_next().await {
-        let (part, ended) = worked.map_err(|error| BenchError::Worker(error.to_string()))?;
+    let mut last = started;
+    while let Some(result) = workers.join_next().await {
+        let (part, ended) = result.map_err(|error| BenchError::Worker(error.to_string()))?;
         report.merge(&part);
         last = last.max(ended);
     }
     // The window closes at the deadline, or with the last operation if the run stopped early.
-    report.elapsed = last.min(shared.end).duration_since(begun);
+    report.elapsed = last.min(shared.end).duration_since(started);
     report.ended_early = progress.ended();
     Ok(report)
 }
 
 /// A completed operation.
-struct Ended {
+struct Completion {
     reads: bool,
     due: Instant,
     at: Instant,
@@ -193,35 +193,35 @@ struct Ended {
 }
 
 /// Writes `value`, or reads the key if `value` is `None`.
-async fn operate(
+async fn execute(
     client: &Client,
     plan: &Plan,
     key: String,
     value: Option<Vec<u8>>,
     due: Instant,
-) -> Ended {
+) -> Completion {
     let reads = value.is_none();
     let result = match value {
         None => read(client, plan, key).await,
         Some(value) => client.put(key, value).timeout(plan.timeout).await.map(drop),
     };
-    Ended { reads, due, at: Instant::now(), result }
+    Completion { reads, due, at: Instant::now(), result }
 }
 
 /// One worker's results.
-struct Tally {
-    shared: Arc<Shared>,
+struct WorkerStats {
+    shared: Arc<RunState>,
     report: Report,
     last: Instant,
 }
 
-impl Tally {
-    fn new(shared: Arc<Shared>) -> Self {
-        let last = shared.begun;
-        Tally { shared, report: Report::default(), last }
+impl WorkerStats {
+    fn new(shared: Arc<RunState>) -> Self {
+        let last = shared.started;
+        WorkerStats { shared, report: Report::default(), last }
     }
 
-    fn count(&mut self, ended: &Ended) {
+    fn count(&mut self, ended: &Completion) {
         self.shared.progress.done.fetch_add(1, Ordering::Relaxed);
         let end = self.shared.end;
         let operation = if ended.reads { &mut self.report.get } else { &mut self.report.put };
@@ -236,9 +236,9 @@ impl Tally {
                 self.last = end;
             }
             Err(error) => {
-                let (reason, sentence) = (error.detail().reason_name(), &error.detail().message);
+                let (reason, message) = (error.detail().reason_name(), &error.detail().message);
                 *operation.failures.entry(reason).or_default() += 1;
-                operation.sentences.entry(reason).or_insert_with(|| sentence.clone());
+                operation.sentences.entry(reason).or_insert_with(|| message.clone());
                 operation.unknown += u64::from(error.is_unknown());
                 self.last = self.last.max(ended.at);
             }
@@ -256,56 +256,56 @@ impl Tally {
 }
 
 /// Generates one worker's keys and values.
-struct Choices {
+struct OperationGenerator {
     keys: KeyChooser,
-    values: ValueMaker,
+    values: ValueGenerator,
 }
 
-impl Choices {
-    fn new(shared: &Shared, task: u32) -> Self {
+impl OperationGenerator {
+    fn new(shared: &RunState, task: u32) -> Self {
         let plan = &shared.plan;
         let seed = plan.seed.wrapping_add(u64::from(task).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        Choices {
+        OperationGenerator {
             keys: KeyChooser::new(plan.distribution, plan.keys, seed),
             // Preloading uses client ids above those of the workers.
-            values: ValueMaker::new(shared.run, task, plan.value_size),
+            values: ValueGenerator::new(shared.run, task, plan.value_size),
         }
     }
 
     /// Returns the next key, with a value if the operation is a write.
     fn next_operation(&mut self, plan: &Plan) -> (String, Option<Vec<u8>>) {
         let key = plan.key(self.keys.next_key());
-        let reads = self.keys.one_of(plan.kind.reads());
+        let reads = self.keys.chance(plan.kind.reads());
         (key, (!reads).then(|| self.values.next_value()))
     }
 }
 
 /// Runs operations back to back until the run is over.
-async fn work(client: Client, worker: u32, shared: Arc<Shared>) -> (Report, Instant) {
+async fn closed_loop(client: Client, worker: u32, shared: Arc<RunState>) -> (Report, Instant) {
     let plan = &shared.plan;
-    let mut choices = Choices::new(&shared, worker);
-    let mut tally = Tally::new(Arc::clone(&shared));
+    let mut generator = OperationGenerator::new(&shared, worker);
+    let mut stats = WorkerStats::new(Arc::clone(&shared));
     while let Some(due) = shared.next_due() {
-        let (key, value) = choices.next_operation(plan);
-        let ended = operate(&client, plan, key, value, due).await;
-        tally.count(&ended);
+        let (key, value) = generator.next_operation(plan);
+        let ended = execute(&client, plan, key, value, due).await;
+        stats.count(&ended);
         if ended.result.is_err() {
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(FAILURE_BACKOFF).await;
         }
     }
-    tally.end()
+    stats.end()
 }
 
 /// Starts operations on schedule, then waits for those still in flight.
-async fn begin_on_time(
+async fn open_loop(
     client: Client,
     task: u32,
-    shared: Arc<Shared>,
-    places: Arc<Semaphore>,
+    shared: Arc<RunState>,
+    permits: Arc<Semaphore>,
 ) -> (Report, Instant) {
-    let mut choices = Choices::new(&shared, task);
-    let mut tally = Tally::new(Arc::clone(&shared));
-    let mut under_way = JoinSet::new();
+    let mut generator = OperationGenerator::new(&shared, task);
+    let mut stats = WorkerStats::new(Arc::clone(&shared));
+    let mut in_flight = JoinSet::new();
     while let Some(due) = shared.next_due() {
         // Timers have millisecond resolution, so even an expired one may take that long to fire.
         match due > Instant::now() {
@@ -313,25 +313,25 @@ async fn begin_on_time(
             // When behind schedule, avoid starving the operations in flight.
             false => tokio::task::consume_budget().await,
         }
-        while let Some(ended) = under_way.try_join_next() {
-            tally.count(&joined(ended));
+        while let Some(ended) = in_flight.try_join_next() {
+            stats.count(&joined(ended));
         }
-        let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-            tally.report.skipped += 1;
+        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
+            stats.report.skipped += 1;
             continue;
         };
-        let (key, value) = choices.next_operation(&shared.plan);
+        let (key, value) = generator.next_operation(&shared.plan);
         let (client, shared) = (client.clone(), Arc::clone(&shared));
-        under_way.spawn(async move {
-            let ended = operate(&client, &shared.plan, key, value, due).await;
-            drop(place);
+        in_flight.spawn(async move {
+            let ended = execute(&client, &shared.plan, key, value, due).await;
+            drop(permit);
             ended
         });
     }
-    while let Some(ended) = under_way.join_next().await {
-        tally.count(&joined(ended));
+    while let Some(ended) = in_flight.join_next().await {
+        stats.count(&joined(ended));
     }
-    tally.end()
+    stats.end()
 }
 
 /// Unwraps the result of a task that is never aborted, propagating its panic.
@@ -348,7 +348,7 @@ async fn read(client: &Client, plan: &Plan, key: String) -> Result<(), Error> {
 }
 
 /// Writes every key once, so that reads find a value.
-async fn prepare(
+async fn preload(
     connections: &[Client],
     plan: &Plan,
     run: u64,
@@ -356,16 +356,17 @@ async fn prepare(
 ) -> Result<(), BenchError> {
     let next = Arc::new(AtomicU64::new(0));
     let failed = Arc::new(AtomicBool::new(false));
-    let give_up = Instant::now() + PREPARATION_MAX;
+    let deadline = Instant::now() + PRELOAD_TIMEOUT;
     let mut workers = JoinSet::new();
-    for worker in 0..plan.clients.max(PREPARATION_WORKERS) {
+    for worker in 0..plan.clients.max(PRELOAD_WORKERS) {
         let client = connections[worker as usize % connections.len()].clone();
         let (plan, next, progress) = (plan.clone(), Arc::clone(&next), Arc::clone(progress));
         let failed = Arc::clone(&failed);
         let number = plan.clients.max(connections.len() as u32) + worker;
-        let mut values = ValueMaker::new(run, number, plan.value_size);
+        let mut values = ValueGenerator::new(run, number, plan.value_size);
         workers.spawn(async move {
-            while Instant::now() < give_up && !progress.ended() && !failed.load(Ordering::Relaxed) {
+            while Instant::now() < deadline && !progress.ended() && !failed.load(Ordering::Relaxed)
+            {
                 let number = next.fetch_add(1, Ordering::Relaxed);
                 if number >= plan.keys {
                     break;
@@ -382,9 +383,9 @@ async fn prepare(
     }
     // Wait for all writes in flight. Report an unknown outcome in preference to a rejection.
     let mut worst: Option<Error> = None;
-    while let Some(worked) = workers.join_next().await {
-        let worked = worked.map_err(|error| BenchError::Worker(error.to_string()))?;
-        if let Err(error) = worked
+    while let Some(result) = workers.join_next().await {
+        let result = result.map_err(|error| BenchError::Worker(error.to_string()))?;
+        if let Err(error) = result
             && (worst.is_none() || error.is_unknown())
         {
             worst = Some(error);

@@ -13,61 +13,61 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::NodePlan;
-use super::log::Log;
+use super::NodeSpec;
+use super::log::NodeLog;
 
 /// Longer output lines are truncated, to bound memory use.
-const LONGEST_LINE: usize = 64 * 1024;
+const LINE_BYTES_MAX: usize = 64 * 1024;
 
 /// How long to wait for the remaining output after a child exits. A grandchild could keep the pipes
 /// open.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node and its process.
-pub(super) struct Node {
-    pub(super) plan: NodePlan,
-    process: Option<Process>,
+pub(super) struct DevNode {
+    pub(super) spec: NodeSpec,
+    process: Option<ChildProcess>,
     /// Shared by stdout and stderr, and kept across restarts.
-    log: Arc<Mutex<Log>>,
+    log: Arc<Mutex<NodeLog>>,
 }
 
-struct Process {
+struct ChildProcess {
     child: Child,
     pid: Pid,
     paused: bool,
     /// Tasks that copy stdout and stderr to the log.
-    pumps: Vec<JoinHandle<()>>,
+    readers: Vec<JoinHandle<()>>,
     /// Never written to. The child exits when this pipe closes.
-    _lifeline: Option<ChildStdin>,
+    _stdin: Option<ChildStdin>,
 }
 
 /// The state of a node's process, as known to the supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum ProcessState {
     Running(Pid),
     Paused(Pid),
     Stopped,
 }
 
-impl Node {
-    pub(super) fn new(plan: NodePlan) -> Self {
-        let log = Log::new(plan.id, plan.log.clone(), plan.shows_log);
-        Self { plan, process: None, log: Arc::new(Mutex::new(log)) }
+impl DevNode {
+    pub(super) fn new(spec: NodeSpec) -> Self {
+        let log = NodeLog::new(spec.id, spec.log.clone(), spec.shows_log);
+        Self { spec, process: None, log: Arc::new(Mutex::new(log)) }
     }
 
-    pub(super) fn state(&self) -> State {
+    pub(super) fn state(&self) -> ProcessState {
         match &self.process {
-            None => State::Stopped,
-            Some(process) if process.paused => State::Paused(process.pid),
-            Some(process) => State::Running(process.pid),
+            None => ProcessState::Stopped,
+            Some(process) if process.paused => ProcessState::Paused(process.pid),
+            Some(process) => ProcessState::Running(process.pid),
         }
     }
 
     /// Starts the node, which must be stopped.
-    pub(super) fn spawn(&mut self, program: &Path) -> io::Result<Pid> {
-        assert!(self.process.is_none(), "node {} already has a process", self.plan.id);
-        let mut child = Command::new(program)
-            .args(&self.plan.arguments)
+    pub(super) fn spawn(&mut self, binary: &Path) -> io::Result<Pid> {
+        assert!(self.process.is_none(), "node {} already has a process", self.spec.id);
+        let mut child = Command::new(binary)
+            .args(&self.spec.arguments)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -80,27 +80,27 @@ impl Node {
             .and_then(Pid::from_raw)
             .ok_or_else(|| io::Error::other("the process has no id"))?;
         let log = || Arc::clone(&self.log);
-        let stdout = child.stdout.take().map(|out| tokio::spawn(pump(out, log())));
-        let stderr = child.stderr.take().map(|err| tokio::spawn(pump(err, log())));
-        let pumps = stdout.into_iter().chain(stderr).collect();
-        let lifeline = child.stdin.take();
-        self.process = Some(Process { child, pid, paused: false, pumps, _lifeline: lifeline });
+        let stdout = child.stdout.take().map(|out| tokio::spawn(copy_output(out, log())));
+        let stderr = child.stderr.take().map(|err| tokio::spawn(copy_output(err, log())));
+        let readers = stdout.into_iter().chain(stderr).collect();
+        let stdin = child.stdin.take();
+        self.process = Some(ChildProcess { child, pid, paused: false, readers, _stdin: stdin });
         Ok(pid)
     }
 
     /// Waits for the process to exit, or forever if there is none. Cancel-safe.
-    pub(super) async fn ended(&mut self) -> io::Result<ExitStatus> {
+    pub(super) async fn wait(&mut self) -> io::Result<ExitStatus> {
         let Some(process) = &mut self.process else { return std::future::pending().await };
         let status = process.child.wait().await;
         // Print the remaining output before the exit is reported.
-        let last_words = async {
+        let remaining_output = async {
             // Remove each task as it finishes, so that it is not polled again after cancellation.
-            while let Some(pump) = process.pumps.last_mut() {
-                let _ = pump.await;
-                process.pumps.pop();
+            while let Some(reader) = process.readers.last_mut() {
+                let _ = reader.await;
+                process.readers.pop();
             }
         };
-        let _ = timeout(LAST_WORDS, last_words).await;
+        let _ = timeout(OUTPUT_TIMEOUT, remaining_output).await;
         self.process = None;
         status
     }
@@ -123,7 +123,7 @@ impl Node {
     }
 
     /// Resumes a paused process.
-    pub(super) fn go_on(&mut self) {
+    pub(super) fn resume(&mut self) {
         self.signal(Signal::CONT);
         if let Some(process) = &mut self.process {
             process.paused = false;
@@ -132,14 +132,14 @@ impl Node {
 
     /// Requests a graceful shutdown, and resumes the process so that it can handle the signal.
     pub(super) fn terminate(&mut self) {
-        self.log.lock().end();
+        self.log.lock().begin_shutdown();
         self.signal(Signal::TERM);
-        self.go_on();
+        self.resume();
     }
 }
 
 /// Copies a child's output to the node's log, line by line.
-async fn pump(stream: impl AsyncRead + Unpin, log: Arc<Mutex<Log>>) {
+async fn copy_output(stream: impl AsyncRead + Unpin, log: Arc<Mutex<NodeLog>>) {
     let mut reader = BufReader::new(stream);
     let mut line = Vec::new();
     loop {
@@ -166,7 +166,7 @@ async fn read_line(
         any = true;
         let end = chunk.iter().position(|byte| *byte == b'\n');
         let taken = end.unwrap_or(chunk.len());
-        let room = LONGEST_LINE.saturating_sub(line.len());
+        let room = LINE_BYTES_MAX.saturating_sub(line.len());
         line.extend_from_slice(&chunk[..taken.min(room)]);
         let used = taken + usize::from(end.is_some());
         reader.consume(used);
@@ -182,7 +182,7 @@ mod tests {
 
     #[tokio::test]
     async fn lines_are_cut_at_the_bound_and_the_last_needs_no_end() {
-        let long = "x".repeat(LONGEST_LINE + 5);
+        let long = "x".repeat(LINE_BYTES_MAX + 5);
         let input = format!("a\n{long}\n\nb");
         let mut reader = BufReader::new(input.as_bytes());
         let mut lengths = Vec::new();
@@ -191,6 +191,6 @@ mod tests {
             lengths.push(line.len());
             line.clear();
         }
-        assert_eq!(lengths, [1, LONGEST_LINE, 0, 1]);
+        assert_eq!(lengths, [1, LINE_BYTES_MAX, 0, 1]);
     }
 }

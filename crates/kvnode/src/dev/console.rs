@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 
 /// A console command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Command {
+pub(super) enum ConsoleCommand {
     /// `kill 2`: sends SIGKILL to the node.
     Kill(u16),
     /// `pause 2`: sends SIGSTOP to the node.
@@ -29,7 +29,7 @@ pub(super) const HELP: &str = "  kill N    end node N immediately, as kill -9 do
   quit      end all nodes, then this program (also Ctrl-C)";
 
 /// Parses a line. Returns `None` if it is blank.
-pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
+pub(super) fn parse(line: &str) -> Result<Option<ConsoleCommand>, String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let node = |verb: &str, text: &str| {
         text.trim_start_matches('n')
@@ -38,22 +38,22 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
     };
     let command = match words[..] {
         [] => return Ok(None),
-        ["kill", id] => Command::Kill(node("kill", id)?),
-        ["pause", id] => Command::Pause(node("pause", id)?),
-        ["start", id] => Command::Start(node("start", id)?),
+        ["kill", id] => ConsoleCommand::Kill(node("kill", id)?),
+        ["pause", id] => ConsoleCommand::Pause(node("pause", id)?),
+        ["start", id] => ConsoleCommand::Start(node("start", id)?),
         ["kill" | "pause" | "start", ..] => {
             return Err(format!("{0} takes the number of one node, for example: {0} 2", words[0]));
         }
-        ["status"] => Command::Status,
-        ["help" | "?"] => Command::Help,
-        ["quit" | "exit" | "q"] => Command::Quit,
+        ["status"] => ConsoleCommand::Status,
+        ["help" | "?"] => ConsoleCommand::Help,
+        ["quit" | "exit" | "q"] => ConsoleCommand::Quit,
         _ => return Err(format!("unknown command {:?}; help lists them", line.trim())),
     };
     Ok(Some(command))
 }
 
 /// Spawns a thread that reads commands from the terminal until the end of input.
-pub(super) fn read_commands() -> mpsc::Receiver<Command> {
+pub(super) fn read_commands() -> mpsc::Receiver<ConsoleCommand> {
     let (sender, receiver) = mpsc::channel(16);
     let read = move || {
         for line in std::io::stdin().lock().lines() {
@@ -65,13 +65,13 @@ pub(super) fn read_commands() -> mpsc::Receiver<Command> {
                         return;
                     }
                 }
-                Err(sentence) => super::say(&sentence),
+                Err(message) => super::print_line(&message),
             }
         }
-        let _ = sender.blocking_send(Command::Quit);
+        let _ = sender.blocking_send(ConsoleCommand::Quit);
     };
     if let Err(error) = std::thread::Builder::new().name("console".to_owned()).spawn(read) {
-        super::say(&format!("no commands are taken: {error}"));
+        super::print_line(&format!("no commands are taken: {error}"));
     }
     receiver
 }
@@ -82,22 +82,22 @@ mod tests {
 
     #[test]
     fn commands_are_read() {
-        assert_eq!(parse("kill 2"), Ok(Some(Command::Kill(2))));
-        assert_eq!(parse("  pause   n3 "), Ok(Some(Command::Pause(3))));
-        assert_eq!(parse("start 1"), Ok(Some(Command::Start(1))));
-        assert_eq!(parse("quit"), Ok(Some(Command::Quit)));
+        assert_eq!(parse("kill 2"), Ok(Some(ConsoleCommand::Kill(2))));
+        assert_eq!(parse("  pause   n3 "), Ok(Some(ConsoleCommand::Pause(3))));
+        assert_eq!(parse("start 1"), Ok(Some(ConsoleCommand::Start(1))));
+        assert_eq!(parse("quit"), Ok(Some(ConsoleCommand::Quit)));
         assert_eq!(parse(" "), Ok(None));
     }
 
     #[test]
     fn mistakes_are_sentences() {
-        for (line, sentence) in [
+        for (line, message) in [
             ("kill", "kill takes the number of one node, for example: kill 2"),
             ("start 1 2", "start takes the number of one node, for example: start 2"),
             ("pause two", "pause takes the number of a node, for example: pause 2"),
             ("dance now", "unknown command \"dance now\"; help lists them"),
         ] {
-            assert_eq!(parse(line), Err(sentence.to_owned()));
+            assert_eq!(parse(line), Err(message.to_owned()));
         }
     }
 }

@@ -6,15 +6,15 @@ use std::path::PathBuf;
 
 use anstyle::AnsiColor::{self, Blue, Cyan, Green, Magenta, Red, Yellow};
 
-use super::say;
+use super::print_line;
 use crate::telemetry::has_colour;
 
 /// At this size the file is rotated to `NAME.old`, replacing the previous one.
-const LONGEST_FILE: u64 = 16 << 20;
+const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// The log of one node.
 #[derive(Debug)]
-pub(super) struct Log {
+pub(super) struct NodeLog {
     label: String,
     path: PathBuf,
     /// `None` before the first line, and after a failure.
@@ -23,21 +23,30 @@ pub(super) struct Log {
     failed: bool,
     shows_all: bool,
     /// The whole cluster is stopping, so warnings about unreachable peers are expected.
-    ends: bool,
-    longest: u64,
+    stopping: bool,
+    bytes_max: u64,
 }
 
-impl Log {
+impl NodeLog {
     /// Creates the log of node `id`. The file is opened on the first write.
     pub(super) fn new(id: u16, path: PathBuf, shows_all: bool) -> Self {
         let label = label(id);
-        let longest = LONGEST_FILE;
-        Self { label, path, file: None, written: 0, failed: false, shows_all, ends: false, longest }
+        let bytes_max = FILE_BYTES_MAX;
+        Self {
+            label,
+            path,
+            file: None,
+            written: 0,
+            failed: false,
+            shows_all,
+            stopping: false,
+            bytes_max,
+        }
     }
 
     /// Stops echoing warnings, unless `--logs` is set.
-    pub(super) fn end(&mut self) {
-        self.ends = true;
+    pub(super) fn begin_shutdown(&mut self) {
+        self.stopping = true;
     }
 
     /// Records one line of output.
@@ -45,9 +54,9 @@ impl Log {
         if let Err(error) = self.append(line)
             && !std::mem::replace(&mut self.failed, true)
         {
-            say(&format!("the log {} cannot be written: {error}", self.path.display()));
+            print_line(&format!("the log {} cannot be written: {error}", self.path.display()));
         }
-        if self.shows_all || is_for_everybody(line, self.ends) {
+        if self.shows_all || is_important(line, self.stopping) {
             // Non-blocking, so that a stalled terminal cannot hold up the supervisor.
             quorate_node::log::line(&format!("{} {line}", self.label));
         }
@@ -56,7 +65,7 @@ impl Log {
     fn append(&mut self, line: &str) -> io::Result<()> {
         let text = format!("{line}\n");
         let length = text.len() as u64;
-        if self.file.is_some() && self.written + length > self.longest {
+        if self.file.is_some() && self.written + length > self.bytes_max {
             self.file = None;
             rename(&self.path, self.path.with_extension("log.old"))?;
         }
@@ -77,13 +86,13 @@ impl Log {
 
 /// Whether a line is echoed without `--logs`: errors, warnings unless the cluster is stopping, and
 /// output that is not a log record.
-fn is_for_everybody(line: &str, ends: bool) -> bool {
+fn is_important(line: &str, stopping: bool) -> bool {
     let mut words = line.split_whitespace();
     let stamp = words.next().unwrap_or_default();
     let is_log_line = stamp.ends_with('Z') && stamp.starts_with(|c: char| c.is_ascii_digit());
     match words.next() {
         Some("INFO" | "DEBUG" | "TRACE") => !is_log_line,
-        Some("WARN") => !(is_log_line && ends),
+        Some("WARN") => !(is_log_line && stopping),
         _ => true,
     }
 }
@@ -112,7 +121,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("n1.log");
         let old = home.path().join("n1.log.old");
-        let log = || Log { longest: 12, ..Log::new(1, path.clone(), false) };
+        let log = || NodeLog { bytes_max: 12, ..NodeLog::new(1, path.clone(), false) };
         let read = |path: &Path| std::fs::read_to_string(path).unwrap();
         let line = |text: &str| format!("2026Z INFO {text}");
         assert_eq!(line("").len(), 11);
@@ -129,11 +138,11 @@ mod tests {
     fn what_is_no_calm_log_line_is_for_everybody() {
         for line in ["2026-11-26T13:21:06.4Z  WARN a", "2026-11-26T13:21:06.4Z ERROR a", "INFO", ""]
         {
-            assert!(is_for_everybody(line, false), "{line}");
-            assert_eq!(is_for_everybody(line, true), !line.contains("WARN"), "{line}");
+            assert!(is_important(line, false), "{line}");
+            assert_eq!(is_important(line, true), !line.contains("WARN"), "{line}");
         }
         for level in ["INFO", "DEBUG", "TRACE"] {
-            assert!(!is_for_everybody(&format!("2026-11-26T13:21:06.4Z {level} a"), false));
+            assert!(!is_important(&format!("2026-11-26T13:21:06.4Z {level} a"), false));
         }
     }
 }

@@ -16,11 +16,11 @@ use tonic::transport::Endpoint;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The phase shown for a node that denies the status request because auth is enabled.
-pub(super) const LOCKED: &str = "checks its callers";
+pub(super) const AUTH_REQUIRED: &str = "checks its callers";
 
 /// The parts of a node's status that the supervisor shows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Report {
+pub(super) struct NodeSummary {
     /// The node's lifecycle phase.
     pub(super) phase: &'static str,
     /// Whether the node accepts requests.
@@ -34,8 +34,8 @@ pub(super) struct Report {
 }
 
 /// Fetches a node's status, or returns `None` if it does not respond.
-pub(super) async fn ask(dialer: &Dialer, node: SocketAddr) -> Option<Report> {
-    let question = async {
+pub(super) async fn fetch(dialer: &Dialer, node: SocketAddr) -> Option<NodeSummary> {
+    let request = async {
         let endpoint = Endpoint::from_shared(format!("http://{node}")).ok()?;
         let mut client = ClusterClient::new(dialer.connect(&endpoint).await.ok()?);
         match client.get_status(GetStatusRequest::default()).await {
@@ -44,32 +44,32 @@ pub(super) async fn ask(dialer: &Dialer, node: SocketAddr) -> Option<Report> {
                 Some(report(response.get_ref(), &map.unwrap_or_default()))
             }
             Err(it) if matches!(it.code(), Code::Unauthenticated | Code::PermissionDenied) => {
-                Some(Report { phase: LOCKED, ..Report::default() })
+                Some(NodeSummary { phase: AUTH_REQUIRED, ..NodeSummary::default() })
             }
             Err(_) => None,
         }
     };
-    tokio::time::timeout(TIMEOUT, question).await.ok().flatten()
+    tokio::time::timeout(TIMEOUT, request).await.ok().flatten()
 }
 
 /// Fetches the status of all nodes concurrently.
-pub(super) async fn ask_all(
+pub(super) async fn fetch_all(
     dialer: &Dialer,
     nodes: impl IntoIterator<Item = SocketAddr>,
-) -> Vec<Option<Report>> {
-    futures::future::join_all(nodes.into_iter().map(|node| ask(dialer, node))).await
+) -> Vec<Option<NodeSummary>> {
+    futures::future::join_all(nodes.into_iter().map(|node| fetch(dialer, node))).await
 }
 
 /// Returns how many shards of the newest map have a leader, and how many it has. Splits and merges
 /// make the total differ from `--shards`.
-pub(super) fn led_shards(reports: &[Option<Report>]) -> (usize, usize) {
+pub(super) fn led_shards(reports: &[Option<NodeSummary>]) -> (usize, usize) {
     let reports = || reports.iter().flatten();
     let Some(newest) = reports().max_by_key(|report| report.map_epoch) else { return (0, 0) };
     let is_led = |shard: &&u64| reports().any(|report| report.leads.contains(shard));
     (newest.shards.iter().filter(is_led).count(), newest.shards.len())
 }
 
-fn report(status: &GetStatusResponse, map: &ClusterMap) -> Report {
+fn report(status: &GetStatusResponse, map: &ClusterMap) -> NodeSummary {
     let (map_epoch, shards) = (map.epoch, map.shards.iter().map(|shard| shard.id).collect());
     let leads = status
         .replicas
@@ -77,10 +77,10 @@ fn report(status: &GetStatusResponse, map: &ClusterMap) -> Report {
         .filter(|replica| replica.shard != 0 && replica.role() == ReplicaRole::Leader)
         .map(|replica| replica.shard)
         .collect();
-    Report { phase: phase_word(status.phase()), ready: status.ready, leads, map_epoch, shards }
+    NodeSummary { phase: phase_name(status.phase()), ready: status.ready, leads, map_epoch, shards }
 }
 
-const fn phase_word(phase: NodePhase) -> &'static str {
+const fn phase_name(phase: NodePhase) -> &'static str {
     match phase {
         NodePhase::Unspecified => "unknown",
         NodePhase::Forming => "forming",
@@ -97,7 +97,7 @@ mod tests {
 
     use super::*;
 
-    fn status(replicas: &[(u64, ReplicaRole)]) -> Option<Report> {
+    fn status(replicas: &[(u64, ReplicaRole)]) -> Option<NodeSummary> {
         let replicas = replicas
             .iter()
             .map(|(shard, role)| ReplicaStatus {

@@ -15,11 +15,11 @@ use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::sync::mpsc;
 
-use super::child::{Node, State};
-use super::console::{Command, HELP};
-use super::place::Place;
+use super::child::{DevNode, ProcessState};
+use super::console::{ConsoleCommand, HELP};
+use super::directory::ClusterDir;
 use super::tls::DevTls;
-use super::{NodePlan, console, probe, say};
+use super::{NodeSpec, console, print_line, probe};
 
 /// The timeout for a graceful shutdown. It covers a drain (5 s for leadership transfers and 20 s
 /// for requests in flight) and a checkpoint.
@@ -29,21 +29,21 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The processes of a dev cluster.
 pub(super) struct Supervisor {
-    program: PathBuf,
-    nodes: Vec<Node>,
+    binary: PathBuf,
+    nodes: Vec<DevNode>,
     shows_logs: bool,
     tls: Option<DevTls>,
 }
 
 impl Supervisor {
     pub(super) fn new(
-        program: PathBuf,
-        plans: Vec<NodePlan>,
+        binary: PathBuf,
+        specs: Vec<NodeSpec>,
         shows_logs: bool,
         tls: Option<DevTls>,
     ) -> Self {
-        let nodes = plans.into_iter().map(Node::new).collect();
-        Self { program, nodes, shows_logs, tls }
+        let nodes = specs.into_iter().map(DevNode::new).collect();
+        Self { binary, nodes, shows_logs, tls }
     }
 
     /// Starts all nodes, runs until `quit`, a signal or the end of console input, and stops them.
@@ -52,41 +52,41 @@ impl Supervisor {
     /// have exited.
     pub(super) async fn run(
         mut self,
-        place: &Place,
-        mut commands: Option<mpsc::Receiver<Command>>,
+        dir: &ClusterDir,
+        mut commands: Option<mpsc::Receiver<ConsoleCommand>>,
     ) -> Result<u8, Fatal> {
         let mut stop = StopSignals::new()?;
-        for at in 0..self.nodes.len() {
-            if let Err(error) = self.nodes[at].spawn(&self.program) {
-                let program = self.program.display().to_string();
+        for index in 0..self.nodes.len() {
+            if let Err(error) = self.nodes[index].spawn(&self.binary) {
+                let binary = self.binary.display().to_string();
                 self.stop_all(&mut stop).await;
-                return Err(Fatal::Usage(format!("cannot run {program}: {error}")));
+                return Err(Fatal::Usage(format!("cannot run {binary}: {error}")));
             }
         }
-        self.introduce(place, commands.is_some());
-        let clients = self.nodes.iter().map(|node| node.plan.client).collect();
+        self.print_banner(dir, commands.is_some());
+        let clients = self.nodes.iter().map(|node| node.spec.client).collect();
         let mut ready = std::pin::pin!(until_ready(self.dialer(), clients).fuse());
         loop {
             tokio::select! {
-                (at, status) = next_end(&mut self.nodes) => {
-                    self.report_end(at, &status);
+                (index, status) = next_exit(&mut self.nodes) => {
+                    self.report_exit(index, &status);
                     if commands.is_none() && self.all_stopped() {
-                        say("all nodes have ended");
+                        print_line("all nodes have ended");
                         return Ok(1);
                     }
                 }
                 command = next_command(&mut commands) => {
-                    if command == Command::Quit {
+                    if command == ConsoleCommand::Quit {
                         break;
                     }
-                    self.obey(command).await;
+                    self.execute(command).await;
                 }
                 () = stop.received() => break,
-                sentence = &mut ready => {
-                    say(&sentence);
+                message = &mut ready => {
+                    print_line(&message);
                     if self.shows_logs {
                         // The banner has scrolled out of view by now.
-                        self.suggest();
+                        self.print_examples();
                     }
                 }
             }
@@ -100,80 +100,83 @@ impl Supervisor {
     }
 
     fn all_stopped(&self) -> bool {
-        self.nodes.iter().all(|node| node.state() == State::Stopped)
+        self.nodes.iter().all(|node| node.state() == ProcessState::Stopped)
     }
 
     /// Prints the nodes' addresses, the data and log paths, and example commands.
-    fn introduce(&self, place: &Place, takes_commands: bool) {
+    fn print_banner(&self, dir: &ClusterDir, interactive: bool) {
         for node in &self.nodes {
-            let (State::Running(pid) | State::Paused(pid)) = node.state() else { continue };
-            let NodePlan { id, client, peers, metrics, .. } = &node.plan;
+            let (ProcessState::Running(pid) | ProcessState::Paused(pid)) = node.state() else {
+                continue;
+            };
+            let NodeSpec { id, client, peers, metrics, .. } = &node.spec;
             let scheme = if self.tls.is_some() { "https" } else { "http" };
-            say(&format!(
+            print_line(&format!(
                 "n{id}  pid {pid}  clients {client}  peers {peers}  \
                  metrics {scheme}://{metrics}/metrics"
             ));
         }
-        let fate = if place.is_ephemeral() { " (deleted at the end)" } else { "" };
-        say(&format!("data {}{fate}", place.directory().display()));
+        let note = if dir.is_ephemeral() { " (deleted at the end)" } else { "" };
+        print_line(&format!("data {}{note}", dir.directory().display()));
         let here = if self.shows_logs { "" } else { " (--logs shows them here)" };
-        say(&format!("logs {}{here}", place.directory().join("n*.log").display()));
-        self.suggest();
-        if takes_commands {
-            say("type help for commands, quit or Ctrl-C to end");
+        print_line(&format!("logs {}{here}", dir.directory().join("n*.log").display()));
+        self.print_examples();
+        if interactive {
+            print_line("type help for commands, quit or Ctrl-C to end");
         }
     }
 
     /// Prints commands that the user can copy.
-    fn suggest(&self) {
-        let clients: Vec<_> = self.nodes.iter().map(|node| node.plan.client).collect();
-        let kvctl = kvctl_words(&clients);
-        say("try");
-        self.tls.iter().flat_map(DevTls::exports).for_each(|line| say(&format!("  {line}")));
-        say(&format!("  {kvctl} put greeting hello"));
-        say(&format!("  {kvctl} get greeting"));
-        say(&format!("  {kvctl} status"));
-        if let Some(State::Running(pid)) = self.nodes.get(1).or(self.nodes.first()).map(Node::state)
+    fn print_examples(&self) {
+        let clients: Vec<_> = self.nodes.iter().map(|node| node.spec.client).collect();
+        let kvctl = kvctl_command(&clients);
+        print_line("try");
+        self.tls.iter().flat_map(DevTls::exports).for_each(|line| print_line(&format!("  {line}")));
+        print_line(&format!("  {kvctl} put greeting hello"));
+        print_line(&format!("  {kvctl} get greeting"));
+        print_line(&format!("  {kvctl} status"));
+        if let Some(ProcessState::Running(pid)) =
+            self.nodes.get(1).or(self.nodes.first()).map(DevNode::state)
         {
-            say(&format!("  kill -9 {pid}"));
+            print_line(&format!("  kill -9 {pid}"));
         }
     }
 
-    fn report_end(&self, at: usize, status: &io::Result<ExitStatus>) {
-        let NodePlan { id, log, .. } = &self.nodes[at].plan;
+    fn report_exit(&self, index: usize, status: &io::Result<ExitStatus>) {
+        let NodeSpec { id, log, .. } = &self.nodes[index].spec;
         let how = match status {
             // It was not killed, so its log has the reason.
             Ok(status) if status.code().is_some() => {
-                format!("{}; its log is {}", ending(*status), log.display())
+                format!("{}; its log is {}", describe_exit(*status), log.display())
             }
-            Ok(status) => ending(*status),
+            Ok(status) => describe_exit(*status),
             Err(error) => format!("ended, and its status is lost: {error}"),
         };
-        say(&format!("n{id} {how}; start {id} starts it again"));
+        print_line(&format!("n{id} {how}; start {id} starts it again"));
     }
 
-    async fn obey(&mut self, command: Command) {
+    async fn execute(&mut self, command: ConsoleCommand) {
         match command {
-            Command::Quit => {}
-            Command::Help => say(HELP),
-            Command::Status => self.show_status().await,
-            Command::Kill(id) => {
+            ConsoleCommand::Quit => {}
+            ConsoleCommand::Help => print_line(HELP),
+            ConsoleCommand::Status => self.show_status().await,
+            ConsoleCommand::Kill(id) => {
                 self.with_running(id, |node| node.signal(Signal::KILL));
             }
-            Command::Pause(id) => {
-                if self.with_running(id, Node::pause) {
-                    say(&format!("n{id} is paused; start {id} lets it go on"));
+            ConsoleCommand::Pause(id) => {
+                if self.with_running(id, DevNode::pause) {
+                    print_line(&format!("n{id} is paused; start {id} lets it go on"));
                 }
             }
-            Command::Start(id) => self.start(id),
+            ConsoleCommand::Start(id) => self.start(id),
         }
     }
 
     /// Calls `act` on a running or paused node. Otherwise prints an error and returns `false`.
-    fn with_running(&mut self, id: u16, act: impl FnOnce(&mut Node)) -> bool {
+    fn with_running(&mut self, id: u16, act: impl FnOnce(&mut DevNode)) -> bool {
         match self.find(id) {
-            Some(node) if node.state() == State::Stopped => {
-                say(&format!("n{id} is not running; start {id} starts it"));
+            Some(node) if node.state() == ProcessState::Stopped => {
+                print_line(&format!("n{id} is not running; start {id} starts it"));
                 false
             }
             Some(node) => {
@@ -185,46 +188,48 @@ impl Supervisor {
     }
 
     fn start(&mut self, id: u16) {
-        let program = self.program.clone();
+        let binary = self.binary.clone();
         let Some(node) = self.find(id) else { return };
         match node.state() {
-            State::Running(pid) => say(&format!("n{id} is running already, pid {pid}")),
-            State::Paused(pid) => {
-                node.go_on();
-                say(&format!("n{id} continues, pid {pid}"));
+            ProcessState::Running(pid) => {
+                print_line(&format!("n{id} is running already, pid {pid}"))
             }
-            State::Stopped => match node.spawn(&program) {
-                Ok(pid) => say(&format!("n{id} is started, pid {pid}")),
-                Err(error) => say(&format!("n{id} cannot be started: {error}")),
+            ProcessState::Paused(pid) => {
+                node.resume();
+                print_line(&format!("n{id} continues, pid {pid}"));
+            }
+            ProcessState::Stopped => match node.spawn(&binary) {
+                Ok(pid) => print_line(&format!("n{id} is started, pid {pid}")),
+                Err(error) => print_line(&format!("n{id} cannot be started: {error}")),
             },
         }
     }
 
-    fn find(&mut self, id: u16) -> Option<&mut Node> {
+    fn find(&mut self, id: u16) -> Option<&mut DevNode> {
         let count = self.nodes.len();
-        let node = self.nodes.iter_mut().find(|node| node.plan.id == id);
+        let node = self.nodes.iter_mut().find(|node| node.spec.id == id);
         if node.is_none() {
-            say(&format!("there is no node {id}; the nodes are 1 to {count}"));
+            print_line(&format!("there is no node {id}; the nodes are 1 to {count}"));
         }
         node
     }
 
     async fn show_status(&self) {
         let reports =
-            probe::ask_all(&self.dialer(), self.nodes.iter().map(|node| node.plan.client)).await;
+            probe::fetch_all(&self.dialer(), self.nodes.iter().map(|node| node.spec.client)).await;
         for (node, report) in self.nodes.iter().zip(&reports) {
             let state = match node.state() {
-                State::Running(pid) => format!("running, pid {pid}"),
-                State::Paused(pid) => format!("paused, pid {pid}"),
-                State::Stopped => "not running".to_owned(),
+                ProcessState::Running(pid) => format!("running, pid {pid}"),
+                ProcessState::Paused(pid) => format!("paused, pid {pid}"),
+                ProcessState::Stopped => "not running".to_owned(),
             };
-            let said = match report {
+            let status = match report {
                 Some(report) => format!("{}, leads {} shards", report.phase, report.leads.len()),
                 None => "no answer".to_owned(),
             };
-            say(&format!("n{}  {}  {state}  {said}", node.plan.id, node.plan.client));
+            print_line(&format!("n{}  {}  {state}  {status}", node.spec.id, node.spec.client));
         }
-        say(&match probe::led_shards(&reports) {
+        print_line(&match probe::led_shards(&reports) {
             (_, 0) => "no node reports which shards have leaders".to_owned(),
             (led, shards) => format!("{led} of {shards} shards have leaders"),
         });
@@ -235,7 +240,7 @@ impl Supervisor {
         if self.all_stopped() {
             return;
         }
-        say("ending the nodes; Ctrl-C again ends them at once");
+        print_line("ending the nodes; Ctrl-C again ends them at once");
         for node in &mut self.nodes {
             node.terminate();
         }
@@ -243,12 +248,12 @@ impl Supervisor {
         let mut killed = false;
         while !self.all_stopped() {
             tokio::select! {
-                (at, status) = next_end(&mut self.nodes) => {
-                    let id = self.nodes[at].plan.id;
+                (index, status) = next_exit(&mut self.nodes) => {
+                    let id = self.nodes[index].spec.id;
                     match status {
-                        Ok(status) if status.success() => say(&format!("n{id} ended")),
-                        Ok(status) => say(&format!("n{id} {}", ending(status))),
-                        Err(error) => say(&format!("n{id} ended, and its status is lost: {error}")),
+                        Ok(status) if status.success() => print_line(&format!("n{id} ended")),
+                        Ok(status) => print_line(&format!("n{id} {}", describe_exit(status))),
+                        Err(error) => print_line(&format!("n{id} ended, and its status is lost: {error}")),
                     }
                 }
                 () = async {
@@ -266,7 +271,7 @@ impl Supervisor {
 }
 
 /// Describes an exit status, as a phrase to follow the node's name.
-fn ending(status: ExitStatus) -> String {
+fn describe_exit(status: ExitStatus) -> String {
     use std::os::unix::process::ExitStatusExt;
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("ended with exit status {code}"),
@@ -277,15 +282,15 @@ fn ending(status: ExitStatus) -> String {
 }
 
 /// Waits for any node to exit, and returns its index and status.
-async fn next_end(nodes: &mut [Node]) -> (usize, io::Result<ExitStatus>) {
-    let ends = nodes.iter_mut().map(|node| Box::pin(node.ended()));
-    let (status, at, _) = select_all(ends).await;
-    (at, status)
+async fn next_exit(nodes: &mut [DevNode]) -> (usize, io::Result<ExitStatus>) {
+    let exits = nodes.iter_mut().map(|node| Box::pin(node.wait()));
+    let (status, index, _) = select_all(exits).await;
+    (index, status)
 }
 
-async fn next_command(commands: &mut Option<mpsc::Receiver<Command>>) -> Command {
+async fn next_command(commands: &mut Option<mpsc::Receiver<ConsoleCommand>>) -> ConsoleCommand {
     match commands {
-        Some(commands) => commands.recv().await.unwrap_or(console::Command::Quit),
+        Some(commands) => commands.recv().await.unwrap_or(console::ConsoleCommand::Quit),
         None => std::future::pending().await,
     }
 }
@@ -293,8 +298,11 @@ async fn next_command(commands: &mut Option<mpsc::Receiver<Command>>) -> Command
 /// Polls until every node is ready and every shard has a leader. Returns the message to print.
 async fn until_ready(dialer: Dialer, clients: Vec<SocketAddr>) -> String {
     loop {
-        let reports = probe::ask_all(&dialer, clients.iter().copied()).await;
-        if reports.iter().all(|it| it.as_ref().is_some_and(|node| node.phase == probe::LOCKED)) {
+        let reports = probe::fetch_all(&dialer, clients.iter().copied()).await;
+        if reports
+            .iter()
+            .all(|it| it.as_ref().is_some_and(|node| node.phase == probe::AUTH_REQUIRED))
+        {
             return "started: auth is enabled, so `kvctl status` as a user shows more".to_owned();
         }
         let (led, shards) = probe::led_shards(&reports);
@@ -308,16 +316,16 @@ async fn until_ready(dialer: Dialer, clients: Vec<SocketAddr>) -> String {
 
 /// Returns the command that runs `kvctl` against this cluster. Prefers the binary next to this one,
 /// then `cargo run` if this one is in a Cargo target directory, then `PATH`.
-fn kvctl_words(clients: &[SocketAddr]) -> String {
-    let beside = |name| std::env::current_exe().ok().map(|this| this.with_file_name(name));
-    let tool = match beside("kvctl") {
+fn kvctl_command(clients: &[SocketAddr]) -> String {
+    let sibling = |name| std::env::current_exe().ok().map(|this| this.with_file_name(name));
+    let tool = match sibling("kvctl") {
         Some(tool) if tool.is_file() => {
             let here = std::env::current_dir().ok();
             let short = here.as_ref().and_then(|here| tool.strip_prefix(here).ok());
             short.unwrap_or(&tool).display().to_string()
         }
         // A `deps` directory identifies Cargo's output directory.
-        _ if beside("deps").is_some_and(|deps| deps.is_dir()) => {
+        _ if sibling("deps").is_some_and(|deps| deps.is_dir()) => {
             "cargo run --release --bin kvctl --".to_owned()
         }
         _ => "kvctl".to_owned(),
@@ -354,7 +362,7 @@ impl StopSignals {
             _ = self.interrupt.recv() => {
                 // Move past the `^C` that the terminal echoed.
                 if io::stdout().is_terminal() {
-                    say("");
+                    print_line("");
                 }
             }
             _ = self.terminate.recv() => {}

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use tokio::sync::mpsc;
 
-use super::console::Command;
+use super::console::ConsoleCommand;
 use super::*;
 
 #[derive(Parser)]
@@ -35,8 +35,8 @@ async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
 }
 
 /// Returns the pids that a node has had, oldest first.
-fn pids(place: &Place, id: u16) -> Vec<u32> {
-    let text = fs::read_to_string(place.node(id).join("pids")).unwrap_or_default();
+fn pids(dir: &ClusterDir, id: u16) -> Vec<u32> {
+    let text = fs::read_to_string(dir.node(id).join("pids")).unwrap_or_default();
     text.lines().map(|line| line.parse().unwrap()).collect()
 }
 
@@ -49,44 +49,44 @@ fn state(pid: u32) -> Option<char> {
 #[tokio::test]
 async fn nodes_are_killed_paused_and_started_by_command() {
     let home = tempfile::tempdir().unwrap();
-    let program = home.path().join("node.sh");
-    fs::write(&program, NODE).unwrap();
-    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    let binary = home.path().join("node.sh");
+    fs::write(&binary, NODE).unwrap();
+    fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
     let data = home.path().join("data");
     let args = Cli::parse_from(["dev", "--data-dir", data.to_str().unwrap()]).dev;
-    let place = Place::open(&args).unwrap();
+    let dir = ClusterDir::open(&args).unwrap();
     for id in 1..=3 {
-        fs::create_dir_all(place.node(id)).unwrap();
+        fs::create_dir_all(dir.node(id)).unwrap();
     }
-    let supervisor = Supervisor::new(program, plans(&args, &place, None), args.logs, None);
+    let supervisor = Supervisor::new(binary, specs(&args, &dir, None), args.logs, None);
 
     let (commands, receiver) = mpsc::channel(1);
     let script = async {
-        let first = until("n2 runs", || pids(&place, 2).first().copied()).await;
-        let other = until("n1 runs", || pids(&place, 1).first().copied()).await;
+        let first = until("n2 runs", || pids(&dir, 2).first().copied()).await;
+        let other = until("n1 runs", || pids(&dir, 1).first().copied()).await;
 
-        commands.send(Command::Kill(2)).await.unwrap();
+        commands.send(ConsoleCommand::Kill(2)).await.unwrap();
         until("n2 is gone", || state(first).is_none().then_some(())).await;
         // Commands for stopped or unknown nodes have no effect.
-        commands.send(Command::Pause(2)).await.unwrap();
-        commands.send(Command::Kill(9)).await.unwrap();
-        commands.send(Command::Start(2)).await.unwrap();
-        let second = until("n2 runs again", || pids(&place, 2).get(1).copied()).await;
+        commands.send(ConsoleCommand::Pause(2)).await.unwrap();
+        commands.send(ConsoleCommand::Kill(9)).await.unwrap();
+        commands.send(ConsoleCommand::Start(2)).await.unwrap();
+        let second = until("n2 runs again", || pids(&dir, 2).get(1).copied()).await;
 
-        commands.send(Command::Pause(2)).await.unwrap();
+        commands.send(ConsoleCommand::Pause(2)).await.unwrap();
         until("n2 is stopped", || (state(second) == Some('T')).then_some(())).await;
-        commands.send(Command::Start(2)).await.unwrap();
+        commands.send(ConsoleCommand::Start(2)).await.unwrap();
         until("n2 continues", || (state(second) != Some('T')).then_some(())).await;
-        commands.send(Command::Start(2)).await.unwrap();
+        commands.send(ConsoleCommand::Start(2)).await.unwrap();
 
         // `quit` also stops a paused node.
-        commands.send(Command::Pause(1)).await.unwrap();
+        commands.send(ConsoleCommand::Pause(1)).await.unwrap();
         until("n1 is stopped", || (state(other) == Some('T')).then_some(())).await;
-        commands.send(Command::Quit).await.unwrap();
+        commands.send(ConsoleCommand::Quit).await.unwrap();
         (first, second, other)
     };
-    let (result, (_, second, other)) = tokio::join!(supervisor.run(&place, Some(receiver)), script);
+    let (result, (_, second, other)) = tokio::join!(supervisor.run(&dir, Some(receiver)), script);
     assert_eq!(result, Ok(0));
     assert_eq!((state(second), state(other)), (None, None));
-    assert_eq!((pids(&place, 1).len(), pids(&place, 2).len()), (1, 2));
+    assert_eq!((pids(&dir, 1).len(), pids(&dir, 2).len()), (1, 2));
 }

@@ -18,7 +18,7 @@ pub(super) struct DevTls {
 
 impl DevTls {
     /// Issues certificates for the nodes and for the user `root`, in `certs` under `data`.
-    pub(super) fn make(data: &Path, nodes: u16) -> Result<Self, String> {
+    pub(super) fn generate(data: &Path, nodes: u16) -> Result<Self, String> {
         let (directory, now) = (data.join("certs"), SystemTime::now());
         let authority = match directory.join("ca.crt").exists() {
             true => Authority::open(&directory)?,

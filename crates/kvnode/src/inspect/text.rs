@@ -4,7 +4,7 @@ use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use quorate_node::inspect::{Group, Problem, Report};
 
 /// Renders the report, with a trailing newline.
-pub fn of(report: &Report) -> String {
+pub fn render(report: &Report) -> String {
     let mut lines = vec![
         row("node", &format!("{}, boot counter {}", report.node_id, report.boot_counter)),
         row("incarnation", &report.incarnation),
@@ -95,8 +95,8 @@ fn groups(groups: &[Group]) -> Vec<String> {
     table.load_preset(presets::NOTHING);
     table.set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(COLUMNS.map(|(heading, _)| heading));
-    for (place, (_, is_number)) in COLUMNS.into_iter().enumerate() {
-        if let Some(column) = table.column_mut(place) {
+    for (location, (_, is_number)) in COLUMNS.into_iter().enumerate() {
+        if let Some(column) = table.column_mut(location) {
             column.set_padding((0, 2));
             if is_number {
                 column.set_cell_alignment(CellAlignment::Right);
@@ -153,11 +153,11 @@ pub fn problem(problem: &Problem) -> String {
     let record = problem.record.map(|record| format!("record {record}"));
     let tree = problem.tree.as_ref().map(|tree| format!("tree {tree}"));
     let shard = problem.shard.map(|shard| format!("shard {shard}"));
-    let place: Vec<String> =
+    let location: Vec<String> =
         [problem.file.clone(), tree, record, shard].into_iter().flatten().collect();
-    if place.is_empty() {
+    if location.is_empty() {
         problem.what.clone()
     } else {
-        format!("{}: {}", place.join(", "), problem.what)
+        format!("{}: {}", location.join(", "), problem.what)
     }
 }

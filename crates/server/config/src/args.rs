@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
 use super::Key;
-use super::kinds::Value;
+use super::setting_value::SettingValue;
 
 /// A node's settings as flags. Each can also be set in the environment (`QUORATE_PEER_LISTEN` for
 /// `--peer-listen`) or in the `--config` file (`peer-listen`). Flags override the environment,
@@ -17,28 +17,28 @@ pub struct ConfigArgs {
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     #[command(flatten)]
-    given: Given,
+    flags: FlagValues,
 }
 
 impl ConfigArgs {
     /// Creates arguments that name only a configuration file.
     #[must_use]
     pub fn from_file(config: Option<PathBuf>) -> Self {
-        Self { config, given: Given::default() }
+        Self { config, flags: FlagValues::default() }
     }
 
     /// Returns the settings that were passed as flags.
     #[must_use]
     pub fn into_layer(self) -> BTreeMap<Key, String> {
-        self.given.0
+        self.flags.0
     }
 }
 
 /// The unparsed values of the flags that were passed.
 #[derive(Debug, Clone, Default)]
-struct Given(BTreeMap<Key, String>);
+struct FlagValues(BTreeMap<Key, String>);
 
-impl Args for Given {
+impl Args for FlagValues {
     fn augment_args(command: Command) -> Command {
         command.args(Key::ALL.map(|key| key.flag().visible_aliases(key.alias())))
     }
@@ -48,10 +48,10 @@ impl Args for Given {
     }
 }
 
-impl FromArgMatches for Given {
+impl FromArgMatches for FlagValues {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let given = |key: Key| Some((key, matches.get_one::<String>(key.name())?.clone()));
-        Ok(Self(Key::ALL.into_iter().filter_map(given).collect()))
+        let flags = |key: Key| Some((key, matches.get_one::<String>(key.name())?.clone()));
+        Ok(Self(Key::ALL.into_iter().filter_map(flags).collect()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -62,12 +62,12 @@ impl FromArgMatches for Given {
 
 /// Builds the flag for a setting. Its help is the first paragraph of `doc`, followed by `default`
 /// if the setting has a constant one.
-pub(super) fn flag<T: Value>(name: &'static str, doc: &[&str], default: &[T]) -> Arg {
+pub(super) fn flag<T: SettingValue>(name: &'static str, doc: &[&str], default: &[T]) -> Arg {
     let paragraph = doc.iter().map(|line| line.trim()).take_while(|line| !line.is_empty());
-    let default = default.iter().map(|value| format!("[default: {}]", value.written()));
+    let default = default.iter().map(|value| format!("[default: {}]", value.format()));
     let help: Vec<_> = paragraph.map(str::to_owned).chain(default).collect();
-    let flag = Arg::new(name).long(name).value_name(T::NAME).help(help.join(" "));
-    match T::BARE {
+    let flag = Arg::new(name).long(name).value_name(T::VALUE_NAME).help(help.join(" "));
+    match T::IMPLICIT {
         Some(bare) => flag.num_args(0..=1).default_missing_value(bare).require_equals(true),
         None => flag,
     }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 /// Declares enums that are parsed from and displayed as keywords.
-macro_rules! words {
+macro_rules! keyword_enums {
     ($(#[$about:meta] $name:ident { $(#[$doc:meta] $value:ident $word:literal,)+ })+) => {$(
         #[$about]
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +29,7 @@ macro_rules! words {
     )+};
 }
 
-words! {
+keyword_enums! {
     /// Which requests of one category are logged.
     AuditLevel {
         /// No requests.

@@ -20,7 +20,7 @@ pub enum ConfigError {
     },
     /// A value cannot be parsed. The message omits it, because it may contain a password.
     #[error("{key} ({origin}): {reason}")]
-    Hidden {
+    Redacted {
         /// The setting.
         key: Key,
         /// Where the value was set.
@@ -30,7 +30,7 @@ pub enum ConfigError {
     },
     /// A value is out of range, or settings conflict.
     #[error("{0}")]
-    Refused(String),
+    Invalid(String),
     /// The configuration file cannot be read or parsed.
     #[error("{0}")]
     File(String),

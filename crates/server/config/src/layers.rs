@@ -15,7 +15,7 @@ pub struct Environment(BTreeMap<String, String>);
 const PREFIX: &str = "QUORATE_";
 
 /// Variables that control the test suites. Nodes inherit them and must not warn about them.
-const FOREIGN: [&str; 5] =
+const TEST_VARIABLES: [&str; 5] =
     ["QUORATE_BIN_DIR", "QUORATE_KILLS", "QUORATE_REQUIRE", "QUORATE_ROUNDS", "QUORATE_SEED"];
 
 /// The variable that names the configuration file.
@@ -51,7 +51,7 @@ impl Environment {
         let is_known = |name: &str| {
             known.iter().any(|known| known == name)
                 || [Some(CONFIG_VARIABLE), quorate_bugs::VARIABLE].contains(&Some(name))
-                || FOREIGN.contains(&name)
+                || TEST_VARIABLES.contains(&name)
         };
         let unknown = self.0.keys().filter(|name| !is_known(name));
         let candidates = known.iter().map(String::as_str).chain([CONFIG_VARIABLE]);
@@ -91,7 +91,7 @@ impl Layers {
             let Some((value, name)) = set.next() else { continue };
             if let Some((_, alias)) = set.next() {
                 let message = format!("{name} and its alias {alias} are both set; unset one");
-                return Err(ConfigError::Refused(message));
+                return Err(ConfigError::Invalid(message));
             }
             values.insert(key, (value.to_owned(), Source::Environment(name)));
         }
@@ -110,7 +110,7 @@ impl Layers {
 ///
 /// # Errors
 /// The file is not UTF-8.
-pub fn utf8_text(bytes: Vec<u8>) -> Result<String, String> {
+pub fn decode_utf8(bytes: Vec<u8>) -> Result<String, String> {
     let is_utf16 = bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff");
     String::from_utf8(bytes).map_err(|error| match is_utf16 {
         true => "it begins with the byte order mark of UTF-16; it must be UTF-8".to_owned(),

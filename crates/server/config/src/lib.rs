@@ -9,18 +9,18 @@
 
 mod args;
 mod audit;
-mod check;
 mod error;
 mod home;
 mod key;
-mod kinds;
 mod layers;
 mod log;
+mod macros;
 mod memory;
 mod resolve;
-mod rows;
+mod setting_value;
 mod show;
 mod source;
+mod validate;
 mod value;
 
 #[cfg(test)]
@@ -35,18 +35,20 @@ use quorate_bugs::Bugs;
 use quorate_proto::limits::SHARDS_MAX;
 use quorate_raft::NodeId;
 
-use check::{LIFETIME, enough_memory, large_enough, replica_count, value_size, within};
-use resolve::Reader;
+use resolve::Resolver;
+use validate::{
+    CONNECTION_LIFETIME, at_least_one_mib, enough_memory, replica_count, value_size, within,
+};
 
 pub use args::ConfigArgs;
 pub use audit::{AuditFull, AuditKeys, AuditLevel, AuditLevels};
 pub use error::ConfigError;
 pub use home::{expand_home, path_parser};
-pub use layers::{CONFIG_VARIABLE, Environment, Layers, utf8_text};
+pub use layers::{CONFIG_VARIABLE, Environment, Layers, decode_utf8};
 pub use log::{LogFilter, LogFormat};
 pub use memory::{MEMORY_MIN, MemoryPlan, default_memory};
 pub use quorate_units::parse_duration;
-pub use resolve::{Effective, Resolved, resolve};
+pub use resolve::{EffectiveSetting, Resolved, resolve};
 pub use show::table;
 pub use source::Source;
 pub use value::{FilePath, HostPort, LogStore, Size};
@@ -54,9 +56,9 @@ pub use value::{FilePath, HostPort, LogStore, Size};
 /// The default client port.
 pub const DEFAULT_PORT: u16 = 7401;
 
-rows::settings! {
+macros::settings! {
     /// A node's parsed configuration, with defaults applied. Check it with [`Config::validate`].
-    pub struct Config |reader| {
+    pub struct Config |resolver| {
         /// Unique id of this node; never reuse it within a cluster
         ///
         /// From 1 to 4,294,967,295.
@@ -74,9 +76,9 @@ rows::settings! {
         ///
         /// If the entry has a host name, its port is combined with the IP address of `listen`.
         PeerListen "peer-listen" peer_listen: Option<SocketAddr> =>
-            match reader.initial_among_others(node_id) {
-                Some(_) if !reader.is_given(Key::SecretFile) => (Some(listen), "as listen"),
-                Some(entry) => (Some(entry.listened(listen)), "the entry in initial-cluster"),
+            match resolver.initial_address_with_peers(node_id) {
+                Some(_) if !resolver.is_set(Key::SecretFile) => (Some(listen), "as listen"),
+                Some(entry) => (Some(entry.bind_address(listen)), "the entry in initial-cluster"),
                 None => (None, "none: a node alone"),
             };
 
@@ -88,7 +90,7 @@ rows::settings! {
         ///
         /// Host names are resolved for every connection.
         Advertise "advertise" advertise: HostPort =>
-            match (reader.initial_address(node_id), peer_listen) {
+            match (resolver.initial_address(node_id), peer_listen) {
                 (Some(address), _) => (address, "the entry in initial-cluster"),
                 (None, Some(address)) => (address.into(), "as peer-listen"),
                 (None, None) => (listen.into(), "as listen"),
@@ -139,7 +141,7 @@ rows::settings! {
         /// Memory budget for caches, logs and queues, at least 128MiB [default: a quarter of the
         /// machine's memory or cgroup limit, at most 2GiB]
         Memory "memory" memory: MemoryPlan =>
-            (MemoryPlan::new(reader.default_memory), "a quarter of the memory, at most 2GiB"),
+            (MemoryPlan::new(resolver.default_memory), "a quarter of the memory, at most 2GiB"),
             check enough_memory;
 
         /// Maximum size of a value
@@ -154,11 +156,11 @@ rows::settings! {
 
         /// Close client connections that have been idle for this long, with ±10% jitter
         MaxConnectionIdle "max-connection-idle" max_connection_idle: Duration
-            = Duration::from_secs(5 * 60), check within(LIFETIME);
+            = Duration::from_secs(5 * 60), check within(CONNECTION_LIFETIME);
 
         /// Gracefully close client connections at this age, with ±10% jitter
         MaxConnectionAge "max-connection-age" max_connection_age: Duration
-            = Duration::from_secs(60 * 60), check within(LIFETIME);
+            = Duration::from_secs(60 * 60), check within(CONNECTION_LIFETIME);
 
         /// Interval between a leader's heartbeats
         Heartbeat "heartbeat" heartbeat: Duration = Duration::from_millis(100);
@@ -188,7 +190,7 @@ rows::settings! {
 
         /// Maximum rate, in bytes per second, at which this node receives snapshots for new
         /// replicas
-        MoveRate "move-rate" move_rate: Size = Size(16 << 20), check large_enough;
+        MoveRate "move-rate" move_rate: Size = Size(16 << 20), check at_least_one_mib;
 
         /// Snapshot transfer rate, in bytes per second, while the cluster is serving client traffic
         /// [default: an eighth of --move-rate, at least 1MiB]
@@ -197,7 +199,7 @@ rows::settings! {
         /// could then not keep up with the writes to its shard.
         MoveRateBusy "move-rate-busy" move_rate_busy: Size =>
             (Size((move_rate.0 / 8).max(1 << 20)), "an eighth of move-rate, at least 1MiB"),
-            check large_enough;
+            check at_least_one_mib;
 
         /// Split a shard when its keys and values exceed this size; 0B = never
         ShardSplitBytes "shard-split-bytes" shard_split_bytes: Size = Size(512 << 20);
@@ -277,7 +279,7 @@ rows::settings! {
         AuditFull "audit-full" audit_full: AuditFull = AuditFull::DropAndCount;
 
         /// Maximum total size of the audit log, which rotates through eight files
-        AuditSize "audit-size" audit_size: Size = Size(1 << 30), check large_enough;
+        AuditSize "audit-size" audit_size: Size = Size(1 << 30), check at_least_one_mib;
 
         /// Enable gRPC server reflection, for tools such as grpcurl
         Reflection "reflection" reflection: bool = true;
@@ -286,15 +288,15 @@ rows::settings! {
         CoreDumps "core-dumps" core_dumps: bool = false;
 
         /// Minimum log level, or a filter such as info,quorate_raft=debug [env: QUORATE_LOG]
-        LogLevel "log-level" log_filter: LogFilter = LogFilter::of_level("info");
+        LogLevel "log-level" log_filter: LogFilter = LogFilter::from_level("info");
 
         /// Log format: text, json, or auto (text on a terminal, otherwise json) [default: auto]
         LogFormat "log-format" log_format: LogFormat => (LogFormat::Auto, "");
     } with {
         /// Whether `shards` was set explicitly.
-        shards_given: bool = reader.is_given(Key::Shards);
+        shards_given: bool = resolver.is_set(Key::Shards);
         /// Whether `replicas` was set explicitly.
-        replicas_given: bool = reader.is_given(Key::Replicas);
+        replicas_given: bool = resolver.is_set(Key::Replicas);
         /// The seeded bug to enable in a test build. Set by `kvnode`.
         bugs: Bugs = Bugs::default();
     }
@@ -320,7 +322,7 @@ impl Config {
     /// # Errors
     /// Names the setting that requires a secret.
     pub fn validate_without_secret(&self) -> Result<(), ConfigError> {
-        check::without_secret(self)
+        validate::without_secret(self)
     }
 
     /// Validates each setting and their combination.
@@ -328,7 +330,7 @@ impl Config {
     /// # Errors
     /// Lists every invalid setting with its limit, flag and variable.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        check::validate(self, check::DataDir::Needed)
+        validate::validate(self, validate::DataDir::Required)
     }
 
     /// Like [`Config::validate`], but does not require a data directory.
@@ -336,6 +338,6 @@ impl Config {
     /// # Errors
     /// See [`Config::validate`].
     pub fn validate_shown(&self) -> Result<(), ConfigError> {
-        check::validate(self, check::DataDir::MayMiss)
+        validate::validate(self, validate::DataDir::Optional)
     }
 }

@@ -45,7 +45,7 @@ pub struct LogFilter(String);
 
 impl LogFilter {
     /// Creates a filter that enables `level` and above.
-    pub(super) fn of_level(level: &'static str) -> Self {
+    pub(super) fn from_level(level: &'static str) -> Self {
         Self(level.to_owned())
     }
 

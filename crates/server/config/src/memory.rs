@@ -33,10 +33,10 @@ pub const MEMORY_MIN: u64 = 128 << 20;
 /// Upper bound on the default `--memory`.
 const MEMORY_DEFAULT_MAX: u64 = 2 << 30;
 /// The memory to assume if the system does not report any.
-const ASSUMED_MACHINE: u64 = 4 << 30;
+const FALLBACK_MEMORY: u64 = 4 << 30;
 
 /// Fixed memory use outside the budget, in bytes. See the module documentation.
-const BESIDE: [(&str, u64); 4] = [
+const OVERHEAD: [(&str, u64); 4] = [
     ("program", 16 << 20),
     // One being filled, one being written, and two about to be freed.
     ("segments of the storage engine", 4 * (8 << 20)),
@@ -45,9 +45,9 @@ const BESIDE: [(&str, u64); 4] = [
     ("record of the log", 2 * (6 << 20)),
 ];
 /// The receive windows of a peer's two message lanes, plus the data read from them.
-const BESIDE_EACH_PEER: u64 = 2 * 2 * (2 << 20);
+const OVERHEAD_PER_PEER: u64 = 2 * 2 * (2 << 20);
 /// The tail of an unread response, plus its task.
-const BESIDE_EACH_CALL: u64 = 16 << 10;
+const OVERHEAD_PER_REQUEST: u64 = 16 << 10;
 
 /// The shares of `--memory`, in bytes. They sum to less than the total, leaving room for code,
 /// stacks, connections and allocator overhead.
@@ -111,10 +111,10 @@ impl MemoryPlan {
     /// Estimates peak memory use, including overhead, in a cluster of `nodes` nodes with `calls`
     /// unread responses.
     #[must_use]
-    pub fn with_all_beside(&self, nodes: u64, calls: u64) -> u64 {
-        let beside: u64 = BESIDE.iter().map(|(_, bytes)| bytes).sum();
-        let each = nodes.saturating_sub(1) * BESIDE_EACH_PEER + calls * BESIDE_EACH_CALL;
-        self.total.saturating_add(beside + each)
+    pub fn peak_usage(&self, nodes: u64, calls: u64) -> u64 {
+        let overhead: u64 = OVERHEAD.iter().map(|(_, bytes)| bytes).sum();
+        let each = nodes.saturating_sub(1) * OVERHEAD_PER_PEER + calls * OVERHEAD_PER_REQUEST;
+        self.total.saturating_add(overhead + each)
     }
 
     /// Returns the shares with their display names.
@@ -150,11 +150,11 @@ impl MemoryPlan {
 /// between [`MEMORY_MIN`] and 2 GiB.
 #[must_use]
 pub fn default_memory() -> u64 {
-    default_of(quorate_platform::memory_limit().unwrap_or(ASSUMED_MACHINE))
+    default_for(quorate_platform::memory_limit().unwrap_or(FALLBACK_MEMORY))
 }
 
 /// The default for a machine of `available` bytes.
-pub(super) fn default_of(available: u64) -> u64 {
+pub(super) fn default_for(available: u64) -> u64 {
     // Round down to whole MiB for readability.
     let quarter = available / 4 / (1 << 20) * (1 << 20);
     quarter.clamp(MEMORY_MIN, MEMORY_DEFAULT_MAX)
@@ -196,15 +196,15 @@ mod tests {
         let named: u64 = plan.shares().iter().map(|(_, share)| share).sum();
         assert_eq!(plan.committed(), named + plan.delta - plan.log_group);
         let mib = |bytes: u64| bytes >> 20;
-        assert_eq!(mib(plan.with_all_beside(1, 0)), 128 + 16 + 32 + 40 + 12);
-        assert_eq!(mib(plan.with_all_beside(3, 256)), 228 + 16 + 4);
+        assert_eq!(mib(plan.peak_usage(1, 0)), 128 + 16 + 32 + 40 + 12);
+        assert_eq!(mib(plan.peak_usage(3, 256)), 228 + 16 + 4);
     }
 
     #[test]
     fn the_default_is_a_quarter_between_its_bounds() {
-        assert_eq!(default_of(1 << 30), 256 << 20);
-        assert_eq!(default_of((1 << 30) + 5), 256 << 20);
-        assert_eq!(default_of(64 << 30), 2 << 30);
-        assert_eq!(default_of(100 << 20), MEMORY_MIN);
+        assert_eq!(default_for(1 << 30), 256 << 20);
+        assert_eq!(default_for((1 << 30) + 5), 256 << 20);
+        assert_eq!(default_for(64 << 30), 2 << 30);
+        assert_eq!(default_for(100 << 20), MEMORY_MIN);
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use quorate_raft::NodeId;
 
-use super::kinds::Value;
 use super::layers::Layers;
+use super::setting_value::SettingValue;
 use super::source::Source;
 use super::value::{self, HostPort};
 
@@ -13,7 +13,7 @@ use super::{Config, ConfigError, Key};
 
 /// The effective value of one setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Effective {
+pub struct EffectiveSetting {
     /// The setting.
     pub key: Key,
     /// The value in command-line syntax, or empty if unset.
@@ -28,7 +28,7 @@ pub struct Resolved {
     /// The settings of the node. The data directory is empty if none was given.
     pub config: Config,
     /// Every setting with its source, in the order of [`Key::ALL`].
-    pub settings: Vec<Effective>,
+    pub settings: Vec<EffectiveSetting>,
 }
 
 /// Parses every setting from its layer, or computes its default. `default_memory` is the result of
@@ -37,49 +37,49 @@ pub struct Resolved {
 /// # Errors
 /// The first value that cannot be parsed.
 pub fn resolve(layers: &Layers, default_memory: u64) -> Result<Resolved, ConfigError> {
-    let (config, settings) = Config::read(&Reader { layers, default_memory })?;
+    let (config, settings) = Config::read(&Resolver { layers, default_memory })?;
     Ok(Resolved { config, settings })
 }
 
 /// The inputs for resolving settings: the layers and the machine-dependent defaults.
-pub(super) struct Reader<'a> {
+pub(super) struct Resolver<'a> {
     layers: &'a Layers,
     /// The default of `--memory`, in bytes.
     pub default_memory: u64,
 }
 
-impl Reader<'_> {
+impl Resolver<'_> {
     /// Parses a setting or computes its default, and records the value and its source in
     /// `settings`.
-    pub fn read<T: Value>(
+    pub fn read<T: SettingValue>(
         &self,
         key: Key,
-        settings: &mut Vec<Effective>,
+        settings: &mut Vec<EffectiveSetting>,
         default: impl FnOnce() -> (T, &'static str),
     ) -> Result<T, ConfigError> {
-        let (value, source) = match self.given(key)? {
-            Some(given) => given,
+        let (value, source) = match self.explicit(key)? {
+            Some(explicit) => explicit,
             None => {
                 let (value, why) = default();
                 (value, Source::Default(why))
             }
         };
-        settings.push(Effective { key, value: value.written(), source });
+        settings.push(EffectiveSetting { key, value: value.format(), source });
         Ok(value)
     }
 
     /// Returns whether the setting was set explicitly.
-    pub fn is_given(&self, key: Key) -> bool {
+    pub fn is_set(&self, key: Key) -> bool {
         self.layers.get(key).is_some()
     }
 
-    fn given<T: Value>(&self, key: Key) -> Result<Option<(T, Source)>, ConfigError> {
+    fn explicit<T: SettingValue>(&self, key: Key) -> Result<Option<(T, Source)>, ConfigError> {
         let Some((text, source)) = self.layers.get(key) else { return Ok(None) };
         let origin = source.clone();
         match T::parse(text) {
             Ok(value) => Ok(Some((value, origin))),
-            Err(reason) if value::has_user_information(text) => {
-                Err(ConfigError::Hidden { key, origin, reason })
+            Err(reason) if value::has_userinfo(text) => {
+                Err(ConfigError::Redacted { key, origin, reason })
             }
             Err(reason) => Err(ConfigError::Value { key, value: text.clone(), origin, reason }),
         }
@@ -92,12 +92,12 @@ impl Reader<'_> {
     }
 
     /// Like [`Self::initial_address`], but `None` for a single-node cluster.
-    pub fn initial_among_others(&self, node: NodeId) -> Option<HostPort> {
+    pub fn initial_address_with_peers(&self, node: NodeId) -> Option<HostPort> {
         let mut nodes = self.initial_cluster()?;
         if nodes.len() > 1 { nodes.remove(&node) } else { None }
     }
 
     fn initial_cluster(&self) -> Option<BTreeMap<NodeId, HostPort>> {
-        Some(self.given(Key::InitialCluster).ok()??.0)
+        Some(self.explicit(Key::InitialCluster).ok()??.0)
     }
 }

@@ -15,8 +15,8 @@ pub fn table(resolved: &Resolved) -> String {
     text.push('\n');
     let plan = &resolved.config.memory;
     let nodes = resolved.config.initial_cluster.len() as u64;
-    let beside = ("beside these", plan.with_all_beside(nodes, 0) - plan.total);
-    let shares = plan.shares().into_iter().chain([beside]).map(|(name, bytes)| {
+    let overhead = ("beside these", plan.peak_usage(nodes, 0) - plan.total);
+    let shares = plan.shares().into_iter().chain([overhead]).map(|(name, bytes)| {
         let percent = format!("{}%", u128::from(bytes) * 100 / u128::from(plan.total.max(1)));
         [name.to_owned(), format_bytes(bytes), percent]
     });

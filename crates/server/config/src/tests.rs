@@ -32,7 +32,7 @@ impl Start<'_> {
     }
 
     /// Returns the parse or validation error.
-    fn refusal(&self) -> String {
+    fn error(&self) -> String {
         let refused = self.resolve().and_then(|resolved| resolved.config.validate());
         refused.expect_err("the start is refused").to_string()
     }
@@ -217,7 +217,7 @@ fn the_file_may_contain_strings_numbers_booleans_and_lists() {
 
 #[test]
 fn a_mistake_in_the_file_is_named_with_its_line() {
-    for (text, sentence) in [
+    for (text, message) in [
         ("\nshard = 3\n", "node.toml:2: unknown key shard; did you mean shards?"),
         ("peer_listen = \"x\"", "node.toml:1: unknown key peer_listen; did you mean peer-listen?"),
         ("colour = 1", "node.toml:1: unknown key colour"),
@@ -235,8 +235,8 @@ fn a_mistake_in_the_file_is_named_with_its_line() {
         ("a = 1\nshards = = 2", "node.toml:2: extra `=`, expected nothing"),
         ("shards = \"x\"", "shards = \"x\" (node.toml:1): expected a whole number"),
     ] {
-        let refusal = Start { file: Some(text), ..Start::default() }.refusal();
-        assert_eq!(refusal, sentence, "{text}");
+        let error = Start { file: Some(text), ..Start::default() }.error();
+        assert_eq!(error, message, "{text}");
     }
 }
 
@@ -306,8 +306,8 @@ fn values_that_cannot_be_parsed_are_rejected_with_their_source() {
         (Key::Insecure, "yes", "expected true or false"),
         (Key::LogFormat, "xml", "expected auto, text or json"),
     ] {
-        let refusal = Start { flags: &[(key, value)], ..Start::default() }.refusal();
-        assert_eq!(refusal, format!("{key} = {value:?} (flag): {reason}"));
+        let error = Start { flags: &[(key, value)], ..Start::default() }.error();
+        assert_eq!(error, format!("{key} = {value:?} (flag): {reason}"));
     }
 }
 
@@ -320,8 +320,8 @@ fn the_error_of_an_address_says_what_is_wrong_and_repeats_no_password() {
         (Key::Listen, "http://127.0.0.1:7401", scheme),
         (Key::InitialCluster, "1=http://a:1", &format!("\"1=http://a:1\": {scheme}")),
     ] {
-        let refusal = Start { flags: &[(key, value)], ..Start::default() }.refusal();
-        assert_eq!(refusal, format!("{key} = {value:?} (flag): {reason}"));
+        let error = Start { flags: &[(key, value)], ..Start::default() }.error();
+        assert_eq!(error, format!("{key} = {value:?} (flag): {reason}"));
     }
     for (key, value) in [
         (Key::Advertise, "http://user:secret@node1:7401"),
@@ -332,9 +332,9 @@ fn the_error_of_an_address_says_what_is_wrong_and_repeats_no_password() {
         (Key::InitialCluster, "1=a:1,2=http://user:secret@b:1"),
         (Key::InitialCluster, "1=http://user:secret,secret@a:1"),
     ] {
-        let refusal = Start { flags: &[(key, value)], ..Start::default() }.refusal();
+        let error = Start { flags: &[(key, value)], ..Start::default() }.error();
         let reason = "an address has no user information; leave out the part before the `@`";
-        assert_eq!(refusal, format!("{key} (flag): {reason}"));
+        assert_eq!(error, format!("{key} (flag): {reason}"));
     }
 }
 
@@ -348,7 +348,7 @@ fn durations_are_parsed_and_shown_in_the_largest_whole_unit() {
 
 #[test]
 fn errors_of_limits_and_combinations_name_the_flag() {
-    for (flags, sentence) in [
+    for (flags, message) in [
         (
             &[(Key::DataDir, "")][..],
             "data-dir is not set; a node needs a directory of its own (--data-dir or \
@@ -476,7 +476,7 @@ fn errors_of_limits_and_combinations_name_the_flag() {
     ] {
         let mut all = vec![(Key::DataDir, "d")];
         all.extend_from_slice(flags);
-        assert_eq!(Start { flags: &all, ..Start::default() }.refusal(), sentence);
+        assert_eq!(Start { flags: &all, ..Start::default() }.error(), message);
     }
 }
 

@@ -69,7 +69,7 @@ impl HostPort {
     /// Returns the address to bind in order to be reachable at this one. For a host name, it uses
     /// the IP address of `listen`.
     #[must_use]
-    pub fn listened(&self, listen: SocketAddr) -> SocketAddr {
+    pub fn bind_address(&self, listen: SocketAddr) -> SocketAddr {
         let ip = match self.host.as_str() {
             "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
             host => host.parse().unwrap_or(listen.ip()),
@@ -93,7 +93,7 @@ impl FromStr for HostPort {
 
     fn from_str(text: &str) -> Result<Self, String> {
         const EXPECTED: &str = "expected HOST:PORT, for example node1:7401 or [::1]:7401";
-        is_bare(text)?;
+        reject_url_parts(text)?;
         let (host, port) = text.rsplit_once(':').ok_or(EXPECTED)?;
         let port: u16 = port.parse().map_err(|_| EXPECTED)?;
         if port == 0 {
@@ -116,8 +116,8 @@ impl FromStr for HostPort {
 }
 
 /// Rejects an address with a URL scheme or user information.
-fn is_bare(text: &str) -> Result<(), String> {
-    no_user_information(text)?;
+fn reject_url_parts(text: &str) -> Result<(), String> {
+    reject_userinfo(text)?;
     if text.contains("://") {
         let reason = "an address has no scheme; expected HOST:PORT, for example node1:7401";
         return Err(reason.to_owned());
@@ -126,8 +126,8 @@ fn is_bare(text: &str) -> Result<(), String> {
 }
 
 /// Rejects user information (`user:password@`) without echoing it.
-fn no_user_information(text: &str) -> Result<(), String> {
-    if has_user_information(text) {
+fn reject_userinfo(text: &str) -> Result<(), String> {
+    if has_userinfo(text) {
         let reason = "an address has no user information; leave out the part before the `@`";
         return Err(reason.to_owned());
     }
@@ -135,7 +135,7 @@ fn no_user_information(text: &str) -> Result<(), String> {
 }
 
 /// Whether an invalid value may contain a password, and so must not be echoed.
-pub(super) fn has_user_information(text: &str) -> bool {
+pub(super) fn has_userinfo(text: &str) -> bool {
     text.contains('@')
 }
 
@@ -152,7 +152,7 @@ impl fmt::Display for HostPort {
 /// Parses a listen address, whose host is an IP address or `localhost`. Other names are rejected,
 /// because a DNS change could alter who can reach the node. Port 0 selects a free port.
 pub(super) fn parse_listen(text: &str) -> Result<SocketAddr, String> {
-    is_bare(text)?;
+    reject_url_parts(text)?;
     if let Some(port) = text.strip_prefix("localhost:")
         && let Ok(port) = port.parse()
     {
@@ -167,7 +167,7 @@ pub(super) fn parse_listen(text: &str) -> Result<SocketAddr, String> {
 /// Parses nodes and their peer addresses: `1=host:port,2=host:port`.
 pub(super) fn parse_initial_cluster(text: &str) -> Result<BTreeMap<NodeId, HostPort>, String> {
     // Check before splitting, or part of a password that contains a comma would be echoed.
-    no_user_information(text)?;
+    reject_userinfo(text)?;
     let mut nodes = BTreeMap::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let (id, address) =
@@ -181,26 +181,20 @@ pub(super) fn parse_initial_cluster(text: &str) -> Result<BTreeMap<NodeId, HostP
         if let Some((other, _)) = nodes.iter().find(|(_, known)| **known == address) {
             return Err(format!(
                 "nodes {other} and {id} have the same address {address}",
-                other = plain(*other),
-                id = plain(id)
+                other = other.0,
+                id = id.0
             ));
         }
         if nodes.insert(id, address).is_some() {
-            return Err(format!("node {} is listed twice", plain(id)));
+            return Err(format!("node {} is listed twice", id.0));
         }
     }
     if nodes.is_empty() { Err("expected at least one ID=HOST:PORT".to_owned()) } else { Ok(nodes) }
 }
 
 pub(super) fn format_initial_cluster(nodes: &BTreeMap<NodeId, HostPort>) -> String {
-    let parts: Vec<_> =
-        nodes.iter().map(|(id, address)| format!("{}={address}", plain(*id))).collect();
+    let parts: Vec<_> = nodes.iter().map(|(id, address)| format!("{}={address}", id.0)).collect();
     parts.join(",")
-}
-
-/// A node id as a number.
-pub(super) const fn plain(id: NodeId) -> u64 {
-    id.0
 }
 
 pub(super) fn parse_node_id(text: &str) -> Result<NodeId, String> {

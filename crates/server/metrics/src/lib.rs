@@ -7,9 +7,9 @@
 //! sizes are in bytes. Labels never contain keys or other client-controlled values.
 
 mod histogram;
+mod macros;
 pub mod process;
-mod rows;
 
 pub use histogram::Histogram;
+pub use macros::registered;
 pub use prometheus_client;
-pub use rows::registered;

@@ -11,14 +11,14 @@ use quorate_platform::{open_files, process_cpu_seconds, resident_bytes};
 
 /// A collector that queries the system at each scrape; unreadable values are left out.
 #[derive(Debug)]
-struct Process;
+struct ProcessCollector;
 
 /// Registers the process metrics, whose names have no prefix.
 pub fn register(registry: &mut Registry) {
-    registry.register_collector(Box::new(Process));
+    registry.register_collector(Box::new(ProcessCollector));
 }
 
-impl Collector for Process {
+impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         if let Some(seconds) = process_cpu_seconds() {
             let metric = ConstCounter::new(seconds);

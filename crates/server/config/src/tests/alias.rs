@@ -34,13 +34,13 @@ fn both_names_in_one_layer_are_rejected() {
 
     let variables = &[("QUORATE_REST_AFTER", "1s"), ("QUORATE_QUIESCE_AFTER", "2s")];
     assert_eq!(
-        Start { variables, ..Start::default() }.refusal(),
+        Start { variables, ..Start::default() }.error(),
         "QUORATE_REST_AFTER and its alias QUORATE_QUIESCE_AFTER are both set; unset one"
     );
 
     let file = Some("quiesce-after = '1s'\nrest-after = '2s'");
     assert_eq!(
-        Start { file, ..Start::default() }.refusal(),
+        Start { file, ..Start::default() }.error(),
         "node.toml:2: rest-after is also set under another name at node.toml:1"
     );
 }

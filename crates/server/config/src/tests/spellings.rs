@@ -26,14 +26,14 @@ fn durations_and_sizes_are_shown_exactly() {
     ] {
         assert_eq!(effective(&file(&format!("{key} = '{text}'")), key).0, shown);
     }
-    let refusal = file("data-dir = 'd'\nheartbeat = '100.5ms'").refusal();
-    assert!(refusal.contains("must be a multiple of 10ms"), "{refusal}");
+    let error = file("data-dir = 'd'\nheartbeat = '100.5ms'").error();
+    assert!(error.contains("must be a multiple of 10ms"), "{error}");
 }
 
 #[test]
 fn a_pasted_character_that_breaks_the_syntax_is_named() {
     for (text, name) in [("\nshards\u{a0}= 4", "U+00A0"), ("data-dir = “d”", "U+201C")] {
-        let refusal = file(text).refusal();
-        assert!(refusal.contains(name), "{refusal}");
+        let error = file(text).error();
+        assert!(error.contains(name), "{error}");
     }
 }

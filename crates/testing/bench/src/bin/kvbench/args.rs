@@ -7,12 +7,12 @@ use std::time::Duration;
 use clap::{Parser, Subcommand, ValueEnum};
 use quorate_loadgen::VALUE_SIZE_MIN;
 
-use super::cluster::{NODES, Setup};
-use super::fatal::Fatal;
-use super::rounds::Plan;
-use super::slice::{Shape, Work};
-use super::table::{self, Chapter, Entrant, Extent};
-use super::visit::plural;
+use super::cluster::{ClusterSetup, NODES};
+use super::error::KvbenchError;
+use super::rounds::BenchPlan;
+use super::table::{self, Entrant, Scale, Scenario};
+use super::testbed::plural;
+use super::trial::{TrialConfig, Workload};
 
 /// The default of `kvnode --max-calls-per-connection`.
 const CALLS_PER_CONNECTION: u32 = 256;
@@ -21,7 +21,7 @@ const CALLS_PER_CONNECTION: u32 = 256;
 const SHARDS: u32 = 8;
 
 /// The benchmark method, shown by `--help`.
-const CHOICES: &str = "\
+const METHOD: &str = "\
 How the stores are compared:
   Clusters    Three processes on 127.0.0.1 with data directories of their own below one --dir. In
               each round every contender is visited once, and every second round goes the other way
@@ -52,7 +52,7 @@ continue; kvnode ends even then.";
 
 /// Benchmark a three-node Quorate cluster against etcd on this machine
 #[derive(Debug, Parser)]
-#[command(name = "kvbench", version, max_term_width = 100, after_long_help = CHOICES)]
+#[command(name = "kvbench", version, max_term_width = 100, after_long_help = METHOD)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(super) struct Args {
     #[command(subcommand)]
@@ -68,7 +68,7 @@ pub(super) struct Args {
     pub(super) versus: Option<PathBuf>,
 
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArgs,
 
     /// Number of Quorate shards, each with three replicas
     #[arg(long, value_name = "N", default_value_t = SHARDS)]
@@ -86,7 +86,7 @@ pub(super) struct Args {
 
     /// Workloads, each measured separately
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', default_value = "put,get")]
-    pub(super) operations: Vec<Work>,
+    pub(super) operations: Vec<Workload>,
 
     /// Number of HTTP/2 connections per node, shared by the clients
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -119,7 +119,7 @@ pub(super) struct Args {
 
 /// The flags shared by all modes.
 #[derive(Debug, clap::Args)]
-pub(super) struct Common {
+pub(super) struct CommonArgs {
     /// Measure only Quorate
     #[arg(long)]
     pub(super) without_etcd: bool,
@@ -137,15 +137,15 @@ pub(super) struct Common {
     pub(super) output: Output,
 }
 
-impl Common {
+impl CommonArgs {
     /// Returns the cluster configuration, without an etcd binary.
     ///
     /// # Errors
     /// The `kvnode` binary is missing.
-    fn setup(&self, shards: u32, log_store: Option<String>) -> Result<Setup, Fatal> {
+    fn setup(&self, shards: u32, log_store: Option<String>) -> Result<ClusterSetup, KvbenchError> {
         let kvnode = kvnode(self.kvnode.as_ref())?;
         let directory = self.dir.clone().unwrap_or_else(std::env::temp_dir);
-        Ok(Setup { kvnode, shards, log_store, directory, ..Setup::default() })
+        Ok(ClusterSetup { kvnode, shards, log_store, directory, ..ClusterSetup::default() })
     }
 }
 
@@ -169,11 +169,11 @@ pub(super) struct TableArgs {
     pub(super) etcd: Vec<PathBuf>,
 
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArgs,
 
     /// Scenarios to run [default: all]
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
-    pub(super) only: Vec<Chapter>,
+    pub(super) only: Vec<Scenario>,
 
     /// Number of rounds; cache, age, size and leader always run once
     #[arg(long, value_name = "N", default_value_t = 3)]
@@ -191,19 +191,19 @@ pub(super) struct TableArgs {
 
 impl TableArgs {
     /// Returns the scenarios to run and their scale.
-    pub(super) fn chapters(&self) -> (Vec<Chapter>, Extent) {
-        let all = Chapter::value_variants();
-        let wanted = |chapter: &Chapter| self.only.is_empty() || self.only.contains(chapter);
-        let extent = if self.short { Extent::short() } else { Extent::full(self.rounds) };
-        let plot = self.plot.as_ref().map(|_| Chapter::Curve);
-        (all.iter().copied().filter(wanted).chain(plot).collect(), extent)
+    pub(super) fn scenarios(&self) -> (Vec<Scenario>, Scale) {
+        let all = Scenario::value_variants();
+        let wanted = |scenario: &Scenario| self.only.is_empty() || self.only.contains(scenario);
+        let scale = if self.short { Scale::short() } else { Scale::full(self.rounds) };
+        let plot = self.plot.as_ref().map(|_| Scenario::Curve);
+        (all.iter().copied().filter(wanted).chain(plot).collect(), scale)
     }
 
     /// Returns the configurations to measure.
     ///
     /// # Errors
     /// A binary is missing, or etcd does not report its version.
-    pub(super) fn entrants(&self) -> Result<Vec<Entrant>, Fatal> {
+    pub(super) fn entrants(&self) -> Result<Vec<Entrant>, KvbenchError> {
         let setup = self.common.setup(SHARDS, None)?;
         let etcds = match &self.etcd[..] {
             _ if self.common.without_etcd => Vec::new(),
@@ -244,33 +244,33 @@ impl Args {
     ///
     /// # Errors
     /// There are too few connections for the clients, or too few keys for a workload.
-    pub(super) fn plan(&self) -> Result<Plan, Fatal> {
+    pub(super) fn plan(&self) -> Result<BenchPlan, KvbenchError> {
         let most = self.clients.iter().copied().max().unwrap_or_default();
         let allowed = CALLS_PER_CONNECTION * self.connections;
         // Clients rotate over all nodes, so they may all use the same node at once.
         if most > allowed {
-            return Err(Fatal::Usage(format!(
+            return Err(KvbenchError::Usage(format!(
                 "{most} clients (--clients) may meet on {} to one node, and a node takes \
                  {CALLS_PER_CONNECTION} calls of one connection: give --connections {} or more",
                 plural(self.connections, "connection"),
                 most.div_ceil(CALLS_PER_CONNECTION)
             )));
         }
-        if self.operations.contains(&Work::Swap) && u64::from(most) > self.keys {
-            return Err(Fatal::Usage(format!(
+        if self.operations.contains(&Workload::Swap) && u64::from(most) > self.keys {
+            return Err(KvbenchError::Usage(format!(
                 "each of {most} clients (--clients) swaps keys of its own, and there are {} \
                  (--keys): give more",
                 self.keys
             )));
         }
-        if self.operations.contains(&Work::Bundle) && self.keys < Work::Bundle.size() {
-            return Err(Fatal::Usage(format!(
+        if self.operations.contains(&Workload::Bundle) && self.keys < Workload::Bundle.size() {
+            return Err(KvbenchError::Usage(format!(
                 "a bundle has {} different keys, and there are {} (--keys): give more",
-                Work::Bundle.size(),
+                Workload::Bundle.size(),
                 self.keys
             )));
         }
-        let shape = Shape {
+        let config = TrialConfig {
             keys: self.keys,
             value_size: self.value_size as usize,
             warm_up: self.warm_up,
@@ -280,38 +280,38 @@ impl Args {
         clients.sort_unstable();
         clients.dedup();
         let (rounds, connections) = (self.rounds, self.connections);
-        Ok(Plan { rounds, operations: self.operations.clone(), clients, connections, shape })
+        Ok(BenchPlan { rounds, operations: self.operations.clone(), clients, connections, config })
     }
 
     /// Returns the cluster configuration.
     ///
     /// # Errors
     /// A binary is missing.
-    pub(super) fn setup(&self) -> Result<Setup, Fatal> {
+    pub(super) fn setup(&self) -> Result<ClusterSetup, KvbenchError> {
         let setup = self.common.setup(self.shards, self.log_store.clone())?;
         if let Some(other) = self.versus.as_ref().filter(|other| !other.is_file()) {
             let other = other.display();
-            return Err(Fatal::Usage(format!("there is no server at {other} (--versus)")));
+            return Err(KvbenchError::Usage(format!("there is no server at {other} (--versus)")));
         }
         let with_etcd = !self.common.without_etcd && self.versus.is_none();
         let etcd = with_etcd.then(|| etcd(self.etcd.as_ref())).transpose()?;
-        Ok(Setup { etcd, ..setup })
+        Ok(ClusterSetup { etcd, ..setup })
     }
 
     /// Returns the number of connections to the whole cluster.
-    pub(super) fn connections_in_all(&self) -> u32 {
+    pub(super) fn total_connections(&self) -> u32 {
         self.connections * NODES as u32
     }
 }
 
 /// Locates `kvnode`, by default next to this binary.
-fn kvnode(named: Option<&PathBuf>) -> Result<PathBuf, Fatal> {
+fn kvnode(named: Option<&PathBuf>) -> Result<PathBuf, KvbenchError> {
     let kvnode = match named {
         Some(kvnode) => kvnode.clone(),
-        None => beside_this_program("kvnode")?,
+        None => sibling_binary("kvnode")?,
     };
     if !kvnode.is_file() {
-        return Err(Fatal::Usage(format!(
+        return Err(KvbenchError::Usage(format!(
             "there is no server at {}: build it (cargo build --release --bin kvnode) or name one \
              (--kvnode FILE)",
             kvnode.display()
@@ -321,21 +321,21 @@ fn kvnode(named: Option<&PathBuf>) -> Result<PathBuf, Fatal> {
 }
 
 /// Locates etcd, by default in `PATH`.
-fn etcd(named: Option<&PathBuf>) -> Result<PathBuf, Fatal> {
+fn etcd(named: Option<&PathBuf>) -> Result<PathBuf, KvbenchError> {
     let none = "no etcd is in PATH: install Debian's etcd-server, name one (--etcd FILE), or \
                 measure Quorate alone (--without-etcd)";
     match named {
         Some(etcd) if !etcd.is_file() => {
-            Err(Fatal::Usage(format!("there is no etcd at {} (--etcd)", etcd.display())))
+            Err(KvbenchError::Usage(format!("there is no etcd at {} (--etcd)", etcd.display())))
         }
         Some(etcd) => Ok(etcd.clone()),
-        None => in_path("etcd").ok_or_else(|| Fatal::Usage(none.to_owned())),
+        None => in_path("etcd").ok_or_else(|| KvbenchError::Usage(none.to_owned())),
     }
 }
 
-fn beside_this_program(name: &str) -> Result<PathBuf, Fatal> {
+fn sibling_binary(name: &str) -> Result<PathBuf, KvbenchError> {
     let this = std::env::current_exe();
-    let this = this.map_err(Fatal::machine("cannot find this program's own file"))?;
+    let this = this.map_err(KvbenchError::io("cannot find this program's own file"))?;
     Ok(this.with_file_name(name))
 }
 
@@ -360,8 +360,8 @@ mod tests {
         assert_eq!(duration("1500ms"), Ok(Duration::from_millis(1_500)));
         assert_eq!(duration("1h"), Ok(Duration::from_secs(3_600)));
         for text in ["", "4", "0s", "-1s", "61m", "1us"] {
-            let sentence = duration(text).unwrap_err();
-            assert!(sentence.contains("expected a duration from 1ms to 1h"), "{text}: {sentence}");
+            let message = duration(text).unwrap_err();
+            assert!(message.contains("expected a duration from 1ms to 1h"), "{text}: {message}");
         }
     }
 
@@ -369,19 +369,19 @@ mod tests {
     fn clients_that_find_no_room_are_a_sentence_with_the_way_out() {
         let plan = |list: &str| Args::parse_from(["kvbench", "--clients", list]).plan();
         assert_eq!(plan("256,1,256").unwrap().clients, [1, 256]);
-        let sentence = plan("4,700").unwrap_err().to_string();
-        assert!(sentence.starts_with("700 clients (--clients) may meet on 1 connection"));
-        assert!(sentence.ends_with("give --connections 3 or more"), "{sentence}");
+        let message = plan("4,700").unwrap_err().to_string();
+        assert!(message.starts_with("700 clients (--clients) may meet on 1 connection"));
+        assert!(message.ends_with("give --connections 3 or more"), "{message}");
         let plan = |keys: &str| {
             let arguments = ["kvbench", "--operations=put,swap", "--clients=9", "--keys", keys];
             Args::parse_from(arguments).plan()
         };
         assert!(plan("9").is_ok());
-        let sentence = plan("8").unwrap_err().to_string();
-        assert!(sentence.contains("there are 8 (--keys)"), "{sentence}");
+        let message = plan("8").unwrap_err().to_string();
+        assert!(message.contains("there are 8 (--keys)"), "{message}");
         let plan = Args::parse_from(["kvbench", "--operations=bundle", "--keys=127"]).plan();
-        let sentence = plan.unwrap_err().to_string();
-        assert!(sentence.starts_with("a bundle has 128 different keys"), "{sentence}");
+        let message = plan.unwrap_err().to_string();
+        assert!(message.starts_with("a bundle has 128 different keys"), "{message}");
     }
 
     #[test]
@@ -390,9 +390,9 @@ mod tests {
             let args = ["kvbench"].iter().chain(more);
             Args::parse_from(args).setup().unwrap_err().to_string()
         };
-        let sentence = setup(&["--without-etcd", "--kvnode", "/none/kvnode"]);
-        assert!(sentence.contains("/none/kvnode: build it"), "{sentence}");
-        let sentence = setup(&["--kvnode", "/proc/self/exe", "--etcd", "/none/etcd"]);
-        assert_eq!(sentence, "there is no etcd at /none/etcd (--etcd)");
+        let message = setup(&["--without-etcd", "--kvnode", "/none/kvnode"]);
+        assert!(message.contains("/none/kvnode: build it"), "{message}");
+        let message = setup(&["--kvnode", "/proc/self/exe", "--etcd", "/none/etcd"]);
+        assert_eq!(message, "there is no etcd at /none/etcd (--etcd)");
     }
 }

@@ -5,8 +5,8 @@
 
 mod etcd;
 mod noop;
+mod proxy;
 mod quorate;
-mod relay;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,54 +15,54 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use self::relay::Relay;
-use super::fatal::Fatal;
-use super::page;
-use super::process::Process;
-use super::slice::Servers;
+use self::proxy::DelayProxy;
+use super::error::KvbenchError;
+use super::http;
+use super::process::ServerProcess;
+use super::trial::Servers;
 use super::usage::{self, Usage};
 
 /// The number of nodes, which is also the replication factor.
 pub(super) const NODES: usize = 3;
 
 /// How long a cluster may take to become ready; a second or two is usual.
-const READY_PATIENCE: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The interval between readiness probes.
-const READY_PERIOD: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The store that a cluster runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum StoreKind {
     Quorate,
     Etcd,
     /// [No-op servers](crate::noop).
     Noop,
 }
 
-impl Kind {
+impl StoreKind {
     /// Returns the display name.
     pub(super) fn name(self) -> &'static str {
         match self {
-            Kind::Quorate => "quorate",
-            Kind::Etcd => "etcd",
-            Kind::Noop => "no-op servers",
+            StoreKind::Quorate => "quorate",
+            StoreKind::Etcd => "etcd",
+            StoreKind::Noop => "no-op servers",
         }
     }
 
     /// Returns the name of the metric that counts log syncs, if the store has a log.
     fn syncs(self) -> Option<&'static str> {
         match self {
-            Kind::Quorate => Some("quorate_fsync_seconds_count"),
-            Kind::Etcd => Some("etcd_disk_wal_fsync_duration_seconds_count"),
-            Kind::Noop => None,
+            StoreKind::Quorate => Some("quorate_fsync_seconds_count"),
+            StoreKind::Etcd => Some("etcd_disk_wal_fsync_duration_seconds_count"),
+            StoreKind::Noop => None,
         }
     }
 }
 
 /// The parameters for starting a cluster.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Setup {
+pub(super) struct ClusterSetup {
     /// The `kvnode` binary.
     pub(super) kvnode: PathBuf,
     /// The etcd binary, or `None` to measure only Quorate.
@@ -81,36 +81,36 @@ pub(super) struct Setup {
 
 /// A node's addresses, as `host:port`.
 #[derive(Debug)]
-struct Places {
+struct NodeAddresses {
     client: String,
     peer: String,
-    pages: String,
+    metrics: String,
     /// The proxy in front of `peer`, if a delay is configured.
-    relay: Option<Relay>,
+    proxy: Option<DelayProxy>,
     _leases: Vec<quorate_ports::Port>,
 }
 
-impl Places {
+impl NodeAddresses {
     /// Returns the address that peers connect to.
     fn advertised(&self) -> String {
-        self.relay.as_ref().map_or_else(|| self.peer.clone(), |relay| relay.address.to_string())
+        self.proxy.as_ref().map_or_else(|| self.peer.clone(), |proxy| proxy.address.to_string())
     }
 }
 
 #[derive(Debug)]
 struct Node {
-    process: Process,
+    process: ServerProcess,
     /// The binary and its arguments.
     command: (PathBuf, Vec<String>),
     data: PathBuf,
     log: PathBuf,
-    places: Places,
+    addresses: NodeAddresses,
 }
 
 /// A running cluster. Dropping it kills the servers and deletes their data.
 #[derive(Debug)]
 pub(super) struct Cluster {
-    kind: Kind,
+    kind: StoreKind,
     /// The number of Quorate shards.
     shards: u32,
     // Field order matters: the processes must exit before their directory is deleted.
@@ -123,23 +123,26 @@ impl Cluster {
     ///
     /// # Errors
     /// A server cannot be started, exits, or is not ready within a minute.
-    pub(super) async fn start(kind: Kind, setup: &Setup) -> Result<Cluster, Fatal> {
+    pub(super) async fn start(
+        kind: StoreKind,
+        setup: &ClusterSetup,
+    ) -> Result<Cluster, KvbenchError> {
         let directory = tempfile::Builder::new().prefix("kvbench-").tempdir_in(&setup.directory);
-        let cannot = format!("cannot make a directory in {} (--dir)", setup.directory.display());
-        let directory = directory.map_err(Fatal::machine(cannot))?;
-        let places = lease(setup.delay).map_err(Fatal::machine("cannot find free ports"))?;
+        let context = format!("cannot make a directory in {} (--dir)", setup.directory.display());
+        let directory = directory.map_err(KvbenchError::io(context))?;
+        let addresses = lease(setup.delay).map_err(KvbenchError::io("cannot find free ports"))?;
         let commands = match kind {
-            Kind::Quorate => quorate::commands(setup, directory.path(), &places)?,
-            Kind::Etcd => etcd::commands(setup, directory.path(), &places)?,
-            Kind::Noop => noop::commands(directory.path(), &places)?,
+            StoreKind::Quorate => quorate::commands(setup, directory.path(), &addresses)?,
+            StoreKind::Etcd => etcd::commands(setup, directory.path(), &addresses)?,
+            StoreKind::Noop => noop::commands(directory.path(), &addresses)?,
         };
         let shards = setup.shards;
         let mut cluster = Cluster { kind, shards, nodes: Vec::new(), _directory: directory };
-        for (id, (places, command)) in (1..).zip(places.into_iter().zip(commands)) {
+        for (id, (addresses, command)) in (1..).zip(addresses.into_iter().zip(commands)) {
             let home = cluster._directory.path();
             let (data, log) = (data(home, id), home.join(format!("n{id}.log")));
             let process = start(&command, &log)?;
-            cluster.nodes.push(Node { process, command, data, log, places });
+            cluster.nodes.push(Node { process, command, data, log, addresses });
         }
         cluster.wait_ready().await?;
         Ok(cluster)
@@ -154,7 +157,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The binary cannot be run.
-    pub(super) fn start_again(&mut self, node: usize) -> Result<(), Fatal> {
+    pub(super) fn restart(&mut self, node: usize) -> Result<(), KvbenchError> {
         let node = &mut self.nodes[node];
         node.process = start(&node.command, &node.log)?;
         Ok(())
@@ -164,106 +167,110 @@ impl Cluster {
     ///
     /// # Errors
     /// There is no leader for a minute.
-    pub(super) async fn leader(&self) -> Result<usize, Fatal> {
-        let begun = Instant::now();
-        while begun.elapsed() < READY_PATIENCE {
+    pub(super) async fn leader(&self) -> Result<usize, KvbenchError> {
+        let started = Instant::now();
+        while started.elapsed() < READY_TIMEOUT {
             for (at, node) in self.nodes.iter().enumerate() {
                 let leads = match self.kind {
-                    Kind::Quorate => quorate::leads(&node.places).await,
-                    Kind::Etcd => etcd::leads(&node.places).await,
-                    Kind::Noop => false,
+                    StoreKind::Quorate => quorate::leads(&node.addresses).await,
+                    StoreKind::Etcd => etcd::leads(&node.addresses).await,
+                    StoreKind::Noop => false,
                 };
                 if leads {
                     return Ok(at);
                 }
             }
-            tokio::time::sleep(READY_PERIOD).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let none = std::io::Error::new(std::io::ErrorKind::TimedOut, "no node leads");
-        Err(Fatal::machine(format!("cannot find the leader of {}", self.kind.name()))(none))
+        Err(KvbenchError::io(format!("cannot find the leader of {}", self.kind.name()))(none))
     }
 
     /// Waits until every node is ready and every Raft group has a leader.
     ///
     /// # Errors
     /// A node exits, or is not ready within a minute. The error includes the tail of its log.
-    pub(super) async fn wait_ready(&mut self) -> Result<(), Fatal> {
-        let begun = Instant::now();
+    pub(super) async fn wait_ready(&mut self) -> Result<(), KvbenchError> {
+        let started = Instant::now();
         loop {
             self.check_alive()?;
-            let places: Vec<&Places> = self.nodes.iter().map(|node| &node.places).collect();
-            let lacking = match self.kind {
-                Kind::Quorate => quorate::lacking(&places, self.shards).await,
-                Kind::Etcd => etcd::lacking(&places).await,
-                Kind::Noop => noop::lacking(&places).await,
+            let addresses: Vec<&NodeAddresses> =
+                self.nodes.iter().map(|node| &node.addresses).collect();
+            let find_unready = match self.kind {
+                StoreKind::Quorate => quorate::find_unready(&addresses, self.shards).await,
+                StoreKind::Etcd => etcd::find_unready(&addresses).await,
+                StoreKind::Noop => noop::find_unready(&addresses).await,
             };
-            let Some((at, why)) = lacking else { return Ok(()) };
-            if begun.elapsed() > READY_PATIENCE {
-                return Err(Fatal::NotReady {
+            let Some((at, why)) = find_unready else { return Ok(()) };
+            if started.elapsed() > READY_TIMEOUT {
+                return Err(KvbenchError::NotReady {
                     store: self.kind.name(),
                     node: at + 1,
                     why,
-                    patience: READY_PATIENCE,
-                    log: self.nodes[at].process.last_words(),
+                    timeout: READY_TIMEOUT,
+                    log: self.nodes[at].process.log_tail(),
                 });
             }
-            tokio::time::sleep(READY_PERIOD).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns the client addresses, as `host:port`.
     pub(super) fn endpoints(&self) -> Vec<String> {
-        self.nodes.iter().map(|node| node.places.client.clone()).collect()
+        self.nodes.iter().map(|node| node.addresses.client.clone()).collect()
     }
 }
 
 impl Servers for Cluster {
-    fn check_alive(&mut self) -> Result<(), Fatal> {
+    fn check_alive(&mut self) -> Result<(), KvbenchError> {
         for (node, number) in self.nodes.iter_mut().zip(1..) {
-            if let Some(how) = node.process.end() {
-                let (store, log) = (self.kind.name(), node.process.last_words());
-                return Err(Fatal::Ended { store, node: number, how, log });
+            if let Some(how) = node.process.exit_status() {
+                let (store, log) = (self.kind.name(), node.process.log_tail());
+                return Err(KvbenchError::Exited { store, node: number, how, log });
             }
         }
         Ok(())
     }
 
-    fn usage(&self) -> Result<Usage, Fatal> {
+    fn usage(&self) -> Result<Usage, KvbenchError> {
         let mut sum = Usage::default();
         for (node, number) in self.nodes.iter().zip(1..) {
-            let cannot = format!("cannot read what node {number} of {} takes", self.kind.name());
-            let usage = node.process.usage().map_err(Fatal::machine(cannot))?;
+            let context = format!("cannot read what node {number} of {} takes", self.kind.name());
+            let usage = node.process.usage().map_err(KvbenchError::io(context))?;
             sum.cpu += usage.cpu;
             sum.resident += usage.resident;
         }
         Ok(sum)
     }
 
-    async fn syncs(&self) -> Result<f64, Fatal> {
+    async fn syncs(&self) -> Result<f64, KvbenchError> {
         let mut sum = 0.0;
         let Some(name) = self.kind.syncs() else { return Ok(sum) };
         for (node, number) in self.nodes.iter().zip(1..) {
             let store = self.kind.name();
-            let cannot = || format!("cannot read the metrics of node {number} of {store}");
-            let page = page::get(&node.places.pages, "/metrics").await;
-            let page = page.map_err(Fatal::machine(cannot()))?;
+            let context = || format!("cannot read the metrics of node {number} of {store}");
+            let page = http::get(&node.addresses.metrics, "/metrics").await;
+            let page = page.map_err(KvbenchError::io(context()))?;
             let absent = || std::io::Error::other(format!("the page has no {name}"));
-            let count = page::metric(&page, name).ok_or_else(absent);
-            sum += count.map_err(Fatal::machine(cannot()))?;
+            let count = http::metric(&page, name).ok_or_else(absent);
+            sum += count.map_err(KvbenchError::io(context()))?;
         }
         Ok(sum)
     }
 
-    fn disk(&self) -> Result<u64, Fatal> {
+    fn disk(&self) -> Result<u64, KvbenchError> {
         let sizes = self.nodes.iter().map(|node| usage::of_directory(&node.data));
         let sum: std::io::Result<u64> = sizes.sum();
-        sum.map_err(Fatal::machine(format!("cannot measure the data of {}", self.kind.name())))
+        sum.map_err(KvbenchError::io(format!("cannot measure the data of {}", self.kind.name())))
     }
 }
 
-fn start((program, arguments): &(PathBuf, Vec<String>), log: &Path) -> Result<Process, Fatal> {
-    let cannot = format!("cannot start {}", program.display());
-    Process::start(program, arguments, log.to_owned()).map_err(Fatal::machine(cannot))
+fn start(
+    (program, arguments): &(PathBuf, Vec<String>),
+    log: &Path,
+) -> Result<ServerProcess, KvbenchError> {
+    let context = format!("cannot start {}", program.display());
+    ServerProcess::start(program, arguments, log.to_owned()).map_err(KvbenchError::io(context))
 }
 
 /// The data directory of a node.
@@ -273,48 +280,48 @@ fn data(home: &Path, id: usize) -> PathBuf {
 
 /// Reserves three ports per node. Ephemeral ports would not do: an outgoing connection could take
 /// one before the server binds it, or while the server is down.
-fn lease(delay: Option<Duration>) -> std::io::Result<Vec<Places>> {
+fn lease(delay: Option<Duration>) -> std::io::Result<Vec<NodeAddresses>> {
     let ports = quorate_ports::try_lease(3 * NODES)?;
-    let places = ports.chunks_exact(3).map(|three| {
-        Ok(Places {
+    let addresses = ports.chunks_exact(3).map(|three| {
+        Ok(NodeAddresses {
             client: three[0].address(),
             peer: three[1].address(),
-            pages: three[2].address(),
-            relay: delay.map(|delay| Relay::to(three[1].address(), delay)).transpose()?,
+            metrics: three[2].address(),
+            proxy: delay.map(|delay| DelayProxy::start(three[1].address(), delay)).transpose()?,
             _leases: three.to_vec(),
         })
     });
-    places.collect()
+    addresses.collect()
 }
 
 /// Returns the first line of a binary's version output.
 ///
 /// # Errors
 /// The binary cannot be run, or fails.
-pub(super) fn version(program: &Path, argument: &str) -> Result<String, Fatal> {
+pub(super) fn version(program: &Path, argument: &str) -> Result<String, KvbenchError> {
     run(program, &[argument]).map(|output| output.lines().next().unwrap_or_default().to_owned())
 }
 
 /// Runs a binary to completion and returns its standard output.
-fn run(program: &Path, arguments: &[&str]) -> Result<String, Fatal> {
-    let cannot = || format!("cannot run {} {}", program.display(), arguments.join(" "));
+fn run(program: &Path, arguments: &[&str]) -> Result<String, KvbenchError> {
+    let context = || format!("cannot run {} {}", program.display(), arguments.join(" "));
     let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
-    let output = output.map_err(Fatal::machine(cannot()))?;
+    let output = output.map_err(KvbenchError::io(context()))?;
     if !output.status.success() {
-        let sentence = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        let error = std::io::Error::other(format!("{}: {sentence}", output.status));
-        return Err(Fatal::Machine { what: cannot(), error });
+        let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        let error = std::io::Error::other(format!("{}: {message}", output.status));
+        return Err(KvbenchError::Io { what: context(), error });
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Creates a node's data directory.
-fn make_data(home: &Path, id: usize) -> Result<String, Fatal> {
+fn create_data_dir(home: &Path, id: usize) -> Result<String, KvbenchError> {
     let data = data(home, id);
     // Both stores expect a private directory.
     let mut builder = fs::DirBuilder::new();
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.create(&data).map_err(Fatal::machine(format!("cannot make {}", data.display())))?;
+    builder.create(&data).map_err(KvbenchError::io(format!("cannot make {}", data.display())))?;
     Ok(data.display().to_string())
 }
 
@@ -326,10 +333,10 @@ mod tests {
 
     #[test]
     fn the_ports_of_a_cluster_are_free_and_differ() {
-        let places = lease(None).unwrap();
-        assert_eq!(places.len(), NODES);
+        let addresses = lease(None).unwrap();
+        assert_eq!(addresses.len(), NODES);
         let all: BTreeSet<&str> =
-            places.iter().flat_map(|p| [&*p.client, &*p.peer, &*p.pages]).collect();
+            addresses.iter().flat_map(|p| [&*p.client, &*p.peer, &*p.metrics]).collect();
         assert_eq!(all.len(), 3 * NODES);
         assert!(all.iter().all(|address| address.starts_with("127.0.0.1:")), "{all:?}");
     }
@@ -341,22 +348,22 @@ mod tests {
         fs::write(&etcd, "#!/bin/sh\necho no such flag: $1 >&2\nexit 4\n").unwrap();
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         fs::set_permissions(&etcd, mode).unwrap();
-        let setup = Setup {
+        let setup = ClusterSetup {
             kvnode: "kvnode".into(),
             etcd: Some(etcd),
             shards: 1,
             log_store: None,
             directory: home.path().to_owned(),
-            ..Setup::default()
+            ..ClusterSetup::default()
         };
-        let sentence = Cluster::start(Kind::Etcd, &setup).await.unwrap_err().to_string();
+        let message = Cluster::start(StoreKind::Etcd, &setup).await.unwrap_err().to_string();
         let expected = "of etcd ended by itself (exit status: 4); the end of its log:\n\
                         no such flag: --name";
-        assert!(sentence.contains(expected), "{sentence}");
+        assert!(message.contains(expected), "{message}");
         let left: Vec<_> = fs::read_dir(home.path()).unwrap().collect();
         assert_eq!(left.len(), 1, "the directory of the cluster is removed: {left:?}");
-        let none = Setup { directory: home.path().join("none"), ..setup };
-        let sentence = Cluster::start(Kind::Etcd, &none).await.unwrap_err().to_string();
-        assert!(sentence.contains("(--dir)"), "{sentence}");
+        let none = ClusterSetup { directory: home.path().join("none"), ..setup };
+        let message = Cluster::start(StoreKind::Etcd, &none).await.unwrap_err().to_string();
+        assert!(message.contains("(--dir)"), "{message}");
     }
 }

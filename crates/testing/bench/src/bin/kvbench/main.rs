@@ -30,21 +30,21 @@
 
 mod args;
 mod cluster;
+mod error;
 mod etcd_api;
-mod fatal;
+mod http;
+mod interleave;
 mod noop;
-mod page;
 mod process;
 mod report;
 mod rounds;
-mod slice;
 mod stats;
 mod store;
 mod table;
-mod turns;
+mod testbed;
+mod trial;
 mod usage;
 mod versus;
-mod visit;
 
 use std::fs;
 use std::io::Write as _;
@@ -55,11 +55,11 @@ use clap::Parser as _;
 use tokio::signal::unix::{SignalKind, signal};
 
 use args::{Args, Command, Output, TableArgs};
-use cluster::Setup;
-use fatal::Fatal;
-use report::{Machine, Report};
-use table::Sheet;
-use visit::plural;
+use cluster::ClusterSetup;
+use error::KvbenchError;
+use report::{BenchReport, MachineInfo};
+use table::Summary;
+use testbed::plural;
 
 /// Reduces the CPU time that the load generator takes from the servers.
 #[global_allocator]
@@ -68,42 +68,44 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     match run(&Args::parse()) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(fatal) => {
-            eprintln!("kvbench: {fatal}");
-            ExitCode::from(fatal.code())
+        Err(error) => {
+            eprintln!("kvbench: {error}");
+            ExitCode::from(error.code())
         }
     }
 }
 
-fn run(args: &Args) -> Result<(), Fatal> {
+fn run(args: &Args) -> Result<(), KvbenchError> {
     match &args.command {
         None => compare(args),
         Some(Command::Table(args)) => make_table(args),
-        Some(Command::Noop { listen }) => measured(noop::serve(*listen, table::VALUE_SIZE)),
+        Some(Command::Noop { listen }) => {
+            run_interruptible(noop::serve(*listen, table::VALUE_SIZE))
+        }
     }
 }
 
 /// Runs `kvbench table`.
-fn make_table(args: &TableArgs) -> Result<(), Fatal> {
-    let (chapters, extent) = args.chapters();
+fn make_table(args: &TableArgs) -> Result<(), KvbenchError> {
+    let (scenarios, scale) = args.scenarios();
     let entrants = args.entrants()?;
-    let machine = machine(&Setup { log_store: None, ..entrants[0].setup.clone() })?;
-    let found = measured(table::run(&chapters, &extent, &entrants))?;
+    let machine = machine(&ClusterSetup { log_store: None, ..entrants[0].setup.clone() })?;
+    let found = run_interruptible(table::run(&scenarios, &scale, &entrants))?;
     if let Some(file) = &args.plot {
-        let cannot = || format!("cannot draw the plot into {}", file.display());
+        let context = || format!("cannot draw the plot into {}", file.display());
         let svg = table::plot(&found, &entrants).map_err(std::io::Error::other);
         let written = svg.and_then(|svg| fs::write(file, svg));
-        written.map_err(Fatal::machine(cannot()))?;
+        written.map_err(KvbenchError::io(context()))?;
     }
-    let sheet = Sheet::new(machine, &chapters, &found, &entrants);
+    let summary = Summary::new(machine, &scenarios, &found, &entrants);
     print(match args.common.output {
-        Output::Json => sheet.json(),
-        Output::Table => Ok(sheet.markdown()),
+        Output::Json => summary.json(),
+        Output::Table => Ok(summary.markdown()),
     })
 }
 
 /// Runs the comparison specified by the flags.
-fn compare(args: &Args) -> Result<(), Fatal> {
+fn compare(args: &Args) -> Result<(), KvbenchError> {
     let plan = args.plan()?;
     let setup = args.setup()?;
     let machine = machine(&setup)?;
@@ -111,7 +113,11 @@ fn compare(args: &Args) -> Result<(), Fatal> {
         eprintln!("note: {note}");
     }
     if let Some(kvnode) = args.versus.clone() {
-        let rows = measured(versus::run(&plan, &setup, &Setup { kvnode, ..setup.clone() }))?;
+        let rows = run_interruptible(versus::run(
+            &plan,
+            &setup,
+            &ClusterSetup { kvnode, ..setup.clone() },
+        ))?;
         return print(match args.common.output {
             Output::Json => serde_json::to_string(&serde_json::json!({
                 "machine": machine, "plan": plan, "rows": rows,
@@ -119,8 +125,8 @@ fn compare(args: &Args) -> Result<(), Fatal> {
             Output::Table => Ok(versus::table(&rows)),
         });
     }
-    let samples = measured(rounds::run(&plan, &setup))?;
-    let report = Report::new(&machine, &plan, &samples);
+    let samples = run_interruptible(rounds::run(&plan, &setup))?;
+    let report = BenchReport::new(&machine, &plan, &samples);
     print(match args.common.output {
         Output::Json => report.json(),
         Output::Table => Ok(format!("{}\n\n{}", report.table(), legend(args, &machine))),
@@ -128,9 +134,11 @@ fn compare(args: &Args) -> Result<(), Fatal> {
 }
 
 /// Runs a future to completion, unless a termination signal arrives first.
-fn measured<T>(run: impl Future<Output = Result<T, Fatal>>) -> Result<T, Fatal> {
+fn run_interruptible<T>(
+    run: impl Future<Output = Result<T, KvbenchError>>,
+) -> Result<T, KvbenchError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(Fatal::machine("cannot start the runtime"))?;
+    let runtime = runtime.map_err(KvbenchError::io("cannot start the runtime"))?;
     // Stay on the main thread: a `kvnode` is killed when the thread that spawned it exits.
     runtime.block_on(async {
         tokio::select! {
@@ -142,35 +150,35 @@ fn measured<T>(run: impl Future<Output = Result<T, Fatal>>) -> Result<T, Fatal> 
 }
 
 /// Prints a report.
-fn print(report: serde_json::Result<String>) -> Result<(), Fatal> {
+fn print(report: serde_json::Result<String>) -> Result<(), KvbenchError> {
     let text = report.map_err(std::io::Error::other);
-    let text = text.map_err(Fatal::machine("cannot write the report as JSON"))?;
+    let text = text.map_err(KvbenchError::io("cannot write the report as JSON"))?;
     let mut out = std::io::stdout().lock();
     let printed = writeln!(out, "{text}").and_then(|()| out.flush());
-    printed.map_err(Fatal::machine("cannot print the report"))
+    printed.map_err(KvbenchError::io("cannot print the report"))
 }
 
 /// Waits for a termination signal.
-async fn interrupted() -> Fatal {
+async fn interrupted() -> KvbenchError {
     let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
     let signals: std::io::Result<Vec<_>> = kinds.into_iter().map(signal).collect();
     let mut signals = match signals {
         Ok(signals) => signals,
-        Err(error) => return Fatal::machine("cannot listen for signals")(error),
+        Err(error) => return KvbenchError::io("cannot listen for signals")(error),
     };
     std::future::poll_fn(|context| {
         let come = signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready());
         if come { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
     })
     .await;
-    Fatal::Interrupted
+    KvbenchError::Interrupted
 }
 
 /// Describes the machine and the server versions.
-fn machine(setup: &Setup) -> Result<Machine, Fatal> {
+fn machine(setup: &ClusterSetup) -> Result<MachineInfo, KvbenchError> {
     let etcd = setup.etcd.as_ref().map(|etcd| cluster::version(etcd, "--version"));
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    Ok(Machine {
+    Ok(MachineInfo {
         processors: std::thread::available_parallelism().map_or(0, usize::from),
         load: load.split(' ').next().and_then(|one| one.parse().ok()).unwrap_or_default(),
         kvnode: cluster::version(&setup.kvnode, "version")?,
@@ -196,7 +204,7 @@ fn notes(directory: &Path) -> Vec<String> {
 }
 
 /// Describes the run's parameters, for printing below the table.
-fn legend(args: &Args, machine: &Machine) -> String {
+fn legend(args: &Args, machine: &MachineInfo) -> String {
     let etcd = machine.etcd.as_deref().map(|version| format!(" and {version}"));
     let store = machine.log_store.as_deref().map(|store| format!(", log in {store}"));
     format!(
@@ -209,7 +217,7 @@ fn legend(args: &Args, machine: &Machine) -> String {
         store.unwrap_or_default(),
         args.keys,
         args.value_size,
-        plural(args.connections_in_all(), "connection"),
+        plural(args.total_connections(), "connection"),
         machine.kvnode,
         etcd.unwrap_or_default(),
         machine.load,

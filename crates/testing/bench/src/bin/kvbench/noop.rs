@@ -8,12 +8,12 @@ use tokio::io::AsyncReadExt as _;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, async_trait};
 
+use super::error::KvbenchError;
 use super::etcd_api::kv_server::{Kv, KvServer};
 use super::etcd_api::{
     CompactionRequest, CompactionResponse, KeyValue, PutRequest, PutResponse, RangeRequest,
     RangeResponse, TxnRequest, TxnResponse,
 };
-use super::fatal::Fatal;
 
 #[derive(Debug)]
 struct Noop {
@@ -48,7 +48,7 @@ impl Kv for Noop {
 ///
 /// # Errors
 /// The address cannot be bound.
-pub(super) async fn serve(listen: SocketAddr, value_size: usize) -> Result<(), Fatal> {
+pub(super) async fn serve(listen: SocketAddr, value_size: usize) -> Result<(), KvbenchError> {
     let noop = Noop { value: Bytes::from(vec![b'.'; value_size]) };
     let ended = async {
         // The parent never writes, so this returns when it exits.
@@ -56,5 +56,5 @@ pub(super) async fn serve(listen: SocketAddr, value_size: usize) -> Result<(), F
     };
     let server = Server::builder().add_service(KvServer::new(noop));
     let served = server.serve_with_shutdown(listen, ended).await.map_err(std::io::Error::other);
-    served.map_err(Fatal::machine(format!("cannot serve at {listen}")))
+    served.map_err(KvbenchError::io(format!("cannot serve at {listen}")))
 }

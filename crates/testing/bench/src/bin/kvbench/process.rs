@@ -21,16 +21,16 @@ const ARCHITECTURE: &str = "ETCD_UNSUPPORTED_ARCH";
 /// Set by `deploy/pgo.sh`. Instrumented servers write their profile only if they exit normally.
 const PROFILE: &str = "LLVM_PROFILE_FILE";
 /// How long to wait for a normal exit.
-const EXIT_PATIENCE: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running server.
 #[derive(Debug)]
-pub(super) struct Process {
+pub(super) struct ServerProcess {
     child: Child,
     log: PathBuf,
 }
 
-impl Process {
+impl ServerProcess {
     /// Spawns a server whose output goes to the file `log`.
     ///
     /// Call this on the main thread: on Linux, `kvnode` is killed when the thread that spawned it
@@ -38,7 +38,11 @@ impl Process {
     ///
     /// # Errors
     /// The log cannot be created, or the binary cannot be run.
-    pub(super) fn start(program: &Path, arguments: &[String], log: PathBuf) -> io::Result<Process> {
+    pub(super) fn start(
+        program: &Path,
+        arguments: &[String],
+        log: PathBuf,
+    ) -> io::Result<ServerProcess> {
         let output = File::options().create(true).append(true).open(&log)?;
         // mimalloc disables transparent huge pages for this process, and etcd would inherit that.
         // If this call fails, so did mimalloc's.
@@ -60,11 +64,11 @@ impl Process {
             // Ctrl-C must reach only this process, which then stops its children.
             .process_group(0)
             .spawn()?;
-        Ok(Process { child, log })
+        Ok(ServerProcess { child, log })
     }
 
     /// Returns the exit status, or `None` if the process is still running.
-    pub(super) fn end(&mut self) -> Option<String> {
+    pub(super) fn exit_status(&mut self) -> Option<String> {
         match self.child.try_wait() {
             Ok(None) => None,
             Ok(Some(status)) => Some(status.to_string()),
@@ -80,10 +84,10 @@ impl Process {
     }
 
     /// Closes standard input, which makes `kvnode` exit, and waits up to [`EXIT_TIMEOUT`].
-    fn let_end(&mut self) {
+    fn request_exit(&mut self) {
         drop(self.child.stdin.take());
         let began = Instant::now();
-        while self.end().is_none() && began.elapsed() < EXIT_PATIENCE {
+        while self.exit_status().is_none() && began.elapsed() < EXIT_TIMEOUT {
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -97,7 +101,7 @@ impl Process {
     }
 
     /// Returns the last lines of the process's output.
-    pub(super) fn last_words(&self) -> String {
+    pub(super) fn log_tail(&self) -> String {
         let read = || -> io::Result<String> {
             let mut file = File::open(&self.log)?;
             let begin = file.metadata()?.len().saturating_sub(TAIL);
@@ -119,12 +123,12 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for ServerProcess {
     /// Kills and reaps the process, so that its files can be deleted. The data is discarded, so a
     /// graceful shutdown is unnecessary.
     fn drop(&mut self) {
         if std::env::var_os(PROFILE).is_some() {
-            self.let_end();
+            self.request_exit();
         }
         self.kill();
     }
@@ -134,9 +138,9 @@ impl Drop for Process {
 mod tests {
     use super::*;
 
-    fn shell(script: &str, log: &Path) -> Process {
+    fn shell(script: &str, log: &Path) -> ServerProcess {
         let arguments = ["-c".to_owned(), script.to_owned()];
-        Process::start(Path::new("sh"), &arguments, log.to_owned()).unwrap()
+        ServerProcess::start(Path::new("sh"), &arguments, log.to_owned()).unwrap()
     }
 
     #[test]
@@ -153,8 +157,8 @@ mod tests {
     fn a_process_that_is_let_end_does_its_last_work() {
         let home = tempfile::tempdir().unwrap();
         let mut process = shell("read line; echo written", &home.path().join("log"));
-        process.let_end();
-        assert_eq!(process.last_words(), "written");
+        process.request_exit();
+        assert_eq!(process.log_tail(), "written");
     }
 
     #[test]
@@ -162,9 +166,9 @@ mod tests {
     fn a_process_may_have_huge_pages() {
         let home = tempfile::tempdir().unwrap();
         let mut process = shell("grep THP_enabled /proc/self/status", &home.path().join("log"));
-        process.let_end();
+        process.request_exit();
         let kernel_has_them = Path::new("/sys/kernel/mm/transparent_hugepage").exists();
-        assert_eq!(process.last_words() == "THP_enabled:\t1", kernel_has_them);
+        assert_eq!(process.log_tail() == "THP_enabled:\t1", kernel_has_them);
     }
 
     #[test]
@@ -173,12 +177,12 @@ mod tests {
         let script = "seq 1 2000; echo the last line >&2; exit 3";
         let mut process = shell(script, &home.path().join("log"));
         let _ = process.child.wait();
-        assert_eq!(process.end().as_deref(), Some("exit status: 3"));
-        let words = process.last_words();
+        assert_eq!(process.exit_status().as_deref(), Some("exit status: 3"));
+        let words = process.log_tail();
         assert!(words.ends_with("1999\n2000\nthe last line"), "{words}");
         let first: u32 = words.lines().next().unwrap().parse().unwrap();
         assert!(first > 1_000 && words.len() as u64 <= TAIL, "{first}");
         let process = shell("read line", &home.path().join("empty"));
-        assert_eq!(process.last_words(), "(its log is empty)");
+        assert_eq!(process.log_tail(), "(its log is empty)");
     }
 }

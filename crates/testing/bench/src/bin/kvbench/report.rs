@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use comfy_table::{Cell, CellAlignment, Table, presets};
 use serde::Serialize;
 
-use super::rounds::{Contender, Plan, Sample};
-use super::slice::{Figures, Work};
-use super::stats::{Spread, ratios};
+use super::rounds::{BenchPlan, Contender, Sample};
+use super::stats::{Quartiles, ratios};
+use super::trial::{TrialResult, Workload};
 
 /// A reported quantity: its JSON name, title, accessor and formatter.
 struct Measure {
     name: &'static str,
     title: &'static str,
-    read: fn(&Figures) -> Option<f64>,
+    read: fn(&TrialResult) -> Option<f64>,
     show: fn(f64) -> String,
 }
 
@@ -24,45 +24,45 @@ const MEASURES: [Measure; 9] = [
     Measure {
         name: "per_second",
         title: "operations/s",
-        read: |figures| Some(figures.per_second),
+        read: |result| Some(result.per_second),
         show: |value| format!("{value:.0}"),
     },
-    Measure { name: "p50_us", title: "p50, ms", read: |figures| Some(figures.p50_us), show: milli },
-    Measure { name: "p99_us", title: "p99, ms", read: |figures| Some(figures.p99_us), show: milli },
+    Measure { name: "p50_us", title: "p50, ms", read: |result| Some(result.p50_us), show: milli },
+    Measure { name: "p99_us", title: "p99, ms", read: |result| Some(result.p99_us), show: milli },
     Measure {
         name: "server_cpu_us",
         title: "server CPU, µs/op",
-        read: |figures| Some(figures.server_cpu_us),
+        read: |result| Some(result.server_cpu_us),
         show: |value| format!("{value:.0}"),
     },
     Measure {
         name: "client_cpu_us",
         title: "client CPU, µs/op",
-        read: |figures| Some(figures.client_cpu_us),
+        read: |result| Some(result.client_cpu_us),
         show: |value| format!("{value:.0}"),
     },
     Measure {
         name: "syncs_per_write",
         title: "syncs per write",
-        read: |figures| figures.syncs_per_write,
+        read: |result| result.syncs_per_write,
         show: |value| format!("{value:.2}"),
     },
     Measure {
         name: "memory_bytes",
         title: "memory, MiB",
-        read: |figures| Some(figures.memory_bytes as f64),
+        read: |result| Some(result.memory_bytes as f64),
         show: mebibytes,
     },
     Measure {
         name: "disk_bytes",
         title: "disk, MiB",
-        read: |figures| Some(figures.disk_bytes as f64),
+        read: |result| Some(result.disk_bytes as f64),
         show: mebibytes,
     },
     Measure {
         name: FAILED,
         title: "failed",
-        read: |figures| Some(figures.failed as f64),
+        read: |result| Some(result.failed as f64),
         show: |value| format!("{value:.0}"),
     },
 ];
@@ -77,7 +77,7 @@ fn mebibytes(bytes: f64) -> String {
 
 /// The machine and the software under test.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Machine {
+pub(super) struct MachineInfo {
     /// The number of CPUs available to this process.
     pub(super) processors: usize,
     /// The one-minute load average before the first round.
@@ -94,9 +94,9 @@ pub(super) struct Machine {
 
 /// A report of all rounds.
 #[derive(Debug, Serialize)]
-pub(super) struct Report<'a> {
-    machine: &'a Machine,
-    plan: &'a Plan,
+pub(super) struct BenchReport<'a> {
+    machine: &'a MachineInfo,
+    plan: &'a BenchPlan,
     /// All trials, in the order in which they ran.
     samples: &'a [Sample],
     medians: Vec<Medians>,
@@ -106,44 +106,49 @@ pub(super) struct Report<'a> {
 /// The median of each quantity across rounds.
 #[derive(Debug, Serialize)]
 struct Medians {
-    operation: Work,
+    operation: Workload,
     clients: u32,
     contender: Contender,
     #[serde(flatten)]
-    figures: BTreeMap<&'static str, Option<f64>>,
+    result: BTreeMap<&'static str, Option<f64>>,
 }
 
 /// The median and quartiles of each quantity's per-round ratio to etcd.
 #[derive(Debug, Serialize)]
 struct Ratios {
-    operation: Work,
+    operation: Workload,
     clients: u32,
     contender: Contender,
     to: Contender,
     #[serde(flatten)]
-    figures: BTreeMap<&'static str, Option<Spread>>,
+    result: BTreeMap<&'static str, Option<Quartiles>>,
 }
 
-impl<'a> Report<'a> {
+impl<'a> BenchReport<'a> {
     /// Summarises `samples`. Every round must have the same trials.
-    pub(super) fn new(machine: &'a Machine, plan: &'a Plan, samples: &'a [Sample]) -> Report<'a> {
+    pub(super) fn new(
+        machine: &'a MachineInfo,
+        plan: &'a BenchPlan,
+        samples: &'a [Sample],
+    ) -> BenchReport<'a> {
         let first: Vec<&Sample> = samples.iter().filter(|sample| sample.round == 1).collect();
         let of = |sample: &Sample, contender, measure: &Measure| {
             let same = samples.iter().filter(move |other| {
                 (other.contender, other.operation, other.clients)
                     == (contender, sample.operation, sample.clients)
             });
-            let values = same.map(|other| (other.round, (measure.read)(&other.figures)));
+            let values = same.map(|other| (other.round, (measure.read)(&other.result)));
             values.collect::<BTreeMap<u32, Option<f64>>>()
         };
         let medians = first.iter().map(|sample| {
             let median = |measure: &Measure| {
                 let rounds = of(sample, sample.contender, measure);
-                Spread::of(rounds.into_values().flatten().collect()).map(|spread| spread.median)
+                Quartiles::of(rounds.into_values().flatten().collect())
+                    .map(|quartiles| quartiles.median)
             };
-            let figures = MEASURES.iter().map(|measure| (measure.name, median(measure)));
+            let result = MEASURES.iter().map(|measure| (measure.name, median(measure)));
             let Sample { operation, clients, contender, .. } = **sample;
-            Medians { operation, clients, contender, figures: figures.collect() }
+            Medians { operation, clients, contender, result: result.collect() }
         });
         let ours = first.iter().filter(|sample| sample.contender != Contender::Etcd);
         let ours = ours.filter(|_| machine.etcd.is_some());
@@ -152,16 +157,16 @@ impl<'a> Report<'a> {
                 let mine = of(sample, sample.contender, measure);
                 let theirs = of(sample, Contender::Etcd, measure);
                 let pair = |(round, mine)| (mine, theirs.get(&round).copied().flatten());
-                Spread::of(ratios(mine.into_iter().map(pair)))
+                Quartiles::of(ratios(mine.into_iter().map(pair)))
             };
             let compared = MEASURES.iter().filter(|measure| measure.name != FAILED);
-            let figures = compared.map(|measure| (measure.name, ratio(measure)));
+            let result = compared.map(|measure| (measure.name, ratio(measure)));
             let Sample { operation, clients, contender, .. } = **sample;
-            let (to, figures) = (Contender::Etcd, figures.collect());
-            Ratios { operation, clients, contender, to, figures }
+            let (to, result) = (Contender::Etcd, result.collect());
+            Ratios { operation, clients, contender, to, result }
         });
         let (medians, ratios) = (medians.collect(), ratios.collect());
-        Report { machine, plan, samples, medians, ratios }
+        BenchReport { machine, plan, samples, medians, ratios }
     }
 
     /// The report as one JSON object.
@@ -187,7 +192,7 @@ impl<'a> Report<'a> {
             format!("{ours} / etcd")
         }));
         table.set_header(titles.map(|title| title.to_uppercase()));
-        let mut rows: Vec<(Work, u32)> = Vec::new();
+        let mut rows: Vec<(Workload, u32)> = Vec::new();
         for median in &self.medians {
             let row = (median.operation, median.clients);
             if !rows.contains(&row) {
@@ -228,24 +233,30 @@ impl<'a> Report<'a> {
         self.ratios.iter().any(|ratio| ratio.contender == contender)
     }
 
-    fn median(&self, of: Contender, operation: Work, clients: u32, name: &str) -> Option<f64> {
+    fn median(&self, of: Contender, operation: Workload, clients: u32, name: &str) -> Option<f64> {
         let wanted = (of, operation, clients);
         let mut all = self.medians.iter();
         let row = all.find(|one| (one.contender, one.operation, one.clients) == wanted)?;
-        row.figures.get(name).copied().flatten()
+        row.result.get(name).copied().flatten()
     }
 
-    fn ratio(&self, of: Contender, operation: Work, clients: u32, name: &str) -> Option<Spread> {
+    fn ratio(
+        &self,
+        of: Contender,
+        operation: Workload,
+        clients: u32,
+        name: &str,
+    ) -> Option<Quartiles> {
         let wanted = (of, operation, clients);
         let mut all = self.ratios.iter();
         let row = all.find(|one| (one.contender, one.operation, one.clients) == wanted)?;
-        row.figures.get(name).copied().flatten()
+        row.result.get(name).copied().flatten()
     }
 }
 
 /// A ratio with its quartiles: `0.52 (0.50–0.55)`.
-pub(super) fn show_ratio(spread: Spread) -> String {
-    let Spread { median, lower_quartile, upper_quartile } = spread;
+pub(super) fn show_ratio(quartiles: Quartiles) -> String {
+    let Quartiles { median, lower_quartile, upper_quartile } = quartiles;
     format!("{median:.2} ({lower_quartile:.2}–{upper_quartile:.2})")
 }
 
@@ -253,11 +264,11 @@ pub(super) fn show_ratio(spread: Spread) -> String {
 mod tests {
     use std::time::Duration;
 
-    use super::super::slice::Shape;
+    use super::super::trial::TrialConfig;
     use super::*;
 
-    fn sample(round: u32, contender: Contender, operation: Work, per_second: f64) -> Sample {
-        let figures = Figures {
+    fn sample(round: u32, contender: Contender, operation: Workload, per_second: f64) -> Sample {
+        let result = TrialResult {
             operations: 10,
             failed: u64::from(round),
             first_failure: None,
@@ -267,15 +278,15 @@ mod tests {
             p99_us: 2_500.0,
             server_cpu_us: 100.0,
             client_cpu_us: 50.0,
-            syncs_per_write: (operation != Work::Get).then_some(0.5),
+            syncs_per_write: (operation != Workload::Get).then_some(0.5),
             memory_bytes: 3 << 20,
             disk_bytes: 5 << 20,
         };
-        Sample { round, contender, operation, clients: 64, figures }
+        Sample { round, contender, operation, clients: 64, result }
     }
 
-    fn machine(etcd: Option<&str>) -> Machine {
-        Machine {
+    fn machine(etcd: Option<&str>) -> MachineInfo {
+        MachineInfo {
             processors: 2,
             load: 0.5,
             kvnode: "kvnode 1".to_owned(),
@@ -285,17 +296,17 @@ mod tests {
         }
     }
 
-    fn plan() -> Plan {
+    fn plan() -> BenchPlan {
         let (warm_up, duration) = (Duration::from_millis(500), Duration::from_secs(4));
-        let shape = Shape { keys: 10, value_size: 256, warm_up, duration };
-        let operations = vec![Work::Put, Work::Get];
-        Plan { rounds: 3, operations, clients: vec![64], connections: 1, shape }
+        let config = TrialConfig { keys: 10, value_size: 256, warm_up, duration };
+        let operations = vec![Workload::Put, Workload::Get];
+        BenchPlan { rounds: 3, operations, clients: vec![64], connections: 1, config }
     }
 
     fn samples() -> Vec<Sample> {
         let mut samples = Vec::new();
         for (round, ours, theirs) in [(1, 200.0, 100.0), (2, 90.0, 50.0), (3, 180.0, 120.0)] {
-            for operation in [Work::Put, Work::Get] {
+            for operation in [Workload::Put, Workload::Get] {
                 samples.push(sample(round, Contender::QuorateBare, operation, ours));
                 samples.push(sample(round, Contender::Etcd, operation, theirs));
             }
@@ -306,7 +317,7 @@ mod tests {
     #[test]
     fn the_table_has_medians_and_paired_ratios() {
         let (machine, plan, samples) = (machine(Some("etcd 3")), plan(), samples());
-        let table = Report::new(&machine, &plan, &samples).table();
+        let table = BenchReport::new(&machine, &plan, &samples).table();
         let lines: Vec<Vec<&str>> =
             table.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(lines[0].join(" "), "OPERATION CLIENTS FIGURE QUORATE BARE ETCD BARE / ETCD");
@@ -324,15 +335,15 @@ mod tests {
         assert_eq!(lines[9].join(" "), "put 64 failed 2 2 –");
         assert_eq!(lines.len(), 1 + 2 * MEASURES.len() - 1);
         let mut calm = samples.clone();
-        calm.iter_mut().for_each(|sample| sample.figures.failed = 0);
-        let table = Report::new(&machine, &plan, &calm).table();
+        calm.iter_mut().for_each(|sample| sample.result.failed = 0);
+        let table = BenchReport::new(&machine, &plan, &calm).table();
         assert!(!table.contains("failed"), "{table}");
     }
 
     #[test]
     fn json_has_the_same_and_every_round() {
         let (machine, plan, samples) = (machine(Some("etcd 3")), plan(), samples());
-        let text = Report::new(&machine, &plan, &samples).json().unwrap();
+        let text = BenchReport::new(&machine, &plan, &samples).json().unwrap();
         let json: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!(json["plan"]["warm_up"], 0.5);
         assert_eq!(json["samples"].as_array().unwrap().len(), 12);
@@ -349,7 +360,7 @@ mod tests {
         let (machine, plan) = (machine(None), plan());
         let samples: Vec<Sample> =
             samples().into_iter().filter(|one| one.contender != Contender::Etcd).collect();
-        let report = Report::new(&machine, &plan, &samples);
+        let report = BenchReport::new(&machine, &plan, &samples);
         assert!(report.ratios.is_empty());
         let table = report.table();
         assert!(!table.contains("ETCD") && table.contains("QUORATE BARE"), "{table}");

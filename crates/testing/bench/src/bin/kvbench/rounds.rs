@@ -6,10 +6,10 @@
 
 use serde::Serialize;
 
-use super::cluster::{Kind, Setup};
-use super::fatal::Fatal;
-use super::slice::{Figures, Shape, Work};
-use super::visit::{Visit, Way};
+use super::cluster::{ClusterSetup, StoreKind};
+use super::error::KvbenchError;
+use super::testbed::{ClientKind, Testbed};
+use super::trial::{TrialConfig, TrialResult, Workload};
 
 /// The number of clients that load the keys.
 pub(super) const LOAD_CLIENTS: u32 = 64;
@@ -36,27 +36,27 @@ impl Contender {
         }
     }
 
-    pub(super) fn is(self) -> (Kind, Way) {
+    pub(super) fn kinds(self) -> (StoreKind, ClientKind) {
         match self {
-            Contender::QuorateBare => (Kind::Quorate, Way::Bare),
-            Contender::QuorateNative => (Kind::Quorate, Way::Native),
-            Contender::Etcd => (Kind::Etcd, Way::Bare),
+            Contender::QuorateBare => (StoreKind::Quorate, ClientKind::Bare),
+            Contender::QuorateNative => (StoreKind::Quorate, ClientKind::Native),
+            Contender::Etcd => (StoreKind::Etcd, ClientKind::Bare),
         }
     }
 }
 
 /// The parameters of a comparison.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Plan {
+pub(super) struct BenchPlan {
     /// How many times each contender is measured.
     pub(super) rounds: u32,
-    pub(super) operations: Vec<Work>,
+    pub(super) operations: Vec<Workload>,
     /// The numbers of clients, each measured in a separate trial.
     pub(super) clients: Vec<u32>,
     /// Connections to each node.
     pub(super) connections: u32,
     #[serde(flatten)]
-    pub(super) shape: Shape,
+    pub(super) config: TrialConfig,
 }
 
 /// A trial's parameters and results.
@@ -65,10 +65,10 @@ pub(super) struct Sample {
     /// The one-based round number.
     pub(super) round: u32,
     pub(super) contender: Contender,
-    pub(super) operation: Work,
+    pub(super) operation: Workload,
     pub(super) clients: u32,
     #[serde(flatten)]
-    pub(super) figures: Figures,
+    pub(super) result: TrialResult,
 }
 
 /// Returns the order of the contenders in a round.
@@ -82,25 +82,29 @@ fn order(round: u32, with_etcd: bool) -> Vec<Contender> {
 }
 
 /// Returns the trials to run on each cluster, in order.
-fn slices(operations: &[Work], clients: &[u32]) -> Vec<(Work, u32)> {
-    let all = operations.iter().flat_map(|work| clients.iter().map(|clients| (*work, *clients)));
-    [(Work::Load, LOAD_CLIENTS)].into_iter().chain(all).collect()
+fn trials(operations: &[Workload], clients: &[u32]) -> Vec<(Workload, u32)> {
+    let all =
+        operations.iter().flat_map(|workload| clients.iter().map(|clients| (*workload, *clients)));
+    [(Workload::Load, LOAD_CLIENTS)].into_iter().chain(all).collect()
 }
 
 /// Runs the plan, printing progress to standard error.
 ///
 /// # Errors
 /// A cluster does not start, or a trial fails. Partial results are discarded.
-pub(super) async fn run(plan: &Plan, setup: &Setup) -> Result<Vec<Sample>, Fatal> {
+pub(super) async fn run(
+    plan: &BenchPlan,
+    setup: &ClusterSetup,
+) -> Result<Vec<Sample>, KvbenchError> {
     let mut samples = Vec::new();
     for round in 1..=plan.rounds {
         for contender in order(round, setup.etcd.is_some()) {
-            let (name, (kind, way)) = (contender.name(), contender.is());
+            let (name, (kind, client_kind)) = (contender.name(), contender.kinds());
             eprintln!("round {round} of {}: {name}: starting", plan.rounds);
-            let mut visit = Visit::start(name, kind, setup, plan.connections).await?;
-            for (operation, clients) in slices(&plan.operations, &plan.clients) {
-                let figures = visit.measure(way, operation, clients, &plan.shape).await?;
-                samples.push(Sample { round, contender, operation, clients, figures });
+            let mut testbed = Testbed::start(name, kind, setup, plan.connections).await?;
+            for (operation, clients) in trials(&plan.operations, &plan.clients) {
+                let result = testbed.measure(client_kind, operation, clients, &plan.config).await?;
+                samples.push(Sample { round, contender, operation, clients, result });
             }
         }
     }
@@ -123,9 +127,9 @@ mod tests {
 
     #[test]
     fn a_visit_writes_all_keys_before_it_reads() {
-        let put = |clients| (Work::Put, clients);
-        let get = |clients| (Work::Get, clients);
-        let slices = slices(&[Work::Put, Work::Get], &[1, 64]);
-        assert_eq!(slices, [(Work::Load, 64), put(1), put(64), get(1), get(64)]);
+        let put = |clients| (Workload::Put, clients);
+        let get = |clients| (Workload::Get, clients);
+        let trials = trials(&[Workload::Put, Workload::Get], &[1, 64]);
+        assert_eq!(trials, [(Workload::Load, 64), put(1), put(64), get(1), get(64)]);
     }
 }

@@ -12,11 +12,11 @@ pub(super) use native::Native;
 
 /// The error message of a failed operation.
 #[derive(Debug)]
-pub(super) struct Refusal(pub(super) String);
+pub(super) struct OperationError(pub(super) String);
 
-impl<E: std::error::Error> From<E> for Refusal {
-    fn from(error: E) -> Refusal {
-        Refusal(error.to_string())
+impl<E: std::error::Error> From<E> for OperationError {
+    fn from(error: E) -> OperationError {
+        OperationError(error.to_string())
     }
 }
 
@@ -31,33 +31,36 @@ pub(super) enum Freshness {
 
 /// The result of a read.
 #[derive(Clone, Debug)]
-pub(super) struct Found {
+pub(super) struct ReadResult {
     pub(super) value: Bytes,
     /// The revision of the key's last write.
     pub(super) revision: u64,
 }
 
 /// A client of a store. Clones share their connections.
-pub(super) trait Store: Clone + Send + 'static {
+pub(super) trait StoreClient: Clone + Send + 'static {
     /// Selects the first connection by client number, to spread clients over the connections.
     fn begin_at(&mut self, client: usize);
 
     /// Writes a key.
-    fn put(&mut self, key: Bytes, value: Bytes)
-    -> impl Future<Output = Result<(), Refusal>> + Send;
+    fn put(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+    ) -> impl Future<Output = Result<(), OperationError>> + Send;
 
     /// Writes distinct keys and waits for all of them.
     fn put_all(
         &mut self,
         bundle: Vec<(Bytes, Bytes)>,
-    ) -> impl Future<Output = Result<(), Refusal>> + Send;
+    ) -> impl Future<Output = Result<(), OperationError>> + Send;
 
     /// Reads a key.
     fn get(
         &mut self,
         key: Bytes,
         freshness: Freshness,
-    ) -> impl Future<Output = Result<Found, Refusal>> + Send;
+    ) -> impl Future<Output = Result<ReadResult, OperationError>> + Send;
 
     /// Writes a key if it is at this revision, and returns the new one.
     fn swap(
@@ -65,15 +68,21 @@ pub(super) trait Store: Clone + Send + 'static {
         key: Bytes,
         revision: u64,
         value: Bytes,
-    ) -> impl Future<Output = Result<u64, Refusal>> + Send;
+    ) -> impl Future<Output = Result<u64, OperationError>> + Send;
 
     /// Reads up to `rows` keys and values, starting at `from`. Returns the number read.
-    fn scan(&mut self, from: Bytes, rows: u64)
-    -> impl Future<Output = Result<u64, Refusal>> + Send;
+    fn scan(
+        &mut self,
+        from: Bytes,
+        rows: u64,
+    ) -> impl Future<Output = Result<u64, OperationError>> + Send;
 }
 
 /// Writes keys with concurrent single puts.
-async fn side_by_side<S: Store>(store: S, bundle: Vec<(Bytes, Bytes)>) -> Result<(), Refusal> {
+async fn put_concurrently<S: StoreClient>(
+    store: S,
+    bundle: Vec<(Bytes, Bytes)>,
+) -> Result<(), OperationError> {
     let put = |(number, (key, value))| {
         let mut store = store.clone();
         async move {
@@ -87,16 +96,16 @@ async fn side_by_side<S: Store>(store: S, bundle: Vec<(Bytes, Bytes)>) -> Result
 
 /// Rotates through connections, one operation at a time.
 #[derive(Clone, Debug)]
-struct Rotation<C> {
+struct RoundRobin<C> {
     connections: Vec<C>,
     next: usize,
 }
 
-impl<C> Rotation<C> {
+impl<C> RoundRobin<C> {
     /// `connections` must not be empty.
-    fn new(connections: Vec<C>) -> Rotation<C> {
+    fn new(connections: Vec<C>) -> RoundRobin<C> {
         assert!(!connections.is_empty(), "no connection to use");
-        Rotation { connections, next: 0 }
+        RoundRobin { connections, next: 0 }
     }
 
     fn begin_at(&mut self, client: usize) {
@@ -115,13 +124,13 @@ impl<C> Rotation<C> {
 }
 
 /// The error for a missing key. All keys are loaded before the first read.
-fn absent(key: &Bytes) -> Refusal {
-    Refusal(format!("the key {} is absent", String::from_utf8_lossy(key)))
+fn absent(key: &Bytes) -> OperationError {
+    OperationError(format!("the key {} is absent", String::from_utf8_lossy(key)))
 }
 
 /// The error for a failed compare-and-set.
-fn swapped(key: &Bytes) -> Refusal {
-    Refusal(format!("the key {} is at another revision", String::from_utf8_lossy(key)))
+fn revision_mismatch(key: &Bytes) -> OperationError {
+    OperationError(format!("the key {} is at another revision", String::from_utf8_lossy(key)))
 }
 
 #[cfg(test)]
@@ -130,7 +139,7 @@ mod tests {
 
     #[test]
     fn connections_are_used_in_turn() {
-        let mut rotation = Rotation::new(vec!['a', 'b', 'c']);
+        let mut rotation = RoundRobin::new(vec!['a', 'b', 'c']);
         let mut turn = |client, count| {
             rotation.begin_at(client);
             (0..count).map(|_| *rotation.next()).collect::<String>()

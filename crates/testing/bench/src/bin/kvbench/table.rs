@@ -8,22 +8,22 @@
 //! | `summary` | The table of medians and ratios |
 //! | `plot` | Throughput and latency by number of clients |
 
-mod chapters;
+mod failover;
 mod plot;
 mod rows;
-mod sheet;
-mod silence;
+mod scenarios;
+mod summary;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::cluster::{Kind, Setup, version};
-use super::fatal::Fatal;
-use super::slice::Shape;
-pub(super) use chapters::Chapter;
+use super::cluster::{ClusterSetup, StoreKind, version};
+use super::error::KvbenchError;
+use super::trial::TrialConfig;
 pub(super) use plot::plot;
-pub(super) use sheet::Sheet;
+pub(super) use scenarios::Scenario;
+pub(super) use summary::Summary;
 
 /// The value size in bytes, unless a scenario overrides it.
 pub(super) const VALUE_SIZE: usize = 256;
@@ -33,15 +33,15 @@ pub(super) const VALUE_SIZE: usize = 256;
 pub(super) struct Entrant {
     /// The display name.
     pub(super) name: String,
-    pub(super) kind: Kind,
-    pub(super) setup: Setup,
+    pub(super) kind: StoreKind,
+    pub(super) setup: ClusterSetup,
 }
 
 #[cfg(test)]
 impl Entrant {
     /// Creates an entrant that is never started.
-    fn named(name: &str, kind: Kind) -> Entrant {
-        Entrant { name: name.to_owned(), kind, setup: Setup::default() }
+    fn named(name: &str, kind: StoreKind) -> Entrant {
+        Entrant { name: name.to_owned(), kind, setup: ClusterSetup::default() }
     }
 }
 
@@ -50,30 +50,30 @@ pub(super) type Readings = BTreeMap<String, f64>;
 
 /// The readings of all entrants and rounds.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct SuiteResults {
     /// Keyed by entrant index and round.
-    by: BTreeMap<(usize, u32), Readings>,
+    readings: BTreeMap<(usize, u32), Readings>,
 }
 
-impl Found {
+impl SuiteResults {
     /// Returns an entrant's readings named `name`, by round.
-    fn of(&self, entrant: usize, name: &str) -> BTreeMap<u32, f64> {
-        let mine = self.by.iter().filter(|((who, _), _)| *who == entrant);
-        mine.filter_map(|((_, round), found)| Some((*round, *found.get(name)?))).collect()
+    fn by_round(&self, entrant: usize, name: &str) -> BTreeMap<u32, f64> {
+        let mine = self.readings.iter().filter(|((who, _), _)| *who == entrant);
+        mine.filter_map(|((_, round), results)| Some((*round, *results.get(name)?))).collect()
     }
 
     fn add(&mut self, entrant: usize, round: u32, readings: Readings) {
-        self.by.entry((entrant, round)).or_default().extend(readings);
+        self.readings.entry((entrant, round)).or_default().extend(readings);
     }
 }
 
 /// The sizes and durations that the scenarios use.
 #[derive(Clone, Debug)]
-pub(super) struct Extent {
+pub(super) struct Scale {
     /// The number of rounds for short scenarios.
     pub(super) rounds: u32,
     /// The default trial parameters.
-    pub(super) shape: Shape,
+    pub(super) config: TrialConfig,
     /// The number of keys in the `size` scenario.
     pub(super) many_keys: u64,
     /// The number of keys in the `cache` scenario.
@@ -88,13 +88,13 @@ pub(super) struct Extent {
     pub(super) idle: Duration,
 }
 
-impl Extent {
+impl Scale {
     /// The scale for real measurements.
-    pub(super) fn full(rounds: u32) -> Extent {
+    pub(super) fn full(rounds: u32) -> Scale {
         let (warm_up, duration) = (Duration::from_secs(1), Duration::from_secs(4));
-        Extent {
+        Scale {
             rounds,
-            shape: Shape { keys: 100_000, value_size: VALUE_SIZE, warm_up, duration },
+            config: TrialConfig { keys: 100_000, value_size: VALUE_SIZE, warm_up, duration },
             many_keys: 1_000_000,
             uncached_keys: 360_000,
             minutes: (10, Duration::from_secs(60)),
@@ -105,11 +105,11 @@ impl Extent {
     }
 
     /// The scale for a smoke test.
-    pub(super) fn short() -> Extent {
+    pub(super) fn short() -> Scale {
         let (warm_up, duration) = (Duration::from_millis(50), Duration::from_millis(300));
-        Extent {
+        Scale {
             rounds: 1,
-            shape: Shape { keys: 2_000, value_size: VALUE_SIZE, warm_up, duration },
+            config: TrialConfig { keys: 2_000, value_size: VALUE_SIZE, warm_up, duration },
             many_keys: 4_000,
             uncached_keys: 1_000,
             minutes: (2, Duration::from_millis(500)),
@@ -124,19 +124,22 @@ impl Extent {
 ///
 /// # Errors
 /// An etcd binary does not report its version.
-pub(super) fn entrants(setup: &Setup, etcds: &[PathBuf]) -> Result<Vec<Entrant>, Fatal> {
+pub(super) fn entrants(
+    setup: &ClusterSetup,
+    etcds: &[PathBuf],
+) -> Result<Vec<Entrant>, KvbenchError> {
     let ours = ["sled", "file"].map(|store| {
-        let setup = Setup { log_store: Some(store.to_owned()), ..setup.clone() };
-        Entrant { name: format!("log in {store}"), kind: Kind::Quorate, setup }
+        let setup = ClusterSetup { log_store: Some(store.to_owned()), ..setup.clone() };
+        Entrant { name: format!("log in {store}"), kind: StoreKind::Quorate, setup }
     });
     let theirs = etcds.iter().map(|etcd| {
         let version = version(etcd, "--version")?;
         let number = version.rsplit(' ').next().unwrap_or_default();
-        let setup = Setup { etcd: Some(etcd.clone()), ..setup.clone() };
-        Ok(Entrant { name: format!("etcd {number}"), kind: Kind::Etcd, setup })
+        let setup = ClusterSetup { etcd: Some(etcd.clone()), ..setup.clone() };
+        Ok(Entrant { name: format!("etcd {number}"), kind: StoreKind::Etcd, setup })
     });
-    let setup = Setup { etcd: None, ..setup.clone() };
-    let noop = Entrant { name: Kind::Noop.name().to_owned(), kind: Kind::Noop, setup };
+    let setup = ClusterSetup { etcd: None, ..setup.clone() };
+    let noop = Entrant { name: StoreKind::Noop.name().to_owned(), kind: StoreKind::Noop, setup };
     ours.into_iter().map(Ok).chain(theirs).chain([Ok(noop)]).collect()
 }
 
@@ -145,13 +148,13 @@ pub(super) fn entrants(setup: &Setup, etcds: &[PathBuf]) -> Result<Vec<Entrant>,
 /// # Errors
 /// A cluster does not start, or a trial fails.
 pub(super) async fn run(
-    chapters: &[Chapter],
-    extent: &Extent,
+    scenarios: &[Scenario],
+    scale: &Scale,
     entrants: &[Entrant],
-) -> Result<Found, Fatal> {
-    let mut found = Found::default();
-    for chapter in chapters {
-        let rounds = if chapter.is_long() { 1 } else { extent.rounds };
+) -> Result<SuiteResults, KvbenchError> {
+    let mut results = SuiteResults::default();
+    for scenario in scenarios {
+        let rounds = if scenario.is_long() { 1 } else { scale.rounds };
         for round in 1..=rounds {
             // Alternate the order, to cancel out drift in the machine's speed.
             let mut order: Vec<usize> = (0..entrants.len()).collect();
@@ -160,12 +163,12 @@ pub(super) async fn run(
             }
             for at in order {
                 let entrant = &entrants[at];
-                if chapter.is_of(entrant.kind) {
-                    eprintln!("{chapter}: round {round} of {rounds}: {}", entrant.name);
-                    found.add(at, round, chapter.visit(entrant, extent).await?);
+                if scenario.applies_to(entrant.kind) {
+                    eprintln!("{scenario}: round {round} of {rounds}: {}", entrant.name);
+                    results.add(at, round, scenario.run(entrant, scale).await?);
                 }
             }
         }
     }
-    Ok(found)
+    Ok(results)
 }

@@ -110,13 +110,13 @@ mod tests {
 
     #[test]
     fn this_process_takes_something() {
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let before = of_process(std::process::id()).unwrap();
         assert!(before.resident > 100_000, "{before:?}");
         let mut sum = 0u64;
         while of_process(std::process::id()).unwrap().cpu == before.cpu {
             sum = (0..100_000).fold(sum, |sum, n| sum.wrapping_mul(31).wrapping_add(n));
-            assert!(begun.elapsed() < Duration::from_secs(60), "no time is counted: {sum}");
+            assert!(started.elapsed() < Duration::from_secs(60), "no time is counted: {sum}");
         }
     }
 

@@ -5,72 +5,77 @@
 use comfy_table::{Table, presets};
 use serde::Serialize;
 
-use super::cluster::{Kind, Setup};
-use super::fatal::Fatal;
+use super::cluster::{ClusterSetup, StoreKind};
+use super::error::KvbenchError;
+use super::interleave::{self, Mean};
 use super::report::show_ratio;
-use super::rounds::{Contender, LOAD_CLIENTS, Plan};
-use super::slice::Work;
-use super::stats::Spread;
-use super::turns::{self, Mean};
-use super::visit::{Visit, Way};
+use super::rounds::{BenchPlan, Contender, LOAD_CLIENTS};
+use super::stats::Quartiles;
+use super::testbed::{ClientKind, Testbed};
+use super::trial::Workload;
 
 /// The results of one workload on both binaries.
 #[derive(Debug, Serialize)]
-pub(super) struct Row {
+pub(super) struct Comparison {
     contender: Contender,
-    operation: Work,
+    operation: Workload,
     clients: u32,
     this: Mean,
     other: Mean,
     /// The per-round throughput ratio of `this` to `other`.
-    ratio: Option<Spread>,
+    ratio: Option<Quartiles>,
 }
 
 /// Runs the plan on both binaries, printing progress to standard error.
 ///
 /// # Errors
 /// A cluster does not start, or an operation fails.
-pub(super) async fn run(plan: &Plan, this: &Setup, other: &Setup) -> Result<Vec<Row>, Fatal> {
-    let mut visits = [loaded(plan, this).await?, loaded(plan, other).await?];
+pub(super) async fn run(
+    plan: &BenchPlan,
+    this: &ClusterSetup,
+    other: &ClusterSetup,
+) -> Result<Vec<Comparison>, KvbenchError> {
+    let mut testbeds = [loaded(plan, this).await?, loaded(plan, other).await?];
     let mut rows = Vec::new();
     for contender in [Contender::QuorateBare, Contender::QuorateNative] {
         for &operation in &plan.operations {
             for &clients in &plan.clients {
-                rows.push(row(plan, &mut visits, contender, operation, clients).await?);
+                rows.push(row(plan, &mut testbeds, contender, operation, clients).await?);
             }
         }
     }
     Ok(rows)
 }
 
-async fn loaded(plan: &Plan, setup: &Setup) -> Result<Visit, Fatal> {
+async fn loaded(plan: &BenchPlan, setup: &ClusterSetup) -> Result<Testbed, KvbenchError> {
     let name = setup.kvnode.display().to_string();
-    let mut visit = Visit::start(&name, Kind::Quorate, setup, plan.connections).await?;
-    visit.measure(Way::Bare, Work::Load, LOAD_CLIENTS, &plan.shape).await?;
-    Ok(visit)
+    let mut testbed = Testbed::start(&name, StoreKind::Quorate, setup, plan.connections).await?;
+    testbed.measure(ClientKind::Bare, Workload::Load, LOAD_CLIENTS, &plan.config).await?;
+    Ok(testbed)
 }
 
 async fn row(
-    plan: &Plan,
-    visits: &mut [Visit; 2],
+    plan: &BenchPlan,
+    testbeds: &mut [Testbed; 2],
     contender: Contender,
-    operation: Work,
+    operation: Workload,
     clients: u32,
-) -> Result<Row, Fatal> {
-    let (_, way) = contender.is();
+) -> Result<Comparison, KvbenchError> {
+    let (_, client_kind) = contender.kinds();
     let (mut this, mut other, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..plan.rounds {
-        let round = turns::take(visits, way, operation, clients, &plan.shape).await?;
+        let round =
+            interleave::run(testbeds, client_kind, operation, clients, &plan.config).await?;
         ratios.push(Mean::of(&round[0]).per_second / Mean::of(&round[1]).per_second);
         this.extend_from_slice(&round[0]);
         other.extend_from_slice(&round[1]);
     }
     let (this, other) = (Mean::of(&this), Mean::of(&other));
-    Ok(Row { contender, operation, clients, this, other, ratio: Spread::of(ratios) })
+    Ok(Comparison { contender, operation, clients, this, other, ratio: Quartiles::of(ratios) })
 }
 
 /// Formats the rows as a text table.
-pub(super) fn table(rows: &[Row]) -> String {
+pub(super) fn table(rows: &[Comparison]) -> String {
     let mut table = Table::new();
     let titles = ["WAY", "OPERATION", "CLIENTS", "THIS", "OTHER", "THIS / OTHER"];
     table.load_preset(presets::NOTHING).set_header(titles);

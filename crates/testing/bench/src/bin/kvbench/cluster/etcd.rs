@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Places, Setup, make_data};
-use crate::fatal::Fatal;
-use crate::page;
+use super::{ClusterSetup, NodeAddresses, create_data_dir};
+use crate::error::KvbenchError;
+use crate::http;
 
 /// etcd's backend quota in bytes. A long run would exceed the default of 2 GiB, and raising it
 /// costs nothing.
@@ -14,18 +14,18 @@ const QUOTA: u64 = 8 << 30;
 ///
 /// Other settings keep etcd's defaults, including full durability and no automatic compaction.
 pub(super) fn commands(
-    setup: &Setup,
+    setup: &ClusterSetup,
     home: &Path,
-    places: &[Places],
-) -> Result<Vec<(PathBuf, Vec<String>)>, Fatal> {
-    let missing = || Fatal::Usage("no etcd was named (--etcd)".to_owned());
+    addresses: &[NodeAddresses],
+) -> Result<Vec<(PathBuf, Vec<String>)>, KvbenchError> {
+    let missing = || KvbenchError::Usage("no etcd was named (--etcd)".to_owned());
     let program = setup.etcd.clone().ok_or_else(missing)?;
     let all: Vec<String> = (1..)
-        .zip(places)
+        .zip(addresses)
         .map(|(id, at): (usize, _)| format!("n{id}=http://{}", at.advertised()))
         .collect();
-    let command = |(id, at): (usize, &Places)| {
-        let data = make_data(home, id)?;
+    let command = |(id, at): (usize, &NodeAddresses)| {
+        let data = create_data_dir(home, id)?;
         let flags = [
             ("name", format!("n{id}")),
             ("data-dir", data),
@@ -33,7 +33,7 @@ pub(super) fn commands(
             ("advertise-client-urls", format!("http://{}", at.client)),
             ("listen-peer-urls", format!("http://{}", at.peer)),
             ("initial-advertise-peer-urls", format!("http://{}", at.advertised())),
-            ("listen-metrics-urls", format!("http://{}", at.pages)),
+            ("listen-metrics-urls", format!("http://{}", at.metrics)),
             ("initial-cluster", all.join(",")),
             ("initial-cluster-state", "new".to_owned()),
             ("initial-cluster-token", "kvbench".to_owned()),
@@ -42,20 +42,20 @@ pub(super) fn commands(
         let flags = flags.into_iter().map(|(name, value)| format!("--{name}={value}"));
         Ok((program.clone(), flags.collect()))
     };
-    (1..).zip(places).map(command).collect()
+    (1..).zip(addresses).map(command).collect()
 }
 
 /// Whether a node is the leader.
-pub(super) async fn leads(places: &Places) -> bool {
-    let page = page::get(&places.pages, "/metrics").await.unwrap_or_default();
-    page::metric(&page, "etcd_server_is_leader") == Some(1.0)
+pub(super) async fn leads(addresses: &NodeAddresses) -> bool {
+    let page = http::get(&addresses.metrics, "/metrics").await.unwrap_or_default();
+    http::metric(&page, "etcd_server_is_leader") == Some(1.0)
 }
 
 /// Returns the index of a node that is not ready, and the reason. An etcd node is healthy when it
 /// has a leader and can serve a linearizable read.
-pub(super) async fn lacking(places: &[&Places]) -> Option<(usize, String)> {
-    for (at, node) in places.iter().enumerate() {
-        if let Err(error) = page::get(&node.pages, "/health").await {
+pub(super) async fn find_unready(addresses: &[&NodeAddresses]) -> Option<(usize, String)> {
+    for (at, node) in addresses.iter().enumerate() {
+        if let Err(error) = http::get(&node.metrics, "/health").await {
             return Some((at, format!("is not healthy: {error}")));
         }
     }

@@ -8,26 +8,28 @@ use quorate_client::api::cluster_client::ClusterClient;
 use quorate_client::api::{GetStatusRequest, GetStatusResponse, ReplicaRole};
 use tonic::transport::Endpoint;
 
-use super::{NODES, Places, Setup, make_data, run};
-use crate::fatal::Fatal;
+use super::{ClusterSetup, NODES, NodeAddresses, create_data_dir, run};
+use crate::error::KvbenchError;
 
 /// A node that takes longer to report its status counts as not ready.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates the secret and each node's directory, and returns each node's binary and arguments.
 ///
 /// Other settings keep their defaults.
 pub(super) fn commands(
-    setup: &Setup,
+    setup: &ClusterSetup,
     home: &Path,
-    places: &[Places],
-) -> Result<Vec<(PathBuf, Vec<String>)>, Fatal> {
+    addresses: &[NodeAddresses],
+) -> Result<Vec<(PathBuf, Vec<String>)>, KvbenchError> {
     let secret = home.join("secret").display().to_string();
     run(&setup.kvnode, &["secret", "--out", &secret])?;
-    let all: Vec<String> =
-        (1..).zip(places).map(|(id, at): (usize, _)| format!("{id}={}", at.advertised())).collect();
-    let command = |(id, at): (usize, &Places)| {
-        let data = make_data(home, id)?;
+    let all: Vec<String> = (1..)
+        .zip(addresses)
+        .map(|(id, at): (usize, _)| format!("{id}={}", at.advertised()))
+        .collect();
+    let command = |(id, at): (usize, &NodeAddresses)| {
+        let data = create_data_dir(home, id)?;
         let mut flags = vec![
             ("node-id", id.to_string()),
             ("data-dir", data),
@@ -35,7 +37,7 @@ pub(super) fn commands(
             ("peer-listen", at.peer.clone()),
             ("advertise", at.advertised()),
             ("advertise-client", at.client.clone()),
-            ("metrics-listen", at.pages.clone()),
+            ("metrics-listen", at.metrics.clone()),
             ("initial-cluster", all.join(",")),
             ("secret-file", secret.clone()),
             ("shards", setup.shards.to_string()),
@@ -48,14 +50,17 @@ pub(super) fn commands(
         let flags = flags.into_iter().map(|(name, value)| format!("--{name}={value}"));
         Ok((setup.kvnode.clone(), first.into_iter().chain(flags).collect()))
     };
-    (1..).zip(places).map(command).collect()
+    (1..).zip(addresses).map(command).collect()
 }
 
 /// Returns the index of a node that is not ready, and the reason; or `None` once all nodes are
 /// ready and every shard has a leader.
-pub(super) async fn lacking(places: &[&Places], shards: u32) -> Option<(usize, String)> {
+pub(super) async fn find_unready(
+    addresses: &[&NodeAddresses],
+    shards: u32,
+) -> Option<(usize, String)> {
     let mut led = BTreeSet::new();
-    for (at, node) in places.iter().enumerate() {
+    for (at, node) in addresses.iter().enumerate() {
         let Some(status) = status(&node.client).await else {
             return Some((at, "does not answer".to_owned()));
         };
@@ -70,8 +75,8 @@ pub(super) async fn lacking(places: &[&Places], shards: u32) -> Option<(usize, S
 }
 
 /// Whether a node leads the first shard.
-pub(super) async fn leads(places: &Places) -> bool {
-    let status = status(&places.client).await.unwrap_or_default();
+pub(super) async fn leads(addresses: &NodeAddresses) -> bool {
+    let status = status(&addresses.client).await.unwrap_or_default();
     led_by(&status).any(|shard| shard == 1)
 }
 
@@ -87,5 +92,5 @@ async fn status(address: &str) -> Option<GetStatusResponse> {
         let mut node = ClusterClient::new(channel.ok()?);
         Some(node.get_status(GetStatusRequest::default()).await.ok()?.into_inner())
     };
-    tokio::time::timeout(ANSWER_PATIENCE, ask).await.ok()?
+    tokio::time::timeout(STATUS_TIMEOUT, ask).await.ok()?
 }

@@ -8,64 +8,76 @@ use quorate_client::api::{
 };
 use tonic::transport::Channel;
 
-use super::{Found, Freshness, Refusal, Rotation, Store, absent, side_by_side, swapped};
+use super::{
+    Freshness, OperationError, ReadResult, RoundRobin, StoreClient, absent, put_concurrently,
+    revision_mismatch,
+};
 
 /// A bare Quorate client.
 #[derive(Clone, Debug)]
-pub(crate) struct Bare(Rotation<KvClient<Channel>>);
+pub(crate) struct Bare(RoundRobin<KvClient<Channel>>);
 
 impl Bare {
     /// `channels` must not be empty.
     pub(crate) fn new(channels: Vec<Channel>) -> Bare {
-        Bare(Rotation::new(channels.into_iter().map(KvClient::new).collect()))
+        Bare(RoundRobin::new(channels.into_iter().map(KvClient::new).collect()))
     }
 }
 
-impl Store for Bare {
+impl StoreClient for Bare {
     fn begin_at(&mut self, client: usize) {
         self.0.begin_at(client);
     }
 
-    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Refusal> {
+    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
         let request = PutRequest { key, value, ..PutRequest::default() };
-        let answer = self.0.next().put(request).await;
-        answer.map(drop).map_err(Refusal::from)
+        let response = self.0.next().put(request).await;
+        response.map(drop).map_err(OperationError::from)
     }
 
-    async fn put_all(&mut self, bundle: Vec<(Bytes, Bytes)>) -> Result<(), Refusal> {
-        side_by_side(self.clone(), bundle).await
+    async fn put_all(&mut self, bundle: Vec<(Bytes, Bytes)>) -> Result<(), OperationError> {
+        put_concurrently(self.clone(), bundle).await
     }
 
-    async fn get(&mut self, key: Bytes, freshness: Freshness) -> Result<Found, Refusal> {
+    async fn get(
+        &mut self,
+        key: Bytes,
+        freshness: Freshness,
+    ) -> Result<ReadResult, OperationError> {
         let read = (freshness == Freshness::Stale).then(|| {
             let mut read = ReadOptions::default();
             read.set_level(ReadLevel::Stale);
             read
         });
         let request = GetRequest { key: key.clone(), read, ..GetRequest::default() };
-        let answer = self.0.next().get(request).await;
-        let answer = answer.map_err(Refusal::from)?.into_inner();
-        let (value, revision) = (answer.value, answer.revision);
-        if answer.found { Ok(Found { value, revision }) } else { Err(absent(&key)) }
+        let response = self.0.next().get(request).await;
+        let response = response.map_err(OperationError::from)?.into_inner();
+        let (value, revision) = (response.value, response.revision);
+        if response.found { Ok(ReadResult { value, revision }) } else { Err(absent(&key)) }
     }
 
-    async fn swap(&mut self, key: Bytes, revision: u64, value: Bytes) -> Result<u64, Refusal> {
+    async fn swap(
+        &mut self,
+        key: Bytes,
+        revision: u64,
+        value: Bytes,
+    ) -> Result<u64, OperationError> {
         let expect = Some(Condition { expect: Some(condition::Expect::Revision(revision)) });
         let rest = CompareAndSetRequest::default();
         let request = CompareAndSetRequest { key: key.clone(), value, expect, ..rest };
-        let answer = self.0.next().compare_and_set(request).await;
-        let answer = answer.map_err(Refusal::from)?.into_inner();
-        if answer.applied { Ok(answer.revision) } else { Err(swapped(&key)) }
+        let response = self.0.next().compare_and_set(request).await;
+        let response = response.map_err(OperationError::from)?.into_inner();
+        if response.applied { Ok(response.revision) } else { Err(revision_mismatch(&key)) }
     }
 
-    async fn scan(&mut self, from: Bytes, rows: u64) -> Result<u64, Refusal> {
+    async fn scan(&mut self, from: Bytes, rows: u64) -> Result<u64, OperationError> {
         let request = ScanRequest { start: from, limit: rows, ..ScanRequest::default() };
-        let answers = self.0.next().scan(request).await;
-        let answers = answers.map_err(Refusal::from);
-        let mut answers = answers?.into_inner();
+        let responses = self.0.next().scan(request).await;
+        let responses = responses.map_err(OperationError::from);
+        let mut responses = responses?.into_inner();
         let mut count = 0;
-        while let Some(answer) = answers.message().await.map_err(Refusal::from)? {
-            count += answer.rows.len() as u64;
+        while let Some(response) = responses.message().await.map_err(OperationError::from)? {
+            count += response.rows.len() as u64;
         }
         Ok(count)
     }

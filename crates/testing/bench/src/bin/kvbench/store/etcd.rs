@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use tonic::transport::Channel;
 
-use super::{Found, Freshness, Refusal, Rotation, Store, absent, swapped};
+use super::{
+    Freshness, OperationError, ReadResult, RoundRobin, StoreClient, absent, revision_mismatch,
+};
 
 use crate::etcd_api::kv_client::KvClient;
 use crate::etcd_api::maintenance_client::MaintenanceClient;
@@ -15,76 +17,86 @@ use crate::etcd_api::{
 /// A bare etcd client.
 #[derive(Clone, Debug)]
 pub(crate) struct Etcd {
-    keys: Rotation<KvClient<Channel>>,
-    care: Rotation<MaintenanceClient<Channel>>,
+    keys: RoundRobin<KvClient<Channel>>,
+    maintenance: RoundRobin<MaintenanceClient<Channel>>,
 }
 
 impl Etcd {
     /// `channels` must not be empty.
     pub(crate) fn new(channels: Vec<Channel>) -> Etcd {
-        let care = channels.iter().cloned().map(MaintenanceClient::new).collect();
+        let maintenance = channels.iter().cloned().map(MaintenanceClient::new).collect();
         let keys = channels.into_iter().map(KvClient::new).collect();
-        Etcd { keys: Rotation::new(keys), care: Rotation::new(care) }
+        Etcd { keys: RoundRobin::new(keys), maintenance: RoundRobin::new(maintenance) }
     }
 
     /// Compacts to the latest revision, then defragments each node.
-    pub(crate) async fn compact(&mut self) -> Result<(), Refusal> {
+    pub(crate) async fn compact(&mut self) -> Result<(), OperationError> {
         let any = RangeRequest { key: Bytes::from_static(b"none"), ..RangeRequest::default() };
-        let answer = self.keys.next().range(any).await.map_err(Refusal::from)?.into_inner();
-        let revision = answer.header.unwrap_or_default().revision;
+        let response =
+            self.keys.next().range(any).await.map_err(OperationError::from)?.into_inner();
+        let revision = response.header.unwrap_or_default().revision;
         let request = CompactionRequest { revision, physical: true };
-        self.keys.next().compact(request).await.map_err(Refusal::from)?;
-        for node in self.care.all() {
-            node.defragment(DefragmentRequest {}).await.map_err(Refusal::from)?;
+        self.keys.next().compact(request).await.map_err(OperationError::from)?;
+        for node in self.maintenance.all() {
+            node.defragment(DefragmentRequest {}).await.map_err(OperationError::from)?;
         }
         Ok(())
     }
 }
 
-impl Store for Etcd {
+impl StoreClient for Etcd {
     fn begin_at(&mut self, client: usize) {
         self.keys.begin_at(client);
     }
 
-    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Refusal> {
-        let answer = self.keys.next().put(PutRequest { key, value }).await;
-        answer.map(drop).map_err(Refusal::from)
+    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
+        let response = self.keys.next().put(PutRequest { key, value }).await;
+        response.map(drop).map_err(OperationError::from)
     }
 
-    async fn put_all(&mut self, bundle: Vec<(Bytes, Bytes)>) -> Result<(), Refusal> {
+    async fn put_all(&mut self, bundle: Vec<(Bytes, Bytes)>) -> Result<(), OperationError> {
         let put = |(key, value)| Some(request_op::Request::RequestPut(PutRequest { key, value }));
         let success = bundle.into_iter().map(|pair| RequestOp { request: put(pair) }).collect();
-        let answer = self.keys.next().txn(TxnRequest { compare: Vec::new(), success }).await;
-        answer.map(drop).map_err(Refusal::from)
+        let response = self.keys.next().txn(TxnRequest { compare: Vec::new(), success }).await;
+        response.map(drop).map_err(OperationError::from)
     }
 
-    async fn get(&mut self, key: Bytes, freshness: Freshness) -> Result<Found, Refusal> {
+    async fn get(
+        &mut self,
+        key: Bytes,
+        freshness: Freshness,
+    ) -> Result<ReadResult, OperationError> {
         let serializable = freshness == Freshness::Stale;
         let request = RangeRequest { key: key.clone(), serializable, ..RangeRequest::default() };
-        let answer = self.keys.next().range(request).await;
-        let answer = answer.map_err(Refusal::from)?.into_inner();
-        let found = answer.kvs.into_iter().next().ok_or_else(|| absent(&key))?;
-        Ok(Found { value: found.value, revision: found.mod_revision.cast_unsigned() })
+        let response = self.keys.next().range(request).await;
+        let response = response.map_err(OperationError::from)?.into_inner();
+        let found = response.kvs.into_iter().next().ok_or_else(|| absent(&key))?;
+        Ok(ReadResult { value: found.value, revision: found.mod_revision.cast_unsigned() })
     }
 
-    async fn swap(&mut self, key: Bytes, revision: u64, value: Bytes) -> Result<u64, Refusal> {
+    async fn swap(
+        &mut self,
+        key: Bytes,
+        revision: u64,
+        value: Bytes,
+    ) -> Result<u64, OperationError> {
         let is_at = compare::TargetUnion::ModRevision(revision.cast_signed());
         let target = compare::CompareTarget::Mod as i32;
         let compare = vec![Compare { target, key: key.clone(), target_union: Some(is_at) }];
         let put = request_op::Request::RequestPut(PutRequest { key: key.clone(), value });
         let request = TxnRequest { compare, success: vec![RequestOp { request: Some(put) }] };
-        let answer = self.keys.next().txn(request).await;
-        let answer = answer.map_err(Refusal::from)?.into_inner();
-        let revision = answer.header.unwrap_or_default().revision.cast_unsigned();
-        if answer.succeeded { Ok(revision) } else { Err(swapped(&key)) }
+        let response = self.keys.next().txn(request).await;
+        let response = response.map_err(OperationError::from)?.into_inner();
+        let revision = response.header.unwrap_or_default().revision.cast_unsigned();
+        if response.succeeded { Ok(revision) } else { Err(revision_mismatch(&key)) }
     }
 
-    async fn scan(&mut self, from: Bytes, rows: u64) -> Result<u64, Refusal> {
+    async fn scan(&mut self, from: Bytes, rows: u64) -> Result<u64, OperationError> {
         // A range end of `\0` means no upper bound.
         let (range_end, limit) = (Bytes::from_static(b"\0"), rows.cast_signed());
         let request = RangeRequest { key: from, range_end, limit, serializable: false };
-        let answer = self.keys.next().range(request).await;
-        let answer = answer.map_err(Refusal::from)?;
-        Ok(answer.into_inner().kvs.len() as u64)
+        let response = self.keys.next().range(request).await;
+        let response = response.map_err(OperationError::from)?;
+        Ok(response.into_inner().kvs.len() as u64)
     }
 }

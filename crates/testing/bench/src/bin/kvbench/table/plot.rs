@@ -4,10 +4,10 @@ use std::error::Error;
 
 use plotters::prelude::*;
 
-use super::chapters::{CURVE, curve};
-use super::sheet::median;
-use super::{Entrant, Found};
-use crate::slice::Work;
+use super::scenarios::{CURVE, curve};
+use super::summary::median;
+use super::{Entrant, SuiteResults};
+use crate::trial::Workload;
 
 /// Width and height, in pixels.
 const SIZE: (u32, u32) = (960, 640);
@@ -19,10 +19,16 @@ const COLOURS: [RGBColor; 4] =
 /// A curve's label, colour and points. The x coordinate is an index into [`CURVE`].
 type Curve = (String, RGBColor, Vec<(f64, f64)>);
 
-fn curves(found: &Found, entrants: &[Entrant], work: Work, figure: &str, unit: f64) -> Vec<Curve> {
+fn curves(
+    results: &SuiteResults,
+    entrants: &[Entrant],
+    workload: Workload,
+    figure: &str,
+    unit: f64,
+) -> Vec<Curve> {
     let all = entrants.iter().enumerate().map(|(at, entrant)| {
         let points = CURVE.iter().enumerate().filter_map(|(place, clients)| {
-            let value = median(&found.of(at, &curve(work, *clients, figure)))?;
+            let value = median(&results.by_round(at, &curve(workload, *clients, figure)))?;
             Some((place as f64, value / unit))
         });
         (entrant.name.clone(), COLOURS[at % COLOURS.len()], points.collect())
@@ -35,25 +41,32 @@ fn curves(found: &Found, entrants: &[Entrant], work: Work, figure: &str, unit: f
 ///
 /// # Errors
 /// The plot does not fit its area.
-pub(in super::super) fn plot(found: &Found, entrants: &[Entrant]) -> Result<String, String> {
+pub(in super::super) fn plot(
+    results: &SuiteResults,
+    entrants: &[Entrant],
+) -> Result<String, String> {
     let mut svg = String::new();
-    draw(&mut svg, found, entrants).map_err(|error| error.to_string())?;
+    draw(&mut svg, results, entrants).map_err(|error| error.to_string())?;
     Ok(svg)
 }
 
-fn draw(svg: &mut String, found: &Found, entrants: &[Entrant]) -> Result<(), Box<dyn Error>> {
+fn draw(
+    svg: &mut String,
+    results: &SuiteResults,
+    entrants: &[Entrant],
+) -> Result<(), Box<dyn Error>> {
     let area = SVGBackend::with_string(svg, SIZE).into_drawing_area();
     area.fill(&WHITE)?;
     let panels = area.split_evenly((2, 2));
-    let rows = [Work::Put, Work::Get].into_iter().zip(panels.chunks_exact(2));
-    for (work, panels) in rows {
-        let figures = [("rate", "thousands per second", 1e3), ("p99", "p99, ms", 1e3)];
-        for (panel, (figure, title, unit)) in panels.iter().zip(figures) {
-            let curves = curves(found, entrants, work, figure, unit);
+    let rows = [Workload::Put, Workload::Get].into_iter().zip(panels.chunks_exact(2));
+    for (workload, panels) in rows {
+        let result = [("rate", "thousands per second", 1e3), ("p99", "p99, ms", 1e3)];
+        for (panel, (figure, title, unit)) in panels.iter().zip(result) {
+            let curves = curves(results, entrants, workload, figure, unit);
             let heights = curves.iter().flat_map(|(_, _, points)| points).map(|(_, value)| *value);
             let most = heights.fold(f64::MIN_POSITIVE, f64::max) * 1.1;
             let mut chart = ChartBuilder::on(panel)
-                .caption(format!("{}: {title}", work.name()), ("sans-serif", 17))
+                .caption(format!("{}: {title}", workload.name()), ("sans-serif", 17))
                 .margin(12)
                 .x_label_area_size(38)
                 .y_label_area_size(48)
@@ -89,22 +102,22 @@ fn draw(svg: &mut String, found: &Found, entrants: &[Entrant]) -> Result<(), Box
 mod tests {
     use super::super::Readings;
     use super::*;
-    use crate::cluster::Kind;
+    use crate::cluster::StoreKind;
 
     #[test]
     fn every_entrant_has_a_line_in_each_panel() {
         let entrants =
-            [Entrant::named("ours", Kind::Quorate), Entrant::named("etcd 3", Kind::Etcd)];
-        let mut found = Found::default();
+            [Entrant::named("ours", StoreKind::Quorate), Entrant::named("etcd 3", StoreKind::Etcd)];
+        let mut results = SuiteResults::default();
         for at in 0..2 {
-            let names = [Work::Put, Work::Get].into_iter().flat_map(|work| {
+            let names = [Workload::Put, Workload::Get].into_iter().flat_map(|workload| {
                 let both = ["rate", "p99"];
-                CURVE.iter().flat_map(move |n| both.map(|figure| curve(work, *n, figure)))
+                CURVE.iter().flat_map(move |n| both.map(|figure| curve(workload, *n, figure)))
             });
             let readings: Readings = names.map(|name| (name, 1e3 * (at + 1) as f64)).collect();
-            found.add(at, 1, readings);
+            results.add(at, 1, readings);
         }
-        let svg = plot(&found, &entrants).unwrap();
+        let svg = plot(&results, &entrants).unwrap();
         assert!(svg.starts_with("<svg") && svg.trim_end().ends_with("</svg>"), "{svg}");
         assert_eq!(svg.matches("etcd 3").count(), 4, "{svg}");
         for clients in CURVE {

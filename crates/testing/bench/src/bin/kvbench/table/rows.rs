@@ -1,6 +1,6 @@
 //! The rows of the table, and the readings that each one compares.
 
-use super::chapters::Chapter;
+use super::scenarios::Scenario;
 
 /// The unit of a reading, which determines its format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,20 +10,20 @@ pub(super) enum Unit {
     /// A duration in microseconds.
     Time,
     /// The servers' total CPU time per operation, in microseconds.
-    Processor,
+    CpuTime,
     /// Memory or disk, in bytes.
     Bytes,
     /// The servers' total log syncs per write.
     Syncs,
     /// A dimensionless factor.
-    Times,
+    Factor,
     /// A fraction of one CPU.
-    Share,
+    CpuShare,
 }
 
 /// The denominator of a row's ratio.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Against {
+pub(super) enum Baseline {
     /// The named reading of the best etcd.
     Etcd(&'static str),
     /// The named reading of the no-op servers.
@@ -36,57 +36,57 @@ pub(super) enum Against {
 
 /// One row.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Row {
-    pub(super) chapter: Chapter,
+pub(super) struct RowSpec {
+    pub(super) scenario: Scenario,
     pub(super) title: &'static str,
     pub(super) unit: Unit,
     /// The name of Quorate's reading.
     pub(super) ours: &'static str,
-    pub(super) against: Against,
+    pub(super) baseline: Baseline,
 }
 
 /// Creates a row whose baseline is etcd's reading of the same name.
-const fn row(chapter: Chapter, title: &'static str, unit: Unit, name: &'static str) -> Row {
-    Row { chapter, title, unit, ours: name, against: Against::Etcd(name) }
+const fn row(scenario: Scenario, title: &'static str, unit: Unit, name: &'static str) -> RowSpec {
+    RowSpec { scenario, title, unit, ours: name, baseline: Baseline::Etcd(name) }
 }
 
-impl Row {
-    const fn against(self, against: Against) -> Row {
-        Row { against, ..self }
+impl RowSpec {
+    const fn baseline(self, baseline: Baseline) -> RowSpec {
+        RowSpec { baseline, ..self }
     }
 }
 
-use Against::{Etcd, Itself, Noop};
-use Chapter::{Age, Apart, Cache, Idle, Large, Leader, Shards, Size, Speed};
-use Unit::{Bytes, PerSecond, Processor, Share, Syncs, Time, Times};
+use Baseline::{Etcd, Itself, Noop};
+use Scenario::{Age, Apart, Cache, Idle, Large, Leader, Shards, Size, Speed};
+use Unit::{Bytes, CpuShare, CpuTime, Factor, PerSecond, Syncs, Time};
 
 /// All rows, in display order.
-pub(super) const ROWS: &[Row] = &[
+pub(super) const ROWS: &[RowSpec] = &[
     row(Speed, "put, 256 clients", PerSecond, "put 256 rate"),
     row(Speed, "put, 256 clients, p99", Time, "put 256 p99"),
-    row(Speed, "put, 256 clients, server CPU", Processor, "put 256 cpu"),
+    row(Speed, "put, 256 clients, server CPU", CpuTime, "put 256 cpu"),
     row(Speed, "put, 256 clients, syncs of each", Syncs, "put 256 syncs"),
     row(Speed, "put, 64 clients", PerSecond, "put 64 rate"),
     row(Speed, "put, 64 clients, p99", Time, "put 64 p99"),
-    row(Speed, "put, 64 clients, server CPU", Processor, "put 64 cpu"),
+    row(Speed, "put, 64 clients, server CPU", CpuTime, "put 64 cpu"),
     row(Speed, "put, 64 clients, syncs of each", Syncs, "put 64 syncs"),
     row(Speed, "put, 1 client, p50", Time, "put 1 p50"),
     row(Speed, "put, native client, 256 in flight", PerSecond, "native put 256 rate")
-        .against(Etcd("put 256 rate")),
+        .baseline(Etcd("put 256 rate")),
     row(Speed, "… to etcd's transactions of 128", PerSecond, "native put 256 rate")
-        .against(Etcd("bundle 2 rate")),
+        .baseline(Etcd("bundle 2 rate")),
     row(Speed, "get, 256 clients", PerSecond, "get 256 rate"),
-    row(Speed, "get, 256 clients, server CPU", Processor, "get 256 cpu"),
+    row(Speed, "get, 256 clients, server CPU", CpuTime, "get 256 cpu"),
     row(Speed, "get, 64 clients", PerSecond, "get 64 rate"),
-    row(Speed, "get, 64 clients, server CPU", Processor, "get 64 cpu"),
+    row(Speed, "get, 64 clients, server CPU", CpuTime, "get 64 cpu"),
     row(Speed, "… to servers that do nothing", PerSecond, "get 64 rate")
-        .against(Noop("get 64 rate")),
+        .baseline(Noop("get 64 rate")),
     row(Speed, "get, native client, 256 in flight", PerSecond, "native get 256 rate")
-        .against(Etcd("get 256 rate")),
+        .baseline(Etcd("get 256 rate")),
     row(Speed, "stale get, 256 clients", PerSecond, "stale get 256 rate"),
     row(Speed, "stale get, 64 clients", PerSecond, "stale get 64 rate"),
     row(Speed, "… to servers that do nothing", PerSecond, "stale get 64 rate")
-        .against(Noop("get 64 rate")),
+        .baseline(Noop("get 64 rate")),
     row(Speed, "9 gets for each put, 64 clients", PerSecond, "mixed 64 rate"),
     row(Speed, "compare-and-set, 64 clients", PerSecond, "swap 64 rate"),
     row(Speed, "scan of 1,000 keys, 8 clients", PerSecond, "scan 8 rate"),
@@ -96,20 +96,20 @@ pub(super) const ROWS: &[Row] = &[
     row(Apart, "1 ms apart: put, 64 clients", PerSecond, "apart put 64 rate"),
     row(Apart, "1 ms apart: get, 1 client, p50", Time, "apart get 1 p50"),
     row(Apart, "1 ms apart: get, 64 clients", PerSecond, "apart get 64 rate"),
-    row(Cache, "get of keys 10 times the cache", PerSecond, "uncached").against(Itself("cached")),
+    row(Cache, "get of keys 10 times the cache", PerSecond, "uncached").baseline(Itself("cached")),
     row(Age, "put in the last of ten minutes", PerSecond, "last minute")
-        .against(Itself("first minute")),
+        .baseline(Itself("first minute")),
     row(Age, "disk after 2 million puts", Bytes, "overwritten disk"),
-    row(Age, "… to the bytes that live", Times, "overwritten times"),
+    row(Age, "… to the bytes that live", Factor, "overwritten times"),
     row(Size, "put of 1 million new keys, 64 clients", PerSecond, "many rate"),
     row(Size, "memory after 1 million keys", Bytes, "many memory"),
     row(Size, "get of 1 million keys, p99", Time, "many p99"),
     row(Size, "start after kill -9", Time, "many open"),
     row(Leader, "without writes, leader killed", Time, "silence"),
-    row(Shards, "put, 256 clients, 1 shard", PerSecond, "shards 1").against(Itself("shards 8")),
-    row(Shards, "put, 256 clients, 64 shards", PerSecond, "shards 64").against(Itself("shards 8")),
+    row(Shards, "put, 256 clients, 1 shard", PerSecond, "shards 1").baseline(Itself("shards 8")),
+    row(Shards, "put, 256 clients, 64 shards", PerSecond, "shards 64").baseline(Itself("shards 8")),
     row(Shards, "put, 256 clients, 256 shards", PerSecond, "shards 256")
-        .against(Itself("shards 8")),
-    row(Idle, "idle, CPU of a node", Share, "idle"),
-    row(Idle, "idle, 256 shards, CPU of a node", Share, "idle 256").against(Against::Nothing),
+        .baseline(Itself("shards 8")),
+    row(Idle, "idle, CPU of a node", CpuShare, "idle"),
+    row(Idle, "idle, 256 shards, CPU of a node", CpuShare, "idle 256").baseline(Baseline::Nothing),
 ];

@@ -8,10 +8,10 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Enough for a local server under any load.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Longer responses are truncated, to bound memory use.
-const LONGEST: u64 = 8 << 20;
+const RESPONSE_BYTES_MAX: u64 = 8 << 20;
 
 /// Fetches `path` from `address` and returns the body.
 ///
@@ -24,17 +24,17 @@ pub(super) async fn get(address: &str, path: &str) -> io::Result<String> {
         let mut stream = TcpStream::connect(address).await?;
         let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.take(LONGEST).read_to_end(&mut answer).await?;
-        body(&String::from_utf8_lossy(&answer))
+        let mut response = Vec::new();
+        stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await?;
+        body(&String::from_utf8_lossy(&response))
     };
-    let late = || io::Error::new(io::ErrorKind::TimedOut, format!("no answer in {PATIENCE:?}"));
-    timeout(PATIENCE, fetch).await.unwrap_or_else(|_| Err(late()))
+    let late = || io::Error::new(io::ErrorKind::TimedOut, format!("no answer in {TIMEOUT:?}"));
+    timeout(TIMEOUT, fetch).await.unwrap_or_else(|_| Err(late()))
 }
 
 /// Extracts the body of a response, which must have status 200.
-fn body(answer: &str) -> io::Result<String> {
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((answer, ""));
+fn body(response: &str) -> io::Result<String> {
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((response, ""));
     match head.split_whitespace().nth(1) {
         Some("200") => Ok(body.to_owned()),
         _ => {

@@ -16,37 +16,32 @@ use super::DevArgs;
 /// directory that has it.
 const MARKER: &str = "dev-cluster";
 /// Prefix of the marker line that holds the base port.
-const PORT: &str = "base-port=";
+const PORT_PREFIX: &str = "base-port=";
 /// The marker's last line if peers have separate ports, which they did not in the first release.
-const APART: &str = "peers=apart\n";
+const SEPARATE_PEER_PORTS: &str = "peers=apart\n";
 /// The file that holds the cluster secret.
 const SECRET: &str = "secret";
 
 /// The exclusively locked directory of a dev cluster.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct ClusterDir {
     directory: PathBuf,
     /// The kernel releases the lock when this process exits.
     _lock: File,
     ephemeral: bool,
 }
 
-impl Place {
+impl ClusterDir {
     /// Opens or creates the directory, and locks it.
     pub(super) fn open(args: &DevArgs) -> Result<Self, Fatal> {
         let directory = match &args.data_dir {
             Some(directory) => directory.clone(),
-            None if args.ephemeral => temporary(),
-            None => usual()?,
-        };
-        let failed = |error: io::Error| {
-            Fatal::Usage(format!("cannot use {} for the data: {error}", directory.display()))
+            None if args.ephemeral => temporary_path(),
+            None => default_path()?,
         };
         // The path is printed and passed to children, so it must not be relative.
-        let directory = std::path::absolute(&directory).map_err(failed)?;
-        let failed = |error: io::Error| {
-            Fatal::Usage(format!("cannot use {} for the data: {error}", directory.display()))
-        };
+        let directory = std::path::absolute(&directory).map_err(directory_error(&directory))?;
+        let failed = |error| directory_error(&directory)(error);
         DirBuilder::new().recursive(true).mode(0o700).create(&directory).map_err(failed)?;
         let lock = File::options()
             .create(true)
@@ -61,13 +56,13 @@ impl Place {
                 directory.display()
             )));
         }
-        let place = Self { directory, _lock: lock, ephemeral: args.ephemeral };
+        let dir = Self { directory, _lock: lock, ephemeral: args.ephemeral };
         if args.fresh {
-            place.empty().map_err(failed_at(&place.directory))?;
+            dir.clear().map_err(directory_error(&dir.directory))?;
         }
-        place.compare_or_mark(args)?;
-        secret::create(&place.secret(), true)?;
-        Ok(place)
+        dir.check_or_write_marker(args)?;
+        secret::create(&dir.secret(), true)?;
+        Ok(dir)
     }
 
     /// The parent of all node directories.
@@ -105,7 +100,7 @@ impl Place {
     }
 
     /// Deletes the node directories, logs, secret and marker. Does nothing if there is no marker.
-    fn empty(&self) -> io::Result<()> {
+    fn clear(&self) -> io::Result<()> {
         if !self.directory.join(MARKER).exists() {
             return Ok(());
         }
@@ -131,16 +126,16 @@ impl Place {
 
     /// Checks the flags against the marker, or writes the marker of a new cluster. The node count,
     /// shard count and ports cannot change, because nodes find each other by port.
-    fn compare_or_mark(&self, args: &DevArgs) -> Result<(), Fatal> {
+    fn check_or_write_marker(&self, args: &DevArgs) -> Result<(), Fatal> {
         let path = self.directory.join(MARKER);
         let DevArgs { nodes, shards, .. } = args;
-        let flags = format!("nodes={nodes}\nshards={shards}\n{PORT}{}\n", args.first_port());
-        let wanted = format!("{flags}{APART}");
+        let flags = format!("nodes={nodes}\nshards={shards}\n{PORT_PREFIX}{}\n", args.first_port());
+        let wanted = format!("{flags}{SEPARATE_PEER_PORTS}");
         match fs::read_to_string(&path) {
             Ok(stored) if stored == wanted => Ok(()),
             // From the first release. The nodes find their new peer ports in --initial-cluster.
             Ok(stored) if stored == flags => {
-                write_marker(&self.directory, &wanted).map_err(failed_at(&self.directory))
+                write_marker(&self.directory, &wanted).map_err(directory_error(&self.directory))
             }
             Ok(stored) => Err(Fatal::Usage(format!(
                 "the cluster in {} was created with {}, not with {}; start it as it was created, \
@@ -150,9 +145,9 @@ impl Place {
                 as_flags(&flags),
             ))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                write_marker(&self.directory, &wanted).map_err(failed_at(&self.directory))
+                write_marker(&self.directory, &wanted).map_err(directory_error(&self.directory))
             }
-            Err(error) => Err(failed_at(&self.directory)(error)),
+            Err(error) => Err(directory_error(&self.directory)(error)),
         }
     }
 }
@@ -160,7 +155,8 @@ impl Place {
 /// Formats a marker as command-line flags.
 fn as_flags(marker: &str) -> String {
     let flag = |line: &str| format!("--{}", line.replace('=', " "));
-    let flags: Vec<_> = marker.lines().filter(|line| *line != APART.trim_end()).map(flag).collect();
+    let flags: Vec<_> =
+        marker.lines().filter(|line| *line != SEPARATE_PEER_PORTS.trim_end()).map(flag).collect();
     flags.join(" ")
 }
 
@@ -169,34 +165,34 @@ pub(super) fn stored_port(args: &DevArgs) -> Option<u16> {
     if args.fresh || args.ephemeral {
         return None;
     }
-    let directory = args.data_dir.clone().or_else(|| usual().ok())?;
+    let directory = args.data_dir.clone().or_else(|| default_path().ok())?;
     let stored = fs::read_to_string(directory.join(MARKER)).ok()?;
-    stored.lines().find_map(|line| line.strip_prefix(PORT)?.parse().ok())
+    stored.lines().find_map(|line| line.strip_prefix(PORT_PREFIX)?.parse().ok())
 }
 
-fn failed_at(directory: &Path) -> impl Fn(io::Error) -> Fatal {
+fn directory_error(directory: &Path) -> impl Fn(io::Error) -> Fatal {
     let directory = directory.display().to_string();
     move |error| Fatal::Usage(format!("cannot use {directory} for the data: {error}"))
 }
 
 /// Writes the marker atomically, by renaming a temporary file.
 fn write_marker(directory: &Path, text: &str) -> io::Result<()> {
-    let beside = directory.join(format!("{MARKER}.new"));
-    let mut file = File::create(&beside)?;
+    let temp_path = directory.join(format!("{MARKER}.new"));
+    let mut file = File::create(&temp_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(&beside, directory.join(MARKER))
+    fs::rename(&temp_path, directory.join(MARKER))
 }
 
 /// Returns the default, persistent directory.
-fn usual() -> Result<PathBuf, Fatal> {
+fn default_path() -> Result<PathBuf, Fatal> {
     let strategy = etcetera::choose_base_strategy().map_err(|error| {
         Fatal::Usage(format!("cannot find your data directory: {error}; name one with --data-dir"))
     })?;
     Ok(strategy.data_dir().join("quorate").join("dev"))
 }
 
-fn temporary() -> PathBuf {
+fn temporary_path() -> PathBuf {
     let nanos = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos());
     std::env::temp_dir().join(format!("quorate-dev-{}-{nanos}", std::process::id()))
 }

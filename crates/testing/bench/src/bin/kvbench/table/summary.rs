@@ -5,35 +5,35 @@ use std::collections::BTreeMap;
 use comfy_table::{Cell, CellAlignment, Table, presets};
 use serde::Serialize;
 
-use super::chapters::Chapter;
-use super::rows::{Against, ROWS, Row, Unit};
-use super::{Entrant, Found};
-use crate::cluster::Kind;
-use crate::report::{Machine, show_ratio};
-use crate::stats::{Spread, ratios};
+use super::rows::{Baseline, ROWS, RowSpec, Unit};
+use super::scenarios::Scenario;
+use super::{Entrant, SuiteResults};
+use crate::cluster::StoreKind;
+use crate::report::{MachineInfo, show_ratio};
+use crate::stats::{Quartiles, ratios};
 
 /// A row with its results.
 #[derive(Clone, Debug, Serialize)]
-struct Line {
+struct RowResult {
     title: &'static str,
     #[serde(skip)]
     unit: Unit,
     /// Each entrant's median, if it was measured.
     medians: Vec<Option<f64>>,
     /// The ratio of the best Quorate configuration to the baseline.
-    ratio: Option<Spread>,
+    ratio: Option<Quartiles>,
 }
 
 /// The results of all scenarios that ran.
 #[derive(Debug, Serialize)]
-pub(in super::super) struct Sheet {
-    machine: Machine,
+pub(in super::super) struct Summary {
+    machine: MachineInfo,
     entrants: Vec<String>,
-    lines: Vec<Line>,
+    lines: Vec<RowResult>,
 }
 
 pub(super) fn median(readings: &BTreeMap<u32, f64>) -> Option<f64> {
-    Spread::of(readings.values().copied().collect()).map(|spread| spread.median)
+    Quartiles::of(readings.values().copied().collect()).map(|quartiles| quartiles.median)
 }
 
 impl Unit {
@@ -47,24 +47,24 @@ impl Unit {
             Unit::PerSecond => format!("{value:.0}/s"),
             Unit::Time if value >= 1e6 => format!("{:.2} s", value / 1e6),
             Unit::Time => format!("{:.2} ms", value / 1e3),
-            Unit::Processor => format!("{value:.0} µs"),
+            Unit::CpuTime => format!("{value:.0} µs"),
             Unit::Bytes => format!("{:.0} MiB", value / f64::from(1 << 20)),
             Unit::Syncs => format!("{value:.2}"),
-            Unit::Times => format!("{value:.1} ×"),
-            Unit::Share => format!("{:.1} %", value * 1e2),
+            Unit::Factor => format!("{value:.1} ×"),
+            Unit::CpuShare => format!("{:.1} %", value * 1e2),
         }
     }
 }
 
-impl Row {
+impl RowSpec {
     /// Returns the entrant with the best median, and its readings.
     fn best(
         &self,
-        found: &Found,
+        results: &SuiteResults,
         among: impl Iterator<Item = usize>,
         name: &str,
     ) -> Option<(usize, BTreeMap<u32, f64>)> {
-        let all = among.map(|at| (at, found.of(at, name)));
+        let all = among.map(|at| (at, results.by_round(at, name)));
         let sign = if self.unit.is_rate() { 1.0 } else { -1.0 };
         let worth = |readings: &BTreeMap<u32, f64>| median(readings).map(|median| sign * median);
         all.filter(|(_, readings)| !readings.is_empty()).max_by(|a, b| {
@@ -72,44 +72,50 @@ impl Row {
         })
     }
 
-    fn line(&self, found: &Found, entrants: &[Entrant]) -> Line {
-        let of = |kind: Kind| (0..entrants.len()).filter(move |at| entrants[*at].kind == kind);
-        let their_name = match self.against {
-            Against::Etcd(name) | Against::Noop(name) => Some(name),
-            Against::Itself(_) | Against::Nothing => None,
+    fn line(&self, results: &SuiteResults, entrants: &[Entrant]) -> RowResult {
+        let of = |kind: StoreKind| (0..entrants.len()).filter(move |at| entrants[*at].kind == kind);
+        let their_name = match self.baseline {
+            Baseline::Etcd(name) | Baseline::Noop(name) => Some(name),
+            Baseline::Itself(_) | Baseline::Nothing => None,
         };
         let medians = entrants.iter().enumerate().map(|(at, entrant)| match entrant.kind {
-            Kind::Quorate => median(&found.of(at, self.ours)),
-            Kind::Etcd | Kind::Noop => median(&found.of(at, their_name.unwrap_or(self.ours))),
+            StoreKind::Quorate => median(&results.by_round(at, self.ours)),
+            StoreKind::Etcd | StoreKind::Noop => {
+                median(&results.by_round(at, their_name.unwrap_or(self.ours)))
+            }
         });
-        let ours = self.best(found, of(Kind::Quorate), self.ours);
-        let theirs = ours.as_ref().and_then(|(at, _)| match self.against {
-            Against::Etcd(name) => self.best(found, of(Kind::Etcd), name).map(|(_, all)| all),
-            Against::Noop(name) => self.best(found, of(Kind::Noop), name).map(|(_, all)| all),
-            Against::Itself(name) => Some(found.of(*at, name)),
-            Against::Nothing => None,
+        let ours = self.best(results, of(StoreKind::Quorate), self.ours);
+        let theirs = ours.as_ref().and_then(|(at, _)| match self.baseline {
+            Baseline::Etcd(name) => {
+                self.best(results, of(StoreKind::Etcd), name).map(|(_, all)| all)
+            }
+            Baseline::Noop(name) => {
+                self.best(results, of(StoreKind::Noop), name).map(|(_, all)| all)
+            }
+            Baseline::Itself(name) => Some(results.by_round(*at, name)),
+            Baseline::Nothing => None,
         });
         let ours = ours.map(|(_, readings)| readings);
         let ratio = ours.as_ref().zip(theirs).and_then(|(ours, theirs)| {
             let pair = |(round, mine): (&u32, &f64)| (Some(*mine), theirs.get(round).copied());
-            Spread::of(ratios(ours.iter().map(pair)))
+            Quartiles::of(ratios(ours.iter().map(pair)))
         });
-        Line { title: self.title, unit: self.unit, medians: medians.collect(), ratio }
+        RowResult { title: self.title, unit: self.unit, medians: medians.collect(), ratio }
     }
 }
 
-impl Sheet {
+impl Summary {
     /// Computes the rows of the given scenarios.
     pub(in super::super) fn new(
-        machine: Machine,
-        chapters: &[Chapter],
-        found: &Found,
+        machine: MachineInfo,
+        scenarios: &[Scenario],
+        results: &SuiteResults,
         entrants: &[Entrant],
-    ) -> Sheet {
-        let rows = ROWS.iter().filter(|row| chapters.contains(&row.chapter));
-        let lines = rows.map(|row| row.line(found, entrants)).collect();
+    ) -> Summary {
+        let rows = ROWS.iter().filter(|row| scenarios.contains(&row.scenario));
+        let lines = rows.map(|row| row.line(results, entrants)).collect();
         let names = entrants.iter().map(|one| one.name.clone()).collect();
-        Sheet { machine, entrants: names, lines }
+        Summary { machine, entrants: names, lines }
     }
 
     /// Formats the table as a JSON object.
@@ -132,7 +138,7 @@ impl Sheet {
             let cells = cells.map(|text| Cell::new(text).set_alignment(CellAlignment::Right));
             table.add_row([Cell::new(line.title)].into_iter().chain(cells));
         }
-        let Machine { processors, load, kvnode, .. } = &self.machine;
+        let MachineInfo { processors, load, kvnode, .. } = &self.machine;
         format!(
             "{}\n\nThree nodes and the clients on one machine with {processors} processors, load \
              average before the run {load:.2}; {kvnode}. Each ratio is that of the better one of \
@@ -148,31 +154,31 @@ mod tests {
     use super::*;
 
     fn entrants() -> Vec<Entrant> {
-        let ours = ["sled", "file"].map(|name| Entrant::named(name, Kind::Quorate));
-        let theirs = ["old", "new"].map(|name| Entrant::named(name, Kind::Etcd));
+        let ours = ["sled", "file"].map(|name| Entrant::named(name, StoreKind::Quorate));
+        let theirs = ["old", "new"].map(|name| Entrant::named(name, StoreKind::Etcd));
         ours.into_iter().chain(theirs).collect()
     }
 
     /// Computes a row from each entrant's readings in two rounds.
-    fn line(row: Row, readings: [[f64; 2]; 4]) -> Line {
-        let mut found = Found::default();
+    fn line(row: RowSpec, readings: [[f64; 2]; 4]) -> RowResult {
+        let mut results = SuiteResults::default();
         for (at, rounds) in readings.into_iter().enumerate() {
             for (round, value) in (1..).zip(rounds) {
                 let own = ("own".to_owned(), 10.0);
                 let readings = Readings::from([(row.ours.to_owned(), value), own]);
-                found.add(at, round, readings);
+                results.add(at, round, readings);
             }
         }
-        row.line(&found, &entrants())
+        row.line(&results, &entrants())
     }
 
-    fn row(unit: Unit, against: Against) -> Row {
-        Row { chapter: Chapter::Speed, title: "it", unit, ours: "it", against }
+    fn row(unit: Unit, baseline: Baseline) -> RowSpec {
+        RowSpec { scenario: Scenario::Speed, title: "it", unit, ours: "it", baseline }
     }
 
     #[test]
     fn the_better_one_of_each_side_is_compared_round_by_round() {
-        let etcd = Against::Etcd("it");
+        let etcd = Baseline::Etcd("it");
         let readings = [[10.0, 30.0], [30.0, 90.0], [5.0, 5.0], [10.0, 45.0]];
         let rate = line(row(Unit::PerSecond, etcd), readings);
         assert_eq!(rate.medians, [Some(20.0), Some(60.0), Some(5.0), Some(27.5)]);
@@ -185,15 +191,15 @@ mod tests {
     #[test]
     fn the_baseline_may_be_the_same_store_or_absent() {
         let readings = [[10.0, 30.0], [8.0, 8.0], [1.0, 1.0], [1.0, 1.0]];
-        let itself = row(Unit::PerSecond, Against::Itself("own"));
+        let itself = row(Unit::PerSecond, Baseline::Itself("own"));
         let itself = line(itself, readings);
         assert_eq!(itself.ratio.unwrap().median, 2.0);
-        assert_eq!(line(row(Unit::Processor, Against::Nothing), readings).ratio, None);
+        assert_eq!(line(row(Unit::CpuTime, Baseline::Nothing), readings).ratio, None);
     }
 
     #[test]
     fn a_missing_baseline_gives_no_ratio() {
-        let row = row(Unit::Time, Against::Etcd("other"));
+        let row = row(Unit::Time, Baseline::Etcd("other"));
         let line = line(row, [[1.0, 1.0]; 4]);
         assert_eq!(line.ratio, None);
     }

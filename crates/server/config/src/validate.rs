@@ -4,8 +4,8 @@ use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::kinds::Value;
 use super::memory::{MEMORY_MIN, MemoryPlan};
+use super::setting_value::SettingValue;
 use super::value::{self, HostPort, Size};
 use quorate_proto::limits::{REPLICAS_MAX, VALUE_BYTES_CEILING};
 
@@ -13,19 +13,19 @@ use super::{Config, ConfigError, Key};
 
 /// Valid range for a connection's idle timeout and maximum age. The upper bound prevents clock
 /// overflow.
-pub(super) const LIFETIME: RangeInclusive<Duration> =
+pub(super) const CONNECTION_LIFETIME: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(365 * 24 * 3600);
 
 /// Returns a validator that requires a value in `range`.
-pub(super) fn within<T: Value + PartialOrd>(
+pub(super) fn within<T: SettingValue + PartialOrd>(
     range: RangeInclusive<T>,
 ) -> impl Fn(Key, &T) -> Result<(), ConfigError> {
     move |key, value| {
         if range.contains(value) {
             return Ok(());
         }
-        let [given, least, most] = [value, range.start(), range.end()].map(Value::written);
-        reject(key, given, &format!("must be from {least} to {most}"))
+        let [given, min, max] = [value, range.start(), range.end()].map(SettingValue::format);
+        reject(key, given, &format!("must be from {min} to {max}"))
     }
 }
 
@@ -42,8 +42,8 @@ pub(super) fn replica_count(key: Key, replicas: &u32) -> Result<(), ConfigError>
 
 pub(super) fn enough_memory(key: Key, plan: &MemoryPlan) -> Result<(), ConfigError> {
     if plan.total < MEMORY_MIN {
-        let least = value::format_bytes(MEMORY_MIN);
-        return reject(key, plan.written(), &format!("must be at least {least}"));
+        let min = value::format_bytes(MEMORY_MIN);
+        return reject(key, plan.format(), &format!("must be at least {min}"));
     }
     Ok(())
 }
@@ -55,21 +55,21 @@ pub(super) fn value_size(key: Key, size: &Size) -> Result<(), ConfigError> {
 
 /// Requires at least 1 MiB. At a lower move rate the sender would consider the receiver stalled,
 /// and a smaller audit log would rotate away before it is read.
-pub(super) fn large_enough(key: Key, size: &Size) -> Result<(), ConfigError> {
+pub(super) fn at_least_one_mib(key: Key, size: &Size) -> Result<(), ConfigError> {
     if size.0 < 1 << 20 { reject(key, size, "must be at least 1MiB") } else { Ok(()) }
 }
 
 /// Whether a missing data directory is an error.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DataDir {
-    Needed,
-    MayMiss,
+    Required,
+    Optional,
 }
 
 /// See [`Config::validate`].
 pub(super) fn validate(config: &Config, data_dir: DataDir) -> Result<(), ConfigError> {
     let first = [
-        if data_dir == DataDir::Needed { check_data_dir(config) } else { Ok(()) },
+        if data_dir == DataDir::Required { check_data_dir(config) } else { Ok(()) },
         check_names(config),
     ];
     let then = [
@@ -77,7 +77,7 @@ pub(super) fn validate(config: &Config, data_dir: DataDir) -> Result<(), ConfigE
         check_addresses(config),
         if config.omits_secret() { without_secret(config) } else { Ok(()) },
         check_join(config),
-        check_needed(config),
+        check_dependencies(config),
     ];
     let mut errors: Vec<_> = first.into_iter().filter_map(Result::err).collect();
     errors.extend(config.errors());
@@ -86,9 +86,9 @@ pub(super) fn validate(config: &Config, data_dir: DataDir) -> Result<(), ConfigE
         0 => Ok(()),
         1 => Err(errors.remove(0)),
         count => {
-            let sentences: Vec<_> = errors.iter().map(ToString::to_string).collect();
-            let sentences = sentences.join("\n  ");
-            Err(ConfigError::Refused(format!("{count} settings are rejected:\n  {sentences}")))
+            let messages: Vec<_> = errors.iter().map(ToString::to_string).collect();
+            let messages = messages.join("\n  ");
+            Err(ConfigError::Invalid(format!("{count} settings are rejected:\n  {messages}")))
         }
     }
 }
@@ -102,13 +102,13 @@ fn check_addresses(config: &Config) -> Result<(), ConfigError> {
 
 fn reject<T>(key: Key, value: impl Display, reason: &str) -> Result<T, ConfigError> {
     let variable = key.env();
-    Err(ConfigError::Refused(format!("{key} is {value}, but {reason} (--{key} or {variable})")))
+    Err(ConfigError::Invalid(format!("{key} is {value}, but {reason} (--{key} or {variable})")))
 }
 
 fn check_data_dir(config: &Config) -> Result<(), ConfigError> {
     if config.data_dir.as_os_str().is_empty() {
         let variable = Key::DataDir.env();
-        return Err(ConfigError::Refused(format!(
+        return Err(ConfigError::Invalid(format!(
             "data-dir is not set; a node needs a directory of its own (--data-dir or {variable})"
         )));
     }
@@ -125,19 +125,14 @@ fn check_names(config: &Config) -> Result<(), ConfigError> {
             "must be 1 to 64 of a-z A-Z 0-9 - _ .",
         );
     }
-    if value::plain(config.node_id) == 0 || value::plain(config.node_id) > u64::from(u32::MAX) {
-        return reject(
-            Key::NodeId,
-            value::plain(config.node_id),
-            &format!("must be from 1 to {}", u32::MAX),
-        );
+    if config.node_id.0 == 0 || config.node_id.0 > u64::from(u32::MAX) {
+        return reject(Key::NodeId, config.node_id.0, &format!("must be from 1 to {}", u32::MAX));
     }
     if !config.initial_cluster.contains_key(&config.node_id) {
-        let listed: Vec<_> =
-            config.initial_cluster.keys().map(|id| value::plain(*id).to_string()).collect();
+        let listed: Vec<_> = config.initial_cluster.keys().map(|id| id.0.to_string()).collect();
         return reject(
             Key::NodeId,
-            value::plain(config.node_id),
+            config.node_id.0,
             &format!(
                 "initial-cluster lists only {}; it must list this node too",
                 listed.join(", ")
@@ -216,7 +211,7 @@ pub(super) fn without_secret(config: &Config) -> Result<(), ConfigError> {
         _ => return Ok(()),
     };
     let variable = Key::SecretFile.env();
-    Err(ConfigError::Refused(format!(
+    Err(ConfigError::Invalid(format!(
         "secret-file is not set, but {cause}; create a secret with \
          `kvnode secret --out quorate.secret`, copy that file to each node, and start each with \
          `--secret-file quorate.secret` (--secret-file or {variable})"
@@ -238,11 +233,11 @@ fn check_join(config: &Config) -> Result<(), ConfigError> {
         }
         _ => return Ok(()),
     };
-    reject(Key::Join, config.join.written(), reason)
+    reject(Key::Join, config.join.format(), reason)
 }
 
 /// Rejects settings that are ineffective without another setting.
-fn check_needed(config: &Config) -> Result<(), ConfigError> {
+fn check_dependencies(config: &Config) -> Result<(), ConfigError> {
     let Config { cert, key, client_ca, peer_cert, peer_key, peer_ca, crl, .. } = config;
     let serves_peers = config.peer_listen.is_some() && peer_cert.is_some();
     let needs = [
@@ -257,7 +252,7 @@ fn check_needed(config: &Config) -> Result<(), ConfigError> {
         (config.jwks_file.is_some(), Key::JwksFile, config.jwt_issuer.is_some(), Key::JwtIssuer),
     ];
     match needs.into_iter().find(|(is_set, _, has_other, _)| *is_set && !has_other) {
-        Some((_, set, _, other)) => Err(ConfigError::Refused(format!(
+        Some((_, set, _, other)) => Err(ConfigError::Invalid(format!(
             "{other} is not set, and {set} needs it (--{other} or {})",
             other.env()
         ))),

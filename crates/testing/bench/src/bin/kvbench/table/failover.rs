@@ -4,42 +4,42 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_loadgen::ValueMaker;
+use quorate_loadgen::ValueGenerator;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::fatal::Fatal;
-use crate::stats::Spread;
-use crate::store::Store;
-use crate::visit::{Reach, Visit, Way};
+use crate::error::KvbenchError;
+use crate::stats::Quartiles;
+use crate::store::StoreClient;
+use crate::testbed::{AnyClient, ClientKind, Testbed};
 
 /// The number of clients. Each writes continuously, rotating over the nodes.
 const CLIENTS: u32 = 8;
 
 /// Short, so that a node that is waiting for a leader does not block a client.
-const ATTEMPT: Duration = Duration::from_millis(100);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The pause after a failure.
-const REST: Duration = Duration::from_millis(5);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(5);
 
 /// A longer outage aborts the benchmark.
-const PATIENCE: Duration = Duration::from_secs(60);
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The start and end times of the acknowledged writes.
 #[derive(Clone, Debug, Default)]
 struct Acknowledged(Arc<Mutex<Vec<(Instant, Instant)>>>);
 
 impl Acknowledged {
-    fn add(&self, begun: Instant) {
+    fn add(&self, started: Instant) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.push((begun, Instant::now()));
+        all.push((started, Instant::now()));
     }
 
     /// Returns the longest gap between acknowledgements, up to the first write that started after
     /// `killed`; or `None` if there is no such write yet.
     fn longest_pause(&self, killed: Instant) -> Option<Duration> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let end = all.iter().position(|(begun, _)| *begun > killed)?;
+        let end = all.iter().position(|(started, _)| *started > killed)?;
         let pauses = all[..=end].windows(2).map(|two| two[1].1 - two[0].1);
         pauses.max()
     }
@@ -52,15 +52,15 @@ impl Acknowledged {
 }
 
 /// Writes until the task is aborted.
-async fn write(mut store: impl Store, client: u32, acknowledged: Acknowledged) {
-    let mut values = ValueMaker::new(u64::MAX, client, 64);
+async fn write(mut store: impl StoreClient, client: u32, acknowledged: Acknowledged) {
+    let mut values = ValueGenerator::new(u64::MAX, client, 64);
     store.begin_at(client as usize);
     loop {
         let key = Bytes::from(format!("silence/{client}"));
-        let begun = Instant::now();
-        match timeout(ATTEMPT, store.put(key, values.next_value().into())).await {
-            Ok(Ok(())) => acknowledged.add(begun),
-            _ => sleep(REST).await,
+        let started = Instant::now();
+        match timeout(ATTEMPT_TIMEOUT, store.put(key, values.next_value().into())).await {
+            Ok(Ok(())) => acknowledged.add(started),
+            _ => sleep(FAILURE_BACKOFF).await,
         }
     }
 }
@@ -69,39 +69,39 @@ async fn write(mut store: impl Store, client: u32, acknowledged: Acknowledged) {
 ///
 /// # Errors
 /// Writes fail for a minute, or a node does not restart.
-pub(super) async fn median(visit: &mut Visit, kills: u32) -> Result<Duration, Fatal> {
+pub(super) async fn median(testbed: &mut Testbed, kills: u32) -> Result<Duration, KvbenchError> {
     let acknowledged = Acknowledged::default();
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
         let acknowledged = acknowledged.clone();
-        match visit.reach(Way::Bare) {
-            Reach::Bare(store) => clients.spawn(write(store, client, acknowledged)),
-            Reach::Native(store) => clients.spawn(write(store, client, acknowledged)),
-            Reach::Etcd(store) => clients.spawn(write(store, client, acknowledged)),
+        match testbed.client(ClientKind::Bare) {
+            AnyClient::Bare(store) => clients.spawn(write(store, client, acknowledged)),
+            AnyClient::Native(store) => clients.spawn(write(store, client, acknowledged)),
+            AnyClient::Etcd(store) => clients.spawn(write(store, client, acknowledged)),
         };
     }
     let mut pauses = Vec::new();
     for _ in 0..kills {
-        let leader = visit.cluster.leader().await?;
+        let leader = testbed.cluster.leader().await?;
         acknowledged.begin();
-        sleep(ATTEMPT).await;
-        visit.cluster.kill(leader);
+        sleep(ATTEMPT_TIMEOUT).await;
+        testbed.cluster.kill(leader);
         let killed = Instant::now();
         let pause = loop {
             if let Some(pause) = acknowledged.longest_pause(killed) {
                 break pause;
             }
-            if killed.elapsed() > PATIENCE {
-                let (slice, why) =
+            if killed.elapsed() > OUTAGE_TIMEOUT {
+                let (trial, why) =
                     ("a killed leader".to_owned(), "no write for a minute".to_owned());
-                return Err(Fatal::Slice { slice, why });
+                return Err(KvbenchError::Trial { trial, why });
             }
-            sleep(REST).await;
+            sleep(FAILURE_BACKOFF).await;
         };
         pauses.push(pause.as_secs_f64());
-        visit.cluster.start_again(leader)?;
-        visit.cluster.wait_ready().await?;
+        testbed.cluster.restart(leader)?;
+        testbed.cluster.wait_ready().await?;
     }
-    let median = Spread::of(pauses).map_or(0.0, |spread| spread.median);
+    let median = Quartiles::of(pauses).map_or(0.0, |quartiles| quartiles.median);
     Ok(Duration::from_secs_f64(median))
 }

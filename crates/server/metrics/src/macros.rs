@@ -14,33 +14,33 @@ pub fn registered<M: Metric + Clone>(
     metric
 }
 
-/// Declares a struct of metrics: one row for each, `/// help` and `name: kind`.
+/// Declares a struct of metrics: a doc comment, which is the help, and `name: kind` for each.
 ///
-/// | kind | field | what it is |
+/// | Kind | Field type | Meaning |
 /// |---|---|---|
-/// | `counter` | `Counter` | events since the start; the name gets the ending `_total` |
-/// | `gauge` | `Gauge` | a value now |
+/// | `counter` | `Counter` | events since startup; the name gets the suffix `_total` |
+/// | `gauge` | `Gauge` | a current value |
 /// | `latency` | `Histogram` | durations in seconds, 50 µs to 10 s |
-/// | `count` | `Histogram` | numbers of things, 1 to 4,096 |
+/// | `count` | `Histogram` | counts, 1 to 4,096 |
 /// | `bytes` | `Histogram` | sizes in bytes, 256 B to 4 MiB |
 ///
 /// ```
 /// quorate_metrics::metrics! {
-///     /// Metrics of the kitchen.
-///     pub struct Kitchen {
-///         /// Meals that were served.
-///         meals: counter,
-///         /// Time from an order to its meal.
-///         meal_seconds: latency,
+///     /// Metrics of the cache.
+///     pub struct CacheMetrics {
+///         /// Number of cache hits.
+///         hits: counter,
+///         /// Latency of a lookup.
+///         lookup_seconds: latency,
 ///     }
 /// }
 /// let mut registry = quorate_metrics::prometheus_client::registry::Registry::default();
-/// let kitchen = Kitchen::register(&mut registry);
-/// kitchen.meals.inc();
+/// let metrics = CacheMetrics::register(&mut registry);
+/// metrics.hits.inc();
 /// let mut text = String::new();
 /// quorate_metrics::prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
-/// assert!(text.contains("# HELP meals Meals that were served.\n"));
-/// assert!(text.contains("meals_total 1\n"));
+/// assert!(text.contains("# HELP hits Number of cache hits.\n"));
+/// assert!(text.contains("hits_total 1\n"));
 /// ```
 #[macro_export]
 macro_rules! metrics {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// An error that aborts the benchmark.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Fatal {
+pub(super) enum KvbenchError {
     /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),
@@ -14,14 +14,14 @@ pub(super) enum Fatal {
     Interrupted,
     /// An I/O operation failed.
     #[error("{what}: {error}")]
-    Machine {
+    Io {
         /// The context, in the form "cannot …".
         what: String,
         error: io::Error,
     },
     /// A server exited unexpectedly.
     #[error("node {node} of {store} ended by itself ({how}); the end of its log:\n{log}")]
-    Ended {
+    Exited {
         store: &'static str,
         /// The one-based node number.
         node: usize,
@@ -33,38 +33,38 @@ pub(super) enum Fatal {
     /// A cluster did not become ready.
     #[error(
         "{store} is not ready after {} s: node {node} {why}; the end of its log:\n{log}",
-        patience.as_secs()
+        timeout.as_secs()
     )]
     NotReady {
         store: &'static str,
         /// The one-based number of a node that is not ready.
         node: usize,
         why: String,
-        patience: Duration,
+        timeout: Duration,
         /// The tail of the node's log.
         log: String,
     },
     /// A trial produced no result.
-    #[error("{slice}: {why}")]
-    Slice {
+    #[error("{trial}: {why}")]
+    Trial {
         /// The trial's name: its store, workload and number of clients.
-        slice: String,
+        trial: String,
         why: String,
     },
 }
 
-impl Fatal {
+impl KvbenchError {
     /// Returns a function that adds context to an I/O error, for `map_err`.
-    pub(super) fn machine(what: impl Into<String>) -> impl FnOnce(io::Error) -> Fatal {
+    pub(super) fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> KvbenchError {
         let what = what.into();
-        move |error| Fatal::Machine { what, error }
+        move |error| KvbenchError::Io { what, error }
     }
 
     /// Returns the process exit code.
     pub(super) fn code(&self) -> u8 {
         match self {
-            Fatal::Usage(_) => 2,
-            Fatal::Interrupted => 130,
+            KvbenchError::Usage(_) => 2,
+            KvbenchError::Interrupted => 130,
             _ => 1,
         }
     }

@@ -32,7 +32,7 @@
 macro_rules! settings {
     (
         $(#[$about:meta])*
-        pub struct $config:ident |$reader:ident| {
+        pub struct $config:ident |$resolver:ident| {
             $(
                 $(#[doc = $doc:literal])+
                 $key:ident $name:literal $field:ident: $type:ty
@@ -75,9 +75,9 @@ macro_rules! settings {
 
         impl $config {
             /// Parses every setting, or computes its default, and lists the effective values.
-            fn read($reader: &Reader<'_>) -> Result<(Self, Vec<Effective>), ConfigError> {
+            fn read($resolver: &Resolver<'_>) -> Result<(Self, Vec<EffectiveSetting>), ConfigError> {
                 let mut settings = Vec::new();
-                $(let $field: $type = $reader.read(Key::$key, &mut settings, || {
+                $(let $field: $type = $resolver.read(Key::$key, &mut settings, || {
                     $(($default, ""))? $($derived)?
                 })?;)+
                 $(let $more = $computed;)*

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::fatal::Fatal;
-use super::slice::{Figures, Shape, Work};
-use super::visit::{Visit, Way};
+use super::error::KvbenchError;
+use super::testbed::{ClientKind, Testbed};
+use super::trial::{TrialConfig, TrialResult, Workload};
 
 /// The measured length of a turn.
 const TURN: Duration = Duration::from_millis(200);
@@ -27,8 +27,8 @@ pub(super) struct Mean {
 
 impl Mean {
     /// Computes the means from totals, because one turn's CPU time is only a few clock ticks.
-    pub(super) fn of(turns: &[Figures]) -> Mean {
-        let sum = |of: fn(&Figures) -> f64| turns.iter().map(of).sum::<f64>();
+    pub(super) fn of(turns: &[TrialResult]) -> Mean {
+        let sum = |of: fn(&TrialResult) -> f64| turns.iter().map(of).sum::<f64>();
         let operations = sum(|turn| turn.operations as f64);
         Mean {
             per_second: operations / sum(|turn| turn.seconds),
@@ -42,26 +42,26 @@ impl Mean {
 ///
 /// # Errors
 /// An operation fails, or a server exits.
-pub(super) async fn take(
-    visits: &mut [Visit],
-    way: Way,
-    work: Work,
+pub(super) async fn run(
+    testbeds: &mut [Testbed],
+    client_kind: ClientKind,
+    workload: Workload,
     clients: u32,
-    shape: &Shape,
-) -> Result<Vec<Vec<Figures>>, Fatal> {
-    let mut turn = Shape { duration: TURN, ..shape.clone() };
-    for visit in visits.iter_mut() {
-        visit.measure(way, work, clients, &turn).await?;
+    config: &TrialConfig,
+) -> Result<Vec<Vec<TrialResult>>, KvbenchError> {
+    let mut turn = TrialConfig { duration: TURN, ..config.clone() };
+    for testbed in testbeds.iter_mut() {
+        testbed.measure(client_kind, workload, clients, &turn).await?;
     }
     turn.warm_up = TURN_WARM_UP;
-    let mut all = vec![Vec::new(); visits.len()];
-    for _ in 0..shape.duration.div_duration_f64(TURN).ceil() as usize {
-        for (visit, turns) in visits.iter_mut().zip(&mut all) {
-            let (slice, figures) = visit.slice(way, work, clients, &turn).await?;
-            if let Some(why) = figures.first_failure {
-                return Err(Fatal::Slice { slice, why });
+    let mut all = vec![Vec::new(); testbeds.len()];
+    for _ in 0..config.duration.div_duration_f64(TURN).ceil() as usize {
+        for (testbed, turns) in testbeds.iter_mut().zip(&mut all) {
+            let (trial, result) = testbed.trial(client_kind, workload, clients, &turn).await?;
+            if let Some(why) = result.first_failure {
+                return Err(KvbenchError::Trial { trial, why });
             }
-            turns.push(figures);
+            turns.push(result);
         }
     }
     Ok(all)

@@ -15,11 +15,11 @@ use super::memory::MemoryPlan;
 use super::value::{self, FilePath, HostPort, LogStore, Size};
 
 /// A type that a setting can have. `parse` accepts the output of `format`.
-pub trait Value: Sized {
+pub trait SettingValue: Sized {
     /// The placeholder shown in `--help`.
-    const NAME: &'static str;
+    const VALUE_NAME: &'static str;
     /// The value implied by a flag without an argument, or `None` if an argument is required.
-    const BARE: Option<&'static str> = None;
+    const IMPLICIT: Option<&'static str> = None;
 
     /// Parses a value.
     ///
@@ -28,31 +28,31 @@ pub trait Value: Sized {
     fn parse(text: &str) -> Result<Self, String>;
 
     /// Formats the value in command-line syntax. An unset value is empty.
-    fn written(&self) -> String;
+    fn format(&self) -> String;
 }
 
 /// Implements [`SettingValue`] from a placeholder, a parser and a formatter.
 macro_rules! values {
-    ($($type:ty, $name:literal, $parse:expr, $written:expr;)+) => {
-        $(impl Value for $type {
-            const NAME: &'static str = $name;
+    ($($type:ty, $name:literal, $parse:expr, $format:expr;)+) => {
+        $(impl SettingValue for $type {
+            const VALUE_NAME: &'static str = $name;
 
             fn parse(text: &str) -> Result<Self, String> {
                 $parse(text)
             }
 
-            fn written(&self) -> String {
-                $written(self)
+            fn format(&self) -> String {
+                $format(self)
             }
         })+
     };
 }
 
 values! {
-    u32, "N", whole_number, u32::to_string;
-    usize, "N", whole_number, usize::to_string;
-    NodeId, "ID", value::parse_node_id, |id: &NodeId| value::plain(*id).to_string();
-    String, "NAME", as_it_is, String::clone;
+    u32, "N", parse_integer, u32::to_string;
+    usize, "N", parse_integer, usize::to_string;
+    NodeId, "ID", value::parse_node_id, |id: &NodeId| id.0.to_string();
+    String, "NAME", parse_string, String::clone;
     PathBuf, "DIR",
         |text: &str| expand_home(text.into()),
         |path: &PathBuf| path.to_string_lossy().into_owned();
@@ -84,9 +84,9 @@ values! {
     AuditFull, "POLICY", str::parse, AuditFull::to_string;
 }
 
-impl Value for bool {
-    const NAME: &'static str = "BOOL";
-    const BARE: Option<&'static str> = Some("true");
+impl SettingValue for bool {
+    const VALUE_NAME: &'static str = "BOOL";
+    const IMPLICIT: Option<&'static str> = Some("true");
 
     fn parse(text: &str) -> Result<Self, String> {
         match text {
@@ -96,27 +96,27 @@ impl Value for bool {
         }
     }
 
-    fn written(&self) -> String {
+    fn format(&self) -> String {
         self.to_string()
     }
 }
 
-impl<T: Value> Value for Option<T> {
-    const NAME: &'static str = T::NAME;
+impl<T: SettingValue> SettingValue for Option<T> {
+    const VALUE_NAME: &'static str = T::VALUE_NAME;
 
     fn parse(text: &str) -> Result<Self, String> {
         T::parse(text).map(Some)
     }
 
-    fn written(&self) -> String {
-        self.as_ref().map_or_else(String::new, T::written)
+    fn format(&self) -> String {
+        self.as_ref().map_or_else(String::new, T::format)
     }
 }
 
-fn whole_number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
+fn parse_integer<T: std::str::FromStr>(text: &str) -> Result<T, String> {
     text.parse().map_err(|_| "expected a whole number".to_owned())
 }
 
-fn as_it_is<T: From<String>>(text: &str) -> Result<T, String> {
+fn parse_string<T: From<String>>(text: &str) -> Result<T, String> {
     Ok(text.to_owned().into())
 }

@@ -11,23 +11,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::ValueEnum;
-use quorate_loadgen::{Distribution, KeyChooser, Latencies, ValueMaker};
+use quorate_loadgen::{Distribution, KeyChooser, Latencies, ValueGenerator};
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::fatal::Fatal;
-use super::store::{Freshness, Refusal, Store};
+use super::error::KvbenchError;
+use super::store::{Freshness, OperationError, StoreClient};
 use super::usage::{self, Usage};
 
 /// How long to wait for operations in flight at the end of a trial.
-const LAST_PATIENCE: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time limit for loading all keys.
-const LOAD_PATIENCE: Duration = Duration::from_secs(600);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The pause after a failure, which prevents a busy loop.
-const REST: Duration = Duration::from_millis(10);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 
 /// Monitors the servers during a trial.
 pub(super) trait Servers {
@@ -35,25 +35,25 @@ pub(super) trait Servers {
     ///
     /// # Errors
     /// A server has exited.
-    fn check_alive(&mut self) -> Result<(), Fatal>;
+    fn check_alive(&mut self) -> Result<(), KvbenchError>;
 
     /// Returns the total resource usage of the servers.
     ///
     /// # Errors
     /// A server has exited.
-    fn usage(&self) -> Result<Usage, Fatal>;
+    fn usage(&self) -> Result<Usage, KvbenchError>;
 
     /// Returns the total number of log syncs.
     ///
     /// # Errors
     /// A server's sync counter cannot be read.
-    fn syncs(&self) -> impl Future<Output = Result<f64, Fatal>>;
+    fn syncs(&self) -> impl Future<Output = Result<f64, KvbenchError>>;
 
     /// Returns the total disk space allocated to the data directories, in bytes.
     ///
     /// # Errors
     /// A directory cannot be read.
-    fn disk(&self) -> Result<u64, Fatal>;
+    fn disk(&self) -> Result<u64, KvbenchError>;
 }
 
 /// The number of rows per scan.
@@ -63,7 +63,7 @@ const ROWS: u64 = 1_000;
 const BUNDLE: u64 = 128;
 
 /// The percentage of writes in the mixed workload.
-const WRITES: u8 = 10;
+const WRITE_PERCENT: u8 = 10;
 
 /// The number of keys that each client swaps. No other client writes them, so it knows their
 /// revisions.
@@ -72,7 +72,7 @@ const OWN_KEYS: u64 = 16;
 /// The operations that clients run during a trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Work {
+pub(super) enum Workload {
     /// Write every key once, retrying failures. The trial lasts until all are stored.
     #[value(skip)]
     Load,
@@ -93,35 +93,35 @@ pub(super) enum Work {
     Bundle,
 }
 
-impl Work {
+impl Workload {
     /// Returns the display name.
     pub(super) fn name(self) -> &'static str {
         match self {
-            Work::Load => "load",
-            Work::Put => "put",
-            Work::Get => "get",
-            Work::StaleGet => "stale get",
-            Work::Mixed => "mixed",
-            Work::Swap => "swap",
-            Work::Scan => "scan",
-            Work::Bundle => "bundle",
+            Workload::Load => "load",
+            Workload::Put => "put",
+            Workload::Get => "get",
+            Workload::StaleGet => "stale get",
+            Workload::Mixed => "mixed",
+            Workload::Swap => "swap",
+            Workload::Scan => "scan",
+            Workload::Bundle => "bundle",
         }
     }
 
     /// Whether the workload includes writes.
     pub(super) fn writes(self) -> bool {
-        !matches!(self, Work::Get | Work::StaleGet | Work::Scan)
+        !matches!(self, Workload::Get | Workload::StaleGet | Workload::Scan)
     }
 
     /// Returns how many operations each iteration of a client counts as.
     pub(super) fn size(self) -> u64 {
-        if self == Work::Bundle { BUNDLE } else { 1 }
+        if self == Workload::Bundle { BUNDLE } else { 1 }
     }
 }
 
 /// The parameters shared by all trials of a run.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Shape {
+pub(super) struct TrialConfig {
     /// The number of distinct keys, at least 1. They are chosen uniformly.
     pub(super) keys: u64,
     /// The value size in bytes.
@@ -141,8 +141,8 @@ fn seconds<S: serde::Serializer>(duration: &Duration, to: S) -> Result<S::Ok, S:
 
 /// The parameters specific to one trial.
 #[derive(Clone, Debug)]
-pub(super) struct Slice {
-    pub(super) work: Work,
+pub(super) struct Trial {
+    pub(super) workload: Workload,
     /// The number of clients, each with one operation in flight.
     pub(super) clients: u32,
     /// The name used in messages.
@@ -153,7 +153,7 @@ pub(super) struct Slice {
 
 /// The results of a trial.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Figures {
+pub(super) struct TrialResult {
     /// The number of operations that succeeded in the measurement window.
     pub(super) operations: u64,
     /// The number of operations that failed in the window. Other results exclude them.
@@ -189,15 +189,15 @@ enum Phase {
     Over,
 }
 
-struct Shared {
+struct TrialState {
     phase: AtomicU8,
     /// The next key to load.
     next_key: AtomicU64,
-    shape: Shape,
-    slice: Slice,
+    config: TrialConfig,
+    trial: Trial,
 }
 
-impl Shared {
+impl TrialState {
     fn is(&self, phase: Phase) -> bool {
         self.phase.load(Ordering::Relaxed) == phase as u8
     }
@@ -209,7 +209,7 @@ impl Shared {
 
 /// One client's results.
 #[derive(Default)]
-struct Tally {
+struct WorkerStats {
     latencies: Latencies,
     failed: u64,
     first_failure: Option<String>,
@@ -217,8 +217,8 @@ struct Tally {
     writes: u64,
 }
 
-impl Tally {
-    fn merge(&mut self, other: Tally) {
+impl WorkerStats {
+    fn merge(&mut self, other: WorkerStats) {
         self.latencies.merge(&other.latencies);
         self.failed += other.failed;
         self.first_failure = self.first_failure.take().or(other.first_failure);
@@ -232,61 +232,61 @@ impl Tally {
 ///
 /// # Errors
 /// No operation succeeded, the time limit was exceeded, or a server exited.
-pub(super) async fn run<S: Store>(
+pub(super) async fn run<S: StoreClient>(
     store: &S,
     cluster: &mut impl Servers,
-    shape: &Shape,
-    slice: Slice,
-) -> Result<Figures, Fatal> {
-    let fails = |why: String| Fatal::Slice { slice: slice.name.clone(), why };
+    config: &TrialConfig,
+    trial: Trial,
+) -> Result<TrialResult, KvbenchError> {
+    let fails = |why: String| KvbenchError::Trial { trial: trial.name.clone(), why };
     let this_process = || {
         let usage = usage::of_process(std::process::id());
-        usage.map_err(Fatal::machine("cannot read what this process takes"))
+        usage.map_err(KvbenchError::io("cannot read what this process takes"))
     };
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(TrialState {
         phase: AtomicU8::new(Phase::WarmUp as u8),
         next_key: AtomicU64::new(0),
-        shape: shape.clone(),
-        slice: slice.clone(),
+        config: config.clone(),
+        trial: trial.clone(),
     });
     let syncs_before = cluster.syncs().await?;
     let mut clients = JoinSet::new();
-    if slice.work == Work::Load {
+    if trial.workload == Workload::Load {
         // Loading has no warm-up, so every operation counts.
         shared.enter(Phase::Measured);
     }
     let mut before = (cluster.usage()?, this_process()?, Instant::now());
-    for number in 0..slice.clients {
-        clients.spawn(work(store.clone(), number, Arc::clone(&shared)));
+    for number in 0..trial.clients {
+        clients.spawn(run_client(store.clone(), number, Arc::clone(&shared)));
     }
-    let mut sum = Tally::default();
-    let joined = |clients: JoinSet<Tally>, patience| timeout(patience, clients.join_all());
-    let after = if slice.work == Work::Load {
-        let tallies = joined(clients, LOAD_PATIENCE).await.map_err(|_| {
+    let mut sum = WorkerStats::default();
+    let joined = |clients: JoinSet<WorkerStats>, limit| timeout(limit, clients.join_all());
+    let after = if trial.workload == Workload::Load {
+        let tallies = joined(clients, LOAD_TIMEOUT).await.map_err(|_| {
             // Each client has one key in flight.
-            let begun = shared.next_key.load(Ordering::Relaxed).min(shape.keys);
-            let stored = begun.saturating_sub(u64::from(slice.clients));
-            let seconds = LOAD_PATIENCE.as_secs();
-            fails(format!("{stored} of {} keys in {seconds} s; take fewer (--keys)", shape.keys))
+            let started = shared.next_key.load(Ordering::Relaxed).min(config.keys);
+            let stored = started.saturating_sub(u64::from(trial.clients));
+            let seconds = LOAD_TIMEOUT.as_secs();
+            fails(format!("{stored} of {} keys in {seconds} s; take fewer (--keys)", config.keys))
         })?;
-        tallies.into_iter().for_each(|tally| sum.merge(tally));
+        tallies.into_iter().for_each(|stats| sum.merge(stats));
         (cluster.usage()?, this_process()?, Instant::now())
     } else {
-        sleep(shape.warm_up).await;
+        sleep(config.warm_up).await;
         before = (cluster.usage()?, this_process()?, Instant::now());
         shared.enter(Phase::Measured);
-        sleep(shape.duration).await;
+        sleep(config.duration).await;
         shared.enter(Phase::Over);
         let after = (cluster.usage()?, this_process()?, Instant::now());
-        let tallies = joined(clients, LAST_PATIENCE).await.map_err(|_| {
-            let seconds = LAST_PATIENCE.as_secs();
+        let tallies = joined(clients, DRAIN_TIMEOUT).await.map_err(|_| {
+            let seconds = DRAIN_TIMEOUT.as_secs();
             fails(format!("an operation had no answer in {seconds} s after the end"))
         })?;
-        tallies.into_iter().for_each(|tally| sum.merge(tally));
+        tallies.into_iter().for_each(|stats| sum.merge(stats));
         after
     };
     cluster.check_alive()?;
-    let operations = sum.latencies.count() * slice.work.size();
+    let operations = sum.latencies.count() * trial.workload.size();
     if operations == 0 {
         let first = sum.first_failure.map(|first| format!(", the first: {first}"));
         let (failed, first) = (sum.failed, first.unwrap_or_default());
@@ -297,7 +297,7 @@ pub(super) async fn run<S: Store>(
     let each = |time: Duration| time.as_secs_f64() * 1e6 / operations as f64;
     let latency = sum.latencies.summary();
     let micros = |time: Duration| time.as_secs_f64() * 1e6;
-    Ok(Figures {
+    Ok(TrialResult {
         operations,
         failed: sum.failed,
         first_failure: sum.first_failure,
@@ -307,7 +307,7 @@ pub(super) async fn run<S: Store>(
         p99_us: micros(latency.p99),
         server_cpu_us: each(after.0.cpu.saturating_sub(before.0.cpu)),
         client_cpu_us: each(after.1.cpu.saturating_sub(before.1.cpu)),
-        syncs_per_write: slice.work.writes().then(|| syncs / sum.writes.max(1) as f64),
+        syncs_per_write: trial.workload.writes().then(|| syncs / sum.writes.max(1) as f64),
         memory_bytes: after.0.resident,
         disk_bytes: cluster.disk()?,
     })
@@ -324,12 +324,12 @@ enum Operation {
 }
 
 /// One client of the closed loop.
-struct Client<S> {
+struct Worker<S> {
     store: S,
     number: u64,
-    shared: Arc<Shared>,
+    shared: Arc<TrialState>,
     keys: KeyChooser,
-    values: ValueMaker,
+    values: ValueGenerator,
     /// The revisions of this client's keys, by key index.
     revisions: HashMap<u64, u64>,
 }
@@ -342,18 +342,20 @@ fn key(number: u64) -> Bytes {
     Bytes::from(format!("bench/{number:012}"))
 }
 
-impl<S: Store> Client<S> {
+impl<S: StoreClient> Worker<S> {
     /// Builds the next operation, for the key index `chosen`.
-    async fn prepare(&mut self, chosen: u64) -> Result<Operation, Refusal> {
+    async fn prepare(&mut self, chosen: u64) -> Result<Operation, OperationError> {
         let mut value = || Bytes::from(self.values.next_value());
-        Ok(match self.shared.slice.work {
-            Work::Load | Work::Put => Operation::Put(key(chosen), value()),
-            Work::Mixed if self.keys.one_of(WRITES) => Operation::Put(key(chosen), value()),
-            Work::Get | Work::Mixed => Operation::Get(key(chosen), Freshness::Linearizable),
-            Work::StaleGet => Operation::Get(key(chosen), Freshness::Stale),
-            Work::Swap => {
-                let clients = u64::from(self.shared.slice.clients);
-                let keys = self.shared.shape.keys;
+        Ok(match self.shared.trial.workload {
+            Workload::Load | Workload::Put => Operation::Put(key(chosen), value()),
+            Workload::Mixed if self.keys.chance(WRITE_PERCENT) => {
+                Operation::Put(key(chosen), value())
+            }
+            Workload::Get | Workload::Mixed => Operation::Get(key(chosen), Freshness::Linearizable),
+            Workload::StaleGet => Operation::Get(key(chosen), Freshness::Stale),
+            Workload::Swap => {
+                let clients = u64::from(self.shared.trial.clients);
+                let keys = self.shared.config.keys;
                 // A client owns the indexes that equal its number modulo `clients`.
                 let own = self.number + clients * (chosen % OWN_KEYS);
                 let own = own % (keys - keys % clients).max(1);
@@ -363,9 +365,9 @@ impl<S: Store> Client<S> {
                 };
                 Operation::Swap(own, revision, value())
             }
-            Work::Scan => Operation::Scan(chosen),
-            Work::Bundle => {
-                let keys = self.shared.shape.keys;
+            Workload::Scan => Operation::Scan(chosen),
+            Workload::Bundle => {
+                let keys = self.shared.config.keys;
                 let bundle = (0..BUNDLE).map(|more| (key((chosen + more) % keys), value()));
                 Operation::Bundle(bundle.collect())
             }
@@ -373,8 +375,8 @@ impl<S: Store> Client<S> {
     }
 
     /// Executes an operation and returns the number of keys written.
-    async fn carry_out(&mut self, operation: Operation) -> Result<u64, Refusal> {
-        let Shape { keys, value_size, .. } = self.shared.shape;
+    async fn execute(&mut self, operation: Operation) -> Result<u64, OperationError> {
+        let TrialConfig { keys, value_size, .. } = self.shared.config;
         match operation {
             Operation::Put(key, value) => self.store.put(key, value).await.map(|()| 1),
             Operation::Get(key, freshness) => {
@@ -398,24 +400,28 @@ impl<S: Store> Client<S> {
 }
 
 /// Runs one client's operations back to back until the trial is over.
-async fn work<S: Store>(mut store: S, number: u32, shared: Arc<Shared>) -> Tally {
-    let Shape { keys, value_size, .. } = shared.shape;
-    let slice = &shared.slice;
-    let seed = (slice.number << 32) | u64::from(number);
+async fn run_client<S: StoreClient>(
+    mut store: S,
+    number: u32,
+    shared: Arc<TrialState>,
+) -> WorkerStats {
+    let TrialConfig { keys, value_size, .. } = shared.config;
+    let trial = &shared.trial;
+    let seed = (trial.number << 32) | u64::from(number);
     store.begin_at(number as usize);
-    let mut client = Client {
+    let mut client = Worker {
         store,
         number: number.into(),
         shared: Arc::clone(&shared),
         keys: KeyChooser::new(Distribution::Uniform, keys, seed),
-        values: ValueMaker::new(slice.number, number, value_size),
+        values: ValueGenerator::new(trial.number, number, value_size),
         revisions: HashMap::new(),
     };
-    let mut tally = Tally::default();
+    let mut stats = WorkerStats::default();
     let mut again = None;
     while !shared.is(Phase::Over) {
-        let chosen = match slice.work {
-            Work::Load => {
+        let chosen = match trial.workload {
+            Workload::Load => {
                 again.take().unwrap_or_else(|| shared.next_key.fetch_add(1, Ordering::Relaxed))
             }
             _ => client.keys.next_key(),
@@ -424,37 +430,37 @@ async fn work<S: Store>(mut store: S, number: u32, shared: Arc<Shared>) -> Tally
             break;
         }
         let operation = client.prepare(chosen).await;
-        let begun = Instant::now();
+        let started = Instant::now();
         let result = match operation {
-            Ok(operation) => client.carry_out(operation).await,
-            Err(refusal) => Err(refusal),
+            Ok(operation) => client.execute(operation).await,
+            Err(error) => Err(error),
         };
-        let took = begun.elapsed();
+        let took = started.elapsed();
         let counts = shared.is(Phase::Measured);
         match result {
             Ok(written) => {
-                tally.writes += written;
+                stats.writes += written;
                 if counts {
-                    tally.latencies.record(took);
+                    stats.latencies.record(took);
                 }
             }
-            Err(Refusal(sentence)) => {
-                tally.failed += u64::from(counts);
-                tally.first_failure.get_or_insert(sentence);
+            Err(OperationError(message)) => {
+                stats.failed += u64::from(counts);
+                stats.first_failure.get_or_insert(message);
                 again = Some(chosen);
-                sleep(REST).await;
+                sleep(FAILURE_BACKOFF).await;
             }
         }
     }
-    tally
+    stats
 }
 
 /// Fails a read whose size differs from what was written.
-fn check(read: usize, written: usize, what: &str) -> Result<(), Refusal> {
+fn check(read: usize, written: usize, what: &str) -> Result<(), OperationError> {
     if read == written {
         return Ok(());
     }
-    Err(Refusal(format!("{read} {what} were read, and {written} were written")))
+    Err(OperationError(format!("{read} {what} were read, and {written} were written")))
 }
 
 #[cfg(test)]

@@ -10,63 +10,63 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// The size of the read buffer.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// The number of chunks in flight per direction at which the sender blocks.
-const PIECES_MAX: usize = 256;
+const CHUNKS_MAX: usize = 256;
 
 /// Accepts connections until it is dropped. Established ones last until either side closes them.
 #[derive(Debug)]
-pub(super) struct Relay {
+pub(super) struct DelayProxy {
     /// The listen address.
     pub(super) address: SocketAddr,
-    ends: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
 }
 
-impl Relay {
+impl DelayProxy {
     /// Starts a proxy to `to` that delays each direction by `delay`.
     ///
     /// # Errors
     /// No port is free.
-    pub(super) fn to(to: String, delay: Duration) -> io::Result<Relay> {
+    pub(super) fn start(to: String, delay: Duration) -> io::Result<DelayProxy> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let relay = Relay { address: listener.local_addr()?, ends: Arc::default() };
-        let ends = relay.ends.clone();
+        let proxy = DelayProxy { address: listener.local_addr()?, stopped: Arc::default() };
+        let stopped = proxy.stopped.clone();
         thread::spawn(move || {
-            let callers = listener.incoming().take_while(|_| !ends.load(Ordering::Acquire));
+            let callers = listener.incoming().take_while(|_| !stopped.load(Ordering::Acquire));
             for caller in callers.flatten() {
                 // The server may not be listening yet. The caller will retry.
                 let _ = TcpStream::connect(&to).and_then(|server| {
-                    pass(caller.try_clone()?, server.try_clone()?, delay)?;
-                    pass(server, caller, delay)
+                    forward(caller.try_clone()?, server.try_clone()?, delay)?;
+                    forward(server, caller, delay)
                 });
             }
         });
-        Ok(relay)
+        Ok(proxy)
     }
 }
 
-impl Drop for Relay {
+impl Drop for DelayProxy {
     fn drop(&mut self) {
-        self.ends.store(true, Ordering::Release);
+        self.stopped.store(true, Ordering::Release);
         // Wake the thread that is blocked in `accept`.
         let _ = TcpStream::connect(self.address);
     }
 }
 
 /// Forwards one direction. A separate thread keeps reading, so that delays do not accumulate.
-fn pass(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
+fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
     to.set_nodelay(true)?;
-    let (pieces, under_way) = mpsc::sync_channel(PIECES_MAX);
+    let (chunks, in_flight) = mpsc::sync_channel(CHUNKS_MAX);
     thread::spawn(move || {
-        let mut buffer = vec![0; PIECE_BYTES];
+        let mut buffer = vec![0; CHUNK_BYTES];
         while let Ok(length @ 1..) = from.read(&mut buffer)
-            && pieces.send((Instant::now() + delay, buffer[..length].to_vec())).is_ok()
+            && chunks.send((Instant::now() + delay, buffer[..length].to_vec())).is_ok()
         {}
     });
     thread::spawn(move || {
-        let passed = under_way.iter().try_for_each(|(due, piece): (Instant, Vec<u8>)| {
+        let passed = in_flight.iter().try_for_each(|(due, chunk): (Instant, Vec<u8>)| {
             thread::sleep(due.saturating_duration_since(Instant::now()));
-            to.write_all(&piece)
+            to.write_all(&chunk)
         });
         // The opposite direction detects a closed socket independently.
         let _ = passed.and_then(|()| to.shutdown(Shutdown::Write));
@@ -82,17 +82,17 @@ mod tests {
     fn bytes_and_their_end_come_late_in_both_directions() {
         let (server, delay) =
             (TcpListener::bind("127.0.0.1:0").unwrap(), Duration::from_millis(50));
-        let relay = Relay::to(server.local_addr().unwrap().to_string(), delay).unwrap();
-        let mut caller = TcpStream::connect(relay.address).unwrap();
+        let proxy = DelayProxy::start(server.local_addr().unwrap().to_string(), delay).unwrap();
+        let mut caller = TcpStream::connect(proxy.address).unwrap();
         let (mut called, _) = server.accept().unwrap();
         let send = |from: &mut TcpStream, to: &mut TcpStream| {
-            let (begun, sent) = (Instant::now(), b"0123456789".repeat(3));
+            let (started, sent) = (Instant::now(), b"0123456789".repeat(3));
             from.write_all(&sent).unwrap();
             from.shutdown(Shutdown::Write).unwrap();
             let mut received = Vec::new();
             to.read_to_end(&mut received).unwrap();
             assert_eq!(received, sent);
-            assert!(begun.elapsed() >= delay, "{:?}", begun.elapsed());
+            assert!(started.elapsed() >= delay, "{:?}", started.elapsed());
         };
         send(&mut caller, &mut called);
         send(&mut called, &mut caller);

@@ -1,0 +1,160 @@
+//! A fresh cluster with client connections, on which trials run.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use quorate_client::{Client, ClientConfig};
+use tonic::transport::{Channel, Endpoint};
+
+use super::cluster::{Cluster, ClusterSetup, StoreKind};
+use super::error::KvbenchError;
+use super::store::{Bare, Etcd, Native, OperationError};
+use super::trial::{self, Trial, TrialConfig, TrialResult, Workload};
+
+/// The kind of client that a trial uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ClientKind {
+    /// Generated gRPC stubs.
+    Bare,
+    /// `quorate_client`. Other stores fall back to `Bare`.
+    Native,
+}
+
+/// A client of any kind.
+#[derive(Clone)]
+pub(super) enum AnyClient {
+    Bare(Bare),
+    Native(Native),
+    Etcd(Etcd),
+}
+
+/// A cluster and the connections to it. Dropping it stops the cluster.
+#[derive(Debug)]
+pub(super) struct Testbed {
+    pub(super) cluster: Cluster,
+    kind: StoreKind,
+    /// The store's name in messages.
+    name: String,
+    channels: Vec<Channel>,
+    natives: Vec<Client>,
+}
+
+/// Formats a count with its noun, pluralised if needed.
+pub(super) fn plural(count: u32, noun: &str) -> String {
+    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
+}
+
+impl Testbed {
+    /// Starts an empty cluster and opens `connections` connections to each node.
+    ///
+    /// # Errors
+    /// The cluster does not start, or refuses a connection.
+    pub(super) async fn start(
+        name: &str,
+        kind: StoreKind,
+        setup: &ClusterSetup,
+        connections: u32,
+    ) -> Result<Testbed, KvbenchError> {
+        let cluster = Cluster::start(kind, setup).await?;
+        let endpoints = cluster.endpoints();
+        let channels = connect(&endpoints, connections).await?;
+        let natives = match kind {
+            StoreKind::Quorate => native(&endpoints, connections)?,
+            StoreKind::Etcd | StoreKind::Noop => Vec::new(),
+        };
+        Ok(Testbed { cluster, kind, name: name.to_owned(), channels, natives })
+    }
+
+    /// Runs a trial and prints its throughput to standard error.
+    ///
+    /// # Errors
+    /// See [`trial::run`].
+    pub(super) async fn measure(
+        &mut self,
+        client_kind: ClientKind,
+        workload: Workload,
+        clients: u32,
+        config: &TrialConfig,
+    ) -> Result<TrialResult, KvbenchError> {
+        let (name, result) = self.trial(client_kind, workload, clients, config).await?;
+        eprintln!("{name}: {:.0} per second", result.per_second);
+        Ok(result)
+    }
+
+    /// Runs a trial without printing, and returns its name and results.
+    pub(super) async fn trial(
+        &mut self,
+        client_kind: ClientKind,
+        workload: Workload,
+        clients: u32,
+        config: &TrialConfig,
+    ) -> Result<(String, TrialResult), KvbenchError> {
+        /// Gives each trial a unique id, so that no value is written twice.
+        static NUMBER: AtomicU64 = AtomicU64::new(0);
+        let name = format!("{}: {}, {}", self.name, workload.name(), plural(clients, "client"));
+        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        let trial = Trial { workload, clients, name: name.clone(), number };
+        let client = self.client(client_kind);
+        let cluster = &mut self.cluster;
+        let result = match client {
+            AnyClient::Bare(store) => trial::run(&store, cluster, config, trial).await,
+            AnyClient::Native(store) => trial::run(&store, cluster, config, trial).await,
+            AnyClient::Etcd(store) => trial::run(&store, cluster, config, trial).await,
+        }?;
+        Ok((name, result))
+    }
+
+    /// Returns a client for this cluster.
+    pub(super) fn client(&self, client_kind: ClientKind) -> AnyClient {
+        match (self.kind, client_kind) {
+            (StoreKind::Etcd | StoreKind::Noop, _) => {
+                AnyClient::Etcd(Etcd::new(self.channels.clone()))
+            }
+            (StoreKind::Quorate, ClientKind::Bare) => {
+                AnyClient::Bare(Bare::new(self.channels.clone()))
+            }
+            (StoreKind::Quorate, ClientKind::Native) => {
+                AnyClient::Native(Native::new(self.natives.clone()))
+            }
+        }
+    }
+
+    /// Compacts and defragments etcd. Quorate reclaims space automatically.
+    ///
+    /// # Errors
+    /// A node rejects the request.
+    pub(super) async fn compact(&self) -> Result<(), KvbenchError> {
+        match self.kind {
+            StoreKind::Quorate | StoreKind::Noop => Ok(()),
+            StoreKind::Etcd => {
+                let mut etcd = Etcd::new(self.channels.clone());
+                let trial = format!("{}: compaction", self.name);
+                let refused = |error: OperationError| KvbenchError::Trial { trial, why: error.0 };
+                etcd.compact().await.map_err(refused)
+            }
+        }
+    }
+}
+
+/// Opens `each` connections to every node, ordered so that neighbours go to different nodes.
+async fn connect(endpoints: &[String], each: u32) -> Result<Vec<Channel>, KvbenchError> {
+    let mut channels = Vec::new();
+    for _ in 0..each {
+        for address in endpoints {
+            let context = |error: tonic::transport::Error| {
+                KvbenchError::io(format!("cannot connect to {address}"))(std::io::Error::other(
+                    error,
+                ))
+            };
+            let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(context)?;
+            channels.push(endpoint.connect().await.map_err(context)?);
+        }
+    }
+    Ok(channels)
+}
+
+/// Native clients, each with a connection to every node.
+fn native(endpoints: &[String], each: u32) -> Result<Vec<Client>, KvbenchError> {
+    let config = ClientConfig::new(endpoints);
+    let config = config.map_err(|error| KvbenchError::Usage(error.to_string()))?;
+    Ok((0..each).map(|_| Client::new(config.clone())).collect())
+}
