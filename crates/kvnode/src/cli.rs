@@ -164,9 +164,9 @@ fn run(cli: Cli) -> Result<u8, Fatal> {
         Command::Auth(AuthCommand::Reset { data_dir }) => {
             let node = quorate_node::auth_file::mark_reset(&data_dir)?;
             print(&format!(
-                "node {node} is marked; start it again. Once a majority of the nodes with a \
-                 replica of the meta group runs with the mark, auth is disabled and every caller \
-                 that TLS lets in may do everything. Users and roles stay.\n"
+                "node {node} is marked; restart it. Once a majority of the meta group has \
+                 restarted with the mark, auth is disabled and every client that passes TLS has \
+                 full access. Users and roles are kept.\n"
             ));
             Ok(0)
         }
@@ -199,16 +199,15 @@ fn start(args: StartArgs) -> Result<(), Fatal> {
         tracing::warn!(
             offset_ms,
             drift_ppm,
-            "clock: made wrong on purpose by --clock-offset-ms or --clock-drift-ppm, which are for \
-             tests; never start a node that holds data you want to keep like this"
+            "clock: skewed by --clock-offset-ms or --clock-drift-ppm; never use these test flags \
+             with real data"
         );
         quorate_node::make_wall_clock_wrong(offset_ms, drift_ppm);
     }
     if let Some(level) = args.feature_level {
         tracing::warn!(
             level,
-            "feature level: pretended because of --feature-level, which is for tests; never start \
-             a node that holds data you want to keep like this"
+            "feature level: overridden by --feature-level; never use this test flag with real data"
         );
         quorate_node::pretend_feature_level(level);
     }
@@ -317,7 +316,7 @@ fn resolve(args: ConfigArgs, environment: &Environment) -> Result<Resolved, Fata
     config::resolve(&layers, config::default_memory()).map_err(usage)
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "it is the function of map_err")]
+#[expect(clippy::needless_pass_by_value, reason = "passed to map_err")]
 fn usage(error: ConfigError) -> Fatal {
     Fatal::Usage(error.to_string())
 }

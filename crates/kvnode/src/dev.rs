@@ -97,7 +97,7 @@ pub fn run(args: &DevArgs) -> Result<u8, Fatal> {
     let binary = match &args.node_binary {
         Some(binary) => binary.clone(),
         None => std::env::current_exe().map_err(|error| {
-            Fatal::Usage(format!("cannot find this program's own file: {error}"))
+            Fatal::Usage(format!("cannot locate the current executable: {error}"))
         })?,
     };
     let base_port = args.base_port.or_else(|| directory::stored_port(args));
@@ -140,7 +140,7 @@ fn check_ports(args: &DevArgs) -> Result<(), Fatal> {
             if let Err(error) = TcpListener::bind(address) {
                 return Err(Fatal::AddressTaken(format!(
                     "node {id} cannot listen on {address}: {error}; is another cluster running? \
-                     (--base-port takes other ports)"
+                     (use --base-port to choose other ports)"
                 )));
             }
         }
@@ -199,7 +199,7 @@ fn specs(args: &DevArgs, dir: &ClusterDir, tls: Option<&DevTls>) -> Vec<NodeSpec
 /// signal is sent when the *thread* that spawned this process exits.
 pub fn exit_with_parent() {
     if let Err(error) = quorate_platform::kill_on_parent_exit() {
-        tracing::warn!("cannot ask to be ended with the parent process: {error}");
+        tracing::warn!("cannot set the parent-death signal: {error}");
     }
     // End of input also catches a parent that exited before the call above.
     let watch = || {

@@ -55,15 +55,15 @@ pub fn probe(endpoint: &HostPort, kind: ProbeKind, timeout: Duration) -> Result<
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| format!("cannot start: {error}"))?;
+        .map_err(|error| format!("cannot start the runtime: {error}"))?;
     let name = kind.name();
     let result =
         runtime.block_on(async { tokio::time::timeout(timeout, check(endpoint, kind)).await });
     match result {
         Ok(Ok(ServingStatus::Serving)) => Ok(format!("{name}: {endpoint}")),
-        Ok(Ok(_)) => Err(format!("not {name}: {endpoint} says so itself")),
+        Ok(Ok(_)) => Err(format!("not {name}: {endpoint} reports that it is not serving")),
         Ok(Err(reason)) => Err(format!("not {name}: {endpoint}: {reason}")),
-        Err(_) => Err(format!("not {name}: {endpoint} gave no answer in {timeout:?}")),
+        Err(_) => Err(format!("not {name}: {endpoint} did not respond within {timeout:?}")),
     }
 }
 
@@ -85,7 +85,7 @@ async fn check(endpoint: &HostPort, kind: ProbeKind) -> Result<ServingStatus, St
                 Some(source) => root_cause(source),
                 None => status.message().to_owned(),
             };
-            Err(format!("what answers there is not a node's client port (--listen): {why}"))
+            Err(format!("this is not a node's client port (--listen): {why}"))
         }
         Err(status) => Err(status.message().to_owned()),
     }
@@ -134,7 +134,7 @@ mod tests {
                 .serve_with_incoming(TcpListenerStream::new(listener)),
         );
         let ready = probe(&endpoint, ProbeKind::Ready, TIMEOUT);
-        assert_eq!(ready, Err(format!("not ready: {endpoint} says so itself")));
+        assert_eq!(ready, Err(format!("not ready: {endpoint} reports that it is not serving")));
         assert_eq!(probe(&endpoint, ProbeKind::Live, TIMEOUT), Ok(format!("live: {endpoint}")));
     }
 
@@ -154,9 +154,7 @@ mod tests {
             std::future::pending(),
         ));
         let result = probe(&endpoint, ProbeKind::Ready, TIMEOUT).unwrap_err();
-        let message = format!(
-            "not ready: {endpoint}: what answers there is not a node's client port (--listen)"
-        );
+        let message = format!("not ready: {endpoint}: this is not a node's client port (--listen)");
         assert!(result.starts_with(&message), "{result}");
     }
 
@@ -166,7 +164,7 @@ mod tests {
         let endpoint = HostPort::from(listener.local_addr().unwrap());
         // The listener never responds, so the probe times out.
         let silent = probe(&endpoint, ProbeKind::Ready, Duration::from_millis(50));
-        assert_eq!(silent, Err(format!("not ready: {endpoint} gave no answer in 50ms")));
+        assert_eq!(silent, Err(format!("not ready: {endpoint} did not respond within 50ms")));
         drop(listener);
         let gone = probe(&endpoint, ProbeKind::Ready, TIMEOUT).unwrap_err();
         assert!(gone.contains("cannot connect: Connection refused"), "{gone}");

@@ -26,7 +26,7 @@ pub struct InspectArgs {
     /// Print the committed entries of one or all shards instead, as JSON lines without keys or
     /// values
     #[arg(long, value_name = "SHARD", num_args = 0..=1, conflicts_with = "output")]
-    #[expect(clippy::option_option, reason = "the flag, and its value")]
+    #[expect(clippy::option_option, reason = "both the flag and its value are optional")]
     entries: Option<Option<u64>>,
     /// Directory for the temporary copy [default: TMPDIR, or else the parent of the data directory]
     #[arg(long, value_name = "DIR")]
@@ -52,7 +52,7 @@ pub fn run(args: InspectArgs) -> Result<u8, Fatal> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Fatal::Bug(format!("cannot start: {error}")))?;
+        .map_err(|error| Fatal::Bug(format!("cannot start the runtime: {error}")))?;
     let copied = scratch.path().to_owned();
     let code = runtime.block_on(async {
         let mut interrupt = listen(SignalKind::interrupt())?;
@@ -95,7 +95,7 @@ fn inspect(source: Source, copy: &Path, args: &InspectArgs) -> Result<u8, Fatal>
         let present: Vec<String> = inspection.shards().map(|shard| shard.to_string()).collect();
         report_problems(&inspection);
         return Err(Fatal::Usage(format!(
-            "{} has no replica of shard {wanted}, only of these: {} (--entries)",
+            "{} has no replica of shard {wanted}; available shards: {} (--entries)",
             args.data_dir.display(),
             if present.is_empty() { "none".to_owned() } else { present.join(", ") }
         )));

@@ -1,7 +1,7 @@
 //! `kvnode`, the Quorate server binary: the command line, logging setup, the local `dev` cluster
 //! and the health probe. The node itself is implemented in `quorate_node`.
 
-#![allow(rustdoc::broken_intra_doc_links, reason = "the comments of flags are help texts")]
+#![allow(rustdoc::broken_intra_doc_links, reason = "doc comments on flags are help text")]
 
 mod cli;
 mod dev;

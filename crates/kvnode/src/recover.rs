@@ -55,8 +55,8 @@ pub fn run(command: &RecoverCommand) -> Result<String, Fatal> {
         RecoverCommand::Apply { .. } => {
             recovery.apply()?;
             "Done. Start the survivors. Start the others with empty directories and with --join \
-             and the survivors' peer addresses: with --initial-cluster they could found another \
-             cluster."
+             and the survivors' peer addresses: with --initial-cluster they could bootstrap \
+             another cluster."
         }
     };
     let mut table = Table::new();
@@ -86,8 +86,8 @@ pub fn run(command: &RecoverCommand) -> Result<String, Fatal> {
 fn users(auth: &AuthState) -> String {
     let mode = if auth.mode() == AuthMode::Enabled { "enabled" } else { "disabled" };
     format!(
-        "Auth is {mode}. Users and roles are kept as of revision {}: later changes, revocations \
-         too, have to be made again.\n",
+        "Auth is {mode}. Users and roles are kept as of revision {}: later changes, including \
+         revocations, must be repeated.\n",
         auth.revision
     )
 }
@@ -124,7 +124,7 @@ fn sessions(recovery: &Recovery) -> String {
             table.add_row([shard.to_string(), id.to_string(), sequence.to_string()]);
         }
     }
-    format!("{}\nSessions that only the lost nodes knew cannot be named.\n\n", table.trim_fmt())
+    format!("{}\nSessions known only to the lost nodes cannot be listed.\n\n", table.trim_fmt())
 }
 
 fn verdict(recovery: &Recovery) -> String {
@@ -135,8 +135,8 @@ fn verdict(recovery: &Recovery) -> String {
               `kvctl node replace` is enough."
             .to_owned(),
         count => format!(
-            "Acknowledged writes may be missing in {count} of {all} shards, and sessions forget \
-             them too. Undecided entries are applied."
+            "Acknowledged writes may be missing in {count} of {all} shards, along with their \
+             deduplication records. Undecided entries are applied."
         ),
     }
 }

@@ -23,8 +23,7 @@ pub fn from_environment(environment: &Environment) -> Result<Bugs, Fatal> {
     let bugs = Bugs::named(name).map_err(Fatal::Usage)?;
     warn!(
         bug = name,
-        "seeded bug: this build makes mistakes on purpose, to test the search for faults; never \
-         start a node that holds data you want to keep with it"
+        "seeded bug: enabled, so this node misbehaves on purpose; never use it with real data"
     );
     thread::Builder::new()
         .name("seeded-bug".to_owned())

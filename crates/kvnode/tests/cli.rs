@@ -1,6 +1,6 @@
 //! Black-box tests of the command line's output and exit codes.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::fs;
 use std::net::TcpListener;
@@ -57,7 +57,7 @@ fn config_show_names_each_value_and_where_it_came_from() {
 node-id 3 flag
 data-dir d1 flag
 listen 127.0.0.1:7411 environment QUORATE_LISTEN
-peer-listen - default: none: a node alone
+peer-listen - default: none for a single node
 metrics-listen - default: none
 advertise 127.0.0.1:7411 default: as listen
 advertise-client 127.0.0.1:7411 default: as advertise
@@ -67,7 +67,7 @@ join - default: none
 secret-file - default: none
 shards 16 node.toml:1
 replicas 3 default
-log-store - default: file, or as the data directory was made
+log-store - default: file, or the data directory's store
 locality - default
 memory 1GiB node.toml:2
 max-value-size 1MiB default
@@ -149,7 +149,7 @@ fn config_show_needs_no_directory_and_refuses_all_that_is_wrong() {
     let (code, _, err) = kvnode(&[], &flags);
     assert_eq!(code, 2, "{err}");
     let lines: Vec<_> = err.lines().collect();
-    assert_eq!(lines[0], "kvnode: 3 settings are rejected:");
+    assert_eq!(lines[0], "kvnode: 3 settings are invalid:");
     let starts = ["  shards is 0, ", "  replicas is 9, ", "  memory is 100, "];
     assert_eq!(lines.len(), 4, "{err}");
     assert!(starts.iter().zip(&lines[1..]).all(|(start, line)| line.starts_with(start)), "{err}");
@@ -163,7 +163,7 @@ fn start_refuses_what_it_cannot_use_before_it_touches_anything() {
     let typo = write(home.path(), "typo.toml", "shards = 8\nlisten-peer = \"x\"\n");
     let missing = home.path().join("missing.toml");
     for (arguments, sentence) in [
-        (vec!["start"], "kvnode: data-dir is not set; a node needs a directory of its own"),
+        (vec!["start"], "kvnode: data-dir is not set; every node requires its own data directory"),
         (vec!["start", &data_dir, "--config", &typo], "typo.toml:2: unknown key listen-peer"),
         (
             vec!["start", &data_dir, "--config", missing.to_str().unwrap()],
@@ -256,7 +256,7 @@ fn a_configuration_file_may_begin_with_a_byte_order_mark_but_is_utf_8() {
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     std::fs::write(&path, wide).unwrap();
     let (code, _, err) = kvnode(&[], &["config", "show", "--config", file]);
-    let sentence = "begins with the byte order mark of UTF-16; it must be UTF-8";
+    let sentence = "has a UTF-16 byte order mark, but must be UTF-8";
     assert!(code == 2 && err.contains(sentence) && err.contains(file), "{code}: {err}");
 }
 
@@ -267,7 +267,7 @@ fn a_local_cluster_has_three_nodes_and_eight_shards_unless_told_otherwise() {
     for (flag, default) in [
         ("--nodes <N>", "[default: 3]"),
         ("--shards <N>", "[default: 8]"),
-        ("--base-port <PORT>", "the metrics 50 above,"),
+        ("--base-port <PORT>", "Metrics ports are 50 higher"),
         ("--base-port <PORT>", "else 7401]"),
     ] {
         let of_flag = help.split(flag).nth(1).unwrap().split(" --").next().unwrap();
@@ -279,18 +279,17 @@ fn a_local_cluster_has_three_nodes_and_eight_shards_unless_told_otherwise() {
 #[test]
 fn the_help_of_inspect_is_fixed() {
     let golden = "\
-Show what is in the data directory of a node that is stopped; exit code 1 names damage
+Inspect a stopped node's data directory; exits with 1 if it is damaged
 
 Usage: kvnode inspect [OPTIONS] --data-dir <DIR>
 
 Options:
-      --data-dir <DIR>     Data directory of a node that is stopped; it is copied, and stays as it
-                           is
-  -o, --output <FORM>      Form of the report [default: text] [possible values: text, json]
-      --entries [<SHARD>]  Print the committed entries instead, of all shards or of one, as JSON
-                           lines without keys and values
-      --copy-dir <DIR>     Directory for the copy, which is removed at the end [default: that of
-                           TMPDIR, or else the one that the data directory is in]
+      --data-dir <DIR>     Data directory of a stopped node; it is copied and never modified
+  -o, --output <FORMAT>    Output format [default: text] [possible values: text, json]
+      --entries [<SHARD>]  Print the committed entries of one or all shards instead, as JSON lines
+                           without keys or values
+      --copy-dir <DIR>     Directory for the temporary copy [default: TMPDIR, or else the parent of
+                           the data directory]
   -h, --help               Print help (see more with '--help')
 ";
     let (code, out, err) = kvnode(&[], &["inspect", "-h"]);
@@ -315,7 +314,7 @@ fn health_of_a_node_that_is_not_there_is_no() {
     assert_eq!(kvnode(&[], &["health", "--endpoint", "nowhere"]).0, 2);
     for endpoint in ["http://user:secret@127.0.0.1:1", "user:secret@127.0.0.1:1"] {
         let (code, out, err) = kvnode(&[], &["health", "--endpoint", endpoint]);
-        assert!(code == 2 && err.contains("no user information"), "{code}: {err}");
+        assert!(code == 2 && err.contains("must not have user information"), "{code}: {err}");
         assert!(!err.contains("secret") && out.is_empty(), "{out}{err}");
     }
     for timeout in ["1s", "1500ms", "3"] {

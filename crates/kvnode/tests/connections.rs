@@ -1,6 +1,6 @@
 //! Tests of the connection limit on a real node: excess sockets must not lock clients out.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};

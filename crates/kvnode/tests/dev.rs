@@ -1,7 +1,7 @@
 //! Tests of process supervision in `kvnode dev`, mostly with shell scripts as nodes. The system
 //! tests cover the resulting cluster.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -195,7 +195,7 @@ fn a_node_that_dies_is_reported_and_stays_dead() {
     assert_eq!((state(first).is_some(), state(second)), (true, None));
     dev.signal(Signal::INT);
     assert_eq!(dev.wait().code(), Some(0));
-    assert!(!dev.seen.iter().any(|line| line.contains("n2 is started")));
+    assert!(!dev.seen.iter().any(|line| line.contains("n2 started")));
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn a_node_that_fails_is_reported_with_its_exit_status() {
     let node =
         "#!/bin/sh\ncase \"$*\" in *--node-id=2*) exit 20;; esac\nwhile read -r line; do :; done\n";
     let mut dev = Dev::start(node, &["--base-port", &base_port(3)]);
-    dev.line(&["n2 ended with exit status 20; ", "start 2 starts it again"]);
+    dev.line(&["n2 exited with status 20; ", "start 2 starts it again"]);
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn without_a_terminal_it_ends_with_its_last_node() {
     let node = "#!/bin/sh\necho storage failed >&2\nexit 20\n";
     let mut dev = Dev::start(node, &["--base-port", &base_port(3)]);
     dev.line(&["n3 | storage failed"]);
-    dev.line(&["all nodes have ended"]);
+    dev.line(&["all nodes have exited"]);
     assert_eq!(dev.wait().code(), Some(1));
 }
 
@@ -235,7 +235,7 @@ fn a_node_that_does_not_end_is_killed_by_the_second_signal() {
     let pid = dev.pid("n1");
     dev.line(&["n1 | up"]);
     dev.signal(Signal::TERM);
-    dev.line(&["ending the nodes; Ctrl-C again ends them at once"]);
+    dev.line(&["stopping the nodes; press Ctrl-C again to kill them"]);
     dev.signal(Signal::TERM);
     assert_eq!(dev.wait().code(), Some(0));
     assert_eq!(state(pid), None);
@@ -349,15 +349,14 @@ fn a_second_one_on_the_same_data_is_refused() {
         .unwrap();
     assert_eq!(wait(&mut second).code(), Some(11));
     let said = std::io::read_to_string(second.stderr.take().unwrap()).unwrap();
-    assert!(said.contains("another kvnode dev runs with the data in "), "{said}");
+    assert!(said.contains("another kvnode dev is using the data in "), "{said}");
 }
 
 #[test]
 fn ephemeral_data_is_gone_at_the_end() {
     let mut dev = Dev::start(NODE, &["--ephemeral", "--base-port", &base_port(3)]);
-    let said = dev.line(&["data ", "(deleted at the end)"]);
-    let path =
-        said.trim_start_matches("data ").trim_end_matches(" (deleted at the end)").to_owned();
+    let said = dev.line(&["data ", "(deleted on exit)"]);
+    let path = said.trim_start_matches("data ").trim_end_matches(" (deleted on exit)").to_owned();
     assert!(Path::new(&path).starts_with(dev.home.path()) && Path::new(&path).is_dir(), "{path}");
     dev.signal(Signal::TERM);
     assert_eq!(dev.wait().code(), Some(0));
@@ -422,8 +421,8 @@ exit 20
         dev.line(&["n1 | ", shown]);
     }
     let log = dev.data().join("n1.log");
-    dev.line(&["n1 ended with exit status 20; ", &format!("its log is {}", log.display())]);
-    dev.line(&["all nodes have ended"]);
+    dev.line(&["n1 exited with status 20; ", &format!("its log is {}", log.display())]);
+    dev.line(&["all nodes have exited"]);
     assert!(!dev.seen.iter().any(|line| line.contains("node: ")), "{:#?}", dev.seen);
     let lines = fs::read_to_string(log).unwrap();
     let mut lines: Vec<_> = lines.lines().filter_map(|line| line.split("node: ").last()).collect();

@@ -1,7 +1,7 @@
 //! Tests of a node's logging when the reader is slow or stalled, or when unauthenticated callers
 //! try to flood it.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;

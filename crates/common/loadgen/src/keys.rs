@@ -111,7 +111,7 @@ pub const VALUE_SIZE_MIN: usize = 16;
 impl ValueGenerator {
     /// Creates a generator of `size`-byte values for one client in one run.
     pub fn new(run: u64, client: u32, size: usize) -> Self {
-        assert!(size >= VALUE_SIZE_MIN, "values of {size} bytes cannot all differ");
+        assert!(size >= VALUE_SIZE_MIN, "values of {size} bytes cannot be unique");
         let mut template = vec![0; size];
         // Random padding keeps compression from improving the result.
         StdRng::seed_from_u64(run ^ u64::from(client)).fill_bytes(&mut template);

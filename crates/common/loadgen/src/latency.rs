@@ -32,7 +32,7 @@ impl Latencies {
     /// Adds the samples of `other`.
     pub fn merge(&mut self, other: &Latencies) {
         // Cannot fail, because both histograms have the same bounds.
-        self.0.add(&other.0).unwrap_or_else(|error| panic!("equal bounds do not add: {error}"));
+        self.0.add(&other.0).unwrap_or_else(|error| panic!("cannot merge histograms: {error}"));
     }
 
     /// Returns the number of samples.

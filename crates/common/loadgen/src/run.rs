@@ -44,11 +44,11 @@ impl fmt::Display for BenchError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             BenchError::Preparation(error) => {
-                write!(f, "the keys to read could not be stored: {error}")
+                write!(f, "cannot preload the keys to read: {error}")
             }
             BenchError::TooManyKeys { stored, keys } => {
                 let seconds = PRELOAD_TIMEOUT.as_secs();
-                write!(f, "only {stored} of {keys} keys could be stored in {seconds} s; take fewer")
+                write!(f, "preloaded only {stored} of {keys} keys in {seconds} s; use fewer keys")
             }
             BenchError::Worker(what) => write!(f, "a worker failed: {what}"),
         }

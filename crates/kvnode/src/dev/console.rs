@@ -22,11 +22,11 @@ pub(super) enum ConsoleCommand {
 }
 
 /// The output of `help`.
-pub(super) const HELP: &str = "  kill N    end node N immediately, as kill -9 does
-  pause N   stop node N; it keeps its memory and its connections
-  start N   start node N again, or let it continue
+pub(super) const HELP: &str = "  kill N    kill node N with SIGKILL
+  pause N   suspend node N with SIGSTOP; its connections stay open
+  start N   restart or resume node N
   status    print the state of each node
-  quit      end all nodes, then this program (also Ctrl-C)";
+  quit      stop all nodes and exit (also Ctrl-C)";
 
 /// Parses a line. Returns `None` if it is blank.
 pub(super) fn parse(line: &str) -> Result<Option<ConsoleCommand>, String> {
@@ -34,7 +34,7 @@ pub(super) fn parse(line: &str) -> Result<Option<ConsoleCommand>, String> {
     let node = |verb: &str, text: &str| {
         text.trim_start_matches('n')
             .parse::<u16>()
-            .map_err(|_| format!("{verb} takes the number of a node, for example: {verb} 2"))
+            .map_err(|_| format!("{verb} expects a node id, for example: {verb} 2"))
     };
     let command = match words[..] {
         [] => return Ok(None),
@@ -42,12 +42,12 @@ pub(super) fn parse(line: &str) -> Result<Option<ConsoleCommand>, String> {
         ["pause", id] => ConsoleCommand::Pause(node("pause", id)?),
         ["start", id] => ConsoleCommand::Start(node("start", id)?),
         ["kill" | "pause" | "start", ..] => {
-            return Err(format!("{0} takes the number of one node, for example: {0} 2", words[0]));
+            return Err(format!("{0} expects exactly one node id, for example: {0} 2", words[0]));
         }
         ["status"] => ConsoleCommand::Status,
         ["help" | "?"] => ConsoleCommand::Help,
         ["quit" | "exit" | "q"] => ConsoleCommand::Quit,
-        _ => return Err(format!("unknown command {:?}; help lists them", line.trim())),
+        _ => return Err(format!("unknown command {:?}; type help for a list", line.trim())),
     };
     Ok(Some(command))
 }
@@ -71,7 +71,7 @@ pub(super) fn read_commands() -> mpsc::Receiver<ConsoleCommand> {
         let _ = sender.blocking_send(ConsoleCommand::Quit);
     };
     if let Err(error) = std::thread::Builder::new().name("console".to_owned()).spawn(read) {
-        super::print_line(&format!("no commands are taken: {error}"));
+        super::print_line(&format!("cannot start the console: {error}"));
     }
     receiver
 }
@@ -92,10 +92,10 @@ mod tests {
     #[test]
     fn mistakes_are_sentences() {
         for (line, message) in [
-            ("kill", "kill takes the number of one node, for example: kill 2"),
-            ("start 1 2", "start takes the number of one node, for example: start 2"),
-            ("pause two", "pause takes the number of a node, for example: pause 2"),
-            ("dance now", "unknown command \"dance now\"; help lists them"),
+            ("kill", "kill expects exactly one node id, for example: kill 2"),
+            ("start 1 2", "start expects exactly one node id, for example: start 2"),
+            ("pause two", "pause expects a node id, for example: pause 2"),
+            ("dance now", "unknown command \"dance now\"; type help for a list"),
         ] {
             assert_eq!(parse(line), Err(message.to_owned()));
         }

@@ -51,7 +51,7 @@ impl ClusterDir {
             .map_err(failed)?;
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             return Err(Fatal::InUse(format!(
-                "another kvnode dev runs with the data in {}; use --ephemeral or another \
+                "another kvnode dev is using the data in {}; use --ephemeral or another \
                  --data-dir for a second one",
                 directory.display()
             )));
@@ -138,7 +138,7 @@ impl ClusterDir {
                 write_marker(&self.directory, &wanted).map_err(directory_error(&self.directory))
             }
             Ok(stored) => Err(Fatal::Usage(format!(
-                "the cluster in {} was created with {}, not with {}; start it as it was created, \
+                "the cluster in {} was created with {}, not with {}; use the original flags, \
                  delete it with --fresh, or keep it and use another --data-dir",
                 self.directory.display(),
                 as_flags(&stored),
@@ -172,7 +172,7 @@ pub(super) fn stored_port(args: &DevArgs) -> Option<u16> {
 
 fn directory_error(directory: &Path) -> impl Fn(io::Error) -> Fatal {
     let directory = directory.display().to_string();
-    move |error| Fatal::Usage(format!("cannot use {directory} for the data: {error}"))
+    move |error| Fatal::Usage(format!("cannot use {directory} as the data directory: {error}"))
 }
 
 /// Writes the marker atomically, by renaming a temporary file.
@@ -187,7 +187,7 @@ fn write_marker(directory: &Path, text: &str) -> io::Result<()> {
 /// Returns the default, persistent directory.
 fn default_path() -> Result<PathBuf, Fatal> {
     let strategy = etcetera::choose_base_strategy().map_err(|error| {
-        Fatal::Usage(format!("cannot find your data directory: {error}; name one with --data-dir"))
+        Fatal::Usage(format!("cannot find your data directory: {error}; set --data-dir"))
     })?;
     Ok(strategy.data_dir().join("quorate").join("dev"))
 }

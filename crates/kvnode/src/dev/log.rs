@@ -54,7 +54,7 @@ impl NodeLog {
         if let Err(error) = self.append(line)
             && !std::mem::replace(&mut self.failed, true)
         {
-            print_line(&format!("the log {} cannot be written: {error}", self.path.display()));
+            print_line(&format!("cannot write the log {}: {error}", self.path.display()));
         }
         if self.shows_all || is_important(line, self.stopping) {
             // Non-blocking, so that a stalled terminal cannot hold up the supervisor.

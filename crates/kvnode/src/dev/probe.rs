@@ -16,7 +16,7 @@ use tonic::transport::Endpoint;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The phase shown for a node that denies the status request because auth is enabled.
-pub(super) const AUTH_REQUIRED: &str = "checks its callers";
+pub(super) const AUTH_REQUIRED: &str = "requires authentication";
 
 /// The parts of a node's status that the supervisor shows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

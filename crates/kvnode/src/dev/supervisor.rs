@@ -71,7 +71,7 @@ impl Supervisor {
                 (index, status) = next_exit(&mut self.nodes) => {
                     self.report_exit(index, &status);
                     if commands.is_none() && self.all_stopped() {
-                        print_line("all nodes have ended");
+                        print_line("all nodes have exited");
                         return Ok(1);
                     }
                 }
@@ -116,13 +116,13 @@ impl Supervisor {
                  metrics {scheme}://{metrics}/metrics"
             ));
         }
-        let note = if dir.is_ephemeral() { " (deleted at the end)" } else { "" };
+        let note = if dir.is_ephemeral() { " (deleted on exit)" } else { "" };
         print_line(&format!("data {}{note}", dir.directory().display()));
         let here = if self.shows_logs { "" } else { " (--logs shows them here)" };
         print_line(&format!("logs {}{here}", dir.directory().join("n*.log").display()));
         self.print_examples();
         if interactive {
-            print_line("type help for commands, quit or Ctrl-C to end");
+            print_line("type help for commands, quit or Ctrl-C to exit");
         }
     }
 
@@ -150,7 +150,7 @@ impl Supervisor {
                 format!("{}; its log is {}", describe_exit(*status), log.display())
             }
             Ok(status) => describe_exit(*status),
-            Err(error) => format!("ended, and its status is lost: {error}"),
+            Err(error) => format!("exited; status unknown: {error}"),
         };
         print_line(&format!("n{id} {how}; start {id} starts it again"));
     }
@@ -165,7 +165,7 @@ impl Supervisor {
             }
             ConsoleCommand::Pause(id) => {
                 if self.with_running(id, DevNode::pause) {
-                    print_line(&format!("n{id} is paused; start {id} lets it go on"));
+                    print_line(&format!("n{id} is paused; start {id} resumes it"));
                 }
             }
             ConsoleCommand::Start(id) => self.start(id),
@@ -192,14 +192,14 @@ impl Supervisor {
         let Some(node) = self.find(id) else { return };
         match node.state() {
             ProcessState::Running(pid) => {
-                print_line(&format!("n{id} is running already, pid {pid}"))
+                print_line(&format!("n{id} is already running, pid {pid}"))
             }
             ProcessState::Paused(pid) => {
                 node.resume();
-                print_line(&format!("n{id} continues, pid {pid}"));
+                print_line(&format!("n{id} resumed, pid {pid}"));
             }
             ProcessState::Stopped => match node.spawn(&binary) {
-                Ok(pid) => print_line(&format!("n{id} is started, pid {pid}")),
+                Ok(pid) => print_line(&format!("n{id} started, pid {pid}")),
                 Err(error) => print_line(&format!("n{id} cannot be started: {error}")),
             },
         }
@@ -225,7 +225,7 @@ impl Supervisor {
             };
             let status = match report {
                 Some(report) => format!("{}, leads {} shards", report.phase, report.leads.len()),
-                None => "no answer".to_owned(),
+                None => "no response".to_owned(),
             };
             print_line(&format!("n{}  {}  {state}  {status}", node.spec.id, node.spec.client));
         }
@@ -240,7 +240,7 @@ impl Supervisor {
         if self.all_stopped() {
             return;
         }
-        print_line("ending the nodes; Ctrl-C again ends them at once");
+        print_line("stopping the nodes; press Ctrl-C again to kill them");
         for node in &mut self.nodes {
             node.terminate();
         }
@@ -251,9 +251,11 @@ impl Supervisor {
                 (index, status) = next_exit(&mut self.nodes) => {
                     let id = self.nodes[index].spec.id;
                     match status {
-                        Ok(status) if status.success() => print_line(&format!("n{id} ended")),
+                        Ok(status) if status.success() => print_line(&format!("n{id} exited")),
                         Ok(status) => print_line(&format!("n{id} {}", describe_exit(status))),
-                        Err(error) => print_line(&format!("n{id} ended, and its status is lost: {error}")),
+                        Err(error) => {
+                            print_line(&format!("n{id} exited; status unknown: {error}"));
+                        }
                     }
                 }
                 () = async {
@@ -274,10 +276,10 @@ impl Supervisor {
 fn describe_exit(status: ExitStatus) -> String {
     use std::os::unix::process::ExitStatusExt;
     match (status.code(), status.signal()) {
-        (Some(code), _) => format!("ended with exit status {code}"),
+        (Some(code), _) => format!("exited with status {code}"),
         (None, Some(9)) => "was killed (signal 9)".to_owned(),
-        (None, Some(signal)) => format!("was ended by signal {signal}"),
-        (None, None) => "ended".to_owned(),
+        (None, Some(signal)) => format!("was terminated by signal {signal}"),
+        (None, None) => "exited".to_owned(),
     }
 }
 
@@ -303,7 +305,8 @@ async fn until_ready(dialer: Dialer, clients: Vec<SocketAddr>) -> String {
             .iter()
             .all(|it| it.as_ref().is_some_and(|node| node.phase == probe::AUTH_REQUIRED))
         {
-            return "started: auth is enabled, so `kvctl status` as a user shows more".to_owned();
+            return "started: auth is enabled; log in and run `kvctl status` for details"
+                .to_owned();
         }
         let (led, shards) = probe::led_shards(&reports);
         let all_ready = reports.iter().all(|report| report.as_ref().is_some_and(|node| node.ready));
@@ -348,7 +351,8 @@ struct StopSignals {
 impl StopSignals {
     fn new() -> Result<Self, Fatal> {
         let on = |kind| {
-            unix::signal(kind).map_err(|error| Fatal::Bug(format!("cannot take signals: {error}")))
+            unix::signal(kind)
+                .map_err(|error| Fatal::Bug(format!("cannot install signal handlers: {error}")))
         };
         Ok(Self {
             interrupt: on(SignalKind::interrupt())?,

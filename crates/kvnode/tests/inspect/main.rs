@@ -1,7 +1,7 @@
 //! Tests of `kvnode inspect` on real data directories. The report must match the node's status and
 //! the writes made, and the directory must stay unchanged.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 mod damage;
 mod node;
@@ -234,7 +234,7 @@ async fn people_get_a_table() {
     assert!(out.ends_with("\nNothing is wrong.\n"), "{out}");
     let (code, _, err) = inspect(home.path(), &["--entries=7"]);
     assert_eq!(code, 2);
-    let sentence = "has no replica of shard 7, only of these: 0, 1, 2 (--entries)\n";
+    let sentence = "has no replica of shard 7; available shards: 0, 1, 2 (--entries)\n";
     assert!(err.ends_with(sentence), "{err}");
 }
 

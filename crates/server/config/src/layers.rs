@@ -113,8 +113,8 @@ impl Layers {
 pub fn decode_utf8(bytes: Vec<u8>) -> Result<String, String> {
     let is_utf16 = bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff");
     String::from_utf8(bytes).map_err(|error| match is_utf16 {
-        true => "it begins with the byte order mark of UTF-16; it must be UTF-8".to_owned(),
-        false => format!("it is not UTF-8: {error}"),
+        true => "the file has a UTF-16 byte order mark, but must be UTF-8".to_owned(),
+        false => format!("the file is not valid UTF-8: {error}"),
     })
 }
 

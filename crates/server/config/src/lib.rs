@@ -79,7 +79,7 @@ macros::settings! {
             match resolver.initial_address_with_peers(node_id) {
                 Some(_) if !resolver.is_set(Key::SecretFile) => (Some(listen), "as listen"),
                 Some(entry) => (Some(entry.bind_address(listen)), "the entry in initial-cluster"),
-                None => (None, "none: a node alone"),
+                None => (None, "none for a single node"),
             };
 
         /// Address to serve /metrics, /livez and /readyz on [default: none]
@@ -133,7 +133,7 @@ macros::settings! {
         /// Where to store the Raft log: sled or file [default: file; an existing data directory
         /// keeps its store]
         LogStore "log-store" log_store: Option<LogStore> =>
-            (None, "file, or as the data directory was made");
+            (None, "file, or the data directory's store");
 
         /// Locality labels; the replicas of a shard are spread over localities [default: none]
         Locality "locality" locality: BTreeMap<String, String> => (BTreeMap::new(), "");

@@ -75,7 +75,9 @@ macro_rules! settings {
 
         impl $config {
             /// Parses every setting, or computes its default, and lists the effective values.
-            fn read($resolver: &Resolver<'_>) -> Result<(Self, Vec<EffectiveSetting>), ConfigError> {
+            fn read(
+                $resolver: &Resolver<'_>,
+            ) -> Result<(Self, Vec<EffectiveSetting>), ConfigError> {
                 let mut settings = Vec::new();
                 $(let $field: $type = $resolver.read(Key::$key, &mut settings, || {
                     $(($default, ""))? $($derived)?

@@ -37,12 +37,12 @@ const FALLBACK_MEMORY: u64 = 4 << 30;
 
 /// Fixed memory use outside the budget, in bytes. See the module documentation.
 const OVERHEAD: [(&str, u64); 4] = [
-    ("program", 16 << 20),
+    ("idle process", 16 << 20),
     // One being filled, one being written, and two about to be freed.
-    ("segments of the storage engine", 4 * (8 << 20)),
-    ("parts of its cache", 40 << 20),
+    ("sled segment buffers", 4 * (8 << 20)),
+    ("sled cache shards", 40 << 20),
     // Up to 4 MiB plus the largest command, doubled.
-    ("record of the log", 2 * (6 << 20)),
+    ("log record buffer", 2 * (6 << 20)),
 ];
 /// The receive windows of a peer's two message lanes, plus the data read from them.
 const OVERHEAD_PER_PEER: u64 = 2 * 2 * (2 << 20);

@@ -86,21 +86,22 @@ fn every_setting_is_shown_once_in_order() {
 fn the_help_of_a_flag_is_the_first_paragraph_of_its_row_and_the_default() {
     let help = |key: Key| key.flag().get_help().unwrap().to_string();
     for (key, expected) in [
-        (Key::Shards, "Shards of a new cluster, 1 to 4096 [default: 64]"),
+        (Key::Shards, "Number of shards in a new cluster, 1 to 4096 [default: 64]"),
         (
             Key::PeerListen,
-            "Address to serve other nodes on; with a secret never that of --listen [default: its \
-             entry in --initial-cluster; --listen without --secret-file; nowhere for a node alone]",
+            "Address to listen on for peers; must differ from --listen if --secret-file is set \
+             [default: this node's entry in --initial-cluster; --listen without --secret-file; \
+             none for a single node]",
         ),
         (
             Key::Advertise,
-            "Address at which other nodes reach this one [default: its entry in --initial-cluster, \
-             else --peer-listen or, for a node alone, --listen]",
+            "Address advertised to peers [default: this node's entry in --initial-cluster, else \
+             --peer-listen, else --listen]",
         ),
         (
             Key::LogLevel,
-            "Least severe log line written, or a filter such as info,quorate_raft=debug \
-             [env: QUORATE_LOG] [default: info]",
+            "Minimum log level, or a filter such as info,quorate_raft=debug [env: QUORATE_LOG] \
+             [default: info]",
         ),
     ] {
         assert_eq!(help(key), expected);
@@ -187,7 +188,7 @@ fn other_nodes_are_served_where_initial_cluster_says() {
     ] {
         assert_eq!(served(&format!("1={entry},2=b:1"), listen), pair(expected, source));
     }
-    let nowhere = pair("", "default: none: a node alone");
+    let nowhere = pair("", "default: none for a single node");
     assert_eq!(served("1=127.0.0.1:7501", "127.0.0.1:7401"), nowhere);
 }
 
@@ -276,7 +277,7 @@ fn values_that_cannot_be_parsed_are_rejected_with_their_source() {
             "expected IP:PORT, for example 127.0.0.1:7401 or [::1]:7401 (names are not accepted)",
         ),
         (Key::Advertise, "node1", "expected HOST:PORT, for example node1:7401 or [::1]:7401"),
-        (Key::Advertise, "node1:0", "nothing can connect to port 0"),
+        (Key::Advertise, "node1:0", "the port must not be 0"),
         (
             Key::Advertise,
             "::1:7401",
@@ -289,16 +290,16 @@ fn values_that_cannot_be_parsed_are_rejected_with_their_source() {
         (
             Key::InitialCluster,
             "1=0.0.0.0:1",
-            "\"1=0.0.0.0:1\": no other node can connect to 0.0.0.0",
+            "\"1=0.0.0.0:1\": peers cannot connect to the wildcard address 0.0.0.0",
         ),
         (Key::InitialCluster, "", "expected at least one ID=HOST:PORT"),
         (Key::LogStore, "rocks", "expected sled or file"),
         (
             Key::Locality,
             "zone",
-            "\"zone\": expected LABEL=VALUE, each 1 to 64 of a-z A-Z 0-9 - _ . /",
+            "\"zone\": expected LABEL=VALUE, each 1 to 64 characters from a-z A-Z 0-9 - _ . /",
         ),
-        (Key::Locality, "zone=a,zone=b", "label zone is given twice"),
+        (Key::Locality, "zone=a,zone=b", "label zone is listed twice"),
         (Key::Memory, "lots", "expected a size such as 512MiB, 2GiB or 65536"),
         (Key::Memory, "99999999TiB", "the size is too large"),
         (Key::Heartbeat, "100", "expected a duration such as 500ms, 1.5s, 1m30s or 7d"),
@@ -313,7 +314,7 @@ fn values_that_cannot_be_parsed_are_rejected_with_their_source() {
 
 #[test]
 fn the_error_of_an_address_says_what_is_wrong_and_repeats_no_password() {
-    let scheme = "an address has no scheme; expected HOST:PORT, for example node1:7401";
+    let scheme = "an address must not have a scheme; expected HOST:PORT, for example node1:7401";
     for (key, value, reason) in [
         (Key::Advertise, "http://node1:7401", scheme),
         (Key::AdvertiseClient, "HTTP://node1:7401/", scheme),
@@ -333,7 +334,7 @@ fn the_error_of_an_address_says_what_is_wrong_and_repeats_no_password() {
         (Key::InitialCluster, "1=http://user:secret,secret@a:1"),
     ] {
         let error = Start { flags: &[(key, value)], ..Start::default() }.error();
-        let reason = "an address has no user information; leave out the part before the `@`";
+        let reason = "an address must not have user information; remove the part before the `@`";
         assert_eq!(error, format!("{key} (flag): {reason}"));
     }
 }
@@ -351,7 +352,7 @@ fn errors_of_limits_and_combinations_name_the_flag() {
     for (flags, message) in [
         (
             &[(Key::DataDir, "")][..],
-            "data-dir is not set; a node needs a directory of its own (--data-dir or \
+            "data-dir is not set; every node requires its own data directory (--data-dir or \
              QUORATE_DATA_DIR)",
         ),
         (
@@ -384,8 +385,8 @@ fn errors_of_limits_and_combinations_name_the_flag() {
         ),
         (
             &[(Key::ClusterName, "my cluster")],
-            "cluster-name is \"my cluster\", but must be 1 to 64 of a-z A-Z 0-9 - _ . \
-             (--cluster-name or QUORATE_CLUSTER_NAME)",
+            "cluster-name is \"my cluster\", but must be 1 to 64 characters from a-z A-Z 0-9 - _ \
+             . (--cluster-name or QUORATE_CLUSTER_NAME)",
         ),
         (
             &[(Key::InitialCluster, "1=a:1,2=b:1")],
@@ -396,8 +397,8 @@ fn errors_of_limits_and_combinations_name_the_flag() {
         ),
         (
             &[(Key::InitialCluster, "1=127.0.0.1:7401,2=b:1"), (Key::SecretFile, "s")],
-            "peer-listen is 127.0.0.1:7401, but that is the address of --listen, and a node with a \
-             secret does not serve peers on the client port; give the nodes another port, here and \
+            "peer-listen is 127.0.0.1:7401, but that is the address of --listen, and a node with \
+             a secret does not serve peers on the client port; use a separate peer port, here and \
              in initial-cluster, as in 1=127.0.0.1:7501 (--peer-listen or QUORATE_PEER_LISTEN)",
         ),
         (
@@ -407,28 +408,25 @@ fn errors_of_limits_and_combinations_name_the_flag() {
         ),
         (
             &[(Key::Listen, "0.0.0.0:7401")],
-            "listen is 0.0.0.0:7401, but it has no TLS, so anyone who reaches it can \
-             read and change everything; give --cert, --key, --client-ca and --peer-ca, listen on \
-             loopback, or allow it with --insecure \
-             (--listen or QUORATE_LISTEN)",
+            "listen is 0.0.0.0:7401, but it has no TLS, so anyone who reaches it can read and \
+             change everything; set --cert, --key, --client-ca and --peer-ca, listen on loopback, \
+             or allow it with --insecure (--listen or QUORATE_LISTEN)",
         ),
         (
             &[(Key::ClientCa, "ca.crt")],
-            "cert is not set, and client-ca needs it (--cert or QUORATE_CERT)",
+            "cert is not set, but client-ca requires it (--cert or QUORATE_CERT)",
         ),
         (
             &[(Key::PeerListen, "0.0.0.0:7501")],
-            "peer-listen is 0.0.0.0:7501, but it has no TLS, so anyone who reaches it can \
-             read and change everything; give --cert, --key, --client-ca and --peer-ca, listen on \
-             loopback, or allow it with --insecure \
-             (--peer-listen or QUORATE_PEER_LISTEN)",
+            "peer-listen is 0.0.0.0:7501, but it has no TLS, so anyone who reaches it can read \
+             and change everything; set --cert, --key, --client-ca and --peer-ca, listen on \
+             loopback, or allow it with --insecure (--peer-listen or QUORATE_PEER_LISTEN)",
         ),
         (
             &[(Key::MetricsListen, "0.0.0.0:7451")],
-            "metrics-listen is 0.0.0.0:7451, but it has no TLS, so anyone who reaches it can \
-             read and change everything; give --cert, --key, --client-ca and --peer-ca, listen on \
-             loopback, or allow it with --insecure \
-             (--metrics-listen or QUORATE_METRICS_LISTEN)",
+            "metrics-listen is 0.0.0.0:7451, but it has no TLS, so anyone who reaches it can read \
+             and change everything; set --cert, --key, --client-ca and --peer-ca, listen on \
+             loopback, or allow it with --insecure (--metrics-listen or QUORATE_METRICS_LISTEN)",
         ),
         (
             &[
@@ -437,25 +435,24 @@ fn errors_of_limits_and_combinations_name_the_flag() {
                 (Key::Listen, "0.0.0.0:7401"),
                 (Key::Insecure, "true"),
             ],
-            "advertise-client is 0.0.0.0:7401, but other machines cannot connect to that address, \
-             which means every address of this machine; give a name or an address that they can \
-             connect to (--advertise-client or QUORATE_ADVERTISE_CLIENT)",
+            "advertise-client is 0.0.0.0:7401, but other machines cannot connect to a wildcard \
+             address; use a reachable host name or IP address (--advertise-client or \
+             QUORATE_ADVERTISE_CLIENT)",
         ),
         (
             &[(Key::Listen, "0.0.0.0:7401"), (Key::Insecure, "true")],
-            "advertise is 0.0.0.0:7401, but other machines cannot connect to that address, which \
-             means every address of this machine; give a name or an address that they can connect \
-             to (--advertise or QUORATE_ADVERTISE)",
+            "advertise is 0.0.0.0:7401, but other machines cannot connect to a wildcard address; \
+             use a reachable host name or IP address (--advertise or QUORATE_ADVERTISE)",
         ),
         (
             &[(Key::Listen, "127.0.0.1:0")],
-            "advertise is 127.0.0.1:0, but nothing can connect to port 0; give the real port \
+            "advertise is 127.0.0.1:0, but port 0 is not reachable; use the actual port \
              (--advertise or QUORATE_ADVERTISE)",
         ),
         (
             &[(Key::MetricsListen, "127.0.0.1:7401")],
-            "metrics-listen is 127.0.0.1:7401, but that address already serves clients or nodes \
-             (--metrics-listen or QUORATE_METRICS_LISTEN)",
+            "metrics-listen is 127.0.0.1:7401, but that address is already used by --listen or \
+             --peer-listen (--metrics-listen or QUORATE_METRICS_LISTEN)",
         ),
         (
             &[(Key::Heartbeat, "15ms")],

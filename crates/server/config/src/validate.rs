@@ -88,7 +88,7 @@ pub(super) fn validate(config: &Config, data_dir: DataDir) -> Result<(), ConfigE
         count => {
             let messages: Vec<_> = errors.iter().map(ToString::to_string).collect();
             let messages = messages.join("\n  ");
-            Err(ConfigError::Invalid(format!("{count} settings are rejected:\n  {messages}")))
+            Err(ConfigError::Invalid(format!("{count} settings are invalid:\n  {messages}")))
         }
     }
 }
@@ -109,7 +109,8 @@ fn check_data_dir(config: &Config) -> Result<(), ConfigError> {
     if config.data_dir.as_os_str().is_empty() {
         let variable = Key::DataDir.env();
         return Err(ConfigError::Invalid(format!(
-            "data-dir is not set; a node needs a directory of its own (--data-dir or {variable})"
+            "data-dir is not set; every node requires its own data directory (--data-dir or \
+             {variable})"
         )));
     }
     Ok(())
@@ -122,7 +123,7 @@ fn check_names(config: &Config) -> Result<(), ConfigError> {
         return reject(
             Key::ClusterName,
             format!("{name:?}"),
-            "must be 1 to 64 of a-z A-Z 0-9 - _ .",
+            "must be 1 to 64 characters from a-z A-Z 0-9 - _ .",
         );
     }
     if config.node_id.0 == 0 || config.node_id.0 > u64::from(u32::MAX) {
@@ -222,14 +223,14 @@ fn check_join(config: &Config) -> Result<(), ConfigError> {
     let reason = match config {
         _ if config.join.is_empty() => return Ok(()),
         _ if config.initial_cluster.len() > 1 => {
-            "--initial-cluster is given too; a node either founds a cluster or joins one"
+            "--initial-cluster is also set; a node either bootstraps a cluster or joins one"
         }
         Config { peer_listen: None, .. } => {
-            "the members could not reach this node without --peer-listen"
+            "joining requires --peer-listen, so that the members can reach this node"
         }
         Config { secret_file: None, .. } => {
-            "only a node with the cluster's secret may join; name its file with --secret-file, or \
-             first add a secret to a cluster that has none (see docs/security.md)"
+            "joining requires the cluster's secret; set --secret-file, or first add a secret to a \
+             cluster that has none (see docs/security.md)"
         }
         _ => return Ok(()),
     };
@@ -253,7 +254,7 @@ fn check_dependencies(config: &Config) -> Result<(), ConfigError> {
     ];
     match needs.into_iter().find(|(is_set, _, has_other, _)| *is_set && !has_other) {
         Some((_, set, _, other)) => Err(ConfigError::Invalid(format!(
-            "{other} is not set, and {set} needs it (--{other} or {})",
+            "{other} is not set, but {set} requires it (--{other} or {})",
             other.env()
         ))),
         None => Ok(()),
@@ -272,7 +273,7 @@ fn check_listeners(config: &Config) -> Result<(), ConfigError> {
             return reject(
                 key,
                 address,
-                "it has no TLS, so anyone who reaches it can read and change everything; give \
+                "it has no TLS, so anyone who reaches it can read and change everything; set \
                  --cert, --key, --client-ca and --peer-ca, listen on loopback, or allow it with \
                  --insecure",
             );
@@ -283,7 +284,7 @@ fn check_listeners(config: &Config) -> Result<(), ConfigError> {
             Key::PeerListen,
             config.listen,
             "that is the address of --listen, and a node with a secret does not serve peers on \
-             the client port; give the nodes another port, here and in initial-cluster, as in \
+             the client port; use a separate peer port, here and in initial-cluster, as in \
              1=127.0.0.1:7501",
         );
     }
@@ -291,7 +292,11 @@ fn check_listeners(config: &Config) -> Result<(), ConfigError> {
         && metrics.port() != 0
         && (metrics == config.listen || Some(metrics) == config.peer_listen)
     {
-        return reject(Key::MetricsListen, metrics, "that address already serves clients or nodes");
+        return reject(
+            Key::MetricsListen,
+            metrics,
+            "that address is already used by --listen or --peer-listen",
+        );
     }
     Ok(())
 }
@@ -301,12 +306,12 @@ fn check_advertised(key: Key, address: &HostPort) -> Result<(), ConfigError> {
         return reject(
             key,
             address,
-            "other machines cannot connect to that address, which means every address of this \
-             machine; give a name or an address that they can connect to",
+            "other machines cannot connect to a wildcard address; use a reachable host name or IP \
+             address",
         );
     }
     if address.port == 0 {
-        return reject(key, address, "nothing can connect to port 0; give the real port");
+        return reject(key, address, "port 0 is not reachable; use the actual port");
     }
     Ok(())
 }

@@ -97,7 +97,7 @@ impl FromStr for HostPort {
         let (host, port) = text.rsplit_once(':').ok_or(EXPECTED)?;
         let port: u16 = port.parse().map_err(|_| EXPECTED)?;
         if port == 0 {
-            return Err("nothing can connect to port 0".to_owned());
+            return Err("the port must not be 0".to_owned());
         }
         let host = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             Some(v6) => v6.parse::<Ipv6Addr>().map_err(|_| EXPECTED)?.to_string(),
@@ -119,7 +119,8 @@ impl FromStr for HostPort {
 fn reject_url_parts(text: &str) -> Result<(), String> {
     reject_userinfo(text)?;
     if text.contains("://") {
-        let reason = "an address has no scheme; expected HOST:PORT, for example node1:7401";
+        let reason =
+            "an address must not have a scheme; expected HOST:PORT, for example node1:7401";
         return Err(reason.to_owned());
     }
     Ok(())
@@ -128,7 +129,7 @@ fn reject_url_parts(text: &str) -> Result<(), String> {
 /// Rejects user information (`user:password@`) without echoing it.
 fn reject_userinfo(text: &str) -> Result<(), String> {
     if has_userinfo(text) {
-        let reason = "an address has no user information; leave out the part before the `@`";
+        let reason = "an address must not have user information; remove the part before the `@`";
         return Err(reason.to_owned());
     }
     Ok(())
@@ -176,7 +177,10 @@ pub(super) fn parse_initial_cluster(text: &str) -> Result<BTreeMap<NodeId, HostP
         let address: HostPort =
             address.trim().parse().map_err(|reason| format!("{part:?}: {reason}"))?;
         if address.is_unspecified() {
-            return Err(format!("{part:?}: no other node can connect to {}", address.host));
+            return Err(format!(
+                "{part:?}: peers cannot connect to the wildcard address {}",
+                address.host
+            ));
         }
         if let Some((other, _)) = nodes.iter().find(|(_, known)| **known == address) {
             return Err(format!(
@@ -216,12 +220,13 @@ pub(super) fn parse_locality(text: &str) -> Result<BTreeMap<String, String>, Str
         match part.split_once('=') {
             Some((label, value)) if legal(label) && legal(value) => {
                 if labels.insert(label.to_owned(), value.to_owned()).is_some() {
-                    return Err(format!("label {label} is given twice"));
+                    return Err(format!("label {label} is listed twice"));
                 }
             }
             _ => {
                 return Err(format!(
-                    "{part:?}: expected LABEL=VALUE, each 1 to 64 of a-z A-Z 0-9 - _ . /"
+                    "{part:?}: expected LABEL=VALUE, each 1 to 64 characters from a-z A-Z 0-9 - _ \
+                     . /"
                 ));
             }
         }

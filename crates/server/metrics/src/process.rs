@@ -24,7 +24,7 @@ impl Collector for ProcessCollector {
             let metric = ConstCounter::new(seconds);
             metric.encode(encoder.encode_descriptor(
                 "process_cpu_seconds",
-                "Processor time, user and system",
+                "Total user and system CPU time",
                 None,
                 metric.metric_type(),
             )?)?;

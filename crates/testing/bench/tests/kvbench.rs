@@ -295,11 +295,11 @@ fn a_kill_of_kvbench_ends_our_servers() {
 fn what_cannot_be_is_a_sentence_and_a_code() {
     for (arguments, sentence) in [
         (&["--clients=0"][..], "'0' for '--clients"),
-        (&["--clients=1,300"], "give --connections 2 or more"),
+        (&["--clients=1,300"], "use --connections 2 or more"),
         (&["--value-size=8"], "8 is not in 16..=1048576"),
         (&["--duration=4"], "expected a duration from 1ms to 1h"),
-        (&["--versus=/none/kvnode"], "there is no server at /none/kvnode (--versus)"),
-        (&["--etcd=/none/etcd"], "there is no etcd at /none/etcd (--etcd)"),
+        (&["--versus=/none/kvnode"], "kvnode not found at /none/kvnode (--versus)"),
+        (&["--etcd=/none/etcd"], "etcd not found at /none/etcd (--etcd)"),
         (&["--etcd=/none/etcd", "--without-etcd"], "cannot be used with"),
     ] {
         let directory = directory();
@@ -316,7 +316,7 @@ fn what_cannot_be_is_a_sentence_and_a_code() {
     let output = kvbench(directory.path(), &more).output().expect("kvbench runs");
     let error = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{error}");
-    assert!(error.contains("of quorate ended by itself (exit status: 2)"), "{error}");
+    assert!(error.contains("of quorate exited unexpectedly (exit status: 2)"), "{error}");
     assert!(error.contains("expected sled or file"), "{error}");
     assert_nothing_is_left(directory.path());
 }

@@ -23,32 +23,30 @@ const SHARDS: u32 = 8;
 /// The benchmark method, shown by `--help`.
 const METHOD: &str = "\
 How the stores are compared:
-  Clusters    Three processes on 127.0.0.1 with data directories of their own below one --dir. In
-              each round every contender is visited once, and every second round goes the other way
-              round. A visit starts an empty cluster, so that nothing else runs beside it, stores
-              all keys, and measures each of --operations with each number of clients.
-  Clients     A closed loop: each client has one operation under way, and makes one attempt. Bare
-              clients of both stores are generated gRPC code over the same number of connections to
-              each node, and take these in turn, operation by operation: no routing to leaders. The
-              native client is what users of ours have: routed, with sessions, retrying.
-  Durability  Each store's default: a write is acknowledged when a majority has it behind an
-              fdatasync. Reads are linearizable in both, but for stale-get.
-  Keys        Taken equally often. No value is ever written twice.
-  etcd        Its defaults, except for a larger --quota-backend-bytes (8 GiB), which ends no long
-              run; nothing is compacted. Ours: kvnode's defaults, with --shards. Variables
-              QUORATE_* and ETCD_* of the environment do not reach the servers.
-  CPU         utime + stime of /proc/PID/stat over the measured time, of all three servers, and of
-              this process, per operation that ended in that time.
-  Syncs       fdatasyncs of the logs as the servers count them, over all three, per acknowledged
-              write: quorate_fsync_seconds_count, etcd_disk_wal_fsync_duration_seconds_count.
-              What is written later and in the background (checkpoints of ours, etcd's database)
-              is not in either.
-  Memory      VmRSS of the three servers; pages of etcd's database are mapped and count.
-  Disk        What is allocated; etcd allocates files of its log in advance, 64 MB each.
-  Ratios      Of the contender to etcd, in the same round; the median and the quartiles over the
-              rounds. Other figures are medians over the rounds.
-The servers end with this program and their data is removed. Only after kill -9 of it does etcd
-continue; kvnode ends even then.";
+  Clusters    Three processes on 127.0.0.1, with their data under --dir. Each round measures every
+              contender once, in alternating order. Only one cluster runs at a time. It starts
+              empty, loads all keys, and runs each of --operations with each number of clients.
+  Clients     A closed loop: each client has one operation in flight. For both stores, bare clients
+              are generated gRPC stubs that make one attempt and rotate over the same number of
+              connections per node, without routing to leaders. The native client is Quorate's Rust
+              client, with routing, sessions and retries.
+  Durability  Each store's default: a write is acknowledged after an fdatasync on a majority. Reads
+              are linearizable, except in stale-get.
+  Keys        Chosen uniformly. No value is written twice.
+  Settings    etcd's defaults, without compaction, and with --quota-backend-bytes raised to 8 GiB
+              for long runs. kvnode's defaults, with --shards. QUORATE_* and ETCD_* variables are
+              not passed to the servers.
+  CPU         utime + stime from /proc/PID/stat, per operation completed in the measured time.
+              Reported for the three servers together, and for this process.
+  Syncs       Log fdatasyncs on all three servers per acknowledged write, from
+              quorate_fsync_seconds_count and etcd_disk_wal_fsync_duration_seconds_count.
+              Background writes (Quorate's checkpoints, etcd's database) are excluded.
+  Memory      VmRSS of the three servers, including mapped pages of etcd's database.
+  Disk        Allocated space. etcd preallocates its log in files of 64 MB.
+  Ratios      Contender to etcd within each round, shown as the median and quartiles. Other results
+              are medians across rounds.
+On exit, kvbench stops the servers and deletes their data. If kvbench is killed with SIGKILL,
+kvnode still exits, but etcd keeps running.";
 
 /// Benchmark a three-node Quorate cluster against etcd on this machine
 #[derive(Debug, Parser)]
@@ -250,22 +248,22 @@ impl Args {
         // Clients rotate over all nodes, so they may all use the same node at once.
         if most > allowed {
             return Err(KvbenchError::Usage(format!(
-                "{most} clients (--clients) may meet on {} to one node, and a node takes \
-                 {CALLS_PER_CONNECTION} calls of one connection: give --connections {} or more",
+                "{most} clients (--clients) may share {} to one node, but a node allows \
+                 {CALLS_PER_CONNECTION} requests per connection; use --connections {} or more",
                 plural(self.connections, "connection"),
                 most.div_ceil(CALLS_PER_CONNECTION)
             )));
         }
         if self.operations.contains(&Workload::Swap) && u64::from(most) > self.keys {
             return Err(KvbenchError::Usage(format!(
-                "each of {most} clients (--clients) swaps keys of its own, and there are {} \
-                 (--keys): give more",
+                "each of {most} clients (--clients) needs its own keys to swap, but there are {} \
+                 (--keys)",
                 self.keys
             )));
         }
         if self.operations.contains(&Workload::Bundle) && self.keys < Workload::Bundle.size() {
             return Err(KvbenchError::Usage(format!(
-                "a bundle has {} different keys, and there are {} (--keys): give more",
+                "a bundle has {} different keys, but there are only {} (--keys)",
                 Workload::Bundle.size(),
                 self.keys
             )));
@@ -291,7 +289,7 @@ impl Args {
         let setup = self.common.setup(self.shards, self.log_store.clone())?;
         if let Some(other) = self.versus.as_ref().filter(|other| !other.is_file()) {
             let other = other.display();
-            return Err(KvbenchError::Usage(format!("there is no server at {other} (--versus)")));
+            return Err(KvbenchError::Usage(format!("kvnode not found at {other} (--versus)")));
         }
         let with_etcd = !self.common.without_etcd && self.versus.is_none();
         let etcd = with_etcd.then(|| etcd(self.etcd.as_ref())).transpose()?;
@@ -312,8 +310,8 @@ fn kvnode(named: Option<&PathBuf>) -> Result<PathBuf, KvbenchError> {
     };
     if !kvnode.is_file() {
         return Err(KvbenchError::Usage(format!(
-            "there is no server at {}: build it (cargo build --release --bin kvnode) or name one \
-             (--kvnode FILE)",
+            "kvnode not found at {}: build it (cargo build --release --bin kvnode) or specify its \
+             path (--kvnode FILE)",
             kvnode.display()
         )));
     }
@@ -322,11 +320,11 @@ fn kvnode(named: Option<&PathBuf>) -> Result<PathBuf, KvbenchError> {
 
 /// Locates etcd, by default in `PATH`.
 fn etcd(named: Option<&PathBuf>) -> Result<PathBuf, KvbenchError> {
-    let none = "no etcd is in PATH: install Debian's etcd-server, name one (--etcd FILE), or \
-                measure Quorate alone (--without-etcd)";
+    let none = "etcd not found in PATH: install Debian's etcd-server, specify its path (--etcd \
+                FILE), or measure only Quorate (--without-etcd)";
     match named {
         Some(etcd) if !etcd.is_file() => {
-            Err(KvbenchError::Usage(format!("there is no etcd at {} (--etcd)", etcd.display())))
+            Err(KvbenchError::Usage(format!("etcd not found at {} (--etcd)", etcd.display())))
         }
         Some(etcd) => Ok(etcd.clone()),
         None => in_path("etcd").ok_or_else(|| KvbenchError::Usage(none.to_owned())),
@@ -335,7 +333,7 @@ fn etcd(named: Option<&PathBuf>) -> Result<PathBuf, KvbenchError> {
 
 fn sibling_binary(name: &str) -> Result<PathBuf, KvbenchError> {
     let this = std::env::current_exe();
-    let this = this.map_err(KvbenchError::io("cannot find this program's own file"))?;
+    let this = this.map_err(KvbenchError::io("cannot locate the current executable"))?;
     Ok(this.with_file_name(name))
 }
 
@@ -370,8 +368,8 @@ mod tests {
         let plan = |list: &str| Args::parse_from(["kvbench", "--clients", list]).plan();
         assert_eq!(plan("256,1,256").unwrap().clients, [1, 256]);
         let message = plan("4,700").unwrap_err().to_string();
-        assert!(message.starts_with("700 clients (--clients) may meet on 1 connection"));
-        assert!(message.ends_with("give --connections 3 or more"), "{message}");
+        assert!(message.starts_with("700 clients (--clients) may share 1 connection"));
+        assert!(message.ends_with("use --connections 3 or more"), "{message}");
         let plan = |keys: &str| {
             let arguments = ["kvbench", "--operations=put,swap", "--clients=9", "--keys", keys];
             Args::parse_from(arguments).plan()
@@ -393,6 +391,6 @@ mod tests {
         let message = setup(&["--without-etcd", "--kvnode", "/none/kvnode"]);
         assert!(message.contains("/none/kvnode: build it"), "{message}");
         let message = setup(&["--kvnode", "/proc/self/exe", "--etcd", "/none/etcd"]);
-        assert_eq!(message, "there is no etcd at /none/etcd (--etcd)");
+        assert_eq!(message, "etcd not found at /none/etcd (--etcd)");
     }
 }

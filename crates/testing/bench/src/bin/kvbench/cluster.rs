@@ -128,7 +128,7 @@ impl Cluster {
         setup: &ClusterSetup,
     ) -> Result<Cluster, KvbenchError> {
         let directory = tempfile::Builder::new().prefix("kvbench-").tempdir_in(&setup.directory);
-        let context = format!("cannot make a directory in {} (--dir)", setup.directory.display());
+        let context = format!("cannot create a directory in {} (--dir)", setup.directory.display());
         let directory = directory.map_err(KvbenchError::io(context))?;
         let addresses = lease(setup.delay).map_err(KvbenchError::io("cannot find free ports"))?;
         let commands = match kind {
@@ -182,7 +182,7 @@ impl Cluster {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let none = std::io::Error::new(std::io::ErrorKind::TimedOut, "no node leads");
+        let none = std::io::Error::new(std::io::ErrorKind::TimedOut, "no leader elected");
         Err(KvbenchError::io(format!("cannot find the leader of {}", self.kind.name()))(none))
     }
 
@@ -235,7 +235,7 @@ impl Servers for Cluster {
     fn usage(&self) -> Result<Usage, KvbenchError> {
         let mut sum = Usage::default();
         for (node, number) in self.nodes.iter().zip(1..) {
-            let context = format!("cannot read what node {number} of {} takes", self.kind.name());
+            let context = format!("cannot read the usage of node {number} of {}", self.kind.name());
             let usage = node.process.usage().map_err(KvbenchError::io(context))?;
             sum.cpu += usage.cpu;
             sum.resident += usage.resident;
@@ -251,7 +251,7 @@ impl Servers for Cluster {
             let context = || format!("cannot read the metrics of node {number} of {store}");
             let page = http::get(&node.addresses.metrics, "/metrics").await;
             let page = page.map_err(KvbenchError::io(context()))?;
-            let absent = || std::io::Error::other(format!("the page has no {name}"));
+            let absent = || std::io::Error::other(format!("metric {name} is missing"));
             let count = http::metric(&page, name).ok_or_else(absent);
             sum += count.map_err(KvbenchError::io(context()))?;
         }
@@ -321,7 +321,7 @@ fn create_data_dir(home: &Path, id: usize) -> Result<String, KvbenchError> {
     // Both stores expect a private directory.
     let mut builder = fs::DirBuilder::new();
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.create(&data).map_err(KvbenchError::io(format!("cannot make {}", data.display())))?;
+    builder.create(&data).map_err(KvbenchError::io(format!("cannot create {}", data.display())))?;
     Ok(data.display().to_string())
 }
 
@@ -357,8 +357,8 @@ mod tests {
             ..ClusterSetup::default()
         };
         let message = Cluster::start(StoreKind::Etcd, &setup).await.unwrap_err().to_string();
-        let expected = "of etcd ended by itself (exit status: 4); the end of its log:\n\
-                        no such flag: --name";
+        let expected = "of etcd exited unexpectedly (exit status: 4); the end of its log:\nno \
+                        such flag: --name";
         assert!(message.contains(expected), "{message}");
         let left: Vec<_> = fs::read_dir(home.path()).unwrap().collect();
         assert_eq!(left.len(), 1, "the directory of the cluster is removed: {left:?}");

@@ -10,7 +10,7 @@ pub(super) enum KvbenchError {
     #[error("{0}")]
     Usage(String),
     /// The process received a termination signal.
-    #[error("interrupted; the servers are ended and their data is removed")]
+    #[error("interrupted; the servers were stopped and their data was deleted")]
     Interrupted,
     /// An I/O operation failed.
     #[error("{what}: {error}")]
@@ -20,7 +20,7 @@ pub(super) enum KvbenchError {
         error: io::Error,
     },
     /// A server exited unexpectedly.
-    #[error("node {node} of {store} ended by itself ({how}); the end of its log:\n{log}")]
+    #[error("node {node} of {store} exited unexpectedly ({how}); the end of its log:\n{log}")]
     Exited {
         store: &'static str,
         /// The one-based node number.

@@ -28,7 +28,7 @@ pub(super) async fn get(address: &str, path: &str) -> io::Result<String> {
         stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await?;
         body(&String::from_utf8_lossy(&response))
     };
-    let late = || io::Error::new(io::ErrorKind::TimedOut, format!("no answer in {TIMEOUT:?}"));
+    let late = || io::Error::new(io::ErrorKind::TimedOut, format!("no response in {TIMEOUT:?}"));
     timeout(TIMEOUT, fetch).await.unwrap_or_else(|_| Err(late()))
 }
 
@@ -39,7 +39,7 @@ fn body(response: &str) -> io::Result<String> {
         Some("200") => Ok(body.to_owned()),
         _ => {
             let line = head.lines().next().unwrap_or_default();
-            Err(io::Error::other(format!("the answer is `{line}`")))
+            Err(io::Error::other(format!("unexpected response `{line}`")))
         }
     }
 }
@@ -93,7 +93,7 @@ mod tests {
             "all\r\n\r\nof it"
         );
         let error = body("HTTP/1.0 503 Service Unavailable\r\n\r\nno").unwrap_err();
-        assert_eq!(error.to_string(), "the answer is `HTTP/1.0 503 Service Unavailable`");
+        assert_eq!(error.to_string(), "unexpected response `HTTP/1.0 503 Service Unavailable`");
         assert!(body("").is_err());
     }
 }

@@ -194,11 +194,11 @@ fn notes(directory: &Path) -> Vec<String> {
     const TMPFS: u64 = 0x0102_1994;
     let mut notes = Vec::new();
     if cfg!(debug_assertions) {
-        notes.push("this kvbench is a debug build: its own CPU is far from a user's".to_owned());
+        notes.push("kvbench is a debug build, so client CPU time is inflated".to_owned());
     }
     if rustix::fs::statfs(directory).is_ok_and(|is| is.f_type as u64 == TMPFS) {
         let place = directory.display();
-        notes.push(format!("{place} is in memory, where a sync costs nothing: give another --dir"));
+        notes.push(format!("{place} is on tmpfs, where syncs are free; use another --dir"));
     }
     notes
 }
@@ -211,7 +211,7 @@ fn legend(args: &Args, machine: &MachineInfo) -> String {
         "medians over {}; {} and {}; {}{}, {} keys, values of {} bytes, {}; \
          {}{}; load average before the run {:.2}",
         plural(args.rounds, "round"),
-        format_args!("slices of {}", humantime::format_duration(args.duration)),
+        format_args!("trials of {}", humantime::format_duration(args.duration)),
         format_args!("{} of warm-up", humantime::format_duration(args.warm_up)),
         plural(args.shards, "shard"),
         store.unwrap_or_default(),

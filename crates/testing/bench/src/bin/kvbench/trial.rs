@@ -241,7 +241,7 @@ pub(super) async fn run<S: StoreClient>(
     let fails = |why: String| KvbenchError::Trial { trial: trial.name.clone(), why };
     let this_process = || {
         let usage = usage::of_process(std::process::id());
-        usage.map_err(KvbenchError::io("cannot read what this process takes"))
+        usage.map_err(KvbenchError::io("cannot read this process's usage"))
     };
     let shared = Arc::new(TrialState {
         phase: AtomicU8::new(Phase::WarmUp as u8),
@@ -267,7 +267,7 @@ pub(super) async fn run<S: StoreClient>(
             let started = shared.next_key.load(Ordering::Relaxed).min(config.keys);
             let stored = started.saturating_sub(u64::from(trial.clients));
             let seconds = LOAD_TIMEOUT.as_secs();
-            fails(format!("{stored} of {} keys in {seconds} s; take fewer (--keys)", config.keys))
+            fails(format!("{stored} of {} keys in {seconds} s; use fewer (--keys)", config.keys))
         })?;
         tallies.into_iter().for_each(|stats| sum.merge(stats));
         (cluster.usage()?, this_process()?, Instant::now())
@@ -280,7 +280,7 @@ pub(super) async fn run<S: StoreClient>(
         let after = (cluster.usage()?, this_process()?, Instant::now());
         let tallies = joined(clients, DRAIN_TIMEOUT).await.map_err(|_| {
             let seconds = DRAIN_TIMEOUT.as_secs();
-            fails(format!("an operation had no answer in {seconds} s after the end"))
+            fails(format!("an operation was still in flight {seconds} s after the trial"))
         })?;
         tallies.into_iter().for_each(|stats| sum.merge(stats));
         after

@@ -21,7 +21,7 @@ pub(super) struct Usage {
 /// The process does not exist, or its `/proc` files are malformed.
 pub(super) fn of_process(pid: u32) -> io::Result<Usage> {
     let malformed = |file: &str| {
-        let message = format!("/proc/{pid}/{file} has a form that is not known here");
+        let message = format!("/proc/{pid}/{file} has an unexpected format");
         io::Error::new(io::ErrorKind::InvalidData, message)
     };
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;

@@ -18,7 +18,7 @@ pub(super) fn commands(
     home: &Path,
     addresses: &[NodeAddresses],
 ) -> Result<Vec<(PathBuf, Vec<String>)>, KvbenchError> {
-    let missing = || KvbenchError::Usage("no etcd was named (--etcd)".to_owned());
+    let missing = || KvbenchError::Usage("no etcd binary specified (--etcd)".to_owned());
     let program = setup.etcd.clone().ok_or_else(missing)?;
     let all: Vec<String> = (1..)
         .zip(addresses)

@@ -13,7 +13,7 @@ pub(super) fn commands(
     addresses: &[NodeAddresses],
 ) -> Result<Vec<(PathBuf, Vec<String>)>, KvbenchError> {
     let this = std::env::current_exe();
-    let this = this.map_err(KvbenchError::io("cannot find this program's own file"))?;
+    let this = this.map_err(KvbenchError::io("cannot locate the current executable"))?;
     let command = |(id, at): (usize, &NodeAddresses)| {
         create_data_dir(home, id)?;
         Ok((this.clone(), vec!["noop".to_owned(), at.client.clone()]))
@@ -25,7 +25,7 @@ pub(super) fn commands(
 pub(super) async fn find_unready(addresses: &[&NodeAddresses]) -> Option<(usize, String)> {
     for (at, node) in addresses.iter().enumerate() {
         if let Err(error) = TcpStream::connect(&node.client).await {
-            return Some((at, format!("does not listen: {error}")));
+            return Some((at, format!("is not listening: {error}")));
         }
     }
     None

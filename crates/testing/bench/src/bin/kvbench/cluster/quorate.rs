@@ -62,10 +62,10 @@ pub(super) async fn find_unready(
     let mut led = BTreeSet::new();
     for (at, node) in addresses.iter().enumerate() {
         let Some(status) = status(&node.client).await else {
-            return Some((at, "does not answer".to_owned()));
+            return Some((at, "does not respond".to_owned()));
         };
         if !status.ready {
-            return Some((at, format!("says that it is not ready: {}", status.detail)));
+            return Some((at, format!("is not ready: {}", status.detail)));
         }
         led.extend(led_by(&status));
     }

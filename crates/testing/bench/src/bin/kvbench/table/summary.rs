@@ -141,8 +141,8 @@ impl Summary {
         let MachineInfo { processors, load, kvnode, .. } = &self.machine;
         format!(
             "{}\n\nThree nodes and the clients on one machine with {processors} processors, load \
-             average before the run {load:.2}; {kvnode}. Each ratio is that of the better one of \
-             ours: to the better etcd, or to itself.",
+             average before the run {load:.2}; {kvnode}. Each ratio compares Quorate's better log \
+             store with the row's baseline: the best etcd, the no-op servers, or itself.",
             table.trim_fmt()
         )
     }

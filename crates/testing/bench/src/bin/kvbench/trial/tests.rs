@@ -203,10 +203,10 @@ async fn an_operation_without_an_answer_ends_the_run() {
     let started = Instant::now();
     let store = Scripted::new(Duration::from_secs(3_600));
     let message = measure(&store, Workload::Put, 1).await.unwrap_err().to_string();
-    assert_eq!(message, "it: an operation had no answer in 10 s after the end");
+    assert_eq!(message, "it: an operation was still in flight 10 s after the trial");
     assert!(started.elapsed() < Duration::from_secs(16), "{:?}", started.elapsed());
     let message = measure(&store, Workload::Load, 2).await.unwrap_err().to_string();
-    assert_eq!(message, "it: 0 of 50 keys in 600 s; take fewer (--keys)");
+    assert_eq!(message, "it: 0 of 50 keys in 600 s; use fewer (--keys)");
 }
 
 #[tokio::test(start_paused = true)]
