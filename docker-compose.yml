@@ -1,12 +1,12 @@
-# A cluster of three nodes on this machine:
+# A local three-node cluster:
 #
 #   docker-compose up --build --detach
 #   docker-compose ps
 #   docker-compose exec node1 kvctl status
 #
-# Clients on this machine use 127.0.0.1:7401, 7402 and 7403. It has no TLS, so ports are
-# published on 127.0.0.1 only, and traffic between nodes stays on the network of the containers.
-# docs/deployment.md has the details, and deploy/compose-tls.yml adds TLS.
+# Clients on the host use 127.0.0.1:7401, 7402 and 7403. There is no TLS, so ports are published
+# only on 127.0.0.1, and peer traffic stays on the container network. See docs/deployment.md for
+# details, and deploy/compose-tls.yml to add TLS.
 
 x-image: &image
   build:
@@ -28,8 +28,8 @@ x-image: &image
 x-node: &node
   <<: *image
   restart: unless-stopped
-  # Longer than a node takes to stop in order: 5 s to hand over leaderships, 20 s to finish what is
-  # in flight, and a checkpoint.
+  # Covers a graceful shutdown: 5 s for leadership transfers, 20 s for requests in flight, and a
+  # checkpoint.
   stop_grace_period: 45s
   depends_on:
     secret: {condition: service_completed_successfully}
@@ -40,8 +40,8 @@ x-node: &node
     start_period: 30s
     retries: 3
 
-# Settings are environment variables, not flags, so that `kvnode health` inside the container reads
-# the same ones. Nodes wait for one another by themselves, in any order.
+# Settings are environment variables, not flags, so that `kvnode health` in the container sees them
+# too. Nodes can start in any order.
 x-settings: &settings
   QUORATE_PEER_LISTEN: 0.0.0.0:7501
   QUORATE_SECRET_FILE: /secret/quorate.secret
@@ -49,15 +49,15 @@ x-settings: &settings
   QUORATE_MEMORY: ${NODE_MEMORY:-512MiB}
   QUORATE_SHARDS: "64"
   QUORATE_LOG: ${NODE_LOG:-info}
-  # Without TLS a node listens beyond loopback only with this setting.
+  # Required to listen on non-loopback addresses without TLS.
   QUORATE_INSECURE: "true"
 
-x-founder: &founder
+x-initial-member: &initial-member
   <<: *settings
   QUORATE_INITIAL_CLUSTER: 1=node1:7501,2=node2:7501,3=node3:7501
 
 services:
-  # Makes the secret that the nodes prove to each other, the first time, and ends.
+  # Generates the cluster secret if it does not exist, then exits.
   secret:
     <<: *image
     command: ["secret", "--if-absent", "--out", "/secret/quorate.secret"]
@@ -68,10 +68,10 @@ services:
   node1:
     <<: *node
     environment:
-      <<: *founder
+      <<: *initial-member
       QUORATE_NODE_ID: "1"
       QUORATE_LISTEN: 0.0.0.0:7401
-      # Where clients on this machine reach the node: its published port.
+      # Clients on the host connect to the published port.
       QUORATE_ADVERTISE_CLIENT: 127.0.0.1:${NODE1_PORT:-7401}
     ports:
       - 127.0.0.1:${NODE1_PORT:-7401}:7401
@@ -81,7 +81,7 @@ services:
   node2:
     <<: *node
     environment:
-      <<: *founder
+      <<: *initial-member
       QUORATE_NODE_ID: "2"
       QUORATE_LISTEN: 0.0.0.0:7402
       QUORATE_ADVERTISE_CLIENT: 127.0.0.1:${NODE2_PORT:-7402}
@@ -93,7 +93,7 @@ services:
   node3:
     <<: *node
     environment:
-      <<: *founder
+      <<: *initial-member
       QUORATE_NODE_ID: "3"
       QUORATE_LISTEN: 0.0.0.0:7403
       QUORATE_ADVERTISE_CLIENT: 127.0.0.1:${NODE3_PORT:-7403}
@@ -102,11 +102,11 @@ services:
       - 127.0.0.1:${NODE3_METRICS_PORT:-7453}:7451
     volumes: ["node3:/data", "secret:/secret:ro"]
 
-  # Two more, which join the cluster: docker-compose --profile five up --build --detach
+  # Two optional nodes that join later: docker-compose --profile five up --build --detach
   node4:
     <<: *node
     profiles: [five]
-    # It ends with exit code 0 when it is decommissioned.
+    # A decommissioned node exits with code 0 and must stay stopped.
     restart: on-failure
     environment:
       <<: *settings
@@ -123,7 +123,7 @@ services:
   node5:
     <<: *node
     profiles: [five]
-    # It ends with exit code 0 when it is decommissioned.
+    # A decommissioned node exits with code 0 and must stay stopped.
     restart: on-failure
     environment:
       <<: *settings

@@ -1,24 +1,24 @@
-# One image with both programs, kvnode and kvctl, the list of what they are made of, and nothing else.
+# A minimal image with kvnode, kvctl and their software bill of materials.
 #
 #   docker build -f deploy/Dockerfile -t quorate .
 #
-# The build stage needs cargo, rustc, a C linker and the static C library; any image that has them
-# will do. Where none can be pulled, deploy/base-image.sh makes one of the system it runs on.
+# The build stage needs cargo, rustc, a C linker and the static C library. If you cannot pull an
+# image that has them, deploy/base-image.sh builds one from the host system.
 ARG RUST_BASE=rust:1.95-slim-bookworm
 FROM ${RUST_BASE} AS build
-# The profile of Cargo.toml. "release" is built in less time, for slower programs.
+# The Cargo profile. "release" builds faster but produces slower binaries.
 ARG PROFILE=dist
-# How much the compiler optimises; less makes the build faster and the programs slower.
+# A lower optimisation level builds faster but produces slower binaries.
 ARG OPT_LEVEL=3
-# The parts of a crate that are compiled in parallel. More help only on a machine with many cores.
+# Parallel code generation units per crate. Raising this helps only with many cores.
 ARG CODEGEN_UNITS=1
 
 WORKDIR /src
 COPY . .
 
-# The target is named, although it is the machine's own, because flags then reach the programs alone
-# and not what cargo builds for itself (build scripts and macros cannot be static). What is not copied
-# out is removed in the same step, since engines keep the result of each. Huge pages speed rustc up.
+# An explicit --target keeps RUSTFLAGS away from build scripts and procedural macros, which cannot
+# be static. Build artifacts are deleted in the same step, to keep them out of the cached layer.
+# Huge pages speed up rustc.
 RUN set -e; \
     target="$(rustc -vV | sed -n 's/^host: //p')"; \
     export RUSTFLAGS="-C target-feature=+crt-static" \
@@ -37,7 +37,7 @@ FROM scratch
 COPY --from=build /out/bin/ /usr/local/bin/
 COPY --from=build /out/etc/ /etc/
 COPY --from=build /out/sbom.json /usr/share/quorate/
-# A new volume takes over the owner of the directory it is mounted on.
+# A new volume inherits the owner of its mount point.
 COPY --from=build --chown=10001:10001 /out/data/ /data/
 COPY --from=build --chown=10001:10001 /out/secret/ /secret/
 

@@ -1,12 +1,12 @@
 #!/bin/sh
-# Makes an image to build Quorate in, of the toolchain, compiler and libraries of this very system:
-# for machines that cannot pull one.
+# Creates a build image from this system's Rust toolchain, C compiler and libraries, for machines
+# that cannot pull one.
 #
 #   deploy/base-image.sh [NAME]          # default: quorate-build-base
 #   RUST_BASE=quorate-build-base docker-compose up --build --detach
 #
-# Needs a Debian-like system with rustc, cargo, cc, the static C library and tar. The image takes about
-# 2 GB; it holds programs and certificates, nothing of the user's own directory.
+# Needs a Debian-like system with rustc, cargo, cc, the static C library and tar. The image is about
+# 2 GB. It contains tools and CA certificates, but no personal files.
 set -eu
 
 name="${1:-quorate-build-base}"
@@ -23,21 +23,21 @@ work="$(mktemp -d)"
 trap 'rm -rf "$work"' EXIT INT TERM
 list="$work/files"
 : > "$list"
-add() { # Adds what there is of the given paths.
+add() { # Adds the given paths that exist.
     for path in "$@"; do
         if [ -e "/$path" ] || [ -L "/$path" ]; then echo "$path" >> "$list"; fi
     done
 }
 
-# The file hierarchy as Debian has it: some of these are links into usr.
+# On Debian, some of these are symlinks into usr.
 add bin sbin lib lib32 lib64 libx32
 add usr/bin usr/sbin usr/lib64 usr/lib/gcc usr/libexec/gcc usr/include usr/share/zoneinfo
 add etc/alternatives etc/ld.so.conf etc/ld.so.conf.d etc/ld.so.cache etc/nsswitch.conf etc/debian_version
-# Of the libraries what is needed to link: other programs' plugins are left out.
+# Only top-level libraries are needed for linking. Subdirectories hold other programs' plugins.
 (cd / && find "usr/lib/$machine" -maxdepth 1 \( -type f -o -type l \)) >> "$list"
 add "usr/lib/$machine/perl-base"
 
-# The certificates this system trusts, in the place where programs look for them.
+# Install the host's trusted CA certificates at the standard path.
 mkdir -p "$work/root/etc/ssl/certs" "$work/root/tmp" "$work/root/root"
 chmod 1777 "$work/root/tmp"
 for bundle in "${SSL_CERT_FILE:-}" /etc/ssl/certs/ca-certificates.crt; do

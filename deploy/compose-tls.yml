@@ -1,19 +1,19 @@
-# Adds TLS to ../docker-compose.yml; docs/deployment.md#with-tls has the commands. The certificates are in the
-# volume of the secret, where every node can read all keys, that of the authority too. That will do on one
-# machine; on several, give each node its own files alone.
+# Adds TLS to ../docker-compose.yml; see docs/deployment.md#with-tls. The certificates are in the
+# shared secret volume, so every node can read all private keys, including the CA's. That is
+# acceptable on one machine. Across machines, give each node only its own files.
 
 x-tls: &tls
   QUORATE_INSECURE: "false"
   QUORATE_CLIENT_CA: /secret/certs/ca.crt
   QUORATE_PEER_CA: /secret/certs/ca.crt
   QUORATE_CRL: /secret/certs/ca.crl
-  # kvctl inside a container is the user root.
+  # Inside a container, kvctl authenticates as the user root.
   KVCTL_CACERT: /secret/certs/ca.crt
   KVCTL_CERT: /secret/certs/client-root.crt
   KVCTL_KEY: /secret/certs/client-root.key
 
 services:
-  # `kvctl cert` keeps its files in certs/ of the working directory.
+  # `kvctl cert` writes to certs/ in the working directory.
   secret:
     working_dir: /secret
 

@@ -1,10 +1,11 @@
 #!/bin/sh
-# Builds the fastest kvnode, by profile-guided optimisation: a first build counts its branches under the
-# loads of kvbench, and a second one is laid out by these counts.
+# Builds kvnode with profile-guided optimisation: runs an instrumented build under kvbench, then
+# rebuilds with the collected profile.
 #
-#   deploy/pgo.sh          # prints the path of the program
+#   deploy/pgo.sh          # prints the path of the binary
 #
-# Needs the llvm-profdata of rustc's own LLVM: `rustup component add llvm-tools`, or one in PATH.
+# Needs an llvm-profdata that matches rustc's LLVM: `rustup component add llvm-tools`, or one in
+# PATH.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -21,7 +22,7 @@ out="$(realpath -m "${CARGO_TARGET_DIR:-target}")/pgo"
 kvnode="$out/$host/dist/kvnode"
 rm -rf "$out/counts"
 
-# The target is named so that the flag does not reach build scripts and macros.
+# An explicit --target keeps RUSTFLAGS away from build scripts and procedural macros.
 build() {
     RUSTFLAGS="${RUSTFLAGS:-} $1" \
         cargo build --profile dist --locked --target "$host" --target-dir "$out" --bin kvnode
@@ -31,13 +32,13 @@ load() {
         --kvnode "$kvnode" --without-etcd --rounds 1 --keys 20000 --warm-up 100ms --duration 2s "$@" >/dev/null
 }
 
-say "building a kvnode that counts"
+say "building an instrumented kvnode"
 build -Cprofile-generate
-say "counting"
+say "collecting a profile"
 load --operations put,get,stale-get,mixed,swap --clients 64
-# Enough bytes for checkpoints, and for reads of what they wrote.
+# Larger values exercise checkpoints and reads of checkpointed data.
 load --operations put,get,scan --clients 8 --value-size 4096
 llvm-profdata merge --output "$out/kvnode.profdata" "$out/counts"
-say "building by the counts"
+say "rebuilding with the profile"
 build "-Cprofile-use=$out/kvnode.profdata"
 echo "$kvnode"

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Prints what kvnode and kvctl are made of, as CycloneDX JSON: each package that cargo links into them,
-# or runs as a macro, with its version and licence. The image has it as /usr/share/quorate/sbom.json.
+# Prints the software bill of materials of kvnode and kvctl as CycloneDX JSON: each linked crate and
+# procedural macro, with its version and licence. The image has it at /usr/share/quorate/sbom.json.
 set -eu
 
 packages="$(cargo tree --locked --package quorate-kvnode --package quorate-kvctl --edges normal \
@@ -11,7 +11,7 @@ echo "$packages" | awk -F'|' '
         split($2, words, " ")
         name = words[1]; version = substr(words[2], 2); licence = $1
         if (seen[name, version]++) next
-        # An older way to write a choice.
+        # A slash is the legacy spelling of OR.
         gsub(/ *\/ */, " OR ", licence)
         printf "%s{\"type\": \"library\", \"name\": \"%s\", \"version\": \"%s\", ", count++ ? ",\n" : "", name, version
         sub(/\+/, "%2B", version)

@@ -1,5 +1,5 @@
-# What an operator is woken for (critical) or should look at today (warning). Each has its section
-# in docs/monitoring.md. Some use what rules.yml records.
+# Critical alerts should page an operator; warnings need attention the same day. Each has a runbook
+# section in docs/monitoring.md. Some depend on the recording rules in rules.yml.
 groups:
   - name: quorate
     rules:
@@ -11,10 +11,10 @@ groups:
           severity: critical
         annotations:
           summary: >-
-            {{ $labels.instance }} does not answer
+            {{ $labels.instance }} is down
           description: >-
-            Prometheus could not scrape the node for a minute. The shards that it has
-            a copy of are one failure closer to losing their quorum.
+            Prometheus has not been able to scrape the node for a minute. Shards with a replica on
+            it are one failure closer to losing quorum.
           runbook: "docs/monitoring.md#quoratenodedown"
       - alert: QuorateNodeNotReady
         expr: quorate_ready == 0
@@ -23,10 +23,10 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.instance }} takes no requests
+            {{ $labels.instance }} is not ready
           description: >-
-            The process runs and has not been ready for five minutes: it forms a
-            cluster, starts, drains, or its storage did not open.
+            The node is running but has not been ready for five minutes. It is bootstrapping,
+            starting or draining, or its storage failed to open.
           runbook: "docs/monitoring.md#quoratenodenotready"
       - alert: QuorateStalled
         expr: quorate_live == 0
@@ -35,10 +35,10 @@ groups:
           severity: critical
         annotations:
           summary: >-
-            {{ $labels.instance }} stands still
+            {{ $labels.instance }} is stalled
           description: >-
-            A loop of the engine or a write to the disk has not moved for at least
-            five seconds, and this has lasted for half a minute.
+            The liveness check has failed for 30 seconds. It fails when an event loop or a disk
+            write makes no progress for five seconds.
           runbook: "docs/monitoring.md#quoratestalled"
       - alert: QuorateShardWithoutLeader
         expr: quorate_groups_without_leader > 0
@@ -47,10 +47,10 @@ groups:
           severity: critical
         annotations:
           summary: >-
-            {{ $value }} groups have no leader, says {{ $labels.instance }}
+            {{ $labels.instance }} reports {{ $value }} groups without a leader
           description: >-
-            The node has known no leader of these groups for a minute. Unless it alone
-            is cut off, their keys can be neither written nor read linearizably.
+            The node has seen no leader for these groups for a minute. Unless only this node is
+            partitioned, they cannot serve writes or linearizable reads.
           runbook: "docs/monitoring.md#quorateshardwithoutleader"
       - alert: QuoratePeerUnreachable
         expr: quorate_peer_connected == 0
@@ -59,10 +59,10 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.instance }} does not reach node {{ $labels.peer }}
+            {{ $labels.instance }} cannot reach node {{ $labels.peer }}
           description: >-
-            Without one of three copies a shard continues, and loses its quorum with
-            the next one. While this lasts, writes are on fewer disks than intended.
+            A shard with three replicas keeps serving, but another failure would cost it its quorum.
+            Writes are under-replicated in the meantime.
           runbook: "docs/monitoring.md#quoratepeerunreachable"
       - alert: QuorateFollowerBehind
         expr: quorate_replication_lag_entries > 10000
@@ -73,8 +73,8 @@ groups:
           summary: >-
             A follower is {{ $value }} entries behind {{ $labels.instance }}
           description: >-
-            A replica of a shard led there does not catch up. Until it does, the shard
-            has one copy fewer that could take over.
+            A follower of a shard led by this node is not catching up. Until it does, the shard has
+            one fewer replica that can become leader.
           runbook: "docs/monitoring.md#quoratefollowerbehind"
       - alert: QuorateReplicaDamaged
         expr: quorate_replicas_damaged > 0
@@ -82,10 +82,10 @@ groups:
           severity: critical
         annotations:
           summary: >-
-            {{ $value }} replicas of {{ $labels.instance }} are damaged
+            {{ $value }} replicas on {{ $labels.instance }} are damaged
           description: >-
-            What the disk holds of them contradicts itself or the log. They serve
-            nothing, and their shards have one copy fewer.
+            Their stored data is corrupt or inconsistent with the log. They do not serve requests,
+            so their shards are under-replicated.
           runbook: "docs/monitoring.md#quoratereplicadamaged"
       - alert: QuorateZoneRisk
         expr: max without (instance) (quorate_groups_at_zone_risk) > 0
@@ -106,11 +106,10 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.instance }} takes deletes only
+            {{ $labels.instance }} is low on disk space and rejects new values
           description: >-
-            Less than the reserve of its disk is free. Writes of values to the shards
-            that it leads are refused with DISK_FULL, and it gives its leaderships
-            away.
+            Free space is below the reserve. Shards led by this node accept deletes but reject new
+            values with DISK_FULL, and leadership moves to other nodes.
           runbook: "docs/monitoring.md#quoratedisklow"
       - alert: QuorateDiskCritical
         expr: quorate_disk_level == 2
@@ -119,10 +118,10 @@ groups:
           severity: critical
         annotations:
           summary: >-
-            {{ $labels.instance }} takes no writes
+            {{ $labels.instance }} is out of disk space and rejects all writes
           description: >-
-            Less than a quarter of the reserve is free: the node refuses every write
-            and acknowledges no entries.
+            Free space is below a quarter of the reserve. The node rejects all writes and does not
+            acknowledge log entries.
           runbook: "docs/monitoring.md#quoratediskcritical"
       - alert: QuorateDiskFilling
         expr: >-
@@ -133,10 +132,10 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            The disk of {{ $labels.instance }} is full within four hours
+            The disk of {{ $labels.instance }} will be full within four hours
           description: >-
-            If the last hour is typical. The node refuses writes before that, when its
-            reserve is reached.
+            This is extrapolated from the last hour. The node starts rejecting writes earlier, when
+            free space falls below the reserve.
           runbook: "docs/monitoring.md#quoratediskfilling"
       - alert: QuorateFsyncSlow
         expr: instance:quorate_fsync_seconds:p99_5m > 0.1
@@ -145,11 +144,10 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            One barrier in a hundred of {{ $labels.instance }} takes {{ $value |
-            humanizeDuration }}
+            p99 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}
           description: >-
-            Each write waits for a barrier on a majority of its replicas, so this is
-            the latency of writes.
+            Every write waits for an fsync on a majority of its replicas, so slow syncs increase
+            write latency.
           runbook: "docs/monitoring.md#quoratefsyncslow"
       - alert: QuorateClockOffset
         expr: abs(quorate_clock_offset_seconds) > 0.5
@@ -158,11 +156,11 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            Node {{ $labels.peer }} and {{ $labels.instance }} differ by {{ $value }}
+            The clocks of node {{ $labels.peer }} and {{ $labels.instance }} differ by {{ $value }}
             s
           description: >-
-            No data is at risk, and writes continue: log time follows the median of
-            the clocks. Expiry of sessions and the times that people read suffer.
+            No data is at risk and writes continue, because log time follows the median clock.
+            Session expiry and displayed timestamps may be inaccurate.
           runbook: "docs/monitoring.md#quorateclockoffset"
       - alert: QuorateManyElections
         expr: >-
@@ -175,8 +173,8 @@ groups:
           summary: >-
             {{ $value | humanize }} elections within ten minutes
           description: >-
-            More than three for each group of a node: leaders are lost again and
-            again, by a slow disk, a busy machine, or a network that drops packets.
+            There were more than three elections per group. Likely causes are a slow disk, an
+            overloaded machine or packet loss.
           runbook: "docs/monitoring.md#quoratemanyelections"
       - alert: QuorateRequestsFail
         expr: job:quorate_requests_failed:ratio_rate5m > 0.01
@@ -185,10 +183,9 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ $value | humanizePercentage }} of all requests fail
+            {{ $value | humanizePercentage }} of requests are failing
           description: >-
-            More than one in a hundred answers is an error of the cluster, not of the
-            caller. Clients retry most of them.
+            More than 1% of requests fail with a server-side error. Clients retry most of them.
           runbook: "docs/monitoring.md#quoraterequestsfail"
       - alert: QuorateOverloadShed
         expr: >-
@@ -199,11 +196,10 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.instance }} refuses {{ $value | humanize }} requests a second
-            ({{ $labels.reason }})
+            {{ $labels.instance }} is shedding {{ $value | humanize }} requests per second ({{
+            $labels.reason }})
           description: >-
-            There is more load than the node can do in time. What it refuses is not
-            applied, and clients retry it later.
+            The node is overloaded. Rejected requests are not applied, and clients retry them later.
           runbook: "docs/monitoring.md#quorateoverloadshed"
       - alert: QuorateDeltaFull
         expr: >-
@@ -213,10 +209,10 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.instance }} refuses writes until checkpoints catch up
+            {{ $labels.instance }} is rejecting writes until checkpoints catch up
           description: >-
-            Applied state is written to the database more slowly than it grows: the
-            disk is too slow for the writes, or memory is too small.
+            Writes are applied faster than they are checkpointed. The disk is too slow for the load,
+            or the memory budget is too small.
           runbook: "docs/monitoring.md#quoratedeltafull"
       - alert: QuorateTermJumped
         expr: quorate_term_jumps_total > 0
@@ -224,10 +220,10 @@ groups:
           severity: critical
         annotations:
           summary: >-
-            {{ $labels.instance }} saw a term jump further than elections do
+            {{ $labels.instance }} saw an implausibly large jump in a Raft term
           description: >-
-            A program that knows the secret of the cluster sent it: a bug or a
-            forgery.
+            The sender was accepted as a peer, so the cause is a bug or a message forged by someone
+            who has the cluster secret.
           runbook: "docs/monitoring.md#quoratetermjumped"
       - alert: QuorateStrangers
         expr: rate(quorate_peer_calls_unproven_total[5m]) > 0
@@ -236,11 +232,10 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            Callers without the secret reach the peer listener of {{ $labels.instance
-            }}
+            Peer authentication is failing on {{ $labels.instance }}
           description: >-
-            They learn and change nothing. A node with another secret, or a program
-            that should not reach this port.
+            The callers cannot read or change anything. Either a node has the wrong secret, or
+            another program is connecting to the peer port.
           runbook: "docs/monitoring.md#quoratestrangers"
       - alert: QuorateCertificateExpires
         expr: quorate_certificate_expiry_seconds - time() < 14 * 86400
@@ -248,9 +243,9 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.file }} of {{ $labels.instance }} expires within two weeks
+            {{ $labels.file }} on {{ $labels.instance }} expires within two weeks
           description: >-
-            Connections end when the certificate that they began with does.
+            Established connections are also closed when their certificate expires.
           runbook: "docs/monitoring.md#quoratecertificateexpires"
       - alert: QuorateAuditIncomplete
         expr: increase(quorate_audit_missed_total[5m]) > 0
@@ -258,9 +253,9 @@ groups:
           severity: critical
         annotations:
           summary: >-
-            The audit log of {{ $labels.instance }} has no room for calls
+            The audit log on {{ $labels.instance }} cannot keep up
           description: >-
-            They are served without a line, or refused, as audit-full says.
+            Requests are served without an audit record or rejected, depending on audit-full.
           runbook: "docs/monitoring.md#quorateauditincomplete"
       - alert: QuorateAuthUnconfirmed
         expr: rate(quorate_auth_unconfirmed_total[5m]) > 0
@@ -269,7 +264,7 @@ groups:
           severity: critical
         annotations:
           summary: >-
-            {{ $labels.instance }} refuses calls: its users are not confirmed
+            {{ $labels.instance }} is rejecting requests because its auth lease expired
           description: >-
-            It has not reached a majority of the meta group within auth-lease.
+            The node has not reached a majority of the meta group within auth-lease.
           runbook: "docs/monitoring.md#quorateauthunconfirmed"

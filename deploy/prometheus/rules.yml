@@ -1,10 +1,10 @@
-# What a dashboard asks for again and again, computed once. Names are level:metric:operations.
+# Recording rules for frequent queries, named level:metric:operations.
 groups:
   - name: quorate
     rules:
       - record: job_method_code:quorate_requests:rate5m
         expr: sum by (job, method, code) (rate(quorate_requests_total[5m]))
-      # Of all requests, the share that a client saw fail for a reason of the cluster.
+      # The fraction of requests that failed with a server-side error.
       - record: job:quorate_requests_failed:ratio_rate5m
         expr: >-
           sum by (job) (rate(quorate_requests_total{

@@ -1,6 +1,6 @@
-# How Prometheus scrapes three nodes, with the rules and alerts beside this file. The addresses are
-# the `metrics-listen` of the nodes: here those of docker-compose.yml and of `kvnode dev`. For nodes
-# with TLS the job needs the lines at the end.
+# An example Prometheus configuration for three nodes. The targets are their `metrics-listen`
+# addresses, here those of docker-compose.yml and `kvnode dev`. For nodes with TLS, uncomment the
+# last lines.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -10,7 +10,7 @@ rule_files:
   - alerts.yml
 
 scrape_configs:
-  # The alerts look for this name of the job.
+  # The alerts depend on this job name.
   - job_name: quorate
     static_configs:
       - targets:
