@@ -300,7 +300,7 @@ fn resolve(args: ConfigArgs, environment: &Environment) -> Result<Resolved, Fata
         Some(path) => {
             let read = config::expand_home(path.clone())
                 .and_then(|path| std::fs::read(path).map_err(|error| error.to_string()));
-            let text = read.and_then(config::decode_utf8).map_err(|reason| {
+            let text = read.and_then(config::utf8_text).map_err(|reason| {
                 Fatal::Usage(format!(
                     "cannot read the configuration file {}: {reason} (--config or {})",
                     path.display(),

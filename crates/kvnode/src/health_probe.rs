@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn each_question_is_answered_by_its_own_service() {
+    fn each_probe_checks_its_own_service() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let endpoint = HostPort::from(listener.local_addr().unwrap());
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_is_not_the_clients_is_said_to_be_none() {
+    fn probing_the_metrics_port_is_explained() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let endpoint = HostPort::from(listener.local_addr().unwrap());
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_not_there_is_a_sentence() {
+    fn an_unreachable_node_is_reported() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = HostPort::from(listener.local_addr().unwrap());
         // The listener never responds, so the probe times out.

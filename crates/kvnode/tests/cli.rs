@@ -126,7 +126,7 @@ beside these 100MiB 9%";
 }
 
 #[test]
-fn config_show_shows_first_and_refuses_then() {
+fn config_show_prints_before_it_validates() {
     let variables = [("QUORATE_SHARD", "1")];
     let (code, out, err) = kvnode(&variables, &["config", "show", "--data-dir=d", "--replicas=2"]);
     assert!(out.lines().any(|it| it.split_whitespace().eq(["replicas", "2", "flag"])), "{out}");
@@ -198,7 +198,7 @@ fn a_misspelt_level_is_refused_by_config_show_too() {
 }
 
 #[test]
-fn the_reason_of_an_end_is_said_whatever_the_log_leaves_out() {
+fn a_fatal_error_is_printed_even_with_logging_off() {
     let home = tempfile::tempdir().unwrap();
     let data_dir = format!("--data-dir={}", home.path().join("data").display());
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -210,7 +210,7 @@ fn the_reason_of_an_end_is_said_whatever_the_log_leaves_out() {
 }
 
 #[test]
-fn too_few_files_for_the_connections_is_a_sentence() {
+fn a_low_open_file_limit_is_reported() {
     let home = tempfile::tempdir().unwrap();
     let data_dir = format!("--data-dir={}", home.path().join("data").display());
     let mut command = Command::new("sh");
@@ -300,7 +300,7 @@ Options:
 }
 
 #[test]
-fn health_of_a_node_that_is_not_there_is_no() {
+fn health_fails_for_an_unreachable_node() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     drop(listener);

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_out_of_range_is_counted_at_the_edge() {
+    fn out_of_range_latencies_are_clamped() {
         let mut latencies = Latencies::default();
         latencies.record(Duration::ZERO);
         latencies.record(Duration::from_secs(3_600));

@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn lines_are_cut_at_the_bound_and_the_last_needs_no_end() {
+    async fn long_lines_are_truncated_and_the_last_needs_no_newline() {
         let long = "x".repeat(LINE_BYTES_MAX + 5);
         let input = format!("a\n{long}\n\nb");
         let mut reader = BufReader::new(input.as_bytes());

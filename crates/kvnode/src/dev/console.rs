@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_read() {
+    fn commands_are_parsed() {
         assert_eq!(parse("kill 2"), Ok(Some(ConsoleCommand::Kill(2))));
         assert_eq!(parse("  pause   n3 "), Ok(Some(ConsoleCommand::Pause(3))));
         assert_eq!(parse("start 1"), Ok(Some(ConsoleCommand::Start(1))));
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_sentences() {
+    fn invalid_commands_are_explained() {
         for (line, message) in [
             ("kill", "kill expects exactly one node id, for example: kill 2"),
             ("start 1 2", "start expects exactly one node id, for example: start 2"),

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_is_continued_and_put_aside_before_it_becomes_too_long() {
+    fn the_log_is_appended_to_and_rotated() {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("n1.log");
         let old = home.path().join("n1.log.old");
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_calm_log_line_is_for_everybody() {
+    fn only_important_lines_are_echoed() {
         for line in ["2026-11-26T13:21:06.4Z  WARN a", "2026-11-26T13:21:06.4Z ERROR a", "INFO", ""]
         {
             assert!(is_important(line, false), "{line}");

@@ -192,7 +192,7 @@ impl Supervisor {
         let Some(node) = self.find(id) else { return };
         match node.state() {
             ProcessState::Running(pid) => {
-                print_line(&format!("n{id} is already running, pid {pid}"))
+                print_line(&format!("n{id} is already running, pid {pid}"));
             }
             ProcessState::Paused(pid) => {
                 node.resume();

@@ -110,7 +110,7 @@ impl Layers {
 ///
 /// # Errors
 /// The file is not UTF-8.
-pub fn decode_utf8(bytes: Vec<u8>) -> Result<String, String> {
+pub fn utf8_text(bytes: Vec<u8>) -> Result<String, String> {
     let is_utf16 = bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff");
     String::from_utf8(bytes).map_err(|error| match is_utf16 {
         true => "the file has a UTF-16 byte order mark, but must be UTF-8".to_owned(),

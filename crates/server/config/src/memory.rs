@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shares_and_what_is_beside_them_add_up() {
+    fn the_shares_and_the_overhead_add_up() {
         let plan = MemoryPlan::new(MEMORY_MIN);
         assert_eq!(plan.requests_held() + plan.commands_queued(), plan.request_queue);
         // The delta counts twice, and a group's log is part of the node's.

@@ -193,7 +193,7 @@ fn other_nodes_are_served_where_initial_cluster_says() {
 }
 
 #[test]
-fn one_address_in_two_spellings_is_one_plan() {
+fn addresses_are_normalised() {
     let plan = |nodes| {
         let flags = [(Key::InitialCluster, nodes)];
         Start { flags: &flags, ..Start::default() }.resolve().unwrap().config.initial_cluster

@@ -169,7 +169,7 @@ pub(super) fn parse_listen(text: &str) -> Result<SocketAddr, String> {
 pub(super) fn parse_initial_cluster(text: &str) -> Result<BTreeMap<NodeId, HostPort>, String> {
     // Check before splitting, or part of a password that contains a comma would be echoed.
     reject_userinfo(text)?;
-    let mut nodes = BTreeMap::new();
+    let mut nodes = BTreeMap::<NodeId, HostPort>::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let (id, address) =
             part.split_once('=').ok_or_else(|| format!("{part:?}: expected ID=HOST:PORT"))?;

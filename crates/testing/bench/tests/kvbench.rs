@@ -292,7 +292,7 @@ fn a_kill_of_kvbench_ends_our_servers() {
 
 #[test]
 #[ignore = "full tier"]
-fn what_cannot_be_is_a_sentence_and_a_code() {
+fn invalid_arguments_give_a_message_and_an_exit_code() {
     for (arguments, sentence) in [
         (&["--clients=0"][..], "'0' for '--clients"),
         (&["--clients=1,300"], "use --connections 2 or more"),

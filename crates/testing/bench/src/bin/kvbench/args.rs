@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_find_no_room_are_a_sentence_with_the_way_out() {
+    fn too_few_connections_or_keys_are_rejected() {
         let plan = |list: &str| Args::parse_from(["kvbench", "--clients", list]).plan();
         assert_eq!(plan("256,1,256").unwrap().clients, [1, 256]);
         let message = plan("4,700").unwrap_err().to_string();
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_is_not_there_is_a_sentence() {
+    fn a_missing_binary_is_reported() {
         let setup = |more: &[&str]| {
             let args = ["kvbench"].iter().chain(more);
             Args::parse_from(args).setup().unwrap_err().to_string()

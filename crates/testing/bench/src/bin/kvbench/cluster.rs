@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_does_not_come_up_is_a_sentence_with_the_end_of_its_log() {
+    async fn a_failed_start_is_reported_with_the_log_tail() {
         let home = tempfile::tempdir().unwrap();
         let etcd = home.path().join("etcd");
         fs::write(&etcd, "#!/bin/sh\necho no such flag: $1 >&2\nexit 4\n").unwrap();

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_ends_with_its_value() {
+    fn a_process_is_killed_on_drop() {
         let home = tempfile::tempdir().unwrap();
         let process = shell("read line", &home.path().join("log"));
         let pid = process.child.id();
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_is_let_end_does_its_last_work() {
+    fn a_requested_exit_lets_the_process_finish() {
         let home = tempfile::tempdir().unwrap();
         let mut process = shell("read line; echo written", &home.path().join("log"));
         process.request_exit();
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_words_are_whole_lines_of_both_outputs() {
+    fn the_log_tail_has_whole_lines_from_stdout_and_stderr() {
         let home = tempfile::tempdir().unwrap();
         let script = "seq 1 2000; echo the last line >&2; exit 3";
         let mut process = shell(script, &home.path().join("log"));

@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn ours_alone_has_no_ratios() {
+    fn there_are_no_ratios_without_etcd() {
         let (machine, plan) = (machine(None), plan());
         let samples: Vec<Sample> =
             samples().into_iter().filter(|one| one.contender != Contender::Etcd).collect();

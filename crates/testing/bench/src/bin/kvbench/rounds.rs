@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_visit_writes_all_keys_before_it_reads() {
+    fn keys_are_loaded_before_other_trials() {
         let put = |clients| (Workload::Put, clients);
         let get = |clients| (Workload::Get, clients);
         let trials = trials(&[Workload::Put, Workload::Get], &[1, 64]);

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_takes_something() {
+    fn this_process_uses_cpu_and_memory() {
         let started = std::time::Instant::now();
         let before = of_process(std::process::id()).unwrap();
         assert!(before.resident > 100_000, "{before:?}");

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_and_their_end_come_late_in_both_directions() {
+    fn data_and_eof_are_delayed_in_both_directions() {
         let (server, delay) =
             (TcpListener::bind("127.0.0.1:0").unwrap(), Duration::from_millis(50));
         let proxy = DelayProxy::start(server.local_addr().unwrap().to_string(), delay).unwrap();
