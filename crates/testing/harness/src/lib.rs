@@ -12,7 +12,6 @@ pub mod cluster;
 pub mod containers;
 pub mod disks;
 pub mod faults;
-pub mod ledger;
 mod link;
 pub mod links;
 pub mod logs;

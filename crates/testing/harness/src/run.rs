@@ -192,8 +192,6 @@ pub struct Episode {
     pub kind: Kind,
     /// What it hit, or why it was skipped.
     pub what: Result<String, String>,
-    /// From its beginning until the cluster had recovered from it.
-    pub took: Duration,
     /// From its end until a quorum of each shard had its storage open.
     pub open: Duration,
     /// From then on until every shard had acknowledged a write.
@@ -406,7 +404,7 @@ impl Running<'_> {
             Err(why) => self.progress.say(&format!("{kind}: skipped: {why}")),
         }
         self.work_continues().await;
-        Episode { kind, what, took: begun.elapsed(), open, served, silence }
+        Episode { kind, what, open, served, silence }
     }
 
     /// Waits until every shard serves again. Gives the time until a quorum of each had its storage

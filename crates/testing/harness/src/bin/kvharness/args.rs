@@ -236,9 +236,6 @@ pub(crate) struct CampaignArgs {
     /// Leave the nodes at their default settings, not at those that make rare things frequent
     #[arg(long)]
     pub(crate) defaults: bool,
-    /// File to which each run adds a line
-    #[arg(long, value_name = "FILE", default_value = "target/kvharness-ledger.jsonl")]
-    pub(crate) ledger: PathBuf,
 }
 
 impl CampaignArgs {
@@ -270,9 +267,6 @@ pub(crate) struct ProveArgs {
     /// A text that decides which are drawn, such as the hash of a commit
     #[arg(long, value_name = "TEXT")]
     pub(crate) by: Option<String>,
-    /// A Markdown file whose table of mistakes gets the rows of those that were caught
-    #[arg(long, value_name = "FILE")]
-    pub(crate) table: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]

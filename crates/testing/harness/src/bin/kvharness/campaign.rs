@@ -8,9 +8,8 @@ use parking_lot::Mutex;
 use quorate_checker::Verdict;
 use quorate_harness::Network;
 use quorate_harness::faults::Kind;
-use quorate_harness::ledger::{self, Code, Row};
 use quorate_harness::progress::Progress;
-use quorate_harness::run::{Plan, run as carry_out};
+use quorate_harness::run::{Episode, Plan, run as carry_out};
 use quorate_harness::workload::Workload;
 use rand::Rng;
 use rand::seq::SliceRandom;
@@ -34,7 +33,7 @@ pub(crate) async fn run(args: &CampaignArgs) -> Result<Verdict, Fatal> {
     let campaign = Arc::new(Campaign {
         args: args.clone(),
         until: Instant::now() + args.budget,
-        code: Code::of_checkout(),
+        episodes: Mutex::default(),
         turns: Mutex::new(Turns::new(args)),
     });
     let clusters = (0..args.clusters).map(|_| tokio::spawn(campaign.clone().work()));
@@ -42,7 +41,7 @@ pub(crate) async fn run(args: &CampaignArgs) -> Result<Verdict, Fatal> {
     for cluster in clusters.collect::<Vec<_>>() {
         worst = worst.max(cluster.await.expect("a run does not panic")?);
     }
-    println!("{}", ledger::summary(&read(args)?));
+    println!("{}", summary::table(&campaign.episodes.lock()));
     Ok(worst)
 }
 
@@ -50,7 +49,7 @@ pub(crate) async fn run(args: &CampaignArgs) -> Result<Verdict, Fatal> {
 struct Campaign {
     args: CampaignArgs,
     until: Instant,
-    code: Code,
+    episodes: Mutex<Vec<Episode>>,
     turns: Mutex<Turns>,
 }
 
@@ -67,12 +66,7 @@ impl Turns {
     }
 
     /// The pairs that have had the least time. Other campaigns may write to the same ledger.
-    fn next(&mut self, args: &CampaignArgs, rows: &[Row]) -> Plan {
-        let known = ledger::times(rows);
-        for ((workload, kind), time) in &mut self.0 {
-            let known = known.get(&(workload.name(), kind.name())).copied();
-            *time = known.unwrap_or_default().max(*time);
-        }
+    fn next(&mut self, args: &CampaignArgs) -> Plan {
         let mut pairs: Vec<(Workload, Kind)> = self.0.keys().copied().collect();
         pairs.shuffle(&mut rand::rng());
         pairs.sort_by_key(|pair| self.0[pair].as_secs());
@@ -117,8 +111,7 @@ impl Campaign {
     async fn work(self: Arc<Self>) -> Result<Verdict, Fatal> {
         let mut worst = Verdict::Valid;
         while Instant::now() < self.until {
-            let rows = read(&self.args)?;
-            let plan = self.turns.lock().next(&self.args, &rows);
+            let plan = self.turns.lock().next(&self.args);
             worst = worst.max(self.one(&plan).await?);
         }
         Ok(worst)
@@ -134,8 +127,7 @@ impl Campaign {
         progress.finish();
         let outcome =
             outcome.map_err(Fatal::machine(format!("cannot write {}", directory.display())))?;
-        let written = Row::new(&self.code, plan, &outcome, &directory).append(&args.ledger);
-        written.map_err(Fatal::machine(format!("cannot write {}", args.ledger.display())))?;
+        self.episodes.lock().extend_from_slice(&outcome.episodes);
         let verdict = outcome.report.verdict;
         if verdict == Verdict::Valid {
             println!("{}\n{}", plan.command(), outcome.report);
@@ -147,12 +139,4 @@ impl Campaign {
         }
         Ok(verdict)
     }
-}
-
-fn read(args: &CampaignArgs) -> Result<Vec<Row>, Fatal> {
-    if !args.ledger.exists() {
-        return Ok(Vec::new());
-    }
-    ledger::read(&args.ledger)
-        .map_err(Fatal::machine(format!("cannot read {}", args.ledger.display())))
 }

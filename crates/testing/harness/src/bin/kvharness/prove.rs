@@ -1,8 +1,6 @@
 //! `kvharness prove`: a search that finds nothing proves little until it has found something.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::path::Path;
 
 use futures::{StreamExt, stream};
 use quorate_checker::Verdict;
@@ -16,11 +14,7 @@ use super::args::ProveArgs;
 const HEAD: &str = "| bug | workload | faults | caught by | seconds |\n|---|---|---|---|---|\n";
 
 pub(crate) async fn run(args: &ProveArgs) -> Result<Verdict, Fatal> {
-    if let Some(file) = &args.table {
-        // Before the hour that it may take to fill it.
-        update(file, &BTreeMap::new())?;
-    }
-    let (mut worst, mut rows, mut caught) = (Verdict::Valid, BTreeMap::new(), BTreeMap::new());
+    let (mut worst, mut rows) = (Verdict::Valid, BTreeMap::new());
     let proofs = chosen(args)?.into_iter().enumerate().map(|(number, case)| {
         let kvnode = args.kvnode.clone();
         async move {
@@ -32,7 +26,6 @@ pub(crate) async fn run(args: &ProveArgs) -> Result<Verdict, Fatal> {
     while let Some((number, case, proof)) = proofs.next().await {
         let faults: Vec<&str> = case.faults.iter().map(|kind| kind.name()).collect();
         let proof = proof.map_err(Fatal::machine("cannot write a history"))?;
-        let is_caught = proof.is_ok();
         let (by, seconds) = match proof {
             Ok(Caught { anomalies, seed, seconds }) => {
                 let named = anomalies.into_iter().filter(|anomaly| case.by.contains(anomaly));
@@ -47,40 +40,11 @@ pub(crate) async fn run(args: &ProveArgs) -> Result<Verdict, Fatal> {
         let (bug, workload) = (case.bug, case.workload);
         let row = format!("| `{bug}` | {workload} | {} | {by} | {seconds} |", faults.join(", "));
         eprintln!("{row}");
-        if is_caught {
-            caught.insert(bug, row.clone());
-        }
         rows.insert(number, row);
     }
     print!("{HEAD}");
     rows.values().for_each(|row| println!("{row}"));
-    if let Some(file) = &args.table {
-        update(file, &caught)?;
-    }
     Ok(worst)
-}
-
-/// Puts rows, by the names of their bugs, into the table of a file.
-fn update(file: &Path, rows: &BTreeMap<&str, String>) -> Result<(), Fatal> {
-    let text = fs::read_to_string(file).map_err(Fatal::machine("cannot read the table"))?;
-    let Some(text) = with_rows(&text, rows) else {
-        let file = file.display();
-        return Err(Fatal::Usage(format!("{file} has no table that begins with\n{HEAD}")));
-    };
-    fs::write(file, text).map_err(Fatal::machine("cannot write the table"))
-}
-
-/// A text whose table has these rows, and of the other bugs that there are those that it had.
-fn with_rows(text: &str, rows: &BTreeMap<&str, String>) -> Option<String> {
-    let (before, rest) = text.split_once(HEAD)?;
-    let old: Vec<&str> = rest.lines().take_while(|line| line.starts_with('|')).collect();
-    let after: usize = old.iter().map(|line| line.len() + 1).sum();
-    let table = cases::CASES.iter().filter_map(|case| {
-        let was = || old.iter().find(|row| row.starts_with(&format!("| `{}` |", case.bug)));
-        rows.get(case.bug).map(String::as_str).or_else(|| was().copied())
-    });
-    let table: String = table.flat_map(|row| [row, "\n"]).collect();
-    Some([before, HEAD, &table, rest.get(after..).unwrap_or_default()].concat())
 }
 
 /// The bugs that were asked for.
@@ -96,21 +60,4 @@ fn chosen(args: &ProveArgs) -> Result<Vec<Case>, Fatal> {
     };
     cases.retain(|case| args.bugs.is_empty() || args.bugs.iter().any(|name| name == case.bug));
     Ok(cases)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rows_take_the_place_of_older_ones() {
-        let [first, second, third, ..] = cases::CASES.map(|case| format!("| `{}` |", case.bug));
-        let text = |rows: &str| format!("before\n\n{HEAD}{rows}\nafter\n");
-        let old = text(&format!("{first} old |\n{third} old |\n| `gone` | old |\n"));
-        let rows = [&second, &third].map(|row| format!("{row} new |"));
-        let rows = cases::CASES[1..3].iter().map(|case| case.bug).zip(rows).collect();
-        let new = text(&format!("{first} old |\n{second} new |\n{third} new |\n"));
-        assert_eq!(with_rows(&old, &rows), Some(new));
-        assert_eq!(with_rows("no table", &rows), None);
-    }
 }
