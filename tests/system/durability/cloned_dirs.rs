@@ -251,6 +251,7 @@ async fn older_copies(store: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_directory_put_back_from_an_older_copy_is_found_out_with_the_log_in_sled() {
     older_copies("sled").await;
 }

@@ -265,6 +265,7 @@ fn remove_log(data: &Path, _: &mut StdRng) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn damage_of_the_engines_files_is_never_silent_and_never_a_panic() {
     let mut damages: Vec<Damage> = vec![("one bit of sled/db", flip_engine); 8];
     damages.extend([

@@ -300,6 +300,7 @@ async fn everything_stays(store: &str, other: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn all_stopped_or_killed_at_once_keep_everything_with_the_log_in_sled() {
     everything_stays("sled", "file").await;
 }

@@ -154,7 +154,7 @@ impl Plan {
 
     fn options(&self, random: &mut StdRng) -> ClusterOptions {
         // Either log must bear it; which one it is this time, the seed says.
-        let log_store = if random.random() { "sled" } else { "file" };
+        let log_store = if random.random() { "file" } else { "sled" };
         let mut arguments = vec![
             format!("--log-level={LOG_LEVEL}"),
             // Each node has a replica of each shard, so faults of a majority hit all shards.
@@ -504,5 +504,17 @@ impl Stage<'_> {
             _ => self.random.random_range(0.5..6.0),
         };
         Duration::from_secs_f64(seconds).min((run / 4).max(SHORT))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_seed_selects_the_default_log_store() {
+        let plan = Plan::new(Workload::Register, Vec::new(), crate::seed::DEFAULT);
+        let options = plan.options(&mut StdRng::seed_from_u64(plan.seed));
+        assert!(options.arguments.iter().any(|flag| flag == "--log-store=file"));
     }
 }

@@ -18,6 +18,7 @@ const PASSWORD: &str = "correct horse\n";
 const KEYS: u32 = 12;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_released_cluster_opens_with_the_log_in_sled() {
     opens("sled").await;
 }
