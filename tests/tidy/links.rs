@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use quorate_tests::binaries::repository;
 
 use super::sources::{Source, assert_none, contains_word, sources, walk};
@@ -39,66 +40,55 @@ fn documents() -> Vec<Source> {
     text_files().into_iter().filter(|file| file.path.ends_with(".md")).collect()
 }
 
-/// The text without the lines of its code blocks, which stay as empty lines.
-fn without_blocks(text: &str) -> String {
-    let mut inside = false;
-    let mut out = String::with_capacity(text.len());
-    for line in text.lines() {
-        let fence = line.trim_start().starts_with("```");
-        if !inside && !fence {
-            out.push_str(line);
-        }
-        out.push('\n');
-        inside ^= fence;
-    }
-    out
+/// Parses a document into events, each with its byte offset.
+fn events(document: &str) -> impl Iterator<Item = (Event<'_>, usize)> {
+    let parser = Parser::new_ext(document, Options::ENABLE_TABLES);
+    parser.into_offset_iter().map(|(event, range)| (event, range.start))
 }
 
-/// Where each piece of code in backticks begins and ends in the text, backticks not counted.
-fn code_spans(text: &str) -> Vec<(usize, usize)> {
-    let ticks: Vec<usize> = text.match_indices('`').map(|(at, _)| at).collect();
-    ticks.chunks_exact(2).map(|pair| (pair[0] + 1, pair[1])).collect()
+/// Consumes the events up to `end` and returns their text, with code in backticks.
+fn text_until<'a>(events: impl Iterator<Item = (Event<'a>, usize)>, end: TagEnd) -> String {
+    let inner = events.map(|(event, _)| event).take_while(|event| *event != Event::End(end));
+    let parts = inner.map(|event| match event {
+        Event::Text(text) => text.into_string(),
+        Event::Code(code) => format!("`{code}`"),
+        Event::SoftBreak => " ".to_owned(),
+        _ => String::new(),
+    });
+    parts.collect()
 }
 
 fn line_at(text: &str, at: usize) -> usize {
     text[..at].matches('\n').count() + 1
 }
 
-/// The links `[text](target)` outside of code.
+/// Returns the links and images of a document.
 fn links(document: &str) -> Vec<Link> {
-    let text = without_blocks(document);
-    let spans = code_spans(&text);
-    let in_code = |at: usize| spans.iter().any(|(begin, end)| (*begin..*end).contains(&at));
-    let mut found = Vec::new();
-    for (middle, _) in text.match_indices("](").filter(|(at, _)| !in_code(*at)) {
-        let begin = text[..middle].char_indices().rev().find(|(at, c)| *c == '[' && !in_code(*at));
-        let Some((begin, _)) = begin else { continue };
-        let Some(length) = text[middle..].find(')') else { continue };
-        let words: Vec<&str> = text[begin + 1..middle].split_whitespace().collect();
-        found.push(Link {
-            line: line_at(&text, begin),
-            text: words.join(" "),
-            target: text[middle + 2..middle + length].to_owned(),
-        });
+    let (mut events, mut found) = (events(document), Vec::new());
+    while let Some((event, at)) = events.next() {
+        if let Event::Start(tag) = event
+            && let Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. } = &tag
+        {
+            let text = text_until(&mut events, tag.to_end());
+            found.push(Link { line: line_at(document, at), text, target: dest_url.to_string() });
+        }
     }
     found
 }
 
-/// The anchors of a document's headings: small letters, digits and hyphens, repeated ones numbered.
+/// Returns the anchors of a document's headings. Duplicates get a numeric suffix.
 fn anchors(document: &str) -> Vec<String> {
     let mut seen: BTreeMap<String, usize> = BTreeMap::new();
-    let text = without_blocks(document);
-    let headings = text.lines().filter(|line| line.starts_with('#'));
-    headings
-        .map(|line| {
-            let title = line.trim_start_matches('#').trim().to_lowercase();
-            let kept = title.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
-            let anchor: String = kept.map(|c| if c == ' ' { '-' } else { c }).collect();
-            let before = seen.entry(anchor.clone()).or_default();
-            *before += 1;
-            if *before == 1 { anchor } else { format!("{anchor}-{}", *before - 1) }
-        })
-        .collect()
+    let (mut events, mut found) = (events(document), Vec::new());
+    while let Some((event, _)) = events.next() {
+        let Event::Start(tag @ Tag::Heading { .. }) = event else { continue };
+        let mut anchor = text_until(&mut events, tag.to_end()).to_lowercase().replace(' ', "-");
+        anchor.retain(|c| c.is_alphanumeric() || "-_".contains(c));
+        let earlier = seen.entry(anchor.clone()).or_default();
+        found.push(if *earlier == 0 { anchor } else { format!("{anchor}-{earlier}") });
+        *earlier += 1;
+    }
+    found
 }
 
 /// The item that a link's text names, when the text is code and the target a file of code: the last
@@ -165,13 +155,15 @@ fn broken(from: &Path, document: &str, link: &Link) -> Option<String> {
 /// The paths of files in backticks, outside of links: `crate/src/file.rs`, `tests/file.rs`.
 fn paths_in_code(document: &str) -> Vec<(usize, String)> {
     const KINDS: [&str; 5] = [".rs", ".proto", ".md", ".toml", ".txt"];
-    let text = without_blocks(document);
-    let spans = code_spans(&text).into_iter().map(|(begin, end)| (begin, &text[begin..end]));
+    let spans = events(document).filter_map(|(event, at)| match event {
+        Event::Code(code) => Some((at, code)),
+        _ => None,
+    });
     let plain = |code: &str| code.chars().all(|c| c.is_alphanumeric() || "_-./".contains(c));
     spans
         .filter(|(_, code)| code.contains('/') && !code.starts_with('/') && plain(code))
         .filter(|(_, code)| KINDS.iter().any(|kind| code.ends_with(kind)))
-        .map(|(at, code)| (line_at(&text, at), code.to_owned()))
+        .map(|(at, code)| (line_at(document, at), code.into_string()))
         .collect()
 }
 
@@ -234,7 +226,7 @@ fn pages_named_outside_the_manual_exist() {
     let top = repository().join("README.md");
     let mut found = Vec::new();
     for file in text_files() {
-        if file.path.ends_with(".md") || file.path == "tests/tidy/links.rs" {
+        if file.path.ends_with(".md") || file.path == file!() {
             continue;
         }
         for (text, line) in file.text.lines().zip(1..).filter(|(text, _)| text.contains(".md")) {

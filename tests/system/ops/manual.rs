@@ -168,8 +168,7 @@ fn subcommands_and_flags_exist() {
     };
     for path in page::all() {
         let text = page::read(&path);
-        let prose = text.split("```").step_by(2);
-        let inline = prose.flat_map(|part| part.split('`').skip(1).step_by(2)).map(str::to_owned);
+        let inline = page::inline_code(&text);
         let skipped = page::blocks(&text).into_iter().filter(|block| block.is_skipped);
         for line in skipped.flat_map(|block| block.steps()).map(|step| step.command).chain(inline) {
             let words: Vec<&str> = line.split_whitespace().collect();

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag};
 use quorate_tests::binaries::repository;
 
 /// A fenced code block.
@@ -39,25 +40,43 @@ pub fn read(page: &str) -> String {
     fs::read_to_string(repository().join(page)).expect(page)
 }
 
+fn events(markdown: &str) -> impl Iterator<Item = Event<'_>> {
+    Parser::new_ext(markdown, Options::ENABLE_TABLES)
+}
+
 pub fn blocks(markdown: &str) -> Vec<Block> {
-    let (mut blocks, mut heading, mut previous) = (Vec::new(), "", "");
-    let mut lines = markdown.lines();
-    while let Some(line) = lines.next() {
-        if let Some(language) = line.strip_prefix("```") {
-            let text: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
-            blocks.push(Block {
-                heading: heading.to_owned(),
-                language: language.to_owned(),
-                text: text.join("\n"),
-                is_skipped: previous.starts_with("<!-- not run: "),
-            });
-        } else if line.starts_with('#') {
-            heading = line.trim_start_matches('#').trim();
+    let (mut blocks, mut heading, mut is_skipped) = (Vec::new(), String::new(), false);
+    let mut events = events(markdown);
+    while let Some(event) = events.next() {
+        let Event::Start(tag) = event else { continue };
+        let inner = events.by_ref().take_while(|event| *event != Event::End(tag.to_end()));
+        let text = inner.filter_map(|event| match event {
+            Event::Text(text) | Event::Code(text) | Event::Html(text) => Some(text.into_string()),
+            _ => None,
+        });
+        let follows_marker = std::mem::take(&mut is_skipped);
+        match &tag {
+            Tag::Heading { .. } => heading = text.collect(),
+            Tag::HtmlBlock => is_skipped = text.collect::<String>().starts_with("<!-- not run: "),
+            Tag::CodeBlock(CodeBlockKind::Fenced(language)) => blocks.push(Block {
+                heading: heading.clone(),
+                language: language.to_string(),
+                text: text.collect::<String>().trim_end_matches('\n').to_owned(),
+                is_skipped: follows_marker,
+            }),
+            Tag::CodeBlock(_) => panic!("an indented code block would not be tested: {heading}"),
+            _ => {}
         }
-        assert!(!line.contains(" ```"), "an indented code block would not be tested: {line}");
-        previous = line;
     }
     blocks
+}
+
+/// Returns the code spans in the prose.
+pub fn inline_code(markdown: &str) -> impl Iterator<Item = String> {
+    events(markdown).filter_map(|event| match event {
+        Event::Code(code) => Some(code.into_string()),
+        _ => None,
+    })
 }
 
 impl Block {
