@@ -1,128 +1,75 @@
-//! Rules of absence: what a crate must not name.
+//! Names that a crate must not use.
+//!
+//! Single types and methods are banned in the crate's `.clippy.toml`. These searches cover what
+//! Clippy cannot express: whole crates and modules, strings, and rules from which tests are exempt.
 
-use super::sources::{Source, assert_none, hits, sources};
+use super::sources::{assert_none, crate_sources, hits, sources, sources_outside};
 
 #[test]
 fn the_raft_core_is_pure() {
     let banned = [
-        "tokio",
-        "tonic",
-        "sled",
-        "Instant",
-        "SystemTime",
-        "thread",
-        "rand",
-        "HashMap",
-        "HashSet",
-        "std::fs",
-        "std::net",
-        "std::env",
-        "println!",
-        "f32",
-        "f64",
+        "tokio", "tonic", "sled", "thread", "rand", "std::fs", "std::net", "std::env", "println!",
+        "f32", "f64",
     ];
-    let found = hits(&sources("crates/raft/src"), &banned);
-    assert_none("crates/raft names no I/O, clock, thread, randomness or unordered map", &found);
+    let found = hits(&crate_sources("raft"), &banned);
+    assert_none("the Raft core uses no I/O, threads, randomness or floats", &found);
 }
 
 #[test]
 fn apply_is_deterministic() {
-    let banned =
-        ["HashMap", "HashSet", "Instant", "SystemTime", "rand", "tokio", "thread", "f32", "f64"];
-    let all = sources("crates/server/state-machine/src");
-    let code = all.iter().filter(|source| !source.is_test());
-    assert_none(
-        "the state machine has no clock, randomness, unordered map or float",
-        &hits(code, &banned),
-    );
+    let found = hits(&crate_sources("state-machine"), &["rand", "tokio", "thread"]);
+    assert_none("the state machine uses no randomness or concurrency", &found);
 }
 
 #[test]
 fn one_module_names_sled() {
-    let all: Vec<Source> = ["crates", "tests"].into_iter().flat_map(sources).collect();
-    let code = all.iter().filter(|source| {
-        !source.is_test() && !source.path.starts_with("crates/server/storage/src/database")
-    });
-    let found = hits(code, &["sled::", "use sled"]);
-    assert_none("only crates/server/storage/src/database names sled", &found);
+    let mut code = sources_outside(&[]);
+    code.retain(|source| !source.path.contains("/storage/src/database"));
+    assert_none("only storage::database uses sled", &hits(&code, &["sled::", "use sled"]));
 }
 
 #[test]
 fn only_the_platform_crate_uses_linux_interfaces() {
     // The harness and kvbench are not shipped.
-    let exempt = ["crates/common/platform/", "crates/testing/harness/", "crates/testing/bench/"];
-    let all = sources("crates");
-    let code = all.iter().filter(|source| {
-        !source.is_test() && !exempt.iter().any(|path| source.path.starts_with(path))
-    });
-    let found = hits(code, &["os::linux", "target_os", "Boottime", "\"/proc", "\"/sys"]);
-    assert_none("Linux-only code belongs in crates/common/platform, with a fallback", &found);
-}
-
-#[test]
-fn sled_is_used_within_its_rules() {
-    let banned = [
-        ".apply_batch",
-        ".transaction",
-        ".checksum",
-        ".compare_and_swap",
-        ".fetch_and_update",
-        ".update_and_fetch",
-        ".clear_tree",
-        "sled::Batch",
-        ".flush_async",
-        ".export(",
-        ".import(",
-    ];
-    let found = hits(&sources("crates/server/storage/src"), &banned);
-    assert_none("plain inserts and removes only: the rest takes a process-wide lock", &found);
+    let code = sources_outside(&["platform", "harness", "bench"]);
+    let found = hits(&code, &["os::linux", "target_os", "Boottime", "procfs", "\"/proc", "\"/sys"]);
+    assert_none("Linux-only code belongs in the platform crate, with a fallback", &found);
 }
 
 #[test]
 fn no_queue_is_unbounded() {
-    let all = sources("crates");
-    let code = all.iter().filter(|source| !source.is_test());
-    let found =
-        hits(code, &["unbounded_channel", "UnboundedSender", "unbounded", "mpsc::channel()"]);
-    assert_none("every queue is bounded", &found);
+    let banned = ["unbounded_channel", "UnboundedSender", "unbounded", "mpsc::channel()"];
+    assert_none("every queue is bounded", &hits(&sources_outside(&[]), &banned));
 }
 
 #[test]
-fn prost_types_are_derived_in_proto_alone() {
+fn only_the_proto_crate_derives_prost_types() {
     let all = sources("crates");
     let code = all.iter().filter(|source| !source.path.starts_with("crates/proto/"));
     let found =
         hits(code, &["prost::Oneof", "prost::Enumeration", "derive(Message", "::prost::Message)"]);
-    assert_none("nothing outside of crates/proto derives prost types", &found);
+    assert_none("only the proto crate derives prost types", &found);
 }
 
 #[test]
 fn statuses_stay_at_the_edge() {
-    // The services of peers and the listeners are gRPC as well; the probes are clients of a
-    // node; the proto crate owns the mapping of failures; the nodes of the testkit serve,
-    // and processes of the harness are clients; kvbench has a server that does nothing.
+    // These crates serve or call gRPC methods; `proto` maps failures to statuses.
     let edge = [
-        "crates/server/service/src",
-        "crates/server/controller/src/calls.rs",
-        "crates/server/controller/src/orders.rs",
-        "crates/server/transport/src",
-        "crates/server/node/src/net/",
-        "crates/kvnode/src/dev/probe.rs",
-        "crates/kvnode/src/health_probe.rs",
-        "crates/testing/bench/src/bin/kvbench/noop.rs",
-        "crates/client/",
-        "crates/testing/harness/",
-        "crates/proto/",
-        "crates/testing/fake-cluster/",
-        "crates/server/node/src/cluster/bootstrap",
+        "bench",
+        "client",
+        "controller",
+        "fake-cluster",
+        "harness",
+        "kvnode",
+        "listener",
+        "node",
+        "proto",
+        "service",
+        "transport",
     ];
-    let all = sources("crates");
-    let code = all.iter().filter(|source| {
-        !source.is_test() && !edge.iter().any(|edge| source.path.starts_with(edge))
-    });
-    let found =
-        hits(code, &["tonic::Status", "tonic::Code", "Status::new", "Status::with_details"]);
-    assert_none("a gRPC status is seen by services and clients alone", &found);
+    let banned = ["tonic::Status", "tonic::Code", "Status::new", "Status::with_details"];
+    let found = hits(&sources_outside(&edge), &banned);
+    assert_none("only gRPC servers and clients use a gRPC status", &found);
 }
 
 /// Durations are exempt, because they have no `Display` and their `Debug` form is `1.5s`.
@@ -130,7 +77,7 @@ fn statuses_stay_at_the_edge() {
 fn log_fields_have_no_debug_output() {
     let durations = ["?took", "took = ?", "after = ?"];
     let mut found = Vec::new();
-    for source in sources("crates").iter().filter(|source| !source.is_test()) {
+    for source in sources_outside(&[]) {
         for (number, line) in source.code() {
             let line = durations.iter().fold(line.to_owned(), |line, it| line.replace(it, ""));
             let mut fields = line.split([' ', '(']).filter_map(|word| word.strip_prefix('?'));

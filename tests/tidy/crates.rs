@@ -1,12 +1,55 @@
 //! The crates: their lints, what each may use, and the packages of the design.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 
 use quorate_tests::binaries::repository;
 use toml::Table;
 
-use super::sources::{hits, sources};
+use super::sources::{assert_none, crate_name, crate_sources, hits, sources};
+
+/// For each crate, the workspace crates that it may depend on.
+const LAYERS: &[(&str, &str)] = &[
+    ("auth", "metrics proto tls"),
+    ("bench", "client loadgen ports units"),
+    ("bugs", ""),
+    ("checker", ""),
+    ("client", "pipeline proto tls"),
+    ("config", "bugs platform proto raft units"),
+    (
+        "controller",
+        "bugs multiraft placement platform proto raft service state-machine storage transport",
+    ),
+    ("fake-cluster", "proto"),
+    ("harness", "checker client ports proto tls units"),
+    ("kvctl", "auth client loadgen placement tls units"),
+    ("kvnode", "bugs config node platform proto tls"),
+    ("loadgen", "client"),
+    ("metrics", "platform"),
+    ("multiraft", "bugs metrics platform raft state-machine storage"),
+    (
+        "node",
+        "auth bugs config controller metrics multiraft placement platform proto raft service \
+         state-machine storage tls transport",
+    ),
+    ("pipeline", "proto"),
+    ("placement", "proto"),
+    ("platform", ""),
+    ("ports", ""),
+    ("proto", ""),
+    ("raft", "bugs"),
+    (
+        "service",
+        "auth bugs config metrics multiraft pipeline platform proto raft state-machine storage \
+         tls",
+    ),
+    ("state-machine", "bugs proto raft storage"),
+    ("storage", "bugs raft"),
+    ("tests", "checker client harness proto"),
+    ("tls", ""),
+    ("transport", "proto raft tls"),
+    ("units", ""),
+];
 
 #[test]
 fn our_crates_forbid_unsafe_and_panics_on_input() {
@@ -23,171 +66,41 @@ fn our_crates_forbid_unsafe_and_panics_on_input() {
 
 #[test]
 fn crates_use_only_those_below_them() {
-    let allowed: BTreeMap<&str, &[&str]> = BTreeMap::from([
-        ("crates/common/bugs", &[][..]),
-        ("crates/raft", &["quorate-bugs"]),
-        ("crates/common/platform", &[]),
-        ("crates/proto", &[]),
-        ("crates/server/metrics", &["quorate-platform"]),
-        ("crates/testing/checker", &[]),
-        ("crates/testing/ports", &[]),
-        ("crates/common/units", &[]),
-        ("crates/common/tls", &[]),
-        ("crates/server/auth", &["quorate-metrics", "quorate-proto", "quorate-tls"]),
-        ("crates/server/placement", &["quorate-proto"]),
-        ("crates/server/storage", &["quorate-bugs", "quorate-raft"]),
-        (
-            "crates/server/state-machine",
-            &["quorate-bugs", "quorate-raft", "quorate-storage", "quorate-proto"],
-        ),
-        (
-            "crates/server/multiraft",
-            &[
-                "quorate-platform",
-                "quorate-bugs",
-                "quorate-raft",
-                "quorate-storage",
-                "quorate-state-machine",
-                "quorate-metrics",
-            ],
-        ),
-        ("crates/server/transport", &["quorate-raft", "quorate-proto", "quorate-tls"]),
-        (
-            "crates/server/config",
-            &["quorate-platform", "quorate-bugs", "quorate-raft", "quorate-proto", "quorate-units"],
-        ),
-        ("crates/common/pipeline", &["quorate-proto"]),
-        (
-            "crates/server/service",
-            &[
-                "quorate-platform",
-                "quorate-bugs",
-                "quorate-raft",
-                "quorate-proto",
-                "quorate-storage",
-                "quorate-state-machine",
-                "quorate-multiraft",
-                "quorate-metrics",
-                "quorate-config",
-                "quorate-pipeline",
-                "quorate-auth",
-                "quorate-tls",
-            ],
-        ),
-        (
-            "crates/server/controller",
-            &[
-                "quorate-platform",
-                "quorate-bugs",
-                "quorate-multiraft",
-                "quorate-state-machine",
-                "quorate-placement",
-                "quorate-proto",
-                "quorate-raft",
-                "quorate-service",
-                "quorate-storage",
-                "quorate-transport",
-            ],
-        ),
-        ("crates/testing/fake-cluster", &["quorate-proto"]),
-        ("crates/client", &["quorate-proto", "quorate-pipeline", "quorate-tls"]),
-        (
-            "crates/server/node",
-            &[
-                "quorate-platform",
-                "quorate-bugs",
-                "quorate-raft",
-                "quorate-storage",
-                "quorate-proto",
-                "quorate-placement",
-                "quorate-state-machine",
-                "quorate-multiraft",
-                "quorate-metrics",
-                "quorate-config",
-                "quorate-service",
-                "quorate-controller",
-                "quorate-auth",
-                "quorate-tls",
-                "quorate-transport",
-            ],
-        ),
-        (
-            "crates/kvnode",
-            &[
-                "quorate-platform",
-                "quorate-bugs",
-                "quorate-node",
-                "quorate-config",
-                "quorate-proto",
-                "quorate-tls",
-            ],
-        ),
-        ("crates/common/loadgen", &["quorate-client"]),
-        (
-            "crates/testing/bench",
-            &["quorate-loadgen", "quorate-client", "quorate-ports", "quorate-units"],
-        ),
-        (
-            "crates/kvctl",
-            &[
-                "quorate-client",
-                "quorate-loadgen",
-                "quorate-auth",
-                "quorate-tls",
-                "quorate-units",
-                "quorate-placement",
-            ],
-        ),
-        (
-            "crates/testing/harness",
-            &[
-                "quorate-checker",
-                "quorate-client",
-                "quorate-ports",
-                "quorate-proto",
-                "quorate-tls",
-                "quorate-units",
-            ],
-        ),
-        ("tests", &["quorate-checker", "quorate-client", "quorate-harness", "quorate-proto"]),
-    ]);
+    let mut found = Vec::new();
     for member in members(&manifest("Cargo.toml")) {
-        let uses = dependencies(&member);
-        let ours: BTreeSet<&str> =
-            uses.iter().map(String::as_str).filter(|name| name.starts_with("quorate-")).collect();
-        let allowed = allowed.get(member.as_str());
-        let allowed =
-            allowed.unwrap_or_else(|| panic!("{member} is a new crate: say what it may use"));
-        let beyond: Vec<_> = ours.iter().filter(|name| !allowed.contains(name)).collect();
-        assert!(beyond.is_empty(), "{member} uses {beyond:?}");
+        let row = LAYERS.iter().find(|(name, _)| *name == crate_name(&member));
+        let (_, allowed) = row.unwrap_or_else(|| panic!("add {member} to LAYERS"));
+        for name in dependencies(&member).iter().filter_map(|it| it.strip_prefix("quorate-")) {
+            if !allowed.split(' ').any(|allowed| allowed == name) {
+                found.push(format!("{member} uses {name}"));
+            }
+        }
     }
+    assert_none("a crate depends only on those listed in LAYERS", &found);
 }
 
 #[test]
-fn the_packages_of_the_design_are_used_for_real() {
-    // Package, the name in code, the crates that use it.
-    let card = [
-        ("tokio", "tokio", &["crates/server/multiraft", "crates/server/node", "crates/client"][..]),
-        ("tonic", "tonic", &["crates/server/service", "crates/server/node", "crates/client"]),
-        ("prost", "prost", &["crates/server/state-machine", "crates/server/service"]),
-        ("sled", "sled", &["crates/server/storage"]),
-        ("serde", "serde", &["crates/kvctl"]),
-        ("bincode", "bincode", &["crates/server/storage"]),
-        ("clap", "clap", &["crates/server/config", "crates/kvnode", "crates/kvctl"]),
-        (
-            "tracing",
-            "tracing",
-            &["crates/server/multiraft", "crates/server/node", "crates/server/storage"],
-        ),
-        ("tracing-subscriber", "tracing_subscriber", &["crates/kvnode"]),
-        ("hashring", "hashring", &["crates/server/placement"]),
+fn the_required_packages_are_used() {
+    let required = [
+        ("multiraft", &["tokio", "tracing"][..]),
+        ("node", &["tokio", "tonic", "tracing"]),
+        ("client", &["tokio", "tonic"]),
+        ("service", &["tonic", "prost"]),
+        ("state-machine", &["prost"]),
+        ("storage", &["sled", "bincode", "tracing"]),
+        ("kvctl", &["serde", "clap"]),
+        ("config", &["clap"]),
+        ("kvnode", &["clap", "tracing-subscriber"]),
+        ("placement", &["hashring"]),
     ];
-    for (package, name, crates) in card {
-        for member in crates {
-            assert!(dependencies(member).contains(package), "{member} depends on {package}");
-            let all = sources(&format!("{member}/src"));
-            let code = all.iter().filter(|source| !source.is_test());
-            assert!(!hits(code, &[name]).is_empty(), "{member} names {package} in its code");
+    let members = members(&manifest("Cargo.toml"));
+    for (name, packages) in required {
+        let member = members.iter().find(|member| crate_name(member) == name).expect(name);
+        let code = crate_sources(name);
+        for package in packages {
+            assert!(dependencies(member).contains(*package), "{name} depends on {package}");
+            let uses = hits(&code, &[&package.replace('-', "_")]);
+            assert!(!uses.is_empty(), "{name} uses {package} in its code");
         }
     }
 }

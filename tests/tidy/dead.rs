@@ -5,15 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::sources::{Source, assert_none, sources};
 
 /// Public functions that only tests, benchmarks or users call, and why they are in the product.
-const KEPT: [(&str, &str); 5] = [
-    ("crates/client/src/config.rs: without_sessions", "users of the client library call it"),
-    ("crates/raft/src/invariants.rs: check_next", "the simulator checks each step with it"),
-    ("crates/raft/src/invariants.rs: check_state", "the simulator checks each step with it"),
-    ("crates/server/storage/src/golden.rs: assert_golden", "the module is compiled only for tests"),
-    (
-        "crates/server/storage/src/state/budget.rs: cache_used",
-        "the benchmark of the states prints it",
-    ),
+const KEPT: &[(&str, &str)] = &[
+    ("without_sessions", "users of the client library call it"),
+    ("check_next", "the Raft simulator checks each step with it"),
+    ("check_state", "the Raft simulator checks each step with it"),
+    ("assert_golden", "its module is compiled only for tests"),
+    ("cache_used", "the storage benchmark prints it"),
 ];
 
 /// The name of the function that a line declares as public.
@@ -44,11 +41,12 @@ fn without_caller<'s>(
 ) -> Vec<String> {
     let mut functions: BTreeMap<&str, String> = BTreeMap::new();
     for source in declaring {
-        let mut only_in_tests = false;
+        let mut is_exempt = false;
         for (_, line) in source.code() {
-            only_in_tests |= is_for_tests(line);
-            let Some(name) = declared(line).filter(|_| !only_in_tests) else {
-                only_in_tests &= line.trim_start().starts_with("#[");
+            // A deprecated alias exists only for callers outside the repository.
+            is_exempt |= is_for_tests(line) || line.trim_start().starts_with("#[deprecated");
+            let Some(name) = declared(line).filter(|_| !is_exempt) else {
+                is_exempt &= line.trim_start().starts_with("#[");
                 continue;
             };
             functions.insert(name, format!("{}: {name}", source.path));
@@ -66,27 +64,19 @@ fn without_caller<'s>(
 fn every_public_function_has_a_caller() {
     let all: Vec<Source> = ["crates", "tests"].into_iter().flat_map(sources).collect();
     // These are libraries: their callers are users, of whom the tests and examples are some.
-    let is_library = |source: &&Source| {
-        [
-            "crates/client/",
-            "crates/testing/checker/",
-            "crates/testing/harness/",
-            "crates/testing/ports/",
-        ]
-        .iter()
-        .any(|name| source.path.starts_with(name))
-    };
+    let is_library =
+        |source: &&Source| source.is_in(&["client", "checker", "fake-cluster", "harness", "ports"]);
     let ours = all.iter().filter(|source| !source.is_test() && !is_library(source));
     let product = all.iter().filter(|source| !source.is_test());
     let mut dead = without_caller(ours, product);
     let libraries = all.iter().filter(|source| !source.is_test()).filter(is_library);
     // This file names functions in `KEPT`, which is not a call.
-    let callers = all.iter().filter(|source| source.path != "tests/tidy/dead.rs");
+    let callers = all.iter().filter(|source| source.path != file!());
     dead.extend(without_caller(libraries, callers));
-    let kept: Vec<String> = KEPT.iter().map(|(function, _)| (*function).to_owned()).collect();
-    let stale: Vec<_> = kept.iter().filter(|kept| !dead.contains(kept)).cloned().collect();
-    assert_none("a function with a caller needs no reason in KEPT", &stale);
-    dead.retain(|function| !kept.contains(function));
+    for (name, _) in KEPT {
+        let kept = dead.extract_if(.., |function| function.ends_with(&format!(": {name}"))).count();
+        assert!(kept > 0, "{name} has a caller or is gone; remove it from KEPT");
+    }
     assert_none("no public function is called by tests only, or not at all", &dead);
 }
 

@@ -33,14 +33,41 @@ impl Source {
         self.product().into_iter().filter(|(_, line)| !line.trim_start().starts_with("//"))
     }
 
+    /// Whether the file belongs to one of these crates, given by their directory names.
+    pub fn is_in(&self, crates: &[&str]) -> bool {
+        let root = self.path.split_once("/src/").map_or("", |(root, _)| root);
+        crates.contains(&crate_name(root))
+    }
+
+    /// Whether the file is a test, a benchmark or test support. Test tools are ordinary code.
     pub fn is_test(&self) -> bool {
         self.path.starts_with("tests/")
             || self.path.contains("/tests/")
             || self.path.contains("/benches/")
             || self.path.ends_with("/tests.rs")
             || self.path.ends_with("/testing.rs")
-            || self.path.contains("/testing/")
+            || self.path.trim_start_matches("crates/testing/").contains("/testing/")
     }
+}
+
+/// Returns the last component of a crate's directory.
+pub fn crate_name(directory: &str) -> &str {
+    directory.rsplit_once('/').map_or(directory, |(_, name)| name)
+}
+
+/// Returns the non-test sources of a crate.
+pub fn crate_sources(name: &str) -> Vec<Source> {
+    let mut all = sources("crates");
+    all.retain(|source| !source.is_test() && source.is_in(&[name]));
+    assert!(!all.is_empty(), "no crate is named {name}");
+    all
+}
+
+/// Returns the non-test sources of all crates except these.
+pub fn sources_outside(crates: &[&str]) -> Vec<Source> {
+    let mut all = sources("crates");
+    all.retain(|source| !source.is_test() && !source.is_in(crates));
+    all
 }
 
 pub fn walk(directory: &Path, found: &mut Vec<PathBuf>) {
