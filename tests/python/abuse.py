@@ -1,5 +1,5 @@
-"""Attacks on TLS and HTTP/2 themselves, with and without a certificate. Each must be ended or
-answered in time, and all together must cost the node little memory."""
+"""Abuses TLS and HTTP/2, with and without a certificate. The node must respond or close each
+connection in time, and use little memory."""
 
 import argparse
 import gzip

@@ -1,5 +1,5 @@
-"""The API as a node describes it by reflection, called with nothing but grpcio: there is no
-generated code. All clients of the tests that are written in Python share this."""
+"""Calls the API through server reflection, with grpcio and no generated code. Shared by the
+Python test clients."""
 
 import itertools
 import time

@@ -1,5 +1,5 @@
-"""A hostile client: what it does must cost itself, not others. `attack.py CASE` prints what it found
-and ends with 0 if the nodes held."""
+"""An abusive client, which must not affect other clients. `attack.py CASE` prints its findings
+and exits with 0 if the nodes withstood it."""
 
 import argparse
 import os

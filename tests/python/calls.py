@@ -1,5 +1,5 @@
-"""Every method of every service, at every read level, through every node. What there is to ask is
-taken from the nodes' own description: a method without a case fails."""
+"""Calls every method at every read level through every node. The methods come from server
+reflection, so one without a test case fails."""
 
 import argparse
 import queue

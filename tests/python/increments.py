@@ -1,5 +1,5 @@
-"""Increments over Pipeline with nothing but grpcio. Each is applied once, whatever happens to
-leaders: what has no answer is sent again with its sequence, on another stream."""
+"""Exactly-once increments over Pipeline during leader changes. A request without a response is
+resent on another stream with the same sequence number."""
 
 import argparse
 import collections

@@ -1,5 +1,5 @@
-"""A cluster whose shards are led by other nodes than they would be by themselves, and the places to
-ask it from: each node, for keys of a shard that it leads, follows, or has no replica of."""
+"""Moves leaders off their preferred nodes, and enumerates each node's roles: leader, follower,
+or no replica of the key's shard."""
 
 import collections
 import dataclasses

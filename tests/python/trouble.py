@@ -1,5 +1,5 @@
-"""What a client meets when nodes fail or its own requests are too large, and what it makes of it:
-a write whose answer is lost is made known by its session, and applied once."""
+"""Client behaviour on node failures and oversized requests. A write whose response is lost is
+resolved through its session and applied once."""
 
 import argparse
 import collections

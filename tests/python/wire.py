@@ -1,4 +1,4 @@
-"""gRPC by hand over one HTTP/2 connection, for what no client library would do."""
+"""Raw gRPC over one HTTP/2 connection, for traffic that no client library would send."""
 
 import socket
 import struct

@@ -1,4 +1,4 @@
-//! Directories of nodes: copied, and compared.
+//! Copies data directories.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use crate::wait::until;
 
-/// Copies a directory with everything in it.
+/// Copies a directory recursively.
 ///
 /// # Panics
-/// If something in it cannot be read, or the copy not written.
+/// On an I/O error.
 pub fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory");
     for entry in fs::read_dir(from).expect("a directory").flatten() {
@@ -23,13 +23,12 @@ pub fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Copies the directory of a node that runs, as it was at one moment: the copy is made again until
-/// nothing changed meanwhile.
+/// Takes a consistent copy of a running node's directory, by retrying until it equals the original.
 ///
 /// # Panics
-/// If it never stands still within `patience`.
+/// On timeout.
 pub fn copy_at_rest(from: &Path, to: &Path, patience: Duration) {
-    until("the directory stands still while it is copied", patience, || {
+    until("the directory is unchanged while it is copied", patience, || {
         if to.exists() {
             fs::remove_dir_all(to).expect("the last attempt can be removed");
         }

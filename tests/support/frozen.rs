@@ -1,7 +1,7 @@
-//! What is frozen: for each released version of the interface, a directory in `tests/frozen`.
+//! Checks against the released interfaces in `tests/frozen`.
 //!
-//! What users hold on to is a list of lines there, such as the fields of messages or the names of
-//! metrics. A line stays true in every later version; new ones are free to come.
+//! Each release records facts, such as message fields or metric names, one per line. Later versions
+//! may add facts but must keep the existing ones true.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,8 +9,7 @@ use std::path::{Path, PathBuf};
 
 use crate::binaries::repository;
 
-/// With a name such as `interface-2` in this variable the tests write what is true now as that
-/// version, in place of comparing it.
+/// If set to a name such as `interface-2`, the tests record the current interface under that name.
 const FREEZE: &str = "QUORATE_FREEZE";
 
 /// The directory of each frozen version.
@@ -28,7 +27,7 @@ pub fn versions_since(first: u32) -> Vec<PathBuf> {
     versions
 }
 
-/// The directory of the version that is to be frozen now; `None` = the tests compare.
+/// Returns the directory of the version being recorded, if any.
 #[must_use]
 pub fn freezes() -> Option<PathBuf> {
     let version = std::env::var_os(FREEZE)?;
@@ -39,20 +38,20 @@ pub fn freezes() -> Option<PathBuf> {
     Some(directory)
 }
 
-/// Writes the lines of a kind that a version has.
+/// Writes a version's facts of one kind.
 ///
 /// # Panics
-/// If they cannot be written.
+/// On an I/O error.
 pub fn write(version: &Path, kind: &str, lines: impl IntoIterator<Item = String>) {
     let lines: BTreeSet<String> = lines.into_iter().collect();
     let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
     fs::write(version.join(format!("{kind}.txt")), text).expect("the lines can be written");
 }
 
-/// The lines of this kind that a version has and that are not true now.
+/// Returns a version's facts of one kind that are missing from `now`.
 ///
 /// # Panics
-/// If it has none of this kind.
+/// If the version has no facts of this kind.
 #[must_use]
 pub fn broken(version: &Path, kind: &str, now: &BTreeSet<String>) -> Vec<String> {
     let path = version.join(format!("{kind}.txt"));
@@ -62,15 +61,15 @@ pub fn broken(version: &Path, kind: &str, now: &BTreeSet<String>) -> Vec<String>
     text.lines().filter(|line| !now.contains(*line)).map(str::to_owned).collect()
 }
 
-/// Checks that every line of this kind that a version has is among those that are true now.
+/// Asserts that a version's facts of one kind are all in `now`.
 ///
 /// # Panics
-/// With the lines that are not.
+/// With the missing facts.
 pub fn check_version(version: &Path, kind: &str, now: &BTreeSet<String>) {
     let (broken, name) = (broken(version, kind, now), version.display());
     assert!(
         broken.is_empty(),
-        "frozen in {name}/{kind}.txt and not so now:\n{}",
+        "frozen in {name}/{kind}.txt but no longer true:\n{}",
         broken.join("\n")
     );
 }

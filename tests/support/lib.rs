@@ -1,5 +1,4 @@
-//! What the whole-system tests share: the clusters of `quorate-harness`, and what a test needs
-//! beyond a plain user.
+//! Shared support for the system tests: clusters, prerequisites, fixtures and raw clients.
 
 pub mod files;
 pub mod frozen;

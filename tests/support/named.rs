@@ -1,5 +1,4 @@
-//! Keys with a common name and a number, each with a value that contains both: written, and found
-//! again.
+//! Writes and verifies numbered keys whose values derive from their names.
 
 use quorate_client::Client;
 
@@ -14,10 +13,10 @@ pub async fn fill(client: &Client, name: &str, count: u32) {
     }
 }
 
-/// Reads the first `count` keys of this name, linearizably.
+/// Verifies the first `count` keys of this name with linearizable reads.
 ///
 /// # Panics
-/// If one cannot be read, or has not the value that [`fill`] writes.
+/// If a read fails or returns a value other than the one that [`fill`] writes.
 pub async fn check(client: &Client, name: &str, count: u32) {
     for number in 0..count {
         let got = client.get(format!("{name}-{number}")).await.expect("a linearizable read");

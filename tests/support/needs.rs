@@ -1,7 +1,7 @@
-//! What a test needs beyond a plain user, named in one place.
+//! Test prerequisites, such as root or installed tools.
 //!
-//! A test whose need is not met prints a `skipped:` line and returns. With `QUORATE_REQUIRE=all`,
-//! which CI sets, it fails instead, except for the needs in [`NOT_IN_CI`].
+//! A test that lacks one prints a `skipped:` line and returns. With `QUORATE_REQUIRE=all`, which CI
+//! sets, it fails instead, except for those in [`NOT_IN_CI`].
 
 use std::fmt;
 use std::io::Write;
@@ -12,32 +12,32 @@ use quorate_harness::slow_disk::SlowDisk;
 
 use crate::disks::SmallDisk;
 
-/// Something that not every machine has.
+/// A test prerequisite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Need {
-    /// A container engine that this user may use, and docker-compose.
+    /// Access to Docker, and docker-compose.
     Docker,
     /// Debian's package `unicode-data`: the real input of the load tests.
     UnicodeData,
     /// Python 3 with grpcio, grpcio-tools, grpcio-status and grpcio-reflection.
     PythonGrpc,
-    /// The same, and h2.
+    /// As [`Need::PythonGrpc`], plus h2.
     PythonH2,
     /// grpcurl.
     Grpcurl,
-    /// setsid, of util-linux: gives a program a controlling terminal.
+    /// setsid from util-linux, to give a process a controlling terminal.
     Setsid,
-    /// Root that may mount, a loop device, and mkfs.ext4: a small file system of the test's own.
+    /// Permission to mount a loop device, and mkfs.ext4.
     LoopMount,
-    /// Root that may mount a file system of its own making: FUSE.
+    /// Permission to mount a FUSE file system.
     Fuse,
-    /// Root that may make a network and mounts of its own, with ip.
+    /// Permission to create network and mount namespaces, and ip.
     Namespaces,
-    /// Root that may make a network of its own, and lose packets in it.
+    /// Permission to create namespaces, with ip and nft.
     Nftables,
-    /// Root that may make control groups of version 1: a process gets less than the machine has.
+    /// Permission to create v1 cgroups.
     ControlGroups,
-    /// etcd's server, to be measured beside ours: Debian's package `etcd-server`.
+    /// The etcd server, for benchmarks: Debian's package `etcd-server`.
     Etcd,
     /// systemd-analyze, which needs no running systemd: Debian's package `systemd`.
     Systemd,
@@ -45,11 +45,11 @@ pub enum Need {
     Promtool,
 }
 
-/// What CI may lack. grpcurl is packaged neither by Debian nor by a language's registry, and what
-/// its line in the manual shows, that the server describes its own API, is tested from Python too.
+/// Prerequisites that CI may lack. grpcurl is not packaged, and the Python tests also cover server
+/// reflection.
 pub const NOT_IN_CI: &[Need] = &[Need::Grpcurl];
 
-/// Where `UnicodeData.txt` lies.
+/// The path of `UnicodeData.txt`.
 pub const UNICODE_DATA: &str = "/usr/share/unicode/UnicodeData.txt";
 
 impl fmt::Display for Need {
@@ -65,15 +65,15 @@ impl fmt::Display for Need {
             }
             Self::Grpcurl => "grpcurl",
             Self::Setsid => "setsid (util-linux)",
-            Self::LoopMount => "root that may mount ext4 on a loop device (e2fsprogs, util-linux)",
-            Self::Fuse => "root that may mount through /dev/fuse",
+            Self::LoopMount => "permission to mount ext4 on a loop device (e2fsprogs, util-linux)",
+            Self::Fuse => "permission to mount through /dev/fuse",
             Self::Namespaces => {
-                "root that may make a network and mounts of its own (util-linux, iproute2)"
+                "permission to create network and mount namespaces (util-linux, iproute2)"
             }
             Self::Nftables => {
-                "root that may make a network of its own (util-linux, iproute2, nftables)"
+                "permission to create network namespaces (util-linux, iproute2, nftables)"
             }
-            Self::ControlGroups => "root that may make control groups of version 1",
+            Self::ControlGroups => "permission to create v1 cgroups",
             Self::Etcd => "etcd (Debian's package etcd-server)",
             Self::Systemd => "systemd-analyze (Debian's package systemd)",
             Self::Promtool => "promtool (Debian's package prometheus)",
@@ -82,7 +82,7 @@ impl fmt::Display for Need {
 }
 
 impl Need {
-    /// Whether this machine has it.
+    /// Whether this machine meets the prerequisite.
     #[must_use]
     pub fn is_met(self) -> bool {
         match self {
@@ -99,7 +99,7 @@ impl Need {
             }
             Self::Grpcurl => succeeds("grpcurl", &["-version"]),
             Self::Setsid => succeeds("setsid", &["--version"]),
-            // What is asked for is tried, with little: who may do it is not to be read anywhere.
+            // These permissions cannot be queried, so attempt the operation.
             Self::LoopMount => SmallDisk::try_new(4 << 20).is_ok(),
             Self::Fuse => SlowDisk::new().is_ok(),
             Self::Namespaces => {
@@ -120,11 +120,11 @@ impl Need {
     }
 }
 
-/// True if the need is met. Otherwise the test must return: the absence is noted, or, with
-/// `QUORATE_REQUIRE=all`, fails it here. `test` is the name of the calling test.
+/// Returns whether the prerequisite is met. If not, reports `test` as skipped, and the caller must
+/// return.
 ///
 /// # Panics
-/// If the need is required and absent.
+/// If it is missing and `QUORATE_REQUIRE=all` requires it.
 #[must_use]
 pub fn met(test: &str, need: Need) -> bool {
     if need.is_met() {

@@ -1,4 +1,4 @@
-//! Clients in Python.
+//! Runs the Python test clients.
 
 use std::process::Command;
 
@@ -6,7 +6,7 @@ use quorate_harness::Cluster;
 
 use crate::binaries;
 
-/// A client of `tests/python`, to be started against all nodes.
+/// Returns a command that runs a script in `tests/python` against all nodes.
 #[must_use]
 pub fn python(cluster: &Cluster, program: &str) -> Command {
     let mut command = Command::new("python3");

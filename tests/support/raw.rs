@@ -1,5 +1,4 @@
-//! One node looked at without the client's routing and retries: raw calls, and failures as they
-//! travel.
+//! Raw gRPC requests to a single node, without the client's routing and retries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +18,7 @@ use crate::Cluster;
 
 pub use quorate_harness::cluster::CALL;
 
-/// Messages as bytes, which need not be the ones of the method.
+/// A codec that passes bytes through, so that tests can send malformed messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RawCodec;
 
@@ -73,10 +72,10 @@ pub fn methods() -> Vec<(String, String)> {
     methods.collect()
 }
 
-/// Sends these messages to a path, and waits for the end of the call.
+/// Sends these messages to a method path and waits for the response.
 ///
 /// # Errors
-/// The status with which it fails.
+/// Returns the status of a failed request.
 pub async fn send_raw(
     channel: &Channel,
     path: &str,
@@ -89,10 +88,10 @@ pub async fn send_raw(
     grpc.client_streaming(messages, path, RawCodec).await.map(drop)
 }
 
-/// The failure that a refused call carries.
+/// Decodes the failure details of a status.
 ///
 /// # Panics
-/// If it carries none: then it was the library that refused, not a node.
+/// If there are none, which means that the gRPC library produced the status.
 #[must_use]
 pub fn failure(status: &Status) -> Failure {
     let found = Failure::from_details(status.details());
@@ -118,14 +117,14 @@ pub fn seen(token: Option<SessionToken>) -> Option<ReadOptions> {
     Some(ReadOptions { level: ReadLevel::Session as i32, token, max_staleness: None })
 }
 
-/// The options of a read of what is at most this old.
+/// The options of a bounded-staleness read.
 #[must_use]
 pub fn within_age(age: Duration) -> Option<ReadOptions> {
     let max_staleness = age.try_into().ok();
     Some(ReadOptions { level: ReadLevel::Bounded as i32, token: None, max_staleness })
 }
 
-/// A key that begins with `name` and lies in this shard, of this number of equal ones.
+/// Returns a key with the prefix `name` that hashes to `shard`, out of `shards` equal ranges.
 #[must_use]
 pub fn key_in(shard: u64, shards: u32, name: &str) -> String {
     let (first, last) = hash::even_range(shard - 1, u64::from(shards));
@@ -135,10 +134,10 @@ pub fn key_in(shard: u64, shards: u32, name: &str) -> String {
         .expect("some key lies in every range")
 }
 
-/// Reads and writes one key of each shard through every running node, at every level.
+/// Writes and reads a key of each shard through every running node, at three read levels.
 ///
 /// # Panics
-/// If one of them refuses, or reads something else than was written.
+/// If a request fails or returns the wrong value.
 pub async fn every_node_serves(cluster: &Cluster, shards: u32) {
     let mut served: BTreeMap<u64, u32> = BTreeMap::new();
     for shard in 1..=u64::from(shards) {

@@ -1,4 +1,4 @@
-//! A program whose lines are watched as they come, with or without a terminal of its own.
+//! A child process whose output tests can wait for, optionally on a pseudo-terminal.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
@@ -15,19 +15,19 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use crate::cluster::{Exit, TIMEOUT};
 use crate::wait::until;
 
-/// A running program, killed when this is dropped.
+/// A child process, killed on drop.
 #[derive(Debug)]
 pub struct Watched {
     child: Child,
-    /// The other end of its terminal.
+    /// The master side of its pseudo-terminal.
     terminal: Option<File>,
     lines: Receiver<String>,
-    /// Lines that came and were not waited for.
+    /// Lines received but not yet matched.
     seen: Vec<String>,
 }
 
 impl Watched {
-    /// Starts the program with no input; both its outputs are watched.
+    /// Spawns the command without input, capturing standard output and standard error.
     pub fn spawn(command: &mut Command) -> Watched {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap_or_else(|e| panic!("{command:?} starts: {e}"));
@@ -37,7 +37,7 @@ impl Watched {
         Watched { child, terminal: None, lines, seen: Vec::new() }
     }
 
-    /// Starts the program on a terminal of its own.
+    /// Spawns the command on a new pseudo-terminal.
     pub fn spawn_on_terminal(command: &mut Command) -> Watched {
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let ours = openpt(flags).expect("a terminal");
@@ -49,7 +49,7 @@ impl Watched {
         let again = || Stdio::from(theirs.try_clone().expect("an open file can be duplicated"));
         command.stdin(again()).stdout(again()).stderr(again());
         let child = command.spawn().unwrap_or_else(|e| panic!("{command:?} starts: {e}"));
-        // The program alone holds the other end: it must not stay open here.
+        // Close this process's copies of the child's side.
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let terminal = File::from(ours);
         let (sender, lines) = channel();
@@ -57,10 +57,10 @@ impl Watched {
         Watched { child, terminal: Some(terminal), lines, seen: Vec::new() }
     }
 
-    /// Starts the program as [`Watched::spawn_on_terminal`] does, and makes the terminal the one
-    /// that controls it, as a user's does: Ctrl-C reaches it as a signal. Needs `Need::Setsid`.
+    /// Like [`Watched::spawn_on_terminal`], but with a controlling terminal, so that Ctrl-C sends a
+    /// signal. Needs `Need::Setsid`.
     pub fn spawn_controlled(command: &Command) -> Watched {
-        // setsid becomes the program, so the process id is the program's.
+        // setsid execs the command, so the process id is the command's.
         let mut controlled = Command::new("setsid");
         controlled.arg("--ctty").arg(command.get_program()).args(command.get_args());
         for (name, value) in command.get_envs() {
@@ -72,16 +72,16 @@ impl Watched {
         Watched::spawn_on_terminal(&mut controlled)
     }
 
-    /// Types this at its terminal, as it stands: a line ends with `"\n"`, Ctrl-C is `"\x03"`.
+    /// Writes text verbatim to the terminal. Ctrl-C is `"\x03"`.
     pub fn type_in(&mut self, text: &str) {
         let terminal = self.terminal.as_mut().expect("the program has a terminal");
         terminal.write_all(text.as_bytes()).expect("the program holds the terminal open");
     }
 
-    /// Waits for a line that contains all the parts, among those not yet given out.
+    /// Waits for an unmatched line that contains all of `parts`.
     ///
     /// # Panics
-    /// If none comes.
+    /// On timeout.
     pub fn line(&mut self, parts: &[&str]) -> String {
         let wanted = |line: &String| parts.iter().all(|part| line.contains(part));
         if let Some(at) = self.seen.iter().position(wanted) {
@@ -98,13 +98,13 @@ impl Watched {
         }
     }
 
-    /// The lines that were not waited for, through the end of its outputs.
+    /// Returns all unmatched lines up to the end of the output.
     pub fn rest(&mut self) -> Vec<String> {
         self.seen.extend(self.lines.iter());
         std::mem::take(&mut self.seen)
     }
 
-    /// Forgets the lines that came so far and were not waited for.
+    /// Discards the unmatched lines received so far.
     pub fn forget(&mut self) {
         self.seen.clear();
         while self.lines.try_recv().is_ok() {}
@@ -121,7 +121,7 @@ impl Watched {
         kill_process(pid(self.child.id()), signal).expect("the process is this test's own");
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit.
     pub fn wait_end(&mut self) -> Exit {
         let status = until("the program ends", TIMEOUT, || {
             self.child.try_wait().expect("the process is this test's child")
@@ -136,18 +136,18 @@ impl Watched {
 
 impl Drop for Watched {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
         if thread::panicking() {
             self.seen.extend(self.lines.try_iter());
             let tail = &self.seen[self.seen.len().saturating_sub(60)..];
-            eprintln!("--- what the program said last\n{}", tail.join("\n"));
+            eprintln!("--- the end of the process's output\n{}", tail.join("\n"));
         }
     }
 }
 
-/// The state letter of a process; `None` for one that has ended, even if it was not waited for yet.
+/// Returns the state letter of a process, or `None` if it has exited or is a zombie.
 #[must_use]
 pub fn process_state(pid: u32) -> Option<char> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
@@ -155,18 +155,17 @@ pub fn process_state(pid: u32) -> Option<char> {
     (!['Z', 'X'].contains(&letter)).then_some(letter)
 }
 
-/// Waits until none of the processes is left.
+/// Waits until all of these processes have exited.
 ///
 /// # Panics
-/// If one stays.
+/// On timeout.
 pub fn until_gone(pids: &[u32]) {
     until("the processes end", Duration::from_secs(20), || {
         pids.iter().all(|pid| has_ended(*pid)).then_some(())
     });
 }
 
-/// Whether a process has ended with all its threads: as long as one is left, files and ports
-/// are held.
+/// Whether all threads of a process have exited, and so released its files and ports.
 fn has_ended(pid: u32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
     threads == 0 || (threads == 1 && process_state(pid).is_none())
@@ -176,13 +175,13 @@ fn pid(number: u32) -> Pid {
     Pid::from_raw(number as i32).expect("a process id is not 0")
 }
 
-/// Sends the lines of a stream until its end, which at a terminal is an error.
+/// Forwards a stream's lines until its end, which a terminal reports as an error.
 fn watch(stream: impl io::Read + Send + 'static, to: Sender<String>) {
     thread::spawn(move || {
         let mut stream = BufReader::new(stream);
         let mut line = Vec::new();
         while stream.read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
-            // A line without a receiver was written after the test's end.
+            // The receiver is gone once the test has finished.
             let _ = to.send(String::from_utf8_lossy(&line).trim_end().to_owned());
             line.clear();
         }

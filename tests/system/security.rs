@@ -1,4 +1,4 @@
-//! TLS, users, rights, limits and the audit log, on real processes.
+//! TLS, authentication, authorization, limits and the audit log.
 
 mod abuse;
 mod audit;

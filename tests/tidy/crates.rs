@@ -1,4 +1,4 @@
-//! The crates: their lints, what each may use, and the packages of the design.
+//! Rules for crates: lints, layering, required dependencies and doctests.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -56,7 +56,7 @@ fn our_crates_forbid_unsafe_and_panics_on_input() {
     let workspace = manifest("Cargo.toml");
     let lints = &workspace["workspace"]["lints"];
     assert_eq!(lints["rust"]["unsafe_code"].as_str(), Some("forbid"));
-    // What warns is an error in CI.
+    // CI denies warnings.
     assert_eq!(lints["clippy"]["unwrap_used"].as_str(), Some("warn"));
     for member in members(&workspace) {
         let manifest = manifest(&format!("{member}/Cargo.toml"));
@@ -105,8 +105,7 @@ fn the_required_packages_are_used() {
     }
 }
 
-/// `cargo test` reads the whole of a crate again to look for examples, so crates without any are
-/// left out; one that gets an example is put back.
+/// Crates without examples disable doctests to save build time, and must enable them to add one.
 #[test]
 fn no_example_is_left_out_of_the_tests() {
     for member in members(&manifest("Cargo.toml")) {
@@ -144,7 +143,7 @@ pub fn members(workspace: &Table) -> Vec<String> {
     members.iter().map(|member| member.as_str().expect("a path").to_owned()).collect()
 }
 
-/// The dependencies of a crate's own code, tests and build scripts left out.
+/// Returns a crate's dependencies, excluding those for tests and build scripts.
 fn dependencies(member: &str) -> BTreeSet<String> {
     let manifest = manifest(&format!("{member}/Cargo.toml"));
     let names = manifest.get("dependencies").and_then(|value| value.as_table());

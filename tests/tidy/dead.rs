@@ -1,4 +1,4 @@
-//! Public functions without a caller. `pub` hides them from the compiler's own search.
+//! Finds unused public functions, which the compiler's dead-code lint ignores.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,13 +21,13 @@ fn declared(line: &str) -> Option<&str> {
     name.split(|c: char| !c.is_alphanumeric() && c != '_').next()
 }
 
-/// Whether the attribute leaves what follows out of the product.
+/// Whether the line is a `cfg` attribute that selects test builds.
 fn is_for_tests(line: &str) -> bool {
     let attribute = line.trim_start().strip_prefix("#[cfg(");
     attribute.is_some_and(|rest| !rest.contains("not(") && rest.contains("test"))
 }
 
-/// The names that occur on a line, but for the one that it declares.
+/// Returns the identifiers on a line, except a function name that it declares.
 fn used(line: &str) -> impl Iterator<Item = &str> {
     let own = line.find("fn ").map(|at| at + 3);
     let words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
@@ -63,7 +63,7 @@ fn without_caller<'s>(
 #[test]
 fn every_public_function_has_a_caller() {
     let all: Vec<Source> = ["crates", "tests"].into_iter().flat_map(sources).collect();
-    // These are libraries: their callers are users, of whom the tests and examples are some.
+    // In these libraries, tests and examples count as callers.
     let is_library =
         |source: &&Source| source.is_in(&["client", "checker", "fake-cluster", "harness", "ports"]);
     let ours = all.iter().filter(|source| !source.is_test() && !is_library(source));

@@ -1,4 +1,4 @@
-//! The shape of files and of the top level.
+//! Rules for file length, unfinished code and the top-level layout.
 
 use std::fs;
 

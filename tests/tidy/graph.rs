@@ -1,23 +1,22 @@
-//! The graph of modules inside each crate: no two modules beside each other use each other, not
-//! even by a detour.
+//! Rules for modules: no dependency cycles between siblings, and a size limit per crate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::crates::{manifest, members};
 use super::sources::{Source, assert_none, sources};
 
-/// The place of a module in its crate: `state::clean` is `["state", "clean"]`, the root is empty.
+/// A module path, such as `["state", "clean"]`. It is empty for the crate root.
 type Path = Vec<String>;
 
 /// The modules of one crate.
 struct Modules {
     /// The code of each, without comments and unit tests.
     code: BTreeMap<Path, String>,
-    /// What each hands on: the name, and the path it stands for.
+    /// Each module's re-exports, from name to path.
     exports: BTreeMap<Path, BTreeMap<String, Path>>,
 }
 
-/// The names that a `use` brings in, each with its whole path.
+/// Flattens a `use` tree into names and their full paths.
 fn leaves(tree: &str, prefix: &[String], found: &mut Vec<(String, Path)>) {
     let tree = tree.trim();
     let (head, rest) = match tree.find('{') {
@@ -112,15 +111,14 @@ impl Modules {
         Self { code, exports }
     }
 
-    /// The module of this crate in which a path ends, as it reads in `from`; `None` for another
-    /// crate.
+    /// Resolves a path written in `from` to its module. Returns `None` for another crate.
     fn resolve(&self, from: &[String], path: &[String], depth: usize) -> Option<Path> {
         let mut at: Path = from.to_vec();
         let mut parts = path.iter().peekable();
         match parts.peek()?.as_str() {
             "crate" => at.clear(),
             "self" | "super" => {}
-            // A name without a root is a module below, or another crate.
+            // A relative path starts with a child module or another crate.
             first if self.code.contains_key(&[from, &[first.to_owned()]].concat()) => {}
             _ => return None,
         }
@@ -138,7 +136,7 @@ impl Modules {
                 at = below;
                 continue;
             }
-            // An item: of this module, or one that it hands on.
+            // The item is declared or re-exported by this module.
             let handed_on = self.exports.get(&at).and_then(|names| names.get(part));
             return match handed_on.filter(|_| depth < 8) {
                 Some(target) => self.resolve(&at, target, depth + 1).or(Some(at)),
@@ -148,7 +146,7 @@ impl Modules {
         Some(at)
     }
 
-    /// For each place where modules stand beside each other: who uses whom there.
+    /// Returns the dependency graph of each module's children.
     fn siblings(&self) -> BTreeMap<Path, BTreeMap<String, BTreeSet<String>>> {
         let mut levels: BTreeMap<Path, BTreeMap<String, BTreeSet<String>>> = BTreeMap::new();
         for (from, code) in &self.code {
@@ -160,7 +158,7 @@ impl Modules {
             }
             for to in paths.iter().filter_map(|path| self.resolve(from, path, 0)) {
                 let common = from.iter().zip(&to).take_while(|(a, b)| a == b).count();
-                // What is above or below oneself is not a sibling.
+                // Ancestors and descendants are not siblings.
                 if let (Some(here), Some(there)) = (from.get(common), to.get(common)) {
                     let level = levels.entry(from[..common].to_vec()).or_default();
                     level.entry(here.clone()).or_default().insert(there.clone());
@@ -181,7 +179,7 @@ fn text(source: &Source) -> String {
     source.code().map(|(_, line)| line).collect::<Vec<_>>().join("\n")
 }
 
-/// The members of the graph that reach themselves.
+/// Returns the nodes that are on a cycle.
 fn in_circles(uses: &BTreeMap<String, BTreeSet<String>>) -> BTreeSet<String> {
     let reaches_itself = |start: &String| {
         let mut seen = BTreeSet::new();
@@ -225,7 +223,7 @@ fn no_module_uses_one_that_uses_it() {
     assert_none("no circle of modules", &circles);
 }
 
-/// A crate that outgrows this is looked at: does it hold two things whose boundary can be named?
+/// A crate above the limit should be split.
 #[test]
 fn no_crate_is_larger_than_one_boundary() {
     const LINES_MAX: usize = 12_000;

@@ -1,4 +1,4 @@
-//! Links of the documents: they lead to files, headings and items that exist.
+//! Checks that links in the manual resolve to files, headings and source items.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -124,7 +124,7 @@ fn declares(text: &str, name: &str) -> bool {
         .any(|line| KINDS.iter().any(|kind| contains_word(line, &format!("{kind} {name}"))))
 }
 
-/// What is wrong with a link of the document at `from`; nothing for one to the outside.
+/// Returns why a link in the document at `from` is broken. External links are not checked.
 fn broken(from: &Path, document: &str, link: &Link) -> Option<String> {
     if link.target.contains("://") || link.target.starts_with("mailto:") {
         return None;
@@ -152,7 +152,7 @@ fn broken(from: &Path, document: &str, link: &Link) -> Option<String> {
     (!headings.iter().any(|known| known == anchor)).then(|| format!("no heading #{anchor}"))
 }
 
-/// The paths of files in backticks, outside of links: `crate/src/file.rs`, `tests/file.rs`.
+/// Returns the relative file paths in code spans, with their line numbers.
 fn paths_in_code(document: &str) -> Vec<(usize, String)> {
     const KINDS: [&str; 5] = [".rs", ".proto", ".md", ".toml", ".txt"];
     let spans = events(document).filter_map(|(event, at)| match event {
@@ -167,7 +167,7 @@ fn paths_in_code(document: &str) -> Vec<(usize, String)> {
         .collect()
 }
 
-/// Where a path in a document may begin: beside the document, at the top, at the crates.
+/// Whether a path exists relative to the document, the repository or a directory of crates.
 fn exists_somewhere(from: &Path, path: &str) -> bool {
     let beside = from.parent().map(Path::to_path_buf).unwrap_or_default();
     let roots = [

@@ -1,5 +1,5 @@
-//! What a reviewer would have to repeat: the rules of absence of the architecture, caps, prose
-//! and links. Everything here reads files and runs nothing.
+//! Static checks of the repository: architecture rules, size limits, style and links. They only
+//! read files.
 
 mod absence;
 mod crates;

@@ -1,4 +1,4 @@
-//! The prose of comments and texts: the width of lines and the shape of log lines.
+//! Style rules for line width, doc sections and log messages.
 
 use std::fs;
 
@@ -9,8 +9,7 @@ use super::sources::{Source, assert_none, sources, walk};
 /// A piece of text inside a source file, with the number of its line.
 type Text = (usize, String);
 
-/// What people read in Rust code: its comments, and its string literals without what is put into
-/// them.
+/// Extracts comments and string literals, without format arguments.
 fn texts(code: &str) -> Vec<Text> {
     let mut texts = Vec::new();
     let mut rest = code;
@@ -51,7 +50,7 @@ fn texts(code: &str) -> Vec<Text> {
     texts
 }
 
-/// A format string without `{name}`, in which a variable's name may be any word.
+/// Removes the `{…}` placeholders from a format string.
 fn without_arguments(text: &str) -> String {
     let mut out = String::new();
     let mut depth = 0;

@@ -1,4 +1,4 @@
-//! Source files as the rules read them, and the search for words in them.
+//! Loads source files and searches them for words.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,8 +12,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// The lines, with their numbers, without the file's unit tests: a declaration `mod tests;` is
-    /// left out, of a module written in place all lines.
+    /// Returns the numbered lines, excluding unit test modules.
     pub fn product(&self) -> Vec<(usize, &str)> {
         let mut product = Vec::new();
         let mut lines = self.text.lines().zip(1..).peekable();
@@ -135,8 +134,7 @@ fn the_search_for_words_finds_words() {
     assert!(!contains_word("let sled_dir = 1;", "sled"));
 }
 
-/// A word that is planted behind the last line of code of a file is found, wherever the file
-/// declares its tests; so no rule below passes because it did not look.
+/// Plants a banned word after each file's last line of code, to check that the search reaches it.
 #[test]
 fn every_file_is_searched_to_its_end() {
     let all: Vec<Source> = ["crates", "tests"].into_iter().flat_map(sources).collect();

@@ -1,5 +1,7 @@
-//! Hands the bytes of libFuzzer to the body that `QUORATE_FUZZ` names. The tests of each crate run
-//! its bodies too, by `replay.rs`; so a body finds what it needs in the module above it.
+//! The libFuzzer entry point, which runs the target named by `QUORATE_FUZZ`.
+//!
+//! Each crate's tests also run its targets through `replay.rs`, so a target imports what it needs
+//! from its parent module.
 
 #![no_main]
 #![allow(unused, reason = "the crates whose files these are use the rest")]

@@ -1,5 +1,4 @@
-//! What `cargo test` does with a body: the inputs that libFuzzer has found worth keeping, each of
-//! which reaches something that the others do not, and then changes of them drawn from a seed.
+//! Runs a fuzz target under `cargo test`: first its minimised corpus, then seeded mutations of it.
 
 use std::hash::{DefaultHasher, Hasher};
 use std::panic::catch_unwind;

@@ -1,4 +1,4 @@
-//! Bad input of every kind: a clear sentence, the right code, and nothing lost.
+//! Invalid input gets a clear error and the right code, and loses no data.
 
 use std::fs;
 use std::net::TcpListener;

@@ -1,4 +1,4 @@
-//! The counts of requests: every call of the client API is counted once, whatever its end.
+//! Request metrics count every client request exactly once, whatever its outcome.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

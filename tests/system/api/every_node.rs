@@ -1,5 +1,5 @@
-//! Whichever node a client asks, for whichever key: it gets an answer, or learns what came of its
-//! call. The clients are Python programs with nothing but grpcio (`python/`).
+//! Any node serves any key or reports the request's outcome. The clients are Python scripts that
+//! use only grpcio.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;

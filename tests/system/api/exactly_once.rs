@@ -1,4 +1,4 @@
-//! Each write happens once, however often it has to be sent; and what is unknown can be settled.
+//! Retried writes are applied exactly once, and unknown outcomes can be resolved.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! More load than the nodes can do: they do what they can and refuse the rest, truthfully.
+//! Overloaded nodes keep serving, shed the excess, and report outcomes correctly.
 
 use std::env;
 use std::fs;

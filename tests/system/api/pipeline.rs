@@ -1,4 +1,4 @@
-//! Streams of operations to a cluster: order, leaders that end, and a client of another language.
+//! The Pipeline stream: ordering, leader failure, and a Python client.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};

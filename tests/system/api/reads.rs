@@ -1,4 +1,4 @@
-//! What reads promise: one key at every level, many keys, and scans.
+//! Read guarantees: consistency levels, multi-key reads and scans.
 
 mod levels;
 mod many_keys;

@@ -1,5 +1,5 @@
-//! A real file, loaded while leaders are killed: every record of it is there at the end, at the
-//! very revision that was acknowledged.
+//! Bulk-loads a real file while leaders are killed. Every record must end up at its acknowledged
+//! revision.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! The first minute of a cluster: it forms, takes writes, answers reads, survives a kill.
+//! Smoke test: a cluster bootstraps, serves writes and reads, and survives a kill.
 
 use quorate_proto::v1::ReadLevel;
 use quorate_tests::{Cluster, ClusterOptions, Exit};

@@ -1,5 +1,4 @@
-//! Nodes that come back at other addresses, for peers and for clients: one after the other, and all
-//! at once.
+//! Nodes restart with new peer and client addresses, one at a time or all at once.
 
 use quorate_proto::v1::GetMapRequest;
 use quorate_proto::v1::cluster_client::ClusterClient;

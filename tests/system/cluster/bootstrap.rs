@@ -1,4 +1,4 @@
-//! The life of a cluster: it forms, nodes come late, lose their disks, are too few or many.
+//! Bootstrap: late nodes, wiped disks, and different cluster sizes.
 
 use std::fs;
 use std::path::Path;

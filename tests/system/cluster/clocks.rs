@@ -1,5 +1,4 @@
-//! One clock that is wrong stops no session write: every node mints sessions that every shard
-//! accepts, whichever node leads it.
+//! One skewed clock does not block session writes: every shard accepts sessions from every node.
 
 use std::process::Command;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Names that are not resolved: a name server that hangs, in a network that the test makes.
+//! Name resolution with a hung DNS server, in a private network namespace.
 
 use std::net::UdpSocket;
 use std::path::Path;

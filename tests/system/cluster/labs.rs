@@ -1,10 +1,8 @@
-//! The tests of the labs of MIT 6.5840, by their names, over real processes: 4A (a replicated
-//! state machine), 4B and 4C (a key-value store on it, with snapshots), and 5A to 5C (shards that
-//! move). Their histories are checked as in any other run, for
-//! linearizability and more.
+//! The lab tests of MIT 6.5840, ported to real processes under their original names: 4A (replicated
+//! state machine), 4B and 4C (key-value store with snapshots), and 5A to 5C (sharding). Their
+//! histories go through the full checker.
 //!
-//! The labs lose and reorder packets; here links are slow, each by another time, and connections
-//! are reset.
+//! Where the labs drop and reorder packets, these tests vary link delays and reset connections.
 
 mod kvraft;
 mod reshape;

@@ -1,4 +1,4 @@
-//! A cluster changes its nodes and repairs itself, by the commands of an operator.
+//! Membership changes and replica repair, driven by operator commands.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! A follower that was away for longer than the logs of the others reach: it gets a snapshot.
+//! A follower that falls behind the compacted log catches up from a snapshot.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

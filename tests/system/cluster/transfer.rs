@@ -1,4 +1,5 @@
-//! Transfers of leaderships on request: through every node, to every replica, kept and refused.
+//! Manual leadership transfer through every node and to every replica, including pinning and
+//! rejected requests.
 
 use std::collections::BTreeSet;
 use std::process::Output;

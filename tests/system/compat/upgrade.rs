@@ -1,5 +1,5 @@
-//! Nodes of two versions in one cluster: upgraded one by one, and taken back while one of them is
-//! still old. New formats wait for the last one.
+//! Rolling upgrade and rollback in a mixed-version cluster. New formats are enabled only after the
+//! last node is upgraded.
 
 use std::path::PathBuf;
 

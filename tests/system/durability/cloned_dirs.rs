@@ -1,4 +1,4 @@
-//! Copies of data directories: a directory is one node, at one place, at one time.
+//! Detection of cloned and rolled-back data directories.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

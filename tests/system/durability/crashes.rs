@@ -1,4 +1,4 @@
-//! Each node ends at each step of each kind of change, by the crash points of a test build.
+//! Crashes each node at each step of each kind of cluster change, using crash points.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,5 +1,4 @@
-//! Damage of a stopped node's files: said when the node starts again, never silent, never a panic,
-//! and the others go on.
+//! A node reports damaged files at startup without panicking, and the other nodes keep serving.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,4 @@
-//! Rows that change behind a replica's back, where no checksum shows it: the replica finds them by
-//! itself, serves them no more, and is rebuilt.
+//! Corruption that passes checksums: the replica detects it, stops serving, and is rebuilt.
 
 use std::fs::{self, File};
 use std::io::BufRead;

@@ -1,6 +1,5 @@
-//! Processes killed at bad moments, while clients write, read and swap: nothing acknowledged is
-//! lost, nothing is done twice, nothing that was said not to be applied is seen, all replicas hold
-//! the same at the end, and writes continue soon.
+//! Kills nodes at critical points under the register workload. No acknowledged write is lost or
+//! duplicated, no failed write is visible, replicas converge, and writes resume promptly.
 //!
 //! `QUORATE_KILLS=100 cargo suite kills` kills a hundred times; the default is 12.
 

@@ -1,4 +1,4 @@
-//! Nodes that are stopped: one after the other under load, several at once, all at once.
+//! Rolling restarts under load, and simultaneous restarts of several or all nodes.
 
 use std::process::{Command, Output};
 use std::sync::Arc;

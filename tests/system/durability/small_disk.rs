@@ -1,6 +1,5 @@
-//! Small real file systems: one that runs full is left by deleting, without a restart; what each
-//! level takes; what a power cut leaves while the storage database is being collected; and one that
-//! hangs.
+//! Disk faults on small real file systems: recovery from a full disk without a restart, the writes
+//! allowed at each disk level, power loss during garbage collection, and a hung disk.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};

@@ -1,6 +1,5 @@
-//! The cluster of containers as a user runs it, tested from the host: built from the Dockerfile,
-//! loaded, a leader killed, a node cut off and given another address, everything taken down and up
-//! again.
+//! The Docker Compose cluster, tested from the host: build, load, leader failure, a partition with
+//! an address change, and a full restart.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -1,5 +1,5 @@
-//! The files in `deploy/` for operators, against the programs: the unit of systemd and what a node
-//! notifies it of, and the metrics that rules, alerts and the dashboard name.
+//! Checks `deploy/` against the binaries: the systemd unit and notifications, and the metrics used
+//! by rules, alerts and the dashboard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,5 +1,4 @@
-//! `kvnode dev` as a user meets it: on a terminal, with its printed lines copied, its nodes killed
-//! and started again, its data found again.
+//! `kvnode dev` on a terminal: its printed commands, node restarts and data persistence.
 
 use std::net::TcpListener;
 use std::path::Path;

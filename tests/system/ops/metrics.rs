@@ -1,5 +1,5 @@
-//! The metrics: after a run with a bit of everything, each one that is registered has moved, and
-//! those that are frozen have the type and the labels that they had.
+//! Every registered metric changes during a mixed workload, and released metrics keep their types
+//! and labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

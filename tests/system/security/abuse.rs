@@ -1,4 +1,4 @@
-//! Hostile clients without a certificate, while an honest one is served.
+//! A node keeps serving while clients abuse TLS and HTTP/2.
 
 use std::time::Duration;
 

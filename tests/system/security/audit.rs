@@ -1,4 +1,4 @@
-//! The audit log of a running node, and what is done to it.
+//! The audit log of a running node, including external changes to its file.
 
 use std::fs;
 

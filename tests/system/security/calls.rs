@@ -1,4 +1,4 @@
-//! Every method of every service, by every caller that must not get in.
+//! Every method of every service rejects unauthenticated and unauthorized callers.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};

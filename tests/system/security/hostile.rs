@@ -1,5 +1,4 @@
-//! A hostile client: it does what no library would, by hand (`python/attack.py`), while honest
-//! clients go on.
+//! A client that abuses the API (`python/attack.py`) does not affect other clients.
 
 use std::process::Command;
 

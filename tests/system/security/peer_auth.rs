@@ -1,5 +1,5 @@
-//! Strangers on the listener of the peers: without the secret of the cluster they learn nothing and
-//! change nothing, and a node that lacks it does not take part.
+//! Peer authentication: without the cluster secret, a caller can neither read nor change anything,
+//! and a node cannot join.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Certificates that change, end and are revoked, and clusters that get TLS while they run.
+//! Certificate rotation, expiry and revocation, and enabling TLS on a running cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Users and their rights through the life of a cluster.
+//! Users and permissions over the lifetime of a cluster.
 
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;

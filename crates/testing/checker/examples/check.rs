@@ -1,4 +1,4 @@
-//! Checks the histories in files, and ends with 0 (valid), 1 (violation) or 2 (unknown):
+//! Checks history files and exits with 0 (valid), 1 (violation) or 2 (unknown):
 //! `cargo run --release -p quorate-checker --example check -- FILE…`
 
 use std::error::Error;

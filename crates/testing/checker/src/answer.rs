@@ -1,4 +1,4 @@
-//! What clients are answered.
+//! Responses, as recorded in a history.
 
 use std::fmt;
 
@@ -7,17 +7,17 @@ use serde::{Deserialize, Serialize};
 use crate::level::Level;
 use crate::value::{Content, Value};
 
-/// What an answer says of one key: its state after the request was carried out.
+/// The state of one key after a request was executed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Row {
     /// The key.
     pub key: String,
-    /// The revision of its last write, which is this one if it was applied; 0 = absent. None if the
-    /// answer does not show it.
+    /// The revision of the key's last write, which is this request if it was applied. It is 0 for
+    /// an absent key, and `None` if not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
-    /// Its content.
+    /// The key's content.
     #[serde(default, skip_serializing_if = "Content::is_hidden")]
     pub value: Content,
 }
@@ -29,7 +29,7 @@ impl Row {
         Row { value: Content::Value(value.into()), ..Row::at(key, revision) }
     }
 
-    /// A key that is at a revision, of which the answer does not show the value.
+    /// A key at a revision, with its value not reported.
     #[must_use]
     pub fn at(key: impl Into<String>, revision: u64) -> Row {
         Row { key: key.into(), revision: Some(revision), value: Content::Hidden }
@@ -42,7 +42,7 @@ impl Row {
     }
 }
 
-/// What an answer claims of one shard that it touched.
+/// The consistency guarantee that a response claims for one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Receipt {
@@ -52,45 +52,45 @@ pub struct Receipt {
     pub shard: u64,
     /// The term of the entry at `index`; for a read the term of the replica.
     pub term: u64,
-    /// The log index that the answer reflects: of a write its own entry, of a scan or a transaction
-    /// the moment that it shows. A read of a single key may show a later one.
+    /// The log index that the response reflects: the entry of a write, or the snapshot of a scan or
+    /// transaction. A single-key read may reflect a later index.
     pub index: u64,
-    /// The node whose replica served.
+    /// The node that served the request.
     pub node: u64,
-    /// The greatest age that the answer may have, in nanoseconds; none if it is unknown, or if the
-    /// level needs none.
+    /// The staleness bound in nanoseconds, or `None` if it is unknown or the level needs none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub age_ns: Option<u64>,
 }
 
-/// What was answered of one shard, as it was at one moment. A transaction and a page of a scan have
-/// one for each shard, a read of several keys outside a transaction one for each key.
+/// The part of a response that was read atomically from one shard.
+///
+/// A transaction or scan page has one part per shard. A non-transactional read has one per key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Part {
-    /// What it claims; none if the client does not see receipts.
+    /// The receipt, if the client exposes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub receipt: Option<Receipt>,
-    /// The keys. Those of a scan that are not here are absent.
+    /// The rows. In a scan, a key without a row is absent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rows: Vec<Row>,
 }
 
-/// An answer.
+/// The response to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Answer {
     /// Whether all conditions held, and the writes were applied.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
     pub applied: bool,
-    /// Whether this is the remembered answer of an earlier attempt: it shows the keys as they were
-    /// then, while its receipts are of now.
+    /// Whether this is the cached response of an earlier attempt. If so, the rows are from that
+    /// attempt and the receipts from this one.
     #[serde(default, skip_serializing_if = "is_false")]
     pub replayed: bool,
     /// For a page of a scan: whether more keys follow after the last row.
     #[serde(default, skip_serializing_if = "is_false")]
     pub more: bool,
-    /// One for each shard and moment.
+    /// The atomically read parts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<Part>,
 }
@@ -99,7 +99,7 @@ fn yes() -> bool {
     true
 }
 
-// The signature is serde's.
+// serde requires this signature.
 #[allow(clippy::trivially_copy_pass_by_ref)]
 fn is_false(flag: &bool) -> bool {
     !flag
@@ -112,7 +112,7 @@ impl Default for Answer {
 }
 
 impl Part {
-    /// The index up to which the shard has been seen: a row may be newer than the receipt.
+    /// Returns the highest index observed. A row may be newer than the receipt.
     pub(crate) fn seen(&self) -> u64 {
         let rows = self.rows.iter().filter_map(|row| row.revision);
         rows.chain(self.receipt.map(|receipt| receipt.index)).max().unwrap_or_default()
@@ -120,13 +120,13 @@ impl Part {
 }
 
 impl Answer {
-    /// An answer of one shard.
+    /// Creates a response with one part.
     #[must_use]
     pub fn new(receipt: Option<Receipt>, rows: Vec<Row>) -> Answer {
         Answer { parts: vec![Part { receipt, rows }], ..Answer::default() }
     }
 
-    /// The same, but a condition did not hold, and the rows show what was there.
+    /// Marks the response as a failed condition. Its rows then show the existing state.
     #[must_use]
     pub fn refused(self) -> Answer {
         Answer { applied: false, ..self }
@@ -153,7 +153,7 @@ impl fmt::Display for Row {
 
 impl fmt::Display for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// A page of a scan may have a thousand.
+        /// A scan page may have a thousand rows.
         const SHOWN: usize = 8;
         f.write_str(if self.applied { "ok" } else { "condition false" })?;
         for (number, row) in self.rows().take(SHOWN).enumerate() {

@@ -1,4 +1,4 @@
-//! The checks, and the verdict that they come to together.
+//! Runs all checks and combines their findings into a verdict.
 
 mod counters;
 mod linearizable;
@@ -20,10 +20,10 @@ use crate::history::History;
 use crate::report::{Finding, Report};
 use crate::view::View;
 
-/// What a check needs besides the history.
+/// Options for [`check`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// The time for the search for an order of operations, over all keys.
+    /// The time limit of the linearizability search, shared by all keys.
     pub budget: Duration,
 }
 
@@ -33,7 +33,7 @@ impl Default for Options {
     }
 }
 
-/// A check that always comes to an end soon.
+/// A check that is fast enough to need no time limit.
 type Check = fn(&View) -> Vec<Finding>;
 
 const CHECKS: [Check; 9] = [
@@ -48,12 +48,11 @@ const CHECKS: [Check; 9] = [
     log::check,
 ];
 
-/// Carries out every check on a history. Each looks only at what concerns it, so there is nothing
-/// to choose.
+/// Runs every check on a history. Each one ignores the operations that it does not apply to.
 #[must_use]
 pub fn check(history: &History, options: &Options) -> Report {
     let view = View::of(history);
-    // The search takes about half as long as all others together.
+    // The search takes about half as long as all other checks together.
     let (mut findings, searched) = thread::scope(|scope| {
         let search = scope.spawn(|| linearizable::check(&view, options.budget));
         let findings: Vec<Finding> = CHECKS.iter().flat_map(|check| check(&view)).collect();
@@ -61,7 +60,7 @@ pub fn check(history: &History, options: &Options) -> Report {
     });
     let (not_linearizable, undecided) = searched;
     findings.extend(not_linearizable);
-    // Where every answer shows its revision, the order of versions has decided already.
+    // If every response has a revision, the version-order check has already decided the key.
     let open = undecided.into_iter().filter(|key| !view.keys[key].timeline.is_complete);
     let mut undecided: Vec<String> = open
         .map(|key| format!("{key}: no order was found or excluded in {:?}", options.budget))

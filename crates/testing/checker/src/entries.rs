@@ -1,9 +1,7 @@
-//! The log of the cluster after a run: a witness beside the clients.
+//! The committed log after a run, as printed by `kvnode inspect --entries`.
 //!
-//! `kvnode inspect --entries` prints the committed entries of a stopped node as JSON lines. They
-//! [decide](crate::owners) what became of writes whose clients do not know it. Each outcome that
-//! becomes known halves the work of the search for an order, and leaves less room for a violation
-//! to hide in.
+//! The log [resolves](crate::owners) indeterminate writes. Each one resolved can halve the
+//! linearizability search, and makes the checks stricter.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;
@@ -13,22 +11,22 @@ use serde::Deserialize;
 
 use crate::operation::Decision;
 
-/// The length of a session as entries have it. Clients hold a longer one, which begins with it.
+/// The length of a session id in the log. It is a prefix of the id that clients hold.
 const SESSION_DIGITS: usize = 48;
 
 /// The shard and the index of an entry.
 pub(crate) type Place = (u64, u64);
 
-/// A session and a sequence, which one write has.
+/// The session and sequence number of a write.
 pub(crate) type Identity<'a> = (&'a str, u64);
 
-/// The [`Identity`] in a form such as `00a1/12`.
+/// Parses a write id such as `00a1/12`.
 pub(crate) fn identity(write: &str) -> Option<Identity<'_>> {
     let (session, sequence) = write.split_once('/')?;
     Some((session.get(..SESSION_DIGITS).unwrap_or(session), sequence.parse().ok()?))
 }
 
-/// A committed entry. Its line has more.
+/// The fields of a committed entry that the checker uses.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(crate) struct Entry {
     #[serde(default)]
@@ -38,11 +36,11 @@ pub(crate) struct Entry {
     term: u64,
     session: Option<String>,
     sequence: Option<u64>,
-    /// What a command asks for, such as `put` or `delete`.
+    /// The kind of command, such as `put` or `delete`.
     pub(crate) operation: Option<String>,
     #[serde(default)]
     pub(crate) conditional: bool,
-    /// A name for each key, the same in all entries.
+    /// The hash of each key.
     #[serde(default)]
     pub(crate) key_hashes: Vec<String>,
     outcome: Option<String>,
@@ -53,29 +51,29 @@ impl Entry {
         Some((self.session.as_deref()?, self.sequence?))
     }
 
-    /// What became of its write, if the node still remembers it.
+    /// Returns the outcome of the entry's write, if the node still has it.
     pub(crate) fn decision(&self) -> Option<Decision> {
         match self.outcome.as_deref()? {
             "applied" => Some(Decision::Applied(self.index)),
             "condition_false" | "refused" | "barred" => Some(Decision::NotApplied),
-            // Of these another entry decided, which has its own line.
+            // Another entry determined the outcome.
             _ => None,
         }
     }
 }
 
-/// The committed entries of all nodes together.
+/// The union of all nodes' committed entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Log {
     pub(crate) entries: BTreeMap<Place, Entry>,
     /// Where two nodes have committed different entries.
     pub(crate) contradictions: Vec<Place>,
-    /// The indexes of each shard from which on no entry is missing.
+    /// The last contiguous range of indexes of each shard.
     whole: BTreeMap<u64, RangeInclusive<u64>>,
 }
 
 impl Log {
-    /// Reads its lines; or the number of the first that is not one, and why.
+    /// Parses JSON lines. An error holds the line number and the cause.
     pub(crate) fn read(lines: impl BufRead) -> Result<Log, (usize, String)> {
         let mut log = Log::default();
         for (line, number) in lines.lines().zip(1..) {
@@ -99,7 +97,7 @@ impl Log {
             self.entries.insert(place, entry);
             return;
         };
-        // One node may remember more of the outcome than another.
+        // One node may still have an outcome that another has dropped.
         let outcome = std::mem::replace(&mut entry.outcome, known.outcome.clone());
         if *known != entry {
             self.contradictions.push(place);
@@ -108,7 +106,7 @@ impl Log {
         }
     }
 
-    /// Whether it has all entries of a shard from this index to that one.
+    /// Whether the log has all of a shard's entries in `first..=last`.
     pub(crate) fn has_all(&self, shard: u64, first: u64, last: u64) -> bool {
         self.whole.get(&shard).is_some_and(|whole| *whole.start() <= first && last <= *whole.end())
     }

@@ -1,4 +1,4 @@
-//! The lines of a history.
+//! The header and events of a history file.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::request::Request;
 /// The version of the format that this crate writes, and the only one that it reads.
 pub const VERSION: u32 = 1;
 
-/// The first line.
+/// The first line of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Header {
@@ -19,19 +19,19 @@ pub struct Header {
     pub version: u32,
     /// The name of the workload.
     pub workload: String,
-    /// What else describes the run: its seed, the nodes, the faults asked for.
+    /// Free-form metadata, such as the seed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub about: BTreeMap<String, String>,
-    /// What the run must have done for its verdict to count.
+    /// The coverage required for a valid verdict.
     #[serde(default, skip_serializing_if = "Coverage::is_usual")]
     pub asked: Coverage,
 }
 
-/// What a run must have done for its verdict to count.
+/// The minimum that a run must exercise for a valid verdict.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Coverage {
-    /// The number of operations that must have been answered.
+    /// The minimum number of `ok` operations.
     pub answered: usize,
     /// The kinds of faults that must have been installed at least once.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -39,7 +39,7 @@ pub struct Coverage {
 }
 
 impl Default for Coverage {
-    /// Something was answered.
+    /// Requires one `ok` operation.
     fn default() -> Coverage {
         Coverage { answered: 1, faults: Vec::new() }
     }
@@ -52,21 +52,21 @@ impl Coverage {
 }
 
 impl Header {
-    /// The header of a run of a workload.
+    /// Creates a header for a workload.
     #[must_use]
     pub fn new(workload: impl Into<String>) -> Header {
         let (workload, about) = (workload.into(), BTreeMap::new());
         Header { version: VERSION, workload, about, asked: Coverage::default() }
     }
 
-    /// The same for a run that must have done this.
+    /// Sets the required coverage.
     #[must_use]
     pub fn asked(self, answered: usize, faults: impl IntoIterator<Item = &'static str>) -> Header {
         let faults = faults.into_iter().map(str::to_owned).collect();
         Header { asked: Coverage { answered, faults }, ..self }
     }
 
-    /// The same with one more fact about the run.
+    /// Adds a metadata entry.
     #[must_use]
     pub fn about(mut self, name: &str, what: &impl ToString) -> Header {
         self.about.insert(name.to_owned(), what.to_string());
@@ -74,87 +74,87 @@ impl Header {
     }
 }
 
-/// What became of a fault.
+/// The state of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FaultState {
-    /// It was measured to work from now on.
+    /// The fault's effect was observed.
     Installed,
-    /// It could not be installed, or changed nothing.
+    /// The fault could not be injected or had no effect.
     Skipped,
-    /// It has ended.
+    /// The fault was healed.
     Undone,
 }
 
-/// A fault at one of its moments.
+/// A nemesis event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fault {
-    /// When, in nanoseconds since the run began.
+    /// Nanoseconds since the start of the run.
     pub at: u64,
     /// Its kind, such as `kill` or `partition`.
     pub kind: String,
-    /// What it hits, such as `n1` or `n1 → n2`.
+    /// Its target, such as `n1` or `n1 → n2`.
     pub target: String,
-    /// What became of it.
+    /// Its new state.
     pub state: FaultState,
-    /// The nodes whose process it ends, so that they begin again with what is on their disks.
+    /// The nodes whose processes it terminated, losing their volatile state.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restarts: Vec<u64>,
 }
 
-/// Each line after the first.
+/// A line of a history after the header. The operation types are Jepsen's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Event {
     /// A process sends a request.
     Invoke {
-        /// When, in nanoseconds since the run began, as in all events.
+        /// Nanoseconds since the start of the run, as in all events.
         at: u64,
         /// The process.
         process: u64,
-        /// What it asks for.
+        /// The request.
         request: Request,
     },
-    /// It is answered.
+    /// The process receives a response.
     Ok {
-        /// When.
+        /// The time.
         at: u64,
         /// The process.
         process: u64,
-        /// The answer.
+        /// The response.
         answer: Answer,
-        /// The identity of the write, if the client knows it.
+        /// The write id, if the client knows it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         write: Option<String>,
     },
-    /// Its request was certainly not applied.
+    /// The request was definitely not applied.
     Fail {
-        /// When.
+        /// The time.
         at: u64,
         /// The process.
         process: u64,
-        /// Why.
+        /// The error.
         reason: String,
     },
     /// The outcome is unknown. The process may continue with another request.
     Info {
-        /// When.
+        /// The time.
         at: u64,
         /// The process.
         process: u64,
-        /// Why.
+        /// The error.
         reason: String,
-        /// The identity of the write, if the client knows it.
+        /// The write id, if the client knows it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         write: Option<String>,
     },
-    /// Something is done to the cluster.
+    /// A fault changes state.
     Fault(Fault),
 }
 
 impl Event {
-    /// When it was, in nanoseconds since the run began.
+    /// Returns the time in nanoseconds since the start of the run.
     #[must_use]
     pub fn at(&self) -> u64 {
         match self {

@@ -1,4 +1,4 @@
-//! Histories for other checkers, which are a second opinion.
+//! Exports histories for cross-checking with Porcupine, Knossos and Elle.
 
 mod edn;
 
@@ -45,17 +45,16 @@ struct Output<'a> {
     value: &'a Content,
 }
 
-/// Writes a history for [Porcupine](https://github.com/anishathalye/porcupine): a JSON array that
-/// Go's `json.Unmarshal` reads into a `[]porcupine.Operation`. Inputs have a `key`, by which the
-/// model can partition, and `do` and `if` as in a history; outputs have `applied`, `unknown`,
-/// `revision` and `value`.
+/// Writes a history for [Porcupine](https://github.com/anishathalye/porcupine), as JSON that
+/// unmarshals into `[]porcupine.Operation`. Inputs have `key`, by which the model can partition,
+/// and `do` and `if` as in a history. Outputs have `applied`, `unknown`, `revision` and `value`.
 ///
-/// A request with several keys is one operation for each. What certainly was not applied, and reads
-/// that are not linearizable, are left out. An operation of unknown outcome has no end: `Return` is
-/// the greatest number, and the model must take it as applied or not.
+/// A multi-key request becomes one operation per key. Failed operations and non-linearizable reads
+/// are omitted. An indeterminate operation returns at `i64::MAX`, and the model must allow both
+/// outcomes.
 ///
 /// # Errors
-/// Those of the writer.
+/// Fails if writing fails.
 pub fn porcupine(history: &History, mut out: impl Write) -> io::Result<()> {
     let view = View::of(history);
     let touches = view.keys.iter().flat_map(|(key, all)| {

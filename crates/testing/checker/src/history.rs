@@ -1,4 +1,4 @@
-//! A history: everything that clients did and saw in one run.
+//! Reads, writes and validates histories.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -13,28 +13,28 @@ use crate::operation::{NEVER, Operation, Outcome};
 use crate::owners::Owners;
 use crate::request::Request;
 
-/// Everything that clients did and saw, and what was done to the cluster meanwhile.
+/// The client operations and faults of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History {
-    /// What the run was.
+    /// The run's metadata.
     pub header: Header,
-    /// The operations, ordered by their beginning.
+    /// The operations, in invocation order.
     pub operations: Vec<Operation>,
     /// The faults, ordered by time.
     pub faults: Vec<Fault>,
-    /// Whether the last line was cut off, as when the process that recorded it was killed. It is
-    /// left out, and what it would have ended has an unknown outcome.
+    /// Whether a truncated last line was ignored, for example after the recorder was killed. The
+    /// operation that it would have completed is indeterminate.
     pub is_cut_off: bool,
-    /// The log of the cluster, as [`History::resolve`] was given it.
+    /// The committed log passed to [`History::resolve`].
     pub(crate) log: Log,
 }
 
-/// Why a text is not a history.
+/// An error in a history or entries file.
 #[derive(Debug)]
 pub struct ReadError {
-    /// The number of the line, from 1.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// What is wrong with it.
+    /// The cause.
     pub what: String,
 }
 
@@ -46,7 +46,7 @@ impl fmt::Display for ReadError {
     }
 }
 
-/// Where a text is a history of another version, this is all that is known of its first line.
+/// The part of the header that is common to all format versions.
 #[derive(Deserialize)]
 struct AnyVersion {
     quorate_history: u32,
@@ -75,11 +75,10 @@ impl History {
         }
     }
 
-    /// Reads a history from its lines. A last line without its end is left out, see
-    /// [`History::is_cut_off`].
+    /// Parses a history. Ignores a [truncated](History::is_cut_off) last line.
     ///
     /// # Errors
-    /// The first line that cannot be read or does not fit those before it.
+    /// Fails on the first line that is malformed or inconsistent with earlier lines.
     pub fn read(mut lines: impl BufRead) -> Result<History, ReadError> {
         let mut reader: Option<Reader> = None;
         let mut line = Vec::new();
@@ -103,10 +102,10 @@ impl History {
         reader.map(|reader| reader.history).ok_or_else(empty)
     }
 
-    /// Makes a history of events in the order of time.
+    /// Builds a history from events in time order.
     ///
     /// # Errors
-    /// The first event that does not fit those before it, as the line that it would be.
+    /// Fails on the first inconsistent event, giving the line that it would have in a file.
     pub fn of(
         header: Header,
         events: impl IntoIterator<Item = Event>,
@@ -118,17 +117,16 @@ impl History {
         Ok(reader.history)
     }
 
-    /// Adds the log of the cluster: the lines that `kvnode inspect --entries` prints, of any number
-    /// of nodes. Gives each write of unknown outcome the [`Decision`](crate::Decision) that it
-    /// shows, and returns how many became known. What clients saw stays as it is;
-    /// [`check`](crate::check) compares it with the log.
+    /// Adds the committed log, as printed by `kvnode inspect --entries` for any number of nodes.
+    /// Sets the [`Decision`](crate::Decision) of indeterminate writes, and returns how many were
+    /// resolved. Responses are unchanged; [`check`](crate::check) compares them with the log.
     ///
-    /// A write that is not there was not applied, unless the log has been shortened since the write
-    /// began. A removal that was applied may have changed nothing, since its entry does not say
-    /// whether the key was there.
+    /// A write missing from the log was not applied, unless the log was compacted past its
+    /// invocation. An applied delete may have been a no-op, since its entry does not record whether
+    /// the key existed.
     ///
     /// # Errors
-    /// The first line that is not an entry.
+    /// Fails on the first malformed line.
     pub fn resolve(&mut self, entries: impl BufRead) -> Result<usize, ReadError> {
         let log = Log::read(entries);
         self.log = log.map_err(|(line, what)| ReadError { line, what })?;
@@ -139,7 +137,7 @@ impl History {
         Ok(decisions.len())
     }
 
-    /// Its events, in the order of time.
+    /// Returns the events in time order.
     #[must_use]
     pub fn events(&self) -> Vec<Event> {
         let mut events: Vec<Event> = self.faults.iter().cloned().map(Event::Fault).collect();
@@ -153,16 +151,15 @@ impl History {
                 Outcome::Info(reason) => Some(Event::Info { at, process, reason, write }),
             });
         }
-        // A process ends an operation before it begins the next, also within one nanosecond; an
-        // operation that ends at once has been put behind its beginning.
+        // The sort is stable, which keeps each process's events in order on equal timestamps.
         events.sort_by_key(Event::at);
         events
     }
 
-    /// Writes it as lines.
+    /// Writes the history as JSON lines.
     ///
     /// # Errors
-    /// Those of the writer.
+    /// Fails if writing fails.
     pub fn write(&self, mut out: impl Write) -> io::Result<()> {
         write_line(&mut out, &self.header)?;
         self.events().iter().try_for_each(|event| write_line(&mut out, event))
@@ -174,10 +171,10 @@ pub(crate) fn write_line(out: &mut impl Write, line: &impl serde::Serialize) -> 
     out.write_all(b"\n")
 }
 
-/// A history under way.
+/// Builds a history by pairing invocations with completions.
 struct Reader {
     history: History,
-    /// The operation that each process is at.
+    /// Each process's operation in flight.
     pending: HashMap<u64, usize>,
     now: u64,
 }
@@ -235,7 +232,7 @@ impl Reader {
         mut outcome: Outcome,
         write: Option<String>,
     ) -> Result<(), String> {
-        // Vectors that were read have room for more, which would be most of a long history.
+        // Spare capacity from parsing would dominate the memory of a long history.
         if let Outcome::Ok(answer) = &mut outcome {
             answer.parts.shrink_to_fit();
             answer.parts.iter_mut().for_each(|part| part.rows.shrink_to_fit());

@@ -4,31 +4,31 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// How fresh a read must be, or was.
+/// A requested or delivered consistency level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
-    /// It sees every write that was answered before it began. Writes have this level.
+    /// Reflects every write acknowledged before the read began. Writes have this level.
     #[default]
     Linearizable,
-    /// The same, as long as clocks drift less than configured.
+    /// Linearizable as long as clock drift stays within the configured bound.
     Lease,
-    /// It sees at least what its session has seen.
+    /// Reflects at least what the session has seen.
     Session,
-    /// It is at most as old as its age says.
+    /// No older than the staleness bound.
     Bounded,
     /// Whatever one replica holds.
     Stale,
 }
 
 impl Level {
-    /// Whether a read of this level takes part in the one order of all operations.
+    /// Whether reads at this level must be linearizable.
     #[must_use]
     pub fn is_strong(self) -> bool {
         matches!(self, Level::Linearizable | Level::Lease)
     }
 
-    /// Whether an answer of this level is good enough for who asked for the other.
+    /// Whether this level is at least as strong as `asked`.
     #[must_use]
     pub fn satisfies(self, asked: Level) -> bool {
         let strength = |level| match level {

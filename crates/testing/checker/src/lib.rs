@@ -1,28 +1,27 @@
-//! What clients saw of a key-value store, and whether it can be true.
+//! A consistency checker for key-value histories, in the style of Jepsen.
 //!
-//! A [`Recorder`] takes down a run as a [`History`]; [`check`] looks for what cannot be true in it
-//! and gives a [`Report`] with a [`Verdict`]. The crate knows nothing of the nodes or their code:
-//! it believes what clients were answered, and looks whether the log of the cluster agrees, if that
-//! is [given](History::resolve).
+//! A [`Recorder`] records a run as a [`History`], and [`check`] returns a [`Report`] with a
+//! [`Verdict`]. The checker shares no code with the server. It relies only on client responses
+//! and, if [provided](History::resolve), on the committed log.
 //!
-//! | anomaly | check |
+//! | Anomaly | Check |
 //! |---|---|
-//! | no order of all operations on a key explains the answers | `linearizable` |
-//! | revisions contradict values, conditions or time | `versions` |
-//! | a value was never written, or was not to be seen (G1a, G1b) | `origins` |
-//! | a write was applied twice | `origins` |
-//! | requests with several keys depend on each other in a circle (G0, G1c, G2) | `transactions` |
-//! | an increment is lost or repeated | `counters` |
-//! | an element of a set is missing in a scan | `sets` |
-//! | an answer does not show its shard as of its receipt | `snapshots` |
-//! | a session does not see what it saw before | `sessions` |
-//! | a receipt claims more than was true | `receipts` |
-//! | the log lacks a write that was answered, or has one that no request explains | `log` |
+//! | A key's operations are not linearizable | `linearizable` |
+//! | Revisions contradict values, conditions or real time | `versions` |
+//! | A read of an unwritten, aborted (G1a) or intermediate (G1b) value | `origins` |
+//! | A write was applied twice | `origins` |
+//! | Transactions form a dependency cycle (G0, G1c, G2) | `transactions` |
+//! | An increment was lost or repeated | `counters` |
+//! | A scan misses an element of a set | `sets` |
+//! | A response does not match its shard at the receipt's index | `snapshots` |
+//! | A session guarantee is violated | `sessions` |
+//! | A receipt overstates freshness | `receipts` |
+//! | The log lacks an acknowledged write, or has an unexplained one | `log` |
 //!
-//! # The format of a history
+//! # History format
 //!
-//! JSON lines. The first names the version of the format and the workload; each other line is an
-//! event, in the order of time. Times are nanoseconds of a monotonic clock since the run began.
+//! A history is JSON lines: a header with the format version and workload, then events in time
+//! order. Times are monotonic nanoseconds since the start of the run.
 //!
 //! ```json
 //! {"quorate_history":1,"workload":"register","about":{"seed":"7"}}
@@ -35,29 +34,25 @@
 //! {"fail":{"at":9200,"process":0,"reason":"NO_LEADER"}}
 //! ```
 //!
-//! - The **first line** may also say what the run must have done for its verdict to count, as
-//!   `"asked":{"answered":100,"faults":["kill"]}`; by itself one answer is enough.
-//! - A **process** has one request at a time; a client with several in flight is as many processes.
-//!   It ends with `ok` (answered, also that a condition was false), `fail` (certainly not applied)
-//!   or `info` (unknown; it may still be applied later). A write that is asked again, or cancelled,
-//!   is still the same request. `write` is its session and sequence, absent if it has none.
-//! - A **request** has either `steps` on keys, which are carried out all at one moment or not at
-//!   all, or one page of a `scan` (with `"joined":true` several that the client put together).
-//!   [`Request`], [`Action`] and [`Expect`] list what there is.
-//!   `level` is the read level asked for, linearizable if absent; a step may have a condition, such
-//!   as `"if":{"revision":17}`.
-//! - An **answer** has a part for each shard: a `receipt` where the client sees them, as in
-//!   `{"level":"linearizable","shard":3,"term":2,"index":17,"node":1}`, and a row for each key,
-//!   which shows the key *after* the request was carried out. Without `value` the answer does not
-//!   show it, `null` is an absent key, and so is revision 0. `"applied":false` says that a
-//!   condition was false. `"replayed":true` says that it is the remembered answer of an earlier
-//!   attempt, also where a cancel brought it. A mere read of several keys has a
-//!   part for each key, empty if that key could not be read.
-//! - A **fault** is written when it is `installed`, `skipped` or `undone`. `restarts` names the
-//!   nodes whose processes it ends; that line must come before they answer again.
+//! - The **header** may require coverage for a valid verdict, as in
+//!   `"asked":{"answered":100,"faults":["kill"]}`. The default is one `ok` operation.
+//! - A **process** has one operation in flight. It completes with `ok` (a response, possibly a
+//!   failed condition), `fail` (definitely not applied) or `info` (*indeterminate*: it may take
+//!   effect at any later time). Retries and cancellation are part of the same operation. `write`
+//!   is its session and sequence number, if any.
+//! - A **request** has either atomic `steps` or a `scan` of one page (several with
+//!   `"joined":true`); see [`Request`], [`Action`] and [`Expect`]. `level` defaults to
+//!   linearizable. A step may have a condition, such as `"if":{"revision":17}`.
+//! - A **response** (`answer`) has a part per shard, with an optional `receipt` such as
+//!   `{"level":"linearizable","shard":3,"term":2,"index":17,"node":1}` and a row for each key's
+//!   state *after* the request. A missing `value` was not reported; `null` or revision 0 means
+//!   absent. `"applied":false` marks a failed condition. `"replayed":true` marks the cached
+//!   response of an earlier attempt, from a retry or a cancellation. A non-transactional read has
+//!   a part per key, which is empty if that read failed.
+//! - A **fault** is recorded when it is `installed`, `skipped` or `undone`. `restarts` lists the
+//!   nodes that it terminated, and must be recorded before they respond again.
 //!
-//! All keys of a history are absent at its beginning. The checks find most if no number is written
-//! twice to one key.
+//! All keys are initially absent. The checks are strongest if no value is written twice to a key.
 
 mod answer;
 mod check;

@@ -1,4 +1,4 @@
-//! One operation of one process, from its beginning to its end.
+//! An operation: an invocation paired with its completion.
 
 use std::fmt;
 
@@ -8,27 +8,26 @@ use crate::answer::{Answer, Receipt};
 use crate::level::Level;
 use crate::request::{Action, Request};
 
-/// The time of an end that never came.
+/// The completion time of an operation that never completed.
 pub const NEVER: u64 = u64::MAX;
 
-/// How an operation ended.
+/// How an operation completed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It was answered; a false condition is an answer.
+    /// It received a response, which may report a failed condition.
     Ok(Answer),
-    /// It was certainly not applied, and never will be; with the reason.
+    /// It was not applied and never will be. Holds the error.
     Fail(String),
-    /// It may have been applied, or may still be; with the reason.
+    /// It is indeterminate: it may have been applied, or may still be. Holds the error.
     Info(String),
 }
 
-/// What the log of the cluster says, after the run, of a write whose client does not know it.
+/// The outcome of an indeterminate write according to the committed log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Decision {
-    /// It was applied, at any time after it began: by the entry at this index, which is the
-    /// revision of what it wrote.
+    /// It was applied at this index, which is also its revision, at some time after its invocation.
     Applied(u64),
     /// It was not applied, and never will be.
     NotApplied,
@@ -37,26 +36,26 @@ pub enum Decision {
 /// One operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Operation {
-    /// Who asked. A process has one operation at a time, and sees what it saw before.
+    /// The process, which is a session with one operation in flight at a time.
     pub process: u64,
-    /// When it was sent, at the earliest, in nanoseconds since the run began.
+    /// The invocation time, in nanoseconds since the start of the run.
     pub begun: u64,
-    /// When its client knew the outcome, at the latest, or gave up; [`NEVER`] if it did neither.
+    /// The time at which the client got the outcome or gave up, or [`NEVER`].
     pub ended: u64,
-    /// What was asked.
+    /// The request.
     pub request: Request,
-    /// How it ended.
+    /// The outcome that the client saw.
     pub outcome: Outcome,
-    /// The identity of a write: its session in hexadecimal digits, a slash, its sequence.
+    /// The write id, as `SESSION/SEQUENCE` with the session in hexadecimal.
     pub write: Option<String>,
-    /// What became of a write of unknown outcome, if [`History::resolve`](crate::History::resolve)
-    /// has found it. The client did not see it, so it is not written with the history.
+    /// The outcome found by [`History::resolve`](crate::History::resolve). It is not saved with the
+    /// history, because the client did not see it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub decision: Option<Decision>,
 }
 
 impl Operation {
-    /// The answer, if there is one.
+    /// Returns the response, if any.
     #[must_use]
     pub fn answer(&self) -> Option<&Answer> {
         match &self.outcome {
@@ -65,7 +64,7 @@ impl Operation {
         }
     }
 
-    /// The receipts of the answer.
+    /// Returns the receipts of the response.
     pub fn receipts(&self) -> impl Iterator<Item = &Receipt> {
         self.answer()
             .into_iter()
@@ -73,15 +72,14 @@ impl Operation {
             .filter_map(|p| p.receipt.as_ref())
     }
 
-    /// Whether it asks for a change.
+    /// Whether the request contains a write.
     #[must_use]
     pub fn writes(&self) -> bool {
         self.request.steps.iter().any(|step| step.action != Action::Get)
     }
 
-    /// Whether it shows each shard as it was at one moment, at the index of the receipt: a page of
-    /// a scan does, and what has an entry in the log. Reads of single keys show each at a moment of
-    /// its own, at that index or later.
+    /// Whether the response is a snapshot of each shard at its receipt's index, as for scan pages,
+    /// writes and transactions. Other reads may see each key at a different, later index.
     pub(crate) fn is_one_moment(&self) -> bool {
         let parts = self.answer().map_or(0, |answer| answer.parts.len());
         let is_transaction = self.request.steps.len() > 1 && parts == 1;
@@ -89,8 +87,7 @@ impl Operation {
         is_page || self.writes() || is_transaction
     }
 
-    /// The level that was delivered, as far as is known: the weakest of the receipts, or else the
-    /// one asked for.
+    /// Returns the weakest level delivered, or the requested level if there is no receipt.
     #[must_use]
     pub fn level(&self) -> Level {
         let weak = self.receipts().map(|receipt| receipt.level).find(|level| !level.is_strong());
@@ -99,7 +96,7 @@ impl Operation {
     }
 }
 
-/// Nanoseconds as a number of milliseconds.
+/// Formats nanoseconds as milliseconds.
 fn milliseconds(time: u64) -> String {
     format!("{}.{:03}", time / 1_000_000, time / 1000 % 1000)
 }

@@ -1,8 +1,7 @@
-//! Whose entry is whose: requests and the entries of the log, put together.
+//! Attributes committed log entries to the operations that proposed them.
 //!
-//! An answer names the entry of its write, and a session with a sequence names it as well. What is
-//! left of the log is of writes that have neither; each of these can be any such entry that asks
-//! for the same, and that came into the log after the write began.
+//! A response or a write id identifies an entry exactly. A write with neither can match any
+//! remaining entry that has the same signature and was appended after the write was invoked.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -12,28 +11,27 @@ use crate::operation::{Decision, NEVER, Operation, Outcome};
 use crate::request::{Action, Expect, Step};
 use crate::value::{Content, Value};
 
-/// What an entry of a single step asks for: its shard, the name of its key, the action, and whether
-/// there is a condition.
+/// The signature of a single-step entry: shard, key hash, action, and whether it is conditional.
 type Kind<'a> = (u64, &'a str, &'a str, bool);
 
-/// What answers show of the log.
+/// Matches operations with log entries.
 pub(crate) struct Owners<'a> {
     operations: &'a [Operation],
     log: &'a Log,
-    /// The last shard of each key: the logs of those that were split or merged are gone.
+    /// Each key's newest shard. The logs of split or merged shards no longer exist.
     shards: HashMap<&'a str, u64>,
-    /// The name of each key in the log.
+    /// Each key's hash in the log.
     names: HashMap<&'a str, &'a str>,
-    /// The revisions at which numbers were seen, by key; 0 if only a condition names one.
+    /// The revision at which each key and value was observed, or 0 if only a condition names it.
     shown: HashMap<(&'a str, i64), u64>,
-    /// How far each shard had been seen, and when.
+    /// Each shard's highest observed index over time.
     seen: HashMap<u64, Vec<(u64, u64)>>,
-    /// Entries without a session that are of no request with an answer.
+    /// Sessionless entries not attributed to any operation.
     free: BTreeMap<Kind<'a>, Vec<&'a Entry>>,
 }
 
-/// The entries of a write that was answered. Where an earlier attempt is remembered, the receipt is
-/// of the last one, but the revision of what was written is of the first.
+/// Returns the entries of an acknowledged write. For a replayed response the row's revision
+/// identifies the entry, because the receipt belongs to the retry.
 pub(crate) fn places(operation: &Operation) -> Vec<Place> {
     let Some(answer) = operation.answer().filter(|_| operation.writes()) else { return Vec::new() };
     let written = |key: &str| {
@@ -51,7 +49,7 @@ pub(crate) fn places(operation: &Operation) -> Vec<Place> {
     answer.parts.iter().filter_map(place).collect()
 }
 
-/// How entries name an action; none for those that clients carry out in other ways.
+/// Returns an action's name in the log, if it has a command of its own.
 fn name(action: Action) -> Option<&'static str> {
     match action {
         Action::Put(_) => Some("put"),
@@ -101,7 +99,7 @@ impl<'a> Owners<'a> {
         owners
     }
 
-    /// Notes where keys are, what they hold, and how far shards are.
+    /// Records the shards, values and indexes that an operation observed.
     fn look(&mut self, operation: &'a Operation) {
         for step in &operation.request.steps {
             if let Some(Expect::Value(value)) = step.expect {
@@ -124,15 +122,15 @@ impl<'a> Owners<'a> {
         }
     }
 
-    /// The highest index of a shard that had been seen before an operation began: what it wrote
-    /// came later.
+    /// Returns a shard's highest index observed before an operation was invoked. The operation's
+    /// entry must be above it.
     fn floor(&self, shard: u64, operation: &Operation) -> u64 {
         let seen = self.seen.get(&shard).map_or(&[][..], |seen| seen);
         let before = seen.partition_point(|(ended, _)| *ended < operation.begun);
         before.checked_sub(1).map_or(0, |last| seen[last].1)
     }
 
-    /// Whether the entry of an operation must be in the log, if anybody has seen its effect.
+    /// Whether the log covers every index at which the operation could have had a visible effect.
     fn would_be_there(&self, operation: &Operation) -> bool {
         let writes = operation.request.steps.iter().filter(|step| step.action != Action::Get);
         let mut shards = writes.map(|step| self.shards.get(&step.key[..]));
@@ -144,7 +142,7 @@ impl<'a> Owners<'a> {
         })
     }
 
-    /// What became of writes whose clients do not know it, by the numbers of their operations.
+    /// Resolves indeterminate writes. Returns the outcomes by operation index.
     pub(crate) fn decisions(&self) -> Vec<(usize, Decision)> {
         let mut decisions = self.by_identity();
         let alike = self.without_identity();
@@ -153,13 +151,13 @@ impl<'a> Owners<'a> {
         decisions
     }
 
-    /// The writes without an answer.
+    /// Returns the indeterminate writes.
     fn open(&self) -> impl Iterator<Item = (usize, &'a Operation)> {
         let all = self.operations.iter().enumerate();
         all.filter(|(_, one)| matches!(one.outcome, Outcome::Info(_)) && one.writes())
     }
 
-    /// The decisions for writes whose session and sequence are known.
+    /// Resolves the writes that have a write id.
     fn by_identity(&self) -> Vec<(usize, Decision)> {
         let mut remembered: HashMap<Identity, Option<Decision>> = HashMap::new();
         for entry in self.log.entries.values() {
@@ -179,7 +177,7 @@ impl<'a> Owners<'a> {
         self.open().filter_map(decision).collect()
     }
 
-    /// The other writes without an answer, by what their entries would be.
+    /// Groups the unobserved indeterminate writes without an id by signature.
     fn without_identity(&self) -> BTreeMap<Kind<'a>, Vec<usize>> {
         let mut alike: BTreeMap<Kind, Vec<usize>> = BTreeMap::new();
         for (number, operation) in self.open().filter(|(_, one)| one.write.is_none()) {
@@ -193,12 +191,12 @@ impl<'a> Owners<'a> {
         alike
     }
 
-    /// The name of a key in the log.
+    /// Returns a key's hash in the log.
     pub(crate) fn name(&self, key: &str) -> Option<&'a str> {
         self.names.get(key).copied()
     }
 
-    /// The entry of a write that has no answer, but was seen.
+    /// Returns the entry of an indeterminate put whose value was observed.
     fn place_shown(&self, operation: &Operation) -> Option<Place> {
         let [Step { key, action: Action::Put(value), .. }] = &operation.request.steps[..] else {
             return None;
@@ -207,7 +205,7 @@ impl<'a> Owners<'a> {
         Some((*self.shards.get(&key[..])?, *revision))
     }
 
-    /// Whether two requests leave the same, as far as anybody has seen.
+    /// Whether no observation can distinguish two steps.
     fn are_alike(&self, one: &Step, other: &Step) -> bool {
         let is_unseen = |step: &Step| match step.action {
             Action::Put(value) => !self.shown.contains_key(&(&step.key[..], value)),
@@ -222,29 +220,27 @@ impl<'a> Owners<'a> {
         Some((*shard, key, name(step.action)?, step.expect.is_some()))
     }
 
-    /// Entries that no request explains: more have been applied than were asked for, or one that
-    /// was said not to be applied.
+    /// Returns the entries that no operation explains: duplicates, or writes reported as failed.
     pub(crate) fn unexplained(&self) -> Vec<&'a Entry> {
         let alike = self.without_identity();
         let names: HashSet<&str> = self.names.values().copied().collect();
         let of_clients = self.free.iter().filter(|((_, key, ..), _)| names.contains(key));
         let unexplained = of_clients.flat_map(|(kind, free)| {
-            // A write may have been refused for its condition.
+            // A conditional entry may have had no effect.
             let certain = free.iter().filter(|_| !kind.3);
             certain.skip(alike.get(kind).map_or(0, Vec::len)).copied()
         });
         unexplained.collect()
     }
 
-    /// Shares the free entries of one kind among the operations that may have them.
+    /// Assigns the unattributed entries of one signature to the candidate operations.
     ///
-    /// If they are all alike, it does not matter who has which: each entry goes to the operation
-    /// that began first, which leaves the order of all the most freedom. Who gets none was not
-    /// applied.
+    /// If the candidates are indistinguishable, each entry goes to the one invoked first, which
+    /// constrains the linearization least. A candidate without an entry was not applied.
     fn share(&self, kind: &Kind, numbers: &[usize]) -> Vec<(usize, Decision)> {
         let of = |number: usize| &self.operations[number];
         let free = self.free.get(kind).map_or(&[][..], |free| free);
-        // One whose end was not recorded may have a session.
+        // An operation without a recorded completion may have had a session.
         let certain = numbers.iter().filter(|number| {
             let operation = of(**number);
             operation.ended != NEVER && self.would_be_there(operation)
@@ -252,7 +248,7 @@ impl<'a> Owners<'a> {
         let certain: Vec<usize> = certain.copied().collect();
         let step = |number: usize| &of(number).request.steps[0];
         let are_alike = certain.iter().all(|one| self.are_alike(step(*one), step(certain[0])));
-        // Without a condition and a session nothing refuses it.
+        // A delete without a condition or session cannot be rejected.
         let is_removal = kind.2 == "delete" && !kind.3;
         let mut left = free.iter();
         let decisions = certain.iter().filter_map(|number| {

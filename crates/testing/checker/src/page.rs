@@ -1,5 +1,4 @@
-//! A page that shows one run: what the verdict is and why, what was done to the cluster, and how
-//! clients fared meanwhile.
+//! The HTML report of a run: verdict, findings, faults, throughput and latency.
 
 mod axis;
 mod charts;
@@ -18,27 +17,26 @@ use crate::report::{Report, Verdict};
 use axis::{Axis, WIDTH};
 use text::{Escaped, clip, count, number};
 
-/// Writes a run as one HTML file that needs no other. It stays below 3 MB however long the run was:
-/// of many operations only those that say most have a bar of their own.
+/// Writes a self-contained HTML report. It stays below 3 MB, because long runs draw only the most
+/// informative operations individually.
 ///
-/// `facts` are shown as rows, in their order. The one with the name `command` is the command that
-/// repeats the run, and gets a button that copies it.
+/// `facts` are listed in order. The one named `command` gets a copy button.
 ///
 /// ```
-/// use quorate_checker::{Header, History, Options, check, page};
+/// use quorate_checker::{Header, History, Options, check, html};
 ///
 /// let history = History::new(Header::new("register"));
 /// let report = check(&history, &Options::default());
 /// let mut file = Vec::new();
-/// page::html(&history, &report, &[("seed", "7")], &mut file)?;
+/// html::write_report(&history, &report, &[("seed", "7")], &mut file)?;
 /// # Ok::<_, std::io::Error>(())
 /// ```
 ///
 /// # Errors
-/// Those of the writer.
+/// Fails if writing fails.
 ///
 /// # Panics
-/// If the report is of a longer history.
+/// If the report refers to operations that are not in the history.
 pub fn html(
     history: &History,
     report: &Report,
@@ -75,13 +73,13 @@ pub fn html(
     out.flush()
 }
 
-/// The reason of the verdict, in a sentence.
+/// Explains the verdict in one sentence.
 fn why(report: &Report) -> String {
     match (report.verdict, report.undecided.first()) {
-        (Verdict::Valid, _) => "Every check passed: what clients saw can be true.".into(),
+        (Verdict::Valid, _) => "Every check passed.".into(),
         (Verdict::Violation, _) => {
             let anomalies = finding::anomalies(&report.findings);
-            format!("Clients saw what cannot be true: {anomalies}.")
+            format!("Anomalies found: {anomalies}.")
         }
         (Verdict::Unknown, first) => {
             let first = first.map_or("a check did not end", |first| first);
@@ -121,7 +119,7 @@ fn write_facts(out: &mut impl Write, facts: &[(&str, &str)]) -> io::Result<()> {
         match name.0 {
             &"command" => write!(
                 out,
-                "<div class=command><dt>To repeat it</dt><dd><code id=command>{what}</code>\
+                "<div class=command><dt>To reproduce</dt><dd><code id=command>{what}</code>\
                  <button id=copy>Copy</button></dd></div>"
             )?,
             _ => write!(out, "<div><dt>{name}</dt><dd>{what}</dd></div>")?,
@@ -130,7 +128,7 @@ fn write_facts(out: &mut impl Write, facts: &[(&str, &str)]) -> io::Result<()> {
     writeln!(out, "</dl>")
 }
 
-/// Writes what was found, and what was not decided.
+/// Writes the findings and the inconclusive checks.
 fn write_findings(
     out: &mut impl Write,
     history: &History,
@@ -139,7 +137,7 @@ fn write_findings(
 ) -> io::Result<()> {
     if !report.findings.is_empty() {
         let shown = finding::shown(&report.findings);
-        writeln!(out, "<section><h2>What cannot be true</h2>")?;
+        writeln!(out, "<section><h2>Anomalies</h2>")?;
         for finding in &shown {
             finding::write_finding(out, history, *finding, axis)?;
         }
@@ -149,9 +147,9 @@ fn write_findings(
         writeln!(out, "</section>")?;
     }
     if !report.undecided.is_empty() {
-        /// One for each key may be too many.
+        /// There can be one reason per key, so the list is capped.
         const SHOWN: usize = 100;
-        write!(out, "<section><h2>What was not decided</h2><ul>")?;
+        write!(out, "<section><h2>Inconclusive checks</h2><ul>")?;
         for why in report.undecided.iter().take(SHOWN) {
             write!(out, "<li>{}</li>", Escaped(clip(why, 500)))?;
         }
@@ -163,7 +161,7 @@ fn write_findings(
     Ok(())
 }
 
-/// Writes all that has a time: faults, charts, and operations.
+/// Writes the timeline of faults, charts and operations.
 fn write_time(
     out: &mut impl Write,
     history: &History,
@@ -179,7 +177,7 @@ fn write_time(
         out,
         "<div class=tools><button data-zoom=.5>Zoom in</button><button data-zoom=2>Zoom out\
          </button><button data-move=-.5>Earlier</button><button data-move=.5>Later</button>\
-         <button data-zoom=1e9>Whole run</button> <span>or draw over a part of the run</span></div>"
+         <button data-zoom=1e9>Whole run</button> <span>or drag to select a time range</span></div>"
     )?;
     write!(
         out,

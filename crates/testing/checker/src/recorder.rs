@@ -1,4 +1,4 @@
-//! Writes a history while it happens. This module alone reads a clock for others.
+//! Records a history as it happens. All timestamps come from this module.
 
 use std::io::{self, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,7 +9,7 @@ use crate::event::{Event, Fault, FaultState, Header};
 use crate::history::write_line;
 use crate::request::Request;
 
-/// Takes down what clients do and see, from any number of threads.
+/// A thread-safe history recorder.
 ///
 /// ```
 /// use quorate_checker::{Answer, Header, History, Recorder, Row, Step};
@@ -17,7 +17,7 @@ use crate::request::Request;
 /// let mut file = Vec::new();
 /// let recorder = Recorder::new(&mut file, &Header::new("register").about("seed", &7))?;
 /// let call = recorder.invoke(0, Step::put("a", 5));
-/// // Here the client writes 5 to the key, and is answered.
+/// // Here the client writes 5 to the key, and receives a response.
 /// call.ok(Answer::new(None, vec![Row::at("a", 17)]), None);
 /// recorder.finish()?;
 ///
@@ -39,10 +39,10 @@ struct State<W> {
 }
 
 impl<W: Write> Recorder<W> {
-    /// Begins a run now. Give it a `BufWriter` if it writes to a file.
+    /// Starts recording. Wrap a file in a `BufWriter`.
     ///
     /// # Errors
-    /// Those of the writer.
+    /// Fails if the header cannot be written.
     pub fn new(mut out: W, header: &Header) -> io::Result<Recorder<W>> {
         write_line(&mut out, header)?;
         let state = Mutex::new(State { out, error: None });
@@ -50,11 +50,11 @@ impl<W: Write> Recorder<W> {
     }
 
     fn state(&self) -> MutexGuard<'_, State<W>> {
-        // A thread that panicked here has at worst left half a line, which the reader names.
+        // A panic leaves at worst a partial line, which the reader reports.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes the event of now: the time is read under the lock, so that lines are in its order.
+    /// Writes an event. The clock is read under the lock, so that lines are in time order.
     fn write(&self, event: impl FnOnce(u64) -> Event) {
         let mut state = self.state();
         let event = event(self.start.elapsed().as_nanos() as u64);
@@ -63,24 +63,24 @@ impl<W: Write> Recorder<W> {
         }
     }
 
-    /// Notes that a process sends a request: call it right before. A process has one at a time, so
-    /// a client with several in flight is as many processes.
+    /// Records an invocation. Call it just before sending the request. Concurrent requests need
+    /// different process numbers.
     pub fn invoke(&self, process: u64, request: impl Into<Request>) -> Pending<'_, W> {
         let request = request.into();
         self.write(|at| Event::Invoke { at, process, request });
         Pending { recorder: self, process, ended: false }
     }
 
-    /// Notes what became of a fault; `restarts` names the nodes whose processes it ends.
+    /// Records a fault event. `restarts` lists the nodes that it terminated.
     pub fn fault(&self, kind: &str, target: &str, state: FaultState, restarts: &[u64]) {
         let (kind, target, restarts) = (kind.to_owned(), target.to_owned(), restarts.to_vec());
         self.write(|at| Event::Fault(Fault { at, kind, target, state, restarts }));
     }
 
-    /// Ends the history, and gives the writer back.
+    /// Flushes the history and returns the writer.
     ///
     /// # Errors
-    /// The first one of the writer: what came after it is not written.
+    /// Returns the first write error, after which nothing was recorded.
     pub fn finish(self) -> io::Result<W> {
         let mut state = self.state.into_inner().unwrap_or_else(PoisonError::into_inner);
         match state.error {
@@ -90,10 +90,9 @@ impl<W: Write> Recorder<W> {
     }
 }
 
-/// A request under way. Dropped without an end, as when its task is cancelled, its outcome is
-/// unknown.
+/// An operation in flight. Dropping it, as on cancellation, records an unknown outcome.
 #[derive(Debug)]
-#[must_use = "its end is recorded through it"]
+#[must_use = "dropping it records an unknown outcome"]
 pub struct Pending<'a, W: Write> {
     recorder: &'a Recorder<W>,
     process: u64,
@@ -107,18 +106,17 @@ impl<W: Write> Pending<'_, W> {
         }
     }
 
-    /// It was answered. `write` is the identity of a write: session in hexadecimal digits, a slash,
-    /// sequence.
+    /// Records a response. `write` is `SESSION/SEQUENCE`, with the session in hexadecimal.
     pub fn ok(mut self, answer: Answer, write: Option<String>) {
         self.end(|at, process| Event::Ok { at, process, answer, write });
     }
 
-    /// It was certainly not applied.
+    /// Records that the request was definitely not applied.
     pub fn fail(mut self, reason: impl Into<String>) {
         self.end(|at, process| Event::Fail { at, process, reason: reason.into() });
     }
 
-    /// Its outcome is unknown.
+    /// Records an unknown outcome.
     pub fn info(mut self, reason: impl Into<String>, write: Option<String>) {
         self.end(|at, process| Event::Info { at, process, reason: reason.into(), write });
     }

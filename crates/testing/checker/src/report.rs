@@ -1,4 +1,4 @@
-//! What was found in a history, and what that makes of the run.
+//! Findings and verdicts.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,20 +9,20 @@ use crate::event::{Coverage, FaultState};
 use crate::history::History;
 use crate::operation::Outcome;
 
-/// The result of a run; the greater, the worse.
+/// The result of a run, ordered by severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// Every check passed, and the run did what it had to.
+    /// Every check passed, with the required coverage.
     Valid,
-    /// No violation was found, but a check ran out of time or the run did too little.
+    /// No violation was found, but a check ran out of budget or coverage was insufficient.
     Unknown,
-    /// Something was seen that cannot be true.
+    /// A guarantee was violated.
     Violation,
 }
 
 impl Verdict {
-    /// The exit code of a program that reports it: 0, 1 or 2.
+    /// Returns the process exit code for this verdict.
     #[must_use]
     pub fn exit_code(self) -> u8 {
         match self {
@@ -33,16 +33,16 @@ impl Verdict {
     }
 }
 
-/// Something that cannot be true.
+/// One occurrence of an anomaly.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// The name of the anomaly, such as `G1c` or `stale read`.
     pub anomaly: &'static str,
-    /// What contradicts what, in a sentence.
+    /// A description.
     pub what: String,
-    /// The numbers of the operations that contradict each other.
+    /// The indexes of the conflicting operations.
     pub operations: Vec<usize>,
-    /// For an order that does not exist: the longest beginning of one, as operations.
+    /// For a linearizability violation, the operations of the longest linearizable prefix.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub prefix: Vec<usize>,
 }
@@ -54,7 +54,7 @@ impl Finding {
 }
 
 impl Coverage {
-    /// What a run has not done of it.
+    /// Describes the requirements that a history does not meet.
     #[must_use]
     pub fn missing(&self, history: &History) -> Vec<String> {
         let counts = Counts::of(history);
@@ -72,21 +72,21 @@ impl Coverage {
     }
 }
 
-/// How many operations ended how, and what was done to the cluster.
+/// Counts of operations and faults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Counts {
-    /// Answered; false conditions are among them.
+    /// `ok` operations, including failed conditions.
     pub answered: usize,
-    /// Certainly not applied.
+    /// `fail` operations.
     pub failed: usize,
-    /// Of unknown outcome.
+    /// `info` operations.
     pub unknown: usize,
     /// How often a fault of each kind was installed.
     pub faults: BTreeMap<String, usize>,
 }
 
 impl Counts {
-    /// Counts what is in a history.
+    /// Counts the operations and faults of a history.
     #[must_use]
     pub fn of(history: &History) -> Counts {
         let mut counts = Counts::default();
@@ -105,16 +105,16 @@ impl Counts {
     }
 }
 
-/// What all checks say of a run.
+/// The combined result of all checks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Report {
     /// The verdict.
     pub verdict: Verdict,
-    /// What was counted.
+    /// Operation and fault counts.
     pub counts: Counts,
-    /// What cannot be true.
+    /// The violations.
     pub findings: Vec<Finding>,
-    /// Why the run is not valid although nothing was found.
+    /// The reasons why the run is inconclusive.
     pub undecided: Vec<String>,
 }
 
@@ -131,7 +131,7 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// A broken run breaks many rules at once.
+        /// One bug usually causes many findings.
         const SHOWN: usize = 20;
         for finding in self.findings.iter().take(SHOWN) {
             writeln!(f, "{}: {}", finding.anomaly, finding.what)?;

@@ -1,4 +1,4 @@
-//! What clients ask for.
+//! Requests, as recorded in a history.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use crate::level::Level;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
-    /// Reads it. With a condition and without a row in the answer it is a mere check.
+    /// Reads the key, or only checks a condition if the response has no row for it.
     Get,
     /// Writes a number.
     Put(i64),
@@ -18,12 +18,11 @@ pub enum Action {
     Delete,
     /// Adds to the number; absent counts as 0.
     Add(i64),
-    /// Appends to the list; absent counts as empty. A client may carry it out as a read and a write
-    /// with a condition.
+    /// Appends to the list; absent counts as empty. May be implemented as a conditional write.
     Append(i64),
 }
 
-/// The state of a key under which a step is carried out.
+/// The precondition of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Expect {
@@ -35,16 +34,16 @@ pub enum Expect {
     Value(i64),
 }
 
-/// A part of a request: one key, and what is done to it.
+/// One action on one key, which Elle calls a micro-operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Step {
     /// The key.
     pub key: String,
-    /// What is done.
+    /// The action.
     #[serde(rename = "do")]
     pub action: Action,
-    /// On which condition; if it does not hold, nothing of the request is done.
+    /// The precondition. If it fails, no step of the request is applied.
     #[serde(rename = "if", default, skip_serializing_if = "Option::is_none")]
     pub expect: Option<Expect>,
 }
@@ -68,7 +67,7 @@ impl Step {
         Step::new(key, Action::Put(value))
     }
 
-    /// The same step on a condition.
+    /// Adds a precondition.
     #[must_use]
     pub fn on(self, expect: Expect) -> Step {
         Step { expect: Some(expect), ..self }
@@ -94,36 +93,34 @@ impl fmt::Display for Step {
     }
 }
 
-/// One page of a scan, or several that a client has joined: the keys that begin with the prefix,
-/// from `after` on, in byte order.
+/// A scan of the keys with a prefix, in byte order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scan {
-    /// What the keys begin with; empty = all keys.
+    /// The prefix. If empty, it matches all keys.
     pub prefix: String,
-    /// The last key of the page before; none on the first page.
+    /// The exclusive start: the last key of the previous page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<String>,
-    /// Whether the client may have joined it from several pages: then each key was read at a moment
-    /// of its own, while a page is one moment of each shard.
+    /// Whether the result may span several pages. Only a single page is a snapshot of each shard.
     #[serde(default, skip_serializing_if = "is_default")]
     pub joined: bool,
 }
 
-/// What a client asks for: steps, all of them at one moment or none, or a page of a scan.
+/// A request: either steps that are applied atomically, or a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Request {
-    /// The steps; none for a scan.
+    /// The steps. Empty for a scan.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<Step>,
-    /// The page; none for steps.
+    /// The scan, if this is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scan: Option<Scan>,
-    /// The level that a read asks for.
+    /// The requested read level.
     #[serde(default, skip_serializing_if = "is_default")]
     pub level: Level,
-    /// The greatest age that a bounded read takes, in nanoseconds.
+    /// The staleness bound of a bounded read, in nanoseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_age_ns: Option<u64>,
 }
@@ -133,7 +130,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl Request {
-    /// The same request at a level.
+    /// Sets the read level.
     #[must_use]
     pub fn at(self, level: Level) -> Request {
         Request { level, ..self }

@@ -1,8 +1,7 @@
-//! The versions of a key in the order of their revisions.
+//! The versions of a key in revision order.
 //!
-//! A revision is the place of a write in the order of its key. So where answers show revisions, the
-//! order of writes need not be searched for. The content of a version is known from the write that
-//! was answered at it, or else from an operation that saw it.
+//! Revisions give the order of writes without a search. A version's content comes from the
+//! acknowledged write at that revision, or else from an operation that observed it.
 
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
@@ -25,13 +24,13 @@ pub(crate) struct Timeline {
     versions: BTreeMap<u64, Version>,
     /// Revisions at which the key was removed.
     removals: Vec<u64>,
-    /// When the first removal of unknown outcome began; none if there is none.
+    /// The invocation time of the first indeterminate delete.
     unknown_removal: Option<u64>,
-    /// Whether every answered write and read shows its revision.
+    /// Whether every response reports its revision.
     pub(crate) is_complete: bool,
 }
 
-/// What a write leaves, as far as is known.
+/// Returns the content after a write, as far as it is known.
 fn content_after(touch: &Touch) -> Content {
     match touch.action {
         Action::Put(value) => Content::Value(Value::Number(value)),
@@ -41,13 +40,12 @@ fn content_after(touch: &Touch) -> Content {
 }
 
 impl Timeline {
-    /// The versions that the touches of a key show. Of two writes that claim one revision the first
-    /// one has it.
+    /// Collects a key's versions. If two writes claim one revision, the first wins.
     pub(crate) fn of(touches: &[Touch]) -> Timeline {
         let mut timeline = Timeline::default();
         let mut answered = touches.iter().filter(|touch| touch.is_answered());
         timeline.is_complete = answered.all(|touch| touch.revision.is_some());
-        // An absent key that the log says was removed stays what it is.
+        // Include deletes resolved from the log: even after a no-op, the key is absent.
         let wrote = |touch: &&Touch| matches!(touch.effect, Effect::Wrote | Effect::MayWrite);
         for touch in touches.iter().filter(wrote) {
             let Some(revision) = touch.revision.filter(|revision| *revision > 0) else { continue };
@@ -64,8 +62,7 @@ impl Timeline {
         timeline
     }
 
-    /// Adds what was seen at revisions of which no write is known. A write without an answer that
-    /// wrote such a value is its writer.
+    /// Adds versions known only from reads, and attributes them to indeterminate writes by value.
     fn add_seen(&mut self, touches: &[Touch]) {
         let unknown = touches.iter().filter(|touch| touch.effect == Effect::MayWrite);
         let writers: BTreeMap<i64, usize> =
@@ -96,13 +93,13 @@ impl Timeline {
         self.versions.range(revisions).map(|(revision, version)| (*revision, version))
     }
 
-    /// Whether the key may have been removed by this moment without an answer that says so.
+    /// Whether an indeterminate delete was invoked by this time.
     pub(crate) fn may_be_removed(&self, by: u64) -> bool {
         self.unknown_removal.is_some_and(|begun| begun <= by)
     }
 
-    /// The first moment from this revision on at which the key is absent, as far as is known: the
-    /// revision at which it was removed, or 0 before the first write.
+    /// Returns the first revision from `revision` on at which the key is known to be absent. The
+    /// initial state is revision 0.
     pub(crate) fn absent_from(&self, revision: u64) -> Option<u64> {
         let next = self.removals.partition_point(|removal| *removal < revision);
         if revision == 0 { Some(0) } else { self.removals.get(next).copied() }

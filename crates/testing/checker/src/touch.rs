@@ -1,4 +1,4 @@
-//! A history seen from its keys: what each operation did to, or saw of, each key.
+//! Splits operations into per-key accesses.
 
 use std::collections::BTreeMap;
 
@@ -8,44 +8,44 @@ use crate::operation::{Decision, NEVER, Operation, Outcome};
 use crate::request::{Action, Expect, Step};
 use crate::value::Content;
 
-/// What an operation is known to have done to a key.
+/// The known effect of an operation on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// It saw the key, and changed nothing.
+    /// It observed the key without changing it.
     Saw,
     /// It wrote the key.
     Wrote,
     /// It may have written the key, at any time after it began.
     MayWrite,
-    /// It certainly did not write the key, although it wanted to.
+    /// It attempted a write that was definitely not applied.
     Failed,
 }
 
-/// What one operation did to, or saw of, one key.
+/// One operation's access to one key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Touch<'h> {
-    /// The number of the operation in its history.
+    /// The operation's index in the history.
     pub(crate) operation: usize,
     pub(crate) begun: u64,
-    /// When its effect was there at the latest; [`NEVER`] if the outcome is unknown.
+    /// The latest time at which it took effect, or [`NEVER`] if it is indeterminate.
     pub(crate) ended: u64,
     pub(crate) effect: Effect,
     pub(crate) action: Action,
     pub(crate) expect: Option<Expect>,
-    /// Whether the condition held; none if there is none, or if the answer leaves it open.
+    /// Whether the condition held, if there is one and the response tells.
     pub(crate) held: Option<bool>,
-    /// The revision of the key afterwards; 0 = absent, none = not shown. That of a removal that may
-    /// have written is the one that it would have.
+    /// The key's revision afterwards: 0 if absent, `None` if not reported. For a delete that may
+    /// have been a no-op, the revision that it would have created.
     pub(crate) revision: Option<u64>,
     /// The content of the key afterwards.
     pub(crate) content: &'h Content,
-    /// Whether it takes part in the one order of all operations.
+    /// Whether it must be linearizable.
     pub(crate) strong: bool,
     pub(crate) receipt: Option<&'h Receipt>,
 }
 
 impl Touch<'_> {
-    /// The number that it writes or appends, or wanted to.
+    /// Returns the value that it tried to put or append.
     pub(crate) fn writes(&self) -> Option<i64> {
         match self.action {
             Action::Put(value) | Action::Append(value) => Some(value),
@@ -58,8 +58,7 @@ impl Touch<'_> {
     }
 }
 
-/// Finds what a list shows that earlier ones have not shown. Lists mostly grow, so this saves to
-/// look at each element again in each of them.
+/// Skips the list prefix that earlier reads returned, to avoid rechecking a growing list.
 #[derive(Default)]
 pub(crate) struct News<'h> {
     ended: u64,
@@ -67,7 +66,7 @@ pub(crate) struct News<'h> {
 }
 
 impl<'h> News<'h> {
-    /// The elements that no operation has shown, of those given before, that ended earlier.
+    /// Returns the elements not known to have been observed by an operation that completed earlier.
     pub(crate) fn of(&mut self, touch: &Touch<'h>) -> &'h [i64] {
         let list = touch.content.elements();
         let same = self.list.iter().zip(list).take_while(|(old, new)| old == new).count();
@@ -79,7 +78,7 @@ impl<'h> News<'h> {
     }
 }
 
-/// The touches of each key, ordered by the beginning of their operations.
+/// Returns each key's accesses in invocation order.
 pub(crate) fn touches(history: &History) -> BTreeMap<&str, Vec<Touch<'_>>> {
     let mut keys: BTreeMap<&str, Vec<Touch>> = BTreeMap::new();
     for (number, operation) in history.operations.iter().enumerate() {
@@ -100,7 +99,7 @@ pub(crate) fn touches(history: &History) -> BTreeMap<&str, Vec<Touch<'_>>> {
     keys
 }
 
-/// What an operation saw of a key, if it changed nothing.
+/// Creates a read-only access.
 fn seen<'h>(
     number: usize,
     operation: &Operation,
@@ -123,11 +122,11 @@ fn seen<'h>(
     }
 }
 
-/// What a step did; nothing for a read that shows nothing.
+/// Converts a step to an access. Returns `None` for a read without a result.
 fn of_step<'h>(number: usize, operation: &'h Operation, step: &Step) -> Option<Touch<'h>> {
     let parts = operation.answer().map_or(&[][..], |answer| &answer.parts);
     let row_of = |part: &'h Part| part.rows.iter().find(|row| row.key == step.key);
-    // An answer without a row for the key still has a receipt.
+    // A response without a row for the key still has a receipt.
     let part = parts.iter().find(|part| row_of(part).is_some()).or(parts.first());
     let mut touch = seen(number, operation, part, part.and_then(row_of));
     (touch.action, touch.expect) = (step.action, step.expect);
@@ -144,7 +143,7 @@ fn of_step<'h>(number: usize, operation: &'h Operation, step: &Step) -> Option<T
                 (false, _) => None,
             };
             if step.action == Action::Delete && touch.revision == Some(0) {
-                // Who removes an absent key has seen that it is absent.
+                // Deleting an absent key observes its absence.
                 touch.content = &Content::Absent;
             } else if answer.applied && !is_read {
                 touch.effect = Effect::Wrote;
@@ -159,7 +158,7 @@ fn of_step<'h>(number: usize, operation: &'h Operation, step: &Step) -> Option<T
                 Some(Decision::Applied(revision)) => {
                     touch.revision = Some(revision);
                     touch.held = step.expect.map(|_| true);
-                    // An entry does not say whether there was something to remove.
+                    // The entry does not record whether the key existed.
                     let is_certain = step.action != Action::Delete;
                     if is_certain { Effect::Wrote } else { Effect::MayWrite }
                 }

@@ -1,16 +1,16 @@
-//! Values, and what an answer shows of the content of a key.
+//! Values and the reported content of a key.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A value: what clients make of the bytes that are stored.
+/// A decoded value.
 ///
-/// Checks find more if no two writes of a key write the same number.
+/// The checks are strongest if all writes to a key use distinct numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Value {
-    /// A number: of a register or a counter.
+    /// The value of a register or counter.
     Number(i64),
     /// A list, to which numbers are appended.
     List(Vec<i64>),
@@ -42,11 +42,11 @@ impl fmt::Display for Value {
     }
 }
 
-/// The content of a key, as far as an answer shows it. In JSON: no field, `null`, or the value.
+/// The reported content of a key. In JSON it is a missing field, `null`, or the value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(from = "Option<Value>", into = "Option<Value>")]
 pub enum Content {
-    /// The answer does not show it.
+    /// Not reported.
     #[default]
     Hidden,
     /// The key is absent.
@@ -60,12 +60,12 @@ impl Content {
         *self == Content::Hidden
     }
 
-    /// Whether both can be the content of one key at one moment.
+    /// Whether both reports can describe the same state.
     pub(crate) fn agrees(&self, other: &Content) -> bool {
         self.is_hidden() || other.is_hidden() || self == other
     }
 
-    /// The elements of a list, and the number of a register.
+    /// Returns the elements of a list, or a number as a single element.
     #[must_use]
     pub fn elements(&self) -> &[i64] {
         match self {

@@ -1,4 +1,4 @@
-//! What all checks look at: a history, its keys, and the versions of each.
+//! A history indexed by key, which is the input of every check.
 
 use std::collections::BTreeMap;
 
@@ -6,15 +6,15 @@ use crate::history::History;
 use crate::timeline::Timeline;
 use crate::touch::{Touch, touches};
 
-/// One key.
+/// The subhistory of one key.
 #[derive(Debug)]
 pub(crate) struct Key<'h> {
-    /// What operations did to it, ordered by their beginning.
+    /// The accesses, in invocation order.
     pub(crate) touches: Vec<Touch<'h>>,
     pub(crate) timeline: Timeline,
 }
 
-/// A history, seen from its keys.
+/// A history indexed by key.
 #[derive(Debug)]
 pub(crate) struct View<'h> {
     pub(crate) history: &'h History,
@@ -30,7 +30,7 @@ impl<'h> View<'h> {
         View { history, keys: keys.collect() }
     }
 
-    /// An operation in words.
+    /// Formats an operation for a finding.
     pub(crate) fn tell(&self, operation: usize) -> String {
         self.history.operations[operation].to_string()
     }

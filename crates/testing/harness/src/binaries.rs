@@ -1,4 +1,4 @@
-//! The programs under test.
+//! Locates the binaries under test.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -39,10 +39,10 @@ pub fn test_build(name: &str) -> PathBuf {
     path
 }
 
-/// Takes the programs of this directory from now on, or those that [`BIN_DIR`] names.
+/// Makes [`path`] use this directory, unless [`BIN_DIR`] overrides it.
 ///
 /// # Errors
-/// A sentence that names the directory if it has no `kvnode`.
+/// Fails if the directory has no `kvnode`.
 pub fn use_directory(directory: &Path) -> Result<(), String> {
     let named = std::env::var_os(BIN_DIR).map(PathBuf::from);
     let directory = named.as_deref().unwrap_or(directory);
@@ -57,7 +57,7 @@ pub fn use_directory(directory: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// The top of the repository that this was built from.
+/// Returns the root of the repository that this crate was built from.
 #[must_use]
 pub fn repository() -> &'static Path {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3);

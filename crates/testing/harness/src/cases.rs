@@ -1,27 +1,26 @@
-//! For each seeded bug the run that has to catch it.
+//! The workload and faults that must catch each seeded bug.
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::faults::Kind;
 use crate::workload::Workload;
 
-/// A seeded bug, and what catches it.
+/// A seeded bug and the run that catches it.
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
     /// The name of the bug.
     pub bug: &'static str,
-    /// What clients do meanwhile.
+    /// The workload.
     pub workload: Workload,
-    /// What has to happen for the bug to strike.
+    /// The faults that trigger the bug.
     pub faults: &'static [Kind],
-    /// The anomalies that show it; one of them has to be found.
+    /// The expected anomalies, of which at least one must be found.
     pub by: &'static [&'static str],
-    /// The shards of the cluster: what is rare strikes sooner where all is in one.
+    /// The number of shards. A rare race triggers sooner with all load on one shard.
     pub shards: u32,
-    /// How long clients try, in milliseconds. Usually less than many faults last: then they ask
-    /// what became of a write.
+    /// The client timeout. It is usually shorter than a fault, so that clients cancel their writes.
     pub timeout_ms: u64,
-    /// The processes at work.
+    /// The number of client processes.
     pub processes: u64,
 }
 
@@ -39,12 +38,12 @@ impl Case {
         Case { shards: 1, ..self }
     }
 
-    /// With more writes in flight.
+    /// Puts more writes in flight.
     const fn among_many(self) -> Case {
         Case { processes: 96, ..self }
     }
 
-    /// With clients that still wait when a fault has ended.
+    /// Makes the client timeout outlast a fault.
     const fn with_patience(self) -> Case {
         Case { timeout_ms: 6_000, ..self }
     }

@@ -1,14 +1,7 @@
-//! Clients that carry out the requests of a history, one at a time.
+//! Clients that execute a workload's requests, one at a time.
 //!
-//! | way | what it is |
-//! |---|---|
-//! | [`Way::Pipeline`] | the native client, whose operations share a stream to each node |
-//! | [`Way::Unary`] | the native client with a call for each operation |
-//! | [`Way::Insistent`] | plain gRPC: one write of a session, sent several times to any node |
-//! | [`Way::Once`] | plain gRPC without sessions or retries |
-//!
-//! The native client believes the refusal of an attempt no more than it has to. Those without it
-//! take each node at its word, so an untrue word is noticed.
+//! The native client is conservative about the outcome of a failed attempt. The plain gRPC clients
+//! record exactly the outcome that the node reported, so the checker catches a false report.
 
 mod answers;
 mod native;
@@ -25,36 +18,36 @@ use tonic::transport::{Channel, Endpoint};
 pub(crate) use native::Native;
 pub(crate) use plain::Plain;
 
-/// No raw call waits longer than this without having said so.
+/// The default timeout of a raw gRPC request.
 pub const CALL: Duration = Duration::from_secs(10);
 
-/// How a client reaches the cluster.
+/// The kind of client that a process uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// The native client, whose operations share a stream to each node.
+    /// The native client, with one pipeline stream per node.
     Pipeline,
-    /// The native client with a call for each operation.
+    /// The native client, with one RPC per operation.
     Unary,
-    /// Plain gRPC: a write has a session and is sent several times, to any node.
+    /// Plain gRPC. Writes have a session and are retried on random nodes.
     Insistent,
-    /// Plain gRPC: a write has no session and is sent once.
+    /// Plain gRPC. Writes have no session and are not retried.
     Once,
 }
 
-/// What became of a request.
+/// How an operation completed. The first three variants are Jepsen's `ok`, `fail` and `info`.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum End {
-    /// It was answered.
+    /// The client received a response.
     Ok(Answer),
-    /// It was certainly not applied.
+    /// The operation was definitely not applied.
     Fail(String),
-    /// It may have been applied; with the id of the write.
+    /// The outcome is unknown. Holds the reason and the write id.
     Info(String, Option<String>),
-    /// It was answered with something that no store may answer.
+    /// The response was malformed, which is a violation in itself.
     Wrong(String),
 }
 
-/// A client of one process.
+/// The client of one process.
 pub(crate) enum Sender {
     Native(Native),
     Plain(Box<Plain>),
@@ -69,27 +62,27 @@ impl Sender {
     }
 }
 
-/// What the certificates of nodes are checked for, whatever their addresses are.
+/// The name against which node certificates are verified, regardless of address.
 const SERVER_NAME: Option<&str> = Some("localhost");
 
-/// The settings of a client of these nodes.
+/// Returns a client configuration for these nodes.
 ///
 /// # Panics
-/// If an address is none, or the files of TLS cannot be read.
+/// If an address is invalid or a TLS file cannot be read.
 pub(crate) fn config(endpoints: &[String], tls: Option<&TlsFiles>) -> ClientConfig {
     let config = ClientConfig::new(endpoints).expect("addresses are endpoints");
     match tls {
-        Some(files) => config.tls(files.clone(), SERVER_NAME).expect("the files of TLS"),
+        Some(files) => config.tls(files.clone(), SERVER_NAME).expect("readable TLS files"),
         None => config,
     }
 }
 
-/// A native client with these settings.
+/// Creates a native client.
 pub(crate) fn native(config: ClientConfig, way: Way) -> Client {
     Client::new(if way == Way::Unary { config.unary() } else { config })
 }
 
-/// A channel to a node.
+/// Opens a lazy channel to a node.
 ///
 /// # Panics
 /// As [`config`].
@@ -97,11 +90,11 @@ pub(crate) fn channel(address: &str, tls: Option<&TlsFiles>, patience: Duration)
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
     let dialer =
         tls.map(|files| Dialer::of_client(Certificates::read(files.clone())?, SERVER_NAME));
-    let dialer = dialer.transpose().expect("the files of TLS").unwrap_or_default();
+    let dialer = dialer.transpose().expect("readable TLS files").unwrap_or_default();
     dialer.connect_lazy(&endpoint.connect_timeout(patience))
 }
 
-/// A channel to each node.
+/// Opens a lazy channel to each node.
 pub(crate) fn channels(endpoints: &[String], tls: Option<&TlsFiles>) -> Vec<Channel> {
     endpoints.iter().map(|address| channel(address, tls, CALL)).collect()
 }

@@ -1,4 +1,4 @@
-//! A cluster of real processes: started, stopped, killed, paused, cut off and looked at.
+//! A local cluster of `kvnode` processes that tests can start, stop, pause, partition and inspect.
 
 mod members;
 mod reach;
@@ -28,32 +28,32 @@ pub use crate::clients::CALL;
 pub use secure::{ADMIN, Certificates};
 pub(crate) use state::leaders;
 
-/// How long a cluster may take to do what it should within a second or two: these machines are
-/// noisy, and tests run side by side.
+/// The timeout for conditions that normally hold within a second or two. It is generous because
+/// tests run concurrently on noisy machines.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How peers and clients reach the nodes of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Network {
-    /// On the loopback of this machine, without links that could be cut.
+    /// Directly over loopback, which rules out network faults.
     #[default]
     Direct,
     /// Through a proxy for each listener.
     Proxies,
-    /// Through [the kernel](crate::namespaces).
+    /// Through [network namespaces](crate::namespaces).
     Namespaces,
 }
 
-/// How a cluster is made.
+/// The configuration of a cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// How many nodes.
+    /// The number of nodes.
     pub nodes: u64,
-    /// How many shards.
+    /// The number of shards.
     pub shards: u32,
     /// How peers and clients reach the nodes.
     pub network: Network,
-    /// Further arguments of `kvnode start`, for all nodes.
+    /// Extra `kvnode start` arguments for all nodes.
     pub arguments: Vec<String>,
 }
 
@@ -64,7 +64,7 @@ impl Default for ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// That many nodes and shards, with these further arguments of `kvnode start` for all nodes.
+    /// Creates options with extra `kvnode start` arguments for all nodes.
     #[must_use]
     pub fn of(nodes: u64, shards: u32, arguments: &[&str]) -> Self {
         let arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
@@ -72,12 +72,12 @@ impl ClusterOptions {
     }
 }
 
-/// How a node ended.
+/// How a process exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// With this code.
+    /// It exited with this code.
     Code(i32),
-    /// By this signal.
+    /// This signal terminated it.
     Signal(i32),
 }
 
@@ -85,10 +85,10 @@ pub enum Exit {
 #[derive(Debug)]
 pub struct Place {
     client: Port,
-    /// Where clients reach it: its client port, or its proxy's.
+    /// The client port, or that of its proxy.
     advertised_client: Port,
     peer: Port,
-    /// Where peers reach it: its peer port, or its proxy's.
+    /// The peer port, or that of its proxy.
     advertised: Port,
     metrics: Port,
     home: Home,
@@ -103,48 +103,48 @@ impl Place {
         Self { client, advertised_client, peer, advertised, metrics, home: Home::default() }
     }
 
-    /// What the node listens on at one of its ports.
+    /// Returns the bind address of a port.
     fn listen(&self, port: &Port) -> String {
         at(self.home.listen, port)
     }
 
-    /// Where nodes and clients reach one of its ports, as far as links allow.
+    /// Returns the address of a port that is subject to network faults.
     fn linked(&self, port: &Port) -> String {
         at(self.home.linked, port)
     }
 
-    /// Where one of its ports is reached whatever the links do.
+    /// Returns the address of a port that bypasses network faults.
     fn direct(&self, port: &Port) -> String {
         at(self.home.direct, port)
     }
 }
 
-/// One node: its directory, its ports, and its process while it runs.
+/// A node's directory, ports and process.
 #[derive(Debug)]
 pub struct Node {
     /// The node id.
     pub id: u64,
-    /// Its data directory.
+    /// The data directory.
     pub data: PathBuf,
     log: PathBuf,
     place: Place,
-    /// Its `kvnode`; `None` = that of today.
+    /// Overrides the `kvnode` binary.
     program: Option<PathBuf>,
-    /// Variables of its environment.
+    /// Extra environment variables.
     environment: Vec<(String, String)>,
     process: Option<Child>,
-    /// Over which it is asked how it stands.
+    /// The channel for status requests.
     observed: OnceLock<Channel>,
 }
 
-/// A cluster of processes, which end with it.
+/// A cluster of node processes, which are killed on drop.
 #[derive(Debug)]
 pub struct Cluster {
     options: ClusterOptions,
     nodes: Vec<Node>,
-    /// Nodes that have left. Their ports stay leased: others may still call them.
+    /// Removed nodes. Their ports stay leased, because peers may still dial them.
     forgotten: Vec<Node>,
-    /// The id of the newest node that there was.
+    /// The highest node id assigned so far.
     last_id: u64,
     links: Links,
     certificates: Option<Certificates>,
@@ -159,7 +159,7 @@ impl Cluster {
         cluster
     }
 
-    /// Leases the ports and makes the directories; no process runs yet.
+    /// Leases ports and creates the cluster's directory, without starting a node.
     #[must_use]
     pub fn prepare(options: ClusterOptions) -> Cluster {
         let directory = tempfile::Builder::new().prefix("quorate-test-").tempdir();
@@ -191,7 +191,7 @@ impl Cluster {
         self.nodes.iter().map(|node| node.id).collect()
     }
 
-    /// One node.
+    /// Returns a node by id.
     #[must_use]
     pub fn node(&self, id: u64) -> &Node {
         self.nodes.iter().find(|node| node.id == id).expect("the node is one of this cluster")
@@ -201,33 +201,33 @@ impl Cluster {
         self.nodes.iter_mut().find(|node| node.id == id).expect("the node is one of this cluster")
     }
 
-    /// Puts the data directory of a node that was never started somewhere else.
+    /// Sets the data directory of a node that has never been started.
     pub fn place(&mut self, id: u64, data: PathBuf) {
         let node = self.node_mut(id);
         assert!(!node.log.exists(), "node {id} was started already");
         node.data = data;
     }
 
-    /// Lets a node that does not run be of another version from now on; `None` = of today's.
+    /// Sets the binary for a node's next start. `None` selects the one under test.
     pub fn set_program(&mut self, id: u64, kvnode: Option<PathBuf>) {
         self.node_mut(id).program = kvnode;
     }
 
-    /// The program that [`Cluster::set_program`] has set.
+    /// Returns the binary set by [`Cluster::set_program`].
     #[must_use]
     pub fn program(&self, id: u64) -> Option<&Path> {
         self.node(id).program.as_deref()
     }
 
-    /// Starts a node with this variable from now on, beside those of this process.
+    /// Adds an environment variable for a node's future starts.
     pub fn set_variable(&mut self, id: u64, name: &str, value: impl Into<String>) {
         self.node_mut(id).environment.push((name.to_owned(), value.into()));
     }
 
-    /// The links of a cluster that was made with them.
+    /// Returns the network links.
     ///
     /// # Panics
-    /// If it was not.
+    /// If the cluster uses [`Network::Direct`].
     #[must_use]
     pub fn links(&self) -> &Links {
         let network = self.options.network;
@@ -235,8 +235,8 @@ impl Cluster {
         &self.links
     }
 
-    /// Moves a node that does not run to other ports; returns those that it leaves. The flags of
-    /// nodes that are started from now on have them.
+    /// Moves a stopped node to other ports, and returns the old ones. Nodes started later get the
+    /// new addresses in their flags.
     pub fn move_to(&mut self, id: u64, place: Place) -> Place {
         let is_free = self.options.network == Network::Direct;
         assert!(!self.runs(id) && is_free, "node {id} cannot be moved");
@@ -251,19 +251,19 @@ impl Cluster {
         self.options.network
     }
 
-    /// A directory of this cluster's own, for what a test leaves behind.
+    /// Returns the cluster's temporary directory, which tests may also use.
     #[must_use]
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }
 
-    /// The file with the secret that the nodes prove to each other.
+    /// Returns the path of the shared secret for peer authentication.
     #[must_use]
     pub fn secret_file(&self) -> PathBuf {
         self.directory.path().join("secret")
     }
 
-    /// Where other nodes reach a node, without its proxy.
+    /// Returns a node's peer address, bypassing its proxy.
     #[must_use]
     pub fn peer_address(&self, id: u64) -> String {
         let place = &self.node(id).place;
@@ -290,7 +290,7 @@ impl Cluster {
         .flat_map(|(flag, value)| [flag.to_owned(), value])
         .collect();
         if place.home != Home::default() {
-            // It listens on more than loopback, in a network that only the harness reaches.
+            // The node binds a non-loopback address, but only the harness can reach its network.
             arguments.push("--insecure".to_owned());
         }
         arguments.extend(self.certificates.iter().flat_map(|it| it.arguments(id)));
@@ -298,7 +298,7 @@ impl Cluster {
         arguments
     }
 
-    /// Starts a node that does not run, with these flags (each with its value) over the usual ones.
+    /// Starts a stopped node. `more` holds pairs of flag and value that override the defaults.
     pub fn start_node_with(&mut self, id: u64, more: &[&str]) {
         let mut arguments = self.arguments(id);
         for flag in more.iter().step_by(2) {
@@ -308,11 +308,11 @@ impl Cluster {
         }
         let namespace = self.links.namespace(id);
         let node = self.node_mut(id);
-        assert!(node.process.is_none(), "node {id} runs already");
+        assert!(node.process.is_none(), "node {id} is already running");
         let log = File::options().create(true).append(true).open(&node.log).expect("a log file");
         let kvnode = node.program.clone().unwrap_or_else(|| binaries::path("kvnode"));
         let mut command = match namespace {
-            // It becomes the node, and keeps its process id.
+            // `nsenter` execs the node, so the process id is the node's.
             Some(file) => {
                 let mut enter = Command::new("nsenter");
                 enter.arg(format!("--net={}", file.display())).arg(kvnode);
@@ -335,7 +335,7 @@ impl Cluster {
         self.links.set_process(id, pid);
     }
 
-    /// Starts a node that does not run.
+    /// Starts a stopped node.
     pub fn start_node(&mut self, id: u64) {
         self.start_node_with(id, &[]);
     }
@@ -346,20 +346,20 @@ impl Cluster {
         self.node(id).process.as_ref().expect("the node runs").id()
     }
 
-    /// Whether the node's process was started and not seen to end.
+    /// Whether the node's process has been started and not yet reaped.
     #[must_use]
     pub fn runs(&self, id: u64) -> bool {
         self.nodes.iter().any(|node| node.id == id && node.process.is_some())
     }
 
-    /// Whether the node's process has ended by itself; [`Cluster::wait_end`] then says how.
+    /// Whether the node's process has exited. [`Cluster::wait_end`] returns its status.
     #[must_use]
     pub fn has_ended(&self, id: u64) -> bool {
-        // One that ended and was not waited for is a zombie.
+        // An exited process is a zombie until it is reaped.
         self.state(id).is_none_or(|state| state == 'Z')
     }
 
-    /// The state of a node's process, as the kernel has it: a letter behind its name.
+    /// Returns the state letter from `/proc/PID/stat`.
     fn state(&self, id: u64) -> Option<char> {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid(id))).ok()?;
         stat.rsplit_once(") ")?.1.chars().next()
@@ -370,13 +370,13 @@ impl Cluster {
         kill_process(pid, signal).expect("the process is this test's own");
     }
 
-    /// Kills a node as a power button would its process: SIGKILL.
+    /// Kills a node with SIGKILL.
     pub fn kill(&mut self, id: u64) -> Exit {
         self.signal(id, Signal::KILL);
         self.wait_end(id)
     }
 
-    /// Kills nodes at the same moment, as a power cut would their processes.
+    /// Kills several nodes simultaneously.
     pub fn kill_together(&mut self, ids: &[u64]) {
         ids.iter().for_each(|id| self.signal(*id, Signal::KILL));
         for id in ids {
@@ -384,13 +384,13 @@ impl Cluster {
         }
     }
 
-    /// Kills all running nodes at the same moment.
+    /// Kills all running nodes simultaneously.
     pub fn kill_all(&mut self) {
         let running: Vec<u64> = self.ids().into_iter().filter(|id| self.runs(*id)).collect();
         self.kill_together(&running);
     }
 
-    /// Starts all nodes that do not run.
+    /// Starts all stopped nodes.
     pub fn start_missing(&mut self) {
         for id in self.ids() {
             if !self.runs(id) {
@@ -399,22 +399,21 @@ impl Cluster {
         }
     }
 
-    /// Starts all nodes that do not run, and waits until every shard is served everywhere.
+    /// Starts all stopped nodes and waits until the cluster is ready.
     pub async fn start_all(&mut self) {
         self.start_missing();
         self.wait_ready().await;
     }
 
-    /// Asks a node to end (SIGTERM) and waits for it.
+    /// Sends SIGTERM to a node and waits for it to exit.
     pub fn stop(&mut self, id: u64) -> Exit {
         self.ask_to_stop(id);
         self.wait_end(id)
     }
 
-    /// Asks a node to end and does not wait.
+    /// Sends SIGTERM to a node without waiting for it to exit.
     ///
-    /// A process that began a moment ago does not handle signals yet and would end by this one:
-    /// until it does, it is not asked.
+    /// First waits for the signal handler, since the signal would kill a newly started process.
     pub fn ask_to_stop(&self, id: u64) {
         until(&format!("node {id} handles signals, or has ended"), TIMEOUT, || {
             (self.handles(id, Signal::TERM) || self.state(id) == Some('Z')).then_some(())
@@ -422,7 +421,7 @@ impl Cluster {
         self.signal(id, Signal::TERM);
     }
 
-    /// Whether the node's process handles a signal, as the kernel has it.
+    /// Whether the node's process has installed a handler for the signal.
     fn handles(&self, id: u64, signal: Signal) -> bool {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid(id)));
         let caught = status.ok().and_then(|status| {
@@ -432,7 +431,7 @@ impl Cluster {
         caught.is_some_and(|mask| mask >> (signal.as_raw() - 1) & 1 == 1)
     }
 
-    /// Waits for a node to end.
+    /// Waits for a node to exit.
     pub fn wait_end(&mut self, id: u64) -> Exit {
         let node = self.node_mut(id);
         let mut process = node.process.take().expect("the node runs");
@@ -444,10 +443,10 @@ impl Cluster {
         }
     }
 
-    /// Waits for a node to end by itself.
+    /// Waits for a node to exit.
     ///
     /// # Panics
-    /// If it does not within `patience`.
+    /// On timeout.
     pub fn wait_end_within(&mut self, id: u64, patience: Duration) -> Exit {
         let process = self.node_mut(id).process.as_mut().expect("the node runs");
         until(&format!("node {id} ends"), patience, || {
@@ -456,23 +455,23 @@ impl Cluster {
         self.wait_end(id)
     }
 
-    /// Stops a node in its tracks (SIGSTOP).
+    /// Pauses a node with SIGSTOP.
     pub fn pause(&self, id: u64) {
         self.signal(id, Signal::STOP);
     }
 
-    /// Whether the node's process is stopped, by [`Cluster::pause`].
+    /// Whether [`Cluster::pause`] has taken effect.
     #[must_use]
     pub fn stands_still(&self, id: u64) -> bool {
         self.state(id) == Some('T')
     }
 
-    /// Lets a stopped node go on (SIGCONT).
+    /// Resumes a paused node with SIGCONT.
     pub fn resume(&self, id: u64) {
         self.signal(id, Signal::CONT);
     }
 
-    /// Cuts a node off from all others, in both directions. Clients still reach it.
+    /// Partitions a node from its peers in both directions. Clients can still reach it.
     pub fn cut_off(&self, id: u64) {
         for other in self.ids().into_iter().filter(|other| *other != id) {
             self.links().set(id, other, Link::Cut);
@@ -480,7 +479,7 @@ impl Cluster {
         }
     }
 
-    /// Nothing from the other nodes arrives at this one any more; what it sends does.
+    /// Blocks peer traffic to a node, but not from it.
     pub fn hold_back(&self, id: u64) {
         for other in self.ids().into_iter().filter(|other| *other != id) {
             self.links().set(other, id, Link::Cut);
@@ -495,29 +494,29 @@ impl Cluster {
         }
     }
 
-    /// Removes the data directory of a node that does not run.
+    /// Deletes the data directory of a stopped node.
     pub fn wipe(&self, id: u64) {
         assert!(!self.runs(id), "node {id} runs");
         fs::remove_dir_all(&self.node(id).data).expect("the directory can be removed");
     }
 
-    /// What a node has logged, over all its starts.
+    /// Returns a node's log, across all restarts.
     #[must_use]
     pub fn log(&self, id: u64) -> String {
         fs::read_to_string(&self.node(id).log).unwrap_or_default()
     }
 
-    /// Follows what a node logs from now on.
+    /// Tails a node's log from its current end.
     #[must_use]
     pub fn watch_log(&self, id: u64) -> LogWatch {
         LogWatch::from_now(&self.node(id).log)
     }
 }
 
-/// Makes a secret for nodes, as a user would.
+/// Generates a cluster secret with `kvnode secret`.
 ///
 /// # Panics
-/// If that fails.
+/// If the command fails.
 pub fn make_secret(file: &Path) {
     let made = Command::new(binaries::path("kvnode")).args(["secret", "--out"]).arg(file).output();
     let made = made.expect("kvnode starts");
@@ -538,7 +537,7 @@ fn node(id: u64, directory: &Path, options: &ClusterOptions, links: &Links) -> N
     placed(id, directory, place)
 }
 
-/// The nodes of a cluster in which each has a network of its own.
+/// Creates the nodes, each in its own network namespace.
 fn in_namespaces(options: &ClusterOptions, directory: &Path) -> (Vec<Node>, Links) {
     let mut namespaces = Namespaces::new();
     let nodes = (1..=options.nodes).map(|id| {
@@ -550,7 +549,7 @@ fn in_namespaces(options: &ClusterOptions, directory: &Path) -> (Vec<Node>, Link
     (nodes.collect(), Links::of(namespaces))
 }
 
-/// A port at an address.
+/// Formats a socket address.
 fn at(host: Ipv4Addr, port: &Port) -> String {
     format!("{host}:{}", port.number())
 }
@@ -572,7 +571,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         for node in &mut self.nodes {
             if let Some(process) = &mut node.process {
-                // It may have ended by itself.
+                // The process may have exited already.
                 let _ = process.kill();
                 let _ = process.wait();
             }

@@ -1,4 +1,4 @@
-//! Faults of nodes that run in containers, by what the engine can do to them.
+//! Fault injection for nodes in Docker containers.
 
 use std::time::{Duration, Instant};
 
@@ -21,24 +21,24 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// How long a fault lasts, in milliseconds.
 const HOLD_MS: std::ops::Range<u64> = 500..6_000;
 
-/// Requests that are answered after each fault, at least.
+/// The minimum number of responses between two faults.
 const BETWEEN: u64 = 50;
 
 /// The containers of a cluster's nodes, in the order of the nodes' ids.
 #[derive(Clone, Debug)]
 pub struct Containers(Vec<String>);
 
-/// What ends a fault.
+/// The action that heals a fault.
 #[derive(Debug)]
 enum Undo {
     Start(Vec<usize>),
     Unpause(usize),
-    /// Into these networks, each with its aliases.
+    /// Reconnect to these networks, each with its aliases.
     Connect(usize, Vec<(String, Vec<String>)>),
     Nothing,
 }
 
-/// A fault in force.
+/// An active fault.
 #[derive(Debug)]
 struct Fault {
     kind: Kind,
@@ -51,7 +51,7 @@ fn docker(arguments: &[&str]) -> Result<String, String> {
 }
 
 impl Containers {
-    /// The kinds of faults that containers can have.
+    /// The supported fault kinds.
     pub const KINDS: [Kind; 7] = [
         Kind::KillOne,
         Kind::KillMinority,
@@ -62,22 +62,22 @@ impl Containers {
         Kind::PartitionOne,
     ];
 
-    /// Those with these names or ids.
+    /// Selects containers by name or id.
     ///
     /// # Errors
-    /// A sentence, if one of them does not run.
+    /// Fails if one is not running.
     pub fn new(names: Vec<String>) -> Result<Containers, String> {
         let containers = Containers(names);
         for (at, name) in containers.0.iter().enumerate() {
             if containers.state(at, "Running")? != "true" {
-                return Err(format!("the container {name} does not run"));
+                return Err(format!("container {name} is not running"));
             }
         }
         Ok(containers)
     }
 
-    /// Lets them suffer each kind of fault in turn until the time is over, and at least once. Gives
-    /// what went wrong, as sentences.
+    /// Injects each kind of fault in turn until the time is up, and at least once. Returns the
+    /// violations observed.
     pub async fn suffer(
         &self,
         kinds: &[Kind],
@@ -104,7 +104,7 @@ impl Containers {
                     Err(why) => progress.say(&format!("{kind}: skipped: {why}")),
                 }
                 if !work.continues(BETWEEN).await {
-                    wrong.push(format!("{TIMEOUT:?} after {kind} clients are not answered"));
+                    wrong.push(format!("clients made no progress for {TIMEOUT:?} after {kind}"));
                     return wrong;
                 }
             }
@@ -125,7 +125,7 @@ impl Containers {
         some.iter().map(|at| self.0[*at].as_str()).collect::<Vec<_>>().join(" ")
     }
 
-    /// Does something to all of these at once, and sees that it took hold.
+    /// Runs a Docker command on these containers and verifies their resulting state.
     fn all(&self, some: &[usize], what: &str, field: &str, then: &str) -> Result<(), String> {
         let names = some.iter().map(|at| self.0[*at].as_str());
         docker(&[what].into_iter().chain(names).collect::<Vec<_>>())?;
@@ -137,10 +137,10 @@ impl Containers {
         Ok(())
     }
 
-    /// Installs a fault, and notes it in the history.
+    /// Injects a fault and records it in the history.
     ///
     /// # Errors
-    /// Why it was skipped.
+    /// Returns the reason why it was skipped.
     async fn begin(&self, kind: Kind, random: &mut StdRng, work: &Work) -> Result<Fault, String> {
         let count = match kind {
             Kind::KillMinority => (self.0.len() - 1) / 2,
@@ -180,10 +180,10 @@ impl Containers {
         }
     }
 
-    /// Ends a fault, and waits until the engine finds every container healthy.
+    /// Heals a fault and waits until every container is healthy.
     ///
     /// # Errors
-    /// Why it cannot be ended, or which container is not healthy again.
+    /// Fails if Docker fails or a container does not recover.
     async fn end(&self, fault: Fault, work: &Work) -> Result<(), String> {
         block_in_place(|| match &fault.undo {
             Undo::Start(some) => self.all(some, "start", "Running", "true"),
@@ -198,17 +198,17 @@ impl Containers {
         Ok(())
     }
 
-    /// Waits until a container is healthy, or merely runs where nothing checks its health.
+    /// Waits until a container is healthy. One without a health check counts as healthy.
     async fn healthy(&self, at: usize) -> Result<(), String> {
         let form = "{{if .State.Health}}{{.State.Health.Status}}{{else}}healthy{{end}}";
         let healthy = reached(PATIENCE, || async {
             let state = block_in_place(|| docker(&["inspect", "--format", form, &self.0[at]]));
             state.is_ok_and(|state| state == "healthy").then_some(())
         });
-        healthy.await.ok_or_else(|| format!("{} is not healthy again", self.0[at]))
+        healthy.await.ok_or_else(|| format!("{} did not become healthy", self.0[at]))
     }
 
-    /// Ends the containers in order and starts them, one by one.
+    /// Performs a graceful rolling restart.
     async fn restart(&self, some: &[usize], work: &Work) -> Result<(), String> {
         for at in some {
             let id = *at as u64 + 1;

@@ -1,4 +1,4 @@
-//! Small real file systems: ext4 in a file, mounted through a loop device.
+//! Small ext4 file systems on loop devices, for full-disk, hung-disk and power-loss tests.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -8,11 +8,12 @@ use tempfile::TempDir;
 
 use crate::programs::run;
 
-/// The file that takes the space which a test wants gone.
+/// The file that fills the disk.
 const BALLAST: &str = "ballast";
 
-/// An ext4 file system of its own, unmounted and removed when this is dropped. No process may
-/// have files open on it then: declare it before the cluster that uses it.
+/// A private ext4 file system, unmounted and deleted on drop.
+///
+/// Declare it before the cluster that uses it, so that no files are open when it is dropped.
 #[derive(Debug)]
 pub struct SmallDisk {
     directory: TempDir,
@@ -20,27 +21,26 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Makes a file system of this number of bytes and mounts it.
+    /// Creates and mounts a file system of this size.
     ///
     /// # Panics
-    /// If that does not work, as without root.
+    /// On failure, for example without root.
     #[must_use]
     pub fn new(bytes: u64) -> SmallDisk {
         SmallDisk::try_new(bytes).expect("a small file system is made and mounted")
     }
 
-    /// As [`SmallDisk::new`].
+    /// The fallible form of [`SmallDisk::new`].
     ///
     /// # Errors
-    /// What did not work.
+    /// Describes the step that failed.
     pub fn try_new(bytes: u64) -> Result<SmallDisk, String> {
         let directory = tempfile::Builder::new().prefix("quorate-disk-").tempdir();
         let directory = directory.map_err(|error| error.to_string())?;
         let image = directory.path().join("image");
         let file = File::create(&image).map_err(|error| error.to_string())?;
         file.set_len(bytes).map_err(|error| error.to_string())?;
-        // No blocks for root: what is free is free for everybody. The tables are written now and
-        // not in the background.
+        // Reserve no blocks for root, and write the inode tables now instead of in the background.
         run("mkfs.ext4", &["-q", "-F", "-m", "0", "-E", "lazy_itable_init=0", text(&image)], "")?;
         SmallDisk::mount(directory)
     }
@@ -49,15 +49,14 @@ impl SmallDisk {
     fn mount(directory: TempDir) -> Result<SmallDisk, String> {
         let (image, path) = (directory.path().join("image"), directory.path().join("mounted"));
         fs::create_dir(&path).map_err(|error| error.to_string())?;
-        // The journal is written where somebody syncs, and not because time has passed: a copy of
-        // the image then is what a power cut leaves.
+        // With a long commit interval only syncs write the journal, so a copy of the image is what
+        // a power cut would leave.
         run("mount", &["-o", "loop,commit=300", text(&image), text(&path)], "")?;
         Ok(SmallDisk { directory, path })
     }
 
-    /// What would be left of it if the power went now: everything that has reached the device, and
-    /// nothing that only the system's memory holds. Its writers must stand still
-    /// meanwhile.
+    /// Simulates a power cut by copying what has reached the device, without the page cache.
+    /// Writers must be paused meanwhile.
     ///
     /// # Panics
     /// If the image cannot be copied or mounted.
@@ -70,8 +69,7 @@ impl SmallDisk {
         copied.and_then(|_| SmallDisk::mount(directory)).expect("the copy is mounted")
     }
 
-    /// Hangs: what writes to it from now on does not return, until what is returned here is
-    /// dropped.
+    /// Blocks all writes until the returned guard is dropped.
     ///
     /// # Panics
     /// If the file system cannot be frozen.
@@ -81,26 +79,26 @@ impl SmallDisk {
         Frozen(self)
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Bytes that can still be written.
+    /// Returns the number of free bytes.
     ///
     /// # Panics
-    /// If the system does not say.
+    /// If `statvfs` fails.
     #[must_use]
     pub fn free(&self) -> u64 {
         let stat = statvfs(&self.path).expect("the system says how much is free");
         stat.f_bavail * stat.f_frsize
     }
 
-    /// Leaves about this number of bytes free: takes the others away, or gives some back.
+    /// Resizes the ballast file so that about this many bytes are free.
     ///
     /// # Panics
-    /// If they cannot be taken.
+    /// If the space cannot be allocated.
     pub fn leave_free(&self, bytes: u64) {
         self.give_back();
         let taken = self.free().saturating_sub(bytes);
@@ -109,21 +107,21 @@ impl SmallDisk {
             .expect("the disk has so much");
     }
 
-    /// Gives back what [`SmallDisk::leave_free`] has taken.
+    /// Releases the space taken by [`SmallDisk::leave_free`].
     ///
     /// # Panics
-    /// If the file system refuses.
+    /// On an I/O error.
     pub fn give_back(&self) {
         let ballast = self.path.join(BALLAST);
         if ballast.exists() {
             fs::remove_file(ballast).expect("the ballast can be removed");
-            // ext4 counts the blocks as free when its journal is written.
+            // ext4 frees the blocks only when its journal commits.
             run("sync", &["--file-system", text(&self.path)], "").expect("it can be synced");
         }
     }
 }
 
-/// A disk that hangs. It does not, once this is dropped.
+/// Thaws a frozen disk on drop.
 #[derive(Debug)]
 pub struct Frozen<'a>(&'a SmallDisk);
 
@@ -137,7 +135,7 @@ impl Drop for Frozen<'_> {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Where a process still holds it, it goes with that process.
+        // If a process still has files open, unmount once it exits.
         let path = text(&self.path);
         if run("umount", &[path], "").is_err()
             && let Err(error) = run("umount", &["--lazy", path], "")

@@ -1,10 +1,8 @@
-//! Faults: what is done to a cluster while clients use it.
+//! The nemesis, which injects faults into a cluster under load.
 //!
-//! Each fault counts as installed only if it was seen to work: a process has ended or stands still,
-//! something that was sent met the closed link, the node itself finds its disk full or its clock
-//! elsewhere. Otherwise it was skipped, with the reason.
-//!
-//! Faults of disks that lie will have their kinds here as well.
+//! A fault is recorded as installed only once its effect is observed: a process exited or paused,
+//! traffic hit a blocked link, or a node reported a full disk or a wrong clock. Otherwise it is
+//! recorded as skipped, with the reason.
 
 mod clocks;
 mod groups;
@@ -29,7 +27,7 @@ use crate::work::Work;
 pub use machine::Places;
 pub(crate) use moments::LOG_LEVEL;
 
-/// How long the effect of a fault is looked for.
+/// How long to wait for a fault's effect.
 const EFFECT: Duration = Duration::from_secs(5);
 
 macro_rules! kinds {
@@ -41,10 +39,10 @@ macro_rules! kinds {
         }
 
         impl Kind {
-            /// All of them.
+            /// All fault kinds.
             pub const ALL: &[Kind] = &[$(Kind::$variant,)+];
 
-            /// Its name on the command line.
+            /// Returns the command-line name.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
@@ -52,7 +50,7 @@ macro_rules! kinds {
                 }
             }
 
-            /// What it does, in a sentence.
+            /// Returns the description for the help text.
             #[must_use]
             pub fn about(self) -> &'static str {
                 match self {
@@ -64,97 +62,94 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// One process is killed (SIGKILL) and started again.
+    /// Kills one node with SIGKILL and restarts it.
     KillOne "kill-one",
-    /// The leader of a shard is killed.
+    /// Kills a shard's leader.
     KillLeader "kill-leader",
-    /// The leader of a shard is killed while one follower lacks what the others have.
+    /// Kills a shard's leader while one follower lacks committed entries.
     KillAhead "kill-ahead",
-    /// As many as may fail are killed at one moment.
+    /// Kills the largest minority of the nodes at once.
     KillMinority "kill-minority",
-    /// More than may fail are killed at one moment.
+    /// Kills a majority of the nodes at once.
     KillMajority "kill-majority",
-    /// All are killed at one moment.
+    /// Kills all nodes at once.
     KillAll "kill-all",
-    /// A node is killed while it writes a checkpoint.
+    /// Kills a node during a checkpoint.
     KillInCheckpoint "kill-in-checkpoint",
-    /// Sender or receiver of a snapshot is killed on the way.
+    /// Kills the sender or receiver during a snapshot transfer.
     KillInSnapshot "kill-in-snapshot",
-    /// A node is killed while it starts.
+    /// Kills a node during startup.
     KillInStart "kill-in-start",
-    /// Processes stand still (SIGSTOP) for 0.1 to 30 s, often the leader of a shard among them.
+    /// Pauses nodes, often a leader, with SIGSTOP for 0.1 to 30 s.
     Pause "pause",
-    /// The leader of a shard stands still for longer than the others wait for it.
+    /// Pauses a shard's leader for longer than the election timeout.
     PauseLeader "pause-leader",
-    /// The nodes are drained (SIGTERM) and started again, one by one.
+    /// Performs a rolling restart with SIGTERM.
     Restart "restart",
-    /// Leaderships are handed over, one after the other.
+    /// Transfers leadership repeatedly.
     Transfer "transfer",
-    /// One node is cut off from the others.
+    /// Isolates one node.
     PartitionOne "partition-one",
-    /// The nodes are cut into two halves.
+    /// Partitions the nodes into two halves.
     PartitionHalves "partition-halves",
-    /// Each node reaches a majority, and no two the same; five nodes or more.
+    /// Lets each node reach a different majority; needs five or more nodes.
     PartitionRing "partition-ring",
-    /// Two halves reach each other through one node only.
+    /// Partitions the nodes into two halves, with one node that reaches both.
     PartitionBridge "partition-bridge",
-    /// A node hears the others and is not heard, or the other way round.
+    /// Blocks either the inbound or the outbound traffic of a node.
     PartitionOneWay "partition-one-way",
-    /// One node is cut off and comes back, over and over.
+    /// Isolates and reconnects one node repeatedly.
     PartitionFlapping "partition-flapping",
-    /// Clients do not reach some of the nodes, which reach each other.
+    /// Partitions the clients from some of the nodes.
     PartitionClients "partition-clients",
-    /// Everything that is sent comes late, and little at a time.
+    /// Adds latency and limits bandwidth on all links.
     Slow "slow",
-    /// All connections of a node are reset, over and over.
+    /// Resets all connections of a node repeatedly.
     Resets "resets",
-    /// Of the packets between one node and the others some are lost; with --network namespaces.
+    /// Drops some packets between one node and its peers; needs --network namespaces.
     Loss "loss",
-    /// The wall clock of one node, or of all, jumps by 3 s, an hour or a year.
+    /// Shifts the wall clock of one or all nodes by 3 s, an hour or a year.
     Clock "clock",
-    /// The wall clock of one node, or of all, runs a tenth too fast or too slow.
+    /// Makes the wall clock of one or all nodes run 10% fast or slow.
     ClockDrift "clock-drift",
-    /// The nodes are of an older version (--older) and upgraded one by one, and on the way two of
-    /// them go back.
+    /// Performs a rolling upgrade from --older, with a rollback before the last node.
     Upgrade "upgrade",
-    /// A node joins and gets replicas, while others are killed or cut off; so in the next seven.
+    /// Adds a node. This and the next seven faults also kill or isolate nodes meanwhile.
     Add "add",
-    /// A node that has joined is decommissioned.
+    /// Adds a node and decommissions it.
     Drain "drain",
-    /// A node that has joined is killed and removed, and its replicas are rebuilt.
+    /// Adds a node, kills and removes it, and waits for its replicas to be rebuilt.
     Remove "remove",
-    /// A node loses its disk and is replaced.
+    /// Deletes a node's data and replaces the node.
     Replace "replace",
-    /// A node starts with an empty disk, is refused, and is replaced.
+    /// Starts a node with an empty disk, expects it to be rejected, and replaces it.
     Wipe "wipe",
-    /// A node starts with an older copy of its disk, takes no part, and is replaced.
+    /// Starts a node from an older copy of its disk, expects it to be fenced, and replaces it.
     Rollback "rollback",
-    /// A shard is split.
+    /// Splits a shard.
     Split "split",
-    /// Two shards are merged.
+    /// Merges two shards.
     Merge "merge",
-    /// All certificates and their authority are replaced. A run with it has TLS, and its clients
-    /// are a user with rights for their prefix alone; not beside upgrade.
+    /// Rotates the CA and all certificates. Enables TLS and restricts clients to their key prefix;
+    /// cannot be combined with upgrade.
     Rotate "rotate",
-    /// The disk of a node is full.
+    /// Fills a node's disk.
     DiskFull "disk-full",
-    /// Every sync of a node's disk takes half a second.
+    /// Delays every sync of a node's disk by half a second.
     DiskSlow "disk-slow",
-    /// A node gets almost no further memory.
+    /// Limits a node to almost no additional memory.
     Memory "memory",
-    /// A node gets a twentieth of a processor.
+    /// Limits a node to 5% of a CPU.
     Cpu "cpu",
-    /// One fault of the machine, one of the network and one of processes at once, while leaderships
-    /// move.
+    /// Combines a host fault, a network fault, a process fault and leadership transfers.
     Storm "storm",
 }
 
 impl Kind {
-    /// The kinds that a word of the command line names: one by its name, several by what their
-    /// names begin with, or `all`.
+    /// Parses a fault name, a prefix such as `kill`, or `all`.
     ///
     /// # Errors
-    /// A sentence, if there is none.
+    /// Fails if no fault matches.
     pub fn named(word: &str) -> Result<Vec<Kind>, String> {
         if let Some(kind) = Kind::ALL.iter().find(|kind| kind.name() == word) {
             return Ok(vec![*kind]);
@@ -167,7 +162,7 @@ impl Kind {
         if found.is_empty() {
             let names: Vec<&str> = Kind::ALL.iter().map(|kind| kind.name()).collect();
             return Err(format!(
-                "there is no fault {word}; expected all, kill, partition, or of {}",
+                "there is no fault {word}; expected all, kill, partition, or one of {}",
                 names.join(", ")
             ));
         }
@@ -176,7 +171,7 @@ impl Kind {
 }
 
 impl Kind {
-    /// Whether this kind can happen in a cluster with this network.
+    /// Whether this network supports the fault.
     #[must_use]
     pub fn is_of(self, network: Network) -> bool {
         match self {
@@ -193,7 +188,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// The faults of a number of runs: every kind in turn, in a random order, and none twice in a run.
+/// Distributes the kinds randomly over `runs` runs, `each` per run and none twice in one run.
 #[must_use]
 pub fn deal(kinds: &[Kind], runs: usize, each: usize, random: &mut impl Rng) -> Vec<Vec<Kind>> {
     let mut left: Vec<Kind> = Vec::new();
@@ -210,60 +205,60 @@ pub fn deal(kinds: &[Kind], runs: usize, each: usize, random: &mut impl Rng) -> 
     hands.collect()
 }
 
-/// A fault in force.
+/// An active fault.
 #[derive(Debug)]
 pub struct Fault {
-    /// Its kind.
+    /// The fault's kind.
     pub kind: Kind,
-    /// What it hits, for people.
+    /// A description of its target.
     pub target: String,
-    /// The nodes that it hits, where it hits some more than others.
+    /// The targeted nodes, if it singles any out.
     pub nodes: Vec<u64>,
-    /// The nodes whose processes it has ended and not started again.
+    /// The nodes that it killed and has not restarted.
     ended: Vec<u64>,
     undo: Vec<Undo>,
     repeat: Vec<Repeat>,
 }
 
-/// What ends a fault.
+/// An action that heals a fault.
 #[derive(Debug)]
 enum Undo {
-    /// Start the nodes that do not run.
+    /// Start all stopped nodes.
     Start,
-    /// Let these processes continue.
+    /// Resume these nodes.
     Resume(Vec<u64>),
     /// Open all links.
     Heal,
-    /// Set the clocks of these nodes right.
+    /// Reset the clocks of these nodes.
     Clocks(Vec<u64>),
-    /// Give the disk its space back.
+    /// Free the disk space.
     Disk,
-    /// Let its syncs take their time and no longer.
+    /// Remove the sync delay.
     SlowDisk,
-    /// Take the node out of its control group.
+    /// Remove the node from its cgroup.
     Group(groups::Group),
 }
 
-/// What happens while a fault is in force.
+/// An action that repeats while a fault is active.
 #[derive(Debug)]
 enum Repeat {
-    /// These links are closed and opened.
+    /// Open and close these links.
     Links { links: Vec<(u64, u64)>, closed: Link, for_ms: u64, open_ms: u64 },
-    /// Leaderships are handed over.
+    /// Transfer a leadership.
     Transfers,
 }
 
-/// Where faults happen: a cluster, and those who work on it.
+/// Injects and heals faults.
 pub struct Stage<'a> {
     /// The cluster.
     pub cluster: &'a mut Cluster,
-    /// What was prepared for its faults.
+    /// The resources prepared for the faults.
     pub places: &'a Places,
-    /// The clients, whose history has the faults too.
+    /// The workers, in whose history faults are recorded.
     pub work: &'a Work,
-    /// Decides where a fault hits.
+    /// Chooses the targets.
     pub random: &'a mut StdRng,
-    /// What no node may do, as sentences.
+    /// Collects the violations observed while injecting faults.
     pub wrong: &'a mut Vec<String>,
 }
 
@@ -279,16 +274,16 @@ impl Fault {
     }
 }
 
-/// Nodes as people read them.
+/// Formats node ids as `n1 n2`.
 fn names(nodes: &[u64]) -> String {
     nodes.iter().map(|id| format!("n{id}")).collect::<Vec<_>>().join(" ")
 }
 
 impl Stage<'_> {
-    /// Installs a fault, and notes it in the history.
+    /// Injects a fault and records it in the history.
     ///
     /// # Errors
-    /// Why it was skipped.
+    /// Returns the reason why it was skipped.
     pub async fn begin(&mut self, kind: Kind) -> Result<Fault, String> {
         let begun = match kind {
             Kind::Storm => self.storm().await,
@@ -349,7 +344,7 @@ impl Stage<'_> {
         }
     }
 
-    /// In half of the cases a node is down meanwhile, and starts with what it finds.
+    /// Rotates the CA, half of the time while a node is down.
     async fn rotate(&mut self) -> Result<Fault, String> {
         let mut fault = match self.random.random() {
             true => self.kill(Kind::KillOne).await,
@@ -362,8 +357,8 @@ impl Stage<'_> {
         Ok(fault)
     }
 
-    /// One fault of each family. They are installed in this order, and undone in the other: none
-    /// then waits for what another one prevents.
+    /// Injects one fault of each family. They are healed in reverse order, so that no step waits
+    /// for something that another fault prevents.
     async fn storm(&mut self) -> Result<Fault, String> {
         let machine = [Kind::Clock, Kind::ClockDrift, Kind::Cpu, Kind::DiskFull];
         let mut network =
@@ -379,7 +374,7 @@ impl Stage<'_> {
         let mut storm = Fault::new(Kind::Storm, "", Undo::Heal);
         let mut targets = Vec::new();
         for kind in chosen {
-            // One of them may miss.
+            // Individual faults may be skipped.
             let Ok(fault) = self.install(kind).await else { continue };
             targets.push(format!("{kind} {}", fault.target));
             storm.undo.extend(fault.undo);
@@ -391,10 +386,10 @@ impl Stage<'_> {
             return Ok(storm);
         }
         self.undo(storm.undo).await;
-        Err("fewer than two faults took hold".into())
+        Err("fewer than two faults took effect".into())
     }
 
-    /// Lets a fault last.
+    /// Keeps a fault active for `time`.
     pub async fn hold(&mut self, fault: &Fault, time: Duration) {
         let end = tokio::time::Instant::now() + time;
         if fault.repeat.is_empty() {
@@ -419,7 +414,7 @@ impl Stage<'_> {
         }
     }
 
-    /// Ends a fault, and notes it in the history. Nodes may take their time to recover.
+    /// Heals a fault and records that in the history. Does not wait for recovery.
     pub async fn end(&mut self, fault: Fault) {
         self.undo(fault.undo).await;
         self.work.note_fault(fault.kind.name(), &fault.target, FaultState::Undone, &[]);

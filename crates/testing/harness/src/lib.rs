@@ -1,9 +1,8 @@
-//! Fault-injection tests for Quorate: clusters of real processes, faults, workloads, verdicts.
+//! A Jepsen-style fault-injection harness for Quorate.
 //!
-//! [`run`](run::run) carries out a [`Plan`](run::Plan): it starts a [`Cluster`], lets clients
-//! [`Work`](work::Work) on it, installs [faults], and has `quorate-checker` decide whether
-//! what the clients saw can be true. `kvharness` is the command line of it. The suites of `tests/`
-//! use the same cluster.
+//! [`run`](run::run) executes a [`Plan`](run::Plan): it starts a [`Cluster`] of real processes,
+//! drives it with [workers], injects [faults], and passes the history to `quorate-checker`.
+//! `kvharness` is its command line, and the system tests use the same [`Cluster`].
 
 pub mod binaries;
 pub mod cases;

@@ -1,32 +1,32 @@
-//! What a link can do.
+//! The states of a network link.
 
 use std::time::Duration;
 
-/// Who calls where clients do: no node has this number.
+/// The source id of client links. No node has this id.
 pub const CLIENTS: u64 = 0;
 
-/// What a link does.
+/// The state of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Link {
-    /// It passes everything on at once.
+    /// Forwards traffic immediately.
     #[default]
     Open,
-    /// It passes on late and little.
+    /// Adds latency and limits bandwidth.
     Slow {
-        /// Each piece waits at least this long.
+        /// The minimum delay per chunk.
         delay: Duration,
-        /// And up to this much longer, at random.
+        /// The maximum additional random delay.
         jitter: Duration,
-        /// The bytes that pass in a second.
+        /// The bandwidth.
         bytes_per_second: u64,
     },
-    /// It loses packets, which the transport then sends again.
+    /// Drops some packets, which TCP retransmits.
     Lossy {
-        /// How many of a hundred.
+        /// The loss rate.
         percent: u8,
     },
-    /// Connections stay and can be opened, but nothing passes: packets that are dropped on the way.
+    /// Passes no traffic but leaves connections open, like a network that drops all packets.
     Silent,
-    /// Connections are reset, and new ones are at once, too.
+    /// Resets existing and new connections.
     Cut,
 }

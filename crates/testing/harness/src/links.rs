@@ -1,14 +1,14 @@
-//! Links that can be slowed, silenced and cut.
+//! Network links that can be slowed, blackholed or cut.
 //!
-//! Usually each node is known to the others, and to clients, by the addresses of proxies of its
-//! own, so everything that is sent to it passes here. Which node has called is found out by the
-//! owner of the calling socket: all nodes run as this process's user.
+//! By default each node advertises the addresses of TCP proxies, so all its inbound traffic passes
+//! through this module. The source node is identified by the owner of the connecting socket, which
+//! works because all nodes run as the same user as the harness.
 //!
-//! A **link** from one node to another is all connections that the first has opened to the second.
-//! Nodes send on connections that they opened themselves, so links are directed; what flows back on
-//! them (acknowledgements of the transport) shares their fate.
+//! The **link** from A to B consists of all connections that A opened to B. Nodes send only on
+//! connections that they opened, so links are directed. Transport acknowledgements on the return
+//! path are affected too.
 //!
-//! In a cluster of [`namespaces`](crate::namespaces) the kernel does the same, without proxies.
+//! With [`namespaces`](crate::namespaces), the kernel filters the traffic instead.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,16 +37,16 @@ pub use crate::link::{CLIENTS, Link};
 pub struct Links {
     shared: Arc<Shared>,
     runtime: Option<Runtime>,
-    /// In place of proxies.
+    /// Set if namespaces are used instead of proxies.
     namespaces: Option<Mutex<Namespaces>>,
 }
 
 #[derive(Debug, Default)]
 struct Shared {
     callers: Callers,
-    /// By (from, to); those that are not here are open.
+    /// Link states by source and destination. A missing link is open.
     links: Mutex<BTreeMap<(u64, u64), watch::Sender<Link>>>,
-    /// How often something that was sent met a link that was not open.
+    /// How often traffic hit a link that was not open.
     hindered: AtomicU64,
 }
 
@@ -63,24 +63,25 @@ impl Links {
     /// If no thread can be started.
     #[must_use]
     pub fn new() -> Links {
-        // On a thread of their own, so that they work while a test blocks its own.
+        // A separate runtime keeps the proxies working while a test blocks its thread.
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.expect("a thread for the links");
         Links { shared: Arc::default(), runtime: Some(runtime), namespaces: None }
     }
 
-    /// Links of namespaces.
+    /// Creates links backed by network namespaces.
     pub(crate) fn of(namespaces: Namespaces) -> Links {
         let namespaces = Some(Mutex::new(namespaces));
         Links { shared: Arc::default(), runtime: None, namespaces }
     }
 
-    /// The file of the namespace in which a node has to run.
+    /// Returns the path of a node's network namespace, if it has one.
     pub(crate) fn namespace(&self, node: u64) -> Option<PathBuf> {
         self.namespaces.as_ref().map(|namespaces| namespaces.lock().file(node))
     }
 
-    /// Whether links can do this: a proxy loses no packet, and the kernel delays none.
+    /// Whether this state is supported. Proxies cannot lose packets, and nftables cannot delay
+    /// them.
     #[must_use]
     pub fn can(&self, link: Link) -> bool {
         match link {
@@ -90,22 +91,22 @@ impl Links {
         }
     }
 
-    /// Notes the process of a node.
+    /// Registers a node's process id.
     pub fn set_process(&self, node: u64, pid: u32) {
         self.shared.callers.set_process(node, pid);
     }
 
-    /// Changes what the link from one node to another does.
+    /// Sets the state of one link.
     pub fn set(&self, from: u64, to: u64, link: Link) {
         self.set_all(&[(from, to)], link);
     }
 
-    /// Changes what several links do, each from one node to another.
+    /// Sets the state of several links, given by source and destination.
     ///
     /// # Panics
-    /// If [they cannot](Links::can).
+    /// If the state is not [supported](Links::can).
     pub fn set_all(&self, links: &[(u64, u64)], link: Link) {
-        assert!(self.can(link), "{link:?} is not for these links");
+        assert!(self.can(link), "this network does not support {link:?}");
         match &self.namespaces {
             Some(namespaces) => namespaces.lock().set(links, link),
             None => links.iter().for_each(|(from, to)| {
@@ -124,7 +125,7 @@ impl Links {
         }
     }
 
-    /// How often something that was sent met a link that was not open, since the beginning.
+    /// Returns how often traffic has hit a link that was not open.
     #[must_use]
     pub fn hindered(&self) -> u64 {
         match &self.namespaces {
@@ -133,20 +134,18 @@ impl Links {
         }
     }
 
-    /// Forwards what nodes send to `listen` on to the peer listener of `node`, as far as the links
-    /// allow, until the end of these links.
+    /// Proxies peer connections from `listen` to the peer listener of `node`.
     ///
     /// # Errors
-    /// The address cannot be listened on.
+    /// Fails if `listen` cannot be bound.
     pub fn forward_peers(&self, listen: SocketAddr, node: u64, to: SocketAddr) -> io::Result<()> {
         self.forward(listen, node, to, Shared::caller)
     }
 
-    /// Forwards what clients send to `listen` on to the client listener of `node`: their link is
-    /// that from [`CLIENTS`].
+    /// Proxies client connections from `listen` to `node`, over the link from [`CLIENTS`].
     ///
     /// # Errors
-    /// The address cannot be listened on.
+    /// Fails if `listen` cannot be bound.
     pub fn forward_clients(&self, listen: SocketAddr, node: u64, to: SocketAddr) -> io::Result<()> {
         self.forward(listen, node, to, |_, _, _| Some(CLIENTS))
     }
@@ -169,7 +168,7 @@ impl Links {
                 let Ok((stream, caller)) = listener.accept().await else { continue };
                 let shared = shared.clone();
                 tokio::spawn(async move {
-                    // Not on this thread, on which all links wait.
+                    // The lookup blocks, and all links share this thread.
                     let asked = shared.clone();
                     let from = spawn_blocking(move || who(&asked, caller, listen)).await;
                     if let Ok(Some(from)) = from {
@@ -185,7 +184,7 @@ impl Links {
 impl Drop for Links {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // It may be dropped by a task, which must not wait for threads.
+            // This may run in an async task, which must not block.
             runtime.shutdown_background();
         }
     }
@@ -200,7 +199,7 @@ impl Shared {
         self.hindered.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The node whose process has the calling end of a connection to `listen`.
+    /// Returns the node that opened a connection to `listen`.
     fn caller(&self, caller: SocketAddr, listen: SocketAddr) -> Option<u64> {
         let (SocketAddr::V4(caller), SocketAddr::V4(listen)) = (caller, listen) else {
             return None;
@@ -209,7 +208,7 @@ impl Shared {
     }
 }
 
-/// Passes on what a connection carries, in both directions, until either end closes it.
+/// Proxies a connection in both directions until either end closes it.
 async fn connect(
     shared: &Shared,
     mut link: watch::Receiver<Link>,
@@ -219,17 +218,17 @@ async fn connect(
     if *link.borrow() != Link::Open {
         shared.hinder();
     }
-    // A silent link lets no caller through, and does not say so either.
+    // A blackholed link stalls new connections without an error.
     while *link.borrow_and_update() == Link::Silent {
         if link.changed().await.is_err() {
             return;
         }
     }
     let is_cut = *link.borrow() == Link::Cut;
-    // A node that is down refuses: closing the caller's end passes that on.
+    // If the node is down, propagate its refusal as a reset.
     let called = if is_cut { None } else { TcpStream::connect(target).await.ok() };
     let Some(called) = called else {
-        // Where it fails, the connection is closed in the usual way.
+        // If this fails, the connection is closed normally instead of being reset.
         let _ = caller.set_zero_linger();
         return;
     };
@@ -241,14 +240,14 @@ async fn connect(
         (caller.into_split(), called.into_split());
     let there = pump(shared, link.clone(), from_caller, to_called);
     let back = pump(shared, link, from_called, to_caller);
-    // The first to end closes both: what is cut is cut in both directions.
+    // When either direction ends, both are closed.
     tokio::select! {
         () = there => {}
         () = back => {}
     }
 }
 
-/// Passes on what comes, as the link allows.
+/// Copies one direction of a connection, subject to the link's state.
 async fn pump(
     shared: &Shared,
     mut link: watch::Receiver<Link>,
@@ -259,7 +258,7 @@ async fn pump(
     loop {
         let count = tokio::select! {
             read = from.read(&mut buffer) => read.unwrap_or(0),
-            // The link has to end the connection even if nothing is sent.
+            // Cutting a link must also reset idle connections.
             cut = link.wait_for(|link| *link == Link::Cut) => {
                 if cut.is_ok() {
                     shared.hinder();
@@ -269,8 +268,7 @@ async fn pump(
             }
         };
         if count == 0 {
-            // As in a network that drops packets, the other end does not learn of it either: its
-            // connection is half open until the link speaks again.
+            // A blackhole also drops the FIN, so the connection stays half-open until it heals.
             let _ = link.wait_for(|link| *link != Link::Silent).await;
             return;
         }
@@ -281,7 +279,7 @@ async fn pump(
         match now {
             Link::Open | Link::Lossy { .. } => {}
             Link::Slow { delay, jitter, bytes_per_second } => {
-                // What comes meanwhile waits for this, and then travels together.
+                // Data that arrives during the delay is forwarded as the next chunk.
                 let jitter = jitter.mul_f64(rand::rng().random());
                 let sent = Duration::from_secs_f64(count as f64 / bytes_per_second.max(1) as f64);
                 tokio::time::sleep(delay + jitter + sent).await;

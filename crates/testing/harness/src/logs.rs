@@ -1,4 +1,4 @@
-//! What a node says in its log, line by line, while it says it.
+//! Tails and parses node logs.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// One line of a node's log, which is JSON where it is not a terminal.
+/// A line of a node's JSON log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
-    /// The sentence.
+    /// The message.
     pub message: String,
-    /// The shard it is about.
+    /// The `shard` field.
     pub shard: Option<u64>,
-    /// The other node it is about.
+    /// The `peer` field.
     pub peer: Option<u64>,
 }
 
@@ -32,13 +32,13 @@ impl Line {
 pub struct LogWatch {
     path: PathBuf,
     offset: u64,
-    /// The beginning of a line that is not written to its end.
+    /// An incomplete last line.
     rest: Vec<u8>,
     seen: Vec<Line>,
 }
 
 impl LogWatch {
-    /// Follows a file from its present end; it may not be there yet.
+    /// Follows a file from its current end. The file need not exist yet.
     #[must_use]
     pub fn from_now(path: &Path) -> LogWatch {
         let offset = path.metadata().map_or(0, |file| file.len());
@@ -60,7 +60,7 @@ impl LogWatch {
         &self.seen
     }
 
-    /// The last line that begins with one of these words.
+    /// Returns the last line whose message has one of these prefixes.
     pub fn last(&mut self, beginnings: &[&str]) -> Option<Line> {
         let lines = self.lines().iter().rev();
         let begins = |line: &&Line| beginnings.iter().any(|words| line.message.starts_with(words));
@@ -69,9 +69,9 @@ impl LogWatch {
 }
 
 impl LogWatch {
-    /// Waits until, of the lines that begin with one of `words`, the last begins with the first of
-    /// them; `None` = that is not so within `patience`. Looks often enough that what the line says
-    /// still holds.
+    /// Waits until the last line with any prefix in `words` has the first prefix. Returns `None` on
+    /// timeout. Polls every millisecond, so that the caller can act while the line is still
+    /// current.
     pub async fn wait_for(&mut self, words: &[&str], patience: Duration) -> Option<Line> {
         let begun = Instant::now();
         while begun.elapsed() < patience {

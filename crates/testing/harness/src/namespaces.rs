@@ -1,9 +1,10 @@
-//! A network of the kernel, in which nothing of ours lies between the nodes: each has a network
-//! namespace of its own, and its packets pass through the namespace of the harness, where nftables
-//! drops them, refuses them or loses some.
+//! Network faults through network namespaces and nftables, without proxies.
 //!
-//! It takes root. The harness moves into a namespace of its own first, by [`enter`], so that the
-//! machine's network stays as it is, and everything here is gone with the last process.
+//! Each node has its own namespace. Its packets are routed through the namespace of the harness,
+//! where nftables drops or rejects them.
+//!
+//! This needs root. The harness first calls [`enter`], so that the host's network is untouched and
+//! everything is released when the last process exits.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -17,31 +18,29 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use crate::link::{CLIENTS, Link};
 use crate::programs::run;
 
-/// Set in the environment of a harness that has a network of its own.
+/// The environment variable that [`enter`] sets.
 const ENTERED: &str = "KVHARNESS_ENTERED";
 
 /// Where `ip` keeps the names of namespaces.
 const NAMES: &str = "/run/netns";
 
-/// What the new namespaces need before the harness runs in them: its own file system for the names
-/// leaves none behind.
+/// Sets up the private namespaces. The tmpfs keeps namespace names from leaking to the host.
 const SETUP: &str = "ip link set lo up && mkdir -p /run/netns && mount -t tmpfs tmpfs /run/netns \
                      && echo 1 > /proc/sys/net/ipv4/ip_forward && exec \"$0\" \"$@\"";
 
-/// The networks that this process has made.
+/// The number of networks that this process has created.
 static NETWORKS: AtomicU8 = AtomicU8::new(0);
 
-/// Whether this process has a network of its own.
+/// Whether this process is in a private network namespace.
 #[must_use]
 pub fn entered() -> bool {
     std::env::var_os(ENTERED).is_some()
 }
 
-/// Starts this program again in a network of its own, with the same arguments. Returns only if that
-/// fails.
+/// Re-executes this binary in a private network namespace. Returns only on failure.
 ///
 /// # Errors
-/// A sentence that says what is needed.
+/// Names the missing prerequisites.
 pub fn enter() -> Result<Infallible, String> {
     can_enter()?;
     let itself = std::env::current_exe().map_err(|error| error.to_string())?;
@@ -50,15 +49,15 @@ pub fn enter() -> Result<Infallible, String> {
     Err(again.args(std::env::args_os().skip(1)).env(ENTERED, "1").exec().to_string())
 }
 
-/// Whether [`enter`] works here.
+/// Checks that [`enter`] would work.
 ///
 /// # Errors
-/// A sentence that says what is needed.
+/// Names the missing prerequisites.
 pub fn can_enter() -> Result<(), String> {
     let tried = "ip link set lo up && nft list tables";
     run("unshare", &["--net", "--mount", "sh", "-c", tried], "").map(drop).map_err(|error| {
         format!(
-            "a network of the harness's own needs root, and the programs unshare, ip and nft \
+            "network namespaces need root and the commands unshare, ip and nft \
              (Debian's packages util-linux, iproute2 and nftables): {error}"
         )
     })
@@ -67,11 +66,11 @@ pub fn can_enter() -> Result<(), String> {
 /// The addresses of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Home {
-    /// What it listens on.
+    /// The bind address.
     pub(crate) listen: Ipv4Addr,
-    /// Where other nodes and clients reach it, as far as links allow.
+    /// The address for peers and clients, which is subject to network faults.
     pub(crate) linked: Ipv4Addr,
-    /// Where it is watched, whatever the links do.
+    /// The address for monitoring, which bypasses network faults.
     pub(crate) direct: Ipv4Addr,
 }
 
@@ -89,20 +88,20 @@ struct Ports {
     peer: u16,
 }
 
-/// The namespaces of a cluster's nodes, and what the links between them do.
+/// The namespaces of a cluster's nodes and the states of their links.
 #[derive(Debug)]
 pub(crate) struct Namespaces {
-    /// Which of this process's networks it is: part of each name and address.
+    /// Distinguishes this network's names and addresses from others in the process.
     number: u8,
     nodes: BTreeMap<u64, Ports>,
     links: BTreeMap<(u64, u64), Link>,
-    /// Packets that met a link in earlier sets of rules.
+    /// Packets matched by earlier rule sets.
     met: u64,
 }
 
 impl Namespaces {
     pub(crate) fn new() -> Namespaces {
-        assert!(entered(), "the harness has no network of its own");
+        assert!(entered(), "the harness is not in a private network namespace");
         let number = NETWORKS.fetch_add(1, Ordering::Relaxed) % 100;
         Namespaces { number, nodes: BTreeMap::new(), links: BTreeMap::new(), met: 0 }
     }
@@ -111,13 +110,13 @@ impl Namespaces {
         format!("q{}-{node}", self.number)
     }
 
-    /// An address in the small network that joins a node with the harness.
+    /// Returns an address in the subnet between a node and the harness.
     fn address(&self, node: u64, last: u8) -> Ipv4Addr {
         let node = u8::try_from(node).expect("a cluster has few nodes");
         Ipv4Addr::new(10, 100 + self.number, node, last)
     }
 
-    /// Makes the namespace of a node.
+    /// Creates a node's namespace.
     pub(crate) fn add(&mut self, node: u64, client: u16, peer: u16) -> Result<Home, String> {
         let (name, here) = (self.name(node), format!("q{}x{node}", self.number));
         let [harness, linked, direct] = [1, 2, 3].map(|last| self.address(node, last));
@@ -140,12 +139,12 @@ impl Namespaces {
         Ok(Home { listen: Ipv4Addr::UNSPECIFIED, linked, direct })
     }
 
-    /// The file of a node's namespace.
+    /// Returns the path of a node's namespace.
     pub(crate) fn file(&self, node: u64) -> PathBuf {
         Path::new(NAMES).join(self.name(node))
     }
 
-    /// Changes links.
+    /// Sets the state of these links.
     pub(crate) fn set(&mut self, links: &[(u64, u64)], link: Link) {
         self.met = self.met();
         self.links.extend(links.iter().map(|between| (*between, link)));
@@ -158,18 +157,17 @@ impl Namespaces {
         self.set(&all, Link::Open);
     }
 
-    /// How many packets have met a link that was not open.
+    /// Returns how many packets have hit a link that was not open.
     pub(crate) fn met(&self) -> u64 {
         let table = format!("q{}", self.number);
-        // Before the first rules there is no table.
+        // The table does not exist until rules are first set.
         let shown = run("nft", &["list", "table", "ip", &table], "").unwrap_or_default();
         let counts = shown.split("counter packets ").skip(1);
         let count = |text: &str| text.split(' ').next()?.parse::<u64>().ok();
         self.met + counts.filter_map(count).sum::<u64>()
     }
 
-    /// The whole table. A link is every connection that one side has opened to a listener of the
-    /// other, in both directions.
+    /// Renders the nftables table. Rules match both directions of a link's connections.
     fn rules(&self) -> String {
         let (table, mut rules) = (format!("ip q{}", self.number), String::new());
         for ((from, to), link) in &self.links {
@@ -191,7 +189,7 @@ impl Namespaces {
             let _ = writeln!(rules, "ip saddr {caller} ip daddr {called} tcp dport {port} {what}");
             let _ = writeln!(rules, "ip saddr {called} ip daddr {caller} tcp sport {port} {what}");
         }
-        // The first line lets the second succeed where there is none yet.
+        // Declaring the table first lets the delete succeed if it does not exist.
         let mut text = format!("table {table}\ndelete table {table}\ntable {table} {{\n");
         let _ = write!(text, "chain links {{\n{rules}}}\n");
         for hook in ["forward", "input", "output"] {
@@ -205,7 +203,7 @@ impl Namespaces {
 impl Drop for Namespaces {
     fn drop(&mut self) {
         for node in self.nodes.keys() {
-            // What stays is gone with this process.
+            // Anything left over is released when this process exits.
             let _ = run("ip", &["netns", "delete", &self.name(*node)], "");
         }
         let _ = run("nft", &["delete", "table", "ip", &format!("q{}", self.number)], "");

@@ -1,5 +1,5 @@
-//! A look at the cluster from outside, while faults are installed and ended: when each shard takes
-//! writes, and what the nodes say of themselves that cannot be true.
+//! Background probes that measure each shard's write availability, and watch node status for
+//! damaged replicas and for two leaders in one term.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use tonic::transport::Channel;
 
 use crate::clients::{channels, config};
 
-/// The pause between two writes to a shard, which is how exact its times are.
+/// The delay between writes to a shard, and so the resolution of the measurement.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a write is tried before the next one is.
+/// The timeout of a probe request.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The pause between two looks at the nodes.
+/// The interval between status requests.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// What keys of the probes begin with.
+/// The prefix of probe keys.
 const PREFIX: &str = "probe-";
 
-/// Writers and observers under way; they end when this is dropped.
+/// Running probes, which stop on drop.
 pub struct Probes {
     shared: Arc<Shared>,
     tasks: Vec<JoinHandle<()>>,
@@ -36,17 +36,17 @@ pub struct Probes {
 struct Shared {
     /// When writes of each shard were acknowledged.
     acknowledged: Mutex<BTreeMap<u64, Vec<Instant>>>,
-    /// By shard and term: who said that it leads.
+    /// The node that claimed leadership, by shard and term.
     leaders: Mutex<BTreeMap<(u64, u64), u64>>,
     wrong: Mutex<BTreeSet<String>>,
 }
 
 impl Probes {
-    /// Starts a writer for each shard, and an observer of each node, past the links that faults
-    /// close.
+    /// Starts a writer per shard and an observer per node. `endpoints` should bypass network
+    /// faults.
     ///
     /// # Panics
-    /// If an address is none, or the cluster does not serve.
+    /// If an address is invalid or the cluster is unavailable.
     pub async fn start(endpoints: &[String], shards: u32, tls: Option<&TlsFiles>) -> Probes {
         let shared = Arc::new(Shared::default());
         let client = Client::new(config(endpoints, tls).timeout(PATIENCE));
@@ -77,8 +77,8 @@ impl Probes {
         acknowledged.values().all(|times| times.last().is_some_and(|last| *last > moment))
     }
 
-    /// The longest time from a moment on in which one of these shards acknowledged no write; all
-    /// shards, if there are none.
+    /// Returns the longest gap between acknowledged writes after `since` on any of these shards. An
+    /// empty list means all shards.
     #[must_use]
     pub fn longest_silence(&self, shards: &[u64], since: Instant) -> Duration {
         let acknowledged = self.shared.acknowledged.lock();
@@ -92,7 +92,7 @@ impl Probes {
         wanted.filter_map(|(_, times)| of_shard(times)).max().unwrap_or_default()
     }
 
-    /// Ends the probes. Returns what nodes said that cannot be true, as sentences.
+    /// Stops the probes and returns the violations that they observed.
     #[must_use]
     pub fn stop(self) -> Vec<String> {
         self.shared.wrong.lock().iter().cloned().collect()
@@ -115,7 +115,7 @@ async fn write(client: Client, key: String, shard: u64, shared: Arc<Shared>) {
     }
 }
 
-/// Looks at one node again and again.
+/// Polls one node's status.
 async fn observe(id: u64, channel: Channel, shared: Arc<Shared>) {
     let mut node = ClusterClient::new(channel);
     loop {
@@ -132,7 +132,7 @@ async fn observe(id: u64, channel: Channel, shared: Arc<Shared>) {
                 }
             }
             if replica.health() == ReplicaHealth::Damaged {
-                let wrong = format!("n{id} finds its replica of shard {shard} damaged");
+                let wrong = format!("n{id} reports a damaged replica of shard {shard}");
                 shared.wrong.lock().insert(wrong);
             }
         }

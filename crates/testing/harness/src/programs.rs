@@ -1,12 +1,12 @@
-//! Programs of the system that the harness needs.
+//! Runs external commands.
 
 use std::io::{Error, Write};
 use std::process::{Command, Stdio};
 
-/// Runs a program with this input, and gives what it prints.
+/// Runs a command with this standard input and returns its standard output.
 ///
 /// # Errors
-/// What it says, as a sentence with the command.
+/// Returns the command line and its standard error.
 pub(crate) fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, String> {
     let failed = |error: Error| format!("{program}: {error}");
     let mut command = Command::new(program);

@@ -1,4 +1,4 @@
-//! What a run shows while it lasts: on a terminal a line that moves, elsewhere one for each fault.
+//! Progress output: one line per fault, plus a spinner on a terminal.
 
 use std::io::IsTerminal;
 use std::sync::Arc;
@@ -10,21 +10,21 @@ use parking_lot::Mutex;
 use crate::faults::Kind;
 use crate::work::Counter;
 
-/// The pause between two moves of the line.
+/// The spinner's refresh interval.
 const TICK: Duration = Duration::from_millis(200);
 
-/// Where progress is shown.
+/// A progress display.
 #[derive(Clone, Debug)]
 pub struct Progress {
     line: ProgressBar,
     begun: Instant,
     quiet: bool,
-    /// What is said when a fault of a kind comes for the first time.
+    /// Narration for the fault kinds that have not occurred yet.
     scenes: Arc<Mutex<Vec<(Kind, &'static str)>>>,
 }
 
 impl Progress {
-    /// On standard error.
+    /// Creates a display on standard error.
     #[must_use]
     pub fn new() -> Progress {
         let line = if std::io::stderr().is_terminal() {
@@ -39,7 +39,7 @@ impl Progress {
         Progress::on(line, false)
     }
 
-    /// Nowhere.
+    /// Creates a display that prints nothing.
     #[must_use]
     pub fn quiet() -> Progress {
         Progress::on(ProgressBar::hidden(), true)
@@ -49,13 +49,13 @@ impl Progress {
         Progress { line, begun: Instant::now(), quiet, scenes: Arc::default() }
     }
 
-    /// The same, with a sentence before the first fault of each of these kinds.
+    /// Adds narration to print before the first fault of each kind.
     #[must_use]
     pub fn narrated(self, scenes: &[(Kind, &'static str)]) -> Progress {
         Progress { scenes: Arc::new(Mutex::new(scenes.to_vec())), ..self }
     }
 
-    /// Shows that a fault is installed.
+    /// Announces a fault.
     pub(crate) fn fault(&self, kind: Kind) {
         let mut scenes = self.scenes.lock();
         if let Some(at) = scenes.iter().position(|(of, _)| *of == kind) {
@@ -64,12 +64,12 @@ impl Progress {
         self.now(kind.name());
     }
 
-    /// Shows what happens now, until the next is shown.
+    /// Sets the spinner's message.
     pub fn now(&self, what: impl Into<String>) {
         self.line.set_message(what.into());
     }
 
-    /// Adds a line that stays.
+    /// Prints a line with the elapsed time.
     pub fn say(&self, what: &str) {
         let text = format!("{:>5.1} s  {what}", self.begun.elapsed().as_secs_f64());
         match (self.quiet, self.line.is_hidden()) {
@@ -79,7 +79,7 @@ impl Progress {
         }
     }
 
-    /// Shows the counts of a work while it lasts.
+    /// Shows live operation counts.
     pub fn watch(&self, counter: Arc<Counter>) {
         if self.line.is_hidden() {
             return;
@@ -97,7 +97,7 @@ impl Progress {
         });
     }
 
-    /// Ends the line that moves.
+    /// Removes the spinner.
     pub fn finish(&self) {
         self.line.finish_and_clear();
     }

@@ -1,5 +1,4 @@
-//! The proof that the search can find something: each seeded bug is caught,
-//! and the same run without it is valid.
+//! Tests the harness itself: each seeded bug must be caught, and the same run without it must pass.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,21 +15,21 @@ use crate::run::{Outcome, Plan, run};
 /// The number of seeds in a thorough search.
 pub const SEEDS: u64 = 16;
 
-/// The time for the faults of a run.
+/// How long each run injects faults.
 const TIME: Duration = Duration::from_secs(15);
 
-/// What a node logs that has made its mistake.
+/// The log message of a triggered bug.
 const REACHED: &str = "\"message\":\"seeded bug: reached\"";
 
 /// How a bug was caught.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caught {
-    /// What was found, by the names of the anomalies.
+    /// The names of the anomalies found.
     pub anomalies: BTreeSet<&'static str>,
     /// The seed of the run.
     pub seed: u64,
-    /// Until the last operation of the first contradiction; for one that is not between operations
-    /// until the end of the run.
+    /// The time to the last operation of the earliest finding, or to the end of the run if no
+    /// finding involves operations.
     pub seconds: u64,
 }
 
@@ -53,7 +52,7 @@ pub async fn prove(
     kvnode: &Path,
     seeds: u64,
 ) -> io::Result<Result<Caught, NotCaught>> {
-    let mut why = "it never struck".to_owned();
+    let mut why = "the bug never triggered".to_owned();
     for seed in 1..=seeds {
         let plan = Plan {
             time: TIME,
@@ -70,11 +69,11 @@ pub async fn prove(
         }
         let caught = caught(&outcome, seed);
         if caught.anomalies.is_empty() {
-            why = format!("it struck, and was not seen: {}", plan.command());
+            why = format!("the bug triggered but was not detected: {}", plan.command());
             continue;
         }
         if !case.by.iter().any(|anomaly| caught.anomalies.contains(anomaly)) {
-            why = format!("it was seen by {:?} alone: {}", caught.anomalies, plan.command());
+            why = format!("detected only as {:?}: {}", caught.anomalies, plan.command());
             continue;
         }
         let again = Plan { bug: None, ..plan };
@@ -84,10 +83,10 @@ pub async fn prove(
             Verdict::Violation => {
                 let (command, report) = (again.command(), without.report);
                 return Ok(Err(NotCaught::ControlFailed(format!(
-                    "without it there is a violation too: {command}\n{report}"
+                    "the control run also has a violation: {command}\n{report}"
                 ))));
             }
-            Verdict::Unknown => why = "it was seen, but the run without it was not decided".into(),
+            Verdict::Unknown => why = "detected, but the control run was inconclusive".into(),
         }
     }
     Ok(Err(NotCaught::Missed(why)))
@@ -106,7 +105,7 @@ fn caught(outcome: &Outcome, seed: u64) -> Caught {
     }
 }
 
-/// Carries out a plan. Says also whether a node has made its mistake.
+/// Executes a plan, and also returns whether the bug triggered.
 async fn one(plan: &Plan) -> io::Result<(Outcome, bool)> {
     let directory = tempfile::tempdir()?;
     let outcome = run(plan, directory.path(), &Progress::quiet()).await?;

@@ -1,4 +1,4 @@
-//! A run: a cluster of its own, clients, faults one after the other, and the verdict.
+//! A test run: starts a cluster and a workload, injects faults in sequence, and checks the result.
 
 use std::fs;
 use std::io;
@@ -22,67 +22,66 @@ use crate::wait::reached;
 use crate::work::{Load, Pace, Recorded, Work, waiting};
 use crate::workload::Workload;
 
-/// How often a fault whose moment was missed is tried again.
+/// The maximum number of attempts at a timed kill.
 const TRIES: u32 = 5;
 
-/// Requests that are answered between two faults, at least.
+/// The minimum number of responses between two faults.
 const BETWEEN: u64 = 100;
 
-/// The longest time of a fault in a short run.
+/// The maximum duration of a fault in a short run.
 const SHORT: Duration = Duration::from_secs(2);
 
-/// The pause between two looks at nodes that start.
+/// The polling interval for starting nodes.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// The requests that must be answered in a run.
+/// The minimum number of responses in a valid run.
 const ANSWERED: usize = 100;
 
-/// The search for an order of operations gets as long.
+/// The time limit of the linearizability search.
 const BUDGET: Duration = Duration::from_secs(60);
 
-/// The user that clients are in a run with TLS.
+/// The user that clients authenticate as in a run with TLS.
 const WORKER: &str = "worker";
 
-/// What a run does.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// What clients do.
+    /// The workload.
     pub workload: Workload,
-    /// The faults, each in turn in a random order; none = the cluster is left alone.
+    /// The faults, injected one at a time in random order. May be empty.
     pub faults: Vec<Kind>,
-    /// How long faults are installed for, all together. Each fault is tried once in any case.
+    /// How long to inject faults. Each is attempted at least once.
     pub time: Duration,
-    /// Decides what is done, not exactly when.
+    /// The seed, which determines the random choices but not the timing.
     pub seed: u64,
-    /// How many nodes.
+    /// The number of nodes.
     pub nodes: u64,
-    /// How many shards.
+    /// The number of shards.
     pub shards: u32,
     /// The number of processes; each has one request at a time.
     pub processes: u64,
-    /// Requests per second of all processes together, whatever the answers take; none = each
-    /// process sends the next request soon after the last answer.
+    /// Total requests per second for an open loop, or `None` for a closed loop.
     pub rate: Option<f64>,
-    /// How long a native client tries before it gives up.
+    /// The request timeout of native clients, including retries.
     pub timeout: Duration,
-    /// Whether the nodes have their default settings. Otherwise they have little memory, and either
-    /// log store: then what is rare happens more often.
+    /// Whether nodes use their default settings. Otherwise they get little memory and a random log
+    /// store, to provoke rare events.
     pub defaults: bool,
     /// How peers and clients reach the nodes.
     pub network: Network,
-    /// An older `kvnode`, from which the nodes are upgraded if that is one of the faults.
+    /// The `kvnode` that the upgrade fault starts from.
     pub older: Option<PathBuf>,
-    /// The `kvnode` that runs, in place of the usual one.
+    /// Overrides the `kvnode` binary.
     pub program: Option<PathBuf>,
-    /// The mistake that the nodes make, if that `kvnode` is built with the feature `seeded-bugs`.
+    /// The seeded bug to enable. Needs a `kvnode` with the feature `seeded-bugs`.
     pub bug: Option<String>,
 }
 
 impl Plan {
-    /// The usual run of a workload: three nodes, a minute.
+    /// Creates the default plan: three nodes for one minute.
     #[must_use]
     pub fn new(workload: Workload, mut faults: Vec<Kind>, seed: u64) -> Plan {
-        // The seed decides their order, and how they were given does not.
+        // Only the seed should determine the order.
         faults.sort_unstable();
         faults.dedup();
         if faults.contains(&Kind::Upgrade) {
@@ -108,13 +107,13 @@ impl Plan {
         }
     }
 
-    /// The same with a load that does not wait for answers, and as many processes as that takes.
+    /// Switches to an open loop, with enough processes to sustain the rate.
     #[must_use]
     pub fn at_rate(self, rate: f64, timeout: Duration) -> Plan {
         Plan { rate: Some(rate), timeout, processes: waiting(rate, timeout), ..self }
     }
 
-    /// The command that repeats it.
+    /// Returns the command that reproduces the run.
     #[must_use]
     pub fn command(&self) -> String {
         let names: Vec<&str> = self.faults.iter().map(|kind| kind.name()).collect();
@@ -153,7 +152,7 @@ impl Plan {
     }
 
     fn options(&self, random: &mut StdRng) -> ClusterOptions {
-        // Either log must bear it; which one it is this time, the seed says.
+        // The seed selects the log store, so that fresh seeds cover both.
         let log_store = if random.random() { "file" } else { "sled" };
         let mut arguments = vec![
             format!("--log-level={LOG_LEVEL}"),
@@ -162,7 +161,7 @@ impl Plan {
         ];
         if !self.defaults {
             arguments.push(format!("--log-store={log_store}"));
-            // The least memory makes checkpoints frequent.
+            // The minimum memory makes checkpoints frequent.
             arguments.push("--memory=128MiB".to_owned());
         }
         // An older version would not know the flags.
@@ -170,7 +169,7 @@ impl Plan {
             if self.workload == Workload::Lease {
                 arguments.push("--lease-reads".to_owned());
             }
-            // In half of the runs shards rest as soon as they have no work.
+            // In half of the runs, idle shards quiesce almost immediately.
             if !self.defaults && self.seed.is_multiple_of(2) {
                 arguments.push("--rest-after=300ms".to_owned());
             }
@@ -185,54 +184,53 @@ impl Plan {
     }
 }
 
-/// One fault of a run.
+/// One injected fault and its effect on availability.
 #[derive(Clone, Debug)]
 pub struct Episode {
-    /// Its kind.
+    /// The fault's kind.
     pub kind: Kind,
-    /// What it hit, or why it was skipped.
+    /// Its target, or the reason why it was skipped.
     pub what: Result<String, String>,
-    /// From its end until a quorum of each shard had its storage open.
+    /// The time from healing until a quorum of each shard had opened its storage.
     pub open: Duration,
-    /// From then on until every shard had acknowledged a write.
+    /// The further time until every shard had acknowledged a write.
     pub served: Duration,
-    /// The longest time without writes of the shards that it hit, or of all, while it lasted.
+    /// The longest write outage of the shards that its targets led, or else of any shard.
     pub silence: Duration,
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Everything that clients did and saw.
+    /// The recorded history.
     pub history: History,
-    /// The verdict, and why.
+    /// The verdict and the findings.
     pub report: Report,
     /// The faults.
     pub episodes: Vec<Episode>,
 }
 
-/// A cluster, and what lies under it and goes after it.
+/// A cluster and its fault resources, in drop order.
 struct Ground {
     cluster: Cluster,
     places: Places,
 }
 
-/// Carries out a plan. The history is written to `history.jsonl` in the directory, and beside it
-/// the logs of the nodes and their committed entries (`entries.jsonl`), which settle unknown
-/// outcomes.
+/// Executes a plan. Writes `history.jsonl`, the node logs and the committed entries
+/// (`entries.jsonl`) to `directory`.
 ///
 /// # Errors
-/// The directory cannot be written.
+/// Fails if the directory cannot be written.
 ///
 /// # Panics
 /// If the cluster does not start.
 pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Result<Outcome> {
     let mut random = StdRng::seed_from_u64(plan.seed);
-    progress.now("the nodes start");
+    progress.now("starting the nodes");
     let mut cluster = Cluster::prepare(plan.options(&mut random));
     for id in cluster.ids() {
         cluster.set_program(id, plan.program.clone());
-        // A repair would hide that replicas differ. Not a flag, which an older version refuses.
+        // Repair would hide divergent replicas. Older releases would reject this as a flag.
         cluster.set_variable(id, "QUORATE_REPAIR_AFTER", "0ms");
         if let Some(bug) = &plan.bug {
             cluster.set_variable(id, "QUORATE_SEEDED_BUG", bug);
@@ -264,15 +262,15 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     let mut running = Running { ground, probes, work, random, wrong: Vec::new(), progress };
     let episodes = running.faults(plan).await;
     let Running { ground, probes, work, mut wrong, .. } = running;
-    progress.now("the last reads");
+    progress.now("final reads");
     let Recorded { mut history, wrong: answers } = work.finish().await?;
     let said = probes.stop();
-    progress.now("the replicas are compared");
+    progress.now("comparing replicas");
     let differences = compare(&ground.cluster).await;
     let (entries, damage) = end(ground, directory, &mut wrong)?;
     fs::write(directory.join("entries.jsonl"), &entries)?;
     history.resolve(&entries[..]).map_err(|error| io::Error::other(error.to_string()))?;
-    progress.now("the history is checked");
+    progress.now("checking the history");
     let mut report = block_in_place(|| check(&history, &Options { budget: BUDGET }));
     add(&mut report, "wrong answer", answers);
     add(&mut report, "nodes contradict each other", said);
@@ -282,7 +280,7 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     Ok(Outcome { history, report, episodes })
 }
 
-/// Adds what was found beside the history.
+/// Adds violations that were found outside the history.
 fn add(report: &mut Report, anomaly: &'static str, what: Vec<String>) {
     let finding = |what| Finding { anomaly, what, operations: Vec::new(), prefix: Vec::new() };
     report.findings.extend(what.into_iter().map(finding));
@@ -291,14 +289,14 @@ fn add(report: &mut Report, anomaly: &'static str, what: Vec<String>) {
     }
 }
 
-/// What differs between the replicas at the end.
+/// Waits for the replicas to converge and returns their differences.
 async fn compare(cluster: &Cluster) -> Vec<String> {
     let differences = reached(TIMEOUT, || cluster.differences()).await;
-    differences.unwrap_or_else(|| vec!["the replicas never applied the same".to_owned()])
+    differences.unwrap_or_else(|| vec!["the replicas did not converge".to_owned()])
 }
 
-/// Ends the nodes in order, keeps their logs, and inspects what they have stored. Returns the
-/// committed entries that they have, and what is damaged.
+/// Stops the nodes gracefully, saves their logs and inspects their data. Returns the committed
+/// entries and any damage found.
 fn end(
     mut ground: Ground,
     directory: &Path,
@@ -311,7 +309,7 @@ fn end(
         for id in cluster.ids() {
             let exit = cluster.wait_end(id);
             if exit != Exit::Code(0) {
-                wrong.push(format!("n{id} was asked to end and ended with {exit:?}"));
+                wrong.push(format!("n{id} exited with {exit:?} on SIGTERM"));
             }
             fs::write(directory.join(format!("n{id}.log")), cluster.log(id))?;
             let mut inspect = Command::new(binaries::path("kvnode"));
@@ -327,7 +325,7 @@ fn end(
     })
 }
 
-/// A run between its beginning and its end.
+/// A run in progress.
 struct Running<'a> {
     ground: Ground,
     probes: Probes,
@@ -338,7 +336,7 @@ struct Running<'a> {
 }
 
 impl Running<'_> {
-    /// Installs each fault in turn until the time is over, and at least once.
+    /// Injects each fault in turn until the time is up, and at least once.
     async fn faults(&mut self, plan: &Plan) -> Vec<Episode> {
         let end = Instant::now() + plan.time;
         let mut episodes = Vec::new();
@@ -346,7 +344,7 @@ impl Running<'_> {
         let mut order = plan.faults.clone();
         for round in 0.. {
             order.shuffle(&mut self.random);
-            // There is one upgrade, and the other faults are for the version that comes by it.
+            // Upgrade once and first, so that the other faults test the new version.
             order.retain(|kind| round == 0 || *kind != Kind::Upgrade);
             order.sort_by_key(|kind| *kind != Kind::Upgrade);
             for kind in &order {
@@ -407,10 +405,10 @@ impl Running<'_> {
         Episode { kind, what, open, served, silence }
     }
 
-    /// Waits until every shard serves again. Gives the time until a quorum of each had its storage
-    /// open, and the time from then on.
+    /// Waits until every shard serves again. Returns the time until a quorum had opened its
+    /// storage, and the time after that.
     async fn recover(&mut self, kind: Kind) -> (Duration, Duration) {
-        self.progress.now("the cluster recovers");
+        self.progress.now("waiting for recovery");
         self.start_ended(kind);
         let (cluster, probes) = (&self.ground.cluster, &self.probes);
         let healed = Instant::now();
@@ -429,7 +427,7 @@ impl Running<'_> {
             self.wrong.push(what);
         }
         let served = served.unwrap_or_else(Instant::now);
-        // The next fault finds a whole cluster. A node that a fault has doomed may end this late.
+        // The next fault needs a healthy cluster. A node may still crash from the last one.
         let late = Instant::now() + TIMEOUT;
         while !self.all_ready().await {
             if Instant::now() > late {
@@ -449,7 +447,7 @@ impl Running<'_> {
         statuses.values().filter(|status| status.ready).count() == cluster.ids().len()
     }
 
-    /// Starts the nodes that have ended by themselves, which is wrong unless they had no memory.
+    /// Restarts crashed nodes. A crash is a violation unless the memory fault caused it.
     fn start_ended(&mut self, kind: Kind) {
         let cluster = &mut self.ground.cluster;
         for id in cluster.ids() {
@@ -457,20 +455,20 @@ impl Running<'_> {
                 let exit = cluster.wait_end(id);
                 let state = quorate_checker::FaultState::Installed;
                 self.work.note_fault("end", &format!("n{id}"), state, &[id]);
-                // Without memory the system ends it, or lets a write fail, which ends it too.
+                // Out of memory, the node is either killed or exits on a failed write.
                 let for_memory = matches!(exit, Exit::Signal(9) | Exit::Code(20 | 21));
                 if kind != Kind::Memory || !for_memory {
-                    self.wrong.push(format!("{kind}: n{id} ended by itself with {exit:?}"));
+                    self.wrong.push(format!("{kind}: n{id} exited unexpectedly with {exit:?}"));
                 }
             }
         }
         cluster.start_missing();
     }
 
-    /// Waits until clients were answered some more.
+    /// Waits for the clients to make progress.
     async fn work_continues(&mut self) {
         if !self.work.continues(BETWEEN).await {
-            self.wrong.push("clients are not answered any more".to_owned());
+            self.wrong.push("clients stopped making progress".to_owned());
         }
     }
 }
@@ -481,10 +479,10 @@ fn is_open(status: &GetStatusResponse) -> bool {
 }
 
 impl Stage<'_> {
-    /// How long a fault lasts in a run of this length.
+    /// Chooses the duration of a fault in a run of this length.
     fn time(&mut self, fault: &Fault, run: Duration) -> Duration {
         let seconds = match fault.kind {
-            // Nothing is left to happen.
+            // These faults are complete once injected.
             Kind::Restart
             | Kind::Add
             | Kind::Drain
@@ -498,7 +496,7 @@ impl Stage<'_> {
             Kind::KillInCheckpoint | Kind::KillInSnapshot | Kind::KillInStart => {
                 self.random.random_range(0.0..1.0)
             }
-            // From 0.1 to 30 s, the short ones as often as the long ones.
+            // Log-uniform from 0.1 to 30 s.
             Kind::Pause => 0.1 * 300_f64.powf(self.random.random()),
             Kind::PauseLeader => self.random.random_range(2.0..6.0),
             _ => self.random.random_range(0.5..6.0),

@@ -1,5 +1,4 @@
-//! A directory on a disk whose syncs take as long as a test wants: a file system of the harness's
-//! own (FUSE), which passes everything on to another directory.
+//! A passthrough FUSE file system with a configurable sync delay.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -21,29 +20,30 @@ use parking_lot::Mutex;
 use rustix::fs::statvfs;
 use tempfile::TempDir;
 
-/// How long the kernel may remember an answer: nothing else changes the files.
+/// The kernel's cache lifetime. It can be long, because nothing else changes the files.
 const FOREVER: Duration = Duration::from_secs(3600);
 
-/// How many requests are served at the same time: a sync keeps its thread for as long as it takes.
+/// The number of FUSE threads. A sync occupies one for its whole delay.
 const THREADS: usize = 16;
 
-/// A mounted directory, unmounted and removed when this is dropped. No process may have files open
-/// in it then: declare it before the cluster that uses it.
+/// A mounted directory, unmounted and deleted on drop.
+///
+/// Declare it before the cluster that uses it, so that no files are open when it is dropped.
 #[derive(Debug)]
 pub struct SlowDisk {
     sync_micros: Arc<AtomicU64>,
     syncs: Arc<AtomicU64>,
     path: PathBuf,
-    /// Before the directory: unmounted first.
+    /// Declared before the directory, so that it is unmounted first.
     _session: BackgroundSession,
     _directory: TempDir,
 }
 
 impl SlowDisk {
-    /// Mounts an empty directory. Its syncs take no longer than those of the disk below.
+    /// Mounts an empty directory, initially without a delay.
     ///
     /// # Errors
-    /// It cannot be mounted, as without root.
+    /// Fails if it cannot be mounted, for example without root.
     pub fn new() -> io::Result<SlowDisk> {
         let directory = tempfile::Builder::new().prefix("quorate-slow-").tempdir()?;
         let (below, path) = (directory.path().join("below"), directory.path().join("mounted"));
@@ -63,37 +63,37 @@ impl SlowDisk {
         Ok(SlowDisk { sync_micros, syncs, path, _session: session, _directory: directory })
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// From now on each sync of a file or a directory takes this much longer.
+    /// Sets the delay added to each sync of a file or directory.
     pub fn set_sync(&self, time: Duration) {
         self.sync_micros.store(time.as_micros() as u64, Ordering::Relaxed);
     }
 
-    /// How many syncs have ended.
+    /// Returns the number of completed syncs.
     #[must_use]
     pub fn syncs(&self) -> u64 {
         self.syncs.load(Ordering::Relaxed)
     }
 }
 
-/// The file system. Its numbers of files are its own and never used again.
+/// The file system. It assigns its own inode numbers and never reuses them.
 #[derive(Debug)]
 struct Mirror {
     sync_micros: Arc<AtomicU64>,
     syncs: Arc<AtomicU64>,
     names: Mutex<Names>,
-    /// The open files, each with the number that it has as a file.
+    /// Open files and their inodes, by handle.
     files: Mutex<HashMap<u64, (INodeNo, Arc<File>)>>,
-    /// The next number of a file, and of an open one.
+    /// The next inode or handle number.
     numbers: AtomicU64,
 }
 
-/// Where the files with these numbers are, below.
+/// Maps between inodes and paths in the backing directory.
 #[derive(Debug)]
 struct Names {
     paths: HashMap<u64, PathBuf>,
@@ -115,14 +115,14 @@ impl Names {
         }
     }
 
-    /// A file has moved, or a directory with all that is in it.
+    /// Records the rename of a file or a directory tree.
     fn moved(&mut self, from: &Path, to: &Path) {
         self.forget(to);
         let within: Vec<PathBuf> =
             self.numbers.keys().filter(|path| path.starts_with(from)).cloned().collect();
         for old in within {
             let rest = old.strip_prefix(from).unwrap_or(Path::new(""));
-            // Joined with nothing, the path of a file would end like that of a directory.
+            // Joining an empty path would add a trailing slash.
             let new = if rest == Path::new("") { to.to_owned() } else { to.join(rest) };
             if let Some(number) = self.numbers.remove(&old) {
                 self.numbers.insert(new.clone(), number);
@@ -154,7 +154,7 @@ impl Mirror {
         Ok(FileAttr { ino: INodeNo(number), ..FileAttr::try_from(&metadata)? })
     }
 
-    /// As it is, also where it has no name any more, but is still open.
+    /// Returns an inode's attributes, even if it is unlinked but still open.
     fn attributes_of(&self, number: INodeNo) -> io::Result<FileAttr> {
         if let Ok(path) = self.path(number) {
             return self.attributes(path);
@@ -328,7 +328,7 @@ impl Filesystem for Mirror {
     ) {
         let create = || {
             let path = self.child(parent, name)?;
-            // The kernel cuts a file that exists by itself.
+            // The kernel truncates an existing file separately.
             let mut options = OpenOptions::new();
             let options = options.read(true).write(true).create(true).truncate(false).mode(mode);
             let file = options.open(&path)?;
@@ -434,14 +434,14 @@ impl Filesystem for Mirror {
                 let kind = FileType::from_std(entry.file_type()?).unwrap_or(FileType::RegularFile);
                 names.push((entry.file_name(), kind));
             }
-            // The kernel asks again from where an answer was full.
+            // The kernel resumes by offset, so the order must be stable.
             names.sort_unstable_by(|one, other| one.0.cmp(&other.0));
             Ok::<_, io::Error>(names)
         };
         match list() {
             Ok(names) => {
                 for (at, (name, kind)) in (1..).zip(names).skip(offset as usize) {
-                    // The number is a hint for programs; a lookup gives the right one.
+                    // This inode is only a hint; a lookup returns the real one.
                     if reply.add(INodeNo(u64::MAX), at, kind, name) {
                         break;
                     }

@@ -1,5 +1,4 @@
-//! Whose a connection is: the kernel names the socket at its calling end, and the process that has
-//! this socket open is the caller.
+//! Finds the node that opened a TCP connection, by matching the socket's inode with open files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,19 +11,18 @@ use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
 };
 
-/// The number of the socket that is connected from one address to another; none if there is none.
+/// Returns the inode of the socket that is connected from `from` to `to`.
 ///
-/// This asks for one socket, as sock_diag(7) describes it. The table in `/proc/net/tcp` would do,
-/// but the kernel takes milliseconds to write it, and connections are opened all the time.
+/// Uses sock_diag(7), because reading `/proc/net/tcp` takes milliseconds per connection.
 fn socket(from: SocketAddrV4, to: SocketAddrV4) -> io::Result<Option<u64>> {
-    /// The type of the request and its answer, and the flag that every request has.
+    /// The netlink message type and request flag.
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
     const NLM_F_REQUEST: u16 = 1;
-    /// The type of an answer that is an error, and the lengths of the headers.
+    /// The message type of an error, and the lengths of the header and request.
     const NLMSG_ERROR: u16 = 2;
     const HEADER: usize = 16;
     const REQUEST: usize = 56;
-    /// Where the answer has the number of the socket.
+    /// The offset of the inode in the response.
     const INODE: usize = HEADER + 68;
 
     let length = (HEADER + REQUEST) as u32;
@@ -33,7 +31,7 @@ fn socket(from: SocketAddrV4, to: SocketAddrV4) -> io::Result<Option<u64>> {
         &length.to_ne_bytes()[..],
         &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
         &NLM_F_REQUEST.to_ne_bytes(),
-        // A number for the request and one for the caller, which only matter to those with several.
+        // The sequence number and port id, which a single request does not need.
         &[0; 8],
         // TCP over IPv4, in any state.
         &[AddressFamily::INET.as_raw() as u8, rustix::net::ipproto::TCP.as_raw().get() as u8, 0, 0],
@@ -54,7 +52,7 @@ fn socket(from: SocketAddrV4, to: SocketAddrV4) -> io::Result<Option<u64>> {
     recv(&kernel, &mut answer, RecvFlags::empty())?;
     let number = |at: usize| answer[at..at + 4].try_into().map_or(0, u32::from_ne_bytes);
     if u16::from_ne_bytes([answer[4], answer[5]]) != NLMSG_ERROR {
-        // One that its process has closed has no number.
+        // A closed socket has inode 0.
         return Ok(Some(number(INODE).into()).filter(|number| *number != 0));
     }
     match Errno::from_raw_os_error(number(HEADER).cast_signed().abs()) {
@@ -63,7 +61,7 @@ fn socket(from: SocketAddrV4, to: SocketAddrV4) -> io::Result<Option<u64>> {
     }
 }
 
-/// The numbers of the sockets that a process has open; none if it has ended.
+/// Returns the inodes of a process's sockets, which are none if it has exited.
 fn sockets_of(pid: u32) -> impl Iterator<Item = u64> {
     let open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     open.filter_map(|file| {
@@ -77,25 +75,24 @@ fn sockets_of(pid: u32) -> impl Iterator<Item = u64> {
 pub(crate) struct Callers {
     /// The process of each node.
     processes: Mutex<BTreeMap<u64, u32>>,
-    /// The node of each socket at the last look. A look takes milliseconds and eleven nodes open
-    /// hundreds of connections at once, so it serves all that have come while the one before ran.
+    /// The owner of each socket at the last scan. A scan takes milliseconds and a large cluster
+    /// opens hundreds of connections at once, so one scan serves all waiting lookups.
     owners: Mutex<BTreeMap<u64, u64>>,
 }
 
 impl Callers {
-    /// Notes the process of a node.
+    /// Registers a node's process id.
     pub(crate) fn set_process(&self, node: u64, pid: u32) {
         self.processes.lock().insert(node, pid);
     }
 
-    /// Which node has called from one address to another; none if none has, or not any more.
-    /// This blocks.
+    /// Returns the node that owns the connection, if it is still open. Blocks.
     ///
     /// # Errors
-    /// The kernel cannot say it.
+    /// Fails if the sock_diag request fails.
     pub(crate) fn find(&self, from: SocketAddrV4, to: SocketAddrV4) -> io::Result<Option<u64>> {
         let mut owners = self.owners.lock();
-        // Only now, so that no look is taken for a caller that has given up meanwhile.
+        // Query under the lock, so that a connection closed meanwhile causes no scan.
         let Some(socket) = socket(from, to)? else { return Ok(None) };
         if !owners.contains_key(&socket) {
             let processes = self.processes.lock().clone();

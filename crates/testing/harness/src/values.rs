@@ -1,15 +1,15 @@
-//! Values as the bytes that are stored.
+//! The stored encoding of workload values.
 
 use quorate_checker::{Content, Value};
 
-/// Keys with this have large values.
+/// Keys that contain this marker have large values.
 pub(crate) const LARGE: &str = "large-";
 
-/// The bytes of a large value: 128 of them are half of the least budget of uncheckpointed state.
+/// The size of a large value. 128 of them fill half of the smallest delta budget.
 const LARGE_BYTES: usize = 32 << 10;
 
-/// A number as bytes: the number and the length, then bytes that follow from them, so that a value
-/// that is not whole is noticed. Numbers of counters, which nodes write themselves, have none.
+/// Encodes a number with a length and derived padding, so that corruption is detected. Counters,
+/// which the nodes encode, have neither.
 pub(crate) fn of_number(key: &str, number: i64) -> Vec<u8> {
     let small = 20 + number.unsigned_abs() as usize % 180;
     filled(number, if key.contains(LARGE) { LARGE_BYTES } else { small })
@@ -25,13 +25,13 @@ fn filled(number: i64, bytes: usize) -> Vec<u8> {
     out
 }
 
-/// A list as bytes: its numbers, separated by commas, in brackets.
+/// Encodes a list as `[1,2,3]`.
 pub(crate) fn of_list(list: &[i64]) -> Vec<u8> {
     let numbers: Vec<String> = list.iter().map(i64::to_string).collect();
     format!("[{}]", numbers.join(",")).into_bytes()
 }
 
-/// The value that these bytes are; `None` = they are none, or not whole.
+/// Decodes a value. Returns `None` if it is malformed or corrupt.
 pub(crate) fn read(stored: &[u8]) -> Option<Value> {
     if let Some(list) = stored.strip_prefix(b"[").and_then(|rest| rest.strip_suffix(b"]")) {
         let numbers = std::str::from_utf8(list).ok()?.split(',').filter(|part| !part.is_empty());
@@ -50,10 +50,10 @@ pub(crate) fn read(stored: &[u8]) -> Option<Value> {
     whole.then_some(Value::Number(number))
 }
 
-/// The content that these bytes are.
+/// Decodes the content of a key.
 ///
 /// # Errors
-/// A sentence, if they are no value that a client has written.
+/// Fails if no client could have written these bytes.
 pub(crate) fn content(stored: &[u8]) -> Result<Content, String> {
     let value = read(stored).map(Content::Value);
     value.ok_or_else(|| {

@@ -1,39 +1,38 @@
-//! Waiting for a condition, never for a time.
+//! Polling with a timeout, which tests use instead of fixed sleeps.
 
 use std::time::{Duration, Instant};
 
-/// The pause between two looks.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Waits until `look` gives a value.
+/// Calls `poll` until it returns a value.
 ///
 /// # Panics
-/// If it gives none within `patience`; the sentence says what was waited for.
+/// On timeout, with `what` in the message.
 pub fn until<T>(what: &str, patience: Duration, mut look: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
         if let Some(found) = look() {
             return found;
         }
-        assert!(started.elapsed() < patience, "waited {patience:?} in vain: {what}");
+        assert!(started.elapsed() < patience, "timed out after {patience:?} waiting until: {what}");
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Waits until the future that `look` makes gives a value.
+/// The async form of [`until`].
 ///
 /// # Panics
-/// If none does within `patience`; the sentence says what was waited for.
+/// On timeout, with `what` in the message.
 pub async fn until_async<T, F: Future<Output = Option<T>>>(
     what: &str,
     patience: Duration,
     look: impl FnMut() -> F,
 ) -> T {
     let found = reached(patience, look).await;
-    found.unwrap_or_else(|| panic!("waited {patience:?} in vain: {what}"))
+    found.unwrap_or_else(|| panic!("timed out after {patience:?} waiting until: {what}"))
 }
 
-/// Waits until the future that `look` makes gives a value; `None` = none did within `patience`.
+/// Like [`until_async`], but returns `None` on timeout.
 pub async fn reached<T, F: Future<Output = Option<T>>>(
     patience: Duration,
     mut look: impl FnMut() -> F,

@@ -1,4 +1,6 @@
-//! Processes at work on a cluster, and the history that they write.
+//! Workers that run a workload against a cluster and record its history.
+//!
+//! As in Jepsen, a *process* is a logical client with at most one request in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -19,61 +21,60 @@ use crate::cluster::TIMEOUT;
 use crate::wait::reached;
 use crate::workload::{PROCESSES_MAX, Script, Workload};
 
-/// How many keys are read again one by one at the end, of those that are there.
+/// Up to this many keys, the final reads fetch each key individually as well as by scan.
 const READ_AGAIN: usize = 2_000;
 
-/// How long no page can be read at the end before the cluster counts as lost.
+/// How long the final scan may keep failing before that is a violation.
 const UNREADABLE: Duration = Duration::from_secs(60);
 
-/// The processes that read them.
+/// The number of processes for the final reads.
 const READERS: u64 = 16;
 
-/// The processes of the usual load.
+/// The default number of processes.
 const PROCESSES: u64 = 24;
 
-/// The most processes that a load has by itself.
+/// The maximum number of processes derived from a rate.
 const WAITING_MAX: f64 = 5_000.0;
 
 /// When a process sends its next request.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Pace {
-    /// This long after the last answer.
+    /// Closed loop: this long after the previous response.
     Think(Duration),
-    /// When it is time, at this many requests per second of all processes together, whatever the
-    /// answers take. If all processes wait for one, late requests follow as soon as one is free: so
-    /// have as many as [can wait](waiting).
+    /// Open loop: at this total rate per second. Requests are delayed while all processes are busy,
+    /// so use [`processes_for_rate`].
     Rate(f64),
 }
 
-/// The processes that can wait for answers at the same time, at this many requests per second.
+/// Returns the number of processes that sustains `rate` even if every request times out.
 #[must_use]
 pub fn waiting(rate: f64, timeout: Duration) -> u64 {
     PROCESSES.max((rate * timeout.as_secs_f64()).ceil().min(WAITING_MAX) as u64)
 }
 
-/// What is asked of a cluster.
+/// The configuration of the workers.
 #[derive(Clone, Debug)]
 pub struct Load {
-    /// What the processes do.
+    /// The workload.
     pub workload: Workload,
-    /// The number of processes, which have one request at a time each.
+    /// The number of processes.
     pub processes: u64,
-    /// Decides what they do, not when.
+    /// The seed, which determines the requests but not their timing.
     pub seed: u64,
-    /// When they do it.
+    /// The request pacing.
     pub pace: Pace,
-    /// How long a native client tries before it gives up.
+    /// The request timeout of native clients, including retries.
     pub timeout: Duration,
-    /// How the processes reach the cluster, in turn.
+    /// The kinds of client, assigned to processes round-robin.
     pub ways: Vec<Way>,
-    /// What all keys begin with. No key with it may be there.
+    /// The prefix of all keys. No key with this prefix may exist yet.
     pub prefix: String,
-    /// The files of TLS with which they call; `None` = without.
+    /// The clients' TLS files, if any.
     pub tls: Option<TlsFiles>,
 }
 
 impl Load {
-    /// The usual load of a workload.
+    /// Creates the default configuration for a workload.
     #[must_use]
     pub fn new(workload: Workload, seed: u64) -> Load {
         Load {
@@ -91,7 +92,7 @@ impl Load {
 
 type Out = Recorder<BufWriter<File>>;
 
-/// Processes under way.
+/// A running set of client processes.
 pub struct Work {
     shared: Arc<Shared>,
     tasks: Vec<JoinHandle<()>>,
@@ -105,30 +106,30 @@ struct Shared {
     stop: AtomicBool,
     heavy: AtomicBool,
     tally: Arc<Counter>,
-    /// Answers that no store may give.
+    /// Descriptions of malformed responses.
     wrong: Mutex<Vec<String>>,
-    /// Every key that was asked for.
+    /// Every key accessed so far.
     keys: Mutex<BTreeSet<String>>,
     turns: Option<tokio::sync::Mutex<Interval>>,
 }
 
-/// How many requests ended how.
+/// Operation counts by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Answered.
+    /// Received a response.
     pub answered: u64,
-    /// Certainly not applied.
+    /// Definitely not applied.
     pub failed: u64,
-    /// Of unknown outcome.
+    /// Unknown outcome.
     pub unknown: u64,
 }
 
-/// Counts how requests end.
+/// Live operation counters.
 #[derive(Debug, Default)]
 pub struct Counter([AtomicU64; 3]);
 
 impl Counter {
-    /// The counts of now.
+    /// Returns the current counts.
     #[must_use]
     pub fn now(&self) -> Tally {
         let [answered, failed, unknown] =
@@ -137,23 +138,23 @@ impl Counter {
     }
 }
 
-/// What all processes have seen.
+/// The result of a workload.
 #[derive(Debug)]
 pub struct Recorded {
-    /// The history, also in its file.
+    /// The history, as written to its file.
     pub history: History,
-    /// Answers that no store may give, as sentences.
+    /// Descriptions of malformed responses and failed final reads.
     pub wrong: Vec<String>,
 }
 
 impl Work {
-    /// Starts the processes on these nodes, given by their client addresses.
+    /// Starts the processes against these client addresses.
     ///
     /// # Errors
-    /// The history cannot be written.
+    /// Fails if the history cannot be written.
     ///
     /// # Panics
-    /// If an address is none.
+    /// If an address is invalid.
     pub fn start(
         endpoints: Vec<String>,
         load: Load,
@@ -178,12 +179,12 @@ impl Work {
             Work { shared, tasks: Vec::new(), endpoints, load, path: history.to_owned() };
         let (ways, nodes) =
             (work.load.ways.clone(), channels(&work.endpoints, work.load.tls.as_ref()));
-        // Sessions are those of clients, so there each process has its own.
+        // A session belongs to a client, so the session workload needs one client per process.
         let config = config(&work.endpoints, work.load.tls.as_ref()).timeout(work.load.timeout);
         let connect = |way| native(config.clone(), way);
         let stream = connect(Way::Pipeline);
         let alone = work.load.workload == Workload::Session;
-        // Of many processes several have a client together: an open load is not for connections.
+        // Otherwise processes share clients, to keep an open loop from exhausting connections.
         let mut unary = BTreeMap::new();
         for process in 0..work.load.processes {
             let way = ways[process as usize % ways.len()];
@@ -211,44 +212,44 @@ impl Work {
         Ok(work)
     }
 
-    /// Whether every other process with a native client writes large values as fast as they go.
+    /// Makes half of the native clients write large values without think time.
     pub fn set_heavy(&self, heavy: bool) {
         self.shared.heavy.store(heavy, Ordering::SeqCst);
     }
 
-    /// Waits until this many more requests are answered; `false` = they were not in time.
+    /// Waits for `more` further responses. Returns `false` on timeout.
     pub async fn continues(&self, more: u64) -> bool {
         let enough = self.tally().answered + more;
         let answered = || async { (self.tally().answered >= enough).then_some(()) };
         reached(TIMEOUT, answered).await.is_some()
     }
 
-    /// How many requests have ended so far.
+    /// Returns the counts of completed operations.
     #[must_use]
     pub fn tally(&self) -> Tally {
         self.shared.tally.now()
     }
 
-    /// The same, for who watches it beside the work.
+    /// Returns a handle to the live counters.
     #[must_use]
     pub fn counter(&self) -> Arc<Counter> {
         self.shared.tally.clone()
     }
 
-    /// Notes what became of a fault; `restarts` names the nodes whose processes it ended. They must
-    /// not have been started again yet.
+    /// Records a fault event. `restarts` lists the nodes that it killed, which must not have been
+    /// restarted yet.
     pub fn note_fault(&self, kind: &str, target: &str, state: FaultState, restarts: &[u64]) {
         self.shared.recorder.fault(kind, target, state, restarts);
     }
 
-    /// Ends the processes, each after the request that it is at; reads all keys as they are now,
-    /// which belongs to the history; and gives what all have seen.
+    /// Stops the processes after their current requests, performs the final reads, and returns the
+    /// history.
     ///
     /// # Errors
-    /// The history cannot be written or read.
+    /// Fails if the history cannot be written or read back.
     ///
     /// # Panics
-    /// If a process has.
+    /// If a process panicked.
     pub async fn finish(mut self) -> io::Result<Recorded> {
         self.shared.stop.store(true, Ordering::SeqCst);
         for task in std::mem::take(&mut self.tasks) {
@@ -264,7 +265,8 @@ impl Work {
         Ok(Recorded { history, wrong: shared.wrong.into_inner() })
     }
 
-    /// Reads every key: page by page, and one by one where a page does not show it.
+    /// Performs the final reads: a full scan, then gets for at least the keys that it did not
+    /// return.
     async fn read_all(&self) {
         let tls = self.load.tls.as_ref();
         let client =
@@ -300,7 +302,7 @@ impl Work {
             after = answer.rows().map(|row| row.key.clone()).max().or(after);
         };
         if !is_readable {
-            let what = format!("at the end the keys after {after:?} cannot be read");
+            let what = format!("the final scan failed after key {after:?}");
             self.shared.wrong.lock().push(what);
             return;
         }
@@ -320,7 +322,7 @@ impl Work {
     }
 }
 
-/// One process at its work.
+/// One logical client.
 struct Process {
     number: u64,
     sender: Sender,
@@ -344,7 +346,7 @@ impl Process {
         }
     }
 
-    /// Carries out a request, and takes it down.
+    /// Executes a request and records its invocation and completion.
     async fn ask(&mut self, request: Request) -> End {
         for step in &request.steps {
             let mut keys = self.shared.keys.lock();

@@ -1,5 +1,6 @@
-//! What clients do: for each process of a run a script of requests that follow from a seed and from
-//! what the process has seen.
+//! Workloads and their request generators.
+//!
+//! A process's requests depend only on the seed and on the responses that it has seen.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -13,53 +14,52 @@ use rand::{Rng, SeedableRng};
 use crate::clients::{End, Way};
 use crate::values::LARGE;
 
-/// Keys that all processes contend for.
+/// The number of contended keys.
 const KEYS: u64 = 24;
 
-/// Groups of keys that share a shard, and the keys of each.
+/// The number of key groups, each within one shard, and the keys per group.
 const GROUPS: u64 = 6;
 const GROUP_KEYS: usize = 4;
 
-/// The length at which a list is left for a new one.
+/// The length at which a process moves on to a new list.
 const LIST_MAX: usize = 24;
 
-/// Ages that bounded reads take: any replica is younger than some of them, and with faults older
-/// than others.
+/// Staleness bounds, chosen so that under faults a replica meets some and misses others.
 const AGES_MS: [u64; 3] = [30, 300, 3_000];
 
-/// Large keys that are written in turn.
+/// The number of keys with large values.
 const LARGE_KEYS: i64 = 1024;
 
-/// Processes have numbers below this, which keeps their values apart.
+/// The bound on process numbers, which makes each process's values unique.
 pub(crate) const PROCESSES_MAX: u64 = 10_000;
 
-/// What clients do.
+/// A mix of client operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Workload {
-    /// Reads, writes, removals and compare-and-set of single keys.
+    /// Reads, writes, deletes and compare-and-set on single keys.
     Register,
     /// Transactions that read lists and append to them.
     Append,
     /// Transactions that read and write several keys.
     Transactions,
-    /// Keys that are written once, and pages of them.
+    /// Write-once keys, read by scans.
     Set,
     /// Increments with retries.
     Counter,
-    /// Pages of keys that come and go.
+    /// Scans over keys that are being written and deleted.
     Scan,
     /// Writes and session reads, which any replica serves.
     Session,
-    /// Reads of any level beside writes, held to their receipts.
+    /// Writes and reads at mixed levels, checked against their receipts.
     Receipts,
-    /// Reads by leases beside writes, linearizable together.
+    /// Writes and lease reads, checked for linearizability.
     Lease,
-    /// Reads of a bounded age beside writes, held to it.
+    /// Writes and bounded-staleness reads, checked against the bound.
     Bounded,
 }
 
 impl Workload {
-    /// All of them.
+    /// All workloads.
     pub const ALL: [Workload; 10] = [
         Workload::Register,
         Workload::Append,
@@ -73,7 +73,7 @@ impl Workload {
         Workload::Bounded,
     ];
 
-    /// Its name on the command line.
+    /// Returns the command-line name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -90,24 +90,24 @@ impl Workload {
         }
     }
 
-    /// What it does, in a line.
+    /// Returns the description for the help text.
     #[must_use]
     pub fn about(self) -> &'static str {
         match self {
-            Workload::Register => "reads, writes, removals and compare-and-set of single keys",
+            Workload::Register => "reads, writes, deletes and compare-and-set on single keys",
             Workload::Append => "transactions that read lists and append to them",
             Workload::Transactions => "transactions that read and write several keys",
-            Workload::Set => "keys that are written once, and pages of them",
+            Workload::Set => "write-once keys, read by scans",
             Workload::Counter => "increments with retries, each of which counts once",
-            Workload::Scan => "pages of keys that come and go, each one state of its shards",
+            Workload::Scan => "scans over changing keys; each page is a snapshot per shard",
             Workload::Session => "writes and session reads, which any replica serves",
-            Workload::Receipts => "reads of any level beside writes, held to their receipts",
-            Workload::Lease => "reads by leases beside writes, linearizable together",
-            Workload::Bounded => "reads of a bounded age beside writes, held to it",
+            Workload::Receipts => "writes and mixed-level reads, checked against their receipts",
+            Workload::Lease => "writes and lease reads, checked for linearizability",
+            Workload::Bounded => "writes and bounded-staleness reads, checked against the bound",
         }
     }
 
-    /// The ways in which its processes reach the cluster, in turn.
+    /// Returns the kinds of client to assign round-robin.
     pub(crate) fn ways(self) -> &'static [Way] {
         match self {
             Workload::Register | Workload::Counter => {
@@ -136,14 +136,14 @@ impl FromStr for Workload {
     }
 }
 
-/// The requests of one process.
+/// Generates the requests of one process.
 pub(crate) struct Script {
     workload: Workload,
-    /// What all its keys begin with.
+    /// The prefix of all keys.
     prefix: String,
     process: u64,
     random: StdRng,
-    /// Values written so far.
+    /// The number of values generated so far.
     values: i64,
     /// Revision and content of each key, as it was last seen.
     seen: HashMap<String, (u64, Content)>,
@@ -153,7 +153,7 @@ pub(crate) struct Script {
 
 impl Script {
     pub(crate) fn new(workload: Workload, prefix: &str, process: u64, seed: u64) -> Script {
-        assert!(process < PROCESSES_MAX, "values would meet");
+        assert!(process < PROCESSES_MAX, "values would collide");
         Script {
             workload,
             prefix: prefix.to_owned(),
@@ -175,7 +175,7 @@ impl Script {
         format!("{}k{:02}", self.prefix, self.random.random_range(0..KEYS))
     }
 
-    /// The next request. A heavy one writes a large value, so that checkpoints come soon.
+    /// Returns the next request. A heavy one writes a large value, to trigger checkpoints.
     pub(crate) fn next(&mut self, heavy: bool) -> Request {
         if heavy {
             let value = self.value();
@@ -234,12 +234,12 @@ impl Script {
         *levels.choose(&mut self.random).expect("levels")
     }
 
-    /// A key of the set; in the order of their bytes they are in the order of their values.
+    /// Returns the key of a set element. Keys sort in the order of their values.
     fn element(&self, value: i64) -> String {
         format!("{}s{value:012}", self.prefix)
     }
 
-    /// A write or a removal.
+    /// Generates a put or a delete.
     fn change(&mut self, key: String) -> Step {
         match self.random.random_range(0..6) {
             0 => Step::new(key, Action::Delete),
@@ -247,7 +247,7 @@ impl Script {
         }
     }
 
-    /// A write, a removal or a compare-and-set that mostly finds what it expects.
+    /// Generates a put, a delete, or a compare-and-set on the last state seen.
     fn write(&mut self, key: String) -> Step {
         let (revision, content) = self.seen.get(&key).cloned().unwrap_or((0, Content::Absent));
         let value = self.value();
@@ -260,7 +260,7 @@ impl Script {
         }
     }
 
-    /// Reads and writes of different keys of one shard.
+    /// Generates reads and writes of distinct keys in one shard.
     fn transaction(&mut self) -> Vec<Step> {
         let group = self.random.random_range(0..GROUPS);
         let count = self.random.random_range(1..=GROUP_KEYS);
@@ -278,7 +278,7 @@ impl Script {
         steps.collect()
     }
 
-    /// The list that this process uses in the place of `base`: a new one once it is long.
+    /// Returns the first list key under `base` that is not known to be full.
     fn list(&self, base: &str) -> String {
         let mut lists = (0..).map(|number| format!("{base}-{number}"));
         let is_long = |key: &String| match self.seen.get(key) {
@@ -288,7 +288,7 @@ impl Script {
         lists.find(|key| !is_long(key)).expect("there is always another number")
     }
 
-    /// Takes note of what an answer shows.
+    /// Updates the last seen state from a response.
     pub(crate) fn note(&mut self, request: &Request, end: &End) {
         let End::Ok(answer) = end else { return };
         let mut last = None;

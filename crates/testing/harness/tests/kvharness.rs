@@ -1,4 +1,4 @@
-//! `kvharness` as a program, where it needs to be one: it moves into a network of its own.
+//! Tests of the `kvharness` binary, which must re-execute itself to use network namespaces.
 
 use std::process::Command;
 

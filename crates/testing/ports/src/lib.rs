@@ -1,4 +1,4 @@
-//! Ports for servers under test, each leased by a lock file, so that tests run side by side.
+//! Leases TCP ports through lock files, so that tests can run concurrently.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -9,11 +9,10 @@ use std::sync::Arc;
 
 use rustix::fs::{FlockOperation, flock};
 
-/// Below the ephemeral range of Linux, from which the kernel gives ports to clients: a port that a
-/// stopped node has freed cannot be taken by a passing connection before the node comes back.
+/// Below Linux's ephemeral range, so that no outgoing connection takes the port of a stopped node.
 const RANGE: std::ops::Range<u16> = 21_000..31_000;
 
-/// A port that is this test's until it is dropped.
+/// A leased port, released when its last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Port {
     number: u16,
@@ -21,7 +20,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// The number.
+    /// Returns the port number.
     #[must_use]
     pub fn number(&self) -> u16 {
         self.number
@@ -37,16 +36,16 @@ impl Port {
 /// Leases `count` ports.
 ///
 /// # Panics
-/// If there are not as many in the range.
+/// If [`try_lease`] fails.
 #[must_use]
 pub fn lease(count: usize) -> Vec<Port> {
     try_lease(count).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// `127.0.0.1:port` of a port that stays leased until the process ends.
+/// Leases a port until the process exits, and returns `127.0.0.1:port`.
 ///
 /// # Panics
-/// If none is free.
+/// If no port is free.
 #[must_use]
 pub fn lease_for_good() -> String {
     lease(1).leak()[0].address()
@@ -55,27 +54,25 @@ pub fn lease_for_good() -> String {
 /// Leases `count` ports.
 ///
 /// # Errors
-/// There are not as many in the range, or lock files cannot be made.
+/// Fails if too few ports are free or the lock files cannot be created.
 pub fn try_lease(count: usize) -> io::Result<Vec<Port>> {
-    // Processes begin at different places, so that they seldom look at the same file.
+    // Each process starts at a different offset, to reduce contention.
     let length = usize::from(RANGE.end - RANGE.start);
     let begin = process::id() as usize * 61 % length;
     let numbers = (0..length).map(|at| RANGE.start + ((begin + at) % length) as u16);
     let ports: Vec<Port> = numbers.filter_map(lock).take(count).collect();
     if ports.len() < count {
         let locks = directory();
-        let sentence =
-            format!("no {count} ports in {RANGE:?} can be locked in {}", locks.display());
+        let sentence = format!("cannot lock {count} ports of {RANGE:?} in {}", locks.display());
         return Err(io::Error::other(sentence));
     }
     Ok(ports)
 }
 
-/// Leases the ports at these distances above a common base, which is the first of the result if 0
-/// is the first distance.
+/// Leases ports at these offsets from a common base.
 ///
 /// # Panics
-/// If the range has no such base.
+/// If no such set of ports is free.
 #[must_use]
 pub fn lease_at(distances: &[u16]) -> Vec<Port> {
     let reach = distances.iter().max().copied().unwrap_or(0);
@@ -88,7 +85,7 @@ pub fn lease_at(distances: &[u16]) -> Vec<Port> {
     leased.next().unwrap_or_else(|| panic!("no ports are free at {distances:?} in {RANGE:?}"))
 }
 
-/// Where the lock files are. Each user has their own, because no other may write there.
+/// Returns the lock directory, which is per user because only its owner can write to it.
 fn directory() -> PathBuf {
     std::env::temp_dir().join(format!("quorate-ports-{}", rustix::process::geteuid().as_raw()))
 }
@@ -99,8 +96,8 @@ fn lock(number: u16) -> Option<Port> {
     let path = directory.join(number.to_string());
     let lock = OpenOptions::new().create(true).truncate(false).write(true).open(path).ok()?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive).ok()?;
-    // Something else on this machine may listen there. It is asked, because a socket that is bound
-    // here may live on for a moment in a process that another thread is starting.
+    // Another program may be listening. Probe by connecting, because a socket bound here could
+    // briefly survive in a child that another thread is spawning.
     let is_free = TcpStream::connect((Ipv4Addr::LOCALHOST, number)).is_err();
     is_free.then(|| Port { number, _lock: Arc::new(lock) })
 }

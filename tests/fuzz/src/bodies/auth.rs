@@ -1,4 +1,4 @@
-//! What a caller shows to say who it is.
+//! Fuzz targets for credentials.
 
 use std::sync::LazyLock;
 use std::time::SystemTime;

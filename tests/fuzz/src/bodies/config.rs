@@ -1,4 +1,4 @@
-//! What an operator writes.
+//! The fuzz target for configuration parsing.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! What `kvctl load` reads.
+//! The fuzz target for the input of `kvctl load`.
 
 use crate::cli::RecordFormat::{Csv, Jsonl, Tsv};
 use crate::records::{Layout, RecordReader, write_pair};

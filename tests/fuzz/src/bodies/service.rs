@@ -1,4 +1,4 @@
-//! What a client sends.
+//! Fuzz targets for client requests.
 
 use bytes::Bytes;
 use prost::Message;

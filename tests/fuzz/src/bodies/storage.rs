@@ -1,4 +1,4 @@
-//! What a snapshot brings.
+//! The fuzz target for incoming snapshots.
 
 use std::cell::RefCell;
 use std::sync::Arc;

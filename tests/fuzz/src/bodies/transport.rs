@@ -1,4 +1,4 @@
-//! What a peer sends.
+//! Fuzz targets for peer messages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

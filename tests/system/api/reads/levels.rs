@@ -1,4 +1,4 @@
-//! What each read level promises, from every node, under partition and pause.
+//! The guarantees of each read level, on every node, under partitions and pauses.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Many keys in one call: answered in their order, and each failing by itself.
+//! `MultiGet` returns results in request order, and each key fails independently.
 
 use std::collections::BTreeSet;
 

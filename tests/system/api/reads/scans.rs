@@ -1,4 +1,4 @@
-//! Scans: whole in every shape, in pages, beside writes, and over many shards of another node.
+//! Scans: options, paging, concurrent writes and remote shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,6 +1,5 @@
-//! Of labs 5A to 5C the tests in which shards move, and the challenges. A group of the labs is a
-//! node here, with the only replica of its shards, and the controller is the leader of the meta
-//! group.
+//! The tests of labs 5A to 5C that move shards, and the challenges. A lab's replica group is a node
+//! with the only replica of its shards, and its controller is the meta leader.
 
 use std::time::Duration;
 

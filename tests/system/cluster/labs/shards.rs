@@ -1,4 +1,4 @@
-//! Of lab 5A those tests that need no change of the shards.
+//! The tests of lab 5A that use static shards.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What programs around ours call and read: commands and flags, settings, exit codes, JSON.
+//! The released command-line interface: commands, flags, settings, exit codes and JSON.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,8 +1,7 @@
-//! The data directories of frozen versions: today's nodes open them, and everything is there as it
-//! was acknowledged, at its revisions.
+//! Current nodes open released data directories and return every write at its revision.
 //!
-//! Three nodes made each of them and were killed together, with a checkpoint of each shard and a
-//! log behind it. Their sessions are long past, so the nodes are started at the time of that day.
+//! Each fixture comes from three nodes killed together, with a checkpoint and a log tail per shard.
+//! The nodes' clocks are set back to that time, because the sessions would otherwise have expired.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,4 +1,4 @@
-//! The API and the messages between nodes, the reasons of failures, and where keys and replicas go.
+//! The released wire interface: client and peer messages, error reasons, key hashing and placement.
 
 use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type};

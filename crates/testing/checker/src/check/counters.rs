@@ -1,12 +1,12 @@
-//! Counters: was each increment applied once?
+//! Checks that each increment of a counter was applied exactly once.
 //!
-//! Two rules, each of which holds for any mix of signs:
+//! Both rules hold for any mix of signs:
 //!
-//! - **By time.** A value includes every increment that had been answered before its operation
-//!   began, and none that began after it ended. What overlaps, and what has no answer, may be in it
-//!   or not; this gives two bounds.
-//! - **By revision.** From one revision to the next a counter changes by the increment at the later
-//!   one, and else only by increments without an answer, all together by no more than these are.
+//! - **By time.** A value includes every increment that completed before the operation was invoked,
+//!   and none that was invoked after it completed. Concurrent and indeterminate increments are
+//!   optional, which gives a lower and an upper bound.
+//! - **By revision.** Between two revisions, a counter changes by the acknowledged increments. In
+//!   total, any remainder must not exceed the indeterminate increments.
 
 use std::collections::HashMap;
 
@@ -22,7 +22,7 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
     for (name, key) in &view.keys {
         let writes = key.touches.iter().filter(|touch| touch.action != Action::Get);
         let mut adds = writes.map(|touch| matches!(touch.action, Action::Add(_))).peekable();
-        // What is also put or removed is left to the search for an order.
+        // Keys that also have puts or deletes are left to the linearizability search.
         if adds.peek().is_some() && adds.all(|is_add| is_add) {
             findings.extend(check_time(view, name, key));
             findings.extend(check_revisions(view, name, key));
@@ -31,7 +31,7 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
     findings
 }
 
-/// The increment of a touch.
+/// Returns the delta of an increment, or 0.
 fn added(touch: &Touch) -> i64 {
     match touch.action {
         Action::Add(by) => by,
@@ -39,7 +39,7 @@ fn added(touch: &Touch) -> i64 {
     }
 }
 
-/// The number that a touch saw; absent counts as 0.
+/// Returns a counter's value. An absent key counts as 0.
 fn number(content: &Content) -> Option<i64> {
     match content {
         Content::Absent => Some(0),
@@ -48,7 +48,7 @@ fn number(content: &Content) -> Option<i64> {
     }
 }
 
-/// Sums of increments up to each moment, those that add apart from those that subtract.
+/// Prefix sums of increments over time, with positive and negative deltas kept apart.
 struct Sums(Vec<(u64, i64, i64)>);
 
 impl Sums {
@@ -63,7 +63,7 @@ impl Sums {
         Sums(sums.collect())
     }
 
-    /// What was added and what was subtracted before this moment.
+    /// Returns the positive and negative sums before this time.
     fn before(&self, moment: u64) -> (i64, i64) {
         let end = self.0.partition_point(|(at, ..)| *at < moment);
         end.checked_sub(1).map_or((0, 0), |last| (self.0[last].1, self.0[last].2))
@@ -85,7 +85,7 @@ fn check_time(view: &View, name: &str, key: &Key) -> Vec<Finding> {
         let most = up_at_most + down_at_least + own.min(0);
         if !(least..=most).contains(&seen) {
             let anomaly = if seen < least { "lost increment" } else { "repeated increment" };
-            let what = format!("{name}: at least {least} and at most {most} can be there");
+            let what = format!("{name}: expected a value from {least} to {most}");
             let what = format!("{what}: {}", view.tell(touch.operation));
             findings.push(Finding::new(anomaly, what, vec![touch.operation]));
         }
@@ -100,7 +100,7 @@ fn check_revisions(view: &View, name: &str, key: &Key) -> Vec<Finding> {
     let unknown = unknown.map(|touch| (0, added(touch))).collect();
     let (mut up, mut down) = Sums::of(unknown).before(NEVER);
     let mut last = (0, 0);
-    // What was added since then by increments that were answered.
+    // The sum of the acknowledged increments since `last`.
     let mut own = 0;
     let mut findings = Vec::new();
     for (revision, version) in key.timeline.range(..).filter(|_| key.timeline.is_complete) {

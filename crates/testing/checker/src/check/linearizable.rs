@@ -1,13 +1,12 @@
-//! Linearizability: is there one order of all operations on a key that explains every answer, in
-//! which no operation comes before another that had ended when it began? (Herlihy and Wing,
-//! "Linearizability: A Correctness Condition for Concurrent Objects", 1990.)
+//! Checks linearizability: that a total order of each key's operations explains every response and
+//! respects real time (Herlihy and Wing, "Linearizability: A Correctness Condition for Concurrent
+//! Objects", 1990).
 //!
-//! Each key is searched by itself, which is enough: a history is linearizable if the part of each
-//! object is. A request with several keys is taken apart for this; whether its parts happened at
-//! one moment is the question of the check of transactions.
+//! Linearizability is compositional, so each key is searched separately. Multi-key requests are
+//! split for this; the transaction check covers their atomicity.
 //!
-//! The search needs no revisions, and uses those that it sees. It may take exponential time, above
-//! all with many writes without an answer, so it has a budget.
+//! The search uses revisions where present but does not need them. It has a time limit, because it
+//! can be exponential, especially in the number of indeterminate writes.
 
 mod search;
 mod state;
@@ -25,13 +24,13 @@ use crate::view::{Key, View};
 use search::{Attempt, Order, search};
 use state::State;
 
-/// The findings, and the keys for which the budget was not enough.
+/// Returns the findings and the keys whose search ran out of budget.
 pub(crate) fn check<'h>(view: &View<'h>, budget: Duration) -> (Vec<Finding>, Vec<&'h str>) {
     let end = Instant::now() + budget;
     let (mut findings, mut undecided) = (Vec::new(), Vec::new());
     for ((name, key), left) in view.keys.iter().zip((1..=view.keys.len() as u32).rev()) {
         let touches = relevant(key);
-        // What is left is shared, so that one hard key does not use up the time of the others.
+        // Split the remaining time evenly, so that one hard key cannot starve the others.
         let now = Instant::now();
         match search(&touches, now + end.saturating_duration_since(now) / left) {
             Order::Exists => {}
@@ -42,24 +41,23 @@ pub(crate) fn check<'h>(view: &View<'h>, budget: Duration) -> (Vec<Finding>, Vec
     (findings, undecided)
 }
 
-/// The operations that must have a place in the order, and those that may have one.
+/// Returns the operations that must or may appear in the linearization.
 ///
-/// Each write without an answer may double the time of the search. Most can be decided before, if
-/// no other request wrote the same number:
+/// Each indeterminate write can double the search time. Most can be resolved in advance if their
+/// value is unique:
 ///
-/// - What was seen was applied, and before the end of the first operation that saw it.
-/// - What was not seen may be left out: in any order that has it, the next operation is another
-///   write, or does not see it, and the order without it is as good.
+/// - An observed write took effect before the first operation that observed it completed.
+/// - An unobserved write can be dropped, because no operation depends on it.
 fn relevant<'h>(key: &Key<'h>) -> Vec<Touch<'h>> {
     let mut writers: HashMap<i64, u32> = HashMap::new();
-    // For each number the end of the first operation that saw it.
+    // For each value, the earliest completion of an operation that observed it.
     let mut seen: HashMap<i64, u64> = HashMap::new();
     let mut news = News::default();
     for touch in key.touches.iter().filter(|touch| touch.effect != Effect::Failed) {
         if let Some(value) = touch.writes().filter(|_| touch.effect != Effect::Saw) {
             *writers.entry(value).or_default() += 1;
         }
-        // A condition sees as well; one that may not have held only needs the write to stay.
+        // A condition that held observes its value. Any other only keeps the write in the search.
         let expected = match touch.expect {
             Some(Expect::Value(value)) if touch.held == Some(true) => Some((value, touch.ended)),
             Some(Expect::Value(value)) => Some((value, NEVER)),
@@ -76,7 +74,7 @@ fn relevant<'h>(key: &Key<'h>) -> Vec<Touch<'h>> {
         Some(Expect::Revision(revision)) => revision > 0 && key.timeline.get(revision).is_none(),
         _ => false,
     };
-    // A removal found a value; unless the last version that is known is one, it was an unseen one.
+    // A delete found a value. Unless the last known version has one, an unobserved write set it.
     let is_explained = |revision: u64| {
         let before = key.timeline.range(..revision).next_back();
         !key.timeline.may_be_removed(NEVER)
@@ -108,14 +106,14 @@ fn relevant<'h>(key: &Key<'h>) -> Vec<Touch<'h>> {
 }
 
 fn finding(view: &View, name: &str, touches: &[Touch], attempt: &Attempt) -> Finding {
-    /// More operations than this do not help a reader.
+    /// The maximum number of operations in the message.
     const SHOWN: usize = 5;
     let mut state = State::ABSENT;
     for number in &attempt.order {
         state = state.after(&touches[*number]).unwrap_or(state);
     }
     let numbers = |some: &[usize]| some.iter().map(|at| touches[*at].operation).collect::<Vec<_>>();
-    // The one that ends first must have its place by now.
+    // Start with the operation that completes first, which must be linearized by now.
     let stuck: Vec<usize> = numbers(&attempt.stuck).into_iter().rev().collect();
     let shown: Vec<String> = stuck.iter().take(SHOWN).map(|number| view.tell(*number)).collect();
     let what = format!(

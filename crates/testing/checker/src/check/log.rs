@@ -1,7 +1,6 @@
-//! The log: does it have every write that was answered, and no other?
+//! Checks that the committed log has every acknowledged write and no unexplained one.
 //!
-//! An answer says which entry its write is. So a write that was lost is found here even if others
-//! replaced it before anybody read it.
+//! A response identifies its entry, so this finds a lost write even if it was never read.
 
 use crate::entries::Entry;
 use crate::operation::Operation;
@@ -25,7 +24,7 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
             let entry = log.entries.get(&(shard, index));
             let is_known = log.has_all(shard, index, index);
             if is_known && !entry.is_some_and(|entry| fits(entry, operation, &owners)) {
-                let what = format!("entry {index} of shard {shard} is another one");
+                let what = format!("entry {index} of shard {shard} belongs to another write");
                 let what = format!("{what}: {}", view.tell(number));
                 findings.push(Finding::new("lost write", what, vec![number]));
             }
@@ -39,7 +38,7 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
     findings
 }
 
-/// Whether an entry can be that of a write.
+/// Whether the entry could belong to this write.
 fn fits(entry: &Entry, operation: &Operation, owners: &Owners) -> bool {
     let [step] = &operation.request.steps[..] else { return !entry.key_hashes.is_empty() };
     let name = owners.name(&step.key);

@@ -1,13 +1,11 @@
-//! Where values come from: everything that is seen was written, and as often as it was written.
+//! Checks that every observed value was written, and applied no more often than requested.
 //!
-//! The anomalies have the names of Adya ("Weak Consistency", 1999) where he has one:
+//! The anomalies, with Adya's names ("Weak Consistency", 1999) where they exist:
 //!
-//! - **G1a**, an aborted read: a write that was said not to be applied was seen. Either the word of
-//!   the node was untrue, or the client made too much of it.
-//! - **G1b**, an intermediate read: a value was seen that its own request had already replaced.
-//! - a value that no request wrote, or that was seen before it was asked for,
-//! - a write that was applied more often than it was asked for: at two revisions, or twice in a
-//!   list.
+//! - **G1a**, aborted read: a failed write was observed, so the node or the client misreported it.
+//! - **G1b**, intermediate read: a value was observed that its own transaction overwrote.
+//! - A value was never written, or was observed before its write was invoked.
+//! - A write was duplicated: it appears at two revisions, or twice in a list.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -20,7 +18,7 @@ use crate::view::{Key, View};
 pub(crate) fn check(view: &View) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, key) in &view.keys {
-        // Sums have no single origin: the check of counters has them.
+        // A sum has no single writer. The counter check covers these keys.
         if key.touches.iter().any(|touch| matches!(touch.action, Action::Add(_))) {
             continue;
         }
@@ -41,14 +39,14 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
     findings
 }
 
-/// Who wrote, or wanted to write, each number.
+/// The attempted writes of each value.
 struct Writers<'a, 'h> {
     of: HashMap<i64, Vec<&'a Touch<'h>>>,
-    /// Numbers that a later step of the same request replaced, with the operation.
+    /// Intermediate values, each with the operation that overwrote its own write.
     replaced: HashMap<i64, usize>,
 }
 
-/// The name of an anomaly, what it is, and the other operation.
+/// An anomaly's name, its description, and the other operation involved.
 type Wrong = (&'static str, String, Option<usize>);
 
 impl<'a, 'h> Writers<'a, 'h> {
@@ -67,13 +65,13 @@ impl<'a, 'h> Writers<'a, 'h> {
         writers
     }
 
-    /// Those that may have written the number.
+    /// Returns the writes of this value that may have been applied.
     fn able(&self, value: i64) -> impl Iterator<Item = &'a Touch<'h>> {
         let all = self.of.get(&value).into_iter().flatten().copied();
         all.filter(|touch| is_able(touch))
     }
 
-    /// What is wrong with what an operation saw; `news` is what others had not seen before.
+    /// Returns the anomaly in an observation, if any. `news` holds the values not yet checked.
     fn wrong(&self, seen: &Touch, news: &[i64]) -> Option<Wrong> {
         for value in news {
             if self.able(*value).any(|writer| writer.begun <= seen.ended) {
@@ -82,18 +80,18 @@ impl<'a, 'h> Writers<'a, 'h> {
             return Some(match self.of.get(value).and_then(|writers| writers.first()) {
                 None => ("value from nowhere", format!("{value} was never written"), None),
                 Some(writer) if is_able(writer) => {
-                    let what = format!("{value} was seen before it was asked for");
+                    let what = format!("{value} was observed before its write was invoked");
                     ("read of the future", what, Some(writer.operation))
                 }
                 Some(writer) => {
-                    let what = format!("{value} was said not to be applied, and is seen");
+                    let what = format!("{value} was observed although its write failed");
                     ("G1a", what, Some(writer.operation))
                 }
             });
         }
         let last = seen.content.elements().last()?;
         let writer = self.replaced.get(last).filter(|writer| **writer != seen.operation)?;
-        let what = format!("{last} was seen, which its own request replaced");
+        let what = format!("{last} is an intermediate value of its transaction");
         Some(("G1b", what, Some(*writer)))
     }
 }
@@ -102,9 +100,9 @@ fn is_able(touch: &Touch) -> bool {
     matches!(touch.effect, Effect::Wrote | Effect::MayWrite)
 }
 
-/// The writes that were applied more often than they were asked for.
+/// Finds writes that were applied more often than requested.
 fn repeated(view: &View, name: &str, key: &Key, writers: &Writers) -> Vec<Finding> {
-    /// How often a number was written, and an operation that saw it.
+    /// For each value, how often it was applied and an operation that shows this.
     type Times = BTreeMap<i64, (usize, Option<usize>)>;
     let mut times = Times::new();
     for (_, version) in key.timeline.range(..) {
@@ -119,7 +117,7 @@ fn repeated(view: &View, name: &str, key: &Key, writers: &Writers) -> Vec<Findin
     });
     let mut lists: Vec<(usize, &[i64])> = lists.collect();
     lists.sort_by_key(|(_, list)| std::cmp::Reverse(list.len()));
-    // Most lists are the beginning of the longest one.
+    // Most lists are prefixes of the longest one.
     lists.dedup_by(|(_, short), (_, long)| long.starts_with(short));
     for (seen, list) in lists {
         let mut sorted = list.to_vec();

@@ -1,4 +1,4 @@
-//! Pages of scans, and which keys they speak of.
+//! Scan pages and the key ranges that they cover.
 
 use std::collections::HashSet;
 use std::ops::Bound;
@@ -7,25 +7,25 @@ use crate::operation::Operation;
 use crate::request::Scan;
 use crate::view::{Key, View};
 
-/// A page of a scan: what was answered, and for which keys.
+/// A scan page that received a response.
 pub(super) struct Page<'h> {
-    /// The number of the operation.
+    /// The operation's index.
     pub(super) number: usize,
     pub(super) operation: &'h Operation,
     scan: &'h Scan,
-    /// The keys that are in it.
+    /// The keys returned.
     pub(super) keys: HashSet<&'h str>,
-    /// The last key that it speaks of; none if it goes to the end.
+    /// The last key covered, or `None` for the final page.
     last: Option<&'h str>,
 }
 
-/// All pages of a history, ordered by their beginning.
+/// Returns all pages of a history in invocation order.
 pub(super) fn pages<'h>(view: &View<'h>) -> Vec<Page<'h>> {
     let operations = view.history.operations.iter().enumerate();
     let pages = operations.filter_map(|(number, operation)| {
         let (scan, answer) = (operation.request.scan.as_ref()?, operation.answer()?);
         let keys: HashSet<&str> = answer.rows().map(|row| row.key.as_str()).collect();
-        // A page with more to come and no row speaks of nothing.
+        // An empty page that is not the last covers no keys.
         let last = answer.more.then(|| keys.iter().max().copied().unwrap_or_default());
         Some(Page { number, operation, scan, keys, last })
     });
@@ -33,7 +33,7 @@ pub(super) fn pages<'h>(view: &View<'h>) -> Vec<Page<'h>> {
 }
 
 impl<'h> Page<'h> {
-    /// The keys that are not in the page, and would be if they had been there.
+    /// Returns the known keys in the page's range that it did not return.
     pub(super) fn without<'v>(
         &'v self,
         view: &'v View<'h>,

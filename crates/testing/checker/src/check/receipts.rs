@@ -1,12 +1,10 @@
-//! Receipts: does an answer claim more than was true?
+//! Checks the guarantees that receipts claim.
 //!
-//! - The level is at least the one asked for, and a bounded read is no older than was asked.
-//! - **An age is true.** An answer that is at most *a* old, and began at *t*, reflects at least
-//!   every index of its shard that any client had seen by *t − a*. For linearizable answers *a* is
-//!   0.
-//! - **A replica does not go back** while its process lives.
-//! - An entry of the log is the answer to one write, terms do not fall along the log, and a session
-//!   gives a sequence to one write.
+//! - The delivered level and staleness bound are at least as strong as requested.
+//! - A response with age bound *a*, invoked at *t*, reflects every index of its shard that any
+//!   client had observed by *t − a*. For linearizable responses, *a* is 0.
+//! - A replica's index never decreases between restarts.
+//! - Each log entry and each write id belongs to one write, and terms never decrease along the log.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -20,7 +18,7 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
     check_request(view, &mut findings);
     check_entries(view, &mut findings);
     let (mut shards, mut replicas) = (Groups::new(), Groups::new());
-    // When the process of each node ended.
+    // The times at which each node's process exited.
     let mut ends: HashMap<u64, Vec<u64>> = HashMap::new();
     for fault in &view.history.faults {
         fault.restarts.iter().for_each(|node| ends.entry(*node).or_default().push(fault.at));
@@ -32,17 +30,17 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
             };
             let (begun, ended) = (operation.begun, operation.ended);
             let age = if level.is_strong() { Some(0) } else { age_ns };
-            // Without a known age it claims nothing, but others are held to what it has seen.
+            // Without an age bound a response claims nothing, but it still constrains others.
             let since = age.map_or(0, |age| begun.saturating_sub(age));
             let shown = part.seen();
             let seen = Seen { since, ended, index, shown, operation: number };
             shards.entry((shard, 0, 0)).or_default().push(seen);
             let ends = ends.get(&node).map_or(&[][..], |ends| ends);
             let lives = |moment| ends.partition_point(|end| *end <= moment);
-            // An answer that lived through an end may come from before or after it.
+            // An operation that spans a restart may have been served before or after it.
             let life = lives(begun);
             let since = if life == lives(ended) { begun } else { 0 };
-            // What is being applied is seen by rows and scans a moment before receipts speak of it.
+            // Rows and scans can expose an entry just before other receipts reflect it.
             let shown = if operation.request.scan.is_some() { 0 } else { index };
             let seen = Seen { since, shown, ..seen };
             replicas.entry((shard, node, life)).or_default().push(seen);
@@ -59,21 +57,21 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
     findings
 }
 
-/// What was seen by shard, node and life of its process.
+/// Observations by shard, node and process incarnation.
 type Groups = BTreeMap<(u64, u64, usize), Vec<Seen>>;
 
-/// The index that an answer claims, and the moment whose state it claims to reflect.
+/// The index of a response, and the time as of which it claims to be current.
 #[derive(Clone, Copy)]
 struct Seen {
     since: u64,
     ended: u64,
     index: u64,
-    /// What it proves to have been there when it ended.
+    /// The index that the response proves was reached by its completion.
     shown: u64,
     operation: usize,
 }
 
-/// The answers that show less than others had shown before the moment that they claim to reflect.
+/// Finds responses that lag behind an index observed before the time that they claim to reflect.
 fn too_old(
     view: &View,
     anomaly: &'static str,
@@ -83,7 +81,7 @@ fn too_old(
     let mut known: Vec<(u64, u64, usize)> =
         seen.iter().map(|seen| (seen.ended, seen.shown, seen.operation)).collect();
     known.sort_unstable();
-    // From here on: the highest index up to each moment, and who saw it.
+    // Convert to a running maximum, with the operation that observed it.
     let mut highest = (0, 0);
     for (_, index, operation) in &mut known {
         highest = highest.max((*index, *operation));
@@ -103,17 +101,17 @@ fn too_old(
     findings
 }
 
-/// What was delivered is what was asked for.
+/// Checks the delivered level and age against the request.
 fn check_request(view: &View, findings: &mut Vec<Finding>) {
     for (number, operation) in view.history.operations.iter().enumerate() {
         let request = &operation.request;
         for receipt in operation.receipts() {
             let what = if !receipt.level.satisfies(request.level) {
-                format!("{} was asked for, {} delivered", request.level, receipt.level)
+                format!("requested {}, delivered {}", request.level, receipt.level)
             } else if let (Level::Bounded, Some(most)) = (receipt.level, request.max_age_ns)
                 && receipt.age_ns.is_none_or(|age| age > most)
             {
-                format!("at most {most} ns old was asked for, {:?} ns delivered", receipt.age_ns)
+                format!("requested an age of at most {most} ns, delivered {:?} ns", receipt.age_ns)
             } else {
                 continue;
             };
@@ -123,7 +121,7 @@ fn check_request(view: &View, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Entries, terms and sequences of writes.
+/// Checks that entries and write ids are unique, and that terms are monotonic.
 fn check_entries(view: &View, findings: &mut Vec<Finding>) {
     let mut entries: BTreeMap<(u64, u64), (u64, usize)> = BTreeMap::new();
     let mut sequences: HashMap<&str, usize> = HashMap::new();

@@ -1,17 +1,15 @@
-//! The four guarantees of a session (Terry and others, "Session Guarantees for Weakly Consistent
-//! Replicated Data", 1994). Each process is a session, and each of its answers must fit those
-//! before:
+//! Checks the four session guarantees (Terry et al., "Session Guarantees for Weakly Consistent
+//! Replicated Data", 1994). Each process is a session.
 //!
-//! | before | now | guarantee |
+//! | Earlier | Later | Guarantee |
 //! |---|---|---|
 //! | write | read | read your writes |
 //! | read | read | monotonic reads |
 //! | write | write | monotonic writes |
 //! | read | write | writes follow reads |
 //!
-//! They are checked by the revision of each key, and by the index of each shard. Stale and bounded
-//! reads promise none of this, and are left out; a session read must carry the token of everything
-//! else that its process has seen.
+//! They are checked per key by revision, and per shard by index. Stale and bounded reads are
+//! exempt. A session read must carry a token that covers everything else its process has seen.
 
 use std::collections::HashMap;
 
@@ -21,7 +19,7 @@ use crate::report::Finding;
 use crate::touch::{Effect, Touch};
 use crate::view::{Key, View};
 
-/// Where a session is: a revision or an index, the operation that saw it, and whether it wrote.
+/// A session's position: a revision or index, the operation that saw it, and whether that wrote.
 type Place = (u64, usize, bool);
 
 pub(crate) fn check(view: &View) -> Vec<Finding> {
@@ -48,7 +46,7 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
     findings
 }
 
-/// Whether reads of this level keep the guarantees.
+/// Whether this level provides the session guarantees.
 fn keeps(level: Level) -> bool {
     level.is_strong() || level == Level::Session
 }
@@ -66,7 +64,7 @@ fn finding(view: &View, what: &str, before: Place, now: Place) -> Finding {
 
 fn check_key(view: &View, name: &str, key: &Key, findings: &mut Vec<Finding>) {
     let mut places: HashMap<u64, Place> = HashMap::new();
-    // What was decided after the run may have happened after what the session did next.
+    // A write resolved from the log may have taken effect after the session's next operation.
     let in_time = |touch: &&Touch| touch.is_answered() && touch.ended != NEVER;
     for touch in key.touches.iter().filter(in_time) {
         let operation = &view.history.operations[touch.operation];
@@ -75,10 +73,10 @@ fn check_key(view: &View, name: &str, key: &Key, findings: &mut Vec<Finding>) {
         let wrote = touch.effect == Effect::Wrote;
         let before = places.entry(operation.process).or_insert((0, touch.operation, wrote));
         let fits = match (wrote, revision) {
-            // The order of versions has something to say to this.
+            // The version-order check reports this.
             (true, 0) => true,
             (true, _) => revision > before.0,
-            // Absent at some moment since then?
+            // The key must have been absent at some point since.
             (false, 0) => {
                 key.timeline.may_be_removed(touch.ended)
                     || key.timeline.absent_from(before.0).is_some()

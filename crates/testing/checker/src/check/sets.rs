@@ -1,9 +1,7 @@
-//! Sets: the elements are keys that are put and never removed, and scans read them.
+//! Checks grow-only sets, like Jepsen's `set-full`. The elements are keys that are never deleted.
 //!
-//! An element is known to be there from the first moment at which its put had been answered, or a
-//! read had seen it. Every linearizable scan that begins later must have it. Elements do not depend
-//! on each other, since a scan is one moment in each shard and not over all of them. Jepsen calls
-//! this check `set-full`.
+//! Once an element's put is acknowledged or a read has observed it, every later linearizable scan
+//! must return it. Elements are checked independently, because a scan is atomic only per shard.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -43,7 +41,7 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
     findings.collect()
 }
 
-/// The operation that is the first to know that the element is there.
+/// Returns the first operation to prove that the element exists.
 fn first_known<'a, 'h>(key: &'a Key<'h>) -> Option<&'a Touch<'h>> {
     if key.touches.iter().any(|touch| touch.action == Action::Delete) {
         return None;

@@ -1,13 +1,12 @@
-//! Snapshots: does each answer show its shard as its receipt says?
+//! Checks that each response matches its shard's state at the index in its receipt.
 //!
-//! Revisions are log indexes, so the state at an index is known: of each key the last version up to
-//! it. What an answer promises depends on what was asked, and not on the read level:
+//! Revisions are log indexes, so the state at any index is known. The guarantee depends on the kind
+//! of request, not on the read level:
 //!
-//! - **A write** is the entry at the index of its receipt.
-//! - **A transaction, and a page of a scan,** are one moment of each shard: they show every key as
-//!   of that index, and a page leaves out only those that were absent then.
-//! - **A read of a single key,** alone or with others, shows what its replica had applied when it
-//!   came to the key: the state at that index, or a later one.
+//! - **A write** is the entry at that index.
+//! - **A transaction or scan page** is a snapshot of each shard at that index. A page omits only
+//!   the keys that were absent then.
+//! - **A get or multi-get** returns each key as of that index or a later one.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -21,7 +20,7 @@ use super::page::pages;
 
 pub(crate) fn check(view: &View) -> Vec<Finding> {
     let mut findings = Vec::new();
-    // The shards that each key has been in, as answers show them.
+    // The shards that have owned each key, according to receipts.
     let mut shards: HashMap<&str, BTreeSet<u64>> = HashMap::new();
     for (name, key) in &view.keys {
         let shown = key.touches.iter().filter(|touch| touch.revision.is_some());
@@ -41,7 +40,7 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
             }
         }
     }
-    // Which receipt of a joined scan speaks of an absent key is not known.
+    // In a multi-page scan, an absent key cannot be attributed to a receipt.
     for page in pages(view).into_iter().filter(|page| page.operation.is_one_moment()) {
         let receipts: HashMap<u64, &Receipt> =
             page.operation.receipts().map(|receipt| (receipt.shard, receipt)).collect();
@@ -55,8 +54,8 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
     findings
 }
 
-/// A finding if the key was not at this revision at the index of the receipt, nor later if that is
-/// enough; 0 = absent.
+/// Returns a finding unless the key had revision `seen` (0 if absent) at the receipt's index, or at
+/// a later index where that is allowed.
 fn wrong(
     view: &View,
     name: &str,

@@ -1,18 +1,17 @@
-//! Transactions: does one order explain requests with several keys?
+//! Checks multi-key requests for strict serializability.
 //!
-//! The method is that of Elle (Kingsbury and Alvaro, "Elle: Inferring Isolation Anomalies from
-//! Experimental Observations", 2020). The order of the versions of each key is known: from the
-//! lists that reads see, or from revisions. From it follows which request depends on which:
+//! This follows Elle (Kingsbury and Alvaro, "Elle: Inferring Isolation Anomalies from Experimental
+//! Observations", 2020). Observed lists or revisions give each key's version order, and with it the
+//! dependencies from one transaction to another:
 //!
-//! - **ww**: the other wrote the next version,
-//! - **wr**: the other read the version that this one wrote,
-//! - **rw**: the other wrote the version after the one that this one read.
+//! - **ww**: the second overwrote the version that the first wrote.
+//! - **wr**: the second read the version that the first wrote.
+//! - **rw**: the second overwrote the version that the first read.
 //!
-//! A cycle of dependencies has no order. Its name is that of Adya ("Weak Consistency", 1999), by
-//! the dependencies that it needs: **G0** only ww; **G1c** ww and wr; **G-single** one rw; **G2**
-//! several. If a cycle exists only because of time (a request depends on all that had ended when
-//! it began), the name ends in `-realtime`: the history is serializable, and not strictly so. G1a
-//! and G1b are found by the check of origins. One cycle is reported, of the worst kind.
+//! A dependency cycle is an anomaly, named as by Adya ("Weak Consistency", 1999): **G0** has only
+//! ww edges, **G1c** ww and wr, **G-single** one rw, and **G2** several. A cycle that needs
+//! real-time edges gets the suffix `-realtime`; such a history is serializable, but not strictly.
+//! One cycle of the most severe kind is reported. The `origins` check finds G1a and G1b.
 
 mod cycle;
 mod graph;
@@ -24,7 +23,7 @@ use cycle::find;
 use graph::{Dependency, Graph, Node};
 
 pub(crate) fn check(view: &View) -> Vec<Finding> {
-    // One key at a time is the matter of the other checks.
+    // The other checks cover single-key histories.
     if view.history.operations.iter().all(|operation| operation.request.steps.len() < 2) {
         return Vec::new();
     }
@@ -39,7 +38,7 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
 
 fn worst(view: &View, graph: &Graph, timed: bool) -> Option<Finding> {
     use Dependency::{ReadWrite, Time, WriteRead, WriteWrite};
-    /// The name, the same with time, a dependency that the cycle has, and the others it may have.
+    /// The name, the real-time name, the required edge and the other edges allowed.
     type Kind = (&'static str, &'static str, Dependency, &'static [Dependency]);
     const KINDS: [Kind; 4] = [
         ("G0", "G0-realtime", WriteWrite, &[WriteWrite, Time]),
@@ -52,7 +51,7 @@ fn worst(view: &View, graph: &Graph, timed: bool) -> Option<Finding> {
         let mut what = String::new();
         let mut operations = Vec::new();
         for (node, edge) in &cycle {
-            // Moments stand between two operations, of which one had ended when the other began.
+            // Skip the auxiliary nodes of real-time edges.
             if let Node::Operation(number) = graph.node(*node) {
                 let key = edge.key.map_or(String::new(), |key| format!(" of {key}"));
                 what += &format!("{} —{}{key}→ ", view.tell(number), edge.dependency);

@@ -1,17 +1,15 @@
-//! The order of versions: is each key linearizable, given that revisions name the order?
+//! Checks each key for linearizability, using revisions as the version order.
 //!
-//! In general an order that explains a history must be searched for, which takes exponential time
-//! (Gibbons and Korach, "Testing Shared Memories", 1997). Here each answer names the place of its
-//! write in the order of its key, so what is left to check is that
+//! In general this needs an exponential search (Gibbons and Korach, "Testing Shared Memories",
+//! 1997). Revisions fix the order of writes, so it is enough to check in O(n log n) that:
 //!
-//! - a place has one write, and everybody sees its value there,
-//! - a condition held at the place before,
-//! - places agree with time: an operation that begins after another has ended takes no earlier one.
+//! - each revision has one write, and all reads of it return that write's value;
+//! - each condition held at the preceding revision;
+//! - revisions respect real-time order.
 //!
-//! Sorted by place, with reads behind their write, all operations then make sense one by one. This
-//! takes O(n log n). Reads of an absent key name no place; they get the first one that time allows,
-//! which is the best for all that follow. Where a removal has no answer, that time is not known,
-//! and a stale read may pass here that the search for an order finds.
+//! A read of an absent key has no revision. It gets the earliest position that real time allows,
+//! which constrains later operations least. After an indeterminate delete that position is unknown,
+//! so this check can miss a stale read that the linearizability search finds.
 
 use std::collections::{HashMap, HashSet};
 
@@ -37,7 +35,7 @@ struct Register<'a, 'h> {
     view: &'a View<'h>,
     name: &'a str,
     key: &'a Key<'h>,
-    /// The revision of each write, also of those without an answer, if their value was seen.
+    /// The revision of each write, including indeterminate ones whose value was observed.
     places: HashMap<usize, u64>,
     findings: &'a mut Vec<Finding>,
 }
@@ -54,7 +52,7 @@ impl<'a, 'h> Register<'a, 'h> {
         Register { view, name, key, places: places.collect(), findings }
     }
 
-    /// Adds a finding about an operation, and maybe another one.
+    /// Reports a finding about one or two operations.
     fn wrong(&mut self, anomaly: &'static str, what: &str, touch: &Touch, other: Option<usize>) {
         let mut text = format!("{}: {what}: {}", self.name, self.view.tell(touch.operation));
         let other = other.filter(|other| *other != touch.operation);
@@ -65,7 +63,7 @@ impl<'a, 'h> Register<'a, 'h> {
         self.findings.push(Finding::new(anomaly, text, operations));
     }
 
-    /// Each revision has one write and one value.
+    /// Checks that each revision has one write and one value.
     fn check_places(&mut self) {
         for touch in self.key.touches.iter().filter(|touch| touch.is_answered()) {
             let Some(revision) = touch.revision else { continue };
@@ -89,13 +87,13 @@ impl<'a, 'h> Register<'a, 'h> {
         }
     }
 
-    /// A condition held at the revision before; one that is said to be false was false.
+    /// Checks that conditions were evaluated correctly.
     fn check_conditions(&mut self) {
         let is_unplaced = |touch: &&Touch| {
             touch.effect == Effect::MayWrite && !self.places.contains_key(&touch.operation)
         };
         let unplaced = self.key.touches.iter().filter(is_unplaced);
-        // What unseen writes may have left in between; none is a removal or an increment.
+        // Values that unobserved writes may have set. `None` stands for a delete or increment.
         let unseen: HashSet<Option<i64>> = unplaced.map(Touch::writes).collect();
         for touch in &self.key.touches {
             let Some(expect) = touch.expect else { continue };
@@ -130,8 +128,8 @@ impl<'a, 'h> Register<'a, 'h> {
         }
     }
 
-    /// Who begins after another has ended sees at least what that one saw, and writes after it.
-    /// What was not answered may take its place at any time after its beginning.
+    /// Checks that no operation is ordered before one that completed before it was invoked. An
+    /// indeterminate write may take effect at any time after its invocation.
     fn check_time(&mut self) {
         let key = self.key;
         let touches: Vec<&Touch> = key.touches.iter().filter(|touch| touch.strong).collect();
@@ -142,10 +140,10 @@ impl<'a, 'h> Register<'a, 'h> {
                 moments.push((touch.ended, true, number));
             }
         }
-        // Of one nanosecond, beginnings come first: these operations overlap.
+        // On equal timestamps, invocations sort first, so the operations count as concurrent.
         moments.sort_unstable();
         let mut places = vec![0; touches.len()];
-        // The latest place that an operation took that has ended by now, and that operation.
+        // The highest revision among the operations completed so far, and that operation.
         let mut floor = (0, None);
         for (_, is_end, number) in moments {
             let touch = touches[number];
@@ -164,17 +162,17 @@ impl<'a, 'h> Register<'a, 'h> {
                 },
             };
             if touch.effect == Effect::Saw && places[number] < floor.0 {
-                let what = format!("revision {} was there before this began", floor.0);
+                let what = format!("revision {} existed before the invocation", floor.0);
                 self.wrong("stale read", &what, touch, floor.1);
             } else if touch.effect != Effect::Saw && places[number] <= floor.0 {
-                let what = format!("it went before revision {}, which was there", floor.0);
+                let what = format!("ordered before the existing revision {}", floor.0);
                 self.wrong("write in the past", &what, touch, floor.1);
             }
         }
     }
 }
 
-/// Whether a condition held in the state that a refused write saw, as far as that is shown.
+/// Whether the state reported with a failed condition actually satisfies it.
 fn holds(expect: Expect, saw: &Touch) -> bool {
     match expect {
         Expect::Absent => saw.revision == Some(0) || *saw.content == Content::Absent,

@@ -1,4 +1,4 @@
-//! Histories in EDN, the notation of Clojure, as Jepsen writes them: a map on each line.
+//! Exports histories in Jepsen's EDN format, one map per line.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -10,14 +10,14 @@ use crate::touch::{Effect, Touch};
 use crate::value::{Content, Value};
 use crate::view::View;
 
-/// An operation as Jepsen knows it.
+/// A Jepsen operation.
 struct Line {
-    /// Its number in the history.
+    /// Its index in the history.
     operation: usize,
     /// `read`, `write`, `cas` or `txn`.
     f: &'static str,
     asked: String,
-    /// How it ended: `ok`, `fail` or `info`, and with what value.
+    /// The completion type (`ok`, `fail` or `info`) and value.
     ended: (&'static str, String),
 }
 
@@ -35,7 +35,7 @@ fn edn(content: &Content) -> String {
 fn write(history: &History, lines: Vec<Line>, mut out: impl Write) -> io::Result<()> {
     let processes = history.operations.iter().map(|operation| operation.process + 1);
     let processes = processes.max().unwrap_or_default();
-    // In Jepsen a process whose operation has no outcome ends, and another one takes its place.
+    // Jepsen retires a process after an `info` and continues under a new process number.
     let mut replaced: HashMap<u64, u64> = HashMap::new();
     let mut events: Vec<(u64, &str, u64, &str, String)> = Vec::new();
     for Line { operation, f, asked, ended: (kind, value) } in lines {
@@ -59,15 +59,14 @@ fn write(history: &History, lines: Vec<Line>, mut out: impl Write) -> io::Result
     Ok(())
 }
 
-/// Writes what was done to one key for [Knossos](https://github.com/jepsen-io/knossos), as
-/// operations of its `cas-register`: `read`, `write`, and `cas` with the old and the new value.
+/// Writes one key's operations for the `cas-register` model of
+/// [Knossos](https://github.com/jepsen-io/knossos).
 ///
-/// Revisions are translated into the values that they had. A removal writes `nil`; a false
-/// condition is a read of what was there. Reads that are not linearizable are left out.
+/// Revisions are translated to values. A delete writes `nil`, and a failed condition becomes a
+/// read. Non-linearizable reads are omitted.
 ///
 /// # Errors
-/// Those of the writer; and `InvalidInput` if the key is not a register, since something was added
-/// or appended to it.
+/// Fails if writing fails, or with `InvalidInput` if the key has increments or appends.
 pub fn knossos(history: &History, key: &str, out: impl Write) -> io::Result<()> {
     let view = View::of(history);
     let Some(register) = view.keys.get(key) else { return Ok(()) };
@@ -95,7 +94,7 @@ pub fn knossos(history: &History, key: &str, out: impl Write) -> io::Result<()> 
         let (f, asked, shown) = match (value, expected) {
             (None, _) if touch.content.is_hidden() => continue,
             (None, _) => ("read", "nil".to_owned(), edn(touch.content)),
-            // Where the old value is not known, the write allows more than there was.
+            // If the expected value is unknown, a plain write is a safe relaxation.
             (Some(value), None) => ("write", value.clone(), value),
             (Some(value), Some(old)) => {
                 let both = format!("[{} {value}]", edn(&old));
@@ -118,14 +117,13 @@ fn kind(touch: &Touch) -> &'static str {
     }
 }
 
-/// Writes requests as transactions for [Elle](https://github.com/jepsen-io/elle): its `list-append`
-/// if the history has appends, else its `rw-register`.
+/// Writes transactions for [Elle](https://github.com/jepsen-io/elle): for `list-append` if the
+/// history has appends, and otherwise for `rw-register`.
 ///
-/// Requests with anything but gets, puts and appends are left out, and so are reads that are not
-/// linearizable. Conditions are not shown.
+/// Omits conditions, non-linearizable reads, and requests with anything but gets, puts and appends.
 ///
 /// # Errors
-/// Those of the writer.
+/// Fails if writing fails.
 pub fn elle(history: &History, out: impl Write) -> io::Result<()> {
     let mut lines = Vec::new();
     for (number, operation) in history.operations.iter().enumerate() {

@@ -1,26 +1,26 @@
-//! The time of a run, which all charts share.
+//! The time axis that all charts share.
 
 use crate::history::History;
 use crate::operation::{NEVER, Operation};
 
-/// How wide the whole run is in the coordinates of all charts.
+/// The width of the whole run in chart coordinates.
 pub(super) const WIDTH: f64 = 100_000.0;
 
-/// The time from 0 to the last event, in nanoseconds, and the unit in which it is written.
+/// The run's duration in nanoseconds, and its display unit.
 pub(super) struct Axis {
     pub(super) end: u64,
     pub(super) unit: &'static str,
     unit_ns: u64,
 }
 
-/// The smallest of 1, 2, 5, 10, 20, 50 … that is not less.
+/// Rounds up to 1, 2 or 5 times a power of ten.
 pub(super) fn nice(least: f64) -> f64 {
     let power = 10_f64.powf(least.log10().floor());
     let steps = [1.0, 2.0, 5.0].map(|step| step * power);
     steps.into_iter().find(|step| *step >= least).unwrap_or(10.0 * power)
 }
 
-/// How many digits after the point a number needs to differ from another this far away.
+/// Returns the decimal places needed to distinguish numbers this far apart.
 pub(super) fn digits(apart: f64) -> usize {
     (-apart.log10()).ceil().max(0.0) as usize
 }
@@ -39,7 +39,7 @@ impl Axis {
         Axis { end, unit, unit_ns }
     }
 
-    /// Where a moment is, or how wide a time is, to a ten-millionth of the run.
+    /// Converts a time or duration to chart coordinates, to a ten-millionth of the run.
     pub(super) fn x(&self, time: u64) -> f64 {
         (time as f64 / self.end as f64 * WIDTH * 100.0).round() / 100.0
     }
@@ -49,20 +49,20 @@ impl Axis {
         self.end as f64 / self.unit_ns as f64
     }
 
-    /// When an operation ended; one that never did is under way until the end of the run.
+    /// Returns an operation's completion time, capped at the end of the run.
     pub(super) fn ended(&self, operation: &Operation) -> u64 {
         operation.ended.min(self.end)
     }
 
-    /// A moment with its unit, written so that it differs from one that is so far away.
+    /// Formats a time with a resolution of `apart`.
     pub(super) fn moment(&self, time: u64, apart: u64) -> String {
         let [time, apart] = [time, apart.max(1)].map(|time| time as f64 / self.unit_ns as f64);
         format!("{time:.*} {}", digits(apart), self.unit)
     }
 
-    /// Round moments for the axis: where they are, and their labels.
+    /// Returns the positions and labels of the ticks.
     pub(super) fn ticks(&self) -> Vec<(f64, String)> {
-        // The page does the same for a part of the run: `look` in page.js.
+        // `look` in page.js does the same when zoomed in.
         let length = self.length();
         let step = nice(length / 7.0);
         let times = (0..=(length / step) as usize).map(|number| number as f64 * step);
@@ -70,7 +70,7 @@ impl Axis {
         times.map(|time| (time / length * WIDTH, label(time))).collect()
     }
 
-    /// Which of this number of equal parts of the run a moment is in.
+    /// Returns which of `parts` equal buckets contains a time.
     pub(super) fn part(&self, time: u64, parts: usize) -> usize {
         let part = u128::from(time) * parts as u128 / u128::from(self.end);
         (part as usize).min(parts - 1)

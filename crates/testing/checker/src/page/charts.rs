@@ -8,17 +8,17 @@ use super::text::{Escaped, duration, number};
 use crate::history::History;
 use crate::operation::Outcome;
 
-/// What ended in one part of the run.
+/// The operations that completed in one time bucket.
 #[derive(Clone, Default)]
 struct Part {
     failed: usize,
     unknown: usize,
-    /// How long those that were answered took, in nanoseconds, shortest first.
+    /// The sorted latencies of `ok` operations, in nanoseconds.
     answered: Vec<u64>,
 }
 
 impl Part {
-    /// The time within which this share of the answers came.
+    /// Returns a latency quantile.
     fn within(&self, share: f64) -> Option<u64> {
         let last = self.answered.len().checked_sub(1)?;
         Some(self.answered[(last as f64 * share).ceil() as usize])
@@ -32,7 +32,7 @@ struct Parts<'a> {
 
 impl Parts<'_> {
     fn of<'a>(history: &History, axis: &'a Axis) -> Parts<'a> {
-        // A part needs some operations, or its numbers say nothing.
+        // A bucket needs enough operations for meaningful statistics.
         let count = (history.operations.len() / 20).clamp(10, 240);
         let mut parts = vec![Part::default(); count];
         for operation in &history.operations {
@@ -50,17 +50,17 @@ impl Parts<'_> {
         Parts { parts, axis }
     }
 
-    /// Where a part begins.
+    /// Returns the start coordinate of a bucket.
     fn x(&self, part: usize) -> f64 {
         (part as f64 / self.parts.len() as f64 * WIDTH).round()
     }
 
-    /// A count of one part as a rate per second.
+    /// Converts a bucket's count to a rate per second.
     fn rate(&self, count: usize) -> f64 {
         count as f64 * self.parts.len() as f64 * 1e9 / self.axis.end as f64
     }
 
-    /// A line in steps: for each part its height in percent; none leaves a gap.
+    /// Draws a step line from each bucket's height in percent. `None` leaves a gap.
     fn steps(&self, height: impl Fn(&Part) -> Option<f64>) -> String {
         let mut path = String::new();
         let mut last = None;
@@ -80,7 +80,7 @@ impl Parts<'_> {
         path
     }
 
-    /// A bar for each part, from one height to another in percent.
+    /// Draws a bar per bucket between two heights in percent.
     fn bars(&self, height: impl Fn(&Part) -> (f64, f64)) -> String {
         let mut path = String::new();
         for (at, part) in self.parts.iter().enumerate() {
@@ -185,7 +185,7 @@ fn chart(
     writeln!(out, "</svg></div>")
 }
 
-/// Writes both charts, and over them a field for each part of the run with its numbers in words.
+/// Writes the charts, with a tooltip for each bucket.
 pub(super) fn write_charts(out: &mut impl Write, history: &History, axis: &Axis) -> io::Result<()> {
     let parts = Parts::of(history, axis);
     let most = |of: fn(&Part) -> usize| parts.parts.iter().map(of).max().unwrap_or_default();
@@ -197,7 +197,7 @@ pub(super) fn write_charts(out: &mut impl Write, history: &History, axis: &Axis)
     let title = "<b class=ok>Answered</b> operations per second";
     chart(out, ("tall", title), &scale.ticks(), &[("ok", answered)])?;
 
-    // They have a scale of their own: a few among thousands are what one looks for.
+    // Errors get their own scale, so that a few among thousands stay visible.
     let most_lost = most(|part| part.failed + part.unknown);
     if most_lost > 0 {
         let scale = Linear::to(parts.rate(most_lost), 2.0);
@@ -216,7 +216,7 @@ pub(super) fn write_charts(out: &mut impl Write, history: &History, axis: &Axis)
     let shown = parts.parts.iter().flat_map(|part| [part.within(0.5), part.within(1.0)]).flatten();
     let scale = Powers::over(shown);
     let line = |share| parts.steps(|part| part.within(share).map(|time| scale.height(time)));
-    let title = "Time to an answer: <b class=median>median</b>, <b class=p99>p99</b>, \
+    let title = "Latency: <b class=median>median</b>, <b class=p99>p99</b>, \
                  <b class=longest>longest</b>";
     let paths = [("longest", line(1.0)), ("p99", line(0.99)), ("median", line(0.5))];
     chart(out, ("tall", title), &scale.ticks(), &paths)?;

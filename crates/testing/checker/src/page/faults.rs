@@ -8,7 +8,7 @@ use super::text::{Escaped, duration};
 use crate::event::FaultState;
 use crate::history::History;
 
-/// A fault from when it was installed until it was undone.
+/// The interval during which a fault was active.
 pub(super) struct Band<'h> {
     kind: &'h str,
     target: &'h str,
@@ -17,8 +17,8 @@ pub(super) struct Band<'h> {
     to: Option<u64>,
 }
 
-/// What was installed, in the order of time. Kinds of which none was ever undone are moments; what
-/// is left of the others lasts until the end of the run.
+/// Returns the injected faults in time order. A kind that was never healed is drawn as an instant;
+/// any other unhealed fault lasts until the end of the run.
 pub(super) fn bands<'h>(history: &'h History, axis: &Axis) -> Vec<Band<'h>> {
     let undone = history.faults.iter().filter(|fault| fault.state == FaultState::Undone);
     let lasting: BTreeSet<&str> = undone.map(|fault| fault.kind.as_str()).collect();
@@ -53,14 +53,14 @@ pub(super) fn write_bands(out: &mut impl Write, bands: &[Band], axis: &Axis) -> 
     Ok(())
 }
 
-/// Writes a lane for each kind of fault, with the target of each; more than one where they overlap.
+/// Writes a lane per fault kind, with extra lanes where faults overlap.
 pub(super) fn write_lanes(out: &mut impl Write, bands: &[Band], axis: &Axis) -> io::Result<()> {
-    /// In more lanes than this, faults of one kind are drawn over each other.
+    /// Beyond this many lanes, faults of one kind are drawn on top of each other.
     const LANES_MAX: usize = 6;
     let mut kinds: BTreeMap<&str, Vec<Vec<&Band>>> = BTreeMap::new();
     for band in bands {
         let lanes = kinds.entry(band.kind).or_default();
-        // A moment needs a little room, or one would hide the next.
+        // Give an instant some width, so that it does not hide the next one.
         let end = |last: &Band| last.to.unwrap_or(last.from + axis.end / 200);
         let free = lanes.iter().position(|lane| lane.last().is_none_or(|l| end(l) <= band.from));
         match free {
@@ -74,7 +74,7 @@ pub(super) fn write_lanes(out: &mut impl Write, bands: &[Band], axis: &Axis) -> 
             let label = if number == 0 { kind } else { "" };
             write!(out, "<div class=\"row lane\"><span>{}</span><div>", Escaped(label))?;
             for (at, band) in lane.iter().enumerate() {
-                // The label may use the room up to the next fault.
+                // The label may extend to the next fault.
                 let next = lane.get(at + 1).map_or(axis.end, |next| next.from);
                 write_fault(out, band, next, axis)?;
             }

@@ -1,4 +1,4 @@
-//! What cannot be true, drawn: the operations that contradict each other.
+//! Draws the conflicting operations of a finding.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -9,17 +9,16 @@ use crate::history::History;
 use crate::operation::{NEVER, Operation, Outcome};
 use crate::report::Finding;
 
-/// More findings than this are only counted: a broken run breaks many rules at once.
+/// The maximum number of findings drawn. One bug usually causes many.
 const FINDINGS_MAX: usize = 12;
 
-/// How much is drawn of an order: its last operations.
+/// The number of operations drawn from the end of a linearizable prefix.
 const PREFIX_MAX: usize = 24;
 
-/// More operations of one finding than this are only counted.
+/// The maximum number of operations drawn per finding.
 const OPERATIONS_MAX: usize = 200;
 
-/// The findings that are drawn: the first of each anomaly, then the second of each, and so on.
-/// With each, how many of its anomaly come before it.
+/// Selects findings round-robin across anomalies, each with its rank within its anomaly.
 pub(super) fn shown(findings: &[Finding]) -> Vec<(usize, &Finding)> {
     let mut seen: BTreeMap<&str, usize> = BTreeMap::new();
     let mut ranked: Vec<(usize, &Finding)> = Vec::new();
@@ -48,8 +47,8 @@ pub(super) fn anomalies(findings: &[Finding]) -> String {
     named.collect::<Vec<_>>().join(", ")
 }
 
-/// Time as a sequence of beginnings and ends. That is all that matters for what may come before
-/// what, and it shows operations of microseconds that are minutes apart.
+/// An ordinal time scale. It preserves precedence, and keeps short operations visible even if they
+/// are minutes apart.
 struct Sequence(Vec<u64>);
 
 impl Sequence {
@@ -71,7 +70,7 @@ impl Sequence {
     }
 }
 
-/// Until when an operation may have taken effect. Without an answer there is no such time.
+/// Returns the latest time at which an operation can take effect.
 fn open_end(operation: &Operation) -> u64 {
     match operation.outcome {
         Outcome::Info(_) => NEVER,
@@ -79,8 +78,7 @@ fn open_end(operation: &Operation) -> u64 {
     }
 }
 
-/// Writes one finding: its name, its sentence, and a row for each operation with its bar. Only the
-/// first of an anomaly is open from the beginning.
+/// Writes a finding with a bar per operation. Only the first of each anomaly starts expanded.
 pub(super) fn write_finding(
     out: &mut impl Write,
     history: &History,
@@ -92,7 +90,7 @@ pub(super) fn write_finding(
     let mut concerned = finding.operations.clone();
     let left_out = concerned.len().saturating_sub(OPERATIONS_MAX);
     concerned.truncate(OPERATIONS_MAX);
-    // By process, and those in the order in which they appear.
+    // Group by process, in order of first appearance.
     let first = |process| {
         let same = finding.operations.iter().map(operation).filter(|o| o.process == process);
         same.map(|operation| operation.begun).min()
@@ -112,14 +110,14 @@ pub(super) fn write_finding(
     )?;
     writeln!(out, "<div class=story>")?;
     if let Some(first) = finding.operations.first().filter(|_| !prefix.is_empty()) {
-        // In view of its time one sees what may come before and after it.
+        // Shade the first stuck operation's interval, to show what is concurrent with it.
         let (left, width) = sequence.place(operation(first));
         write!(out, "<div class=shade><i style=\"left:{left:.2}%;width:{width:.2}%\"></i></div>")?;
     }
     let most = (30_000 / (prefix.len() + concerned.len()).max(1)).clamp(150, 600);
     if !prefix.is_empty() {
         let before = finding.prefix.len() - prefix.len();
-        write!(out, "<h4>The longest order that explains the answers")?;
+        write!(out, "<h4>Longest linearizable prefix")?;
         if before > 0 {
             write!(out, ", without its first {}", count(before, "operation"))?;
         }
@@ -127,7 +125,7 @@ pub(super) fn write_finding(
         for at in prefix {
             write_row(out, operation(at), "", &sequence, most)?;
         }
-        writeln!(out, "</ol><h4>What cannot come next</h4>")?;
+        writeln!(out, "</ol><h4>Operations that cannot follow</h4>")?;
     }
     write!(out, "<ul>")?;
     for at in &concerned {

@@ -1,7 +1,7 @@
 const tip = document.getElementById("tip");
 const time = document.getElementById("time");
 
-// The words of what is under the pointer, or chosen with the arrow keys.
+// The tooltip of the element under the pointer, or selected with the arrow keys.
 function show(element, x, y) {
   tip.style.visibility = element ? "visible" : "hidden";
   if (!element) return;
@@ -78,7 +78,7 @@ document.addEventListener("click", ({ target }) => {
   }
 });
 
-// Drawing over a part of the run chooses it.
+// Dragging over a time range zooms to it.
 time?.addEventListener("pointerdown", event => {
   const back = time.querySelector(".back"), box = back.getBoundingClientRect();
   const at = x => from + span * Math.max(0, Math.min((x - box.left) / box.width, 1));

@@ -12,10 +12,10 @@ use crate::operation::{Operation, Outcome};
 /// With more processes than this, a row shows several.
 const ROWS_MAX: usize = 100;
 
-/// With more operations than this, not each has a bar of its own.
+/// The maximum number of operations drawn individually.
 const BARS_MAX: usize = 6000;
 
-/// The parts of the run in which the other operations are drawn together.
+/// The number of time buckets in which the others are aggregated.
 const PARTS: usize = 400;
 
 /// The classes of outcomes, in the order in which they are drawn.
@@ -29,7 +29,7 @@ fn class(operation: &Operation) -> usize {
     }
 }
 
-/// The operations that have a bar of their own: those of findings, and the longest of each outcome.
+/// Selects the operations to draw individually: those in findings, and the slowest per outcome.
 fn alone(history: &History, concerned: &BTreeSet<usize>, axis: &Axis) -> BTreeSet<usize> {
     let operations = &history.operations;
     if operations.len() <= BARS_MAX {
@@ -37,7 +37,7 @@ fn alone(history: &History, concerned: &BTreeSet<usize>, axis: &Axis) -> BTreeSe
     }
     let share = BARS_MAX / 4;
     let mut alone: BTreeSet<usize> = concerned.iter().copied().take(share).collect();
-    // Answers come last: they take what room the others leave.
+    // `ok` operations come last and take the remaining capacity.
     for outcome in (0..CLASSES.len()).rev() {
         let same = (0..operations.len()).filter(|number| class(&operations[*number]) == outcome);
         let mut same: Vec<usize> = same.collect();
@@ -48,10 +48,10 @@ fn alone(history: &History, concerned: &BTreeSet<usize>, axis: &Axis) -> BTreeSe
     alone
 }
 
-/// Which processes are in which row.
+/// The assignment of processes to rows.
 struct Rows {
     processes: Vec<u64>,
-    /// How many share a row.
+    /// Processes per row.
     each: usize,
 }
 
@@ -106,7 +106,7 @@ pub(super) fn write_processes(
         write!(out, "<p class=note>Each row has {} processes.</p>", rows.each)?;
     }
 
-    // The rows are lower the more there are, and then only some have a label.
+    // With many rows, each is thinner and only some are labelled.
     let height = (600 / rows.count().max(1)).clamp(6, 18);
     let labelled = 14_usize.div_ceil(height);
     write!(out, "<div class=row style=\"height:{}px\"><div class=scale>", height * rows.count())?;
@@ -123,7 +123,7 @@ pub(super) fn write_processes(
     if alone.len() < all {
         write_together(out, history, &rows, axis)?;
     }
-    // What findings name is drawn last, over its neighbours.
+    // Operations in findings are drawn last, on top.
     let group = |at: &usize| match concerned.contains(at) {
         true => "bad",
         false => CLASSES[class(&history.operations[*at])],
@@ -142,7 +142,7 @@ pub(super) fn write_processes(
     writeln!(out, "</svg></div>")
 }
 
-/// Writes a line for each row and outcome where operations began or ended.
+/// Draws the aggregated operations as one line per row and outcome.
 fn write_together(
     out: &mut impl Write,
     history: &History,

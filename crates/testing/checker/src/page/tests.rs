@@ -1,4 +1,4 @@
-//! What a reader relies on: the page says what the report says, and all of it.
+//! Tests that the HTML report is complete, escaped and bounded in size.
 
 use super::html;
 use crate::answer::{Answer, Row};

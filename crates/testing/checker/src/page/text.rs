@@ -1,8 +1,8 @@
-//! Texts of the page: escaped, short enough, and numbers as people read them.
+//! HTML escaping, truncation and number formatting.
 
 use std::fmt::{self, Display, Write};
 
-/// Any text inside HTML, also between the quotes of an attribute.
+/// Escapes text for use in HTML content or a quoted attribute.
 pub(super) struct Escaped<T>(pub(super) T);
 
 impl<T: Display> Display for Escaped<T> {
@@ -26,8 +26,7 @@ impl Write for Escape<'_, '_> {
     }
 }
 
-/// The text with at most about this number of characters. What is left out is in its middle: of a
-/// long list the last elements say most.
+/// Shortens text to about `most` characters. It cuts the middle, because the end of a list matters.
 pub(super) fn clip(text: &str, most: usize) -> String {
     let count = text.chars().count();
     if count <= most {
@@ -51,7 +50,7 @@ pub(super) fn number(number: usize) -> String {
     text
 }
 
-/// A number of things, such as “1 operation” and “1,200 operations”.
+/// Formats a count with its noun, such as “1 operation” or “1,200 operations”.
 pub(super) fn count(count: usize, what: &str) -> String {
     format!("{} {what}{}", number(count), if count == 1 { "" } else { "s" })
 }

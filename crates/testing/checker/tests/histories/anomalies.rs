@@ -1,4 +1,4 @@
-//! Each anomaly by its name, in the smallest history that has it.
+//! A minimal history for each anomaly.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What the log says after a run of writes whose outcome their clients do not know.
+//! Resolving indeterminate writes from the committed log.
 
 use quorate_checker::{
     Action, Answer, Decision, Event, Expect, Header, History, Level, Operation, Options, Outcome,

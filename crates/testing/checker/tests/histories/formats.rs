@@ -1,4 +1,4 @@
-//! What is written and read: histories, entries, and what other checkers read.
+//! The history, entry and export formats.
 
 use std::io::{self, Write};
 

@@ -1,4 +1,4 @@
-//! Histories that can be true are accepted, and those that cannot are not.
+//! Tests that the checker accepts valid histories and rejects invalid ones.
 
 mod anomalies;
 mod entries;

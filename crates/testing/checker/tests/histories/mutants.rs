@@ -1,5 +1,4 @@
-//! Histories that cannot be true: a true one with one answer changed, so that it contradicts
-//! another one for certain.
+//! Mutation tests: one response of a valid history is changed so that it must be rejected.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Second opinions: small random histories, most of which no store could have produced, are judged
-//! by another implementation, too; and the order of versions agrees with the search for an order.
+//! Differential tests on small random histories, most of them invalid. The linearizability search
+//! must agree with an independent implementation and with the version-order check.
 
 use quorate_checker::{
     Action, Answer, Event, Expect, Header, History, Options, Outcome, Row, Step, check,

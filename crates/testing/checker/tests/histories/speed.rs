@@ -1,4 +1,4 @@
-//! A long run is checked while one waits for it.
+//! The time needed to check a long history.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! What happens in real runs: what looks wrong and is true, and what looks true and is wrong.
+//! Realistic scenarios: valid histories that look wrong, and invalid ones that look right.
 
 use quorate_checker::{
     Action, Answer, Event, Expect, Fault, FaultState, Level, Request, Row, Scan, Step,

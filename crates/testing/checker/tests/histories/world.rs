@@ -1,5 +1,4 @@
-//! A model of a cluster that answers truthfully, and of clients whose operations overlap at random.
-//! Every history that it gives can be true.
+//! A model of a correct cluster with concurrent clients, which generates valid histories.
 
 use std::collections::BTreeMap;
 

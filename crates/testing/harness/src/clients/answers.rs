@@ -1,4 +1,4 @@
-//! What nodes answer, in the words of a history.
+//! Conversions between API messages and the checker's types.
 
 use std::time::Duration;
 
@@ -11,17 +11,17 @@ use quorate_proto::v1::{
 
 use crate::values;
 
-/// An answer, or a sentence that says why none can be made of it.
+/// A converted response, or the reason why it is malformed.
 pub(super) type Read<T> = Result<T, String>;
 
-/// What the answers to all writes of one key have.
+/// The fields common to the responses of all single-key writes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Written {
     pub applied: bool,
     pub found: bool,
     pub revision: u64,
     pub previous: Option<StoredValue>,
-    /// The sum, of an increment.
+    /// The new value after an increment.
     pub number: i64,
     pub replayed: bool,
     pub receipt: Option<api::Receipt>,
@@ -49,7 +49,7 @@ written!(DeleteResponse);
 written!(CompareAndSetResponse);
 written!(IncrementResponse, number);
 
-/// What a settled write was answered.
+/// Recovers the original response of a write from its cancellation.
 impl From<CancelResponse> for Written {
     fn from(settled: CancelResponse) -> Written {
         let CancelResponse { applied, found, revision, previous, number, receipt, .. } = settled;
@@ -57,7 +57,7 @@ impl From<CancelResponse> for Written {
     }
 }
 
-/// The answer to a write of one key.
+/// Converts the response to a single-key write.
 pub(super) fn of_write(step: &Step, written: &Written) -> Read<Answer> {
     let (key, revision) = (step.key.as_str(), written.revision);
     let row = match step.action {
@@ -75,7 +75,7 @@ pub(super) fn of_write(step: &Step, written: &Written) -> Read<Answer> {
     Ok(if written.applied { answer } else { answer.refused() })
 }
 
-/// The answer to a read of one key.
+/// Converts the response to a single-key read.
 pub(super) fn of_read(key: &str, got: &GetResponse) -> Read<Answer> {
     let row = match got.found {
         true => Row { value: values::content(&got.value)?, ..Row::at(key, got.revision) },
@@ -84,7 +84,7 @@ pub(super) fn of_read(key: &str, got: &GetResponse) -> Read<Answer> {
     Ok(Answer::new(got.receipt.as_ref().map(receipt), vec![row]))
 }
 
-/// The answer to a Batch that has an operation for each step.
+/// Converts the response to a batch with one operation per step.
 pub(super) fn of_batch(steps: &[Step], done: &BatchResponse) -> Read<Answer> {
     let mut rows = Vec::new();
     for (step, result) in steps.iter().zip(&done.results) {
@@ -138,12 +138,12 @@ pub(super) fn wire_level(level: Level) -> ReadLevel {
     }
 }
 
-/// The greatest age that a read takes.
+/// Returns the staleness bound of a read.
 pub(super) fn max_staleness(request: &Request) -> Option<Duration> {
     request.max_age_ns.map(Duration::from_nanos)
 }
 
-/// The condition of a step, as it is sent.
+/// Converts the condition of a step to its wire form.
 pub(super) fn condition(step: &Step) -> Option<Condition> {
     let expect = match step.expect? {
         Expect::Absent => Wire::Absent(true),

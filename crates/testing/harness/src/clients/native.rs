@@ -1,4 +1,4 @@
-//! The native client.
+//! Executes requests with the Rust client library.
 
 use quorate_checker::{Action, Answer, Level, Part, Request, Row, Scan, Step};
 use quorate_client::api::batch_operation::Action as Operation;
@@ -15,24 +15,24 @@ use super::answers::{
 use super::pages::{self, Pages};
 use crate::values;
 
-/// How often an append is tried that others came before.
+/// The maximum number of attempts for an append that conflicts with other writes.
 const APPENDS_MAX: u32 = 8;
 
-/// The most rows of a scan that the client joins: those of four pages.
+/// The row limit of a multi-page scan.
 const JOINED_ROWS: u64 = 4 * pages::ROWS;
 
-/// A process with the native client.
+/// The native client of one process.
 pub(crate) struct Native {
     client: Client,
-    /// The client joins the pages of a scan.
+    /// Reads single pages, which the client library does not expose.
     pages: Pages,
-    /// The key that it read last.
+    /// The key of the previous read.
     last: Option<String>,
-    /// Whether it asks what became of a write of unknown outcome, and so ends it.
+    /// Whether to resolve an unknown outcome by cancelling the write.
     settles: bool,
 }
 
-/// Sets the condition of a write, and asks for what was there if it does not hold.
+/// Adds a condition to a write and requests the previous value.
 macro_rules! on_condition {
     ($call:expr, $condition:expr) => {
         match $condition {
@@ -79,7 +79,7 @@ impl Native {
         }
     }
 
-    /// Reads a key, every other time together with the one before it.
+    /// Reads a key. Every second read is a `MultiGet` that includes the previous key.
     async fn read(&mut self, step: &Step, request: &Request) -> Result<GetResponse, Error> {
         let (key, level) = (step.key.clone(), wire_level(request.level));
         let most = max_staleness(request);
@@ -102,7 +102,7 @@ impl Native {
         }
     }
 
-    /// Some pages, joined by the client.
+    /// Scans several pages, which the client library joins.
     async fn scan(&self, scan: &Scan, level: Level) -> End {
         let (start, end) = pages::range(scan);
         let call = self.client.scan().level(wire_level(level)).start(start).end(end);
@@ -119,7 +119,7 @@ impl Native {
             }
         }
         let more = scanned.rows.len() as u64 == JOINED_ROWS;
-        // A row does not say which of them is its own: there is one for each page and shard.
+        // Receipts are per page and shard, so they cannot be attributed to rows.
         let receipts = rows.receipts().iter().map(receipt);
         let receipts = receipts.map(|of_page| Part { receipt: Some(of_page), rows: Vec::new() });
         let parts = receipts.chain([scanned]).collect();
@@ -129,7 +129,7 @@ impl Native {
     async fn write(&self, step: &Step) -> End {
         let (client, key, expect) = (&self.client, step.key.clone(), condition(step));
         let written: Result<Written, Error> = match step.action {
-            // Both calls do the same.
+            // Equivalent to a conditional put; alternate to cover both methods.
             Action::Put(value) if expect.is_some() && value % 2 == 0 => {
                 let swap = client.compare_and_set(key, values::of_number(&step.key, value));
                 on_condition!(swap, expect).await.map(Into::into)
@@ -142,7 +142,7 @@ impl Native {
             Action::Add(by) => {
                 on_condition!(client.increment(key, by), expect).await.map(Into::into)
             }
-            Action::Get | Action::Append(_) => unreachable!("`ask` carries them out otherwise"),
+            Action::Get | Action::Append(_) => unreachable!("handled by `execute`"),
         };
         match written {
             Ok(written) => ended(of_write(step, &written)),
@@ -159,7 +159,7 @@ impl Native {
         }
     }
 
-    /// Reads the lists, and writes the longer ones if they are still the same.
+    /// Appends by reading the lists and writing them back if they are unchanged.
     async fn append(&self, steps: &[Step]) -> End {
         for _ in 0..APPENDS_MAX {
             let lists = self.client.multi_get(steps.iter().map(|step| step.key.clone())).await;
@@ -190,10 +190,10 @@ impl Native {
                 return end;
             }
         }
-        End::Fail("others came before it each time".into())
+        End::Fail("every attempt conflicted".into())
     }
 
-    /// What became of a write without an answer, if it is asked.
+    /// Classifies a failed write, cancelling it to learn its outcome if so configured.
     async fn settle(&self, steps: &[Step], error: &Error) -> End {
         let Error::Unknown { write: Some(write), .. } = error else { return of_error(error) };
         if !self.settles {
@@ -219,7 +219,7 @@ impl Native {
     }
 }
 
-/// A step as an operation of a Batch.
+/// Converts a step to a batch operation.
 fn operation(step: &Step) -> BatchOperation {
     let action = match step.action {
         Action::Get => Operation::Get(GetAction {}),
@@ -228,7 +228,7 @@ fn operation(step: &Step) -> BatchOperation {
         }
         Action::Delete => Operation::Delete(DeleteAction {}),
         Action::Add(delta) => Operation::Increment(IncrementAction { delta }),
-        // The list takes its place.
+        // The caller fills in the new list.
         Action::Append(_) => Operation::Put(PutAction::default()),
     };
     BatchOperation {

@@ -1,5 +1,6 @@
-//! Pages of scans, by plain gRPC: the native client joins them, and each by itself is one state of
-//! each shard.
+//! Reads single scan pages over plain gRPC.
+//!
+//! Only a single page is a snapshot of each shard, and the client library hides page boundaries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,13 +21,13 @@ use super::End;
 use super::answers::{Read, receipt, wire_level};
 use crate::values;
 
-/// The most rows of a page.
+/// The page size.
 pub(super) const ROWS: u64 = 48;
 
-/// How long a page is waited for.
+/// The timeout for one page.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Reads pages from any node.
+/// Reads pages from random nodes.
 pub(super) struct Pages {
     nodes: Vec<KvClient<Channel>>,
 }
@@ -36,7 +37,7 @@ impl Pages {
         Pages { nodes: nodes.into_iter().map(KvClient::new).collect() }
     }
 
-    /// One page; `client` knows where the keys are, and what it has seen.
+    /// Reads one page. `client` provides the cluster map and the session token.
     pub(super) async fn read(&self, client: &Client, scan: &Scan, level: Level) -> End {
         let level = wire_level(level);
         let token = (level == ReadLevel::Session).then(|| client.token());
@@ -53,7 +54,7 @@ impl Pages {
                     |(failure, _)| failure.reason().name().to_owned(),
                 ));
             }
-            Err(_) => return End::Fail("no answer in time".into()),
+            Err(_) => return End::Fail("timed out".into()),
         };
         let receipts = || messages.iter().flat_map(|message| &message.receipts);
         let fits = |map: &ClusterMap| receipts().all(|receipt| map.shard(receipt.shard).is_some());
@@ -61,18 +62,18 @@ impl Pages {
             Some(map) => Some(map),
             None => client.map().await.ok().filter(fits),
         };
-        let Some(map) = map else { return End::Fail("no map has its shards any more".into()) };
+        let Some(map) = map else { return End::Fail("the page's shards are gone".into()) };
         answer(&map, &messages).map_or_else(End::Wrong, End::Ok)
     }
 }
 
-/// The first key that a scan may have, and that before which it ends.
+/// Returns the inclusive start and exclusive end of a scan.
 pub(super) fn range(scan: &Scan) -> (Bytes, Bytes) {
     let start = match &scan.after {
         None => scan.prefix.clone(),
         Some(after) => format!("{after}\0"),
     };
-    // Prefixes here are text, and no key of theirs has a byte above it.
+    // Keys are UTF-8, so none contains the byte 0xff.
     (start.into(), [scan.prefix.as_bytes(), &[0xff]].concat().into())
 }
 
@@ -81,7 +82,7 @@ pub(super) fn row(row: &ScanRow) -> Read<Row> {
     Ok(Row { value: values::content(&row.value)?, ..Row::at(key, row.revision) })
 }
 
-/// All messages of a page, of which the last has the receipts.
+/// Receives all messages of a page. The last one carries the receipts.
 async fn receive(
     mut node: KvClient<Channel>,
     request: ScanRequest,

@@ -1,5 +1,4 @@
-//! A client without the native client: to any node, with little patience, and it takes each node at
-//! its word about the outcome.
+//! A plain gRPC client that uses random nodes and short timeouts, and trusts reported outcomes.
 
 use std::time::Duration;
 
@@ -21,37 +20,37 @@ use super::End;
 use super::answers::{Written, condition, max_staleness, of_read, of_write, wire_level};
 use crate::values;
 
-/// How long an attempt is waited for, in milliseconds: often less than an election takes.
+/// The timeout of an attempt, often shorter than an election.
 const PATIENCE_MS: std::ops::Range<u64> = 30..400;
 
-/// The most times that an insistent client sends a write.
+/// The maximum number of attempts per write, if retries are enabled.
 const ATTEMPTS_MAX: u32 = 12;
 
-/// How long it rests between two attempts.
+/// The delay between attempts.
 const REST: Duration = Duration::from_millis(40);
 
-/// One such client.
+/// The plain client of one process.
 pub(crate) struct Plain {
     nodes: Vec<KvClient<Channel>>,
-    /// Whether writes have a session and are sent several times.
+    /// Whether writes have a session and are retried.
     insists: bool,
     session: Option<Bytes>,
     sequence: u64,
     random: StdRng,
 }
 
-/// What an attempt without an answer says of its write.
+/// The reported outcome of a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    /// It is not applied and never will be, whatever was sent before.
+    /// No attempt of this write was or will be applied.
     NeverApplied,
     /// This attempt changed nothing.
     Nothing,
-    /// It may have been applied.
+    /// This attempt may have been applied.
     Maybe,
 }
 
-/// The verdict of the node; without one, anything may have happened.
+/// Returns the outcome that the node reported. Without a report it is unknown.
 fn verdict(status: &Status) -> Verdict {
     match Failure::from_details(status.details()).map(|(failure, _)| failure.outcome()) {
         Some(Outcome::NotApplied) => Verdict::NeverApplied,
@@ -60,12 +59,12 @@ fn verdict(status: &Status) -> Verdict {
     }
 }
 
-/// What is known of a write after one more attempt without an answer.
+/// The state of a write after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Known {
     NotApplied,
     Unknown,
-    /// It is sent again.
+    /// The write will be retried.
     NotYet,
 }
 
@@ -89,7 +88,7 @@ fn reason(status: &Status) -> String {
 }
 
 impl Plain {
-    /// Over a channel to each node.
+    /// Creates a client from one channel per node.
     pub(crate) fn new(nodes: Vec<Channel>, insists: bool, seed: u64) -> Plain {
         let nodes = nodes.into_iter().map(KvClient::new).collect();
         let random = StdRng::seed_from_u64(seed);
@@ -100,7 +99,7 @@ impl Plain {
         self.nodes.choose(&mut self.random).expect("there are nodes").clone()
     }
 
-    /// A request with the time that it has.
+    /// Wraps a message in a request with a short random timeout.
     fn hasty<T>(&mut self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         request.set_timeout(Duration::from_millis(self.random.random_range(PATIENCE_MS)));
@@ -109,7 +108,7 @@ impl Plain {
 
     pub(crate) async fn ask(&mut self, request: &Request) -> End {
         let [step] = &request.steps[..] else {
-            return End::Fail("this client asks for one key only".into());
+            return End::Fail("the plain client supports only single-key requests".into());
         };
         if step.action != Action::Get {
             return self.write(step).await;
@@ -185,12 +184,12 @@ impl Plain {
                 node.increment(self.hasty(add)).await?.into_inner().into()
             }
             Action::Get | Action::Append(_) => {
-                unreachable!("reads are no writes, and no workload gives this client appends")
+                unreachable!("gets are handled earlier, and no workload sends this client appends")
             }
         })
     }
 
-    /// The next write of the session; none while no session can be had.
+    /// Allocates the next sequence number. Returns `None` if no session can be opened.
     async fn next_write(&mut self) -> Option<WriteSession> {
         if self.session.is_none() {
             let (mut node, open) = (self.any_node(), self.hasty(OpenSessionRequest::default()));
@@ -200,11 +199,11 @@ impl Plain {
         }
         self.sequence += 1;
         let (id, sequence) = (self.session.clone()?, self.sequence);
-        // Of earlier ones nothing is asked any more.
+        // Earlier writes are never retried, so their responses can be dropped.
         Some(WriteSession { id, sequence, answered_below: sequence, last: false })
     }
 
-    /// Takes another session for the next write where this one is not taken any more.
+    /// Discards the session if the node no longer accepts it.
     fn mind(&mut self, status: &Status) {
         let reason = Failure::from_details(status.details()).map(|(failure, _)| failure.reason());
         if matches!(reason, Some(Reason::SessionExpired | Reason::SessionFromFuture)) {
@@ -235,7 +234,7 @@ mod tests {
         assert_eq!(known(&[attempt(), attempt()]), Known::NotApplied);
         assert_eq!(known(&[silent(), attempt()]), Known::Unknown);
         assert_eq!(known(&[attempt(), refused(Outcome::Unknown)]), Known::Unknown);
-        // "Never will be" is said of the earlier attempt as well.
+        // `NotApplied` also covers earlier attempts.
         assert_eq!(known(&[silent(), refused(Outcome::NotApplied)]), Known::NotApplied);
     }
 }

@@ -1,4 +1,4 @@
-//! Nodes that come and go.
+//! Membership changes and admin requests.
 
 use quorate_client::{Error, Order};
 use quorate_proto::v1::{ClusterMap, ListMovesRequest, ShapeReport};
@@ -7,12 +7,12 @@ use super::{Cluster, Network, Node, TIMEOUT, node};
 use crate::wait::reached;
 
 impl Cluster {
-    /// Prepares a further node, and returns its id. From now on all are started with `--join`.
+    /// Prepares a new node and returns its id. From then on, all nodes start with `--join`.
     ///
     /// # Panics
-    /// In a cluster of network namespaces.
+    /// If the cluster uses network namespaces.
     pub fn add_node(&mut self) -> u64 {
-        assert_ne!(self.options.network, Network::Namespaces, "their number is fixed");
+        assert_ne!(self.options.network, Network::Namespaces, "cannot add a namespace");
         self.last_id += 1;
         let new = node(self.last_id, self.directory.path(), &self.options, &self.links);
         let Node { program, environment, .. } = &self.nodes[0];
@@ -20,7 +20,7 @@ impl Cluster {
         self.last_id
     }
 
-    /// Starts a further node, and returns its id when it is ready.
+    /// Starts a new node and returns its id once it is ready.
     pub async fn join(&mut self) -> u64 {
         let id = self.add_node();
         self.start_node(id);
@@ -28,7 +28,7 @@ impl Cluster {
         id
     }
 
-    /// Ends a node if it runs, and never starts it again.
+    /// Kills a node if it is running, and stops managing it.
     pub fn forget(&mut self, id: u64) {
         if self.runs(id) {
             self.kill(id);
@@ -36,7 +36,7 @@ impl Cluster {
         self.forgotten.extend(self.nodes.extract_if(.., |node| node.id == id));
     }
 
-    /// The flag by which a node finds the others, with its value.
+    /// Returns the discovery flag and its value.
     pub(super) fn seeds(&self) -> (&'static str, String) {
         let has_grown = self.last_id > self.options.nodes;
         let entry = |Node { id, place, .. }: &Node| match place.linked(&place.advertised) {
@@ -47,10 +47,10 @@ impl Cluster {
         (if has_grown { "--join" } else { "--initial-cluster" }, entries.join(","))
     }
 
-    /// Gives an order until it is taken: nodes may still be finding each other.
+    /// Retries an admin request until it is accepted, since nodes may still be connecting.
     ///
     /// # Errors
-    /// Why it was not taken in the end.
+    /// Returns the last error on timeout.
     pub async fn insist(&self, order: Order) -> Result<ShapeReport, Error> {
         let client = self.client();
         match reached(TIMEOUT, || async { client.order(order.clone()).await.ok() }).await {
@@ -59,29 +59,29 @@ impl Cluster {
         }
     }
 
-    /// A map with all changes that were made before.
+    /// Returns a map that includes all earlier changes.
     ///
     /// # Errors
-    /// The meta group does not answer.
+    /// Fails if the meta group is unavailable.
     pub async fn newest_map(&self) -> Result<ClusterMap, String> {
         let (client, list) = (self.client(), Order::ListMoves(ListMovesRequest::default()));
         let epoch = self.insist(list).await.map_err(|error| error.to_string())?.map_epoch;
         let map =
             reached(TIMEOUT, || async { client.map().await.ok().filter(|map| map.epoch >= epoch) });
-        map.await.ok_or_else(|| format!("no node gives the map of epoch {epoch}"))
+        map.await.ok_or_else(|| format!("no node returned the map of epoch {epoch}"))
     }
 
-    /// Waits until nothing moves, and nothing waits to.
+    /// Waits until no replica move is running or blocked.
     ///
     /// # Errors
-    /// What still does.
+    /// Describes the remaining moves on timeout.
     pub async fn settle(&self) -> Result<(), String> {
         let client = self.client();
         let list = || client.order(Order::ListMoves(ListMovesRequest::default()));
         let is_settled = |it: &ShapeReport| it.moves.is_empty() && it.obstacles.is_empty();
         match reached(TIMEOUT, || async { list().await.ok().filter(is_settled) }).await {
             Some(_) => Ok(()),
-            None => Err(format!("the moves do not end within {TIMEOUT:?}: {:?}", list().await)),
+            None => Err(format!("moves did not finish within {TIMEOUT:?}: {:?}", list().await)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The ways to reach the nodes: as a client, with the command-line tool, over HTTP.
+//! Access to the nodes through gRPC, `kvctl` and HTTP.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -27,7 +27,7 @@ impl Cluster {
         place.direct(&place.client)
     }
 
-    /// Where a client reaches a node through its link; [`Cluster::endpoint`] leads past it.
+    /// The client address that is subject to network faults, unlike [`Cluster::endpoint`].
     #[must_use]
     pub fn linked_endpoint(&self, id: u64) -> String {
         let place = &self.node(id).place;
@@ -78,7 +78,7 @@ impl Cluster {
         process.wait_with_output().expect("kvctl ends")
     }
 
-    /// Raw calls to one node.
+    /// A raw `Kv` client for one node.
     #[must_use]
     pub fn kv(&self, id: u64) -> KvClient<Channel> {
         KvClient::new(self.channel(id))
@@ -91,7 +91,7 @@ impl Cluster {
         Client::new(config(&endpoints, self.admin().as_ref()))
     }
 
-    /// The status code and body of a page of a node's metrics listener.
+    /// Fetches a path from a node's metrics listener, and returns the status code and body.
     #[must_use]
     pub fn page(&self, id: u64, path: &str) -> (u16, String) {
         let address: SocketAddr = self.metrics_address(id).parse().expect("an address");

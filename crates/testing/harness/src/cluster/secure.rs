@@ -1,6 +1,6 @@
-//! Clusters with TLS and users.
+//! TLS and authentication for test clusters.
 //!
-//! Each holder has one file with its certificate and its key, so that both change at once.
+//! A certificate and its key share one file, so that both are replaced atomically.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,14 +19,14 @@ use crate::wait::reached;
 
 const VALID: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// The user as which the harness looks at a cluster.
+/// The user as which the harness administers a cluster.
 pub const ADMIN: &str = "root";
 
 /// The certificates of a cluster.
 #[derive(Debug)]
 pub struct Certificates {
     directory: PathBuf,
-    /// The number of the authority that issues.
+    /// The generation of the issuing CA.
     generation: u32,
 }
 
@@ -35,10 +35,10 @@ impl Certificates {
         self.directory.join(format!("authority-{generation}"))
     }
 
-    /// The authority that issues now.
+    /// Returns the issuing CA.
     ///
     /// # Panics
-    /// If its files are gone.
+    /// If its files are missing.
     #[must_use]
     pub fn authority(&self) -> Authority {
         Authority::open(&self.home(self.generation)).expect("it was made")
@@ -50,23 +50,23 @@ impl Certificates {
         made.and_then(|it| it.revoke(&[])).expect("an authority");
     }
 
-    /// Writes the files one after the other into one, which is replaced at once.
+    /// Atomically replaces the file `name` with the concatenation of `files`.
     fn join(&self, name: &str, files: impl IntoIterator<Item = PathBuf>) -> PathBuf {
         let (file, beside) = (self.directory.join(name), self.directory.join("new"));
-        let parts = files.into_iter().flat_map(|file| fs::read(file).expect("a file of TLS"));
+        let parts = files.into_iter().flat_map(|file| fs::read(file).expect("a readable TLS file"));
         fs::write(&beside, parts.collect::<Vec<u8>>()).expect("it can be written");
         fs::rename(&beside, &file).expect("it can be renamed");
         file
     }
 
-    /// Makes nodes and clients trust the authorities from this one on, and what these have revoked.
+    /// Publishes the CA certificates and revocation lists of generation `first` and later.
     fn trust_from(&self, first: u32) {
         for name in ["ca.crt", "ca.crl"] {
             self.join(name, (first..=self.generation).map(|it| self.home(it).join(name)));
         }
     }
 
-    /// Gives a node a new certificate, which is valid for this time.
+    /// Issues a new node certificate with this lifetime.
     ///
     /// # Panics
     /// If it cannot be written.
@@ -91,7 +91,7 @@ impl Certificates {
         TlsFiles { identity: Some((own.clone(), own)), authorities, revoked: None }
     }
 
-    /// The files of a user, whose certificate is made if it has none.
+    /// Returns a user's TLS files, issuing a certificate on first use.
     #[must_use]
     pub fn of_user(&self, user: &str) -> TlsFiles {
         if !self.directory.join(format!("user-{user}.pem")).exists() {
@@ -100,7 +100,7 @@ impl Certificates {
         self.files(&format!("user-{user}"))
     }
 
-    /// The same of a node.
+    /// Returns a node's TLS files, issuing a certificate on first use.
     #[must_use]
     pub fn of_node(&self, id: u64) -> TlsFiles {
         if !self.directory.join(format!("node-{id}.pem")).exists() {
@@ -109,17 +109,17 @@ impl Certificates {
         self.files(&format!("node-{id}"))
     }
 
-    /// Revokes the certificate of these files.
+    /// Revokes the certificate in these files.
     ///
     /// # Panics
-    /// If the newest authority has not issued it.
+    /// If the current CA did not issue it.
     pub fn revoke(&self, files: TlsFiles) {
         let certificates = Vec::from_iter(files.identity.map(|(certificate, _)| certificate));
         self.authority().revoke(&certificates).expect("it is revoked");
         self.trust_from(self.generation);
     }
 
-    /// The flags that name these files, as `kvctl` takes them.
+    /// Returns the `kvctl` flags for these files.
     #[must_use]
     pub fn flags(files: &TlsFiles) -> Vec<String> {
         let identity = files.identity.iter().flat_map(|(cert, key)| [("cert", cert), ("key", key)]);
@@ -148,8 +148,7 @@ impl Certificates {
 }
 
 impl Cluster {
-    /// Gives the nodes TLS from their next start on, and asks every client for a certificate. The
-    /// harness calls as [`ADMIN`] from now on.
+    /// Enables mutual TLS from each node's next start. The harness then connects as [`ADMIN`].
     pub fn secure(&mut self) {
         let mut certificates =
             Certificates { directory: self.directory().join("certs"), generation: 0 };
@@ -159,10 +158,10 @@ impl Cluster {
         self.nodes.iter_mut().for_each(|node| drop(node.observed.take()));
     }
 
-    /// The certificates of a cluster that was made [secure](Cluster::secure).
+    /// Returns the cluster's certificates.
     ///
     /// # Panics
-    /// If it was not.
+    /// Unless [`Cluster::secure`] was called.
     #[must_use]
     pub fn certificates(&self) -> &Certificates {
         self.certificates.as_ref().expect("the cluster has TLS")
@@ -174,24 +173,24 @@ impl Cluster {
         self.certificates.as_ref().map(|it| it.of_user(ADMIN))
     }
 
-    /// A client of all nodes with these files of TLS.
+    /// A client for all nodes that uses these TLS files.
     #[must_use]
     pub fn client_with(&self, tls: Option<&TlsFiles>) -> Client {
         let endpoints: Vec<_> = self.ids().into_iter().map(|id| self.endpoint(id)).collect();
         Client::new(config(&endpoints, tls))
     }
 
-    /// A raw channel to an address with these files of TLS.
+    /// A raw channel that uses these TLS files.
     #[must_use]
     pub fn channel_to(address: &str, tls: Option<&TlsFiles>) -> Channel {
         channel(address, tls, Duration::from_secs(2))
     }
 
-    /// Makes a change of users or roles, once the cluster has the version for that. Returns the
-    /// token that it has made.
+    /// Changes users or roles, retrying until the cluster version allows it. Returns the token that
+    /// the change created, if any.
     ///
     /// # Panics
-    /// If it is not made.
+    /// If the change fails.
     pub async fn change_auth(&self, change: Change) -> String {
         let client = self.client();
         let changed = reached(TIMEOUT, || async {
@@ -208,10 +207,10 @@ impl Cluster {
         changed.unwrap_or_else(|error| panic!("{change:?}: {error}")).token
     }
 
-    /// Adds a user with a role of its own name that has these rights.
+    /// Adds a user, and a role of the same name with these grants.
     ///
     /// # Panics
-    /// If that fails.
+    /// If a request fails.
     pub async fn add_user(&self, user: &str, grants: Vec<Grant>) {
         self.change_auth(Change::AddRole(user.to_owned())).await;
         if !grants.is_empty() {
@@ -222,7 +221,7 @@ impl Cluster {
         self.change_auth(Change::AddUser(new)).await;
     }
 
-    /// Adds [`ADMIN`], and has callers checked from now on.
+    /// Adds [`ADMIN`] and enables authentication.
     pub async fn enable_auth(&self) {
         let admin =
             AddUser { user: ADMIN.into(), roles: vec!["root".into()], ..AddUser::default() };
@@ -230,12 +229,11 @@ impl Cluster {
         self.change_auth(Change::Enable(true)).await;
     }
 
-    /// Replaces the authority as an operator does: both are trusted, all get certificates of the
-    /// new one, the old one is dropped. Each step waits until every running node is seen to have
-    /// it.
+    /// Rotates the CA as an operator would: trust both CAs, reissue all certificates, then drop the
+    /// old CA. Each step waits until it has taken effect on every running node.
     ///
     /// # Errors
-    /// The step that a node has not taken, or that the cluster has no TLS.
+    /// Fails if a step times out or the cluster has no TLS.
     pub async fn rotate_authority(&mut self) -> Result<(), String> {
         let certificates = self.certificates.as_mut().ok_or("the cluster has no TLS")?;
         let end = SystemTime::now() + VALID;
@@ -246,16 +244,17 @@ impl Cluster {
         let new = certificates.authority().client(ADMIN, end)?;
         certificates.trust_from(certificates.generation - 1);
         let of_new = TlsFiles { authorities: both.clone(), ..new.clone() };
-        self.until_each("accepts clients of the new authority", &of_new, None).await?;
+        self.until_each("accepts clients of the new CA", &of_new, None).await?;
         certificates.renew_all();
-        self.until_each("has a certificate of the new authority", &new, None).await?;
+        self.until_each("has a certificate of the new CA", &new, None).await?;
         certificates.trust_from(certificates.generation);
         let (of_old, refused) =
             (TlsFiles { authorities: both, ..old }, tonic::Code::Unauthenticated);
-        self.until_each("refuses clients of the old authority", &of_old, Some(refused)).await
+        self.until_each("refuses clients of the old CA", &of_old, Some(refused)).await
     }
 
-    /// Waits until every running node answers a call with these files, or refuses it so.
+    /// Waits until a request with these TLS files gets `code` from every running node. `None` means
+    /// success.
     async fn until_each(
         &self,
         what: &str,

@@ -1,4 +1,4 @@
-//! How the nodes stand, as they say themselves.
+//! Queries and waits based on the status that nodes report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,12 +13,12 @@ use super::{Cluster, TIMEOUT};
 use crate::wait::until_async;
 
 impl Cluster {
-    /// How a node stands, if it answers within two seconds.
+    /// Returns a node's status if it responds within two seconds.
     pub async fn status(&self, id: u64) -> Option<GetStatusResponse> {
-        // One connection for all these questions: they are many.
+        // Status is polled often, so reuse one connection.
         let channel = self.node(id).observed.get_or_init(|| self.channel(id));
         let mut client = ClusterClient::new(channel.clone());
-        // The first call after a restart may find that the connection has ended.
+        // The first request after a restart may find the connection closed.
         for _ in 0..2 {
             let ask = client.get_status(GetStatusRequest::default());
             match tokio::time::timeout(Duration::from_secs(2), ask).await {
@@ -30,7 +30,7 @@ impl Cluster {
         None
     }
 
-    /// How the running nodes stand, as far as they answer.
+    /// Returns the status of each running node that responds.
     pub async fn statuses(&self) -> BTreeMap<u64, GetStatusResponse> {
         let running = self.nodes.iter().filter(|node| node.process.is_some());
         let ask = |id: u64| async move { Some((id, self.status(id).await?)) };
@@ -60,7 +60,7 @@ impl Cluster {
         .await;
     }
 
-    /// The leader of each shard, as the leaders themselves say.
+    /// Maps each shard to the node that claims to lead it.
     pub async fn leaders(&self) -> BTreeMap<u64, u64> {
         leaders(&self.statuses().await)
     }
@@ -73,11 +73,10 @@ impl Cluster {
         .await
     }
 
-    /// The shards that a node should lead by the map, and 0 if it should lead the meta group: the
-    /// first of the replicas is the preferred leader.
+    /// Returns the groups whose preferred leader (first replica) is this node. The meta group is 0.
     ///
     /// # Panics
-    /// If no node gives the map.
+    /// If the map cannot be fetched.
     pub async fn preferred(&self, id: u64) -> BTreeSet<u64> {
         let map = self.client().map().await.expect("the map");
         let shards = map.shards.iter().map(|shard| (shard.id, &shard.replicas));
@@ -87,8 +86,8 @@ impl Cluster {
         mine.map(|(shard, _)| shard).collect()
     }
 
-    /// What differs between replicas of one shard at one index, as sentences; `None` = not all
-    /// replicas have applied the same yet, or a node does not answer.
+    /// Describes the shards whose replicas have different digests at the same index. Returns `None`
+    /// while a replica lags or a node does not respond.
     pub async fn differences(&self) -> Option<Vec<String>> {
         let statuses = self.statuses().await;
         let mut by_shard: BTreeMap<u64, Vec<&ReplicaStatus>> = BTreeMap::new();
@@ -110,19 +109,18 @@ impl Cluster {
         settled.then(|| by_shard.iter().filter_map(differ).collect())
     }
 
-    /// Waits until all replicas of all shards on the running nodes have applied the same, and
-    /// checks that they hold the same: equal digests at equal indexes.
+    /// Waits until the running replicas of each shard have applied the same index.
     ///
     /// # Panics
-    /// If they do not.
+    /// On timeout, or if their digests differ.
     pub async fn wait_equal(&self) {
-        let what = "all replicas have applied the same";
+        let what = "all replicas have applied the same index";
         let differences = until_async(what, TIMEOUT, || self.differences()).await;
         assert!(differences.is_empty(), "{}", differences.join("\n"));
     }
 }
 
-/// The leader of each shard, by what the leaders among these nodes say of themselves.
+/// Maps each shard to the node that claims leadership in the highest term.
 pub(crate) fn leaders(statuses: &BTreeMap<u64, GetStatusResponse>) -> BTreeMap<u64, u64> {
     let mut leaders: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
     for (node, status) in statuses {

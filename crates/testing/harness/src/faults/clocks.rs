@@ -1,9 +1,7 @@
-//! Wall clocks that jump, or run at another rate. The monotonic clock, by which nodes time
-//! elections, is never touched.
+//! Wall-clock jumps and drift. The monotonic clock, which times elections, is not affected.
 //!
-//! With `libfaketime` the clock of a running process jumps. That library can only be loaded into a
-//! program that loads libraries; for one that does not, the node is started again with its hidden
-//! flags `--clock-offset-ms` and `--clock-drift-ppm`, which move the same clock.
+//! `libfaketime` changes the clock of a running process, but needs a dynamically linked binary.
+//! Otherwise the node is restarted with the hidden flag `--clock-offset-ms` or `--clock-drift-ppm`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,41 +15,41 @@ use crate::binaries;
 use crate::cluster::Cluster;
 use crate::wait::reached;
 
-/// Where Debian has the library.
+/// The path of `libfaketime` on Debian.
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
-/// By how much clocks jump, in seconds.
+/// Clock jumps, in seconds.
 const OFFSETS: [i64; 5] = [-3, 3, -3_600, 3_600, 365 * 24 * 3_600];
 
-/// By how much clocks that drift are too fast, in millionths.
+/// Drift rates, in parts per million.
 const DRIFTS: [i64; 2] = [-100_000, 100_000];
 
-/// How far such a clock has to have gone, in milliseconds.
+/// The drift that must be observed for the fault to count.
 const DRIFTED_MS: i64 = 200;
 
-/// How far a clock may be off that is right: answers take their time on a busy machine.
+/// The tolerance for a correct clock, which allows for slow responses.
 const RIGHT_MS: i64 = 1_000;
 
-/// What is wrong with a clock.
+/// A clock error.
 #[derive(Clone, Copy, Debug)]
 enum Wrong {
-    /// It is ahead by this number of seconds.
+    /// An offset in seconds.
     By(i64),
-    /// It is too fast by this many millionths.
+    /// A drift in parts per million.
     Fast(i64),
 }
 
 impl Wrong {
-    /// As the library has it.
+    /// Formats the error for `libfaketime`.
     fn text(self) -> String {
         match self {
-            // Without a rate it keeps the last one.
+            // Without an explicit rate, the library keeps the previous one.
             Wrong::By(seconds) => format!("{seconds:+} x1.0\n"),
             Wrong::Fast(ppm) => format!("+0 x{}\n", 1.0 + ppm as f64 / 1e6),
         }
     }
 
-    /// As `kvnode start` has it.
+    /// Formats the error as a `kvnode start` flag.
     fn flag(self) -> [String; 2] {
         match self {
             Wrong::By(seconds) => ["--clock-offset-ms".into(), (seconds * 1_000).to_string()],
@@ -60,18 +58,18 @@ impl Wrong {
     }
 }
 
-/// Files that the library reads, one for each node.
+/// The `libfaketime` control files, one per node.
 #[derive(Debug)]
 pub(super) struct Clocks {
     directory: PathBuf,
 }
 
 impl Clocks {
-    /// Lets the nodes of a cluster load the library from their next start on; `None` = they cannot.
+    /// Preloads the library from each node's next start. Returns `None` if that is not possible.
     pub(super) fn prepare(cluster: &mut Cluster) -> Option<Clocks> {
         let program = cluster.program(1).map_or_else(|| binaries::path("kvnode"), Path::to_owned);
         let loads = fs::read(program).is_ok_and(|program| {
-            // The name of the loader is near the beginning of a program that has one.
+            // A dynamically linked binary names its loader near the start of the file.
             let head = &program[..program.len().min(4096)];
             head.windows(8).any(|part| part == b"ld-linux")
         });
@@ -127,7 +125,7 @@ impl Stage<'_> {
         self.wrong_clocks(Kind::ClockDrift, &format!("{:+} %", ppm / 10_000), victims, moved).await
     }
 
-    /// Makes the clocks of one node, or of all, wrong.
+    /// Skews the clock of one node or of all nodes, and returns their ids.
     async fn make_clocks_wrong(&mut self, wrong: Wrong) -> Result<Vec<u64>, String> {
         let victims = match self.random.random_range(0..3) {
             0 => self.cluster.ids(),
@@ -145,7 +143,7 @@ impl Stage<'_> {
         Ok(victims)
     }
 
-    /// The fault, if all these clocks were seen to be wrong.
+    /// Returns the fault if the skew was observed on all victims, and otherwise undoes it.
     async fn wrong_clocks(
         &mut self,
         kind: Kind,
@@ -161,7 +159,7 @@ impl Stage<'_> {
         Err(format!("only {seen} of {} nodes show the new time", victims.len()))
     }
 
-    /// By how many milliseconds a node's own clock is ahead of ours, more or less.
+    /// Estimates how many milliseconds a node's clock is ahead of the local one.
     async fn ahead(&self, id: u64) -> Option<i64> {
         let clock = self.cluster.status(id).await?.clock_ms as i64;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
@@ -177,11 +175,11 @@ impl Stage<'_> {
                         (self.ahead(*id).await?.abs() < RIGHT_MS).then_some(())
                     });
                     if self.cluster.runs(*id) && right.await.is_none() {
-                        self.wrong.push(format!("the clock of n{id} does not become right"));
+                        self.wrong.push(format!("the clock of n{id} was not restored"));
                     }
                 }
                 None if self.cluster.runs(*id) => {
-                    // What it ends with is seen by the watch over the processes.
+                    // The recovery check reports a node that fails to restart.
                     let _ = self.restart_node(*id, &[]).await;
                 }
                 None => {}

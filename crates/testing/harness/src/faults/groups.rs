@@ -1,27 +1,26 @@
-//! Control groups, which give a process less than the machine has.
+//! Memory and CPU limits through cgroups.
 //!
-//! Linux has two versions of them. A machine may have either, or both for different controllers: a
-//! controller belongs to one of them at a time.
+//! A host may mount cgroup v1, v2 or both. Each controller belongs to only one of them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Where version 1 is mounted, with a directory for each controller.
+/// The v1 mount point, with a directory per controller.
 const VERSION_1: &str = "/sys/fs/cgroup";
 
-/// Where version 2 is mounted: alone, or beside version 1.
+/// The v2 mount points in unified and hybrid mode.
 const VERSION_2: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
-/// What a process gets no more of.
+/// A resource limit.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Limit {
-    /// Bytes of further memory; without more it waits, and is not killed.
+    /// Bytes of additional memory. At the limit, the process blocks instead of being killed.
     Memory(u64),
-    /// Microseconds of processor time in each 100 ms.
+    /// Microseconds of CPU time per 100 ms.
     Cpu(u32),
 }
 
-/// A setting of a group: its file, the limit, and what it has without one.
+/// A control file, its limited value and its unlimited value.
 type Setting = (&'static str, String, &'static str);
 
 impl Limit {
@@ -32,7 +31,7 @@ impl Limit {
         }
     }
 
-    /// What is written for version 1; the limit itself comes first.
+    /// Returns the v1 settings, the limit first.
     fn version_1(self) -> Vec<Setting> {
         match self {
             Limit::Memory(bytes) => vec![
@@ -44,16 +43,16 @@ impl Limit {
         }
     }
 
-    /// What is written for version 2.
+    /// Returns the v2 settings.
     fn version_2(self) -> Vec<Setting> {
         match self {
-            // Beyond `memory.max` it would be killed.
+            // Exceeding `memory.max` would kill the process.
             Limit::Memory(bytes) => vec![("memory.high", bytes.to_string(), "max")],
             Limit::Cpu(micros) => vec![("cpu.max", format!("{micros} 100000"), "max 100000")],
         }
     }
 
-    /// Where is counted how often the limit was met: the file, and the name before the number.
+    /// Returns the file and line prefix of each counter of limit hits.
     fn counters(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Limit::Memory(_) => &[("memory.failcnt", ""), ("memory.events", "high ")],
@@ -62,7 +61,7 @@ impl Limit {
     }
 }
 
-/// A control group with one node in it, which returns to where it came from when this is dropped.
+/// A cgroup with one process, which returns to its original cgroup on drop.
 #[derive(Debug)]
 pub(super) struct Group {
     path: PathBuf,
@@ -73,7 +72,7 @@ pub(super) struct Group {
     settings: Vec<Setting>,
 }
 
-/// The group of a process: of the lines of `/proc/PID/cgroup` that which these controllers have.
+/// Returns the path from the line of `/proc/PID/cgroup` whose controller list matches.
 fn group_of(pid: u32, is_it: impl Fn(&str) -> bool) -> String {
     let of_process = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     let path = of_process.lines().find_map(|line| {
@@ -84,7 +83,7 @@ fn group_of(pid: u32, is_it: impl Fn(&str) -> bool) -> String {
     path.unwrap_or_default().trim_start_matches('/').to_owned()
 }
 
-/// The root of version 2, if it has this controller.
+/// Returns the v2 root if it has this controller.
 fn second(controller: &str) -> Option<PathBuf> {
     let has = |root: &&Path| {
         let all = fs::read_to_string(root.join("cgroup.controllers")).unwrap_or_default();
@@ -94,28 +93,28 @@ fn second(controller: &str) -> Option<PathBuf> {
 }
 
 impl Group {
-    /// Puts a process into a new group with this limit.
+    /// Moves a process into a new cgroup with this limit.
     ///
     /// # Errors
-    /// Why that does not work here: it takes root, and a controller that is mounted.
+    /// Fails without root, or if the controller is not mounted.
     pub(super) fn new(pid: u32, limit: Limit) -> Result<Group, String> {
         let controller = limit.controller();
-        let failed = |error| format!("a control group for {controller} cannot be made: {error}");
+        let failed = |error| format!("cannot create a {controller} cgroup: {error}");
         let first = Path::new(VERSION_1).join(controller);
         let is_first = first.join("cgroup.procs").exists();
         let (root, now, settings) = if is_first {
             let now = group_of(pid, |all| all.split(',').any(|name| name == controller));
             (first, now, limit.version_1())
         } else {
-            let root = second(controller).ok_or(format!("no control groups have {controller}"))?;
+            let root = second(controller).ok_or(format!("no {controller} cgroup controller"))?;
             fs::write(root.join("cgroup.subtree_control"), format!("+{controller}"))
                 .map_err(failed)?;
             (root, group_of(pid, str::is_empty), limit.version_2())
         };
         let before = root.join(now);
-        // Inside a container the path of the process may lie outside of what is mounted.
+        // In a container, the process's cgroup may be outside the mounted subtree.
         let before = if before.join("cgroup.procs").exists() { before } else { root.clone() };
-        // Of version 2 the root alone may have processes beside groups with limits.
+        // In v2, only the root may hold both processes and limited child groups.
         let path = if is_first { &before } else { &root }.join(format!("quorate-{pid}"));
         let group = Group { path, before, pid, limit, settings };
         fs::create_dir_all(&group.path).map_err(failed)?;
@@ -126,7 +125,7 @@ impl Group {
         Ok(group)
     }
 
-    /// Whether the process has wanted more than it gets.
+    /// Whether the process has hit the limit.
     pub(super) fn is_met(&self) -> bool {
         self.limit.counters().iter().any(|(file, name)| {
             let text = fs::read_to_string(self.path.join(file)).unwrap_or_default();
@@ -138,11 +137,11 @@ impl Group {
 
 impl Drop for Group {
     fn drop(&mut self) {
-        // Who waits for memory gets it.
+        // Lift the limits first, to unblock a process that waits for memory.
         for (file, _, none) in &self.settings {
             let _ = fs::write(self.path.join(file), none);
         }
-        // The process may have ended. A group without processes can be removed.
+        // The process may have exited. Only an empty cgroup can be removed.
         let _ = fs::write(self.before.join("cgroup.procs"), self.pid.to_string());
         let _ = fs::remove_dir(&self.path);
     }

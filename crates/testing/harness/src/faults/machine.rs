@@ -1,4 +1,4 @@
-//! Faults of the machine under a node: its disk, its memory, its processor.
+//! Disk, memory and CPU faults.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,39 +17,38 @@ use crate::wait::reached;
 /// The node whose disk can be filled.
 const DISK_NODE: u64 = 1;
 
-/// The size of that disk; only what is written takes space.
+/// The size of that disk's sparse image.
 const DISK_BYTES: u64 = 8 << 30;
 
-/// What a full disk still has.
+/// The free space left on a full disk.
 const FREE_BYTES: u64 = 24 << 20;
 
 /// The node whose disk can be slow.
 const SLOW_NODE: u64 = 2;
 
-/// How much longer a sync then takes: nearly as long as the others wait for a leader.
+/// The delay per sync, just below the election timeout.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
 
-/// What a node gets of further memory.
+/// The limit on additional memory.
 const MEMORY_BYTES: u64 = 16 << 20;
 
-/// What a node gets of a processor, in microseconds of each 100 ms.
+/// The CPU quota per 100 ms.
 const CPU_MICROS: u32 = 5_000;
 
-/// What faults need that must be there before the cluster starts. Drop it after the cluster.
+/// Resources that must exist before the cluster starts. Drop them after the cluster.
 #[derive(Debug, Default)]
 pub struct Places {
-    /// None if no fault needs it, or with the reason why it cannot be had.
+    /// `None` if no fault needs the disk, and an error if it could not be created.
     disk: Option<Result<SmallDisk, String>>,
-    /// The same.
+    /// As `disk`.
     slow: Option<Result<SlowDisk, String>>,
     pub(super) clocks: Option<Clocks>,
-    /// The `kvnode` with which the nodes begin, and the one that they get by an upgrade.
+    /// The `kvnode` binaries before and after an upgrade.
     pub(super) upgrade: Option<(PathBuf, Option<PathBuf>)>,
 }
 
 impl Places {
-    /// Prepares a cluster that was not started yet for these faults. For an upgrade its nodes begin
-    /// with the `older` program.
+    /// Prepares an unstarted cluster for these faults. For an upgrade, its nodes start on `older`.
     #[must_use]
     pub fn prepare(cluster: &mut Cluster, kinds: &[Kind], older: Option<&Path>) -> Places {
         let mut places = Places::default();
@@ -107,7 +106,7 @@ impl Stage<'_> {
         });
         if full.await.is_none() {
             self.places.free_disk();
-            return Err("the node does not find its disk full".into());
+            return Err("the node did not report a full disk".into());
         }
         Ok(Fault::new(Kind::DiskFull, names(&[DISK_NODE]), Undo::Disk).on(&[DISK_NODE]))
     }
@@ -120,7 +119,7 @@ impl Stage<'_> {
         };
         disk.set_sync(SLOW_SYNC);
         let before = disk.syncs();
-        // The first may have begun earlier.
+        // The first sync may have started before the delay was set.
         let slow = reached(EFFECT, || async { (disk.syncs() > before + 1).then_some(()) });
         if slow.await.is_none() {
             disk.set_sync(Duration::ZERO);
@@ -130,7 +129,7 @@ impl Stage<'_> {
     }
 
     pub(super) async fn take_memory(&mut self) -> Result<Fault, String> {
-        // What the node has stays where it was counted: the limit is for what it takes from now on.
+        // Existing memory stays charged to the old cgroup, so only new allocations are limited.
         let group = self.group(Limit::Memory(MEMORY_BYTES))?;
         self.work.set_heavy(true);
         let met = reached(EFFECT, || async { group.1.is_met().then_some(()) }).await;
@@ -142,11 +141,11 @@ impl Stage<'_> {
     pub(super) async fn take_processor(&mut self) -> Result<Fault, String> {
         let group = self.group(Limit::Cpu(CPU_MICROS))?;
         let met = reached(EFFECT, || async { group.1.is_met().then_some(()) });
-        met.await.ok_or("the node needed no more than it got")?;
+        met.await.ok_or("the node was not throttled")?;
         Ok(Fault::new(Kind::Cpu, names(&[group.0]), Undo::Group(group.1)).on(&[group.0]))
     }
 
-    /// Puts a random node that runs into a group of its own.
+    /// Moves a random running node into a new cgroup.
     fn group(&mut self, limit: Limit) -> Result<(u64, Group), String> {
         let mut running = self.cluster.ids();
         running.retain(|id| self.cluster.runs(*id));

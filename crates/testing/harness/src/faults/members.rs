@@ -1,5 +1,6 @@
-//! Changes of members and shards, with kills and partitions in their midst. Each ends with the
-//! nodes that it began with, and one that does not end is a failure of the cluster.
+//! Membership changes, splits and merges, interrupted by kills and partitions.
+//!
+//! Each fault restores the original set of nodes. A change that does not complete is a violation.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -23,7 +24,7 @@ use crate::wait::reached;
 impl Stage<'_> {
     pub(super) async fn change_members(&mut self, kind: Kind) -> Result<Fault, String> {
         if self.cluster.ids().len() < 3 || !kind.is_of(self.cluster.network()) {
-            return Err("it needs three nodes, and proxies for a further one".into());
+            return Err("needs three nodes, and proxies to add another".into());
         }
         let (id, done) = if matches!(kind, Kind::Add | Kind::Drain | Kind::Remove) {
             let id = self.cluster.add_node();
@@ -31,7 +32,7 @@ impl Stage<'_> {
             self.cluster.forget(id);
             (id, done)
         } else {
-            // Not one whose directory is on the disk of another fault.
+            // Skip nodes whose directory is on a disk that another fault uses.
             let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
             let mut ids = self.cluster.ids();
             ids.retain(|id| {
@@ -63,13 +64,13 @@ impl Stage<'_> {
         Ok(Fault::new(kind, format!("shard {shard} is new"), Undo::Start))
     }
 
-    /// Returns the first child.
+    /// Runs a split or merge to completion and returns the first child.
     async fn replace_shard(&mut self, shard: u64, order: Order) -> Result<u64, String> {
         self.order(order).await?;
         self.shake().await;
         self.cluster.settle().await?;
         let children = self.cluster.newest_map().await?.children_of(shard);
-        children.first().copied().ok_or_else(|| "it was given up".to_owned())
+        children.first().copied().ok_or_else(|| "the operation was aborted".to_owned())
     }
 
     async fn come_and_go(&mut self, kind: Kind, node_id: u64) -> Result<(), String> {
@@ -91,7 +92,7 @@ impl Stage<'_> {
             self.shake().await;
         }
         if kind != Kind::Remove {
-            // One that was killed as it left learns of it when it starts.
+            // A node that was killed while leaving learns of its removal at startup.
             self.ends_with(node_id, &[0, 10]).await?;
         }
         self.cluster.settle().await
@@ -115,18 +116,18 @@ impl Stage<'_> {
         self.cluster.settle().await
     }
 
-    /// Lets a node run, and then start with its directory from before that.
+    /// Runs a node, then restarts it from a copy of its directory taken beforehand.
     async fn roll_back(&mut self, id: u64) -> Result<(), String> {
         let data = self.cluster.node(id).data.clone();
         let older = tempfile::tempdir().map_err(|error| error.to_string())?;
         copy(&data, older.path())?;
         self.cluster.start_node(id);
-        // A peer that never met the newer directory cannot know the older one for what it is.
+        // A peer can detect the rollback only if it has seen the newer state.
         let met = reached(TIMEOUT, || async {
             let status = self.cluster.status(id).await?;
             (status.ready && status.peers.iter().all(|peer| peer.connected)).then_some(())
         });
-        met.await.ok_or("it does not find its peers again")?;
+        met.await.ok_or("the node did not reconnect to its peers")?;
         self.end_process(id);
         self.cluster.wipe(id);
         copy(older.path(), &data)?;
@@ -136,7 +137,7 @@ impl Stage<'_> {
         Ok(())
     }
 
-    /// Twice, at any moment: a node is killed or cut off, half of the time the one that drives.
+    /// Kills or isolates a node at two random times. Half of the time it picks the meta leader.
     async fn shake(&mut self) {
         for _ in 0..2 {
             sleep(Duration::from_millis(self.random.random_range(0..500))).await;
@@ -166,15 +167,15 @@ impl Stage<'_> {
 
     async fn reach(&self, id: u64, phase: NodePhase) -> Result<(), String> {
         let is_there = || async { self.cluster.status(id).await.filter(|it| it.phase() == phase) };
-        reached(TIMEOUT, is_there).await.map(drop).ok_or(format!("it does not reach {phase:?}"))
+        reached(TIMEOUT, is_there).await.map(drop).ok_or(format!("node not in phase {phase:?}"))
     }
 
     async fn ends_with(&mut self, id: u64, codes: &[i32]) -> Result<(), String> {
         let ended = reached(TIMEOUT, || async { self.cluster.has_ended(id).then_some(()) });
-        ended.await.ok_or("its process does not end")?;
+        ended.await.ok_or("the node did not exit")?;
         match self.cluster.wait_end(id) {
             Exit::Code(code) if codes.contains(&code) => Ok(()),
-            other => Err(format!("its process ends with {other:?}")),
+            other => Err(format!("the node exited with {other:?}")),
         }
     }
 }

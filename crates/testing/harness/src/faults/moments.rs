@@ -1,4 +1,4 @@
-//! Kills at moments that are found in what the nodes say and log, not attempted blindly.
+//! Kills during checkpoints, snapshot transfers and startup, timed by watching the node logs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use super::{Fault, Kind, Stage, Undo, names};
 use crate::logs::LogWatch;
 use crate::wait::reached;
 
-/// How long a moment is waited for.
+/// How long to wait for the triggering event.
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// What the log lines of the beginning of a checkpoint and of a snapshot that is broken off need.
+/// A log filter that enables the lines for a started checkpoint and an aborted snapshot.
 pub(crate) const LOG_LEVEL: &str =
     "info,quorate_multiraft::checkpointer=debug,quorate_node::peers::bridge=debug";
 
@@ -30,7 +30,7 @@ impl Stage<'_> {
         Ok(Fault { ended: vec![victim], ..fault })
     }
 
-    /// Kills a node that is started again before the moment comes.
+    /// Kills a node in preparation for the timed kill.
     fn kill_before(&mut self, id: u64) {
         self.cluster.kill(id);
         let kind = Kind::KillOne.name();
@@ -42,7 +42,7 @@ impl Stage<'_> {
         self.work.note_fault(Kind::KillOne.name(), &names(&[id]), FaultState::Undone, &[]);
     }
 
-    /// A hit is a kill of a node whose log ends within a checkpoint.
+    /// Succeeds if the killed node's log ends within a checkpoint.
     async fn kill_in_checkpoint(&mut self) -> Result<u64, String> {
         const WORDS: [&str; 2] = ["checkpoint: started", "checkpoint: written"];
         let victim = self.any_node();
@@ -54,7 +54,7 @@ impl Stage<'_> {
         if hit { Ok(victim) } else { self.missed(victim, "the checkpoint was written") }
     }
 
-    /// Notes a kill that came at another moment than was meant.
+    /// Records a mistimed kill as an ordinary one, and restarts the node.
     fn missed(&mut self, victim: u64, why: &str) -> Result<u64, String> {
         let kind = Kind::KillOne.name();
         self.work.note_fault(kind, &names(&[victim]), FaultState::Installed, &[victim]);
@@ -62,14 +62,14 @@ impl Stage<'_> {
         Err(why.to_owned())
     }
 
-    /// A hit is a kill of sender or receiver while neither has the transfer behind it.
+    /// Succeeds if the sender or receiver is killed before either has finished the transfer.
     async fn kill_in_snapshot(&mut self) -> Result<u64, String> {
         const RECEIVER: [&str; 3] = ["snapshot: receiving", "snapshot: installed", "snapshot: not"];
         const SENDER: [&str; 2] = ["snapshot: sent", "snapshot: not sent"];
         let receiver = self.any_node();
-        let before = self.cluster.status(receiver).await.ok_or("the node does not answer")?;
+        let before = self.cluster.status(receiver).await.ok_or("the node is unreachable")?;
         self.kill_before(receiver);
-        // What the node has ends at or before what the others have once it is gone.
+        // The peers' last indexes after the kill serve as a bound on the killed node's.
         let mut had: BTreeMap<u64, u64> = BTreeMap::new();
         for replica in self.cluster.statuses().await.values().flat_map(|s| &s.replicas) {
             let last = had.entry(replica.shard).or_default();
@@ -90,9 +90,9 @@ impl Stage<'_> {
         let mut logs: BTreeMap<u64, LogWatch> =
             self.cluster.ids().into_iter().map(|id| (id, self.cluster.watch_log(id))).collect();
         self.start_before(receiver);
-        compacted.ok_or("no leader has dropped what the node lacks")?;
+        compacted.ok_or("no leader compacted its log past the node's last index")?;
         let log = logs.get_mut(&receiver).expect("each node has a log");
-        let transfer = log.wait_for(&RECEIVER, PATIENCE).await.ok_or("no snapshot came")?;
+        let transfer = log.wait_for(&RECEIVER, PATIENCE).await.ok_or("no snapshot arrived")?;
         let sender = transfer.peer.ok_or("the log does not name the sender")?;
         let victim = if self.random.random() { receiver } else { sender };
         self.cluster.kill(victim);
@@ -102,20 +102,19 @@ impl Stage<'_> {
             of_shard.any(|line| words.iter().any(|words| line.message.starts_with(words)))
         };
         let hit = !ended(receiver, &RECEIVER[1..]) && !ended(sender, &SENDER);
-        if hit { Ok(victim) } else { self.missed(victim, "the snapshot was through") }
+        if hit { Ok(victim) } else { self.missed(victim, "the transfer had finished") }
     }
 
-    /// A hit is a kill of a node that has begun, and has not yet said that all its shards are
-    /// served.
+    /// Succeeds if the node is killed after a startup stage but before it reports readiness.
     async fn kill_in_start(&mut self) -> Result<u64, String> {
-        // A node that serves says in the same moment that it is ready.
+        // There is no later stage, because a node reports readiness as soon as it serves.
         const STAGES: [&str; 3] = ["node: listening", "storage: open", "cluster: member"];
         let victim = self.any_node();
         let stage = *STAGES.choose(self.random).expect("there are stages");
         self.kill_before(victim);
         let mut log = self.cluster.watch_log(victim);
         self.start_before(victim);
-        log.wait_for(&[stage], PATIENCE).await.ok_or("the node did not come so far")?;
+        log.wait_for(&[stage], PATIENCE).await.ok_or("the node did not reach the stage")?;
         self.cluster.kill(victim);
         let hit = log.last(&["ready: "]).is_none();
         if hit { Ok(victim) } else { self.missed(victim, "the node was ready") }

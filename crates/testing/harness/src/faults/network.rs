@@ -1,4 +1,4 @@
-//! Faults of the network, through the links of the harness.
+//! Network faults: partitions, latency, packet loss and connection resets.
 
 use std::time::Duration;
 
@@ -9,13 +9,12 @@ use super::{EFFECT, Fault, Kind, Repeat, Stage, Undo, names};
 use crate::links::{CLIENTS, Link};
 use crate::wait::reached;
 
-/// Every link between a node of the one side and one of the other, in both directions.
+/// Returns all links between two sets of nodes, in both directions.
 fn between(one: &[u64], other: &[u64]) -> Vec<(u64, u64)> {
     one.iter().flat_map(|a| other.iter().flat_map(move |b| [(*a, *b), (*b, *a)])).collect()
 }
 
-/// The links that do not work in a ring, in which each node reaches itself and neighbours on both
-/// sides, just enough for a majority.
+/// Returns the links to cut so that each node reaches just enough ring neighbours for a majority.
 fn ring(nodes: &[u64]) -> Vec<(u64, u64)> {
     let count = nodes.len();
     let reach = (count / 2).div_ceil(2);
@@ -38,7 +37,7 @@ impl Stage<'_> {
         nodes.shuffle(self.random);
         let half = nodes.len() / 2;
         let (one, others) = (&nodes[..1], &nodes[1..]);
-        // Packets that are dropped, or connections that are refused: both are partitions.
+        // A partition either drops packets or resets connections.
         let closed = if self.random.random() { Link::Silent } else { Link::Cut };
         let (mut links, mut target) = (between(one, others), names(one));
         let (mut link, mut repeat) = (closed, None);
@@ -59,9 +58,9 @@ impl Stage<'_> {
             Kind::PartitionOneWay => {
                 let hears = self.random.random();
                 links.retain(|(from, _)| (*from == nodes[0]) == hears);
-                let what = if hears { "is not heard" } else { "does not hear" };
+                let what = if hears { "cannot send" } else { "cannot receive" };
                 target = format!("{target} {what}");
-                // A silent link is silent both ways.
+                // Dropping packets would block both directions.
                 link = Link::Cut;
             }
             Kind::PartitionFlapping => {
@@ -98,7 +97,7 @@ impl Stage<'_> {
             return Err("it needs five nodes".into());
         }
         if !self.cluster.links().can(link) {
-            return Err("this network cannot do that (--network)".into());
+            return Err("not supported by this --network".into());
         }
         let before = self.cluster.links().hindered();
         self.set_links(&links, link);

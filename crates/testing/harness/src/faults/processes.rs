@@ -1,4 +1,4 @@
-//! Faults of processes: killed, paused, drained, and leaderships that move.
+//! Process faults: kills, pauses, restarts, upgrades and leadership transfers.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,12 +19,12 @@ impl Stage<'_> {
         *self.cluster.ids().choose(self.random).expect("there are nodes")
     }
 
-    /// Some nodes, in a random order.
+    /// Chooses `count` random nodes.
     pub(super) fn some_nodes(&mut self, count: usize) -> Vec<u64> {
         self.cluster.ids().choose_multiple(self.random, count).copied().collect()
     }
 
-    /// The leader of a random shard, which may be group 0; any node if there is none at the moment.
+    /// Returns the leader of a random group, or a random node if there is no leader.
     async fn any_leader(&mut self) -> u64 {
         let leaders: Vec<u64> = self.cluster.leaders().await.into_values().collect();
         match leaders.choose(self.random) {
@@ -51,7 +51,7 @@ impl Stage<'_> {
         Fault { ended: victims, ..fault }
     }
 
-    /// The election that follows is between logs of different lengths (Raft paper §5.4.1).
+    /// Forces an election between logs of different lengths (Raft paper §5.4.1).
     pub(super) async fn kill_ahead(&mut self) -> Result<Fault, String> {
         // Nothing is written to group 0.
         let leaders: Vec<u64> = self.cluster.leaders().await.split_off(&1).into_values().collect();
@@ -60,7 +60,7 @@ impl Stage<'_> {
         let behind = *others.choose(self.random).ok_or("it needs three nodes")?;
         self.set_links(&[(leader, behind)], Link::Cut);
         let lags = reached(EFFECT, || async {
-            // In this order, or the leader may merely have been asked later.
+            // Query the leader first, or it could appear ahead only because it was queried later.
             let ahead = self.cluster.status(leader).await?.replicas;
             let behind = self.cluster.status(behind).await?.replicas;
             let lacks = |led: &ReplicaStatus| {
@@ -93,10 +93,10 @@ impl Stage<'_> {
             return Ok(fault);
         }
         victims.iter().for_each(|id| self.cluster.resume(*id));
-        Err("the processes do not stand still".into())
+        Err("the processes did not pause".into())
     }
 
-    /// Ends a node in order, and starts it with these flags over the usual ones.
+    /// Restarts a node gracefully, with these flags overriding the defaults.
     pub(super) async fn restart_node(&mut self, id: u64, flags: &[&str]) -> Result<(), String> {
         let program = self.cluster.program(id).map(Path::to_owned);
         self.restart_node_as(id, program, flags).await
@@ -119,9 +119,9 @@ impl Stage<'_> {
         let ready = ready.await;
         self.work.note_fault(kind, &target, FaultState::Undone, &[]);
         if exit != Exit::Code(0) {
-            self.wrong.push(format!("n{id} was asked to end and ended with {exit:?}"));
+            self.wrong.push(format!("n{id} exited with {exit:?} on SIGTERM"));
         }
-        ready.map(drop).ok_or_else(|| format!("n{id} is not ready again"))
+        ready.map(drop).ok_or_else(|| format!("n{id} did not become ready"))
     }
 
     pub(super) async fn restart(&mut self) -> Result<Fault, String> {
@@ -131,14 +131,14 @@ impl Stage<'_> {
         Ok(Fault::new(Kind::Restart, "all, one by one", Undo::Start))
     }
 
-    /// Each node becomes one of today, and before the last one does, the others go back and forth.
+    /// Upgrades all nodes but one, rolls them back, and then upgrades all nodes.
     pub(super) async fn upgrade(&mut self) -> Result<Fault, String> {
         let places = self.places;
         let (older, newer) =
             places.upgrade.as_ref().ok_or("no older kvnode was given (--older)")?;
         let mut nodes = self.cluster.ids();
         if nodes.iter().any(|id| self.cluster.program(*id) != Some(older)) {
-            return Err("the nodes are of today's version already".into());
+            return Err("the nodes are already upgraded".into());
         }
         nodes.shuffle(self.random);
         let last = nodes.pop().expect("there are nodes");
@@ -150,7 +150,7 @@ impl Stage<'_> {
                 self.restart_node_as(*id, program.clone(), &[]).await?;
             }
         }
-        Ok(Fault::new(Kind::Upgrade, format!("all, n{last} at last"), Undo::Start))
+        Ok(Fault::new(Kind::Upgrade, format!("all, n{last} last"), Undo::Start))
     }
 
     pub(super) async fn transfer(&mut self) -> Result<Fault, String> {
@@ -159,7 +159,7 @@ impl Stage<'_> {
         Ok(Fault { repeat: vec![Repeat::Transfers], ..fault })
     }
 
-    /// Hands the leadership of a random shard to a random other replica.
+    /// Transfers the leadership of a random shard to a random other voter.
     pub(super) async fn hand_over(&mut self) -> Result<String, String> {
         let statuses = self.cluster.statuses().await;
         let led = leaders(&statuses);
@@ -184,7 +184,7 @@ impl Stage<'_> {
             }
             Ok(Ok(moved)) => Err(format!("n{} leads shard {shard}", moved.leader_node_id)),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("no answer in time".into()),
+            Err(_) => Err("timed out".into()),
         }
     }
 }

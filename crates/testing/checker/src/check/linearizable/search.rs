@@ -1,21 +1,18 @@
-//! The search for one order of all operations on a key.
+//! The linearization search for one key.
 //!
-//! The algorithm is that of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993) with
-//! the memory of Lowe ("Testing for Linearizability", 2017). The beginnings and ends of operations
-//! are a list in the order of time. An operation may come next if its beginning lies before the
-//! first end in the list, for otherwise another one was over before it began. If the state allows
-//! it, too, both of its entries are taken out, and the search continues from the front; if no
-//! operation may come next, the last one is put back, and the next candidate after it is tried.
+//! This is the algorithm of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993) with
+//! Lowe's memoization ("Testing for Linearizability", 2017). Invocations and completions form a
+//! list in time order. An operation is a candidate if its invocation precedes the first completion
+//! in the list. If the model accepts it, both of its entries are unlinked and the search restarts
+//! at the head. If no candidate is accepted, the search backtracks.
 //!
-//! Which operations are taken out, in whatever order, and the state that they leave, decide
-//! everything that follows. So a pair of these from which there was no way on is not tried again.
-//! Where the first attempt succeeds, as it mostly does, nothing has to be remembered.
+//! The set of linearized operations and the resulting state determine the rest of the search, so a
+//! pair that failed is never retried. A search that does not backtrack caches nothing.
 //!
-//! Where answers show revisions, writes are taken out only in their order, since none can come
-//! after one with a greater revision. This spares most of the search.
+//! Writes with known revisions are tried only in revision order, which prunes most of the search.
 //!
-//! Operations without an answer have no end: they are tried like the others, but the search is over
-//! when all others have their place.
+//! Indeterminate operations have no completion. They are candidates like any other, but the search
+//! succeeds once all completed operations are linearized.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -24,31 +21,31 @@ use crate::touch::{Effect, Touch};
 
 use super::state::State;
 
-/// What a search comes to.
+/// The result of a search.
 pub(super) enum Order {
-    /// There is an order.
+    /// A linearization exists.
     Exists,
-    /// There is none.
+    /// No linearization exists.
     None(Attempt),
-    /// The time or the memory was used up before it was known.
+    /// The search ran out of time or memory.
     Undecided,
 }
 
-/// The longest beginning of an order that was found.
+/// The longest linearizable prefix found.
 pub(super) struct Attempt {
-    /// Its operations, as numbers of the given ones.
+    /// Its operations, as indexes into the input.
     pub(super) order: Vec<usize>,
-    /// The operations of which one must come next, and none can.
+    /// The candidates to follow it, all of which were rejected.
     pub(super) stuck: Vec<usize>,
 }
 
-/// The most bytes that the memory of a search takes, about.
+/// The approximate size limit of the cache.
 const MEMORY_BYTES: usize = 1 << 30;
 
-/// The number of steps between two looks at the clock.
+/// The number of steps between budget checks.
 const STEPS_PER_LOOK: u64 = 1 << 12;
 
-/// A beginning or an end in the list. Entry 0 is the front, and the last one the back.
+/// An invocation or completion. The first and last entries of the list are sentinels.
 struct Entry {
     operation: usize,
     is_end: bool,
@@ -56,10 +53,10 @@ struct Entry {
     next: usize,
 }
 
-/// The list. What is taken out remembers its neighbours, and is put back in reverse order.
+/// A doubly linked list. Unlinked entries keep their links and are relinked in reverse order.
 struct Entries {
     all: Vec<Entry>,
-    /// The end of each operation in the list; 0 = it has none.
+    /// The index of each operation's completion, or 0 if it has none.
     ends: Vec<usize>,
 }
 
@@ -72,7 +69,7 @@ impl Entries {
                 moments.push((touch.ended, true, operation));
             }
         }
-        // Of one nanosecond, beginnings come first: these operations overlap.
+        // On equal timestamps, invocations sort first, so the operations count as concurrent.
         moments.sort_unstable();
         let mut entries = Entries { all: Vec::new(), ends: vec![0; touches.len()] };
         let front = (0, true, usize::MAX);
@@ -121,8 +118,7 @@ impl Entries {
         self.relink(begin);
     }
 
-    /// The operations that may come next: those that begin before the first end. The one that ends
-    /// there is the last of them.
+    /// Returns the operations invoked before the first completion, with the completing one last.
     fn candidates(&self) -> Vec<usize> {
         let mut found = Vec::new();
         let mut at = self.first();
@@ -137,11 +133,10 @@ impl Entries {
     }
 }
 
-/// The operations that are taken out, as bits.
+/// A bit set of the linearized operations.
 struct Taken(Vec<u64>);
 
-/// The same without the words of ones at its front and the words of zeros at its back, which most
-/// of it is: how many words of ones, and the rest.
+/// A compressed bit set: the number of leading all-one words, then the rest without trailing zeros.
 type Key = (usize, Box<[u64]>);
 
 impl Taken {
@@ -156,21 +151,21 @@ impl Taken {
     }
 }
 
-/// A search under way.
+/// A search in progress.
 struct Search<'a, 'h> {
     touches: &'a [Touch<'h>],
-    /// The places of writes in the order of their revisions; none if it is not known.
+    /// Each write's rank in revision order, if known.
     places: Vec<Option<usize>>,
-    /// How many writes with a place are taken out.
+    /// The number of ranked writes linearized so far.
     placed: usize,
     entries: Entries,
     taken: Taken,
-    /// The beginnings of the operations that are taken out, each with the state before.
+    /// The invocation entries of the linearized operations, each with the preceding state.
     order: Vec<(usize, State)>,
     state: State,
-    /// Operations with an end that are still in the list.
+    /// The number of completed operations still to linearize.
     left: usize,
-    /// What was taken out, and the state that it left, where no order continues.
+    /// Configurations known to be dead ends.
     failed: HashSet<(Key, State)>,
     failed_bytes: usize,
 }
@@ -200,7 +195,7 @@ impl<'a, 'h> Search<'a, 'h> {
         }
     }
 
-    /// Takes out the operation that begins at this entry, if it can come next and that is new.
+    /// Linearizes the operation invoked at this entry, unless that is illegal or a known dead end.
     fn take(&mut self, begin: usize) -> bool {
         let operation = self.entries.all[begin].operation;
         let touch = &self.touches[operation];
@@ -225,7 +220,7 @@ impl<'a, 'h> Search<'a, 'h> {
         true
     }
 
-    /// Puts the last operation back, since nothing can follow it; returns where it begins.
+    /// Backtracks by one operation and returns its invocation entry.
     fn put_back(&mut self) -> Option<usize> {
         let (begin, before) = self.order.pop()?;
         let failed = (self.taken.key(), std::mem::replace(&mut self.state, before));
@@ -241,8 +236,8 @@ impl<'a, 'h> Search<'a, 'h> {
         Some(begin)
     }
 
-    /// Searches until the end, or until no operation can follow after this many. Without an order
-    /// returns how many could at most.
+    /// Runs the search, stopping early at a dead end of depth `stop_after`. The error holds the
+    /// greatest depth reached, or `None` if the budget ran out.
     fn run(&mut self, stop_after: usize, deadline: Instant) -> Result<(), Option<usize>> {
         let mut most = 0;
         let mut at = self.entries.first();
@@ -274,16 +269,16 @@ fn has_end(touch: &Touch) -> bool {
     touch.effect != Effect::MayWrite
 }
 
-/// Searches for an order of these operations, which are ordered by their beginning.
+/// Searches for a linearization of operations sorted by invocation time.
 pub(super) fn search(touches: &[Touch], deadline: Instant) -> Order {
     let most = match Search::new(touches).run(usize::MAX, deadline) {
         Ok(()) => return Order::Exists,
         Err(None) => return Order::Undecided,
         Err(Some(most)) => most,
     };
-    // The longest attempt is found again, so that a search that succeeds need not keep any.
+    // Repeat the search to recover the longest prefix, so that a successful one need not track it.
     let mut again = Search::new(touches);
-    // It takes no longer than before, so it needs no deadline of its own.
+    // This takes no longer than the first search, so it needs no real deadline.
     let _ = again.run(most, Instant::now() + Duration::from_secs(3600));
     let order = again.order.iter().map(|(begin, _)| again.entries.all[*begin].operation);
     Order::None(Attempt { order: order.collect(), stuck: again.entries.candidates() })

@@ -1,4 +1,4 @@
-//! The state of one key between two operations, and what each operation makes of it.
+//! The sequential model of one key.
 
 use crate::request::{Action, Expect};
 use crate::touch::{Effect, Touch};
@@ -9,7 +9,7 @@ use crate::value::{Content, Value};
 pub(super) struct State {
     /// Never hidden.
     pub(super) content: Content,
-    /// The revision of the last write, if `exact`; else it is only known to be greater than this.
+    /// The revision of the last write if `exact`, and otherwise an exclusive lower bound.
     pub(super) revision: u64,
     exact: bool,
 }
@@ -18,8 +18,7 @@ impl State {
     /// The key before any write.
     pub(super) const ABSENT: State = State { content: Content::Absent, revision: 0, exact: true };
 
-    /// The state after an operation; none if the operation cannot have happened here, or cannot
-    /// have been answered as it was.
+    /// Returns the state after an operation, or `None` if its result is illegal in this state.
     pub(super) fn after(&self, touch: &Touch) -> Option<State> {
         let mut next = self.clone();
         if touch.effect == Effect::Saw {
@@ -45,7 +44,7 @@ impl State {
         Some(next)
     }
 
-    /// Whether a condition holds; none if the revision is not known well enough.
+    /// Evaluates a condition. Returns `None` if that depends on an unknown revision.
     fn meets(&self, expect: Expect) -> Option<bool> {
         let absent = self.content == Content::Absent;
         match expect {
@@ -81,13 +80,13 @@ impl State {
         Some(())
     }
 
-    /// Compares what an answer shows, and learns the revision from it.
+    /// Checks a response against the state, and learns the revision from it.
     fn show(&mut self, touch: &Touch) -> Option<()> {
         let absent = self.content == Content::Absent;
         let fits = match touch.revision {
             None => true,
             Some(0) => absent,
-            // An absent key shows a revision only to the one that removed it.
+            // Only the delete itself reports a revision for an absent key.
             Some(_) if absent && touch.effect == Effect::Saw => false,
             Some(revision) if self.exact => revision == self.revision,
             Some(revision) => {

@@ -1,4 +1,4 @@
-//! The search for a cycle of dependencies.
+//! Cycle detection in the dependency graph.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -7,7 +7,7 @@ use super::graph::{Dependency, Edge, Graph};
 /// The nodes of a cycle, each with its edge to the next.
 pub(super) type Cycle<'h> = Vec<(usize, Edge<'h>)>;
 
-/// A cycle that has a dependency of the first kind, and for the rest only those of the others.
+/// Finds a cycle with one edge of kind `has` whose remaining edges are in `others`.
 pub(super) fn find<'h>(
     graph: &Graph<'h>,
     has: Dependency,
@@ -29,8 +29,8 @@ pub(super) fn find<'h>(
     None
 }
 
-/// The nodes that are left when those without a node before or after them are taken away, until
-/// there are none. Without a cycle nothing is left.
+/// Repeatedly trims sources and sinks, and marks the nodes that remain. None do if there is no
+/// cycle.
 fn core(graph: &Graph, allowed: impl Fn(&&Edge) -> bool) -> Vec<bool> {
     let count = graph.after.len();
     let mut before: Vec<Vec<usize>> = vec![Vec::new(); count];

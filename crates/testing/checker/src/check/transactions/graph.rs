@@ -1,4 +1,4 @@
-//! Which request depends on which.
+//! The dependency graph of transactions.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
@@ -10,7 +10,7 @@ use crate::request::Action;
 use crate::touch::{Effect, Touch};
 use crate::view::{Key, View};
 
-/// Why the second of two requests comes after the first.
+/// The reason why one transaction must precede another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Dependency {
     WriteWrite,
@@ -30,46 +30,46 @@ impl fmt::Display for Dependency {
     }
 }
 
-/// A dependency on the node that has it.
+/// An outgoing edge.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Edge<'h> {
     pub(super) to: usize,
     pub(super) dependency: Dependency,
-    /// The key that it is about.
+    /// The key that causes the dependency.
     pub(super) key: Option<&'h str>,
 }
 
-/// What a node stands for.
+/// A graph node.
 pub(super) enum Node {
     Operation(usize),
-    /// The moment at which an operation ended.
+    /// A completion time.
     Moment,
 }
 
-/// Requests, and what depends on them.
+/// The dependency graph.
 pub(super) struct Graph<'h> {
-    /// For each node what comes after it. The first nodes are the operations of the history.
+    /// Each node's outgoing edges. The first nodes are the operations of the history.
     pub(super) after: Vec<Vec<Edge<'h>>>,
     operations: usize,
 }
 
 /// The versions of a key, as far as their order is known.
 struct Versions {
-    /// Who wrote each.
+    /// The writer of each version.
     writers: Vec<Option<usize>>,
-    /// Who read, and how many versions were there.
+    /// Each reader, with the number of versions that it observed.
     readers: Vec<(usize, usize)>,
-    /// Writes that are later than all of these.
+    /// Writes that follow all of these versions.
     later: Vec<usize>,
 }
 
 impl<'h> Graph<'h> {
-    /// The dependencies by keys; and lists that contradict each other, where there is no order.
+    /// Builds the graph of data dependencies, and reports lists with incompatible orders.
     pub(super) fn of(view: &View<'h>) -> (Graph<'h>, Vec<Finding>) {
         let operations = view.history.operations.len();
         let mut graph = Graph { after: vec![Vec::new(); operations], operations };
         let mut findings = Vec::new();
-        // Only what happens in one shard happens at one moment.
+        // Only single-shard operations are atomic.
         let is_atomic = |touch: &&Touch| {
             let operation = &view.history.operations[touch.operation];
             let parts = operation.answer().map_or(0, |answer| answer.parts.len());
@@ -119,8 +119,8 @@ impl<'h> Graph<'h> {
         }
     }
 
-    /// Adds that a request comes after all that had ended when it began. The moments of the ends
-    /// are nodes in a row, so that this takes few edges.
+    /// Adds real-time edges. Completion times form a chain of nodes, which keeps the number of
+    /// edges linear.
     pub(super) fn add_time(&mut self, history: &History) {
         let strong = |number: &usize| history.operations[*number].level().is_strong();
         let numbers: Vec<usize> = (0..self.operations).filter(strong).collect();
@@ -148,7 +148,7 @@ impl<'h> Graph<'h> {
     }
 }
 
-/// The order of appends, which every list that was read shows.
+/// Infers the version order from the observed lists.
 fn by_lists(view: &View, name: &str, touches: &[&Touch]) -> Result<Versions, Finding> {
     let seen = touches.iter().filter(|touch| !touch.content.is_hidden());
     let seen: Vec<(usize, &[i64])> =
@@ -157,7 +157,7 @@ fn by_lists(view: &View, name: &str, touches: &[&Touch]) -> Result<Versions, Fin
     let (who, longest) = longest.copied().unwrap_or_default();
     if let Some((other, _)) = seen.iter().find(|(_, list)| !longest.starts_with(list)) {
         let what = format!(
-            "{name}: neither list continues the other: {}; {}",
+            "{name}: neither list is a prefix of the other: {}; {}",
             view.tell(*other),
             view.tell(who)
         );
@@ -178,13 +178,13 @@ fn by_lists(view: &View, name: &str, touches: &[&Touch]) -> Result<Versions, Fin
     })
 }
 
-/// The order of writes that revisions show.
+/// Infers the version order from revisions.
 fn by_revisions(key: &Key, touches: &[&Touch]) -> Versions {
     let versions: Vec<(u64, Option<usize>)> =
         key.timeline.range(..).map(|(revision, version)| (revision, version.writer)).collect();
     let places: BTreeMap<u64, usize> =
         versions.iter().zip(1..).map(|((revision, _), place)| (*revision, place)).collect();
-    // An absent key that was never removed is as it was before the first write.
+    // Without deletes, an absent key is in its initial state.
     let never_removed = !touches.iter().any(|touch| touch.action == Action::Delete);
     let place = |touch: &&&Touch| match touch.revision? {
         0 => never_removed.then_some(0),

@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,11 +12,10 @@ use quorate_harness::{Network, namespaces};
 use quorate_units::parse_duration;
 use rand::Rng;
 
-/// Lets a cluster of Quorate suffer while clients use it, and checks whether what they saw can be
-/// true.
+/// Injects faults into a Quorate cluster under load, and checks the history for consistency.
 ///
-/// The exit code is 0 if it can, 1 if it cannot, 2 if too little was done or decided, and 3 if
-/// there was nothing to decide.
+/// Exits with 0 if the history is valid, 1 on a violation, 2 if the run is inconclusive, and 3 on
+/// an error.
 #[derive(Debug, Parser)]
 #[command(name = "kvharness", version, after_help = AFTER_HELP)]
 pub(crate) struct Args {
@@ -33,15 +32,15 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run one workload on a new cluster of this machine, under faults
+    /// Run one workload with faults on a new local cluster
     Run(RunArgs),
-    /// See a cluster lose its leader, its network and all its nodes, in two minutes
+    /// Show a two-minute run with leader failure, partitions and a crash of all nodes
     Demo,
-    /// Run every workload under every fault, for as long as there is time, and keep a ledger
+    /// Cycle through all combinations of workloads and faults until the time runs out
     Campaign(CampaignArgs),
-    /// Show that each mistake of a kvnode with the feature seeded-bugs is caught
+    /// Check that the harness catches each seeded bug
     Prove(ProveArgs),
-    /// Use a live cluster for a while, and check what it answers; faults only where asked for
+    /// Run a workload against a live cluster; injects faults only with --containers
     Attach(AttachArgs),
     /// Check the history of an earlier run
     Check(CheckArgs),
@@ -63,16 +62,17 @@ fn faults(text: &str) -> Result<Faults, String> {
     Ok(Faults { kinds, named })
 }
 
-/// Kinds of faults, as one argument.
+/// A parsed `--faults` list.
 #[derive(Clone, Debug)]
 pub(crate) struct Faults {
     pub(crate) kinds: Vec<Kind>,
-    /// Those that were given by their own name, and not as one of several.
+    /// The kinds that were named explicitly, not through a prefix or `all`.
     named: Vec<Kind>,
 }
 
 impl Faults {
-    /// Those that this plan can have: all that were named, and what it has of the others.
+    /// Returns the kinds that this cluster supports. Fails if an unsupported one was named
+    /// explicitly.
     fn of(&self, nodes: u64, network: Network, older: bool) -> Result<Vec<Kind>, String> {
         let has = |kind: &&Kind| match kind {
             Kind::Upgrade => older,
@@ -93,12 +93,12 @@ impl Faults {
     }
 }
 
-/// How the nodes are joined.
+/// The value of `--network`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Joined {
-    /// By proxies, which can also slow what is sent
+    /// TCP proxies, which can also add latency
     Proxies,
-    /// By the kernel, which can also lose packets; needs root, unshare, ip and nft
+    /// Network namespaces, which can also lose packets; needs root, unshare, ip and nft
     Namespaces,
 }
 
@@ -125,50 +125,49 @@ fn list() -> String {
 #[derive(Debug, clap::Args)]
 #[command(after_help = list())]
 pub(crate) struct RunArgs {
-    /// What clients do
+    /// Workload to run
     #[arg(long, value_name = "NAME", default_value = "register")]
     workload: Workload,
-    /// Faults, separated by commas: names, beginnings of names such as kill, all, or none
+    /// Comma-separated faults: names, prefixes such as kill, all, or none
     #[arg(long, value_name = "LIST", default_value = "kill,pause,partition", value_parser = faults)]
     faults: Faults,
-    /// Time for faults; each is tried once in any case
+    /// How long to inject faults; each is attempted at least once
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
     time: Duration,
-    /// Decides what is done; a run prints it [default: random]
+    /// Random seed; every run prints its seed [default: random]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Nodes of the cluster, 1 to 9
+    /// Number of nodes, 1 to 9
     #[arg(long, value_name = "N", default_value_t = 3,
           value_parser = clap::value_parser!(u64).range(1..=9))]
     nodes: u64,
-    /// Shards of the cluster, 1 to 256
+    /// Number of shards, 1 to 256
     #[arg(long, value_name = "N", default_value_t = 4,
           value_parser = clap::value_parser!(u32).range(1..=256))]
     shards: u32,
-    /// Processes, which have one request at a time each, 1 to 5000 [default: 24, or with --rate as
-    /// many as can wait for an answer]
+    /// Number of client processes, each with one request in flight, 1 to 5000 [default: 24, or
+    /// enough to sustain --rate]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=5_000))]
     processes: Option<u64>,
-    /// Requests per second of all processes together, whatever the answers take [default: each
-    /// process sends the next request soon after the last answer]
+    /// Total requests per second, as an open loop [default: closed loop]
     #[arg(long, value_name = "N", value_parser = rate)]
     rate: Option<f64>,
-    /// How long a native client tries before it gives up, at least 50ms
+    /// Request timeout of the native client, including retries; at least 50ms
     #[arg(long, value_name = "TIME", default_value = "4s", value_parser = patience)]
     timeout: Duration,
-    /// Leave the nodes at their default settings, not at those that make rare things frequent
+    /// Use the default node settings instead of those that provoke rare events
     #[arg(long)]
     defaults: bool,
-    /// How the nodes are joined
+    /// How the nodes are connected
     #[arg(long, value_name = "KIND", default_value = "proxies")]
     pub(crate) network: Joined,
-    /// An older kvnode, for the fault upgrade
+    /// Older kvnode binary, for the upgrade fault
     #[arg(long, value_name = "FILE")]
     older: Option<PathBuf>,
-    /// Run this kvnode [default: the one beside kvharness]
+    /// The kvnode binary to test [default: the one next to kvharness]
     #[arg(long, value_name = "FILE")]
     kvnode: Option<PathBuf>,
-    /// The mistake that a kvnode with the feature seeded-bugs makes
+    /// Seeded bug to enable; needs a kvnode built with the seeded-bugs feature
     #[arg(long, value_name = "NAME", requires = "kvnode")]
     bug: Option<String>,
     /// Directory for the report, the history and the logs [default: a new temporary one]
@@ -182,10 +181,10 @@ fn rate(text: &str) -> Result<f64, String> {
 }
 
 impl RunArgs {
-    /// What was asked for.
+    /// Builds the plan.
     ///
     /// # Errors
-    /// A sentence, if a fault that was named cannot happen in it.
+    /// Fails if the cluster does not support an explicitly named fault.
     pub(crate) fn plan(&self) -> Result<Plan, String> {
         let network = self.network.into();
         let faults = self.faults.of(self.nodes, network, self.older.is_some())?;
@@ -213,33 +212,32 @@ impl RunArgs {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct CampaignArgs {
-    /// Time for all runs together
+    /// Total time for the campaign
     #[arg(long, value_name = "TIME", default_value = "30m", value_parser = parse_duration)]
     pub(crate) budget: Duration,
-    /// Time for the faults of one run, of which there are three
+    /// How long to inject faults in each run, which has three kinds
     #[arg(long, value_name = "TIME", default_value = "3m", value_parser = parse_duration)]
     pub(crate) time: Duration,
-    /// Clusters at the same time, 1 to 16
+    /// Number of concurrent clusters, 1 to 16
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u64).range(1..=16))]
     pub(crate) clusters: u64,
-    /// Processes of each run, 1 to 5000: many do more, few suffer less from each other [default: a
-    /// few or many, drawn for each run, or a load that does not wait]
+    /// Number of client processes per run, 1 to 5000 [default: chosen at random for each run]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=5_000))]
     pub(crate) processes: Option<u64>,
-    /// An older kvnode, for the fault upgrade
+    /// Older kvnode binary, for the upgrade fault
     #[arg(long, value_name = "FILE")]
     pub(crate) older: Option<PathBuf>,
     /// Faults, as for `run`
     #[arg(long, value_name = "LIST", default_value = "all", value_parser = faults)]
     pub(crate) faults: Faults,
-    /// Leave the nodes at their default settings, not at those that make rare things frequent
+    /// Use the default node settings instead of those that provoke rare events
     #[arg(long)]
     pub(crate) defaults: bool,
 }
 
 impl CampaignArgs {
-    /// Whether this fault can happen here.
+    /// Whether the prerequisites of this fault are met.
     pub(crate) fn has(&self, kind: Kind) -> bool {
         match kind {
             Kind::Upgrade => self.older.is_some(),
@@ -254,17 +252,17 @@ pub(crate) struct ProveArgs {
     /// A kvnode that was built with `--features seeded-bugs`
     #[arg(long, value_name = "FILE")]
     pub(crate) kvnode: PathBuf,
-    /// Mistakes, separated by commas [default: all]
+    /// Comma-separated seeded bugs [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) bugs: Vec<String>,
-    /// Clusters at the same time, 1 to 16
+    /// Number of concurrent clusters, 1 to 16
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u64).range(1..=16))]
     pub(crate) clusters: u64,
-    /// Only this number of them, chosen by --by
+    /// Test only a sample of this size, chosen by --by
     #[arg(long, value_name = "N", requires = "by")]
     pub(crate) draw: Option<usize>,
-    /// A text that decides which are drawn, such as the hash of a commit
+    /// Text that seeds the sample, such as a commit hash
     #[arg(long, value_name = "TEXT")]
     pub(crate) by: Option<String>,
 }
@@ -281,19 +279,19 @@ pub(crate) struct AttachArgs {
         required = true
     )]
     pub(crate) endpoints: Vec<String>,
-    /// What clients do; their keys begin with `kvharness/` and are removed at the end
+    /// Workload to run; its keys start with `kvharness/` and are deleted at the end
     #[arg(long, value_name = "NAME", default_value = "register")]
     pub(crate) workload: Workload,
-    /// How long
+    /// Duration of the run
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
     pub(crate) time: Duration,
     /// Requests per second
     #[arg(long, value_name = "N", default_value = "50", value_parser = rate)]
     pub(crate) rate: f64,
-    /// Containers of the nodes, by node id: docker lets them suffer --faults
+    /// Docker containers to inject --faults into, ordered by node id
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) containers: Vec<String>,
-    /// What the containers suffer: kill, pause, restart, partition-one
+    /// Faults for the containers: kill, pause, restart, partition-one
     #[arg(long, value_name = "LIST", default_value = "kill,pause,restart,partition",
           value_parser = faults)]
     faults: Faults,
@@ -303,10 +301,10 @@ pub(crate) struct AttachArgs {
 }
 
 impl AttachArgs {
-    /// The faults that were asked for; none without containers.
+    /// Returns the faults to inject, which are none without containers.
     ///
     /// # Errors
-    /// A sentence, if one of them is not for containers.
+    /// Fails if containers do not support an explicitly named fault.
     pub(crate) fn kinds(&self) -> Result<Vec<Kind>, String> {
         let has = |kind: &&Kind| Containers::KINDS.contains(*kind);
         if self.containers.is_empty() {
@@ -315,7 +313,7 @@ impl AttachArgs {
         match self.faults.named.iter().find(|kind| !has(kind)) {
             Some(kind) => {
                 let names = Containers::KINDS.map(Kind::name).join(", ");
-                Err(format!("{kind} is not for containers; expected of {names}"))
+                Err(format!("containers do not support {kind}; expected one of {names}"))
             }
             None => Ok(self.faults.kinds.iter().filter(has).copied().collect()),
         }
@@ -327,25 +325,25 @@ pub(crate) struct CheckArgs {
     /// The history: JSON lines, as `run` writes them
     #[arg(value_name = "FILE")]
     pub(crate) history: PathBuf,
-    /// Committed entries that `kvnode inspect --entries` has printed, which settle unknown outcomes
-    /// and must agree with the answers [default: entries.jsonl beside the history, if there is one]
+    /// Output of `kvnode inspect --entries`, used to resolve unknown outcomes and cross-check
+    /// responses [default: entries.jsonl next to the history, if present]
     #[arg(long, value_name = "FILE")]
     pub(crate) entries: Option<PathBuf>,
-    /// Write a page with the timeline and what was found
+    /// Write an HTML report with the timeline and the findings
     #[arg(long, value_name = "FILE")]
     pub(crate) html: Option<PathBuf>,
-    /// Write the history for another checker to standard output, in place of the verdict
+    /// Print the history in another checker's format instead of checking it
     #[arg(long, value_name = "FORM", conflicts_with = "html")]
     pub(crate) export: Option<Export>,
-    /// The register that Knossos gets, which knows one [default: the busiest]
+    /// Key to export for Knossos, which checks a single register [default: the busiest]
     #[arg(long, value_name = "KEY", requires = "export")]
     pub(crate) key: Option<String>,
-    /// Time for the search for an order of operations
+    /// Time limit for the linearizability search
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
     pub(crate) budget: Duration,
 }
 
-/// Other checkers.
+/// An export format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Export {
     /// Porcupine, in JSON

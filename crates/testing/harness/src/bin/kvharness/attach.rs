@@ -1,4 +1,4 @@
-//! `kvharness attach`: a canary on a live cluster, and faults if its containers are given.
+//! `kvharness attach`: runs a workload against a live cluster, optionally with container faults.
 
 use quorate_checker::{Header, Options, Verdict, check};
 use quorate_client::{Client, ClientConfig};
@@ -45,7 +45,7 @@ pub(crate) async fn run(args: &AttachArgs) -> Result<Verdict, Fatal> {
         containers.suffer(&kinds, args.time, &work, random, &progress).await
     };
     let recorded = work.finish().await.map_err(cannot_write)?;
-    progress.now("the keys are removed");
+    progress.now("deleting the keys");
     remove(&client, &prefix).await.map_err(refused)?;
     progress.finish();
     wrong.extend(recorded.wrong.iter().map(|wrong| format!("wrong answer: {wrong}")));
@@ -62,7 +62,7 @@ pub(crate) async fn run(args: &AttachArgs) -> Result<Verdict, Fatal> {
     Ok(verdict)
 }
 
-/// All nodes that the cluster names; those that were given where it names none.
+/// Returns the client addresses in the cluster map, or `given` if it has none.
 fn config_addresses(client: &Client, given: &[String]) -> Vec<String> {
     let map = client.known_map().unwrap_or_default();
     let named: Vec<String> = map.nodes.into_iter().map(|node| node.client_address).collect();

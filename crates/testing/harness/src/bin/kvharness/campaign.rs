@@ -1,4 +1,4 @@
-//! `kvharness campaign`: every workload under every fault, over and over.
+//! `kvharness campaign`: cycles through all combinations of workloads and faults.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,16 +17,16 @@ use rand::seq::SliceRandom;
 use super::args::CampaignArgs;
 use super::{Fatal, summary};
 
-/// Faults of one run, so that each lasts a while.
+/// Fault kinds per run. There are few, so that each gets enough time.
 const FAULTS: usize = 3;
 
-/// One of this number of runs has five nodes, and one has a load that does not wait.
+/// One run in this many has five nodes and, independently, one has an open-loop load.
 const ODD: u64 = 3;
 
-/// The requests per second of that load.
+/// Requests per second of an open-loop load.
 const RATE: f64 = 150.0;
 
-/// The processes of every other run: much is then in flight at once.
+/// The number of processes in half of the runs, for high concurrency.
 const MANY_PROCESSES: u64 = 96;
 
 pub(crate) async fn run(args: &CampaignArgs) -> Result<Verdict, Fatal> {
@@ -45,7 +45,7 @@ pub(crate) async fn run(args: &CampaignArgs) -> Result<Verdict, Fatal> {
     Ok(worst)
 }
 
-/// What the clusters of a campaign share.
+/// State shared by the concurrent clusters of a campaign.
 struct Campaign {
     args: CampaignArgs,
     until: Instant,
@@ -53,7 +53,7 @@ struct Campaign {
     turns: Mutex<Turns>,
 }
 
-/// How long each fault has lasted under each workload.
+/// The time scheduled so far for each pair of workload and fault.
 struct Turns(BTreeMap<(Workload, Kind), Duration>);
 
 impl Turns {
@@ -65,7 +65,7 @@ impl Turns {
         Turns(pairs.collect())
     }
 
-    /// The pairs that have had the least time. Other campaigns may write to the same ledger.
+    /// Plans a run from the pairs that have had the least time.
     fn next(&mut self, args: &CampaignArgs) -> Plan {
         let mut pairs: Vec<(Workload, Kind)> = self.0.keys().copied().collect();
         pairs.shuffle(&mut rand::rng());
@@ -78,7 +78,7 @@ impl Turns {
         let of_run = pairs.iter().filter(|(of, kind)| *of == workload && kind.is_of(network));
         let faults: Vec<Kind> = of_run.map(|(_, kind)| *kind).take(FAULTS).collect();
         for kind in &faults {
-            // It counts as soon as it is planned, so that no two clusters do the same.
+            // Charge the time now, so that concurrent clusters choose different pairs.
             let time = self.0.get_mut(&(workload, *kind)).expect("it is one of the pairs");
             *time += args.time / faults.len() as u32;
         }
@@ -86,7 +86,7 @@ impl Turns {
         let mut one_of = |number: u64| random.random_range(0..number) == 0;
         let large = faults.contains(&Kind::PartitionRing) || one_of(ODD);
         let (at_rate, many) = (one_of(ODD), one_of(2));
-        // An older version may not bear as much.
+        // An older release may not sustain a heavy load.
         let old = faults.contains(&Kind::Upgrade);
         let plan = Plan::new(workload, faults, random.random_range(0..1_000_000));
         let (drawn, timeout) = ((many && !old).then_some(MANY_PROCESSES), plan.timeout);
@@ -107,7 +107,7 @@ impl Turns {
 }
 
 impl Campaign {
-    /// The runs of one cluster after the other.
+    /// Executes runs one after another until the deadline.
     async fn work(self: Arc<Self>) -> Result<Verdict, Fatal> {
         let mut worst = Verdict::Valid;
         while Instant::now() < self.until {
@@ -121,7 +121,7 @@ impl Campaign {
         let args = &self.args;
         let directory = summary::directory(None)?;
         eprintln!("{}", plan.command());
-        // Lines of several clusters would be mixed.
+        // The progress of concurrent clusters would interleave.
         let progress = if args.clusters == 1 { Progress::new() } else { Progress::quiet() };
         let outcome = carry_out(plan, &directory, &progress).await;
         progress.finish();
@@ -131,7 +131,7 @@ impl Campaign {
         let verdict = outcome.report.verdict;
         if verdict == Verdict::Valid {
             println!("{}\n{}", plan.command(), outcome.report);
-            // Histories are large, and there will be many.
+            // Histories are large, so only those of failed runs are kept.
             let removed = std::fs::remove_dir_all(&directory);
             removed.map_err(Fatal::machine(format!("cannot remove {}", directory.display())))?;
         } else {

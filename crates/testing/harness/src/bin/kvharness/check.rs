@@ -1,4 +1,4 @@
-//! `kvharness check`: the verdict on a recorded history.
+//! `kvharness check`: checks or exports a recorded history.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,11 +20,11 @@ pub(crate) fn run(args: &CheckArgs) -> Result<Verdict, Fatal> {
     let wrong = |path: &Path, error| Fatal::Usage(format!("{}: {error}", path.display()));
     let history = History::read(open(&args.history)?);
     let mut history = history.map_err(|error| wrong(&args.history, error))?;
-    // A run leaves both in one directory.
+    // A run writes both files to the same directory.
     let beside = Some(args.history.with_file_name("entries.jsonl")).filter(|path| path.exists());
     if let Some(path) = args.entries.as_ref().or(beside.as_ref()) {
         let settled = history.resolve(open(path)?).map_err(|error| wrong(path, error))?;
-        eprintln!("{} settles {settled} unknown outcomes", path.display());
+        eprintln!("{} resolves {settled} unknown outcomes", path.display());
     }
     let mut out = BufWriter::new(std::io::stdout().lock());
     let printed = Fatal::machine("cannot print");
@@ -49,7 +49,7 @@ pub(crate) fn run(args: &CheckArgs) -> Result<Verdict, Fatal> {
     Ok(report.verdict)
 }
 
-/// The key that most requests name.
+/// Returns the most frequently accessed key.
 fn busiest(history: &History) -> Option<String> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for step in history.operations.iter().flat_map(|operation| &operation.request.steps) {

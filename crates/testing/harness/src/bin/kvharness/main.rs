@@ -1,4 +1,4 @@
-//! `kvharness`: lets a cluster suffer, and says whether it kept its promises.
+//! `kvharness`: the command line of the fault-injection harness.
 
 mod args;
 mod attach;
@@ -18,31 +18,31 @@ use quorate_harness::{binaries, namespaces};
 
 use args::{Args, Command, Joined};
 
-/// Why a command ends without a verdict: a sentence for people.
+/// An error that ends a command without a verdict.
 #[derive(Debug, thiserror::Error)]
 enum Fatal {
-    /// What was asked for cannot be done.
+    /// The command cannot be run as given.
     #[error("{0}")]
     Usage(String),
-    /// Something on this machine failed.
+    /// A local I/O operation failed.
     #[error("{what}: {error}")]
     Machine {
-        /// What was to be done, as "cannot …".
+        /// The failed action, phrased as "cannot …".
         what: String,
-        /// Why it failed.
+        /// The cause.
         error: std::io::Error,
     },
 }
 
 impl Fatal {
-    /// A failure of the machine, for `map_err`.
+    /// Returns a function for `map_err` that adds context to an I/O error.
     fn machine(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Fatal {
         let what = what.into();
         move |error| Fatal::Machine { what, error }
     }
 }
 
-/// The exit code where there is no verdict; a verdict has 0 (valid), 1 (violation), 2 (unknown).
+/// The exit code for errors. Verdicts use 0 (valid), 1 (violation) and 2 (unknown).
 const NO_VERDICT: u8 = 3;
 
 fn main() -> ExitCode {
@@ -74,13 +74,13 @@ fn start(args: Args) -> Result<Verdict, Fatal> {
     runtime.block_on(async {
         tokio::select! {
             verdict = command(args.command) => verdict,
-            // The cluster ends where the other branch is dropped.
+            // Dropping the other branch kills the cluster.
             _ = tokio::signal::ctrl_c() => Err(Fatal::Usage("interrupted; no verdict".into())),
         }
     })
 }
 
-/// Gives this process a network of its own if the command needs one.
+/// Moves this process into a private network namespace if the command needs one.
 fn enter_network(command: &Command) -> Result<(), Fatal> {
     let needs_it = match command {
         Command::Run(args) => args.network == Joined::Namespaces,
@@ -90,12 +90,12 @@ fn enter_network(command: &Command) -> Result<(), Fatal> {
     if !needs_it || namespaces::entered() {
         return Ok(());
     }
-    // Where it works, the program starts again.
+    // On success, this re-executes the binary and does not return.
     let Err(why) = namespaces::enter();
     if !matches!(command, Command::Campaign(_)) {
         return Err(Fatal::Usage(why));
     }
-    eprintln!("kvharness: without the fault loss: {why}");
+    eprintln!("kvharness: skipping the loss fault: {why}");
     Ok(())
 }
 

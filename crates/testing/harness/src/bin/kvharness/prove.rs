@@ -1,4 +1,4 @@
-//! `kvharness prove`: a search that finds nothing proves little until it has found something.
+//! `kvharness prove`: checks that the harness catches the seeded bugs, and prints how.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use quorate_harness::prove::{Caught, NotCaught, SEEDS, prove};
 use super::Fatal;
 use super::args::ProveArgs;
 
-/// The head of the table.
+/// The header of the result table.
 const HEAD: &str = "| bug | workload | faults | caught by | seconds |\n|---|---|---|---|---|\n";
 
 pub(crate) async fn run(args: &ProveArgs) -> Result<Verdict, Fatal> {
@@ -47,12 +47,12 @@ pub(crate) async fn run(args: &ProveArgs) -> Result<Verdict, Fatal> {
     Ok(worst)
 }
 
-/// The bugs that were asked for.
+/// Returns the cases that the arguments select.
 fn chosen(args: &ProveArgs) -> Result<Vec<Case>, Fatal> {
     let all = cases::CASES;
     if let Some(wrong) = args.bugs.iter().find(|name| all.iter().all(|case| case.bug != **name)) {
         let names = all.map(|case| case.bug).join(", ");
-        return Err(Fatal::Usage(format!("there is no seeded bug {wrong}; expected of {names}")));
+        return Err(Fatal::Usage(format!("unknown seeded bug {wrong}; expected one of {names}")));
     }
     let mut cases = match (args.draw, &args.by) {
         (Some(count), Some(by)) => cases::drawn(count, by),

@@ -24,7 +24,7 @@ pub(crate) async fn run(args: &RunArgs) -> Result<Verdict, Fatal> {
     Ok(outcome.report.verdict)
 }
 
-/// What the demo does, and what is worth looking at.
+/// The faults of the demo, each with its narration.
 const SCENES: [(Kind, &str); 6] = [
     (
         Kind::KillLeader,
@@ -36,7 +36,7 @@ const SCENES: [(Kind, &str); 6] = [
     ),
     (
         Kind::Pause,
-        "A process stands still and wakes up in the past. It must not believe that it still leads.",
+        "A node is paused and resumes with outdated state. It must not act as the leader.",
     ),
     (Kind::Restart, "Every node is restarted, one after the other. Clients should not notice."),
     (Kind::Clock, "Clocks jump. Elections do not depend on them."),
@@ -59,7 +59,7 @@ pub(crate) async fn demo() -> Result<Verdict, Fatal> {
         outcome.map_err(Fatal::machine(format!("cannot write {}", directory.display())))?;
     let Outcome { report, .. } = &outcome;
     eprintln!(
-        "\nNow every answer is compared with every other: is there one order of all {} operations \
+        "\nChecking linearizability: is there one order of all {} operations \
          that explains what each client saw?\n",
         report.counts.answered
     );

@@ -1,4 +1,4 @@
-//! What a run ends with: the page, the table of faults, the verdict, the command that repeats it.
+//! The output of a run: HTML report, fault table, verdict, and the command that reproduces it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,7 +14,7 @@ use quorate_harness::run::{Episode, Outcome, Plan};
 
 use super::Fatal;
 
-/// Writes the page of a history.
+/// Writes the HTML report.
 pub(crate) fn page(path: &Path, history: &History, report: &Report) -> Result<(), Fatal> {
     let about = &history.header.about;
     let mut facts = vec![("workload", history.header.workload.as_str())];
@@ -24,18 +24,18 @@ pub(crate) fn page(path: &Path, history: &History, report: &Report) -> Result<()
     written.map_err(Fatal::machine(format!("cannot write {}", path.display())))
 }
 
-/// The directory for what a run leaves.
+/// Creates the output directory.
 pub(crate) fn directory(given: Option<&PathBuf>) -> Result<PathBuf, Fatal> {
     if let Some(path) = given {
         let made = std::fs::create_dir_all(path);
-        made.map_err(Fatal::machine(format!("cannot make {}", path.display())))?;
+        made.map_err(Fatal::machine(format!("cannot create {}", path.display())))?;
         return Ok(path.clone());
     }
     let made = tempfile::Builder::new().prefix("kvharness-").tempdir();
-    Ok(made.map_err(Fatal::machine("cannot make a temporary directory"))?.keep())
+    Ok(made.map_err(Fatal::machine("cannot create a temporary directory"))?.keep())
 }
 
-/// Says what came of a run, and writes its page.
+/// Prints the result of a run and writes its HTML report.
 pub(crate) fn tell(plan: &Plan, outcome: &Outcome, directory: &Path) -> Result<(), Fatal> {
     let page_path = directory.join("report.html");
     page(&page_path, &outcome.history, &outcome.report)?;
@@ -50,7 +50,7 @@ pub(crate) fn tell(plan: &Plan, outcome: &Outcome, directory: &Path) -> Result<(
     Ok(())
 }
 
-/// The middle one, and the greatest, in seconds.
+/// Formats the median and the maximum, in seconds.
 fn median_and_longest(mut times: Vec<Duration>) -> (String, String) {
     times.sort_unstable();
     let second = |time: Option<&Duration>| {
@@ -59,7 +59,7 @@ fn median_and_longest(mut times: Vec<Duration>) -> (String, String) {
     (second(times.get(times.len() / 2)), second(times.last()))
 }
 
-/// A row for each kind of fault.
+/// Builds a table with one row per fault kind.
 pub(crate) fn table(episodes: &[Episode]) -> Table {
     let mut kinds: BTreeMap<Kind, Vec<&Episode>> = BTreeMap::new();
     episodes.iter().for_each(|episode| kinds.entry(episode.kind).or_default().push(episode));
