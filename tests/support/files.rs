@@ -27,8 +27,8 @@ pub fn copy(from: &Path, to: &Path) {
 ///
 /// # Panics
 /// On timeout.
-pub fn copy_at_rest(from: &Path, to: &Path, patience: Duration) {
-    until("the directory is unchanged while it is copied", patience, || {
+pub fn copy_consistent(from: &Path, to: &Path, timeout: Duration) {
+    until("the directory is unchanged while it is copied", timeout, || {
         if to.exists() {
             fs::remove_dir_all(to).expect("the last attempt can be removed");
         }

@@ -16,7 +16,7 @@ use tonic::{Request, Status};
 
 use crate::Cluster;
 
-pub use quorate_harness::cluster::CALL;
+pub use quorate_harness::cluster::RPC_TIMEOUT;
 
 /// A codec that passes bytes through, so that tests can send malformed messages.
 #[derive(Clone, Copy, Debug, Default)]
@@ -142,14 +142,14 @@ pub async fn every_node_serves(cluster: &Cluster, shards: u32) {
     let mut served: BTreeMap<u64, u32> = BTreeMap::new();
     for shard in 1..=u64::from(shards) {
         let key = key_in(shard, shards, "spread");
-        for id in cluster.ids().into_iter().filter(|id| cluster.runs(*id)) {
+        for id in cluster.ids().into_iter().filter(|id| cluster.is_running(*id)) {
             let value = format!("from {id}");
             let request = PutRequest {
                 key: key.clone().into(),
                 value: value.clone().into(),
                 ..PutRequest::default()
             };
-            let put = cluster.kv(id).put(within(CALL, request)).await;
+            let put = cluster.kv(id).put(within(RPC_TIMEOUT, request)).await;
             let put = put.unwrap_or_else(|status| panic!("node {id}, shard {shard}: {status}"));
             let token = put.into_inner().token;
             for level in [ReadLevel::Linearizable, ReadLevel::Session, ReadLevel::Stale] {
@@ -160,7 +160,7 @@ pub async fn every_node_serves(cluster: &Cluster, shards: u32) {
                     read: Some(read),
                     ..GetRequest::default()
                 };
-                let got = cluster.kv(id).get(within(CALL, request)).await;
+                let got = cluster.kv(id).get(within(RPC_TIMEOUT, request)).await;
                 let got =
                     got.unwrap_or_else(|status| panic!("node {id}, {shard}, {level:?}: {status}"));
                 let got = got.into_inner();

@@ -161,12 +161,12 @@ pub fn process_state(pid: u32) -> Option<char> {
 /// On timeout.
 pub fn until_gone(pids: &[u32]) {
     until("the processes end", Duration::from_secs(20), || {
-        pids.iter().all(|pid| has_ended(*pid)).then_some(())
+        pids.iter().all(|pid| has_exited(*pid)).then_some(())
     });
 }
 
 /// Whether all threads of a process have exited, and so released its files and ports.
-fn has_ended(pid: u32) -> bool {
+fn has_exited(pid: u32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
     threads == 0 || (threads == 1 && process_state(pid).is_none())
 }

@@ -1,11 +1,11 @@
 //! The key-value API, as clients see it.
 
 mod bad_input;
-mod counts;
-mod every_node;
+mod bulk_load;
 mod exactly_once;
 mod overload;
 mod pipeline;
 mod reads;
-mod real_input;
+mod request_counts;
+mod routing;
 mod smoke;

@@ -3,11 +3,11 @@
 mod bit_rot;
 mod bugs;
 mod cloned_dirs;
-pub(crate) mod crashes;
+pub(crate) mod crash_points;
 pub(crate) mod damage;
 mod faults;
-mod flips;
 mod kills;
 mod restarts;
+mod silent_corruption;
 mod small_disk;
 mod undo_recovery;

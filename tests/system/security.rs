@@ -1,12 +1,12 @@
 //! TLS, authentication, authorization, limits and the audit log.
 
-mod abuse;
+mod access_control;
+mod api_abuse;
 mod audit;
-mod calls;
 mod credentials;
-mod hostile;
 mod no_secret;
 mod peer_auth;
+mod protocol_abuse;
 mod tls;
 mod users;
 

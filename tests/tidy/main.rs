@@ -1,11 +1,11 @@
 //! Static checks of the repository: architecture rules, size limits, style and links. They only
 //! read files.
 
-mod absence;
+mod banned;
 mod crates;
-mod dead;
 mod files;
-mod graph;
 mod links;
-mod prose;
+mod modules;
 mod sources;
+mod style;
+mod unused;

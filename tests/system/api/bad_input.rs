@@ -271,7 +271,7 @@ async fn a_node_of_another_cluster_is_refused_by_both_sides() {
     assert_eq!(theirs.stop(1), Exit::Code(0));
     ours.start_node(3);
     ours.wait_ready().await;
-    ours.wait_equal().await;
+    ours.wait_converged().await;
     for key in ["whose", "more"] {
         assert_eq!(ours.client().get(key).await.expect("a read").value, "ours");
     }
@@ -503,7 +503,7 @@ async fn a_burst_of_the_largest_values_ends_no_node_and_is_kept() {
     });
     futures::future::join_all(puts).await;
     for node in 1..=3 {
-        assert!(!cluster.has_ended(node), "node {node} has ended");
+        assert!(!cluster.has_exited(node), "node {node} has ended");
     }
     for number in [0, 47, 95] {
         let got = client.get(format!("large-{number}")).await.expect("a read");

@@ -11,7 +11,7 @@ use quorate_client::api::{
 };
 use quorate_client::{Client, ClientConfig, Error, WriteId};
 use quorate_tests::cluster::TIMEOUT;
-use quorate_tests::raw::{CALL, within};
+use quorate_tests::raw::{RPC_TIMEOUT, within};
 use quorate_tests::{Cluster, ClusterOptions, Network, until, until_async};
 use tokio::sync::Semaphore;
 
@@ -111,7 +111,7 @@ async fn ten_thousand_increments_through_killed_leaders_add_up() {
         assert!(sums.iter().copied().eq(1..=sums.len() as i64), "{key}: {sums:?}");
     }
     assert_eq!(total, INCREMENTS);
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 /// A write that the leader takes and cannot answer.
@@ -132,14 +132,14 @@ async fn cancel_settles_what_is_unknown() {
     a_write_that_nobody_else_has_is_barred(&mut cluster, &client).await;
     a_write_that_the_others_have_is_answered(&cluster, &client).await;
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 async fn a_write_that_nobody_else_has_is_barred(cluster: &mut Cluster, client: &Client) {
     let key = "barred";
     let before = client.put(key, "before").await.expect("a put");
     let leader = leader_of(cluster, client, key).await;
-    cluster.cut_off(leader);
+    cluster.isolate(leader);
     let id = unknown_write(client, key, "lost").await;
     cluster.kill(leader);
     cluster.reconnect(leader);
@@ -149,7 +149,7 @@ async fn a_write_that_nobody_else_has_is_barred(cluster: &mut Cluster, client: &
     // The node that had taken it comes back and has to forget it.
     cluster.start_node(leader);
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let got = client.get(key).await.expect("a get");
     assert_eq!((&got.value[..], got.revision), (&b"before"[..], before.revision));
     // A client that sends it again learns that it was barred.
@@ -170,7 +170,7 @@ async fn a_write_that_the_others_have_is_answered(cluster: &Cluster, client: &Cl
     let before = client.put(key, "before").await.expect("a put");
     let leader = leader_of(cluster, client, key).await;
     // What the leader sends arrives; that it arrived, the leader does not learn.
-    cluster.hold_back(leader);
+    cluster.block_inbound(leader);
     let id = unknown_write(client, key, "kept").await;
     cluster.reconnect(leader);
 
@@ -189,7 +189,8 @@ async fn a_write_that_the_others_have_is_answered(cluster: &Cluster, client: &Cl
 
 /// The first write of a new session.
 async fn new_session(cluster: &Cluster) -> WriteSession {
-    let opened = cluster.kv(1).open_session(within(CALL, OpenSessionRequest::default())).await;
+    let opened =
+        cluster.kv(1).open_session(within(RPC_TIMEOUT, OpenSessionRequest::default())).await;
     let id = opened.expect("a session").into_inner().session_id;
     WriteSession { id, sequence: 1, answered_below: 1, last: false }
 }
@@ -253,7 +254,8 @@ async fn a_refusal_after_an_unknown_outcome_does_not_call_the_write_not_applied(
         delta: 1_000,
         ..IncrementRequest::default()
     };
-    let status = cluster.kv(leader).increment(within(CALL, bare)).await.expect_err("no quorum");
+    let status =
+        cluster.kv(leader).increment(within(RPC_TIMEOUT, bare)).await.expect_err("no quorum");
     let (bare, _) = Failure::from_details(status.details()).expect("a node refused it");
     assert_eq!((bare.reason(), bare.outcome()), (Reason::NoLeader, Outcome::NotApplied));
 
@@ -273,7 +275,7 @@ async fn a_refusal_after_an_unknown_outcome_does_not_call_the_write_not_applied(
     }
     cluster.wait_ready().await;
     let sum = until_async("it is answered", TIMEOUT, || async {
-        add_ten(&cluster, leader, key, &session, CALL).await.ok()
+        add_ten(&cluster, leader, key, &session, RPC_TIMEOUT).await.ok()
     })
     .await;
     assert!(sum.applied, "{sum:?}");
@@ -281,7 +283,7 @@ async fn a_refusal_after_an_unknown_outcome_does_not_call_the_write_not_applied(
     assert_eq!(code, Some(0), "{told}");
     let got = client.get(key.to_owned()).await.expect("a get");
     assert_eq!(got.value, "111", "each was applied once, the one that was refused not at all");
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 /// A leader whose followers are stopped, and which took two writes before it knew.
@@ -309,7 +311,7 @@ async fn leader_alone(cluster: &Cluster, client: &Client) -> Alone {
         for other in &others {
             cluster.pause(*other);
             // Its other threads continue until one of them has taken the signal.
-            until("it stands still", TIMEOUT, || cluster.stands_still(*other).then_some(()));
+            until("it stands still", TIMEOUT, || cluster.is_paused(*other).then_some(()));
         }
         let first = add_ten(cluster, leader, &key, &session, Duration::from_millis(300)).await;
         let first = first.expect_err("two of three are stopped");

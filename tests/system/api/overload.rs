@@ -223,7 +223,7 @@ async fn nodes_whose_disks_and_processors_are_slow_keep_their_leaders() {
     let disks: Vec<SlowDisk> = (0..3).map(|_| SlowDisk::new().expect("a disk")).collect();
     let mut cluster = Cluster::prepare(ClusterOptions::default());
     for (id, disk) in cluster.ids().into_iter().zip(&disks) {
-        cluster.place(id, disk.path().join("data"));
+        cluster.set_data_dir(id, disk.path().join("data"));
     }
     cluster.start_all().await;
     let ids = cluster.ids();

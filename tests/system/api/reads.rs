@@ -1,5 +1,5 @@
 //! Read guarantees: consistency levels, multi-key reads and scans.
 
 mod levels;
-mod many_keys;
+mod multi_get;
 mod scans;

@@ -23,7 +23,7 @@ async fn a_cluster_keeps_what_it_acknowledged_when_a_leader_is_killed() {
     }
     cluster.start_node(victim);
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let got = client.get("key-7").level(ReadLevel::Stale).await.expect("a stale read");
     assert_eq!(got.value, "1007");
     for id in cluster.ids() {

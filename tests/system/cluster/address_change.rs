@@ -2,7 +2,7 @@
 
 use quorate_proto::v1::GetMapRequest;
 use quorate_proto::v1::cluster_client::ClusterClient;
-use quorate_tests::cluster::{Place, TIMEOUT};
+use quorate_tests::cluster::{NodePorts, TIMEOUT};
 use quorate_tests::named::{check, fill};
 use quorate_tests::raw::every_node_serves;
 use quorate_tests::{Cluster, ClusterOptions, Exit, until_async};
@@ -33,7 +33,7 @@ async fn each_node_in_turn_is_found_at_its_new_address() {
     for id in cluster.ids() {
         fill(&client, &format!("before-{id}"), 10).await;
         assert_eq!(cluster.stop(id), Exit::Code(0));
-        cluster.move_to(id, Place::lease());
+        cluster.move_to(id, NodePorts::lease());
         cluster.start_node_with(id, &["--initial-cluster", first_addresses]);
         cluster.wait_ready().await;
         wait_known(&cluster).await;
@@ -53,7 +53,7 @@ async fn seven_nodes_that_all_changed_places_find_each_other() {
     let mut cluster = Cluster::start(ClusterOptions::of(7, SHARDS, &[])).await;
     fill(&cluster.client(), "kept", 30).await;
     cluster.kill_all();
-    let mut place = Place::lease();
+    let mut place = NodePorts::lease();
     for id in cluster.ids() {
         place = cluster.move_to(id, place);
     }
@@ -70,12 +70,12 @@ async fn nodes_that_all_moved_do_not_mix_with_a_cluster_at_their_old_addresses()
     let client = ours.client();
     fill(&client, "ours", 20).await;
     for id in ours.ids() {
-        ours.ask_to_stop(id);
+        ours.send_sigterm(id);
     }
     let mut theirs = Cluster::prepare(ClusterOptions::of(3, 2, &[]));
     for id in ours.ids() {
         assert_eq!(ours.wait_end(id), Exit::Code(0));
-        theirs.move_to(id, ours.move_to(id, Place::lease()));
+        theirs.move_to(id, ours.move_to(id, NodePorts::lease()));
     }
     theirs.start_all().await;
     ours.start_all().await;

@@ -24,13 +24,13 @@ fn wait_logged(cluster: &Cluster, id: u64, sentence: &str) {
 async fn a_wiped_directory_has_no_vote_and_two_of_three_form_no_second_cluster() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 2, &[])).await;
     fill(&cluster.client(), "kept", 30).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 
     // One wiped: the members know it with another directory.
     assert_eq!(cluster.stop(3), Exit::Code(0));
     cluster.wipe(3);
     cluster.start_node(3);
-    assert_eq!(cluster.wait_end_within(3, TIMEOUT), Exit::Code(10));
+    assert_eq!(cluster.wait_exit_within(3, TIMEOUT), Exit::Code(10));
     let log = cluster.log(3);
     assert!(log.contains("node 3 is already a member of cluster quorate"), "{log}");
     assert!(log.contains("it cannot be used as node 3"), "{log}");
@@ -62,7 +62,7 @@ async fn a_wiped_directory_has_no_vote_and_two_of_three_form_no_second_cluster()
     // The one that remembers comes back: both are refused, and it has lost nothing.
     cluster.start_node(1);
     for id in [2, 3] {
-        assert_eq!(cluster.wait_end_within(id, TIMEOUT), Exit::Code(10), "node {id}");
+        assert_eq!(cluster.wait_exit_within(id, TIMEOUT), Exit::Code(10), "node {id}");
     }
     let mut kv = cluster.kv(1);
     for number in 0..30 {
@@ -128,7 +128,7 @@ async fn formation_waits_for_the_last_node_and_for_equal_flags() {
     cluster.wait_ready().await;
     assert_eq!(cluster.stop(3), Exit::Code(0));
     cluster.start_node_with(3, &["--cluster-name", "another"]);
-    assert_eq!(cluster.wait_end_within(3, TIMEOUT), Exit::Code(10));
+    assert_eq!(cluster.wait_exit_within(3, TIMEOUT), Exit::Code(10));
     let log = cluster.log(3);
     assert!(log.contains("this directory belongs to cluster quorate, but this node was started"));
     // Where a node is may change at each start.
@@ -213,7 +213,7 @@ async fn five_nodes_with_five_replicas_lose_two_and_go_on() {
         cluster.start_node(id);
     }
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     check(&cluster.client(), "three", 20).await;
 }
 
@@ -267,7 +267,7 @@ async fn of_seven_nodes_two_are_outside_group_0_and_serve_all_the_same() {
 async fn a_member_whose_storage_is_gone_stays_up_and_says_why() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 2, &[])).await;
     fill(&cluster.client(), "stay", 20).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     assert_eq!(cluster.stop(2), Exit::Code(0));
     let (sled, aside) = (cluster.node(2).data.join("sled"), cluster.directory().join("moved"));
     fs::rename(&sled, &aside).expect("the storage is moved away");
@@ -293,7 +293,7 @@ async fn a_member_whose_storage_is_gone_stays_up_and_says_why() {
     fs::rename(&aside, &sled).expect("what was moved is put back");
     cluster.start_node(2);
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     check(&cluster.client(), "stay", 20).await;
     check(&cluster.client(), "go-on", 10).await;
 }

@@ -7,7 +7,7 @@ use quorate_client::Client;
 use quorate_proto::v1::{OpenSessionRequest, PutRequest, Reason, WriteSession};
 use quorate_tests::binaries;
 use quorate_tests::cluster::TIMEOUT;
-use quorate_tests::raw::{CALL, failure, key_in, within};
+use quorate_tests::raw::{RPC_TIMEOUT, failure, key_in, within};
 use quorate_tests::{Cluster, ClusterOptions, until_async};
 
 /// The node whose clock is wrong.
@@ -50,7 +50,7 @@ async fn session_writes_continue(offset: i64) {
     // The floor keeps a baseline from an idle moment from making the limit tight.
     let limit = sound.max(Duration::from_secs(2)) * 10;
     assert!(took < limit, "{offset} ms off: {took:?}, and with no clock off {sound:?}");
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 /// Waits until each node leads a shard, the one whose clock is off among them.
@@ -82,7 +82,7 @@ async fn refused_first_attempts(cluster: &Cluster, offset: i64) -> Vec<(u64, u64
     let shards = ClusterOptions::default().shards;
     let mut refused = Vec::new();
     for minter in cluster.ids() {
-        let open = within(CALL, OpenSessionRequest::default());
+        let open = within(RPC_TIMEOUT, OpenSessionRequest::default());
         let session = cluster.kv(minter).open_session(open).await.expect("a session").into_inner();
         for shard in 1..=u64::from(shards) {
             let put = PutRequest {
@@ -97,7 +97,7 @@ async fn refused_first_attempts(cluster: &Cluster, offset: i64) -> Vec<(u64, u64
                 ..PutRequest::default()
             };
             let leader = cluster.leader(shard).await;
-            let answer = cluster.kv(leader).put(within(CALL, put)).await;
+            let answer = cluster.kv(leader).put(within(RPC_TIMEOUT, put)).await;
             if let Err(status) = answer {
                 let reason = failure(&status).reason();
                 // Leaderships may still be on their way back to the node that was started again.

@@ -11,7 +11,7 @@ use quorate_proto::v1::{GetRequest, ReadLevel};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::named::fill;
 use quorate_tests::needs::{Need, met};
-use quorate_tests::raw::{CALL, at, within};
+use quorate_tests::raw::{RPC_TIMEOUT, at, within};
 use quorate_tests::{Cluster, ClusterOptions, Exit, until};
 
 /// Set in the process that runs inside the network.
@@ -107,7 +107,7 @@ async fn reads_while_names_hang() {
     }
     cluster.wait_ready().await;
     fill(&cluster.client(), "kept", READS as u32).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     for id in cluster.ids() {
         assert_eq!(cluster.stop(id), Exit::Code(0));
     }
@@ -126,7 +126,7 @@ async fn reads_while_names_hang() {
             let key = format!("kept-{number}").into();
             let read = at(ReadLevel::Stale);
             let get = GetRequest { key, read, ..GetRequest::default() };
-            let got = kv.get(within(CALL, get)).await;
+            let got = kv.get(within(RPC_TIMEOUT, get)).await;
             let got = got.unwrap_or_else(|status| panic!("read {number}: {status}")).into_inner();
             assert_eq!(got.value, format!("kept {number}"));
         }

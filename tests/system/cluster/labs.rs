@@ -5,8 +5,8 @@
 //! Where the labs drop and reorder packets, these tests vary link delays and reset connections.
 
 mod kvraft;
-mod reshape;
 mod rsm;
+mod shard_moves;
 mod shards;
 
 use std::path::Path;
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use quorate_checker::{Header, Options, Verdict, check};
 use quorate_harness::links::{CLIENTS, Link};
-use quorate_harness::work::{Load, Recorded, Work};
+use quorate_harness::workers::{LoadConfig, Recorded, Workers};
 use quorate_harness::workload::Workload;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::{Cluster, ClusterOptions, Network, until_async};
@@ -35,24 +35,24 @@ fn replicas(servers: u64) -> u64 {
 }
 
 /// Clients of a lab at work, whose history is checked at the end.
-fn clients(cluster: &Cluster, count: u64, seed: u64) -> Work {
+fn clients(cluster: &Cluster, count: u64, seed: u64) -> Workers {
     let endpoints = cluster.ids().into_iter().map(|id| cluster.linked_endpoint(id)).collect();
-    let load = Load { processes: count, ..Load::new(Workload::Register, seed) };
+    let load = LoadConfig { processes: count, ..LoadConfig::new(Workload::Register, seed) };
     let history = cluster.directory().join(format!("history-{seed}"));
-    Work::start(endpoints, load, &Header::new("lab"), &history).expect("it can be written")
+    Workers::start(endpoints, load, &Header::new("lab"), &history).expect("it can be written")
 }
 
 /// Waits until clients were answered some more.
-async fn answered(work: &Work, more: u64) {
-    assert!(work.continues(more).await, "clients are not answered any more");
+async fn answered(work: &Workers, more: u64) {
+    assert!(work.wait_for_responses(more).await, "clients are not answered any more");
 }
 
 /// What the clients saw can be true, and all replicas are equal.
-async fn check_all(cluster: &Cluster, work: Work) {
-    let Recorded { history, wrong } = work.finish().await.expect("the history can be read");
+async fn check_all(cluster: &Cluster, work: Workers) {
+    let Recorded { history, violations } = work.finish().await.expect("the history can be read");
     let report = check(&history, &Options::default());
-    assert_eq!((report.verdict, &wrong[..]), (Verdict::Valid, &[][..]), "{report}");
-    cluster.wait_equal().await;
+    assert_eq!((report.verdict, &violations[..]), (Verdict::Valid, &[][..]), "{report}");
+    cluster.wait_converged().await;
 }
 
 /// What the links of an unreliable network do; besides they are [reset](reset).
@@ -75,10 +75,10 @@ fn set_all(cluster: &Cluster, link: Link) {
 
 /// Resets every connection: what was on its way is lost.
 async fn reset(cluster: &Cluster) {
-    let before = cluster.links().hindered();
+    let before = cluster.links().fault_hits();
     set_all(cluster, Link::Cut);
     until_async("a connection is reset", TIMEOUT, || async {
-        (cluster.links().hindered() > before).then_some(())
+        (cluster.links().fault_hits() > before).then_some(())
     })
     .await;
 }
@@ -89,11 +89,11 @@ fn partition(cluster: &Cluster, nodes: &[u64], clients: bool, others: Link) {
     set_all(cluster, others);
     for one in nodes {
         for other in cluster.ids().iter().filter(|other| !nodes.contains(other)) {
-            cluster.links().set(*one, *other, Link::Silent);
-            cluster.links().set(*other, *one, Link::Silent);
+            cluster.links().set(*one, *other, Link::Blackhole);
+            cluster.links().set(*other, *one, Link::Blackhole);
         }
         if clients {
-            cluster.links().set(CLIENTS, *one, Link::Silent);
+            cluster.links().set(CLIENTS, *one, Link::Blackhole);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use quorate_checker::{Header, Options, Verdict, check as check_history};
-use quorate_harness::work::{Load, Work};
+use quorate_harness::workers::{LoadConfig, Workers};
 use quorate_harness::workload::Workload;
 use quorate_proto::v1::{ClusterMap, GetStatusResponse, MapNodeState, NodePhase, PutRequest};
 use quorate_tests::cluster::TIMEOUT;
@@ -56,7 +56,7 @@ fn will_log(cluster: &Cluster, id: u64, words: &str) {
 /// Starts a node that ends at once, with a sentence.
 pub fn is_turned_away(cluster: &mut Cluster, id: u64, flags: &[&str], words: &str) {
     cluster.start_node_with(id, flags);
-    assert_eq!(block_in_place(|| cluster.wait_end_within(id, TIMEOUT)), Exit::Code(10));
+    assert_eq!(block_in_place(|| cluster.wait_exit_within(id, TIMEOUT)), Exit::Code(10));
     let log = cluster.log(id);
     assert!(log.lines().last().is_some_and(|last| last.contains(words)), "{log}");
 }
@@ -82,7 +82,7 @@ pub fn holders(map: &ClusterMap) -> Vec<u64> {
 /// lost.
 pub async fn is_whole(cluster: &Cluster) {
     cluster.settle().await.expect("the cluster finds its shape");
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     check(&cluster.client(), "before", KEYS).await;
 }
 
@@ -126,8 +126,9 @@ fn plain_client(cluster: &Cluster) -> impl Future<Output = (Duration, usize, usi
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_become_five_and_three_again_under_load() {
     let mut cluster = start(3, SHARDS, &[]).await;
-    let (load, history) = (Load::new(Workload::Register, 1), cluster.directory().join("history"));
-    let work = Work::start(vec![cluster.endpoint(1)], load, &Header::new("shape"), &history);
+    let (load, history) =
+        (LoadConfig::new(Workload::Register, 1), cluster.directory().join("history"));
+    let work = Workers::start(vec![cluster.endpoint(1)], load, &Header::new("shape"), &history);
     let (work, plain) = (work.expect("the history can be written"), plain_client(&cluster));
     cluster.join().await;
     cluster.join().await;
@@ -146,7 +147,7 @@ async fn three_nodes_become_five_and_three_again_under_load() {
     says(&cluster, "shard merge 3", 0, "done");
     for id in [2, 3] {
         says(&cluster, &format!("node decommission {id}"), 0, "is decommissioned");
-        assert_eq!(block_in_place(|| cluster.wait_end_within(id, TIMEOUT)), Exit::Code(0));
+        assert_eq!(block_in_place(|| cluster.wait_exit_within(id, TIMEOUT)), Exit::Code(0));
         is_turned_away(&mut cluster, id, &[], "was removed");
         cluster.forget(id);
     }
@@ -157,7 +158,7 @@ async fn three_nodes_become_five_and_three_again_under_load() {
     assert!(gap < Duration::from_millis(2 * 1_200) * 10 && failed * 10 < all);
     let recorded = work.finish().await.expect("the history can be read");
     let report = check_history(&recorded.history, &Options::default());
-    assert_eq!((report.verdict, &recorded.wrong[..]), (Verdict::Valid, &[][..]), "{report}");
+    assert_eq!((report.verdict, &recorded.violations[..]), (Verdict::Valid, &[][..]), "{report}");
     says(&cluster, "events", 0, "replica rebuilt on n4 (replica lost)");
     cluster.kill_all();
     cluster.start_all().await;
@@ -425,7 +426,7 @@ pub fn recover(cluster: &Cluster, words: &[&str], nodes: &[u64], code: i32) -> S
 #[tokio::test(flavor = "multi_thread")]
 async fn one_survivor_of_three_begins_a_new_history() {
     let mut cluster = start(3, 2, &[]).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     recover(&cluster, &["plan"], &[3], 11);
     cluster.kill(3);
     let token = format!("--token-file {}", cluster.directory().join("token").display());
@@ -448,7 +449,7 @@ async fn one_survivor_of_three_begins_a_new_history() {
     cluster.wait_ready().await;
     cluster.start_node(3);
     for id in [1, 2] {
-        assert_eq!(block_in_place(|| cluster.wait_end_within(id, TIMEOUT)), Exit::Code(10));
+        assert_eq!(block_in_place(|| cluster.wait_exit_within(id, TIMEOUT)), Exit::Code(10));
     }
     cluster.wait_ready().await;
     kvctl(&cluster, "get without-3", 1);
@@ -464,10 +465,10 @@ async fn one_survivor_of_three_begins_a_new_history() {
 #[tokio::test(flavor = "multi_thread")]
 async fn recovery_takes_the_best_replica_of_each_shard_and_empties_those_without_one() {
     let mut cluster = start(5, 20, &[]).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     cluster.kill(4);
     fill(&cluster.client(), "later", KEYS).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let map = cluster.client().map().await.expect("the map");
     cluster.kill_all();
     let said = recover(&cluster, &["apply", "--accept-loss"], &[4, 5], 0);

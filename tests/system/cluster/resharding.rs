@@ -25,7 +25,7 @@ use tonic::Status;
 use crate::cluster::membership::{
     KEYS, holders, is_whole, kvctl, map_where, recover, says, start, will_say,
 };
-use crate::durability::crashes::{CRASHED, arm, use_seeded};
+use crate::durability::crash_points::{CRASHED, arm, use_seeded};
 
 #[derive(Clone, Copy, PartialEq)]
 enum Scenario {
@@ -65,7 +65,7 @@ impl Scenario {
             use_seeded(&mut cluster);
         }
         for (id, bug) in cluster.ids().into_iter().filter_map(|id| Some((id, bug?))) {
-            cluster.set_variable(id, "QUORATE_SEEDED_BUG", bug);
+            cluster.set_env(id, "QUORATE_SEEDED_BUG", bug);
         }
         cluster.start_all().await;
         fill(&cluster.client(), "before", KEYS).await;
@@ -206,7 +206,7 @@ async fn stop_at_seal(cluster: &mut Cluster) -> u64 {
     let holder = cluster.leader(1).await;
     arm(cluster, holder, "SealApplied");
     kvctl(cluster, "shard split 1 --no-wait", 0);
-    assert_eq!(block_in_place(|| cluster.wait_end_within(holder, TIMEOUT)), CRASHED);
+    assert_eq!(block_in_place(|| cluster.wait_exit_within(holder, TIMEOUT)), CRASHED);
     holder
 }
 
@@ -245,8 +245,8 @@ async fn sealed(cluster: &mut Cluster) {
 async fn away(cluster: &Cluster) {
     let before = holders(&cluster.newest_map().await.expect("the map"));
     let (away, client) = (before[2], cluster.client_of(&before[..2]));
-    cluster.wait_equal().await;
-    cluster.cut_off(away);
+    cluster.wait_converged().await;
+    cluster.isolate(away);
     map_where(cluster, "the repair", |map| !holders(map).contains(&away)).await;
     reshard(cluster, "split 1", 2).await;
     let token = client.put("new", "yes").timeout(TIMEOUT).await.expect("a put").token;

@@ -20,7 +20,7 @@ async fn a_node_that_was_away_while_the_others_compacted_catches_up_by_snapshot(
     // Little memory makes short logs.
     let mut cluster = Cluster::start(ClusterOptions::of(3, 2, &["--memory", "128MiB"])).await;
     fill(&cluster.client(), "before", 20).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let had = replica(&cluster, 3, 1).await.expect("node 3 answers").last;
     assert_eq!(cluster.kill(3), Exit::Signal(9));
 
@@ -52,7 +52,7 @@ async fn a_node_that_was_away_while_the_others_compacted_catches_up_by_snapshot(
 
     cluster.start_node(3);
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let installed = cluster.metric(3, "quorate_snapshots_installed_total");
     assert!(installed >= 1.0, "{installed} snapshots were installed");
     let sent: f64 =
@@ -146,5 +146,5 @@ async fn a_follower_that_needs_a_snapshot_catches_up_under_steady_load() {
     // A second one where leadership moved meanwhile.
     assert!(installed <= 2.0, "{installed} snapshots followed each other");
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }

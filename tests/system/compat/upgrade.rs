@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 
 use quorate_checker::{Header, Options, Verdict, check as check_history};
-use quorate_harness::Way;
-use quorate_harness::work::{Load, Work};
+use quorate_harness::ClientKind;
+use quorate_harness::workers::{LoadConfig, Workers};
 use quorate_harness::workload::Workload;
 use quorate_proto::v1::GetInfoRequest;
 use quorate_proto::v1::cluster_client::ClusterClient;
@@ -20,7 +20,7 @@ const BETWEEN: u64 = 200;
 /// The cluster version by every node that runs; `None` while they differ.
 async fn cluster_version(cluster: &Cluster) -> Option<u32> {
     let mut versions = Vec::new();
-    for id in cluster.ids().into_iter().filter(|id| cluster.runs(*id)) {
+    for id in cluster.ids().into_iter().filter(|id| cluster.is_running(*id)) {
         let mut client = ClusterClient::new(cluster.channel(id));
         let info = client.get_info(GetInfoRequest::default()).await.ok()?;
         versions.push(info.into_inner().cluster_version);
@@ -48,15 +48,15 @@ async fn nodes_of_each_release_are_upgraded_and_rolled_back_under_load() {
 async fn upgrade_from(old: PathBuf) {
     let mut cluster = Cluster::prepare(ClusterOptions { shards: 4, ..ClusterOptions::default() });
     for id in cluster.ids() {
-        cluster.set_program(id, Some(old.clone()));
+        cluster.set_binary(id, Some(old.clone()));
     }
     cluster.start_all().await;
     let endpoints = cluster.ids().into_iter().map(|id| cluster.endpoint(id)).collect();
     // Native clients alone: they see each of their requests through.
-    let ways = vec![Way::Pipeline, Way::Unary];
-    let load = Load { ways, timeout: TIMEOUT, ..Load::new(Workload::Register, 1) };
+    let clients = vec![ClientKind::Pipeline, ClientKind::Unary];
+    let load = LoadConfig { clients, timeout: TIMEOUT, ..LoadConfig::new(Workload::Register, 1) };
     let history = cluster.directory().join("history");
-    let work = Work::start(endpoints, load, &Header::new("upgrade"), &history);
+    let work = Workers::start(endpoints, load, &Header::new("upgrade"), &history);
     let work = work.expect("the history can be written");
     // Node 3 is old until the end, so the way back stays open for the others.
     let (new, old): (Option<PathBuf>, _) = (None, Some(old));
@@ -68,16 +68,16 @@ async fn upgrade_from(old: PathBuf) {
         })
         .await;
         assert_eq!(cluster.stop(id), Exit::Code(0), "node {id}");
-        cluster.set_program(id, program.clone());
+        cluster.set_binary(id, program.clone());
         cluster.start_node(id);
         cluster.wait_ready().await;
     }
     wait_version(&cluster, FEATURE_LEVEL).await;
     let recorded = work.finish().await.expect("the history can be read");
     let report = check_history(&recorded.history, &Options::default());
-    assert_eq!((report.verdict, &recorded.wrong[..]), (Verdict::Valid, &[][..]), "{report}");
+    assert_eq!((report.verdict, &recorded.violations[..]), (Verdict::Valid, &[][..]), "{report}");
     assert_eq!((report.counts.failed, report.counts.unknown), (0, 0), "{report}");
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 /// The old node stops its replicas at the first command that it cannot read, so that they are equal
@@ -92,7 +92,7 @@ async fn the_cluster_version_waits_for_the_last_old_node_and_then_keeps_it_out()
     cluster.wait_ready().await;
     wait_version(&cluster, 1).await;
     fill(&cluster.client(), "while-one-is-old", 40).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 
     assert_eq!(cluster.stop(3), Exit::Code(0));
     fill(&cluster.client(), "while-it-is-away", 10).await;
@@ -101,11 +101,11 @@ async fn the_cluster_version_waits_for_the_last_old_node_and_then_keeps_it_out()
     cluster.wait_ready().await;
     wait_version(&cluster, FEATURE_LEVEL).await;
     fill(&cluster.client(), "upgraded", 40).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 
     assert_eq!(cluster.stop(3), Exit::Code(0));
     cluster.start_node_with(3, &old);
-    assert_eq!(cluster.wait_end_within(3, TIMEOUT), Exit::Code(12));
+    assert_eq!(cluster.wait_exit_within(3, TIMEOUT), Exit::Code(12));
     let log = cluster.log(3);
     let last = log.lines().last().unwrap_or_default();
     assert!(last.contains("the cluster has version 4, and this program"), "{last}");

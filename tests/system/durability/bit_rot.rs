@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_proto::v1::{GetRequest, NodePhase, ReadLevel};
 use quorate_storage::testing::rot;
 use quorate_tests::cluster::TIMEOUT;
-use quorate_tests::raw::{CALL, at, within};
+use quorate_tests::raw::{RPC_TIMEOUT, at, within};
 use quorate_tests::{Cluster, ClusterOptions, Exit, seed, until, until_async};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -48,7 +48,7 @@ impl Subject {
             client.put(key.clone(), value.clone()).timeout(TIMEOUT).await.expect("a put");
             self.written.insert(key, value);
         }
-        self.cluster.wait_equal().await;
+        self.cluster.wait_converged().await;
     }
 
     fn stop(&mut self) {
@@ -65,7 +65,7 @@ impl Subject {
         for (key, value) in &self.written {
             let read = at(ReadLevel::Linearizable);
             let request = GetRequest { key: key.clone().into(), read, ..GetRequest::default() };
-            let Ok(got) = kv.get(within(CALL, request)).await else { return false };
+            let Ok(got) = kv.get(within(RPC_TIMEOUT, request)).await else { return false };
             let got = got.into_inner();
             assert!(got.value == value, "wrong data for {key}");
             is_local &= got.receipt.is_some_and(|receipt| receipt.node_id == self.victim);
@@ -78,7 +78,7 @@ impl Subject {
         self.cluster.start_node(self.victim);
         let (cluster, victim) = (&self.cluster, self.victim);
         until_async("the node is whole or has exited", TIMEOUT, || async {
-            if cluster.has_ended(victim) {
+            if cluster.has_exited(victim) {
                 return Some(Err(cluster.log(victim).lines().last()?.to_owned()));
             }
             let status = cluster.status(victim).await?;
@@ -103,7 +103,7 @@ async fn a_bad_page_that_the_start_does_not_read_is_repaired_in_place() {
     assert_eq!(subject.restart().await, Ok(()));
     until("the damaged tree is deleted", TIMEOUT, || {
         let log = subject.cluster.log(3);
-        assert!(!subject.cluster.has_ended(3), "{log}");
+        assert!(!subject.cluster.has_exited(3), "{log}");
         log.contains("replica: deleted").then_some(())
     });
     subject.stop();

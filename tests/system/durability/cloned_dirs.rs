@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{GetStatusRequest, GetStatusResponse, NodePhase};
 use quorate_tests::cluster::TIMEOUT;
-use quorate_tests::files::{copy, copy_at_rest};
+use quorate_tests::files::{copy, copy_consistent};
 use quorate_tests::named::{check, fill};
 use quorate_tests::ports::{Port, lease};
 use quorate_tests::{Cluster, ClusterOptions, Exit, binaries, until, until_async};
@@ -110,9 +110,9 @@ async fn wait_connected(cluster: &Cluster, id: u64) {
 async fn a_copy_started_elsewhere_while_its_node_runs_takes_no_part() {
     let mut cluster = Cluster::start(options(&[])).await;
     fill(&cluster.client(), "before", 20).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let data = cluster.directory().join("copy");
-    copy_at_rest(&cluster.node(3).data, &data, TIMEOUT);
+    copy_consistent(&cluster.node(3).data, &data, TIMEOUT);
     let second = Second::start(&cluster, 3, &data);
     second.wait_refused("another process");
     for id in [1, 2] {
@@ -132,7 +132,7 @@ async fn a_copy_started_elsewhere_while_its_node_runs_takes_no_part() {
         assert!(!second.log().contains("peer: connected"), "{}", second.log());
     }
     fill(&cluster.client(), "after", 20).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     check(&cluster.client(), "before", 20).await;
 
     // Its number counts for nothing: the node starts again with a lower one.
@@ -141,7 +141,7 @@ async fn a_copy_started_elsewhere_while_its_node_runs_takes_no_part() {
     cluster.start_node(3);
     cluster.wait_ready().await;
     wait_connected(&cluster, 3).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -158,7 +158,7 @@ async fn a_node_that_moves_with_its_directory_goes_on_there() {
         cluster.start_node_with(3, &there);
         cluster.wait_ready().await;
         wait_connected(&cluster, 3).await;
-        cluster.wait_equal().await;
+        cluster.wait_converged().await;
         assert_eq!(cluster.stop(3), Exit::Code(0));
         // And back: the directory of before is gone.
         cluster.wipe(3);
@@ -168,7 +168,7 @@ async fn a_node_that_moves_with_its_directory_goes_on_there() {
         wait_connected(&cluster, 3).await;
     }
     fill(&cluster.client(), "after", 20).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     check(&cluster.client(), "before", 20).await;
 }
 
@@ -208,13 +208,13 @@ fn put_back(cluster: &Cluster, older: &Path, newest: &Path) {
 async fn older_copies(store: &str) {
     let mut cluster = Cluster::start(options(&["--log-store", store])).await;
     fill(&cluster.client(), "old", 20).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let (older, newest) = (cluster.directory().join("older"), cluster.directory().join("newest"));
 
     // Copied while its first process ran, and writes since: the number of its next start is new.
-    copy_at_rest(&cluster.node(3).data, &older, TIMEOUT);
+    copy_consistent(&cluster.node(3).data, &older, TIMEOUT);
     fill(&cluster.client(), "new", 20).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     assert_eq!(cluster.stop(3), Exit::Code(0));
     put_back(&cluster, &older, &newest);
     cluster.start_node(3);
@@ -234,7 +234,7 @@ async fn older_copies(store: &str) {
     fs::rename(&newest, &cluster.node(3).data).expect("the newest is put back");
     cluster.start_node(3);
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 
     // Copied between two runs of which the second wrote nothing that the others had to hear of.
     assert_eq!(cluster.stop(3), Exit::Code(0));
@@ -265,7 +265,7 @@ async fn a_directory_put_back_from_an_older_copy_is_found_out_with_the_log_in_a_
 async fn all_directories_put_back_from_copies_of_one_moment_are_the_cluster_of_that_moment() {
     let mut cluster = Cluster::start(options(&[])).await;
     fill(&cluster.client(), "kept", 20).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     cluster.kill_all();
     let backup = |cluster: &Cluster, id: u64| cluster.directory().join(format!("backup-{id}"));
     for id in cluster.ids() {
@@ -279,7 +279,7 @@ async fn all_directories_put_back_from_copies_of_one_moment_are_the_cluster_of_t
         copy(&backup(&cluster, id), &cluster.node(id).data);
     }
     cluster.start_all().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     check(&cluster.client(), "kept", 20).await;
     assert!(!cluster.client().get("gone-0").await.expect("a read").found);
 }

@@ -14,7 +14,7 @@ use quorate_storage::{
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::files::copy;
 use quorate_tests::named::{check, fill};
-use quorate_tests::raw::{CALL, at, failure, key_in, within};
+use quorate_tests::raw::{RPC_TIMEOUT, at, failure, key_in, within};
 use quorate_tests::{Cluster, ClusterOptions, Exit, until, until_async};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -61,7 +61,7 @@ enum Became {
 async fn outcome(cluster: &mut Cluster, what: &str) -> Became {
     cluster.start_node(3);
     let status = until_async(&format!("node 3 says how it stands ({what})"), TIMEOUT, || async {
-        if cluster.has_ended(3) {
+        if cluster.has_exited(3) {
             return Some(None);
         }
         let status = cluster.status(3).await?;
@@ -96,7 +96,8 @@ async fn outcome(cluster: &mut Cluster, what: &str) -> Became {
 /// another one.
 async fn refuses(cluster: &Cluster, what: &str) {
     let request = GetRequest { key: kept(0).0.into(), ..GetRequest::default() };
-    let status = cluster.kv(3).get(within(CALL, request)).await.expect_err("it has no storage");
+    let status =
+        cluster.kv(3).get(within(RPC_TIMEOUT, request)).await.expect_err("it has no storage");
     let reason = failure(&status).reason();
     assert_eq!((status.code(), reason), (Code::Unavailable, Reason::StorageFailed), "{what}");
 }
@@ -111,7 +112,7 @@ async fn no_silent_loss(cluster: &Cluster, what: &str) -> Became {
             let (key, value) = kept(number);
             let request =
                 GetRequest { key: key.into(), read: at(ReadLevel::Stale), ..GetRequest::default() };
-            match kv.get(within(CALL, request)).await.map(tonic::Response::into_inner) {
+            match kv.get(within(RPC_TIMEOUT, request)).await.map(tonic::Response::into_inner) {
                 Ok(GetResponse { found: true, value: got, .. }) if got == value => {}
                 // Not a wrong value, ever; an absent key only until the loss is found out.
                 Ok(GetResponse { found: false, .. }) => return None,
@@ -146,7 +147,7 @@ async fn damage_is_never_silent(store: &str, damages: &[Damage]) {
         let (key, value) = kept(number);
         client.put(key, value).await.expect("a put");
     }
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     assert_eq!(cluster.stop(3), Exit::Code(0));
     let (data, pristine) = (cluster.node(3).data.clone(), cluster.directory().join("pristine"));
     copy(&data, &pristine);
@@ -172,7 +173,7 @@ async fn damage_is_never_silent(store: &str, damages: &[Damage]) {
         match became {
             // It has promised to remember more than the copy holds: the copy is out of date.
             Became::Whole => {
-                cluster.wait_equal().await;
+                cluster.wait_converged().await;
                 assert_eq!(cluster.stop(3), Exit::Code(0));
                 fs::remove_dir_all(&pristine).expect("removed");
                 copy(&data, &pristine);
@@ -196,7 +197,7 @@ async fn damage_is_never_silent(store: &str, damages: &[Damage]) {
     copy(&pristine, &data);
     cluster.start_node(3);
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     check_kept(&client).await;
 }
 
@@ -302,7 +303,7 @@ pub async fn read_at_3(cluster: &Cluster, key: &str) -> Option<bytes::Bytes> {
         read: at(ReadLevel::Stale),
         ..GetRequest::default()
     };
-    let got = cluster.kv(3).get(within(CALL, read)).await.ok()?.into_inner();
+    let got = cluster.kv(3).get(within(RPC_TIMEOUT, read)).await.ok()?.into_inner();
     (got.receipt?.node_id == 3).then_some(got.value)
 }
 
@@ -345,7 +346,7 @@ async fn what_a_power_cut_took_is_found_before_it_is_served() {
         async move { put.await.expect("a put") }
     });
     futures::stream::iter(others).buffer_unordered(64).collect::<Vec<_>>().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     assert_eq!(cluster.stop(3), Exit::Code(0));
     lose_in_power_cut(&cluster.node(3).data, lost);
 
@@ -354,7 +355,7 @@ async fn what_a_power_cut_took_is_found_before_it_is_served() {
         let key = lost.into();
         let read = GetRequest { key, read: at(ReadLevel::Stale), ..GetRequest::default() };
         // Another replica may answer for this one, but this one not before it is compared.
-        if let Ok(answer) = cluster.kv(3).get(within(CALL, read)).await {
+        if let Ok(answer) = cluster.kv(3).get(within(RPC_TIMEOUT, read)).await {
             let GetResponse { found, receipt, .. } = answer.into_inner();
             assert!(found, "an acknowledged write was denied");
             assert_ne!(receipt.expect("a receipt").node_id, 3, "it has lost the row");
@@ -376,7 +377,7 @@ async fn what_a_power_cut_took_is_found_before_it_is_served() {
 async fn a_damaged_replica_is_rebuilt_under_a_new_id() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     cluster.client().put("lost", "one").await.expect("a put");
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let old = cluster.status(3).await.expect("a status").replicas[1].replica_id;
     assert_eq!(cluster.stop(3), Exit::Code(0));
     drop(lose(&cluster.node(3).data, "lost"));
@@ -388,7 +389,7 @@ async fn a_damaged_replica_is_rebuilt_under_a_new_id() {
     let got = until_async("node 3 answers again", TIMEOUT, || read_at_3(&cluster, "lost")).await;
     assert_eq!(got, "one");
     assert!(cluster.status(3).await.expect("a status").replicas[1].replica_id > old);
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 /// Changes what a killed node's record log holds of one shard: `change` says what is appended to
@@ -439,7 +440,7 @@ async fn a_replica_that_lost_what_it_acknowledged_is_found_out_while_nothing_is_
     for key in &keys {
         client.put(key.clone(), format!("value of {key}")).await.expect("a put");
     }
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     assert_eq!(cluster.kill(3), Exit::Signal(9));
     append_to_log(&cluster.node(3).data, shard, |held| {
         assert!(held.entries.len() > FORGOTTEN + 1, "{} entries", held.entries.len());
@@ -468,14 +469,14 @@ async fn a_replica_that_lost_what_it_acknowledged_is_found_out_while_nothing_is_
         until_async("node 3 answers a linearizable read of its own", TIMEOUT, || async {
             let read = at(ReadLevel::Linearizable);
             let request = GetRequest { key: key.clone().into(), read, ..GetRequest::default() };
-            let got = cluster.kv(3).get(within(CALL, request)).await.ok()?.into_inner();
+            let got = cluster.kv(3).get(within(RPC_TIMEOUT, request)).await.ok()?.into_inner();
             assert_eq!(got.value, format!("value of {key}"));
             (got.receipt.expect("a receipt").node_id == 3).then_some(())
         })
         .await;
     }
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 /// What `kvctl status` says, and how `kvctl health` ends, which is the verdict.
@@ -520,7 +521,7 @@ async fn a_replica_that_differs_is_named_and_none_else() {
     cluster.kill(3);
     cluster.start_node(3);
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     wait_healthy_without_alarm(&cluster).await;
 
     assert_eq!(cluster.kill(3), Exit::Signal(9));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use quorate_checker::Verdict;
-use quorate_harness::faults::{Kind, deal};
+use quorate_harness::faults::{FaultKind, distribute};
 use quorate_harness::progress::Progress;
 use quorate_harness::run::{Plan, run};
 use quorate_harness::workload::Workload;
@@ -17,9 +17,9 @@ use rand::rngs::StdRng;
 const CLUSTERS: usize = 2;
 
 /// Injects each fault once. Returns the command and the report of a run that is not valid.
-async fn failure(workload: Workload, faults: Vec<Kind>) -> Option<String> {
-    let nodes = if faults.contains(&Kind::PartitionRing) { 5 } else { 3 };
-    let release = frozen::versions().pop().filter(|_| faults.contains(&Kind::Upgrade));
+async fn failure(workload: Workload, faults: Vec<FaultKind>) -> Option<String> {
+    let nodes = if faults.contains(&FaultKind::PartitionRing) { 5 } else { 3 };
+    let release = frozen::versions().pop().filter(|_| faults.contains(&FaultKind::Upgrade));
     let older = release.map(|version| programs::released(&version));
     let plan = Plan { time: Duration::ZERO, nodes, older, ..Plan::new(workload, faults, seed()) };
     let directory = tempfile::tempdir().expect("a directory for the history");
@@ -32,8 +32,8 @@ async fn failure(workload: Workload, faults: Vec<Kind>) -> Option<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_and_counters_survive_partitions_and_resets() {
     for (workload, faults) in [
-        (Workload::Append, vec![Kind::PartitionOne, Kind::KillLeader]),
-        (Workload::Counter, vec![Kind::PartitionClients, Kind::Resets]),
+        (Workload::Append, vec![FaultKind::PartitionOne, FaultKind::KillLeader]),
+        (Workload::Counter, vec![FaultKind::PartitionClients, FaultKind::Resets]),
     ] {
         if let Some(failure) = failure(workload, faults).await {
             panic!("{failure}");
@@ -45,20 +45,20 @@ async fn transactions_and_counters_survive_partitions_and_resets() {
 #[ignore = "full tier"]
 async fn every_workload_and_every_fault_runs() {
     // The others are in the suites `kills` and `security`, and in the tests of kvharness.
-    let mut kinds = Kind::ALL.to_vec();
-    kinds.retain(|kind| !kind.name().starts_with("kill-in") && *kind != Kind::Rotate);
-    kinds.retain(|kind| kind.is_of(Network::Proxies));
+    let mut kinds = FaultKind::ALL.to_vec();
+    kinds.retain(|kind| !kind.name().starts_with("kill-in") && *kind != FaultKind::Rotate);
+    kinds.retain(|kind| kind.is_supported_by(Network::Proxies));
     for (need, dependent) in [
-        (Need::ControlGroups, &[Kind::Memory, Kind::Cpu][..]),
-        (Need::LoopMount, &[Kind::DiskFull]),
-        (Need::Fuse, &[Kind::DiskSlow]),
+        (Need::ControlGroups, &[FaultKind::Memory, FaultKind::Cpu][..]),
+        (Need::LoopMount, &[FaultKind::DiskFull]),
+        (Need::Fuse, &[FaultKind::DiskSlow]),
     ] {
         if !met(&format!("the faults {dependent:?}"), need) {
             kinds.retain(|kind| !dependent.contains(kind));
         }
     }
     let each = kinds.len().div_ceil(Workload::ALL.len());
-    let faults = deal(&kinds, Workload::ALL.len(), each, &mut StdRng::seed_from_u64(seed()));
+    let faults = distribute(&kinds, Workload::ALL.len(), each, &mut StdRng::seed_from_u64(seed()));
     let failures: Vec<String> = stream::iter(Workload::ALL.into_iter().zip(faults))
         .map(|(workload, faults)| tokio::spawn(failure(workload, faults)))
         .buffer_unordered(CLUSTERS)

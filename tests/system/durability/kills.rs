@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use quorate_checker::Verdict;
-use quorate_harness::faults::Kind;
+use quorate_harness::faults::FaultKind;
 use quorate_harness::progress::Progress;
 use quorate_harness::run::{Plan, run};
 use quorate_harness::workload::Workload;
@@ -22,7 +22,7 @@ fn number(variable: &str) -> Option<u64> {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_kill_loses_what_was_acknowledged() {
     let seed = quorate_tests::seed();
-    let kinds = Kind::named("kill").expect("the kills");
+    let kinds = FaultKind::named("kill").expect("the kills");
     let kills = number("QUORATE_KILLS").unwrap_or(12) as usize;
     assert!(kills >= kinds.len(), "at least one kill of each kind");
     let faults = kinds.iter().copied().cycle().take(kills).collect();
@@ -34,7 +34,7 @@ async fn no_kill_loses_what_was_acknowledged() {
     assert_eq!(outcome.report.verdict, Verdict::Valid, "{}", plan.command());
     assert!(outcome.report.counts.answered > 2_000, "the clients were busy");
     assert!(outcome.episodes.len() >= kills, "{}", outcome.episodes.len());
-    let leaders = outcome.episodes.iter().filter(|episode| episode.kind == Kind::KillLeader);
-    let silences: Vec<Duration> = leaders.map(|episode| episode.silence).collect();
-    assert!(silences.iter().all(|silence| *silence < SILENCE_MAX), "{silences:?}");
+    let leaders = outcome.episodes.iter().filter(|episode| episode.kind == FaultKind::KillLeader);
+    let silences: Vec<Duration> = leaders.map(|episode| episode.outage).collect();
+    assert!(silences.iter().all(|outage| *outage < SILENCE_MAX), "{silences:?}");
 }

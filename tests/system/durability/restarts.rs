@@ -125,7 +125,7 @@ async fn a_rolling_restart_under_load_fails_no_write() {
         assert!(failed.is_none(), "{key}: {failed:?}");
     }
     check_written(&cluster.client(), &written).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 /// How many elections a node has won after it was asked to stop.
@@ -144,14 +144,14 @@ async fn stop_together(cluster: &mut Cluster, stopped: &[u64]) {
     let load = Load::start((0..WRITERS).map(client).collect());
     load.goes_on().await;
     for id in stopped {
-        cluster.ask_to_stop(*id);
+        cluster.send_sigterm(*id);
     }
     let asked = Instant::now();
     for id in stopped {
-        assert_eq!(cluster.wait_end_within(*id, TIMEOUT), Exit::Code(0), "node {id}");
+        assert_eq!(cluster.wait_exit_within(*id, TIMEOUT), Exit::Code(0), "node {id}");
     }
     let took = asked.elapsed();
-    for id in cluster.ids().into_iter().filter(|id| cluster.runs(*id)) {
+    for id in cluster.ids().into_iter().filter(|id| cluster.is_running(*id)) {
         // Whether a node is ready does not depend on a quorum.
         assert_eq!((cluster.page(id, "/livez").0, cluster.page(id, "/readyz").0), (200, 200));
     }
@@ -173,7 +173,7 @@ async fn stop_together(cluster: &mut Cluster, stopped: &[u64]) {
     assert!(won <= SHARDS as usize / 2, "nodes {stopped:?} won {won} elections");
     cluster.start_all().await;
     check_written(&cluster.client(), &written).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 /// A leadership that goes to a node which ends too only moves on, and a node that ends first takes
@@ -210,14 +210,14 @@ async fn a_node_that_ends_slowly_gets_no_leadership_back() {
 
     // The scan keeps the node running until its page expires, after ten seconds.
     let unread = cluster.kv(1).scan(within(TIMEOUT, ScanRequest::default())).await.expect("a scan");
-    cluster.ask_to_stop(1);
+    cluster.send_sigterm(1);
     until_async("the other nodes lead every group", TIMEOUT, || async {
         let replicas = cluster.status(2).await?.replicas;
         replicas.iter().all(|replica| matches!(replica.leader_node_id, 2 | 3)).then_some(())
     })
     .await;
     let handed_over = Instant::now();
-    assert_eq!(cluster.wait_end_within(1, TIMEOUT), Exit::Code(0));
+    assert_eq!(cluster.wait_exit_within(1, TIMEOUT), Exit::Code(0));
     drop(unread);
     // A leadership would return at the second check, and checks are a second apart.
     let window = handed_over.elapsed();
@@ -254,11 +254,11 @@ async fn everything_stays(store: &str, other: &str) {
     cluster.client().put("big", big.clone()).await.expect("a large value");
 
     for id in cluster.ids() {
-        cluster.ask_to_stop(id);
+        cluster.send_sigterm(id);
     }
     let asked = Instant::now();
     for id in cluster.ids() {
-        assert_eq!(cluster.wait_end_within(id, TIMEOUT), Exit::Code(0), "node {id}");
+        assert_eq!(cluster.wait_exit_within(id, TIMEOUT), Exit::Code(0), "node {id}");
     }
     // Five seconds for leaderships that no node can take, and the checkpoints of a noisy machine.
     assert!(asked.elapsed() < FINISH_TIMEOUT, "the end took {:?}", asked.elapsed());
@@ -279,11 +279,11 @@ async fn everything_stays(store: &str, other: &str) {
     check(&client, "first", 40).await;
     check(&client, "second", 40).await;
     assert_eq!(client.get("big").await.expect("a read").value, big);
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 
     assert_eq!(cluster.stop(2), Exit::Code(0));
     cluster.start_node_with(2, &["--log-store", other]);
-    assert_eq!(cluster.wait_end_within(2, TIMEOUT), Exit::Code(2));
+    assert_eq!(cluster.wait_exit_within(2, TIMEOUT), Exit::Code(2));
     let log = cluster.log(2);
     let last = log.lines().last().unwrap_or_default();
     assert!(last.contains(store) && last.contains("kvnode migrate-log"), "{last}");
@@ -296,7 +296,7 @@ async fn everything_stays(store: &str, other: &str) {
     cluster.start_node_with(2, &["--log-store", other]);
     cluster.wait_ready().await;
     check(&client, "second", 40).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

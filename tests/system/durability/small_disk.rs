@@ -17,7 +17,7 @@ use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::disks::SmallDisk;
 use quorate_tests::named::{check, fill};
 use quorate_tests::needs::{Need, met};
-use quorate_tests::raw::CALL;
+use quorate_tests::raw::RPC_TIMEOUT;
 use quorate_tests::{Cluster, ClusterOptions, Exit, until, until_async};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -81,7 +81,7 @@ async fn fill_up(client: &Client) -> u32 {
         let keys = acknowledged..acknowledged + 16;
         let puts = keys.map(|key| async move {
             let put = client.put(format!("large-{key}"), value(key, 0, LARGE_BYTES));
-            taken(&format!("large-{key}"), put.timeout(CALL).await)
+            taken(&format!("large-{key}"), put.timeout(RPC_TIMEOUT).await)
         });
         let done: Vec<bool> = futures::future::join_all(puts).await;
         // Those of one round go on beside each other: what follows a refusal is written again
@@ -118,7 +118,7 @@ async fn a_full_disk_is_left_by_deleting_and_nothing_is_lost() {
     let mut cluster = Cluster::prepare(ClusterOptions { shards: 2, ..ClusterOptions::default() });
     for (id, disk) in (1..).zip(&disks) {
         // The root of a file system, with its `lost+found`, as a disk of its own is mounted.
-        cluster.place(id, disk.path().to_owned());
+        cluster.set_data_dir(id, disk.path().to_owned());
     }
     cluster.start_all().await;
     let client = cluster.client();
@@ -144,7 +144,7 @@ async fn a_full_disk_is_left_by_deleting_and_nothing_is_lost() {
     for key in 0..again {
         until_async("puts go on", TIMEOUT, || async {
             let put = client.put(format!("again-{key}"), value(key, 1, LARGE_BYTES));
-            taken("a put", put.timeout(CALL).await).then_some(())
+            taken("a put", put.timeout(RPC_TIMEOUT).await).then_some(())
         })
         .await;
     }
@@ -154,7 +154,7 @@ async fn a_full_disk_is_left_by_deleting_and_nothing_is_lost() {
     let answers = reads.await.expect("every read was answered");
     assert!(answers > 20, "{answers} reads were answered meanwhile");
 
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     cluster.kill_all();
     cluster.start_all().await;
     check(&client, "kept", 20).await;
@@ -167,7 +167,7 @@ async fn a_full_disk_is_left_by_deleting_and_nothing_is_lost() {
         let got = client.get(format!("again-{key}")).await.expect("a read");
         assert!(got.found && got.value == value(key, 1, LARGE_BYTES), "again-{key}");
     }
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -179,7 +179,7 @@ async fn each_level_takes_what_it_says_and_passes_without_a_restart() {
     let small = SmallDisk::new(DISK_BYTES);
     let mut cluster =
         Cluster::prepare(ClusterOptions { nodes: 1, shards: 1, ..ClusterOptions::default() });
-    cluster.place(1, small.path().to_owned());
+    cluster.set_data_dir(1, small.path().to_owned());
     cluster.start_all().await;
     let client = cluster.client();
     fill(&client, "kept", 20).await;
@@ -215,7 +215,7 @@ async fn each_level_takes_what_it_says_and_passes_without_a_restart() {
     assert!(!taken("a delete", client.delete("kept-2").timeout(REFUSED).await));
     assert_eq!(client.get("kept-2").await.expect("reads go on").value, "kept 2");
 
-    small.give_back();
+    small.release_space();
     wait_level(&cluster, 1, DiskLevel::Ok).await;
     assert!(taken("a put", client.put("kept-2", "new").timeout(TIMEOUT).await));
     assert!(taken("a delete", client.delete("kept-3").timeout(TIMEOUT).await));
@@ -231,11 +231,11 @@ async fn one_full_disk_stops_only_its_node_and_that_catches_up() {
     }
     let small = SmallDisk::new(DISK_BYTES);
     let mut cluster = Cluster::prepare(ClusterOptions { shards: 3, ..ClusterOptions::default() });
-    cluster.place(3, small.path().to_owned());
+    cluster.set_data_dir(3, small.path().to_owned());
     cluster.start_all().await;
     let client = cluster.client();
     fill(&client, "before", 20).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     small.leave_free(RESERVE_BYTES / 8);
     wait_level(&cluster, 3, DiskLevel::Critical).await;
     until_async("the node leads no shard of its full disk", TIMEOUT, || async {
@@ -253,9 +253,9 @@ async fn one_full_disk_stops_only_its_node_and_that_catches_up() {
     let behind = indexes(&statuses, 1).saturating_sub(indexes(&statuses, 3));
     assert!(behind >= 200, "node 3 took entries in the last quarter: {behind} behind");
 
-    small.give_back();
+    small.release_space();
     wait_level(&cluster, 3, DiskLevel::Ok).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let statuses = cluster.statuses().await;
     assert_eq!(indexes(&statuses, 1), indexes(&statuses, 3));
     check(&client, "before", 20).await;
@@ -359,7 +359,7 @@ async fn a_disk_that_hangs_costs_its_node_leaderships_at_once_and_the_process_la
     }
     let disk = SmallDisk::new(DISK_BYTES);
     let mut cluster = Cluster::prepare(ClusterOptions { shards: 6, ..ClusterOptions::default() });
-    cluster.place(1, disk.path().to_owned());
+    cluster.set_data_dir(1, disk.path().to_owned());
     cluster.start_all().await;
     let client = cluster.client();
     fill(&client, "kept", 60).await;
@@ -388,10 +388,10 @@ async fn a_disk_that_hangs_costs_its_node_leaderships_at_once_and_the_process_la
     assert!(said > Duration::from_secs(20), "a disk may be slow for longer: {said:?}");
     // The system ends no thread that waits for the disk.
     drop(frozen);
-    assert_eq!(cluster.wait_end_within(1, TIMEOUT), Exit::Code(21));
+    assert_eq!(cluster.wait_exit_within(1, TIMEOUT), Exit::Code(21));
     cluster.start_node(1);
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     for name in ["kept", "hanging"] {
         check(&client, name, 60).await;
     }

@@ -13,7 +13,7 @@ use crate::cluster::membership::{is_turned_away, is_whole, kvctl, recover, start
 /// all nodes stopped and node 3 empty.
 async fn recover_too_early(with_late_node: bool) -> Cluster {
     let mut cluster = start(3, 2, &[]).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     cluster.kill(3);
     if with_late_node {
         // The recovered map does not know this node at all.
@@ -27,7 +27,7 @@ async fn recover_too_early(with_late_node: bool) -> Cluster {
     recover(&cluster, &["apply", "--accept-loss"], &[3], 0);
     cluster.start_missing();
     for id in cluster.ids().into_iter().filter(|id| *id != 3) {
-        assert_eq!(block_in_place(|| cluster.wait_end_within(id, TIMEOUT)), Exit::Code(10));
+        assert_eq!(block_in_place(|| cluster.wait_exit_within(id, TIMEOUT)), Exit::Code(10));
     }
     cluster.kill(3);
     cluster.wipe(3);

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use quorate_checker::{Header, Options, Verdict, check};
 use quorate_harness::containers::Containers;
-use quorate_harness::faults::Kind;
+use quorate_harness::faults::FaultKind;
 use quorate_harness::progress::Progress;
-use quorate_harness::work::{Load, Work};
+use quorate_harness::workers::{LoadConfig, Workers};
 use quorate_harness::workload::Workload;
 use quorate_tests::binaries::{self, repository};
 use quorate_tests::needs::{Need, met};
@@ -51,7 +51,7 @@ fn the_cluster_of_containers() {
     project.compare(&stored);
     project.grow_and_shrink();
     project.compare(&stored);
-    project.suffer();
+    project.inject_faults();
     project.load(&mut stored, "last", 100);
     project.remove();
     project.with_tls();
@@ -331,26 +331,27 @@ impl Project {
     }
 
     /// Clients whose history is checked use it while docker kills, pauses and cuts off the nodes.
-    fn suffer(&self) {
+    fn inject_faults(&self) {
         let nodes: Vec<String> = (1..=3).map(|id| self.container(id)).collect();
         let endpoints = (1..=3).map(|id| self.port(id).address()).collect();
         let containers = Containers::new(nodes).expect("they run");
-        let load = Load::new(Workload::Register, 1);
+        let load = LoadConfig::new(Workload::Register, 1);
         let history = self.directory.path().join("history");
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        let kinds = [Kind::KillMajority, Kind::Pause, Kind::PartitionOne];
+        let kinds = [FaultKind::KillMajority, FaultKind::Pause, FaultKind::PartitionOne];
         let (recorded, wrong) = runtime.block_on(async {
-            let header = Header::new("compose").asked(1_000, kinds.map(Kind::name));
-            let work = Work::start(endpoints, load, &header, &history);
+            let header = Header::new("compose").asked(1_000, kinds.map(FaultKind::name));
+            let work = Workers::start(endpoints, load, &header, &history);
             let work = work.expect("the history can be written");
             let (random, progress) = (StdRng::seed_from_u64(1), Progress::new());
-            let wrong = containers.suffer(&kinds, Duration::ZERO, &work, random, &progress).await;
+            let wrong =
+                containers.inject_faults(&kinds, Duration::ZERO, &work, random, &progress).await;
             (work.finish().await.expect("the history can be read"), wrong)
         });
         let report = check(&recorded.history, &Options::default());
         eprintln!("{report}");
         assert_eq!(report.verdict, Verdict::Valid, "{report}");
-        assert_eq!((&wrong[..], &recorded.wrong[..]), (&[][..], &[][..]));
+        assert_eq!((&wrong[..], &recorded.violations[..]), (&[][..], &[][..]));
     }
 
     /// The container that took an address, which is none of a service.

@@ -106,7 +106,7 @@ struct Seen {
 
 impl Seen {
     fn look(&mut self, cluster: &Cluster) {
-        for id in cluster.ids().into_iter().filter(|id| cluster.runs(*id)) {
+        for id in cluster.ids().into_iter().filter(|id| cluster.is_running(*id)) {
             let (code, page) = cluster.page(id, "/metrics");
             assert_eq!(code, 200, "{page}");
             for line in page.lines() {
@@ -301,7 +301,7 @@ async fn every_registered_metric_moves() {
     }
     seen.look(&cluster);
 
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let status = cluster.status(3).await.expect("node 3 answers");
     let had = status.replicas.iter().find(|replica| replica.shard == 1).expect("its replica").last;
     cluster.kill(3);
@@ -313,7 +313,7 @@ async fn every_registered_metric_moves() {
     cluster.start_node(2);
     cluster.start_node(3);
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 
     // Under load: the gauges of what waits are set once a second, and mostly nothing waits then.
     let mut writers: Vec<_> = (0..64)

@@ -15,7 +15,7 @@ async fn the_audit_log_has_who_did_what_and_shows_what_was_done_to_it() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 1, &[]));
     let directory = cluster.directory().join("audit");
     cluster.secure();
-    cluster.set_variable(1, "QUORATE_AUDIT_DIR", directory.display().to_string());
+    cluster.set_env(1, "QUORATE_AUDIT_DIR", directory.display().to_string());
     cluster.start_all().await;
     cluster.add_user("ada", owns("a/")).await;
     cluster.enable_auth().await;

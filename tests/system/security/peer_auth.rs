@@ -49,7 +49,7 @@ async fn a_stranger_with_every_number_of_a_node_changes_nothing() {
     let mut cluster = Cluster::start(options()).await;
     let client = cluster.client();
     client.put("kept", "value").await.expect("a put");
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     // Everything that a client may learn: the cluster, and the nodes with their incarnations.
     let mut status = ClusterClient::new(cluster.channel(1));
     let map = status.get_map(GetMapRequest::default()).await.expect("the map").into_inner();

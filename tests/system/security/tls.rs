@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
 use quorate_checker::Verdict;
-use quorate_harness::faults::Kind;
+use quorate_harness::faults::FaultKind;
 use quorate_harness::progress::Progress;
 use quorate_harness::run::{Plan, run};
 use quorate_harness::workload::Workload;
@@ -27,7 +27,7 @@ use super::{HOUR, SHARDS, assert_has, kvctl, start};
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_of_a_prefix_loses_nothing_through_kills_and_new_authorities() {
     for workload in [Workload::Register, Workload::Scan] {
-        let faults = vec![Kind::Rotate, Kind::KillLeader, Kind::KillAll];
+        let faults = vec![FaultKind::Rotate, FaultKind::KillLeader, FaultKind::KillAll];
         let plan =
             Plan { time: Duration::ZERO, ..Plan::new(workload, faults, quorate_tests::seed()) };
         let directory = tempfile::tempdir().expect("a directory for the history");
@@ -74,17 +74,17 @@ async fn a_new_certificate_drops_no_connection_and_a_revoked_one_all() {
     // Its connections have the certificate before.
     assert_eq!(cluster.stop(3), Exit::Code(0));
     cluster.start_node(3);
-    assert_eq!(cluster.wait_end_within(3, TIMEOUT), Exit::Code(2));
+    assert_eq!(cluster.wait_exit_within(3, TIMEOUT), Exit::Code(2));
     assert_has(&cluster.log(3), "would refuse the certificate of node 3: it is revoked");
     cluster.certificates().renew_node(3, 1_000 * HOUR);
     cluster.start_all().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     cluster.certificates().revoke(cluster.certificates().of_node(3));
     until_objection(&cluster, 1, 3, "it is revoked").await;
     until_objection(&cluster, 3, 1, "it is revoked").await;
     cluster.certificates().renew_node(3, 1_000 * HOUR);
     cluster.client().put("k", "v").await.expect("a put");
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -137,7 +137,7 @@ async fn a_running_cluster_gets_tls_and_without_a_migration_no_node_joins_the_ot
     })
     .await;
     cluster.client().put("k", "v").await.expect("a put with TLS");
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 /// A process that takes nothing from its peers.

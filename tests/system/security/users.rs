@@ -133,7 +133,7 @@ async fn a_revocation_holds_within_the_lease_on_a_node_that_is_cut_off() {
     // A follower, so that the others need no election.
     let away = cluster.leader(0).await % 3 + 1;
     until_read_ends(&cluster, away, &job, Ok(())).await;
-    cluster.cut_off(away);
+    cluster.isolate(away);
     let (cut, near) = (Instant::now(), away % 3 + 1);
     let revoke =
         Change::RevokeToken(ChangeToken { user: "ada".into(), name: "job".into(), ttl: None });

@@ -13,7 +13,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
     for path in std::env::args().skip(1) {
         let file = File::open(&path).map_err(|error| format!("{path}: {error}"))?;
         let history = History::read(BufReader::new(file)).map_err(|e| format!("{path}: {e}"))?;
-        if history.is_cut_off {
+        if history.is_truncated {
             println!("{path}: the last line was cut off, and is left out");
         }
         let report = check(&history, &Options::default());

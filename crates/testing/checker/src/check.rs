@@ -4,8 +4,8 @@ mod counters;
 mod linearizable;
 mod log;
 mod origins;
-mod page;
 mod receipts;
+mod scan_page;
 mod sessions;
 mod sets;
 mod snapshots;
@@ -17,8 +17,8 @@ use std::thread;
 use std::time::Duration;
 
 use crate::history::History;
+use crate::indexed::IndexedHistory;
 use crate::report::{Finding, Report};
-use crate::view::View;
 
 /// Options for [`check`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Default for Options {
 }
 
 /// A check that is fast enough to need no time limit.
-type Check = fn(&View) -> Vec<Finding>;
+type Check = fn(&IndexedHistory) -> Vec<Finding>;
 
 const CHECKS: [Check; 9] = [
     origins::check,
@@ -51,7 +51,7 @@ const CHECKS: [Check; 9] = [
 /// Runs every check on a history. Each one ignores the operations that it does not apply to.
 #[must_use]
 pub fn check(history: &History, options: &Options) -> Report {
-    let view = View::of(history);
+    let view = IndexedHistory::of(history);
     // The search takes about half as long as all other checks together.
     let (mut findings, searched) = thread::scope(|scope| {
         let search = scope.spawn(|| linearizable::check(&view, options.budget));

@@ -1,6 +1,6 @@
 //! The committed log after a run, as printed by `kvnode inspect --entries`.
 //!
-//! The log [resolves](crate::owners) indeterminate writes. Each one resolved can halve the
+//! The log [resolves](crate::attribution) indeterminate writes. Each one resolved can halve the
 //! linearizability search, and makes the checks stricter.
 
 use std::collections::BTreeMap;
@@ -15,13 +15,13 @@ use crate::operation::Decision;
 const SESSION_DIGITS: usize = 48;
 
 /// The shard and the index of an entry.
-pub(crate) type Place = (u64, u64);
+pub(crate) type EntryId = (u64, u64);
 
 /// The session and sequence number of a write.
-pub(crate) type Identity<'a> = (&'a str, u64);
+pub(crate) type WriteId<'a> = (&'a str, u64);
 
 /// Parses a write id such as `00a1/12`.
-pub(crate) fn identity(write: &str) -> Option<Identity<'_>> {
+pub(crate) fn write_id(write: &str) -> Option<WriteId<'_>> {
     let (session, sequence) = write.split_once('/')?;
     Some((session.get(..SESSION_DIGITS).unwrap_or(session), sequence.parse().ok()?))
 }
@@ -47,7 +47,7 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    pub(crate) fn identity(&self) -> Option<Identity<'_>> {
+    pub(crate) fn write_id(&self) -> Option<WriteId<'_>> {
         Some((self.session.as_deref()?, self.sequence?))
     }
 
@@ -65,11 +65,11 @@ impl Entry {
 /// The union of all nodes' committed entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Log {
-    pub(crate) entries: BTreeMap<Place, Entry>,
+    pub(crate) entries: BTreeMap<EntryId, Entry>,
     /// Where two nodes have committed different entries.
-    pub(crate) contradictions: Vec<Place>,
+    pub(crate) contradictions: Vec<EntryId>,
     /// The last contiguous range of indexes of each shard.
-    whole: BTreeMap<u64, RangeInclusive<u64>>,
+    contiguous: BTreeMap<u64, RangeInclusive<u64>>,
 }
 
 impl Log {
@@ -84,23 +84,23 @@ impl Log {
             log.add(entry);
         }
         for (shard, index) in log.entries.keys() {
-            let whole = log.whole.entry(*shard).or_insert(*index..=*index);
-            let first = if *index <= whole.end() + 1 { *whole.start() } else { *index };
-            *whole = first..=*index;
+            let contiguous = log.contiguous.entry(*shard).or_insert(*index..=*index);
+            let first = if *index <= contiguous.end() + 1 { *contiguous.start() } else { *index };
+            *contiguous = first..=*index;
         }
         Ok(log)
     }
 
     fn add(&mut self, mut entry: Entry) {
-        let place = (entry.shard, entry.index);
-        let Some(known) = self.entries.get_mut(&place) else {
-            self.entries.insert(place, entry);
+        let entry_id = (entry.shard, entry.index);
+        let Some(known) = self.entries.get_mut(&entry_id) else {
+            self.entries.insert(entry_id, entry);
             return;
         };
         // One node may still have an outcome that another has dropped.
         let outcome = std::mem::replace(&mut entry.outcome, known.outcome.clone());
         if *known != entry {
-            self.contradictions.push(place);
+            self.contradictions.push(entry_id);
         } else if known.decision().is_none() {
             known.outcome = outcome;
         }
@@ -108,6 +108,8 @@ impl Log {
 
     /// Whether the log has all of a shard's entries in `first..=last`.
     pub(crate) fn has_all(&self, shard: u64, first: u64, last: u64) -> bool {
-        self.whole.get(&shard).is_some_and(|whole| *whole.start() <= first && last <= *whole.end())
+        self.contiguous
+            .get(&shard)
+            .is_some_and(|contiguous| *contiguous.start() <= first && last <= *contiguous.end())
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::answer::Answer;
 use crate::request::Request;
+use crate::response::Response;
 
 /// The version of the format that this crate writes, and the only one that it reads.
 pub const VERSION: u32 = 1;
@@ -23,7 +23,7 @@ pub struct Header {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub about: BTreeMap<String, String>,
     /// The coverage required for a valid verdict.
-    #[serde(default, skip_serializing_if = "Coverage::is_usual")]
+    #[serde(default, skip_serializing_if = "Coverage::is_default")]
     pub asked: Coverage,
 }
 
@@ -46,7 +46,7 @@ impl Default for Coverage {
 }
 
 impl Coverage {
-    fn is_usual(&self) -> bool {
+    fn is_default(&self) -> bool {
         *self == Coverage::default()
     }
 }
@@ -123,7 +123,7 @@ pub enum Event {
         /// The process.
         process: u64,
         /// The response.
-        answer: Answer,
+        answer: Response,
         /// The write id, if the client knows it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         write: Option<String>,

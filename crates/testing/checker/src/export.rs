@@ -6,11 +6,11 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
+use crate::access::{Access, Effect};
 use crate::history::History;
+use crate::indexed::IndexedHistory;
 use crate::request::{Action, Expect};
-use crate::touch::{Effect, Touch};
 use crate::value::Content;
-use crate::view::View;
 
 pub use edn::{elle, knossos};
 
@@ -56,26 +56,26 @@ struct Output<'a> {
 /// # Errors
 /// Fails if writing fails.
 pub fn porcupine(history: &History, mut out: impl Write) -> io::Result<()> {
-    let view = View::of(history);
-    let touches = view.keys.iter().flat_map(|(key, all)| {
-        let relevant = |touch: &&Touch| touch.strong && touch.effect != Effect::Failed;
-        all.touches.iter().filter(relevant).map(|touch| (*key, touch))
+    let view = IndexedHistory::of(history);
+    let accesses = view.keys.iter().flat_map(|(key, all)| {
+        let relevant = |access: &&Access| access.strong && access.effect != Effect::Failed;
+        all.accesses.iter().filter(relevant).map(|access| (*key, access))
     });
-    for (number, (key, touch)) in touches.enumerate() {
+    for (number, (key, access)) in accesses.enumerate() {
         out.write_all(if number == 0 { b"[\n" } else { b",\n" })?;
-        let unknown = touch.effect == Effect::MayWrite;
+        let unknown = access.effect == Effect::MayWrite;
         let output = Output {
-            applied: !unknown && touch.held != Some(false),
+            applied: !unknown && access.held != Some(false),
             unknown,
-            revision: touch.revision.filter(|_| !unknown),
-            value: touch.content,
+            revision: access.revision.filter(|_| !unknown),
+            value: access.content,
         };
         let operation = Operation {
-            client_id: history.operations[touch.operation].process,
-            input: Input { key, action: touch.action, expect: touch.expect },
-            call: touch.begun,
+            client_id: history.operations[access.operation].process,
+            input: Input { key, action: access.action, expect: access.expect },
+            call: access.begun,
             output,
-            r#return: touch.ended.min(i64::MAX as u64),
+            r#return: access.ended.min(i64::MAX as u64),
         };
         serde_json::to_writer(&mut out, &operation)?;
     }

@@ -7,10 +7,10 @@ use std::io::{self, BufRead, Write};
 
 use serde::Deserialize;
 
+use crate::attribution::EntryMatcher;
 use crate::entries::Log;
 use crate::event::{Event, Fault, Header, VERSION};
 use crate::operation::{NEVER, Operation, Outcome};
-use crate::owners::Owners;
 use crate::request::Request;
 
 /// The client operations and faults of one run.
@@ -24,7 +24,7 @@ pub struct History {
     pub faults: Vec<Fault>,
     /// Whether a truncated last line was ignored, for example after the recorder was killed. The
     /// operation that it would have completed is indeterminate.
-    pub is_cut_off: bool,
+    pub is_truncated: bool,
     /// The committed log passed to [`History::resolve`].
     pub(crate) log: Log,
 }
@@ -70,17 +70,17 @@ impl History {
             header,
             operations: Vec::new(),
             faults: Vec::new(),
-            is_cut_off: false,
+            is_truncated: false,
             log: Log::default(),
         }
     }
 
-    /// Parses a history. Ignores a [truncated](History::is_cut_off) last line.
+    /// Parses a history. Ignores a [truncated](History::is_truncated) last line.
     ///
     /// # Errors
     /// Fails on the first line that is malformed or inconsistent with earlier lines.
     pub fn read(mut lines: impl BufRead) -> Result<History, ReadError> {
-        let mut reader: Option<Reader> = None;
+        let mut reader: Option<HistoryBuilder> = None;
         let mut line = Vec::new();
         for number in 1.. {
             let wrong = |what: String| ReadError { line: number, what };
@@ -90,10 +90,10 @@ impl History {
             let text = whole.unwrap_or(&line);
             match &mut reader {
                 _ if length == 0 => break,
-                None => reader = Some(Reader::new(header(text).map_err(wrong)?)),
+                None => reader = Some(HistoryBuilder::new(header(text).map_err(wrong)?)),
                 Some(reader) => match serde_json::from_slice(text) {
                     Ok(event) => reader.add(event).map_err(wrong)?,
-                    Err(_) if whole.is_none() => reader.history.is_cut_off = true,
+                    Err(_) if whole.is_none() => reader.history.is_truncated = true,
                     Err(error) => return Err(wrong(error.to_string())),
                 },
             }
@@ -110,7 +110,7 @@ impl History {
         header: Header,
         events: impl IntoIterator<Item = Event>,
     ) -> Result<History, ReadError> {
-        let mut reader = Reader::new(header);
+        let mut reader = HistoryBuilder::new(header);
         for (event, line) in events.into_iter().zip(2..) {
             reader.add(event).map_err(|what| ReadError { line, what })?;
         }
@@ -130,7 +130,7 @@ impl History {
     pub fn resolve(&mut self, entries: impl BufRead) -> Result<usize, ReadError> {
         let log = Log::read(entries);
         self.log = log.map_err(|(line, what)| ReadError { line, what })?;
-        let decisions = Owners::of(&self.operations, &self.log).decisions();
+        let decisions = EntryMatcher::of(&self.operations, &self.log).decisions();
         for (number, decision) in &decisions {
             self.operations[*number].decision = Some(*decision);
         }
@@ -172,16 +172,16 @@ pub(crate) fn write_line(out: &mut impl Write, line: &impl serde::Serialize) -> 
 }
 
 /// Builds a history by pairing invocations with completions.
-struct Reader {
+struct HistoryBuilder {
     history: History,
     /// Each process's operation in flight.
     pending: HashMap<u64, usize>,
     now: u64,
 }
 
-impl Reader {
-    fn new(header: Header) -> Reader {
-        Reader { history: History::new(header), pending: HashMap::new(), now: 0 }
+impl HistoryBuilder {
+    fn new(header: Header) -> HistoryBuilder {
+        HistoryBuilder { history: History::new(header), pending: HashMap::new(), now: 0 }
     }
 
     fn add(&mut self, event: Event) -> Result<(), String> {

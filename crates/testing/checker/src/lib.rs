@@ -54,25 +54,24 @@
 //!
 //! All keys are initially absent. The checks are strongest if no value is written twice to a key.
 
-mod answer;
+mod access;
+mod attribution;
 mod check;
 mod entries;
 mod event;
 mod export;
 mod history;
+pub mod html;
+mod indexed;
 mod level;
 mod operation;
-mod owners;
-pub mod page;
 mod recorder;
 mod report;
 mod request;
+mod response;
 mod timeline;
-mod touch;
 mod value;
-mod view;
 
-pub use answer::{Answer, Part, Receipt, Row};
 pub use check::{Options, check};
 pub use event::{Coverage, Event, Fault, FaultState, Header, VERSION};
 pub use export::{elle, knossos, porcupine};
@@ -82,4 +81,5 @@ pub use operation::{Decision, NEVER, Operation, Outcome};
 pub use recorder::{Pending, Recorder};
 pub use report::{Counts, Finding, Report, Verdict};
 pub use request::{Action, Expect, Request, Scan, Step};
+pub use response::{Part, Receipt, Response, Row};
 pub use value::{Content, Value};

@@ -4,9 +4,9 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::answer::{Answer, Receipt};
 use crate::level::Level;
 use crate::request::{Action, Request};
+use crate::response::{Receipt, Response};
 
 /// The completion time of an operation that never completed.
 pub const NEVER: u64 = u64::MAX;
@@ -16,7 +16,7 @@ pub const NEVER: u64 = u64::MAX;
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     /// It received a response, which may report a failed condition.
-    Ok(Answer),
+    Ok(Response),
     /// It was not applied and never will be. Holds the error.
     Fail(String),
     /// It is indeterminate: it may have been applied, or may still be. Holds the error.
@@ -57,7 +57,7 @@ pub struct Operation {
 impl Operation {
     /// Returns the response, if any.
     #[must_use]
-    pub fn answer(&self) -> Option<&Answer> {
+    pub fn answer(&self) -> Option<&Response> {
         match &self.outcome {
             Outcome::Ok(answer) => Some(answer),
             Outcome::Fail(_) | Outcome::Info(_) => None,
@@ -80,7 +80,7 @@ impl Operation {
 
     /// Whether the response is a snapshot of each shard at its receipt's index, as for scan pages,
     /// writes and transactions. Other reads may see each key at a different, later index.
-    pub(crate) fn is_one_moment(&self) -> bool {
+    pub(crate) fn is_snapshot(&self) -> bool {
         let parts = self.answer().map_or(0, |answer| answer.parts.len());
         let is_transaction = self.request.steps.len() > 1 && parts == 1;
         let is_page = self.request.scan.as_ref().is_some_and(|scan| !scan.joined);

@@ -4,21 +4,21 @@ use std::io::{self, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use crate::answer::Answer;
 use crate::event::{Event, Fault, FaultState, Header};
 use crate::history::write_line;
 use crate::request::Request;
+use crate::response::Response;
 
 /// A thread-safe history recorder.
 ///
 /// ```
-/// use quorate_checker::{Answer, Header, History, Recorder, Row, Step};
+/// use quorate_checker::{Response, Header, History, Recorder, Row, Step};
 ///
 /// let mut file = Vec::new();
 /// let recorder = Recorder::new(&mut file, &Header::new("register").about("seed", &7))?;
 /// let call = recorder.invoke(0, Step::put("a", 5));
 /// // Here the client writes 5 to the key, and receives a response.
-/// call.ok(Answer::new(None, vec![Row::at("a", 17)]), None);
+/// call.ok(Response::new(None, vec![Row::at("a", 17)]), None);
 /// recorder.finish()?;
 ///
 /// let history = History::read(&file[..])?;
@@ -107,7 +107,7 @@ impl<W: Write> Pending<'_, W> {
     }
 
     /// Records a response. `write` is `SESSION/SEQUENCE`, with the session in hexadecimal.
-    pub fn ok(mut self, answer: Answer, write: Option<String>) {
+    pub fn ok(mut self, answer: Response, write: Option<String>) {
         self.end(|at, process| Event::Ok { at, process, answer, write });
     }
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 
+use crate::access::{Access, Effect};
 use crate::request::Action;
-use crate::touch::{Effect, Touch};
 use crate::value::{Content, Value};
 
 /// The state of a key from one revision on.
@@ -31,48 +31,48 @@ pub(crate) struct Timeline {
 }
 
 /// Returns the content after a write, as far as it is known.
-fn content_after(touch: &Touch) -> Content {
-    match touch.action {
+fn content_after(access: &Access) -> Content {
+    match access.action {
         Action::Put(value) => Content::Value(Value::Number(value)),
         Action::Delete => Content::Absent,
-        Action::Get | Action::Add(_) | Action::Append(_) => touch.content.clone(),
+        Action::Get | Action::Add(_) | Action::Append(_) => access.content.clone(),
     }
 }
 
 impl Timeline {
     /// Collects a key's versions. If two writes claim one revision, the first wins.
-    pub(crate) fn of(touches: &[Touch]) -> Timeline {
+    pub(crate) fn of(accesses: &[Access]) -> Timeline {
         let mut timeline = Timeline::default();
-        let mut answered = touches.iter().filter(|touch| touch.is_answered());
-        timeline.is_complete = answered.all(|touch| touch.revision.is_some());
+        let mut answered = accesses.iter().filter(|access| access.is_answered());
+        timeline.is_complete = answered.all(|access| access.revision.is_some());
         // Include deletes resolved from the log: even after a no-op, the key is absent.
-        let wrote = |touch: &&Touch| matches!(touch.effect, Effect::Wrote | Effect::MayWrite);
-        for touch in touches.iter().filter(wrote) {
-            let Some(revision) = touch.revision.filter(|revision| *revision > 0) else { continue };
-            let (content, writer) = (content_after(touch), Some(touch.operation));
+        let wrote = |access: &&Access| matches!(access.effect, Effect::Wrote | Effect::MayWrite);
+        for access in accesses.iter().filter(wrote) {
+            let Some(revision) = access.revision.filter(|revision| *revision > 0) else { continue };
+            let (content, writer) = (content_after(access), Some(access.operation));
             timeline.versions.entry(revision).or_insert(Version { content, writer });
         }
-        timeline.add_seen(touches);
+        timeline.add_seen(accesses);
         let removed = timeline.versions.iter().filter(|(_, v)| v.content == Content::Absent);
         timeline.removals = removed.map(|(revision, _)| *revision).collect();
-        let unknown = touches.iter().filter(|touch| touch.effect == Effect::MayWrite);
+        let unknown = accesses.iter().filter(|access| access.effect == Effect::MayWrite);
         let unknown =
-            unknown.filter(|touch| touch.action == Action::Delete && touch.revision.is_none());
-        timeline.unknown_removal = unknown.map(|touch| touch.begun).min();
+            unknown.filter(|access| access.action == Action::Delete && access.revision.is_none());
+        timeline.unknown_removal = unknown.map(|access| access.begun).min();
         timeline
     }
 
     /// Adds versions known only from reads, and attributes them to indeterminate writes by value.
-    fn add_seen(&mut self, touches: &[Touch]) {
-        let unknown = touches.iter().filter(|touch| touch.effect == Effect::MayWrite);
+    fn add_seen(&mut self, accesses: &[Access]) {
+        let unknown = accesses.iter().filter(|access| access.effect == Effect::MayWrite);
         let writers: BTreeMap<i64, usize> =
-            unknown.filter_map(|touch| Some((touch.writes()?, touch.operation))).collect();
-        for touch in touches.iter().filter(|touch| touch.effect == Effect::Saw) {
-            let Some(revision) = touch.revision.filter(|revision| *revision > 0) else { continue };
+            unknown.filter_map(|access| Some((access.writes()?, access.operation))).collect();
+        for access in accesses.iter().filter(|access| access.effect == Effect::Observed) {
+            let Some(revision) = access.revision.filter(|revision| *revision > 0) else { continue };
             let version = self.versions.entry(revision);
             let version = version.or_insert(Version { content: Content::Hidden, writer: None });
             if version.content.is_hidden() {
-                version.content = touch.content.clone();
+                version.content = access.content.clone();
             }
             if version.writer.is_none() {
                 let last = version.content.elements().last();
@@ -94,7 +94,7 @@ impl Timeline {
     }
 
     /// Whether an indeterminate delete was invoked by this time.
-    pub(crate) fn may_be_removed(&self, by: u64) -> bool {
+    pub(crate) fn may_be_deleted(&self, by: u64) -> bool {
         self.unknown_removal.is_some_and(|begun| begun <= by)
     }
 

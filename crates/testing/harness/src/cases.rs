@@ -2,7 +2,7 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::faults::Kind;
+use crate::faults::FaultKind;
 use crate::workload::Workload;
 
 /// A seeded bug and the run that catches it.
@@ -13,7 +13,7 @@ pub struct Case {
     /// The workload.
     pub workload: Workload,
     /// The faults that trigger the bug.
-    pub faults: &'static [Kind],
+    pub faults: &'static [FaultKind],
     /// The expected anomalies, of which at least one must be found.
     pub by: &'static [&'static str],
     /// The number of shards. A rare race triggers sooner with all load on one shard.
@@ -27,7 +27,7 @@ pub struct Case {
 const fn case(
     bug: &'static str,
     workload: Workload,
-    faults: &'static [Kind],
+    faults: &'static [FaultKind],
     by: &'static [&'static str],
 ) -> Case {
     Case { bug, workload, faults, by, shards: 4, timeout_ms: 700, processes: 24 }
@@ -39,12 +39,12 @@ impl Case {
     }
 
     /// Puts more writes in flight.
-    const fn among_many(self) -> Case {
+    const fn with_many_processes(self) -> Case {
         Case { processes: 96, ..self }
     }
 
     /// Makes the client timeout outlast a fault.
-    const fn with_patience(self) -> Case {
+    const fn with_long_timeout(self) -> Case {
         Case { timeout_ms: 6_000, ..self }
     }
 }
@@ -60,7 +60,7 @@ pub fn drawn(count: usize, by: &str) -> Vec<Case> {
 
 /// All seeded bugs.
 pub const CASES: [Case; 29] = {
-    use Kind::{
+    use FaultKind::{
         KillAhead, KillAll, KillInCheckpoint, KillInSnapshot, KillLeader, KillMajority, KillOne,
         PartitionClients, PartitionFlapping, PartitionOne, Pause, Slow, Transfer,
     };
@@ -117,8 +117,8 @@ pub const CASES: [Case; 29] = {
             &["not linearizable", "lost update"],
         )
         .in_one_shard()
-        .with_patience()
-        .among_many(),
+        .with_long_timeout()
+        .with_many_processes(),
         case(
             "forgets-sessions",
             Counter,

@@ -3,14 +3,14 @@
 //! The native client is conservative about the outcome of a failed attempt. The plain gRPC clients
 //! record exactly the outcome that the node reported, so the checker catches a false report.
 
-mod answers;
+mod convert;
 mod native;
 mod pages;
 mod plain;
 
 use std::time::Duration;
 
-use quorate_checker::{Answer, Request};
+use quorate_checker::{Request, Response};
 use quorate_client::{Client, ClientConfig, TlsFiles};
 use quorate_tls::{Certificates, Dialer};
 use tonic::transport::{Channel, Endpoint};
@@ -19,45 +19,45 @@ pub(crate) use native::Native;
 pub(crate) use plain::Plain;
 
 /// The default timeout of a raw gRPC request.
-pub const CALL: Duration = Duration::from_secs(10);
+pub const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The kind of client that a process uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum ClientKind {
     /// The native client, with one pipeline stream per node.
     Pipeline,
     /// The native client, with one RPC per operation.
     Unary,
     /// Plain gRPC. Writes have a session and are retried on random nodes.
-    Insistent,
+    Retrying,
     /// Plain gRPC. Writes have no session and are not retried.
     Once,
 }
 
 /// How an operation completed. The first three variants are Jepsen's `ok`, `fail` and `info`.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum End {
+pub(crate) enum Completion {
     /// The client received a response.
-    Ok(Answer),
+    Ok(Response),
     /// The operation was definitely not applied.
     Fail(String),
     /// The outcome is unknown. Holds the reason and the write id.
     Info(String, Option<String>),
     /// The response was malformed, which is a violation in itself.
-    Wrong(String),
+    Malformed(String),
 }
 
 /// The client of one process.
-pub(crate) enum Sender {
+pub(crate) enum WorkerClient {
     Native(Native),
     Plain(Box<Plain>),
 }
 
-impl Sender {
-    pub(crate) async fn ask(&mut self, request: &Request) -> End {
+impl WorkerClient {
+    pub(crate) async fn execute(&mut self, request: &Request) -> Completion {
         match self {
-            Sender::Native(native) => native.ask(request).await,
-            Sender::Plain(plain) => plain.ask(request).await,
+            WorkerClient::Native(native) => native.execute(request).await,
+            WorkerClient::Plain(plain) => plain.execute(request).await,
         }
     }
 }
@@ -78,23 +78,23 @@ pub(crate) fn config(endpoints: &[String], tls: Option<&TlsFiles>) -> ClientConf
 }
 
 /// Creates a native client.
-pub(crate) fn native(config: ClientConfig, way: Way) -> Client {
-    Client::new(if way == Way::Unary { config.unary() } else { config })
+pub(crate) fn native(config: ClientConfig, kind: ClientKind) -> Client {
+    Client::new(if kind == ClientKind::Unary { config.unary() } else { config })
 }
 
 /// Opens a lazy channel to a node.
 ///
 /// # Panics
 /// As [`config`].
-pub(crate) fn channel(address: &str, tls: Option<&TlsFiles>, patience: Duration) -> Channel {
+pub(crate) fn channel(address: &str, tls: Option<&TlsFiles>, timeout: Duration) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
     let dialer =
         tls.map(|files| Dialer::of_client(Certificates::read(files.clone())?, SERVER_NAME));
     let dialer = dialer.transpose().expect("readable TLS files").unwrap_or_default();
-    dialer.connect_lazy(&endpoint.connect_timeout(patience))
+    dialer.connect_lazy(&endpoint.connect_timeout(timeout))
 }
 
 /// Opens a lazy channel to each node.
 pub(crate) fn channels(endpoints: &[String], tls: Option<&TlsFiles>) -> Vec<Channel> {
-    endpoints.iter().map(|address| channel(address, tls, CALL)).collect()
+    endpoints.iter().map(|address| channel(address, tls, RPC_TIMEOUT)).collect()
 }

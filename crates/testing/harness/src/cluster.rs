@@ -1,9 +1,9 @@
 //! A local cluster of `kvnode` processes that tests can start, stop, pause, partition and inspect.
 
+mod access;
 mod members;
-mod reach;
 mod secure;
-mod state;
+mod status;
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,13 +20,13 @@ use tonic::transport::Channel;
 use crate::binaries;
 use crate::links::{CLIENTS, Link, Links};
 use crate::logs::LogWatch;
-use crate::namespaces::{Home, Namespaces};
+use crate::namespaces::{Namespaces, NodeAddresses};
 use crate::ports::{Port, lease};
 use crate::wait::until;
 
-pub use crate::clients::CALL;
+pub use crate::clients::RPC_TIMEOUT;
 pub use secure::{ADMIN, Certificates};
-pub(crate) use state::leaders;
+pub(crate) use status::leaders;
 
 /// The timeout for conditions that normally hold within a second or two. It is generous because
 /// tests run concurrently on noisy machines.
@@ -83,7 +83,7 @@ pub enum Exit {
 
 /// The ports of a node.
 #[derive(Debug)]
-pub struct Place {
+pub struct NodePorts {
     client: Port,
     /// The client port, or that of its proxy.
     advertised_client: Port,
@@ -91,16 +91,23 @@ pub struct Place {
     /// The peer port, or that of its proxy.
     advertised: Port,
     metrics: Port,
-    home: Home,
+    home: NodeAddresses,
 }
 
-impl Place {
+impl NodePorts {
     /// Leases ports that no other node has.
     #[must_use]
     pub fn lease() -> Self {
         let [client, peer, metrics] = lease(3).try_into().expect("three were leased");
         let (advertised_client, advertised) = (client.clone(), peer.clone());
-        Self { client, advertised_client, peer, advertised, metrics, home: Home::default() }
+        Self {
+            client,
+            advertised_client,
+            peer,
+            advertised,
+            metrics,
+            home: NodeAddresses::default(),
+        }
     }
 
     /// Returns the bind address of a port.
@@ -127,14 +134,14 @@ pub struct Node {
     /// The data directory.
     pub data: PathBuf,
     log: PathBuf,
-    place: Place,
+    ports: NodePorts,
     /// Overrides the `kvnode` binary.
     program: Option<PathBuf>,
     /// Extra environment variables.
     environment: Vec<(String, String)>,
     process: Option<Child>,
     /// The channel for status requests.
-    observed: OnceLock<Channel>,
+    status_channel: OnceLock<Channel>,
 }
 
 /// A cluster of node processes, which are killed on drop.
@@ -202,25 +209,25 @@ impl Cluster {
     }
 
     /// Sets the data directory of a node that has never been started.
-    pub fn place(&mut self, id: u64, data: PathBuf) {
+    pub fn set_data_dir(&mut self, id: u64, data: PathBuf) {
         let node = self.node_mut(id);
         assert!(!node.log.exists(), "node {id} was started already");
         node.data = data;
     }
 
     /// Sets the binary for a node's next start. `None` selects the one under test.
-    pub fn set_program(&mut self, id: u64, kvnode: Option<PathBuf>) {
+    pub fn set_binary(&mut self, id: u64, kvnode: Option<PathBuf>) {
         self.node_mut(id).program = kvnode;
     }
 
-    /// Returns the binary set by [`Cluster::set_program`].
+    /// Returns the binary set by [`Cluster::set_binary`].
     #[must_use]
-    pub fn program(&self, id: u64) -> Option<&Path> {
+    pub fn binary(&self, id: u64) -> Option<&Path> {
         self.node(id).program.as_deref()
     }
 
     /// Adds an environment variable for a node's future starts.
-    pub fn set_variable(&mut self, id: u64, name: &str, value: impl Into<String>) {
+    pub fn set_env(&mut self, id: u64, name: &str, value: impl Into<String>) {
         self.node_mut(id).environment.push((name.to_owned(), value.into()));
     }
 
@@ -237,12 +244,12 @@ impl Cluster {
 
     /// Moves a stopped node to other ports, and returns the old ones. Nodes started later get the
     /// new addresses in their flags.
-    pub fn move_to(&mut self, id: u64, place: Place) -> Place {
+    pub fn move_to(&mut self, id: u64, ports: NodePorts) -> NodePorts {
         let is_free = self.options.network == Network::Direct;
-        assert!(!self.runs(id) && is_free, "node {id} cannot be moved");
+        assert!(!self.is_running(id) && is_free, "node {id} cannot be moved");
         let node = self.node_mut(id);
-        node.observed = OnceLock::new();
-        std::mem::replace(&mut node.place, place)
+        node.status_channel = OnceLock::new();
+        std::mem::replace(&mut node.ports, ports)
     }
 
     /// How peers and clients reach the nodes.
@@ -266,22 +273,22 @@ impl Cluster {
     /// Returns a node's peer address, bypassing its proxy.
     #[must_use]
     pub fn peer_address(&self, id: u64) -> String {
-        let place = &self.node(id).place;
-        place.direct(&place.peer)
+        let ports = &self.node(id).ports;
+        ports.direct(&ports.peer)
     }
 
     /// The arguments with which a node is started.
     #[must_use]
     pub fn arguments(&self, id: u64) -> Vec<String> {
-        let Node { data, place, .. } = self.node(id);
+        let Node { data, ports, .. } = self.node(id);
         let mut arguments: Vec<String> = [
             ("--node-id", id.to_string()),
             ("--data-dir", data.display().to_string()),
-            ("--listen", place.listen(&place.client)),
-            ("--peer-listen", place.listen(&place.peer)),
-            ("--advertise", place.linked(&place.advertised)),
-            ("--advertise-client", place.linked(&place.advertised_client)),
-            ("--metrics-listen", place.listen(&place.metrics)),
+            ("--listen", ports.listen(&ports.client)),
+            ("--peer-listen", ports.listen(&ports.peer)),
+            ("--advertise", ports.linked(&ports.advertised)),
+            ("--advertise-client", ports.linked(&ports.advertised_client)),
+            ("--metrics-listen", ports.listen(&ports.metrics)),
             self.seeds(),
             ("--secret-file", self.secret_file().display().to_string()),
             ("--shards", self.options.shards.to_string()),
@@ -289,7 +296,7 @@ impl Cluster {
         .into_iter()
         .flat_map(|(flag, value)| [flag.to_owned(), value])
         .collect();
-        if place.home != Home::default() {
+        if ports.home != NodeAddresses::default() {
             // The node binds a non-loopback address, but only the harness can reach its network.
             arguments.push("--insecure".to_owned());
         }
@@ -348,13 +355,13 @@ impl Cluster {
 
     /// Whether the node's process has been started and not yet reaped.
     #[must_use]
-    pub fn runs(&self, id: u64) -> bool {
+    pub fn is_running(&self, id: u64) -> bool {
         self.nodes.iter().any(|node| node.id == id && node.process.is_some())
     }
 
     /// Whether the node's process has exited. [`Cluster::wait_end`] returns its status.
     #[must_use]
-    pub fn has_ended(&self, id: u64) -> bool {
+    pub fn has_exited(&self, id: u64) -> bool {
         // An exited process is a zombie until it is reaped.
         self.state(id).is_none_or(|state| state == 'Z')
     }
@@ -386,14 +393,14 @@ impl Cluster {
 
     /// Kills all running nodes simultaneously.
     pub fn kill_all(&mut self) {
-        let running: Vec<u64> = self.ids().into_iter().filter(|id| self.runs(*id)).collect();
+        let running: Vec<u64> = self.ids().into_iter().filter(|id| self.is_running(*id)).collect();
         self.kill_together(&running);
     }
 
     /// Starts all stopped nodes.
     pub fn start_missing(&mut self) {
         for id in self.ids() {
-            if !self.runs(id) {
+            if !self.is_running(id) {
                 self.start_node(id);
             }
         }
@@ -407,14 +414,14 @@ impl Cluster {
 
     /// Sends SIGTERM to a node and waits for it to exit.
     pub fn stop(&mut self, id: u64) -> Exit {
-        self.ask_to_stop(id);
+        self.send_sigterm(id);
         self.wait_end(id)
     }
 
     /// Sends SIGTERM to a node without waiting for it to exit.
     ///
     /// First waits for the signal handler, since the signal would kill a newly started process.
-    pub fn ask_to_stop(&self, id: u64) {
+    pub fn send_sigterm(&self, id: u64) {
         until(&format!("node {id} handles signals, or has ended"), TIMEOUT, || {
             (self.handles(id, Signal::TERM) || self.state(id) == Some('Z')).then_some(())
         });
@@ -447,9 +454,9 @@ impl Cluster {
     ///
     /// # Panics
     /// On timeout.
-    pub fn wait_end_within(&mut self, id: u64, patience: Duration) -> Exit {
+    pub fn wait_exit_within(&mut self, id: u64, timeout: Duration) -> Exit {
         let process = self.node_mut(id).process.as_mut().expect("the node runs");
-        until(&format!("node {id} ends"), patience, || {
+        until(&format!("node {id} ends"), timeout, || {
             process.try_wait().expect("the process is this test's child").map(|_| ())
         });
         self.wait_end(id)
@@ -462,7 +469,7 @@ impl Cluster {
 
     /// Whether [`Cluster::pause`] has taken effect.
     #[must_use]
-    pub fn stands_still(&self, id: u64) -> bool {
+    pub fn is_paused(&self, id: u64) -> bool {
         self.state(id) == Some('T')
     }
 
@@ -472,7 +479,7 @@ impl Cluster {
     }
 
     /// Partitions a node from its peers in both directions. Clients can still reach it.
-    pub fn cut_off(&self, id: u64) {
+    pub fn isolate(&self, id: u64) {
         for other in self.ids().into_iter().filter(|other| *other != id) {
             self.links().set(id, other, Link::Cut);
             self.links().set(other, id, Link::Cut);
@@ -480,7 +487,7 @@ impl Cluster {
     }
 
     /// Blocks peer traffic to a node, but not from it.
-    pub fn hold_back(&self, id: u64) {
+    pub fn block_inbound(&self, id: u64) {
         for other in self.ids().into_iter().filter(|other| *other != id) {
             self.links().set(other, id, Link::Cut);
         }
@@ -496,7 +503,7 @@ impl Cluster {
 
     /// Deletes the data directory of a stopped node.
     pub fn wipe(&self, id: u64) {
-        assert!(!self.runs(id), "node {id} runs");
+        assert!(!self.is_running(id), "node {id} runs");
         fs::remove_dir_all(&self.node(id).data).expect("the directory can be removed");
     }
 
@@ -524,27 +531,27 @@ pub fn make_secret(file: &Path) {
 }
 
 fn node(id: u64, directory: &Path, options: &ClusterOptions, links: &Links) -> Node {
-    let mut place = Place::lease();
+    let mut ports = NodePorts::lease();
     if options.network == Network::Proxies {
         let [peer, client] = lease(2).try_into().expect("two were leased");
         let address = |port: &Port| port.address().parse::<SocketAddr>().expect("an address");
         links
-            .forward_peers(address(&peer), id, address(&place.peer))
-            .and_then(|()| links.forward_clients(address(&client), id, address(&place.client)))
+            .forward_peers(address(&peer), id, address(&ports.peer))
+            .and_then(|()| links.forward_clients(address(&client), id, address(&ports.client)))
             .expect("the leased ports are free");
-        (place.advertised, place.advertised_client) = (peer, client);
+        (ports.advertised, ports.advertised_client) = (peer, client);
     }
-    placed(id, directory, place)
+    node_with_ports(id, directory, ports)
 }
 
 /// Creates the nodes, each in its own network namespace.
 fn in_namespaces(options: &ClusterOptions, directory: &Path) -> (Vec<Node>, Links) {
     let mut namespaces = Namespaces::new();
     let nodes = (1..=options.nodes).map(|id| {
-        let mut place = Place::lease();
-        let home = namespaces.add(id, place.client.number(), place.peer.number());
-        place.home = home.expect("a namespace for each node");
-        placed(id, directory, place)
+        let mut ports = NodePorts::lease();
+        let home = namespaces.add(id, ports.client.number(), ports.peer.number());
+        ports.home = home.expect("a namespace for each node");
+        node_with_ports(id, directory, ports)
     });
     (nodes.collect(), Links::of(namespaces))
 }
@@ -554,16 +561,16 @@ fn at(host: Ipv4Addr, port: &Port) -> String {
     format!("{host}:{}", port.number())
 }
 
-fn placed(id: u64, directory: &Path, place: Place) -> Node {
+fn node_with_ports(id: u64, directory: &Path, ports: NodePorts) -> Node {
     Node {
         id,
         data: directory.join(format!("n{id}")),
         log: directory.join(format!("n{id}.log")),
-        place,
+        ports,
         program: None,
         environment: Vec::new(),
         process: None,
-        observed: OnceLock::new(),
+        status_channel: OnceLock::new(),
     }
 }
 

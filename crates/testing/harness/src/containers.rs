@@ -9,20 +9,20 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::task::block_in_place;
 
 use crate::cluster::TIMEOUT;
-use crate::faults::Kind;
-use crate::programs::run;
+use crate::command::run;
+use crate::faults::FaultKind;
 use crate::progress::Progress;
-use crate::wait::reached;
-use crate::work::Work;
+use crate::wait::try_until;
+use crate::workers::Workers;
 
 /// How long a container may take to be healthy again.
-const PATIENCE: Duration = Duration::from_secs(120);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long a fault lasts, in milliseconds.
 const HOLD_MS: std::ops::Range<u64> = 500..6_000;
 
 /// The minimum number of responses between two faults.
-const BETWEEN: u64 = 50;
+const RESPONSES_BETWEEN_FAULTS: u64 = 50;
 
 /// The containers of a cluster's nodes, in the order of the nodes' ids.
 #[derive(Clone, Debug)]
@@ -40,8 +40,8 @@ enum Undo {
 
 /// An active fault.
 #[derive(Debug)]
-struct Fault {
-    kind: Kind,
+struct ContainerFault {
+    kind: FaultKind,
     target: String,
     undo: Undo,
 }
@@ -52,14 +52,14 @@ fn docker(arguments: &[&str]) -> Result<String, String> {
 
 impl Containers {
     /// The supported fault kinds.
-    pub const KINDS: [Kind; 7] = [
-        Kind::KillOne,
-        Kind::KillMinority,
-        Kind::KillMajority,
-        Kind::KillAll,
-        Kind::Pause,
-        Kind::Restart,
-        Kind::PartitionOne,
+    pub const KINDS: [FaultKind; 7] = [
+        FaultKind::KillOne,
+        FaultKind::KillMinority,
+        FaultKind::KillMajority,
+        FaultKind::KillAll,
+        FaultKind::Pause,
+        FaultKind::Restart,
+        FaultKind::PartitionOne,
     ];
 
     /// Selects containers by name or id.
@@ -78,38 +78,39 @@ impl Containers {
 
     /// Injects each kind of fault in turn until the time is up, and at least once. Returns the
     /// violations observed.
-    pub async fn suffer(
+    pub async fn inject_faults(
         &self,
-        kinds: &[Kind],
+        kinds: &[FaultKind],
         time: Duration,
-        work: &Work,
+        workers: &Workers,
         mut random: StdRng,
         progress: &Progress,
     ) -> Vec<String> {
-        let (end, mut wrong, mut order) = (Instant::now() + time, Vec::new(), kinds.to_vec());
+        let (end, mut violations, mut order) = (Instant::now() + time, Vec::new(), kinds.to_vec());
         for round in 0.. {
             order.shuffle(&mut random);
             for kind in &order {
                 if round > 0 && Instant::now() >= end {
-                    return wrong;
+                    return violations;
                 }
                 progress.now(kind.name());
-                match self.begin(*kind, &mut random, work).await {
+                match self.begin(*kind, &mut random, workers).await {
                     Ok(fault) => {
                         let hold = Duration::from_millis(random.random_range(HOLD_MS));
                         tokio::time::sleep(hold).await;
                         progress.say(&format!("{kind}: {}", fault.target));
-                        wrong.extend(self.end(fault, work).await.err());
+                        violations.extend(self.end(fault, workers).await.err());
                     }
                     Err(why) => progress.say(&format!("{kind}: skipped: {why}")),
                 }
-                if !work.continues(BETWEEN).await {
-                    wrong.push(format!("clients made no progress for {TIMEOUT:?} after {kind}"));
-                    return wrong;
+                if !workers.wait_for_responses(RESPONSES_BETWEEN_FAULTS).await {
+                    violations
+                        .push(format!("clients made no progress for {TIMEOUT:?} after {kind}"));
+                    return violations;
                 }
             }
         }
-        wrong
+        violations
     }
 
     fn state(&self, at: usize, field: &str) -> Result<String, String> {
@@ -141,22 +142,27 @@ impl Containers {
     ///
     /// # Errors
     /// Returns the reason why it was skipped.
-    async fn begin(&self, kind: Kind, random: &mut StdRng, work: &Work) -> Result<Fault, String> {
+    async fn begin(
+        &self,
+        kind: FaultKind,
+        random: &mut StdRng,
+        workers: &Workers,
+    ) -> Result<ContainerFault, String> {
         let count = match kind {
-            Kind::KillMinority => (self.0.len() - 1) / 2,
-            Kind::KillMajority => self.0.len() / 2 + 1,
-            Kind::KillAll | Kind::Restart => self.0.len(),
+            FaultKind::KillMinority => (self.0.len() - 1) / 2,
+            FaultKind::KillMajority => self.0.len() / 2 + 1,
+            FaultKind::KillAll | FaultKind::Restart => self.0.len(),
             _ => 1,
         };
         let victims = self.some(count, random);
         let begun = match kind {
-            Kind::Restart => self.restart(&victims, work).await.map(|()| Undo::Nothing),
+            FaultKind::Restart => self.restart(&victims, workers).await.map(|()| Undo::Nothing),
             _ => block_in_place(|| match kind {
-                Kind::Pause => {
+                FaultKind::Pause => {
                     self.all(&victims, "pause", "Paused", "true")?;
                     Ok(Undo::Unpause(victims[0]))
                 }
-                Kind::PartitionOne => self.disconnect(victims[0]),
+                FaultKind::PartitionOne => self.disconnect(victims[0]),
                 _ => {
                     self.all(&victims, "kill", "Running", "false")?;
                     Ok(Undo::Start(victims.clone()))
@@ -170,11 +176,11 @@ impl Containers {
         };
         match begun {
             Ok(undo) => {
-                work.note_fault(kind.name(), &target, FaultState::Installed, &ended);
-                Ok(Fault { kind, target, undo })
+                workers.record_fault(kind.name(), &target, FaultState::Installed, &ended);
+                Ok(ContainerFault { kind, target, undo })
             }
             Err(why) => {
-                work.note_fault(kind.name(), &why, FaultState::Skipped, &[]);
+                workers.record_fault(kind.name(), &why, FaultState::Skipped, &[]);
                 Err(why)
             }
         }
@@ -184,14 +190,14 @@ impl Containers {
     ///
     /// # Errors
     /// Fails if Docker fails or a container does not recover.
-    async fn end(&self, fault: Fault, work: &Work) -> Result<(), String> {
+    async fn end(&self, fault: ContainerFault, workers: &Workers) -> Result<(), String> {
         block_in_place(|| match &fault.undo {
             Undo::Start(some) => self.all(some, "start", "Running", "true"),
             Undo::Unpause(at) => self.all(&[*at], "unpause", "Paused", "false"),
             Undo::Connect(at, networks) => self.connect(*at, networks),
             Undo::Nothing => Ok(()),
         })?;
-        work.note_fault(fault.kind.name(), &fault.target, FaultState::Undone, &[]);
+        workers.record_fault(fault.kind.name(), &fault.target, FaultState::Undone, &[]);
         for at in 0..self.0.len() {
             self.healthy(at).await?;
         }
@@ -201,7 +207,7 @@ impl Containers {
     /// Waits until a container is healthy. One without a health check counts as healthy.
     async fn healthy(&self, at: usize) -> Result<(), String> {
         let form = "{{if .State.Health}}{{.State.Health.Status}}{{else}}healthy{{end}}";
-        let healthy = reached(PATIENCE, || async {
+        let healthy = try_until(HEALTH_TIMEOUT, || async {
             let state = block_in_place(|| docker(&["inspect", "--format", form, &self.0[at]]));
             state.is_ok_and(|state| state == "healthy").then_some(())
         });
@@ -209,13 +215,18 @@ impl Containers {
     }
 
     /// Performs a graceful rolling restart.
-    async fn restart(&self, some: &[usize], work: &Work) -> Result<(), String> {
+    async fn restart(&self, some: &[usize], workers: &Workers) -> Result<(), String> {
         for at in some {
             let id = *at as u64 + 1;
             block_in_place(|| docker(&["restart", "--time", "60", &self.0[*at]]))?;
-            work.note_fault(Kind::Restart.name(), &self.0[*at], FaultState::Installed, &[id]);
+            workers.record_fault(
+                FaultKind::Restart.name(),
+                &self.0[*at],
+                FaultState::Installed,
+                &[id],
+            );
             self.healthy(*at).await?;
-            work.note_fault(Kind::Restart.name(), &self.0[*at], FaultState::Undone, &[]);
+            workers.record_fault(FaultKind::Restart.name(), &self.0[*at], FaultState::Undone, &[]);
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::statvfs;
 use tempfile::TempDir;
 
-use crate::programs::run;
+use crate::command::run;
 
 /// The file that fills the disk.
 const BALLAST: &str = "ballast";
@@ -100,7 +100,7 @@ impl SmallDisk {
     /// # Panics
     /// If the space cannot be allocated.
     pub fn leave_free(&self, bytes: u64) {
-        self.give_back();
+        self.release_space();
         let taken = self.free().saturating_sub(bytes);
         let ballast = self.path.join(BALLAST);
         run("fallocate", &["--length", &taken.to_string(), text(&ballast)], "")
@@ -111,7 +111,7 @@ impl SmallDisk {
     ///
     /// # Panics
     /// On an I/O error.
-    pub fn give_back(&self) {
+    pub fn release_space(&self) {
         let ballast = self.path.join(BALLAST);
         if ballast.exists() {
             fs::remove_file(ballast).expect("the ballast can be removed");

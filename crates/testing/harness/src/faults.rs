@@ -4,13 +4,13 @@
 //! traffic hit a blocked link, or a node reported a full disk or a wrong clock. Otherwise it is
 //! recorded as skipped, with the reason.
 
+mod cgroups;
 mod clocks;
-mod groups;
-mod machine;
+mod host;
 mod members;
-mod moments;
 mod network;
 mod processes;
+mod timed_kills;
 
 use std::fmt;
 use std::time::Duration;
@@ -22,31 +22,31 @@ use rand::seq::IndexedRandom;
 
 use crate::cluster::{Cluster, Network};
 use crate::links::Link;
-use crate::work::Work;
+use crate::workers::Workers;
 
-pub use machine::Places;
-pub(crate) use moments::LOG_LEVEL;
+pub use host::FaultResources;
+pub(crate) use timed_kills::LOG_LEVEL;
 
 /// How long to wait for a fault's effect.
-const EFFECT: Duration = Duration::from_secs(5);
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 macro_rules! kinds {
     ($($(#[doc = $about:literal])+ $variant:ident $name:literal,)+) => {
         /// A kind of fault.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum Kind {
+        pub enum FaultKind {
             $($(#[doc = $about])+ $variant,)+
         }
 
-        impl Kind {
+        impl FaultKind {
             /// All fault kinds.
-            pub const ALL: &[Kind] = &[$(Kind::$variant,)+];
+            pub const ALL: &[FaultKind] = &[$(FaultKind::$variant,)+];
 
             /// Returns the command-line name.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
-                    $(Kind::$variant => $name,)+
+                    $(FaultKind::$variant => $name,)+
                 }
             }
 
@@ -54,7 +54,7 @@ macro_rules! kinds {
             #[must_use]
             pub fn about(self) -> &'static str {
                 match self {
-                    $(Kind::$variant => concat!($($about,)+).trim_ascii(),)+
+                    $(FaultKind::$variant => concat!($($about,)+).trim_ascii(),)+
                 }
             }
         }
@@ -145,22 +145,22 @@ kinds! {
     Storm "storm",
 }
 
-impl Kind {
+impl FaultKind {
     /// Parses a fault name, a prefix such as `kill`, or `all`.
     ///
     /// # Errors
     /// Fails if no fault matches.
-    pub fn named(word: &str) -> Result<Vec<Kind>, String> {
-        if let Some(kind) = Kind::ALL.iter().find(|kind| kind.name() == word) {
+    pub fn named(word: &str) -> Result<Vec<FaultKind>, String> {
+        if let Some(kind) = FaultKind::ALL.iter().find(|kind| kind.name() == word) {
             return Ok(vec![*kind]);
         }
-        let begins = |kind: &&Kind| {
+        let begins = |kind: &&FaultKind| {
             let rest = kind.name().strip_prefix(word);
             word == "all" || rest.is_some_and(|rest| rest.starts_with('-'))
         };
-        let found: Vec<Kind> = Kind::ALL.iter().filter(begins).copied().collect();
+        let found: Vec<FaultKind> = FaultKind::ALL.iter().filter(begins).copied().collect();
         if found.is_empty() {
-            let names: Vec<&str> = Kind::ALL.iter().map(|kind| kind.name()).collect();
+            let names: Vec<&str> = FaultKind::ALL.iter().map(|kind| kind.name()).collect();
             return Err(format!(
                 "there is no fault {word}; expected all, kill, partition, or one of {}",
                 names.join(", ")
@@ -170,19 +170,21 @@ impl Kind {
     }
 }
 
-impl Kind {
+impl FaultKind {
     /// Whether this network supports the fault.
     #[must_use]
-    pub fn is_of(self, network: Network) -> bool {
+    pub fn is_supported_by(self, network: Network) -> bool {
         match self {
-            Kind::Loss => network == Network::Namespaces,
-            Kind::Slow | Kind::Add | Kind::Drain | Kind::Remove => network == Network::Proxies,
+            FaultKind::Loss => network == Network::Namespaces,
+            FaultKind::Slow | FaultKind::Add | FaultKind::Drain | FaultKind::Remove => {
+                network == Network::Proxies
+            }
             _ => true,
         }
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for FaultKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.name())
     }
@@ -190,10 +192,15 @@ impl fmt::Display for Kind {
 
 /// Distributes the kinds randomly over `runs` runs, `each` per run and none twice in one run.
 #[must_use]
-pub fn deal(kinds: &[Kind], runs: usize, each: usize, random: &mut impl Rng) -> Vec<Vec<Kind>> {
-    let mut left: Vec<Kind> = Vec::new();
+pub fn distribute(
+    kinds: &[FaultKind],
+    runs: usize,
+    each: usize,
+    random: &mut impl Rng,
+) -> Vec<Vec<FaultKind>> {
+    let mut left: Vec<FaultKind> = Vec::new();
     let hands = (0..runs).map(|_| {
-        let mut hand: Vec<Kind> = Vec::new();
+        let mut hand: Vec<FaultKind> = Vec::new();
         while hand.len() < each.min(kinds.len()) {
             match left.iter().position(|kind| !hand.contains(kind)) {
                 Some(at) => hand.push(left.remove(at)),
@@ -207,9 +214,9 @@ pub fn deal(kinds: &[Kind], runs: usize, each: usize, random: &mut impl Rng) -> 
 
 /// An active fault.
 #[derive(Debug)]
-pub struct Fault {
+pub struct ActiveFault {
     /// The fault's kind.
-    pub kind: Kind,
+    pub kind: FaultKind,
     /// A description of its target.
     pub target: String,
     /// The targeted nodes, if it singles any out.
@@ -236,7 +243,7 @@ enum Undo {
     /// Remove the sync delay.
     SlowDisk,
     /// Remove the node from its cgroup.
-    Group(groups::Group),
+    Cgroup(cgroups::Cgroup),
 }
 
 /// An action that repeats while a fault is active.
@@ -249,28 +256,28 @@ enum Repeat {
 }
 
 /// Injects and heals faults.
-pub struct Stage<'a> {
+pub struct Nemesis<'a> {
     /// The cluster.
     pub cluster: &'a mut Cluster,
     /// The resources prepared for the faults.
-    pub places: &'a Places,
+    pub resources: &'a FaultResources,
     /// The workers, in whose history faults are recorded.
-    pub work: &'a Work,
+    pub workers: &'a Workers,
     /// Chooses the targets.
     pub random: &'a mut StdRng,
     /// Collects the violations observed while injecting faults.
-    pub wrong: &'a mut Vec<String>,
+    pub violations: &'a mut Vec<String>,
 }
 
-impl Fault {
-    fn new(kind: Kind, target: impl Into<String>, undo: Undo) -> Fault {
+impl ActiveFault {
+    fn new(kind: FaultKind, target: impl Into<String>, undo: Undo) -> ActiveFault {
         let (target, undo) = (target.into(), vec![undo]);
         let (nodes, ended) = (Vec::new(), Vec::new());
-        Fault { kind, target, nodes, ended, undo, repeat: Vec::new() }
+        ActiveFault { kind, target, nodes, ended, undo, repeat: Vec::new() }
     }
 
-    fn on(self, nodes: &[u64]) -> Fault {
-        Fault { nodes: nodes.to_vec(), ..self }
+    fn on(self, nodes: &[u64]) -> ActiveFault {
+        ActiveFault { nodes: nodes.to_vec(), ..self }
     }
 }
 
@@ -279,99 +286,104 @@ fn names(nodes: &[u64]) -> String {
     nodes.iter().map(|id| format!("n{id}")).collect::<Vec<_>>().join(" ")
 }
 
-impl Stage<'_> {
+impl Nemesis<'_> {
     /// Injects a fault and records it in the history.
     ///
     /// # Errors
     /// Returns the reason why it was skipped.
-    pub async fn begin(&mut self, kind: Kind) -> Result<Fault, String> {
+    pub async fn begin(&mut self, kind: FaultKind) -> Result<ActiveFault, String> {
         let begun = match kind {
-            Kind::Storm => self.storm().await,
+            FaultKind::Storm => self.storm().await,
             kind => self.install(kind).await,
         };
         match &begun {
             Ok(fault) => {
                 let (target, ended) = (&fault.target, &fault.ended);
-                self.work.note_fault(kind.name(), target, FaultState::Installed, ended);
+                self.workers.record_fault(kind.name(), target, FaultState::Installed, ended);
             }
-            Err(why) => self.work.note_fault(kind.name(), why, FaultState::Skipped, &[]),
+            Err(why) => self.workers.record_fault(kind.name(), why, FaultState::Skipped, &[]),
         }
         begun
     }
 
-    async fn install(&mut self, kind: Kind) -> Result<Fault, String> {
+    async fn install(&mut self, kind: FaultKind) -> Result<ActiveFault, String> {
         match kind {
-            Kind::KillOne
-            | Kind::KillLeader
-            | Kind::KillMinority
-            | Kind::KillMajority
-            | Kind::KillAll => Ok(self.kill(kind).await),
-            Kind::KillAhead => self.kill_ahead().await,
-            Kind::KillInCheckpoint | Kind::KillInSnapshot | Kind::KillInStart => {
-                let hit = self.kill_at_moment(kind).await;
-                self.work.set_heavy(false);
+            FaultKind::KillOne
+            | FaultKind::KillLeader
+            | FaultKind::KillMinority
+            | FaultKind::KillMajority
+            | FaultKind::KillAll => Ok(self.kill(kind).await),
+            FaultKind::KillAhead => self.kill_ahead().await,
+            FaultKind::KillInCheckpoint | FaultKind::KillInSnapshot | FaultKind::KillInStart => {
+                let hit = self.timed_kill(kind).await;
+                self.workers.set_heavy(false);
                 hit
             }
-            Kind::Pause | Kind::PauseLeader => self.pause(kind).await,
-            Kind::Restart => self.restart().await,
-            Kind::Transfer => self.transfer().await,
-            Kind::PartitionOne
-            | Kind::PartitionHalves
-            | Kind::PartitionRing
-            | Kind::PartitionBridge
-            | Kind::PartitionOneWay
-            | Kind::PartitionFlapping
-            | Kind::PartitionClients
-            | Kind::Slow
-            | Kind::Resets
-            | Kind::Loss => self.disturb_links(kind).await,
-            Kind::Clock => self.move_clocks().await,
-            Kind::ClockDrift => self.let_clocks_drift().await,
-            Kind::Upgrade => self.upgrade().await,
-            Kind::Add
-            | Kind::Drain
-            | Kind::Remove
-            | Kind::Replace
-            | Kind::Wipe
-            | Kind::Rollback => self.change_members(kind).await,
-            Kind::Split | Kind::Merge => self.reshard(kind).await,
-            Kind::Rotate => self.rotate().await,
-            Kind::DiskFull => self.fill_disk().await,
-            Kind::DiskSlow => self.slow_disk_down().await,
-            Kind::Memory => self.take_memory().await,
-            Kind::Cpu => self.take_processor().await,
-            Kind::Storm => unreachable!("a storm consists of the others"),
+            FaultKind::Pause | FaultKind::PauseLeader => self.pause(kind).await,
+            FaultKind::Restart => self.restart().await,
+            FaultKind::Transfer => self.transfer().await,
+            FaultKind::PartitionOne
+            | FaultKind::PartitionHalves
+            | FaultKind::PartitionRing
+            | FaultKind::PartitionBridge
+            | FaultKind::PartitionOneWay
+            | FaultKind::PartitionFlapping
+            | FaultKind::PartitionClients
+            | FaultKind::Slow
+            | FaultKind::Resets
+            | FaultKind::Loss => self.disturb_links(kind).await,
+            FaultKind::Clock => self.move_clocks().await,
+            FaultKind::ClockDrift => self.let_clocks_drift().await,
+            FaultKind::Upgrade => self.upgrade().await,
+            FaultKind::Add
+            | FaultKind::Drain
+            | FaultKind::Remove
+            | FaultKind::Replace
+            | FaultKind::Wipe
+            | FaultKind::Rollback => self.change_members(kind).await,
+            FaultKind::Split | FaultKind::Merge => self.reshard(kind).await,
+            FaultKind::Rotate => self.rotate().await,
+            FaultKind::DiskFull => self.fill_disk().await,
+            FaultKind::DiskSlow => self.slow_disk_down().await,
+            FaultKind::Memory => self.limit_memory().await,
+            FaultKind::Cpu => self.limit_cpu().await,
+            FaultKind::Storm => unreachable!("a storm consists of the others"),
         }
     }
 
     /// Rotates the CA, half of the time while a node is down.
-    async fn rotate(&mut self) -> Result<Fault, String> {
+    async fn rotate(&mut self) -> Result<ActiveFault, String> {
         let mut fault = match self.random.random() {
-            true => self.kill(Kind::KillOne).await,
-            false => Fault::new(Kind::Rotate, "no node", Undo::Start),
+            true => self.kill(FaultKind::KillOne).await,
+            false => ActiveFault::new(FaultKind::Rotate, "no node", Undo::Start),
         };
-        (fault.kind, fault.target) = (Kind::Rotate, format!("while {} is down", fault.target));
-        if let Err(why) = self.cluster.rotate_authority().await {
-            self.wrong.push(why);
+        (fault.kind, fault.target) = (FaultKind::Rotate, format!("while {} is down", fault.target));
+        if let Err(why) = self.cluster.rotate_ca().await {
+            self.violations.push(why);
         }
         Ok(fault)
     }
 
     /// Injects one fault of each family. They are healed in reverse order, so that no step waits
     /// for something that another fault prevents.
-    async fn storm(&mut self) -> Result<Fault, String> {
-        let machine = [Kind::Clock, Kind::ClockDrift, Kind::Cpu, Kind::DiskFull];
-        let mut network =
-            vec![Kind::Slow, Kind::Loss, Kind::PartitionOneWay, Kind::PartitionFlapping];
-        network.retain(|kind| kind.is_of(self.cluster.network()));
-        let process = [Kind::KillOne, Kind::KillLeader, Kind::Pause];
+    async fn storm(&mut self) -> Result<ActiveFault, String> {
+        let machine =
+            [FaultKind::Clock, FaultKind::ClockDrift, FaultKind::Cpu, FaultKind::DiskFull];
+        let mut network = vec![
+            FaultKind::Slow,
+            FaultKind::Loss,
+            FaultKind::PartitionOneWay,
+            FaultKind::PartitionFlapping,
+        ];
+        network.retain(|kind| kind.is_supported_by(self.cluster.network()));
+        let process = [FaultKind::KillOne, FaultKind::KillLeader, FaultKind::Pause];
         let chosen = [
             machine[self.random.random_range(0..machine.len())],
-            Kind::Transfer,
+            FaultKind::Transfer,
             network[self.random.random_range(0..network.len())],
             process[self.random.random_range(0..process.len())],
         ];
-        let mut storm = Fault::new(Kind::Storm, "", Undo::Heal);
+        let mut storm = ActiveFault::new(FaultKind::Storm, "", Undo::Heal);
         let mut targets = Vec::new();
         for kind in chosen {
             // Individual faults may be skipped.
@@ -390,7 +402,7 @@ impl Stage<'_> {
     }
 
     /// Keeps a fault active for `time`.
-    pub async fn hold(&mut self, fault: &Fault, time: Duration) {
+    pub async fn hold(&mut self, fault: &ActiveFault, time: Duration) {
         let end = tokio::time::Instant::now() + time;
         if fault.repeat.is_empty() {
             return tokio::time::sleep_until(end).await;
@@ -406,7 +418,7 @@ impl Stage<'_> {
                     }
                     Repeat::Transfers => {
                         // A shard may be without a leader at the moment.
-                        let _ = self.hand_over().await;
+                        let _ = self.transfer_leader().await;
                         tokio::time::sleep(Duration::from_millis(100)).await;
                     }
                 }
@@ -415,9 +427,9 @@ impl Stage<'_> {
     }
 
     /// Heals a fault and records that in the history. Does not wait for recovery.
-    pub async fn end(&mut self, fault: Fault) {
+    pub async fn end(&mut self, fault: ActiveFault) {
         self.undo(fault.undo).await;
-        self.work.note_fault(fault.kind.name(), &fault.target, FaultState::Undone, &[]);
+        self.workers.record_fault(fault.kind.name(), &fault.target, FaultState::Undone, &[]);
     }
 
     async fn undo(&mut self, all: Vec<Undo>) {
@@ -425,15 +437,15 @@ impl Stage<'_> {
             match undo {
                 Undo::Start => self.cluster.start_missing(),
                 Undo::Resume(nodes) => {
-                    nodes.iter().filter(|id| self.cluster.runs(**id)).for_each(|id| {
+                    nodes.iter().filter(|id| self.cluster.is_running(**id)).for_each(|id| {
                         self.cluster.resume(*id);
                     });
                 }
                 Undo::Heal => self.cluster.links().heal(),
-                Undo::Clocks(nodes) => self.set_clocks_right(&nodes).await,
-                Undo::Disk => self.places.free_disk(),
-                Undo::SlowDisk => self.places.speed_disk_up(),
-                Undo::Group(group) => drop(group),
+                Undo::Clocks(nodes) => self.reset_clocks(&nodes).await,
+                Undo::Disk => self.resources.free_disk(),
+                Undo::SlowDisk => self.resources.speed_disk_up(),
+                Undo::Cgroup(group) => drop(group),
             }
         }
     }
@@ -449,8 +461,8 @@ mod tests {
     fn every_kind_is_dealt_and_none_twice_to_one_run() {
         const EACH: usize = 6;
         let mut random = StdRng::seed_from_u64(crate::seed::from_env());
-        let hands = deal(Kind::ALL, 8, EACH, &mut random);
-        for kind in Kind::ALL {
+        let hands = distribute(FaultKind::ALL, 8, EACH, &mut random);
+        for kind in FaultKind::ALL {
             assert!(hands.iter().any(|hand| hand.contains(kind)), "{kind}");
         }
         for hand in &hands {
@@ -459,17 +471,20 @@ mod tests {
             kinds.dedup();
             assert_eq!(kinds.len(), EACH, "{hand:?}");
         }
-        assert_eq!(deal(&[Kind::Pause], 2, EACH, &mut random), [[Kind::Pause], [Kind::Pause]]);
+        assert_eq!(
+            distribute(&[FaultKind::Pause], 2, EACH, &mut random),
+            [[FaultKind::Pause], [FaultKind::Pause]]
+        );
     }
 
     #[test]
     fn kinds_are_found_by_their_names() {
-        for kind in Kind::ALL {
-            assert_eq!(Kind::named(kind.name()), Ok(vec![*kind]));
+        for kind in FaultKind::ALL {
+            assert_eq!(FaultKind::named(kind.name()), Ok(vec![*kind]));
             assert!(kind.about().ends_with('.'), "{kind}");
         }
-        assert_eq!(Kind::named("kill").map(|kinds| kinds.len()), Ok(9));
-        assert_eq!(Kind::named("all").map(|kinds| kinds.len()), Ok(Kind::ALL.len()));
-        assert!(Kind::named("kil").is_err_and(|why| why.contains("there is no fault kil;")));
+        assert_eq!(FaultKind::named("kill").map(|kinds| kinds.len()), Ok(9));
+        assert_eq!(FaultKind::named("all").map(|kinds| kinds.len()), Ok(FaultKind::ALL.len()));
+        assert!(FaultKind::named("kil").is_err_and(|why| why.contains("there is no fault kil;")));
     }
 }

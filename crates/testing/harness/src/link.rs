@@ -26,7 +26,7 @@ pub enum Link {
         percent: u8,
     },
     /// Passes no traffic but leaves connections open, like a network that drops all packets.
-    Silent,
+    Blackhole,
     /// Resets existing and new connections.
     Cut,
 }

@@ -28,26 +28,26 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use crate::namespaces::Namespaces;
-use crate::sockets::Callers;
+use crate::sockets::SocketOwners;
 
 pub use crate::link::{CLIENTS, Link};
 
 /// The links of one cluster, and the threads that serve them.
 #[derive(Debug)]
 pub struct Links {
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     runtime: Option<Runtime>,
     /// Set if namespaces are used instead of proxies.
     namespaces: Option<Mutex<Namespaces>>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
-    callers: Callers,
+struct ProxyState {
+    callers: SocketOwners,
     /// Link states by source and destination. A missing link is open.
     links: Mutex<BTreeMap<(u64, u64), watch::Sender<Link>>>,
     /// How often traffic hit a link that was not open.
-    hindered: AtomicU64,
+    fault_hits: AtomicU64,
 }
 
 impl Default for Links {
@@ -87,7 +87,7 @@ impl Links {
         match link {
             Link::Slow { .. } => self.namespaces.is_none(),
             Link::Lossy { .. } => self.namespaces.is_some(),
-            Link::Open | Link::Silent | Link::Cut => true,
+            Link::Open | Link::Blackhole | Link::Cut => true,
         }
     }
 
@@ -127,10 +127,10 @@ impl Links {
 
     /// Returns how often traffic has hit a link that was not open.
     #[must_use]
-    pub fn hindered(&self) -> u64 {
+    pub fn fault_hits(&self) -> u64 {
         match &self.namespaces {
             Some(namespaces) => namespaces.lock().met(),
-            None => self.shared.hindered.load(Ordering::Relaxed),
+            None => self.shared.fault_hits.load(Ordering::Relaxed),
         }
     }
 
@@ -139,7 +139,7 @@ impl Links {
     /// # Errors
     /// Fails if `listen` cannot be bound.
     pub fn forward_peers(&self, listen: SocketAddr, node: u64, to: SocketAddr) -> io::Result<()> {
-        self.forward(listen, node, to, Shared::caller)
+        self.forward(listen, node, to, ProxyState::caller)
     }
 
     /// Proxies client connections from `listen` to `node`, over the link from [`CLIENTS`].
@@ -155,7 +155,7 @@ impl Links {
         listen: SocketAddr,
         node: u64,
         target: SocketAddr,
-        who: fn(&Shared, SocketAddr, SocketAddr) -> Option<u64>,
+        who: fn(&ProxyState, SocketAddr, SocketAddr) -> Option<u64>,
     ) -> io::Result<()> {
         let listener = StdListener::bind(listen)?;
         listener.set_nonblocking(true)?;
@@ -190,13 +190,13 @@ impl Drop for Links {
     }
 }
 
-impl Shared {
+impl ProxyState {
     fn link(&self, from: u64, to: u64) -> watch::Sender<Link> {
         self.links.lock().entry((from, to)).or_default().clone()
     }
 
-    fn hinder(&self) {
-        self.hindered.fetch_add(1, Ordering::Relaxed);
+    fn count_hit(&self) {
+        self.fault_hits.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the node that opened a connection to `listen`.
@@ -210,16 +210,16 @@ impl Shared {
 
 /// Proxies a connection in both directions until either end closes it.
 async fn connect(
-    shared: &Shared,
+    shared: &ProxyState,
     mut link: watch::Receiver<Link>,
     target: SocketAddr,
     caller: TcpStream,
 ) {
     if *link.borrow() != Link::Open {
-        shared.hinder();
+        shared.count_hit();
     }
     // A blackholed link stalls new connections without an error.
-    while *link.borrow_and_update() == Link::Silent {
+    while *link.borrow_and_update() == Link::Blackhole {
         if link.changed().await.is_err() {
             return;
         }
@@ -249,7 +249,7 @@ async fn connect(
 
 /// Copies one direction of a connection, subject to the link's state.
 async fn pump(
-    shared: &Shared,
+    shared: &ProxyState,
     mut link: watch::Receiver<Link>,
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
@@ -261,7 +261,7 @@ async fn pump(
             // Cutting a link must also reset idle connections.
             cut = link.wait_for(|link| *link == Link::Cut) => {
                 if cut.is_ok() {
-                    shared.hinder();
+                    shared.count_hit();
                     let _ = to.as_ref().set_zero_linger();
                 }
                 0
@@ -269,12 +269,12 @@ async fn pump(
         };
         if count == 0 {
             // A blackhole also drops the FIN, so the connection stays half-open until it heals.
-            let _ = link.wait_for(|link| *link != Link::Silent).await;
+            let _ = link.wait_for(|link| *link != Link::Blackhole).await;
             return;
         }
         let now = *link.borrow();
         if now != Link::Open {
-            shared.hinder();
+            shared.count_hit();
         }
         match now {
             Link::Open | Link::Lossy { .. } => {}
@@ -284,8 +284,8 @@ async fn pump(
                 let sent = Duration::from_secs_f64(count as f64 / bytes_per_second.max(1) as f64);
                 tokio::time::sleep(delay + jitter + sent).await;
             }
-            Link::Silent => {
-                if link.wait_for(|link| *link != Link::Silent).await.is_err() {
+            Link::Blackhole => {
+                if link.wait_for(|link| *link != Link::Blackhole).await.is_err() {
                     return;
                 }
             }
@@ -336,7 +336,7 @@ mod tests {
         let (links, address) = echo().await;
         let mut stream = TcpStream::connect(address).await.expect("a connection");
         round_trip(&mut stream).await.expect("an open link");
-        assert_eq!(links.hindered(), 0);
+        assert_eq!(links.fault_hits(), 0);
 
         let delay = Duration::from_millis(60);
         let slow = Link::Slow { delay, jitter: Duration::ZERO, bytes_per_second: 1 << 20 };
@@ -344,11 +344,11 @@ mod tests {
         let begun = Instant::now();
         round_trip(&mut stream).await.expect("a slow link");
         assert!(begun.elapsed() >= 2 * delay, "{:?}", begun.elapsed());
-        assert!(links.hindered() >= 2);
+        assert!(links.fault_hits() >= 2);
 
-        links.set(CLIENTS, 1, Link::Silent);
-        let silence = Duration::from_millis(100);
-        let waited = tokio::time::timeout(silence, round_trip(&mut stream)).await;
+        links.set(CLIENTS, 1, Link::Blackhole);
+        let outage = Duration::from_millis(100);
+        let waited = tokio::time::timeout(outage, round_trip(&mut stream)).await;
         assert!(waited.is_err(), "nothing comes through a silent link");
         links.heal();
         let mut late = [0; 5];
@@ -357,9 +357,9 @@ mod tests {
 
         let mut half_open = TcpStream::connect(address).await.expect("a connection");
         round_trip(&mut half_open).await.expect("an open link");
-        links.set(CLIENTS, 1, Link::Silent);
+        links.set(CLIENTS, 1, Link::Blackhole);
         half_open.shutdown().await.expect("the proxy takes it");
-        let ended = tokio::time::timeout(silence, half_open.read(&mut late)).await;
+        let ended = tokio::time::timeout(outage, half_open.read(&mut late)).await;
         assert!(ended.is_err(), "the server did not see the end: {ended:?}");
         links.heal();
         assert_eq!(half_open.read(&mut late).await.expect("an answer to the end"), 0);

@@ -72,9 +72,9 @@ impl LogWatch {
     /// Waits until the last line with any prefix in `words` has the first prefix. Returns `None` on
     /// timeout. Polls every millisecond, so that the caller can act while the line is still
     /// current.
-    pub async fn wait_for(&mut self, words: &[&str], patience: Duration) -> Option<Line> {
+    pub async fn wait_for(&mut self, words: &[&str], timeout: Duration) -> Option<Line> {
         let begun = Instant::now();
-        while begun.elapsed() < patience {
+        while begun.elapsed() < timeout {
             let last = self.last(words).filter(|line| line.message.starts_with(words[0]));
             if last.is_some() {
                 return last;

@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use crate::command::run;
 use crate::link::{CLIENTS, Link};
-use crate::programs::run;
 
 /// The environment variable that [`enter`] sets.
 const ENTERED: &str = "KVHARNESS_ENTERED";
@@ -65,7 +65,7 @@ pub fn can_enter() -> Result<(), String> {
 
 /// The addresses of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Home {
+pub(crate) struct NodeAddresses {
     /// The bind address.
     pub(crate) listen: Ipv4Addr,
     /// The address for peers and clients, which is subject to network faults.
@@ -74,10 +74,10 @@ pub(crate) struct Home {
     pub(crate) direct: Ipv4Addr,
 }
 
-impl Default for Home {
+impl Default for NodeAddresses {
     fn default() -> Self {
         let local = Ipv4Addr::LOCALHOST;
-        Home { listen: local, linked: local, direct: local }
+        NodeAddresses { listen: local, linked: local, direct: local }
     }
 }
 
@@ -117,7 +117,12 @@ impl Namespaces {
     }
 
     /// Creates a node's namespace.
-    pub(crate) fn add(&mut self, node: u64, client: u16, peer: u16) -> Result<Home, String> {
+    pub(crate) fn add(
+        &mut self,
+        node: u64,
+        client: u16,
+        peer: u16,
+    ) -> Result<NodeAddresses, String> {
         let (name, here) = (self.name(node), format!("q{}x{node}", self.number));
         let [harness, linked, direct] = [1, 2, 3].map(|last| self.address(node, last));
         run("ip", &["netns", "add", &name], "")?;
@@ -136,7 +141,7 @@ impl Namespaces {
         run("ip", &["-batch", "-"], &outside)?;
         run("ip", &["-netns", &name, "-batch", "-"], &inside)?;
         self.nodes.insert(node, Ports { client, peer });
-        Ok(Home { listen: Ipv4Addr::UNSPECIFIED, linked, direct })
+        Ok(NodeAddresses { listen: Ipv4Addr::UNSPECIFIED, linked, direct })
     }
 
     /// Returns the path of a node's namespace.
@@ -179,7 +184,7 @@ impl Namespaces {
             let called = self.address(*to, 2);
             let what = match link {
                 Link::Open => continue,
-                Link::Silent => "counter drop".to_owned(),
+                Link::Blackhole => "counter drop".to_owned(),
                 Link::Cut => "counter reject with tcp reset".to_owned(),
                 Link::Lossy { percent } => {
                     format!("numgen random mod 100 < {percent} counter drop")

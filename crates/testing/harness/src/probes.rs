@@ -18,27 +18,27 @@ use crate::clients::{channels, config};
 const INTERVAL: Duration = Duration::from_millis(20);
 
 /// The timeout of a probe request.
-const PATIENCE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The interval between status requests.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The prefix of probe keys.
 const PREFIX: &str = "probe-";
 
 /// Running probes, which stop on drop.
 pub struct Probes {
-    shared: Arc<Shared>,
+    shared: Arc<ProbeState>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct ProbeState {
     /// When writes of each shard were acknowledged.
     acknowledged: Mutex<BTreeMap<u64, Vec<Instant>>>,
     /// The node that claimed leadership, by shard and term.
     leaders: Mutex<BTreeMap<(u64, u64), u64>>,
-    wrong: Mutex<BTreeSet<String>>,
+    violations: Mutex<BTreeSet<String>>,
 }
 
 impl Probes {
@@ -48,8 +48,8 @@ impl Probes {
     /// # Panics
     /// If an address is invalid or the cluster is unavailable.
     pub async fn start(endpoints: &[String], shards: u32, tls: Option<&TlsFiles>) -> Probes {
-        let shared = Arc::new(Shared::default());
-        let client = Client::new(config(endpoints, tls).timeout(PATIENCE));
+        let shared = Arc::new(ProbeState::default());
+        let client = Client::new(config(endpoints, tls).timeout(PROBE_TIMEOUT));
         let mut tasks = Vec::new();
         for number in 0.. {
             let key = format!("{PREFIX}{number}");
@@ -80,7 +80,7 @@ impl Probes {
     /// Returns the longest gap between acknowledged writes after `since` on any of these shards. An
     /// empty list means all shards.
     #[must_use]
-    pub fn longest_silence(&self, shards: &[u64], since: Instant) -> Duration {
+    pub fn longest_outage(&self, shards: &[u64], since: Instant) -> Duration {
         let acknowledged = self.shared.acknowledged.lock();
         let of_shard = |times: &Vec<Instant>| {
             let later = &times[times.partition_point(|time| *time <= since)..];
@@ -95,7 +95,7 @@ impl Probes {
     /// Stops the probes and returns the violations that they observed.
     #[must_use]
     pub fn stop(self) -> Vec<String> {
-        self.shared.wrong.lock().iter().cloned().collect()
+        self.shared.violations.lock().iter().cloned().collect()
     }
 }
 
@@ -105,7 +105,7 @@ impl Drop for Probes {
     }
 }
 
-async fn write(client: Client, key: String, shard: u64, shared: Arc<Shared>) {
+async fn write(client: Client, key: String, shard: u64, shared: Arc<ProbeState>) {
     for number in 0_u64.. {
         if client.put(key.clone(), number.to_string()).await.is_ok() {
             let mut acknowledged = shared.acknowledged.lock();
@@ -116,24 +116,25 @@ async fn write(client: Client, key: String, shard: u64, shared: Arc<Shared>) {
 }
 
 /// Polls one node's status.
-async fn observe(id: u64, channel: Channel, shared: Arc<Shared>) {
+async fn observe(id: u64, channel: Channel, shared: Arc<ProbeState>) {
     let mut node = ClusterClient::new(channel);
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let ask = node.get_status(GetStatusRequest::default());
-        let Ok(Ok(status)) = tokio::time::timeout(PATIENCE, ask).await else { continue };
+        let Ok(Ok(status)) = tokio::time::timeout(PROBE_TIMEOUT, ask).await else { continue };
         for replica in status.into_inner().replicas {
             let (shard, term) = (replica.shard, replica.term);
             if replica.role() == ReplicaRole::Leader {
                 let other = *shared.leaders.lock().entry((shard, term)).or_insert(id);
                 if other != id {
-                    let wrong = format!("n{other} and n{id} both led shard {shard} in term {term}");
-                    shared.wrong.lock().insert(wrong);
+                    let violation =
+                        format!("n{other} and n{id} both led shard {shard} in term {term}");
+                    shared.violations.lock().insert(violation);
                 }
             }
             if replica.health() == ReplicaHealth::Damaged {
-                let wrong = format!("n{id} reports a damaged replica of shard {shard}");
-                shared.wrong.lock().insert(wrong);
+                let violation = format!("n{id} reports a damaged replica of shard {shard}");
+                shared.violations.lock().insert(violation);
             }
         }
     }

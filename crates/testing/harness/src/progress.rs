@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 
-use crate::faults::Kind;
-use crate::work::Counter;
+use crate::faults::FaultKind;
+use crate::workers::OpCounters;
 
 /// The spinner's refresh interval.
 const TICK: Duration = Duration::from_millis(200);
@@ -20,7 +20,7 @@ pub struct Progress {
     begun: Instant,
     quiet: bool,
     /// Narration for the fault kinds that have not occurred yet.
-    scenes: Arc<Mutex<Vec<(Kind, &'static str)>>>,
+    scenes: Arc<Mutex<Vec<(FaultKind, &'static str)>>>,
 }
 
 impl Progress {
@@ -51,12 +51,12 @@ impl Progress {
 
     /// Adds narration to print before the first fault of each kind.
     #[must_use]
-    pub fn narrated(self, scenes: &[(Kind, &'static str)]) -> Progress {
+    pub fn narrated(self, scenes: &[(FaultKind, &'static str)]) -> Progress {
         Progress { scenes: Arc::new(Mutex::new(scenes.to_vec())), ..self }
     }
 
     /// Announces a fault.
-    pub(crate) fn fault(&self, kind: Kind) {
+    pub(crate) fn fault(&self, kind: FaultKind) {
         let mut scenes = self.scenes.lock();
         if let Some(at) = scenes.iter().position(|(of, _)| *of == kind) {
             self.say(scenes.remove(at).1);
@@ -80,7 +80,7 @@ impl Progress {
     }
 
     /// Shows live operation counts.
-    pub fn watch(&self, counter: Arc<Counter>) {
+    pub fn watch(&self, counter: Arc<OpCounters>) {
         if self.line.is_hidden() {
             return;
         }

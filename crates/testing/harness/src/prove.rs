@@ -63,8 +63,8 @@ pub async fn prove(
             bug: Some(case.bug.to_owned()),
             ..Plan::new(case.workload, case.faults.to_vec(), seed)
         };
-        let (outcome, struck) = one(&plan).await?;
-        if !struck {
+        let (outcome, triggered) = one(&plan).await?;
+        if !triggered {
             continue;
         }
         let caught = caught(&outcome, seed);
@@ -109,9 +109,9 @@ fn caught(outcome: &Outcome, seed: u64) -> Caught {
 async fn one(plan: &Plan) -> io::Result<(Outcome, bool)> {
     let directory = tempfile::tempdir()?;
     let outcome = run(plan, directory.path(), &Progress::quiet()).await?;
-    let struck = (1..=plan.nodes).any(|id| {
+    let triggered = (1..=plan.nodes).any(|id| {
         let log = fs::read_to_string(directory.path().join(format!("n{id}.log")));
         log.is_ok_and(|log| log.contains(REACHED))
     });
-    Ok((outcome, struck))
+    Ok((outcome, triggered))
 }

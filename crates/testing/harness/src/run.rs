@@ -15,27 +15,27 @@ use tokio::task::block_in_place;
 
 use crate::binaries;
 use crate::cluster::{Cluster, ClusterOptions, Exit, Network, TIMEOUT};
-use crate::faults::{Fault, Kind, LOG_LEVEL, Places, Stage};
+use crate::faults::{ActiveFault, FaultKind, FaultResources, LOG_LEVEL, Nemesis};
 use crate::probes::Probes;
 use crate::progress::Progress;
-use crate::wait::reached;
-use crate::work::{Load, Pace, Recorded, Work, waiting};
+use crate::wait::try_until;
+use crate::workers::{LoadConfig, Pace, Recorded, Workers, processes_for_rate};
 use crate::workload::Workload;
 
 /// The maximum number of attempts at a timed kill.
-const TRIES: u32 = 5;
+const MAX_ATTEMPTS: u32 = 5;
 
 /// The minimum number of responses between two faults.
-const BETWEEN: u64 = 100;
+const RESPONSES_BETWEEN_FAULTS: u64 = 100;
 
 /// The maximum duration of a fault in a short run.
-const SHORT: Duration = Duration::from_secs(2);
+const SHORT_FAULT: Duration = Duration::from_secs(2);
 
 /// The polling interval for starting nodes.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The minimum number of responses in a valid run.
-const ANSWERED: usize = 100;
+const MIN_RESPONSES: usize = 100;
 
 /// The time limit of the linearizability search.
 const BUDGET: Duration = Duration::from_secs(60);
@@ -49,7 +49,7 @@ pub struct Plan {
     /// The workload.
     pub workload: Workload,
     /// The faults, injected one at a time in random order. May be empty.
-    pub faults: Vec<Kind>,
+    pub faults: Vec<FaultKind>,
     /// How long to inject faults. Each is attempted at least once.
     pub time: Duration,
     /// The seed, which determines the random choices but not the timing.
@@ -80,15 +80,15 @@ pub struct Plan {
 impl Plan {
     /// Creates the default plan: three nodes for one minute.
     #[must_use]
-    pub fn new(workload: Workload, mut faults: Vec<Kind>, seed: u64) -> Plan {
+    pub fn new(workload: Workload, mut faults: Vec<FaultKind>, seed: u64) -> Plan {
         // Only the seed should determine the order.
         faults.sort_unstable();
         faults.dedup();
-        if faults.contains(&Kind::Upgrade) {
+        if faults.contains(&FaultKind::Upgrade) {
             // The older version has no TLS.
-            faults.retain(|kind| *kind != Kind::Rotate);
+            faults.retain(|kind| *kind != FaultKind::Rotate);
         }
-        let load = Load::new(workload, seed);
+        let load = LoadConfig::new(workload, seed);
         Plan {
             workload,
             faults,
@@ -110,7 +110,7 @@ impl Plan {
     /// Switches to an open loop, with enough processes to sustain the rate.
     #[must_use]
     pub fn at_rate(self, rate: f64, timeout: Duration) -> Plan {
-        Plan { rate: Some(rate), timeout, processes: waiting(rate, timeout), ..self }
+        Plan { rate: Some(rate), timeout, processes: processes_for_rate(rate, timeout), ..self }
     }
 
     /// Returns the command that reproduces the run.
@@ -128,7 +128,7 @@ impl Plan {
             _ => "",
         };
         let timeout = match self.timeout {
-            timeout if timeout == Load::new(self.workload, 0).timeout => String::new(),
+            timeout if timeout == LoadConfig::new(self.workload, 0).timeout => String::new(),
             timeout => format!(" --timeout {}ms", timeout.as_millis()),
         };
         let [program, older] = [program, older].map(Option::unwrap_or_default);
@@ -148,7 +148,7 @@ impl Plan {
 
     fn header(&self) -> Header {
         let header = Header::new(self.workload.name()).about("command", &self.command());
-        header.asked(ANSWERED, self.faults.iter().map(|kind| kind.name()))
+        header.asked(MIN_RESPONSES, self.faults.iter().map(|kind| kind.name()))
     }
 
     fn options(&self, random: &mut StdRng) -> ClusterOptions {
@@ -177,10 +177,10 @@ impl Plan {
         ClusterOptions { nodes: self.nodes, shards: self.shards, network: self.network, arguments }
     }
 
-    fn load(&self) -> Load {
-        let load = Load::new(self.workload, self.seed);
-        let pace = self.rate.map_or(load.pace, Pace::Rate);
-        Load { processes: self.processes, pace, timeout: self.timeout, ..load }
+    fn load(&self) -> LoadConfig {
+        let load = LoadConfig::new(self.workload, self.seed);
+        let pace = self.rate.map_or(load.pace, Pace::OpenLoop);
+        LoadConfig { processes: self.processes, pace, timeout: self.timeout, ..load }
     }
 }
 
@@ -188,7 +188,7 @@ impl Plan {
 #[derive(Clone, Debug)]
 pub struct Episode {
     /// The fault's kind.
-    pub kind: Kind,
+    pub kind: FaultKind,
     /// Its target, or the reason why it was skipped.
     pub what: Result<String, String>,
     /// The time from healing until a quorum of each shard had opened its storage.
@@ -196,7 +196,7 @@ pub struct Episode {
     /// The further time until every shard had acknowledged a write.
     pub served: Duration,
     /// The longest write outage of the shards that its targets led, or else of any shard.
-    pub silence: Duration,
+    pub outage: Duration,
 }
 
 /// The result of a run.
@@ -211,9 +211,9 @@ pub struct Outcome {
 }
 
 /// A cluster and its fault resources, in drop order.
-struct Ground {
+struct Testbed {
     cluster: Cluster,
-    places: Places,
+    resources: FaultResources,
 }
 
 /// Executes a plan. Writes `history.jsonl`, the node logs and the committed entries
@@ -229,45 +229,46 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     progress.now("starting the nodes");
     let mut cluster = Cluster::prepare(plan.options(&mut random));
     for id in cluster.ids() {
-        cluster.set_program(id, plan.program.clone());
+        cluster.set_binary(id, plan.program.clone());
         // Repair would hide divergent replicas. Older releases would reject this as a flag.
-        cluster.set_variable(id, "QUORATE_REPAIR_AFTER", "0ms");
+        cluster.set_env(id, "QUORATE_REPAIR_AFTER", "0ms");
         if let Some(bug) = &plan.bug {
-            cluster.set_variable(id, "QUORATE_SEEDED_BUG", bug);
+            cluster.set_env(id, "QUORATE_SEEDED_BUG", bug);
         }
     }
-    let is_secure = plan.faults.contains(&Kind::Rotate);
+    let is_secure = plan.faults.contains(&FaultKind::Rotate);
     if is_secure {
         cluster.secure();
     }
-    let places = Places::prepare(&mut cluster, &plan.faults, plan.older.as_deref());
-    let mut ground = Ground { cluster, places };
-    ground.cluster.start_all().await;
-    let ids = ground.cluster.ids();
-    let direct: Vec<String> = ids.iter().map(|id| ground.cluster.endpoint(*id)).collect();
-    let linked = ids.iter().map(|id| ground.cluster.linked_endpoint(*id)).collect();
+    let resources = FaultResources::prepare(&mut cluster, &plan.faults, plan.older.as_deref());
+    let mut testbed = Testbed { cluster, resources };
+    testbed.cluster.start_all().await;
+    let ids = testbed.cluster.ids();
+    let direct: Vec<String> = ids.iter().map(|id| testbed.cluster.endpoint(*id)).collect();
+    let linked = ids.iter().map(|id| testbed.cluster.linked_endpoint(*id)).collect();
     let mut load = plan.load();
     if is_secure {
         let rights =
             [Right::Read, Right::Write].map(|it| Grant::of_prefix(it, load.prefix.as_bytes()));
-        ground.cluster.add_user(WORKER, rights.into()).await;
-        ground.cluster.enable_auth().await;
-        load.tls = Some(ground.cluster.certificates().of_user(WORKER));
+        testbed.cluster.add_user(WORKER, rights.into()).await;
+        testbed.cluster.enable_auth().await;
+        load.tls = Some(testbed.cluster.certificates().of_user(WORKER));
     }
-    let probes = Probes::start(&direct, plan.shards, ground.cluster.admin().as_ref()).await;
+    let probes = Probes::start(&direct, plan.shards, testbed.cluster.admin().as_ref()).await;
     let history = directory.join("history.jsonl");
-    let work = Work::start(linked, load, &plan.header(), &history)?;
-    progress.watch(work.counter());
+    let workers = Workers::start(linked, load, &plan.header(), &history)?;
+    progress.watch(workers.counter());
 
-    let mut running = Running { ground, probes, work, random, wrong: Vec::new(), progress };
+    let mut running =
+        ActiveRun { testbed, probes, workers, random, violations: Vec::new(), progress };
     let episodes = running.faults(plan).await;
-    let Running { ground, probes, work, mut wrong, .. } = running;
+    let ActiveRun { testbed, probes, workers, mut violations, .. } = running;
     progress.now("final reads");
-    let Recorded { mut history, wrong: answers } = work.finish().await?;
+    let Recorded { mut history, violations: answers } = workers.finish().await?;
     let said = probes.stop();
     progress.now("comparing replicas");
-    let differences = compare(&ground.cluster).await;
-    let (entries, damage) = end(ground, directory, &mut wrong)?;
+    let differences = compare(&testbed.cluster).await;
+    let (entries, damage) = end(testbed, directory, &mut violations)?;
     fs::write(directory.join("entries.jsonl"), &entries)?;
     history.resolve(&entries[..]).map_err(|error| io::Error::other(error.to_string()))?;
     progress.now("checking the history");
@@ -276,7 +277,7 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     add(&mut report, "nodes contradict each other", said);
     add(&mut report, "replicas differ", differences);
     add(&mut report, "damaged data", damage);
-    add(&mut report, "the cluster did not do its part", wrong);
+    add(&mut report, "the cluster did not do its part", violations);
     Ok(Outcome { history, report, episodes })
 }
 
@@ -291,25 +292,25 @@ fn add(report: &mut Report, anomaly: &'static str, what: Vec<String>) {
 
 /// Waits for the replicas to converge and returns their differences.
 async fn compare(cluster: &Cluster) -> Vec<String> {
-    let differences = reached(TIMEOUT, || cluster.differences()).await;
+    let differences = try_until(TIMEOUT, || cluster.differences()).await;
     differences.unwrap_or_else(|| vec!["the replicas did not converge".to_owned()])
 }
 
 /// Stops the nodes gracefully, saves their logs and inspects their data. Returns the committed
 /// entries and any damage found.
 fn end(
-    mut ground: Ground,
+    mut testbed: Testbed,
     directory: &Path,
-    wrong: &mut Vec<String>,
+    violations: &mut Vec<String>,
 ) -> io::Result<(Vec<u8>, Vec<String>)> {
-    let cluster = &mut ground.cluster;
+    let cluster = &mut testbed.cluster;
     block_in_place(|| {
         let (mut entries, mut damage) = (Vec::new(), Vec::new());
-        cluster.ids().into_iter().for_each(|id| cluster.ask_to_stop(id));
+        cluster.ids().into_iter().for_each(|id| cluster.send_sigterm(id));
         for id in cluster.ids() {
             let exit = cluster.wait_end(id);
             if exit != Exit::Code(0) {
-                wrong.push(format!("n{id} exited with {exit:?} on SIGTERM"));
+                violations.push(format!("n{id} exited with {exit:?} on SIGTERM"));
             }
             fs::write(directory.join(format!("n{id}.log")), cluster.log(id))?;
             let mut inspect = Command::new(binaries::path("kvnode"));
@@ -326,16 +327,16 @@ fn end(
 }
 
 /// A run in progress.
-struct Running<'a> {
-    ground: Ground,
+struct ActiveRun<'a> {
+    testbed: Testbed,
     probes: Probes,
-    work: Work,
+    workers: Workers,
     random: StdRng,
-    wrong: Vec<String>,
+    violations: Vec<String>,
     progress: &'a Progress,
 }
 
-impl Running<'_> {
+impl ActiveRun<'_> {
     /// Injects each fault in turn until the time is up, and at least once.
     async fn faults(&mut self, plan: &Plan) -> Vec<Episode> {
         let end = Instant::now() + plan.time;
@@ -345,13 +346,13 @@ impl Running<'_> {
         for round in 0.. {
             order.shuffle(&mut self.random);
             // Upgrade once and first, so that the other faults test the new version.
-            order.retain(|kind| round == 0 || *kind != Kind::Upgrade);
-            order.sort_by_key(|kind| *kind != Kind::Upgrade);
+            order.retain(|kind| round == 0 || *kind != FaultKind::Upgrade);
+            order.sort_by_key(|kind| *kind != FaultKind::Upgrade);
             for kind in &order {
                 if round > 0 && Instant::now() >= end {
                     return episodes;
                 }
-                for _ in 0..TRIES {
+                for _ in 0..MAX_ATTEMPTS {
                     let episode = self.episode(*kind, plan.time).await;
                     let missed = episode.what.is_err() && kind.name().starts_with("kill-");
                     episodes.push(episode);
@@ -368,21 +369,21 @@ impl Running<'_> {
         episodes
     }
 
-    async fn episode(&mut self, kind: Kind, time: Duration) -> Episode {
+    async fn episode(&mut self, kind: FaultKind, time: Duration) -> Episode {
         self.progress.fault(kind);
-        let leaders = self.ground.cluster.leaders().await;
+        let leaders = self.testbed.cluster.leaders().await;
         let begun = Instant::now();
-        let Ground { cluster, places } = &mut self.ground;
-        let (work, random, wrong) = (&self.work, &mut self.random, &mut self.wrong);
-        let mut stage = Stage { cluster, places, work, random, wrong };
-        let what = match stage.begin(kind).await {
+        let Testbed { cluster, resources } = &mut self.testbed;
+        let (workers, random, violations) = (&self.workers, &mut self.random, &mut self.violations);
+        let mut nemesis = Nemesis { cluster, resources, workers, random, violations };
+        let what = match nemesis.begin(kind).await {
             Ok(fault) => {
                 let target = fault.target.clone();
                 self.progress.now(format!("{kind}: {target}"));
-                let hold = stage.time(&fault, time);
-                stage.hold(&fault, hold).await;
+                let hold = nemesis.time(&fault, time);
+                nemesis.hold(&fault, hold).await;
                 let hit = fault.nodes.clone();
-                stage.end(fault).await;
+                nemesis.end(fault).await;
                 Ok((target, hit))
             }
             Err(why) => Err(why),
@@ -391,28 +392,28 @@ impl Running<'_> {
         let hit = what.as_ref().map(|(_, hit)| hit.clone()).unwrap_or_default();
         let of_hit = leaders.iter().filter(|(shard, leader)| **shard > 0 && hit.contains(leader));
         let shards: Vec<u64> = of_hit.map(|(shard, _)| *shard).collect();
-        let silence = self.probes.longest_silence(&shards, begun);
+        let outage = self.probes.longest_outage(&shards, begun);
         let what = what.map(|(target, _)| target);
         match &what {
             Ok(target) => self.progress.say(&format!(
                 "{kind}: {target}; {:.1} s without writes, served {:.1} s after its end",
-                silence.as_secs_f64(),
+                outage.as_secs_f64(),
                 (open + served).as_secs_f64()
             )),
             Err(why) => self.progress.say(&format!("{kind}: skipped: {why}")),
         }
         self.work_continues().await;
-        Episode { kind, what, open, served, silence }
+        Episode { kind, what, open, served, outage }
     }
 
     /// Waits until every shard serves again. Returns the time until a quorum had opened its
     /// storage, and the time after that.
-    async fn recover(&mut self, kind: Kind) -> (Duration, Duration) {
+    async fn recover(&mut self, kind: FaultKind) -> (Duration, Duration) {
         self.progress.now("waiting for recovery");
-        self.start_ended(kind);
-        let (cluster, probes) = (&self.ground.cluster, &self.probes);
+        self.restart_crashed(kind);
+        let (cluster, probes) = (&self.testbed.cluster, &self.probes);
         let healed = Instant::now();
-        let opened = reached(TIMEOUT, || async {
+        let opened = try_until(TIMEOUT, || async {
             let statuses = cluster.statuses().await;
             let open = statuses.values().filter(|status| is_open(status)).count();
             (open > cluster.ids().len() / 2).then_some(())
@@ -420,45 +421,46 @@ impl Running<'_> {
         let opened = opened.await.map(|()| Instant::now());
         let since = opened.unwrap_or(healed);
         let served =
-            reached(TIMEOUT, || async { probes.all_serve_since(since).then(Instant::now) });
+            try_until(TIMEOUT, || async { probes.all_serve_since(since).then(Instant::now) });
         let served = served.await;
         if opened.is_none() || served.is_none() {
             let what = format!("{TIMEOUT:?} after the end of {kind} not every shard served again");
-            self.wrong.push(what);
+            self.violations.push(what);
         }
         let served = served.unwrap_or_else(Instant::now);
         // The next fault needs a healthy cluster. A node may still crash from the last one.
         let late = Instant::now() + TIMEOUT;
         while !self.all_ready().await {
             if Instant::now() > late {
-                self.wrong
+                self.violations
                     .push(format!("{TIMEOUT:?} after the end of {kind} not every node was ready"));
                 break;
             }
-            self.start_ended(kind);
-            tokio::time::sleep(LOOK).await;
+            self.restart_crashed(kind);
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         (since - healed, served.saturating_duration_since(since))
     }
 
     async fn all_ready(&self) -> bool {
-        let cluster = &self.ground.cluster;
+        let cluster = &self.testbed.cluster;
         let statuses = cluster.statuses().await;
         statuses.values().filter(|status| status.ready).count() == cluster.ids().len()
     }
 
     /// Restarts crashed nodes. A crash is a violation unless the memory fault caused it.
-    fn start_ended(&mut self, kind: Kind) {
-        let cluster = &mut self.ground.cluster;
+    fn restart_crashed(&mut self, kind: FaultKind) {
+        let cluster = &mut self.testbed.cluster;
         for id in cluster.ids() {
-            if cluster.runs(id) && cluster.has_ended(id) {
+            if cluster.is_running(id) && cluster.has_exited(id) {
                 let exit = cluster.wait_end(id);
                 let state = quorate_checker::FaultState::Installed;
-                self.work.note_fault("end", &format!("n{id}"), state, &[id]);
+                self.workers.record_fault("end", &format!("n{id}"), state, &[id]);
                 // Out of memory, the node is either killed or exits on a failed write.
                 let for_memory = matches!(exit, Exit::Signal(9) | Exit::Code(20 | 21));
-                if kind != Kind::Memory || !for_memory {
-                    self.wrong.push(format!("{kind}: n{id} exited unexpectedly with {exit:?}"));
+                if kind != FaultKind::Memory || !for_memory {
+                    self.violations
+                        .push(format!("{kind}: n{id} exited unexpectedly with {exit:?}"));
                 }
             }
         }
@@ -467,8 +469,8 @@ impl Running<'_> {
 
     /// Waits for the clients to make progress.
     async fn work_continues(&mut self) {
-        if !self.work.continues(BETWEEN).await {
-            self.wrong.push("clients stopped making progress".to_owned());
+        if !self.workers.wait_for_responses(RESPONSES_BETWEEN_FAULTS).await {
+            self.violations.push("clients stopped making progress".to_owned());
         }
     }
 }
@@ -478,30 +480,30 @@ fn is_open(status: &GetStatusResponse) -> bool {
     !status.replicas.is_empty()
 }
 
-impl Stage<'_> {
+impl Nemesis<'_> {
     /// Chooses the duration of a fault in a run of this length.
-    fn time(&mut self, fault: &Fault, run: Duration) -> Duration {
+    fn time(&mut self, fault: &ActiveFault, run: Duration) -> Duration {
         let seconds = match fault.kind {
             // These faults are complete once injected.
-            Kind::Restart
-            | Kind::Add
-            | Kind::Drain
-            | Kind::Remove
-            | Kind::Replace
-            | Kind::Wipe
-            | Kind::Split
-            | Kind::Merge
-            | Kind::Rotate
-            | Kind::Rollback => 0.0,
-            Kind::KillInCheckpoint | Kind::KillInSnapshot | Kind::KillInStart => {
+            FaultKind::Restart
+            | FaultKind::Add
+            | FaultKind::Drain
+            | FaultKind::Remove
+            | FaultKind::Replace
+            | FaultKind::Wipe
+            | FaultKind::Split
+            | FaultKind::Merge
+            | FaultKind::Rotate
+            | FaultKind::Rollback => 0.0,
+            FaultKind::KillInCheckpoint | FaultKind::KillInSnapshot | FaultKind::KillInStart => {
                 self.random.random_range(0.0..1.0)
             }
             // Log-uniform from 0.1 to 30 s.
-            Kind::Pause => 0.1 * 300_f64.powf(self.random.random()),
-            Kind::PauseLeader => self.random.random_range(2.0..6.0),
+            FaultKind::Pause => 0.1 * 300_f64.powf(self.random.random()),
+            FaultKind::PauseLeader => self.random.random_range(2.0..6.0),
             _ => self.random.random_range(0.5..6.0),
         };
-        Duration::from_secs_f64(seconds).min((run / 4).max(SHORT))
+        Duration::from_secs_f64(seconds).min((run / 4).max(SHORT_FAULT))
     }
 }
 

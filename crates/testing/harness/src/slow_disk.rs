@@ -21,7 +21,7 @@ use rustix::fs::statvfs;
 use tempfile::TempDir;
 
 /// The kernel's cache lifetime. It can be long, because nothing else changes the files.
-const FOREVER: Duration = Duration::from_secs(3600);
+const CACHE_TTL: Duration = Duration::from_secs(3600);
 
 /// The number of FUSE threads. A sync occupies one for its whole delay.
 const THREADS: usize = 16;
@@ -50,10 +50,10 @@ impl SlowDisk {
         fs::create_dir(&below)?;
         fs::create_dir(&path)?;
         let (sync_micros, syncs) = (Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
-        let mirror = Mirror {
+        let mirror = Passthrough {
             sync_micros: sync_micros.clone(),
             syncs: syncs.clone(),
-            names: Mutex::new(Names::of_root(below)),
+            names: Mutex::new(InodeTable::of_root(below)),
             files: Mutex::default(),
             numbers: AtomicU64::new(INodeNo::ROOT.0 + 1),
         };
@@ -83,10 +83,10 @@ impl SlowDisk {
 
 /// The file system. It assigns its own inode numbers and never reuses them.
 #[derive(Debug)]
-struct Mirror {
+struct Passthrough {
     sync_micros: Arc<AtomicU64>,
     syncs: Arc<AtomicU64>,
-    names: Mutex<Names>,
+    names: Mutex<InodeTable>,
     /// Open files and their inodes, by handle.
     files: Mutex<HashMap<u64, (INodeNo, Arc<File>)>>,
     /// The next inode or handle number.
@@ -95,15 +95,15 @@ struct Mirror {
 
 /// Maps between inodes and paths in the backing directory.
 #[derive(Debug)]
-struct Names {
+struct InodeTable {
     paths: HashMap<u64, PathBuf>,
     numbers: HashMap<PathBuf, u64>,
 }
 
-impl Names {
-    fn of_root(path: PathBuf) -> Names {
+impl InodeTable {
+    fn of_root(path: PathBuf) -> InodeTable {
         let root = INodeNo::ROOT.0;
-        Names {
+        InodeTable {
             paths: HashMap::from([(root, path.clone())]),
             numbers: HashMap::from([(path, root)]),
         }
@@ -132,7 +132,7 @@ impl Names {
     }
 }
 
-impl Mirror {
+impl Passthrough {
     fn path(&self, number: INodeNo) -> io::Result<PathBuf> {
         let path = self.names.lock().paths.get(&number.0).cloned();
         path.ok_or_else(|| io::ErrorKind::NotFound.into())
@@ -204,19 +204,19 @@ fn done(result: io::Result<()>, reply: ReplyEmpty) {
 
 fn entry(result: io::Result<FileAttr>, reply: ReplyEntry) {
     match result {
-        Ok(attributes) => reply.entry(&FOREVER, &attributes, Generation(0)),
+        Ok(attributes) => reply.entry(&CACHE_TTL, &attributes, Generation(0)),
         Err(error) => reply.error(error.into()),
     }
 }
 
 fn attributes(result: io::Result<FileAttr>, reply: ReplyAttr) {
     match result {
-        Ok(attributes) => reply.attr(&FOREVER, &attributes),
+        Ok(attributes) => reply.attr(&CACHE_TTL, &attributes),
         Err(error) => reply.error(error.into()),
     }
 }
 
-impl Filesystem for Mirror {
+impl Filesystem for Passthrough {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         entry(self.child(parent, name).and_then(|path| self.attributes(path)), reply);
     }
@@ -337,7 +337,7 @@ impl Filesystem for Mirror {
         match create() {
             Ok((attributes, file)) => {
                 let (open, flags) = (self.opened(attributes.ino, file), FopenFlags::empty());
-                reply.created(&FOREVER, &attributes, Generation(0), open, flags);
+                reply.created(&CACHE_TTL, &attributes, Generation(0), open, flags);
             }
             Err(error) => reply.error(error.into()),
         }

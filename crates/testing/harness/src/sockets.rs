@@ -72,7 +72,7 @@ fn sockets_of(pid: u32) -> impl Iterator<Item = u64> {
 
 /// The processes of the nodes, and their sockets.
 #[derive(Debug, Default)]
-pub(crate) struct Callers {
+pub(crate) struct SocketOwners {
     /// The process of each node.
     processes: Mutex<BTreeMap<u64, u32>>,
     /// The owner of each socket at the last scan. A scan takes milliseconds and a large cluster
@@ -80,7 +80,7 @@ pub(crate) struct Callers {
     owners: Mutex<BTreeMap<u64, u64>>,
 }
 
-impl Callers {
+impl SocketOwners {
     /// Registers a node's process id.
     pub(crate) fn set_process(&self, node: u64, pid: u32) {
         self.processes.lock().insert(node, pid);
@@ -122,7 +122,7 @@ mod tests {
             };
             (stream, from)
         };
-        let (callers, calls) = (Callers::default(), [call(), call()]);
+        let (callers, calls) = (SocketOwners::default(), [call(), call()]);
         let find = |from| callers.find(from, to).expect("an answer");
         // Process 1 is another one, whose files may be hidden.
         callers.set_process(4, 1);

@@ -8,13 +8,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Panics
 /// On timeout, with `what` in the message.
-pub fn until<T>(what: &str, patience: Duration, mut look: impl FnMut() -> Option<T>) -> T {
+pub fn until<T>(what: &str, timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(started.elapsed() < patience, "timed out after {patience:?} waiting until: {what}");
+        assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting until: {what}");
         std::thread::sleep(POLL_INTERVAL);
     }
 }
@@ -25,22 +25,22 @@ pub fn until<T>(what: &str, patience: Duration, mut look: impl FnMut() -> Option
 /// On timeout, with `what` in the message.
 pub async fn until_async<T, F: Future<Output = Option<T>>>(
     what: &str,
-    patience: Duration,
-    look: impl FnMut() -> F,
+    timeout: Duration,
+    poll: impl FnMut() -> F,
 ) -> T {
-    let found = reached(patience, look).await;
-    found.unwrap_or_else(|| panic!("timed out after {patience:?} waiting until: {what}"))
+    let found = try_until(timeout, poll).await;
+    found.unwrap_or_else(|| panic!("timed out after {timeout:?} waiting until: {what}"))
 }
 
 /// Like [`until_async`], but returns `None` on timeout.
-pub async fn reached<T, F: Future<Output = Option<T>>>(
-    patience: Duration,
-    mut look: impl FnMut() -> F,
+pub async fn try_until<T, F: Future<Output = Option<T>>>(
+    timeout: Duration,
+    mut poll: impl FnMut() -> F,
 ) -> Option<T> {
     let started = Instant::now();
     loop {
-        let found = look().await;
-        if found.is_some() || started.elapsed() >= patience {
+        let found = poll().await;
+        if found.is_some() || started.elapsed() >= timeout {
             return found;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, index};
 use rand::{Rng, SeedableRng};
 
-use crate::clients::{End, Way};
+use crate::clients::{ClientKind, Completion};
 use crate::values::LARGE;
 
 /// The number of contended keys.
@@ -108,12 +108,17 @@ impl Workload {
     }
 
     /// Returns the kinds of client to assign round-robin.
-    pub(crate) fn ways(self) -> &'static [Way] {
+    pub(crate) fn clients(self) -> &'static [ClientKind] {
         match self {
-            Workload::Register | Workload::Counter => {
-                &[Way::Pipeline, Way::Unary, Way::Insistent, Way::Pipeline, Way::Unary, Way::Once]
-            }
-            _ => &[Way::Pipeline, Way::Unary],
+            Workload::Register | Workload::Counter => &[
+                ClientKind::Pipeline,
+                ClientKind::Unary,
+                ClientKind::Retrying,
+                ClientKind::Pipeline,
+                ClientKind::Unary,
+                ClientKind::Once,
+            ],
+            _ => &[ClientKind::Pipeline, ClientKind::Unary],
         }
     }
 }
@@ -137,7 +142,7 @@ impl FromStr for Workload {
 }
 
 /// Generates the requests of one process.
-pub(crate) struct Script {
+pub(crate) struct Generator {
     workload: Workload,
     /// The prefix of all keys.
     prefix: String,
@@ -151,10 +156,10 @@ pub(crate) struct Script {
     after: Option<String>,
 }
 
-impl Script {
-    pub(crate) fn new(workload: Workload, prefix: &str, process: u64, seed: u64) -> Script {
+impl Generator {
+    pub(crate) fn new(workload: Workload, prefix: &str, process: u64, seed: u64) -> Generator {
         assert!(process < PROCESSES_MAX, "values would collide");
-        Script {
+        Generator {
             workload,
             prefix: prefix.to_owned(),
             process,
@@ -289,8 +294,8 @@ impl Script {
     }
 
     /// Updates the last seen state from a response.
-    pub(crate) fn note(&mut self, request: &Request, end: &End) {
-        let End::Ok(answer) = end else { return };
+    pub(crate) fn note(&mut self, request: &Request, end: &Completion) {
+        let Completion::Ok(answer) = end else { return };
         let mut last = None;
         for Row { key, revision, value } in answer.rows() {
             last = last.max(Some(key));
@@ -311,7 +316,7 @@ impl Script {
 mod tests {
     use std::collections::HashSet;
 
-    use quorate_checker::Answer;
+    use quorate_checker::Response;
 
     use super::*;
 
@@ -328,9 +333,9 @@ mod tests {
         for workload in Workload::ALL {
             let mut written = HashSet::new();
             for process in 0..4 {
-                let mut scripts = [0, 0].map(|_| Script::new(workload, "p/", process, 7));
+                let mut scripts = [0, 0].map(|_| Generator::new(workload, "p/", process, 7));
                 for _ in 0..300 {
-                    let [one, other] = scripts.each_mut().map(|script| script.next(false));
+                    let [one, other] = scripts.each_mut().map(|generator| generator.next(false));
                     assert_eq!(one, other);
                     for step in &one.steps {
                         assert!(step.key.starts_with("p/"), "{workload}: {}", step.key);
@@ -345,11 +350,11 @@ mod tests {
 
     #[test]
     fn a_long_list_is_left_for_a_new_one() {
-        let mut script = Script::new(Workload::Append, "", 0, 1);
-        assert_eq!(script.list("a"), "a-0");
+        let mut generator = Generator::new(Workload::Append, "", 0, 1);
+        assert_eq!(generator.list("a"), "a-0");
         let long = vec![1; LIST_MAX];
-        let answer = Answer::new(None, vec![Row::value("a-0", 5, long)]);
-        script.note(&Step::get("a-0").into(), &End::Ok(answer));
-        assert_eq!(script.list("a"), "a-1");
+        let answer = Response::new(None, vec![Row::value("a-0", 5, long)]);
+        generator.note(&Step::get("a-0").into(), &Completion::Ok(answer));
+        assert_eq!(generator.list("a"), "a-1");
     }
 }

@@ -9,7 +9,7 @@ use quorate_proto::v1::{
     SessionToken,
 };
 use quorate_tests::cluster::TIMEOUT;
-use quorate_tests::raw::{CALL, at, failure, key_in, seen, within, within_age};
+use quorate_tests::raw::{RPC_TIMEOUT, at, failure, key_in, seen, within, within_age};
 use quorate_tests::{Cluster, ClusterOptions, Network, until, until_async};
 use tonic::{Code, Status};
 
@@ -30,7 +30,7 @@ async fn put(cluster: &Cluster, id: u64, key: &str, value: &str) -> PutResponse 
         value: value.to_owned().into(),
         ..PutRequest::default()
     };
-    let answer = cluster.kv(id).put(within(CALL, request)).await;
+    let answer = cluster.kv(id).put(within(RPC_TIMEOUT, request)).await;
     answer.unwrap_or_else(|status| panic!("node {id} takes a put: {status}")).into_inner()
 }
 
@@ -47,7 +47,7 @@ fn age(receipt: &Receipt) -> Duration {
 /// Waits until a node's replica knows how old its state is, which takes two heartbeats.
 async fn learn_age(cluster: &Cluster, id: u64, key: &str) {
     until_async("the replica learns how old its state is", TIMEOUT, || async {
-        let stale = get(cluster, id, key, at(ReadLevel::Stale), CALL).await.ok()?;
+        let stale = get(cluster, id, key, at(ReadLevel::Stale), RPC_TIMEOUT).await.ok()?;
         receipt(&stale).age_bound
     })
     .await;
@@ -73,11 +73,11 @@ async fn a_follower_cut_off_answers_stale_truthfully_and_refuses_linearizable() 
     let cluster = Cluster::start(options).await;
     let key = key_in(1, 2, "cut");
     put(&cluster, 1, &key, "old").await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let lonely = follower(&cluster, 1).await;
     let others: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != lonely).collect();
     learn_age(&cluster, lonely, &key).await;
-    cluster.cut_off(lonely);
+    cluster.isolate(lonely);
 
     // At first it still believes in its leader, and cannot have it confirmed.
     let limit = Duration::from_secs(4);
@@ -148,9 +148,12 @@ async fn a_follower_cut_off_answers_stale_truthfully_and_refuses_linearizable() 
 
     cluster.reconnect(lonely);
     cluster.wait_ready().await;
-    let again = get(&cluster, lonely, &key, None, CALL).await.expect("it hears the others again");
+    let again =
+        get(&cluster, lonely, &key, None, RPC_TIMEOUT).await.expect("it hears the others again");
     assert_eq!((&again.value[..], receipt(&again).node_id), (&b"new"[..], lonely));
-    let own = get(&cluster, lonely, &key, seen(newer.token), CALL).await.expect("it has caught up");
+    let own = get(&cluster, lonely, &key, seen(newer.token), RPC_TIMEOUT)
+        .await
+        .expect("it has caught up");
     assert_eq!((&own.value[..], receipt(&own).node_id), (&b"new"[..], lonely));
 }
 
@@ -244,10 +247,10 @@ async fn a_session_sees_its_own_write_at_a_follower_that_is_held_back() {
     let cluster = Cluster::start(options).await;
     let key = key_in(2, 2, "held");
     put(&cluster, 1, &key, "old").await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let behind = follower(&cluster, 2).await;
     let others: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != behind).collect();
-    cluster.hold_back(behind);
+    cluster.block_inbound(behind);
     let written = cluster.client_of(&others).put(key.clone(), "new").await.expect("acknowledged");
     for _ in 0..3 {
         let limit = Duration::from_secs(3);
@@ -265,7 +268,8 @@ async fn a_session_sees_its_own_write_at_a_follower_that_is_held_back() {
     }
     cluster.reconnect(behind);
     until_async("the replica itself serves the session", TIMEOUT, || async {
-        let own = get(&cluster, behind, &key, seen(written.token.clone()), CALL).await.ok()?;
+        let own =
+            get(&cluster, behind, &key, seen(written.token.clone()), RPC_TIMEOUT).await.ok()?;
         assert_eq!(own.value, "new", "whichever node serves it");
         (receipt(&own).node_id == behind).then_some(())
     })
@@ -282,7 +286,7 @@ async fn every_node_serves_every_level_of_every_shard_and_refuses_what_is_not_of
         let answer = put(&cluster, 1 + shard % 3, &key, &format!("in {shard}")).await;
         written.insert(key, (shard, answer));
     }
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     for id in cluster.ids() {
         for (key, (shard, put)) in &written {
             learn_age(&cluster, id, key).await;
@@ -291,12 +295,13 @@ async fn every_node_serves_every_level_of_every_shard_and_refuses_what_is_not_of
                 at(ReadLevel::Lease),
                 seen(put.token.clone()),
                 at(ReadLevel::Session),
-                within_age(CALL),
+                within_age(RPC_TIMEOUT),
                 at(ReadLevel::Stale),
             ];
             for read in levels {
                 let wanted = read.as_ref().map_or(ReadLevel::Linearizable, ReadOptions::level);
-                let got = get(&cluster, id, key, read, CALL).await.expect("every node answers");
+                let got =
+                    get(&cluster, id, key, read, RPC_TIMEOUT).await.expect("every node answers");
                 assert!(got.found, "{key} at node {id}, {wanted:?}");
                 assert_eq!(got.value, format!("in {shard}"));
                 assert_eq!((got.revision, got.log_time), (put.revision, put.log_time));
@@ -307,12 +312,12 @@ async fn every_node_serves_every_level_of_every_shard_and_refuses_what_is_not_of
                 assert!(receipt.map_epoch > 0 && receipt.history == history, "{receipt:?}");
                 match wanted.row().needs_leader {
                     true => assert_eq!(receipt.age_bound, None, "it is of now"),
-                    false => assert!(age(receipt) <= CALL, "{receipt:?}"),
+                    false => assert!(age(receipt) <= RPC_TIMEOUT, "{receipt:?}"),
                 }
                 let token = got.token.as_ref().expect("what was seen");
                 assert_eq!((token.parts.len(), token.index_of(*shard)), (1, receipt.index));
             }
-            let absent = get(&cluster, id, &format!("{{{key}}}none"), None, CALL).await;
+            let absent = get(&cluster, id, &format!("{{{key}}}none"), None, RPC_TIMEOUT).await;
             let absent = absent.expect("an absent key is an answer");
             assert!(!absent.found && absent.receipt.is_some() && absent.token.is_some());
         }
@@ -332,7 +337,7 @@ async fn refusals(cluster: &Cluster, written: &BTreeMap<String, (u64, PutRespons
         ];
         for token in foreign {
             let refused =
-                get(cluster, id, key, seen(Some(token)), CALL).await.expect_err("foreign");
+                get(cluster, id, key, seen(Some(token)), RPC_TIMEOUT).await.expect_err("foreign");
             assert_eq!(refused.code(), Code::FailedPrecondition);
             assert_eq!(failure(&refused).reason(), Reason::TokenForeign);
         }
@@ -345,17 +350,21 @@ async fn refusals(cluster: &Cluster, written: &BTreeMap<String, (u64, PutRespons
         // An older map epoch in a token, and one that this node has not heard of, are no reason.
         for map_epoch in [0, 1_000_000] {
             let token = SessionToken { map_epoch, ..token.clone() };
-            let got = get(cluster, id, key, seen(Some(token)), CALL).await.expect("it may be read");
+            let got = get(cluster, id, key, seen(Some(token)), RPC_TIMEOUT)
+                .await
+                .expect("it may be read");
             assert_eq!(got.revision, put.revision);
         }
         let ageless = at(ReadLevel::Bounded);
-        let refused = get(cluster, id, key, ageless, CALL).await.expect_err("how old may it be?");
+        let refused =
+            get(cluster, id, key, ageless, RPC_TIMEOUT).await.expect_err("how old may it be?");
         assert_eq!(refused.code(), Code::InvalidArgument);
         let refused = failure(&refused);
         let named = (refused.reason(), &refused.field[..]);
         assert_eq!(named, (Reason::BadLevel, "read.max_staleness"));
         let unknown = ReadOptions { level: 99, ..ReadOptions::default() };
-        let refused = get(cluster, id, key, Some(unknown), CALL).await.expect_err("no such level");
+        let refused =
+            get(cluster, id, key, Some(unknown), RPC_TIMEOUT).await.expect_err("no such level");
         assert_eq!(refused.code(), Code::InvalidArgument);
         let refused = failure(&refused);
         assert_eq!((refused.reason(), &refused.field[..]), (Reason::BadLevel, "read.level"));

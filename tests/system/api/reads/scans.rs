@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_proto::v1::{ReadLevel, ReadOptions, ScanRequest, ScanResponse, ScanRow};
 use quorate_tests::cluster::TIMEOUT;
-use quorate_tests::raw::{CALL, at, within};
+use quorate_tests::raw::{RPC_TIMEOUT, at, within};
 use quorate_tests::{Cluster, ClusterOptions, until_async};
 use tonic::Status;
 
@@ -60,7 +60,7 @@ async fn a_scan_gives_what_was_put_in_every_shape_from_every_node() {
         client.delete(gone).await.expect("delete");
         model.remove(gone.as_bytes());
     }
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let all: Vec<Row> = model.into_iter().collect();
     for id in cluster.ids() {
         for level in [ReadLevel::Linearizable, ReadLevel::Session, ReadLevel::Stale] {
@@ -73,7 +73,8 @@ async fn a_scan_gives_what_was_put_in_every_shape_from_every_node() {
 
 async fn shapes(cluster: &Cluster, id: u64, base: ScanRequest, all: &[Row], shards: u32) {
     let level = base.read.as_ref().map(ReadOptions::level);
-    let run = |request| async move { scan(cluster, id, request, CALL).await.expect("a scan") };
+    let run =
+        |request| async move { scan(cluster, id, request, RPC_TIMEOUT).await.expect("a scan") };
     let (rows, last) = run(base.clone()).await;
     assert_eq!(pairs(&rows), all, "node {id}, {level:?}");
     assert_eq!((last.count, last.next_page_token.len()), (all.len() as u64, 0));
@@ -127,7 +128,7 @@ async fn pages(cluster: &Cluster, all: &[Row]) {
         ScanRequest { page_size: 7, limit: 33, read: at(ReadLevel::Stale), ..Default::default() };
     let (mut rows, mut sizes) = (Vec::new(), Vec::new());
     for id in cluster.ids().into_iter().cycle() {
-        let page = scan(cluster, id, request.clone(), CALL).await;
+        let page = scan(cluster, id, request.clone(), RPC_TIMEOUT).await;
         let (mut more, last) = page.expect("a page");
         sizes.push(more.len());
         rows.append(&mut more);
@@ -205,7 +206,7 @@ async fn a_scan_while_writing_never_tears_a_batch() {
             let prefix = Bytes::from_static(b"{torn}");
             let request =
                 ScanRequest { prefix, reverse, read: at(level), ..ScanRequest::default() };
-            let (rows, last) = scan(&cluster, id, request, CALL).await.expect("a scan");
+            let (rows, last) = scan(&cluster, id, request, RPC_TIMEOUT).await.expect("a scan");
             if rows.is_empty() && level == ReadLevel::Stale {
                 continue;
             }
@@ -259,13 +260,13 @@ async fn a_scan_over_many_shards_of_another_node_ends_and_holds_up_no_write() {
     for id in cluster.ids() {
         let request = ScanRequest { prefix: "row-".into(), ..ScanRequest::default() };
         // A page holds less than all rows; with the fault none came at all.
-        let scans = (0..3).map(|_| scan(&cluster, id, request.clone(), CALL));
+        let scans = (0..3).map(|_| scan(&cluster, id, request.clone(), RPC_TIMEOUT));
         for page in futures::future::join_all(scans).await {
             let (rows, _) = page.expect("the scan ends");
             assert!(!rows.is_empty(), "node {id}");
         }
         let count = ScanRequest { count_only: true, ..request };
-        let (_, last) = scan(&cluster, id, count, CALL).await.expect("the scan ends");
+        let (_, last) = scan(&cluster, id, count, RPC_TIMEOUT).await.expect("the scan ends");
         assert!(last.count > 0);
     }
     writing.store(false, Ordering::Relaxed);

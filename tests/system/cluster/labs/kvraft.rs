@@ -215,7 +215,7 @@ async fn test_one_partition() {
     client.put("key", "17").timeout(TIMEOUT).await.expect("all continue");
     assert_eq!(client.get("key").await.expect("a read").value, "17");
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 /// A majority shortens its log although a server is away, which catches up by a snapshot.
@@ -237,7 +237,7 @@ async fn test_snapshot_rpc() {
         assert_eq!(got.value, value);
     }
     cluster.start_all().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 /// What one key has been does not stay in the directory.

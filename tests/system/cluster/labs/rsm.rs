@@ -31,7 +31,7 @@ async fn value(client: &Client) -> i64 {
 async fn test_basic() {
     let cluster = start(SERVERS, 1).await;
     assert_eq!(increment(&cluster.client(), 10).await, 10);
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -48,7 +48,7 @@ async fn test_concurrent() {
     }
     sums.sort_unstable();
     assert!(sums.iter().copied().eq(1..=INCREMENTS), "{sums:?}");
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -64,7 +64,7 @@ async fn test_leader_failure() {
     cluster.kill(leader);
     cluster.start_all().await;
     assert_eq!(value(&client).await, 2);
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 /// What is submitted to a leader without a majority is not acknowledged, and ends soon after that
@@ -105,7 +105,7 @@ async fn test_leader_partition() {
     eprintln!("all ended within {:?}", healed.elapsed());
     assert_eq!(increment(&client, 1).await, 3);
     cluster.wait_ready().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,7 +118,7 @@ async fn test_restart_replay() {
     cluster.start_all().await;
     assert_eq!(value(&client).await, INCREMENTS);
     assert_eq!(increment(&client, 1).await, INCREMENTS + 1);
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 /// What is pending when the servers end does not wait forever.
@@ -157,7 +157,7 @@ async fn test_restart_submit() {
     cluster.start_all().await;
     assert_eq!(before.await.expect("every increment is answered once"), 2 * INCREMENTS);
     assert_eq!(increment(&client, INCREMENTS).await, 3 * INCREMENTS);
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -170,5 +170,5 @@ async fn test_snapshot() {
     cluster.kill_all();
     cluster.start_all().await;
     assert_eq!(increment(&client, 1).await, INCREMENTS + 1);
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 }

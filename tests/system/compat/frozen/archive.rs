@@ -45,7 +45,7 @@ pub async fn start(cluster: &mut Cluster, data: &Path) {
     let then: i64 = read(data, TIME).parse().expect("a time");
     let offset = (then - now_ms()).to_string();
     for id in cluster.ids() {
-        cluster.place(id, data.join(format!("n{id}")));
+        cluster.set_data_dir(id, data.join(format!("n{id}")));
         cluster.start_node_with(id, &["--clock-offset-ms", &offset]);
     }
     cluster.wait_ready().await;

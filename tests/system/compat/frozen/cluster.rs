@@ -53,7 +53,7 @@ async fn opens(store: &str) {
 
         fill(&cluster.client(), "a/upgraded", KEYS).await;
         check(&cluster.client(), "a/upgraded", KEYS).await;
-        cluster.wait_equal().await;
+        cluster.wait_converged().await;
     }
 }
 
@@ -112,7 +112,7 @@ async fn freeze(version: &Path, store: &str, kind: &str) {
     kvctl(&cluster, "shard split 2", 0);
     cluster.add_user("grace", owns("b/")).await;
     fill(&cluster.client(), "b/after", KEYS).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 
     let mut lines = served(&cluster).await;
     cluster.kill_all();

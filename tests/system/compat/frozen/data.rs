@@ -55,7 +55,7 @@ async fn data_is_as_it_was(store: &str) {
 
         let put = cluster.client().put("put", "again").await.expect("it takes writes");
         assert!(put.found && put.applied);
-        cluster.wait_equal().await;
+        cluster.wait_converged().await;
     }
 }
 
@@ -148,7 +148,7 @@ async fn freeze(version: &Path, store: &str, kind: &str) {
     // The end writes a checkpoint; and the next one has versions over those of the first.
     for round in 0..2 {
         for id in cluster.ids() {
-            cluster.ask_to_stop(id);
+            cluster.send_sigterm(id);
         }
         for id in cluster.ids() {
             assert_eq!(cluster.wait_end(id), Exit::Code(0), "node {id}");
@@ -156,7 +156,7 @@ async fn freeze(version: &Path, store: &str, kind: &str) {
         cluster.start_all().await;
         write_more(&client, round).await;
     }
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let mut lines = served(&cluster, &data).await;
     cluster.kill_all();
     lines.extend(inspected(&data, 3));

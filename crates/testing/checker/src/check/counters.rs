@@ -10,18 +10,18 @@
 
 use std::collections::HashMap;
 
+use crate::access::{Access, Effect};
+use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::operation::NEVER;
 use crate::report::Finding;
 use crate::request::Action;
-use crate::touch::{Effect, Touch};
 use crate::value::{Content, Value};
-use crate::view::{Key, View};
 
-pub(crate) fn check(view: &View) -> Vec<Finding> {
+pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, key) in &view.keys {
-        let writes = key.touches.iter().filter(|touch| touch.action != Action::Get);
-        let mut adds = writes.map(|touch| matches!(touch.action, Action::Add(_))).peekable();
+        let writes = key.accesses.iter().filter(|access| access.action != Action::Get);
+        let mut adds = writes.map(|access| matches!(access.action, Action::Add(_))).peekable();
         // Keys that also have puts or deletes are left to the linearizability search.
         if adds.peek().is_some() && adds.all(|is_add| is_add) {
             findings.extend(check_time(view, name, key));
@@ -32,8 +32,8 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
 }
 
 /// Returns the delta of an increment, or 0.
-fn added(touch: &Touch) -> i64 {
-    match touch.action {
+fn added(access: &Access) -> i64 {
+    match access.action {
         Action::Add(by) => by,
         _ => 0,
     }
@@ -70,34 +70,34 @@ impl Sums {
     }
 }
 
-fn check_time(view: &View, name: &str, key: &Key) -> Vec<Finding> {
-    let able = |touch: &&Touch| matches!(touch.effect, Effect::Wrote | Effect::MayWrite);
-    let all = key.touches.iter().filter(able);
-    let begun = Sums::of(all.clone().map(|touch| (touch.begun, added(touch))).collect());
-    let ended = Sums::of(all.map(|touch| (touch.ended, added(touch))).collect());
+fn check_time(view: &IndexedHistory, name: &str, key: &KeyHistory) -> Vec<Finding> {
+    let able = |access: &&Access| matches!(access.effect, Effect::Wrote | Effect::MayWrite);
+    let all = key.accesses.iter().filter(able);
+    let begun = Sums::of(all.clone().map(|access| (access.begun, added(access))).collect());
+    let ended = Sums::of(all.map(|access| (access.ended, added(access))).collect());
     let mut findings = Vec::new();
-    for touch in key.touches.iter().filter(|touch| touch.is_answered() && touch.strong) {
-        let Some(seen) = number(touch.content) else { continue };
-        let (up_at_most, down_at_most) = begun.before(touch.ended.saturating_add(1));
-        let (up_at_least, down_at_least) = ended.before(touch.begun);
-        let own = if touch.effect == Effect::Wrote { added(touch) } else { 0 };
+    for access in key.accesses.iter().filter(|access| access.is_answered() && access.strong) {
+        let Some(seen) = number(access.content) else { continue };
+        let (up_at_most, down_at_most) = begun.before(access.ended.saturating_add(1));
+        let (up_at_least, down_at_least) = ended.before(access.begun);
+        let own = if access.effect == Effect::Wrote { added(access) } else { 0 };
         let least = up_at_least + down_at_most + own.max(0);
         let most = up_at_most + down_at_least + own.min(0);
         if !(least..=most).contains(&seen) {
             let anomaly = if seen < least { "lost increment" } else { "repeated increment" };
             let what = format!("{name}: expected a value from {least} to {most}");
-            let what = format!("{what}: {}", view.tell(touch.operation));
-            findings.push(Finding::new(anomaly, what, vec![touch.operation]));
+            let what = format!("{what}: {}", view.describe(access.operation));
+            findings.push(Finding::new(anomaly, what, vec![access.operation]));
         }
     }
     findings
 }
 
-fn check_revisions(view: &View, name: &str, key: &Key) -> Vec<Finding> {
+fn check_revisions(view: &IndexedHistory, name: &str, key: &KeyHistory) -> Vec<Finding> {
     let increments: HashMap<usize, i64> =
-        key.touches.iter().map(|touch| (touch.operation, added(touch))).collect();
-    let unknown = key.touches.iter().filter(|touch| touch.effect == Effect::MayWrite);
-    let unknown = unknown.map(|touch| (0, added(touch))).collect();
+        key.accesses.iter().map(|access| (access.operation, added(access))).collect();
+    let unknown = key.accesses.iter().filter(|access| access.effect == Effect::MayWrite);
+    let unknown = unknown.map(|access| (0, added(access))).collect();
     let (mut up, mut down) = Sums::of(unknown).before(NEVER);
     let mut last = (0, 0);
     // The sum of the acknowledged increments since `last`.
@@ -115,7 +115,7 @@ fn check_revisions(view: &View, name: &str, key: &Key) -> Vec<Finding> {
                  to {up}",
                 last.1, last.0
             );
-            let writer = version.writer.map(|writer| format!(": {}", view.tell(writer)));
+            let writer = version.writer.map(|writer| format!(": {}", view.describe(writer)));
             let operations = version.writer.into_iter().collect();
             findings.push(Finding::new(anomaly, what + &writer.unwrap_or_default(), operations));
         } else if others > 0 {

@@ -14,28 +14,31 @@ mod state;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use crate::access::{Access, Effect, NewElements};
+use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::operation::NEVER;
 use crate::report::Finding;
 use crate::request::{Action, Expect};
-use crate::touch::{Effect, News, Touch};
 use crate::value::Content;
-use crate::view::{Key, View};
 
-use search::{Attempt, Order, search};
-use state::State;
+use search::{LongestPrefix, SearchResult, search};
+use state::Model;
 
 /// Returns the findings and the keys whose search ran out of budget.
-pub(crate) fn check<'h>(view: &View<'h>, budget: Duration) -> (Vec<Finding>, Vec<&'h str>) {
+pub(crate) fn check<'h>(
+    view: &IndexedHistory<'h>,
+    budget: Duration,
+) -> (Vec<Finding>, Vec<&'h str>) {
     let end = Instant::now() + budget;
     let (mut findings, mut undecided) = (Vec::new(), Vec::new());
     for ((name, key), left) in view.keys.iter().zip((1..=view.keys.len() as u32).rev()) {
-        let touches = relevant(key);
+        let accesses = relevant(key);
         // Split the remaining time evenly, so that one hard key cannot starve the others.
         let now = Instant::now();
-        match search(&touches, now + end.saturating_duration_since(now) / left) {
-            Order::Exists => {}
-            Order::None(attempt) => findings.push(finding(view, name, &touches, &attempt)),
-            Order::Undecided => undecided.push(*name),
+        match search(&accesses, now + end.saturating_duration_since(now) / left) {
+            SearchResult::Exists => {}
+            SearchResult::None(attempt) => findings.push(finding(view, name, &accesses, &attempt)),
+            SearchResult::Undecided => undecided.push(*name),
         }
     }
     (findings, undecided)
@@ -48,22 +51,22 @@ pub(crate) fn check<'h>(view: &View<'h>, budget: Duration) -> (Vec<Finding>, Vec
 ///
 /// - An observed write took effect before the first operation that observed it completed.
 /// - An unobserved write can be dropped, because no operation depends on it.
-fn relevant<'h>(key: &Key<'h>) -> Vec<Touch<'h>> {
+fn relevant<'h>(key: &KeyHistory<'h>) -> Vec<Access<'h>> {
     let mut writers: HashMap<i64, u32> = HashMap::new();
     // For each value, the earliest completion of an operation that observed it.
     let mut seen: HashMap<i64, u64> = HashMap::new();
-    let mut news = News::default();
-    for touch in key.touches.iter().filter(|touch| touch.effect != Effect::Failed) {
-        if let Some(value) = touch.writes().filter(|_| touch.effect != Effect::Saw) {
+    let mut new_elements = NewElements::default();
+    for access in key.accesses.iter().filter(|access| access.effect != Effect::Failed) {
+        if let Some(value) = access.writes().filter(|_| access.effect != Effect::Observed) {
             *writers.entry(value).or_default() += 1;
         }
         // A condition that held observes its value. Any other only keeps the write in the search.
-        let expected = match touch.expect {
-            Some(Expect::Value(value)) if touch.held == Some(true) => Some((value, touch.ended)),
+        let expected = match access.expect {
+            Some(Expect::Value(value)) if access.held == Some(true) => Some((value, access.ended)),
             Some(Expect::Value(value)) => Some((value, NEVER)),
             _ => None,
         };
-        let shown = news.of(touch).iter().map(|value| (*value, touch.ended));
+        let shown = new_elements.of(access).iter().map(|value| (*value, access.ended));
         for (value, ended) in shown.chain(expected) {
             let first = seen.entry(value).or_insert(ended);
             *first = ended.min(*first);
@@ -77,45 +80,52 @@ fn relevant<'h>(key: &Key<'h>) -> Vec<Touch<'h>> {
     // A delete found a value. Unless the last known version has one, an unobserved write set it.
     let is_explained = |revision: u64| {
         let before = key.timeline.range(..revision).next_back();
-        !key.timeline.may_be_removed(NEVER)
+        !key.timeline.may_be_deleted(NEVER)
             && before.is_some_and(|(_, version)| version.content != Content::Absent)
     };
     // An operation may depend on a value that it does not show.
-    let hidden = |touch: &Touch| match (touch.effect, touch.action) {
-        _ if is_unshown(touch.expect) => true,
-        (Effect::Saw, _) => touch.content.is_hidden(),
-        (Effect::Wrote, Action::Delete) => !touch.revision.is_some_and(is_explained),
+    let hidden = |access: &Access| match (access.effect, access.action) {
+        _ if is_unshown(access.expect) => true,
+        (Effect::Observed, _) => access.content.is_hidden(),
+        (Effect::Wrote, Action::Delete) => !access.revision.is_some_and(is_explained),
         (_, Action::Add(_)) => true,
         _ => false,
     };
-    let all_shown = !key.touches.iter().any(hidden);
+    let all_shown = !key.accesses.iter().any(hidden);
     let relevant =
-        key.touches.iter().filter(|touch| touch.strong && touch.effect != Effect::Failed);
-    let decided = relevant.filter_map(|touch| {
-        let value = touch.writes().filter(|value| writers.get(value) == Some(&1));
-        let Some(value) = value.filter(|_| touch.effect == Effect::MayWrite) else {
-            return Some(*touch);
+        key.accesses.iter().filter(|access| access.strong && access.effect != Effect::Failed);
+    let decided = relevant.filter_map(|access| {
+        let value = access.writes().filter(|value| writers.get(value) == Some(&1));
+        let Some(value) = value.filter(|_| access.effect == Effect::MayWrite) else {
+            return Some(*access);
         };
         match seen.get(&value) {
-            Some(&NEVER) => Some(*touch),
-            Some(&ended) => Some(Touch { effect: Effect::Wrote, ended, ..*touch }),
-            None => (!all_shown).then_some(*touch),
+            Some(&NEVER) => Some(*access),
+            Some(&ended) => Some(Access { effect: Effect::Wrote, ended, ..*access }),
+            None => (!all_shown).then_some(*access),
         }
     });
     decided.collect()
 }
 
-fn finding(view: &View, name: &str, touches: &[Touch], attempt: &Attempt) -> Finding {
+fn finding(
+    view: &IndexedHistory,
+    name: &str,
+    accesses: &[Access],
+    attempt: &LongestPrefix,
+) -> Finding {
     /// The maximum number of operations in the message.
     const SHOWN: usize = 5;
-    let mut state = State::ABSENT;
+    let mut state = Model::ABSENT;
     for number in &attempt.order {
-        state = state.after(&touches[*number]).unwrap_or(state);
+        state = state.after(&accesses[*number]).unwrap_or(state);
     }
-    let numbers = |some: &[usize]| some.iter().map(|at| touches[*at].operation).collect::<Vec<_>>();
+    let numbers =
+        |some: &[usize]| some.iter().map(|at| accesses[*at].operation).collect::<Vec<_>>();
     // Start with the operation that completes first, which must be linearized by now.
     let stuck: Vec<usize> = numbers(&attempt.stuck).into_iter().rev().collect();
-    let shown: Vec<String> = stuck.iter().take(SHOWN).map(|number| view.tell(*number)).collect();
+    let shown: Vec<String> =
+        stuck.iter().take(SHOWN).map(|number| view.describe(*number)).collect();
     let what = format!(
         "{name}: after {} operations in the best order it is {} (revision {}), and none of {} can \
          follow: {}",

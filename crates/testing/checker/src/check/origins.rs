@@ -9,28 +9,30 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use crate::access::{Access, Effect, NewElements};
+use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::report::Finding;
 use crate::request::Action;
-use crate::touch::{Effect, News, Touch};
 use crate::value::{Content, Value};
-use crate::view::{Key, View};
 
-pub(crate) fn check(view: &View) -> Vec<Finding> {
+pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, key) in &view.keys {
         // A sum has no single writer. The counter check covers these keys.
-        if key.touches.iter().any(|touch| matches!(touch.action, Action::Add(_))) {
+        if key.accesses.iter().any(|access| matches!(access.action, Action::Add(_))) {
             continue;
         }
         let writers = Writers::of(key);
-        let mut news = News::default();
-        for touch in key.touches.iter().filter(|touch| touch.is_answered()) {
-            if let Some((anomaly, what, writer)) = writers.wrong(touch, news.of(touch)) {
-                let mut text = format!("{name}: {what}: {}", view.tell(touch.operation));
+        let mut new_elements = NewElements::default();
+        for access in key.accesses.iter().filter(|access| access.is_answered()) {
+            if let Some((anomaly, what, writer)) =
+                writers.find_anomaly(access, new_elements.of(access))
+            {
+                let mut text = format!("{name}: {what}: {}", view.describe(access.operation));
                 if let Some(writer) = writer {
-                    text += &format!("; {}", view.tell(writer));
+                    text += &format!("; {}", view.describe(writer));
                 }
-                let operations = [touch.operation].into_iter().chain(writer).collect();
+                let operations = [access.operation].into_iter().chain(writer).collect();
                 findings.push(Finding::new(anomaly, text, operations));
             }
         }
@@ -41,23 +43,23 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
 
 /// The attempted writes of each value.
 struct Writers<'a, 'h> {
-    of: HashMap<i64, Vec<&'a Touch<'h>>>,
+    of: HashMap<i64, Vec<&'a Access<'h>>>,
     /// Intermediate values, each with the operation that overwrote its own write.
     replaced: HashMap<i64, usize>,
 }
 
 /// An anomaly's name, its description, and the other operation involved.
-type Wrong = (&'static str, String, Option<usize>);
+type Anomaly = (&'static str, String, Option<usize>);
 
 impl<'a, 'h> Writers<'a, 'h> {
-    fn of(key: &'a Key<'h>) -> Self {
+    fn of(key: &'a KeyHistory<'h>) -> Self {
         let mut writers = Writers { of: HashMap::new(), replaced: HashMap::new() };
         let mut last: Option<(usize, i64)> = None;
-        for touch in &key.touches {
-            let Some(value) = touch.writes() else { continue };
-            writers.of.entry(value).or_default().push(touch);
-            if let Some((operation, before)) = last.replace((touch.operation, value))
-                && operation == touch.operation
+        for access in &key.accesses {
+            let Some(value) = access.writes() else { continue };
+            writers.of.entry(value).or_default().push(access);
+            if let Some((operation, before)) = last.replace((access.operation, value))
+                && operation == access.operation
             {
                 writers.replaced.insert(before, operation);
             }
@@ -66,20 +68,20 @@ impl<'a, 'h> Writers<'a, 'h> {
     }
 
     /// Returns the writes of this value that may have been applied.
-    fn able(&self, value: i64) -> impl Iterator<Item = &'a Touch<'h>> {
+    fn possible(&self, value: i64) -> impl Iterator<Item = &'a Access<'h>> {
         let all = self.of.get(&value).into_iter().flatten().copied();
-        all.filter(|touch| is_able(touch))
+        all.filter(|access| may_have_written(access))
     }
 
-    /// Returns the anomaly in an observation, if any. `news` holds the values not yet checked.
-    fn wrong(&self, seen: &Touch, news: &[i64]) -> Option<Wrong> {
-        for value in news {
-            if self.able(*value).any(|writer| writer.begun <= seen.ended) {
+    /// Returns the anomaly in an observation, if any. `new_elements` have not been checked yet.
+    fn find_anomaly(&self, seen: &Access, new_elements: &[i64]) -> Option<Anomaly> {
+        for value in new_elements {
+            if self.possible(*value).any(|writer| writer.begun <= seen.ended) {
                 continue;
             }
             return Some(match self.of.get(value).and_then(|writers| writers.first()) {
                 None => ("value from nowhere", format!("{value} was never written"), None),
-                Some(writer) if is_able(writer) => {
+                Some(writer) if may_have_written(writer) => {
                     let what = format!("{value} was observed before its write was invoked");
                     ("read of the future", what, Some(writer.operation))
                 }
@@ -96,12 +98,17 @@ impl<'a, 'h> Writers<'a, 'h> {
     }
 }
 
-fn is_able(touch: &Touch) -> bool {
-    matches!(touch.effect, Effect::Wrote | Effect::MayWrite)
+fn may_have_written(access: &Access) -> bool {
+    matches!(access.effect, Effect::Wrote | Effect::MayWrite)
 }
 
 /// Finds writes that were applied more often than requested.
-fn repeated(view: &View, name: &str, key: &Key, writers: &Writers) -> Vec<Finding> {
+fn repeated(
+    view: &IndexedHistory,
+    name: &str,
+    key: &KeyHistory,
+    writers: &Writers,
+) -> Vec<Finding> {
     /// For each value, how often it was applied and an operation that shows this.
     type Times = BTreeMap<i64, (usize, Option<usize>)>;
     let mut times = Times::new();
@@ -111,8 +118,8 @@ fn repeated(view: &View, name: &str, key: &Key, writers: &Writers) -> Vec<Findin
             *entry = (entry.0 + 1, version.writer);
         }
     }
-    let lists = key.touches.iter().filter_map(|touch| match touch.content {
-        Content::Value(Value::List(list)) => Some((touch.operation, &list[..])),
+    let lists = key.accesses.iter().filter_map(|access| match access.content {
+        Content::Value(Value::List(list)) => Some((access.operation, &list[..])),
         _ => None,
     });
     let mut lists: Vec<(usize, &[i64])> = lists.collect();
@@ -126,11 +133,11 @@ fn repeated(view: &View, name: &str, key: &Key, writers: &Writers) -> Vec<Findin
             times.insert(equal[0], (equal.len(), Some(seen)));
         }
     }
-    times.retain(|value, (times, _)| *times > 1.max(writers.able(*value).count()));
+    times.retain(|value, (times, _)| *times > 1.max(writers.possible(*value).count()));
     let findings = times.into_iter().map(|(value, (times, seen))| {
         let operations: Vec<usize> =
-            writers.able(value).map(|writer| writer.operation).chain(seen).collect();
-        let who: Vec<String> = operations.iter().map(|number| view.tell(*number)).collect();
+            writers.possible(value).map(|writer| writer.operation).chain(seen).collect();
+        let who: Vec<String> = operations.iter().map(|number| view.describe(*number)).collect();
         let what = format!("{name}: {value} was applied {times} times: {}", who.join("; "));
         Finding::new("applied twice", what, operations)
     });

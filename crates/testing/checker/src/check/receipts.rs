@@ -8,12 +8,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::answer::Receipt;
+use crate::indexed::IndexedHistory;
 use crate::level::Level;
 use crate::report::Finding;
-use crate::view::View;
+use crate::response::Receipt;
 
-pub(crate) fn check(view: &View) -> Vec<Finding> {
+pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     let mut findings = Vec::new();
     check_request(view, &mut findings);
     check_entries(view, &mut findings);
@@ -33,17 +33,17 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
             // Without an age bound a response claims nothing, but it still constrains others.
             let since = age.map_or(0, |age| begun.saturating_sub(age));
             let shown = part.seen();
-            let seen = Seen { since, ended, index, shown, operation: number };
+            let seen = Observation { since, ended, index, shown, operation: number };
             shards.entry((shard, 0, 0)).or_default().push(seen);
             let ends = ends.get(&node).map_or(&[][..], |ends| ends);
-            let lives = |moment| ends.partition_point(|end| *end <= moment);
+            let incarnation_at = |moment| ends.partition_point(|end| *end <= moment);
             // An operation that spans a restart may have been served before or after it.
-            let life = lives(begun);
-            let since = if life == lives(ended) { begun } else { 0 };
+            let incarnation = incarnation_at(begun);
+            let since = if incarnation == incarnation_at(ended) { begun } else { 0 };
             // Rows and scans can expose an entry just before other receipts reflect it.
             let shown = if operation.request.scan.is_some() { 0 } else { index };
-            let seen = Seen { since, shown, ..seen };
-            replicas.entry((shard, node, life)).or_default().push(seen);
+            let seen = Observation { since, shown, ..seen };
+            replicas.entry((shard, node, incarnation)).or_default().push(seen);
         }
     }
     for ((shard, ..), seen) in shards {
@@ -58,11 +58,11 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
 }
 
 /// Observations by shard, node and process incarnation.
-type Groups = BTreeMap<(u64, u64, usize), Vec<Seen>>;
+type Groups = BTreeMap<(u64, u64, usize), Vec<Observation>>;
 
 /// The index of a response, and the time as of which it claims to be current.
 #[derive(Clone, Copy)]
-struct Seen {
+struct Observation {
     since: u64,
     ended: u64,
     index: u64,
@@ -73,10 +73,10 @@ struct Seen {
 
 /// Finds responses that lag behind an index observed before the time that they claim to reflect.
 fn too_old(
-    view: &View,
+    view: &IndexedHistory,
     anomaly: &'static str,
     what: impl Fn(u64) -> String,
-    seen: Vec<Seen>,
+    seen: Vec<Observation>,
 ) -> Vec<Finding> {
     let mut known: Vec<(u64, u64, usize)> =
         seen.iter().map(|seen| (seen.ended, seen.shown, seen.operation)).collect();
@@ -88,13 +88,14 @@ fn too_old(
         (*index, *operation) = highest;
     }
     let mut findings = Vec::new();
-    for Seen { since, index, operation, .. } in seen {
+    for Observation { since, index, operation, .. } in seen {
         let before = known.partition_point(|(ended, ..)| *ended < since);
         let Some((_, floor, other)) = before.checked_sub(1).map(|last| known[last]) else {
             continue;
         };
         if index < floor {
-            let what = format!("{}: {}; {}", what(floor), view.tell(operation), view.tell(other));
+            let what =
+                format!("{}: {}; {}", what(floor), view.describe(operation), view.describe(other));
             findings.push(Finding::new(anomaly, what, vec![operation, other]));
         }
     }
@@ -102,7 +103,7 @@ fn too_old(
 }
 
 /// Checks the delivered level and age against the request.
-fn check_request(view: &View, findings: &mut Vec<Finding>) {
+fn check_request(view: &IndexedHistory, findings: &mut Vec<Finding>) {
     for (number, operation) in view.history.operations.iter().enumerate() {
         let request = &operation.request;
         for receipt in operation.receipts() {
@@ -115,18 +116,18 @@ fn check_request(view: &View, findings: &mut Vec<Finding>) {
             } else {
                 continue;
             };
-            let what = format!("{what}: {}", view.tell(number));
+            let what = format!("{what}: {}", view.describe(number));
             findings.push(Finding::new("weaker than asked", what, vec![number]));
         }
     }
 }
 
 /// Checks that entries and write ids are unique, and that terms are monotonic.
-fn check_entries(view: &View, findings: &mut Vec<Finding>) {
+fn check_entries(view: &IndexedHistory, findings: &mut Vec<Finding>) {
     let mut entries: BTreeMap<(u64, u64), (u64, usize)> = BTreeMap::new();
     let mut sequences: HashMap<&str, usize> = HashMap::new();
-    let mut wrong = |anomaly, what: String, one: usize, other: usize| {
-        let what = format!("{what}: {}; {}", view.tell(one), view.tell(other));
+    let mut report = |anomaly, what: String, one: usize, other: usize| {
+        let what = format!("{what}: {}; {}", view.describe(one), view.describe(other));
         findings.push(Finding::new(anomaly, what, vec![one, other]));
     };
     let writes = view.history.operations.iter().enumerate().filter(|(_, one)| one.writes());
@@ -134,12 +135,12 @@ fn check_entries(view: &View, findings: &mut Vec<Finding>) {
         if let Some(write) = &operation.write
             && let Some(other) = sequences.insert(write, number)
         {
-            wrong("sequence used twice", format!("both are {write}"), number, other);
+            report("sequence used twice", format!("both are {write}"), number, other);
         }
         for Receipt { shard, index, term, .. } in operation.receipts() {
             if let Some((_, other)) = entries.insert((*shard, *index), (*term, number)) {
                 let what = format!("both are entry {index} of shard {shard}");
-                wrong("one entry, two writes", what, number, other);
+                report("one entry, two writes", what, number, other);
             }
         }
     }
@@ -148,7 +149,7 @@ fn check_entries(view: &View, findings: &mut Vec<Finding>) {
     {
         if shard == next && later < term {
             let what = format!("shard {shard}: after index {index} the term falls to {later}");
-            wrong("term went back", what, *number, *other);
+            report("term went back", what, *number, *other);
         }
     }
 }

@@ -5,22 +5,22 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use crate::access::{Access, Effect};
+use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::report::Finding;
 use crate::request::Action;
-use crate::touch::{Effect, Touch};
-use crate::view::{Key, View};
 
-use super::page::pages;
+use super::scan_page::pages;
 
-pub(crate) fn check(view: &View) -> Vec<Finding> {
+pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     let mut pages = pages(view);
     pages.retain(|page| page.operation.level().is_strong());
     if pages.is_empty() {
         return Vec::new();
     }
-    let known: HashMap<&str, &Touch> =
+    let known: HashMap<&str, &Access> =
         view.keys.iter().filter_map(|(name, key)| Some((*name, first_known(key)?))).collect();
-    let mut lost: BTreeMap<&str, (&Touch, usize)> = BTreeMap::new();
+    let mut lost: BTreeMap<&str, (&Access, usize)> = BTreeMap::new();
     for page in &pages {
         for (name, _) in page.without(view) {
             if let Some(known) = known.get(name).filter(|one| one.ended < page.operation.begun) {
@@ -33,8 +33,8 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
         let anomaly = if returned { "stale element" } else { "lost element" };
         let what = format!(
             "{name}: not in a scan, but known before: {}; {}",
-            view.tell(without),
-            view.tell(known.operation)
+            view.describe(without),
+            view.describe(known.operation)
         );
         Finding::new(anomaly, what, vec![without, known.operation])
     });
@@ -42,14 +42,15 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
 }
 
 /// Returns the first operation to prove that the element exists.
-fn first_known<'a, 'h>(key: &'a Key<'h>) -> Option<&'a Touch<'h>> {
-    if key.touches.iter().any(|touch| touch.action == Action::Delete) {
+fn first_known<'a, 'h>(key: &'a KeyHistory<'h>) -> Option<&'a Access<'h>> {
+    if key.accesses.iter().any(|access| access.action == Action::Delete) {
         return None;
     }
-    let is_there = |touch: &&Touch| {
-        touch.effect == Effect::Wrote
-            || touch.effect == Effect::Saw
-                && (touch.revision.is_some_and(|at| at > 0) || !touch.content.elements().is_empty())
+    let is_there = |access: &&Access| {
+        access.effect == Effect::Wrote
+            || access.effect == Effect::Observed
+                && (access.revision.is_some_and(|at| at > 0)
+                    || !access.content.elements().is_empty())
     };
-    key.touches.iter().filter(is_there).min_by_key(|touch| touch.ended)
+    key.accesses.iter().filter(is_there).min_by_key(|access| access.ended)
 }

@@ -10,44 +10,53 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use crate::answer::Receipt;
+use crate::access::Effect;
+use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::report::Finding;
-use crate::touch::Effect;
+use crate::response::Receipt;
 use crate::value::Content;
-use crate::view::{Key, View};
 
-use super::page::pages;
+use super::scan_page::pages;
 
-pub(crate) fn check(view: &View) -> Vec<Finding> {
+pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     let mut findings = Vec::new();
     // The shards that have owned each key, according to receipts.
     let mut shards: HashMap<&str, BTreeSet<u64>> = HashMap::new();
     for (name, key) in &view.keys {
-        let shown = key.touches.iter().filter(|touch| touch.revision.is_some());
-        shards.insert(name, shown.filter_map(|touch| Some(touch.receipt?.shard)).collect());
-        for touch in &key.touches {
-            let (Some(receipt), Some(revision)) = (touch.receipt, touch.revision) else { continue };
-            let answer = view.history.operations[touch.operation].answer();
+        let shown = key.accesses.iter().filter(|access| access.revision.is_some());
+        shards.insert(name, shown.filter_map(|access| Some(access.receipt?.shard)).collect());
+        for access in &key.accesses {
+            let (Some(receipt), Some(revision)) = (access.receipt, access.revision) else {
+                continue;
+            };
+            let answer = view.history.operations[access.operation].answer();
             if answer.is_some_and(|answer| answer.replayed) {
                 continue;
             }
-            if touch.effect == Effect::Saw {
-                findings.extend(wrong(view, name, key, receipt, revision, touch.operation));
+            if access.effect == Effect::Observed {
+                findings.extend(check_revision(
+                    view,
+                    name,
+                    key,
+                    receipt,
+                    revision,
+                    access.operation,
+                ));
             } else if revision != receipt.index {
                 let what = format!("{name}: its entry is {}, not {revision}", receipt.index);
-                let what = format!("{what}: {}", view.tell(touch.operation));
-                findings.push(Finding::new("not a snapshot", what, vec![touch.operation]));
+                let what = format!("{what}: {}", view.describe(access.operation));
+                findings.push(Finding::new("not a snapshot", what, vec![access.operation]));
             }
         }
     }
     // In a multi-page scan, an absent key cannot be attributed to a receipt.
-    for page in pages(view).into_iter().filter(|page| page.operation.is_one_moment()) {
+    for page in pages(view).into_iter().filter(|page| page.operation.is_snapshot()) {
         let receipts: HashMap<u64, &Receipt> =
             page.operation.receipts().map(|receipt| (receipt.shard, receipt)).collect();
         for (name, key) in page.without(view) {
             let mut its = shards.get(name).into_iter().flatten();
             if let Some(receipt) = its.find_map(|shard| receipts.get(shard)) {
-                findings.extend(wrong(view, name, key, receipt, 0, page.number));
+                findings.extend(check_revision(view, name, key, receipt, 0, page.number));
             }
         }
     }
@@ -56,16 +65,16 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
 
 /// Returns a finding unless the key had revision `seen` (0 if absent) at the receipt's index, or at
 /// a later index where that is allowed.
-fn wrong(
-    view: &View,
+fn check_revision(
+    view: &IndexedHistory,
     name: &str,
-    key: &Key,
+    key: &KeyHistory,
     receipt: &Receipt,
     seen: u64,
     number: usize,
 ) -> Option<Finding> {
     let operation = &view.history.operations[number];
-    let may_be_later = !operation.is_one_moment();
+    let may_be_later = !operation.is_snapshot();
     let Receipt { shard, index, .. } = *receipt;
     let index = if may_be_later { index.max(seen) } else { index };
     let latest = key.timeline.range(..=index).next_back();
@@ -77,13 +86,13 @@ fn wrong(
         writer.is_some_and(|writer| view.history.operations[writer].begun <= operation.ended)
     };
     let is_removed =
-        || key.timeline.may_be_removed(operation.ended) || may_be_later && is_removed_later();
+        || key.timeline.may_be_deleted(operation.ended) || may_be_later && is_removed_later();
     if revision == seen || seen == 0 && is_removed() {
         return None;
     }
     let what = format!(
         "{name}: at index {index} of shard {shard} it was at revision {revision}, not {seen}: {}",
-        view.tell(number)
+        view.describe(number)
     );
     let writer = there.and_then(|(_, version)| version.writer);
     let operations = [number].into_iter().chain(writer).collect();

@@ -16,13 +16,13 @@
 mod cycle;
 mod graph;
 
+use crate::indexed::IndexedHistory;
 use crate::report::Finding;
-use crate::view::View;
 
 use cycle::find;
 use graph::{Dependency, Graph, Node};
 
-pub(crate) fn check(view: &View) -> Vec<Finding> {
+pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     // The other checks cover single-key histories.
     if view.history.operations.iter().all(|operation| operation.request.steps.len() < 2) {
         return Vec::new();
@@ -36,7 +36,7 @@ pub(crate) fn check(view: &View) -> Vec<Finding> {
     findings
 }
 
-fn worst(view: &View, graph: &Graph, timed: bool) -> Option<Finding> {
+fn worst(view: &IndexedHistory, graph: &Graph, timed: bool) -> Option<Finding> {
     use Dependency::{ReadWrite, Time, WriteRead, WriteWrite};
     /// The name, the real-time name, the required edge and the other edges allowed.
     type Kind = (&'static str, &'static str, Dependency, &'static [Dependency]);
@@ -54,7 +54,7 @@ fn worst(view: &View, graph: &Graph, timed: bool) -> Option<Finding> {
             // Skip the auxiliary nodes of real-time edges.
             if let Node::Operation(number) = graph.node(*node) {
                 let key = edge.key.map_or(String::new(), |key| format!(" of {key}"));
-                what += &format!("{} —{}{key}→ ", view.tell(number), edge.dependency);
+                what += &format!("{} —{}{key}→ ", view.describe(number), edge.dependency);
                 operations.push(number);
             }
         }

@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 use std::io::{self, Write};
 
+use crate::access::{Access, Effect};
 use crate::history::History;
+use crate::indexed::IndexedHistory;
 use crate::operation::{NEVER, Outcome};
 use crate::request::{Action, Expect};
-use crate::touch::{Effect, Touch};
 use crate::value::{Content, Value};
-use crate::view::View;
 
 /// A Jepsen operation.
 struct Line {
@@ -68,11 +68,11 @@ fn write(history: &History, lines: Vec<Line>, mut out: impl Write) -> io::Result
 /// # Errors
 /// Fails if writing fails, or with `InvalidInput` if the key has increments or appends.
 pub fn knossos(history: &History, key: &str, out: impl Write) -> io::Result<()> {
-    let view = View::of(history);
+    let view = IndexedHistory::of(history);
     let Some(register) = view.keys.get(key) else { return Ok(()) };
     let mut lines = Vec::new();
-    for touch in register.touches.iter().filter(|touch| touch.strong) {
-        let expected = touch.expect.and_then(|expect| match expect {
+    for access in register.accesses.iter().filter(|access| access.strong) {
+        let expected = access.expect.and_then(|expect| match expect {
             Expect::Absent | Expect::Revision(0) => Some(Content::Absent),
             Expect::Value(value) => Some(Content::Value(value.into())),
             Expect::Revision(revision) => {
@@ -81,19 +81,19 @@ pub fn knossos(history: &History, key: &str, out: impl Write) -> io::Result<()> 
                 version.filter(|content| !content.is_hidden())
             }
         });
-        let value = match touch.action {
-            _ if touch.effect == Effect::Saw => None,
+        let value = match access.action {
+            _ if access.effect == Effect::Observed => None,
             Action::Put(value) => Some(value.to_string()),
             Action::Delete => Some("nil".to_owned()),
             Action::Get => None,
             Action::Add(_) | Action::Append(_) => {
-                let what = format!("{key} is not a register: {:?}", touch.action);
+                let what = format!("{key} is not a register: {:?}", access.action);
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
             }
         };
         let (f, asked, shown) = match (value, expected) {
-            (None, _) if touch.content.is_hidden() => continue,
-            (None, _) => ("read", "nil".to_owned(), edn(touch.content)),
+            (None, _) if access.content.is_hidden() => continue,
+            (None, _) => ("read", "nil".to_owned(), edn(access.content)),
             // If the expected value is unknown, a plain write is a safe relaxation.
             (Some(value), None) => ("write", value.clone(), value),
             (Some(value), Some(old)) => {
@@ -101,17 +101,17 @@ pub fn knossos(history: &History, key: &str, out: impl Write) -> io::Result<()> 
                 ("cas", both.clone(), both)
             }
         };
-        let ended = (kind(touch), shown);
-        lines.push(Line { operation: touch.operation, f, asked, ended });
+        let ended = (kind(access), shown);
+        lines.push(Line { operation: access.operation, f, asked, ended });
     }
     write(history, lines, out)
 }
 
-fn kind(touch: &Touch) -> &'static str {
-    match touch.effect {
+fn kind(access: &Access) -> &'static str {
+    match access.effect {
         // It may have been applied after its client gave up.
-        Effect::Wrote if touch.ended == NEVER => "info",
-        Effect::Saw | Effect::Wrote => "ok",
+        Effect::Wrote if access.ended == NEVER => "info",
+        Effect::Observed | Effect::Wrote => "ok",
         Effect::Failed => "fail",
         Effect::MayWrite => "info",
     }

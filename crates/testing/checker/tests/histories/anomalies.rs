@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use quorate_checker::{
-    Action, Answer, Content, Event, Expect, Fault, FaultState, Header, History, Level, Options,
-    Part, Receipt, Request, Row, Scan, Step, check,
+    Action, Content, Event, Expect, Fault, FaultState, Header, History, Level, Options, Part,
+    Receipt, Request, Response, Row, Scan, Step, check,
 };
 
 /// What a process does, from when to when: two events.
@@ -12,19 +12,19 @@ pub fn did(
     process: u64,
     time: (u64, u64),
     request: impl Into<Request>,
-    answer: Answer,
+    answer: Response,
 ) -> Vec<Event> {
     let invoke = Event::Invoke { at: time.0, process, request: request.into() };
     vec![invoke, Event::Ok { at: time.1, process, answer, write: None }]
 }
 
-pub fn rows(rows: Vec<Row>) -> Answer {
-    Answer::new(None, rows)
+pub fn rows(rows: Vec<Row>) -> Response {
+    Response::new(None, rows)
 }
 
 /// An answer of shard 1 at an index, in term 1, by node 1.
-pub fn at(level: Level, index: u64, rows: Vec<Row>) -> Answer {
-    Answer::new(Some(Receipt { level, shard: 1, term: 1, index, node: 1, age_ns: None }), rows)
+pub fn at(level: Level, index: u64, rows: Vec<Row>) -> Response {
+    Response::new(Some(Receipt { level, shard: 1, term: 1, index, node: 1, age_ns: None }), rows)
 }
 
 fn history(events: Vec<Vec<Event>>) -> History {
@@ -104,7 +104,7 @@ fn a_cycle_may_need_time() {
 
 #[test]
 fn lists_show_what_they_should_not() {
-    let twice = || did(1, (1, 2), vec![append("x", 1), append("x", 2)], Answer::default());
+    let twice = || did(1, (1, 2), vec![append("x", 1), append("x", 2)], Response::default());
     let read = |time, seen: &[i64]| did(3, time, get("x"), rows(vec![list("x", seen)]));
     finds(&["G1b", "G-single", "not linearizable"], vec![twice(), read((3, 4), &[1])]);
     finds(&["applied twice", "not linearizable"], vec![twice(), read((3, 4), &[1, 2, 2])]);
@@ -207,7 +207,7 @@ fn receipts_are_true() {
     let wrote = |process, key: &str, index, term| {
         let answer = at(Level::Linearizable, index, vec![Row::at(key, index)]);
         let mut events = did(process, SAME, put(key, 1), answer);
-        if let Event::Ok { answer: Answer { parts, .. }, write, .. } = &mut events[1] {
+        if let Event::Ok { answer: Response { parts, .. }, write, .. } = &mut events[1] {
             parts[0].receipt.as_mut().expect("a receipt").term = term;
             *write = Some(format!("00/{key}"));
         }
@@ -226,7 +226,7 @@ fn a_page_is_one_moment_of_its_shard() {
     };
     let scan = |index, rows: Vec<Row>, more| {
         let request = Scan { prefix: "s/".into(), ..Scan::default() };
-        did(3, SAME, request, Answer { more, ..at(Level::Linearizable, index, rows) })
+        did(3, SAME, request, Response { more, ..at(Level::Linearizable, index, rows) })
     };
     let row = |key: &str, index| Row::value(key, index, 1);
     let writes = || [wrote(1, "s/a", 5), wrote(2, "s/b", 6)];
@@ -236,7 +236,7 @@ fn a_page_is_one_moment_of_its_shard() {
     finds(&["not a snapshot"], with(scan(6, vec![row("s/a", 5)], false)));
     finds(&["not a snapshot"], with(scan(6, vec![row("s/b", 6)], true)));
     finds(&["not a snapshot"], with(scan(5, vec![row("s/a", 5), row("s/b", 6)], false)));
-    let empty = Answer { parts: vec![Part::default()], ..Answer::default() };
+    let empty = Response { parts: vec![Part::default()], ..Response::default() };
     let scan = Scan { prefix: "s/".into(), after: Some("s/a".into()), ..Scan::default() };
     finds(&["lost element"], with(did(4, (10, 11), scan, empty)));
 }
@@ -248,7 +248,7 @@ fn joined_pages_show_each_key_at_a_moment_of_its_own() {
         // The receipts are those of the pages that did not break.
         let receipts = at(Level::Linearizable, 6, Vec::new());
         let parts = receipts.parts.into_iter().chain([Part { receipt: None, rows }]);
-        did(3, time, joined, Answer { parts: parts.collect(), ..Answer::default() })
+        did(3, time, joined, Response { parts: parts.collect(), ..Response::default() })
     };
     let wrote = |process, time, key: &str, index| {
         did(process, time, put(key, 1), at(Level::Linearizable, index, vec![Row::at(key, index)]))
@@ -286,7 +286,7 @@ fn a_receipt_says_at_least_or_exactly_what_is_shown() {
     let both = || vec![get("x"), get("y")];
     let each = |index, rows: [Row; 2]| {
         let parts = rows.into_iter().flat_map(|row| stale(index, vec![row]).parts);
-        Answer { parts: parts.collect(), ..Answer::default() }
+        Response { parts: parts.collect(), ..Response::default() }
     };
     finds(&[], read(both(), each(3, [Row::absent("x"), y()])));
     finds(&["not a snapshot"], read(both(), each(7, [x(), y()])));
@@ -321,7 +321,7 @@ fn a_receipt_says_at_least_or_exactly_what_is_shown() {
 #[test]
 fn an_absent_key_is_not_an_unknown_one() {
     let hidden = Row { key: "x".into(), revision: None, value: Content::Hidden };
-    let wrote = || did(1, (1, 2), put("x", 1), Answer::default());
+    let wrote = || did(1, (1, 2), put("x", 1), Response::default());
     finds(&[], vec![wrote(), did(2, (3, 4), get("x"), rows(vec![hidden.clone()]))]);
     let absent = Row { value: Content::Absent, ..hidden };
     finds(&["not linearizable"], vec![wrote(), did(2, (3, 4), get("x"), rows(vec![absent]))]);

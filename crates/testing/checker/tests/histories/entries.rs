@@ -1,8 +1,8 @@
 //! Resolving indeterminate writes from the committed log.
 
 use quorate_checker::{
-    Action, Answer, Decision, Event, Expect, Header, History, Level, Operation, Options, Outcome,
-    Receipt, Row, Step, Verdict, check,
+    Action, Decision, Event, Expect, Header, History, Level, Operation, Options, Outcome, Receipt,
+    Response, Row, Step, Verdict, check,
 };
 
 use rand::SeedableRng;
@@ -10,7 +10,7 @@ use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 
 use crate::formats::recorded;
-use crate::world::{SMALL, Size, Workload, with_log};
+use crate::model::{SMALL, Size, Workload, with_log};
 
 /// The line of a write of a session, as `kvnode inspect --entries` prints it.
 fn entry(sequence: u64, index: u64, outcome: &str) -> String {
@@ -27,7 +27,7 @@ fn write(sequence: u64) -> Option<String> {
 }
 
 /// When a request began and ended, and its answer.
-type Answered = (u64, u64, Answer);
+type Answered = (u64, u64, Response);
 
 /// Each process has one request; those without an answer are given up at 10.
 fn history(requests: Vec<(Vec<Step>, Option<Answered>)>) -> History {
@@ -48,7 +48,7 @@ fn history(requests: Vec<(Vec<Step>, Option<Answered>)>) -> History {
 #[test]
 fn entries_decide_unknown_outcomes_alone() {
     let lost = || (vec![Step::put("a", 3)], None);
-    let answer = Answer::new(None, vec![Row::at("a", 7)]);
+    let answer = Response::new(None, vec![Row::at("a", 7)]);
     let mut history = history(vec![
         lost(),
         lost(),
@@ -94,9 +94,9 @@ fn a_decided_batch_is_one_moment_of_all_that_it_writes() {
             Step::new("w", Action::Delete),
         ];
         let read = vec![Step::get("x"), Step::get("y")];
-        let read = (read, Some((20, 30, Answer::new(None, seen.into()))));
+        let read = (read, Some((20, 30, Response::new(None, seen.into()))));
         let none =
-            (vec![Step::get("z")], Some((20, 30, Answer::new(None, vec![Row::absent("z")]))));
+            (vec![Step::get("z")], Some((20, 30, Response::new(None, vec![Row::absent("z")]))));
         let mut history = history(vec![(batch, None), read, none]);
         assert_eq!(history.resolve(entry(1, 9, outcome).as_bytes()).expect("an entry"), 1);
         let report = check(&history, &Options::default());
@@ -133,7 +133,7 @@ fn written_and_lost() -> History {
         Receipt { level: Level::Linearizable, shard: 1, term: 2, index: 1, node: 1, age_ns: None };
     let answer = |index| {
         let receipt = Receipt { index, ..receipt };
-        Answer::new(Some(receipt), vec![Row::value("a", 1, 5)])
+        Response::new(Some(receipt), vec![Row::value("a", 1, 5)])
     };
     let at = |at, process, request: Step| Event::Invoke { at, process, request: request.into() };
     let events = vec![

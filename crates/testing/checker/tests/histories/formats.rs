@@ -3,18 +3,18 @@
 use std::io::{self, Write};
 
 use quorate_checker::{
-    Answer, Coverage, Expect, FaultState, Header, History, Options, Outcome, Recorder, Row, Step,
+    Coverage, Expect, FaultState, Header, History, Options, Outcome, Recorder, Response, Row, Step,
     Verdict, check, elle, knossos, porcupine,
 };
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-use crate::world::{self, SMALL, Workload};
+use crate::model::{self, SMALL, Workload};
 
 #[test]
 fn a_history_is_read_as_it_was_written() {
     for workload in [Workload::Register, Workload::Append, Workload::Set, Workload::Session] {
-        let history = world::history(&mut SmallRng::seed_from_u64(3), workload, SMALL);
+        let history = model::history(&mut SmallRng::seed_from_u64(3), workload, SMALL);
         let mut text = Vec::new();
         history.write(&mut text).expect("memory takes it");
         assert_eq!(History::read(&text[..]).expect("a history"), history);
@@ -82,8 +82,8 @@ fn a_last_line_that_was_cut_off_is_left_out_and_said_to_be() {
     text.extend("é".as_bytes());
     for end in begun + 1..=text.len() {
         let mut cut = History::read(&text[..end]).expect("all lines but the last");
-        assert!(cut.is_cut_off, "at byte {end}");
-        cut.is_cut_off = false;
+        assert!(cut.is_truncated, "at byte {end}");
+        cut.is_truncated = false;
         assert_eq!(cut, whole);
     }
     // Without its last byte alone a line is whole.
@@ -99,13 +99,13 @@ pub fn recorded() -> History {
     let mut file = Vec::new();
     let recorder = Recorder::new(&mut file, &Header::new("register")).expect("memory takes it");
     let swap = |value, expect| Step::put("a", value).on(expect);
-    recorder.invoke(0, Step::put("a", 1)).ok(Answer::new(None, vec![Row::at("a", 5)]), None);
+    recorder.invoke(0, Step::put("a", 1)).ok(Response::new(None, vec![Row::at("a", 5)]), None);
     recorder.fault("kill", "n1", FaultState::Installed, &[1]);
     drop(recorder.invoke(1, swap(2, Expect::Revision(5))));
     recorder.invoke(1, swap(3, Expect::Absent)).fail("NO_LEADER");
     let unknown = Some("00ff/3".to_owned());
     recorder.invoke(2, Step::put("a", 4)).info("OUTCOME_UNKNOWN", unknown);
-    let read = Answer::new(None, vec![Row::value("a", 7, 2)]);
+    let read = Response::new(None, vec![Row::value("a", 7, 2)]);
     recorder.invoke(0, Step::get("a")).ok(read, None);
     recorder.finish().expect("memory takes it");
     let mut history = History::read(&file[..]).expect("a history");
@@ -181,7 +181,7 @@ fn other_checkers_read_histories() {
     let last = "{:index 9, :time 55, :type :ok, :process 0, :f :txn, :value [[:r \"a\" 2]]}\n";
     assert!(transactions.starts_with(first) && transactions.ends_with(last), "{transactions}");
 
-    let counter = world::history(&mut SmallRng::seed_from_u64(3), Workload::Counter, SMALL);
+    let counter = model::history(&mut SmallRng::seed_from_u64(3), Workload::Counter, SMALL);
     let error = knossos(&counter, "k1", io::sink()).expect_err("it is a counter").to_string();
     assert!(error.starts_with("k1 is not a register: Add("), "{error}");
 }

@@ -1,21 +1,21 @@
 //! Tests that the checker accepts valid histories and rejects invalid ones.
 
 mod anomalies;
+mod differential;
 mod entries;
 mod formats;
+mod model;
 mod mutants;
-mod second;
+mod scenarios;
 mod speed;
-mod stories;
-mod world;
 
 use std::collections::BTreeMap;
 
+use model::{SMALL, Size, Workload};
 use mutants::Mutate;
 use quorate_checker::{Options, Verdict, check};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use world::{SMALL, Size, Workload};
 
 /// Small histories that are judged: by another implementation, and as true ones of all workloads.
 const HISTORIES: u64 = 10_000;
@@ -28,7 +28,7 @@ const MUTANTS: u64 = 300;
 fn accepts(workload: Workload) {
     for seed in 0..HISTORIES.div_ceil(WORKLOADS) {
         let mut random = SmallRng::seed_from_u64(seed);
-        let (mut history, log) = world::with_log(&mut random, workload, SMALL);
+        let (mut history, log) = model::with_log(&mut random, workload, SMALL);
         // Half of them have the log as a witness, and another half show no revisions.
         if seed % 2 == 1 {
             history = mutants::without_revisions(&history);
@@ -88,7 +88,7 @@ fn catches(workload: Workload, mutate: Mutate, sight: Sight, names: &[&str]) {
         let mut random = SmallRng::seed_from_u64(seed);
         // Sums do not show which of several increments without an answer was applied.
         let unknown = if workload == Workload::Counter { 0 } else { SMALL.unknown };
-        let history = world::history(&mut random, workload, Size { unknown, ..SMALL });
+        let history = model::history(&mut random, workload, Size { unknown, ..SMALL });
         let Some(mut mutant) = mutate(&history, &mut random) else { continue };
         if sight == Sight::Bare {
             mutant = mutants::without_revisions(&mutant);

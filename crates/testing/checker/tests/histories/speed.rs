@@ -6,8 +6,8 @@ use quorate_checker::{Options, Verdict, check};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
+use crate::model::{self, Size, Workload};
 use crate::mutants::without_revisions;
-use crate::world::{self, Size, Workload};
 
 /// Ten times what a release build takes at most on a machine of its own.
 const BOUND: Duration = Duration::from_secs(100);
@@ -18,7 +18,7 @@ const LARGE: Size = Size { processes: 40, operations: 100_000, keys: 40, unknown
 #[ignore = "full tier"]
 fn a_hundred_thousand_operations_are_checked_in_seconds() {
     let mut random = SmallRng::seed_from_u64(7);
-    let history = world::history(&mut random, Workload::Register, LARGE);
+    let history = model::history(&mut random, Workload::Register, LARGE);
     for (name, history) in [("full", &history), ("bare", &without_revisions(&history))] {
         let begun = Instant::now();
         let report = check(history, &Options::default());

@@ -1,6 +1,6 @@
 //! Executes requests with the Rust client library.
 
-use quorate_checker::{Action, Answer, Level, Part, Request, Row, Scan, Step};
+use quorate_checker::{Action, Level, Part, Request, Response, Row, Scan, Step};
 use quorate_client::api::batch_operation::Action as Operation;
 use quorate_client::api::{
     BatchOperation, CancelResult, DeleteAction, GetAction, GetResponse, IncrementAction, PutAction,
@@ -8,11 +8,11 @@ use quorate_client::api::{
 use quorate_client::{Client, Error, WriteId};
 use tonic::transport::Channel;
 
-use super::End;
-use super::answers::{
-    Written, condition, max_staleness, of_batch, of_read, of_write, receipt, wire_level,
+use super::Completion;
+use super::convert::{
+    WriteResponse, condition, max_staleness, of_batch, of_read, of_write, receipt, wire_level,
 };
-use super::pages::{self, Pages};
+use super::pages::{self, PageReader};
 use crate::values;
 
 /// The maximum number of attempts for an append that conflicts with other writes.
@@ -25,11 +25,11 @@ const JOINED_ROWS: u64 = 4 * pages::ROWS;
 pub(crate) struct Native {
     client: Client,
     /// Reads single pages, which the client library does not expose.
-    pages: Pages,
+    pages: PageReader,
     /// The key of the previous read.
     last: Option<String>,
     /// Whether to resolve an unknown outcome by cancelling the write.
-    settles: bool,
+    cancels: bool,
 }
 
 /// Adds a condition to a write and requests the previous value.
@@ -42,24 +42,26 @@ macro_rules! on_condition {
     };
 }
 
-fn ended(answer: Result<Answer, String>) -> End {
-    answer.map_or_else(End::Wrong, End::Ok)
+fn ended(answer: Result<Response, String>) -> Completion {
+    answer.map_or_else(Completion::Malformed, Completion::Ok)
 }
 
-fn of_error(error: &Error) -> End {
+fn of_error(error: &Error) -> Completion {
     let reason = error.detail().reason_name().to_owned();
     match error {
-        Error::Unknown { write, .. } => End::Info(reason, write.as_ref().map(WriteId::to_string)),
-        Error::NotApplied(_) | Error::Refused(_) | Error::Invalid(_) => End::Fail(reason),
+        Error::Unknown { write, .. } => {
+            Completion::Info(reason, write.as_ref().map(WriteId::to_string))
+        }
+        Error::NotApplied(_) | Error::Refused(_) | Error::Invalid(_) => Completion::Fail(reason),
     }
 }
 
 impl Native {
-    pub(crate) fn new(client: Client, nodes: Vec<Channel>, settles: bool) -> Native {
-        Native { pages: Pages::new(nodes), client, last: None, settles }
+    pub(crate) fn new(client: Client, nodes: Vec<Channel>, cancels: bool) -> Native {
+        Native { pages: PageReader::new(nodes), client, last: None, cancels }
     }
 
-    pub(crate) async fn ask(&mut self, request: &Request) -> End {
+    pub(crate) async fn execute(&mut self, request: &Request) -> Completion {
         match &request.scan {
             Some(scan) if scan.joined => return self.scan(scan, request.level).await,
             Some(scan) => return self.pages.read(&self.client, scan, request.level).await,
@@ -103,7 +105,7 @@ impl Native {
     }
 
     /// Scans several pages, which the client library joins.
-    async fn scan(&self, scan: &Scan, level: Level) -> End {
+    async fn scan(&self, scan: &Scan, level: Level) -> Completion {
         let (start, end) = pages::range(scan);
         let call = self.client.scan().level(wire_level(level)).start(start).end(end);
         let mut rows = call.page_size(pages::ROWS).limit(JOINED_ROWS).rows();
@@ -112,7 +114,7 @@ impl Native {
             match rows.next().await {
                 Ok(Some(row)) => match pages::row(&row) {
                     Ok(row) => scanned.rows.push(row),
-                    Err(why) => return End::Wrong(why),
+                    Err(why) => return Completion::Malformed(why),
                 },
                 Ok(None) => break,
                 Err(error) => return of_error(&error),
@@ -123,12 +125,12 @@ impl Native {
         let receipts = rows.receipts().iter().map(receipt);
         let receipts = receipts.map(|of_page| Part { receipt: Some(of_page), rows: Vec::new() });
         let parts = receipts.chain([scanned]).collect();
-        End::Ok(Answer { more, parts, ..Answer::default() })
+        Completion::Ok(Response { more, parts, ..Response::default() })
     }
 
-    async fn write(&self, step: &Step) -> End {
+    async fn write(&self, step: &Step) -> Completion {
         let (client, key, expect) = (&self.client, step.key.clone(), condition(step));
-        let written: Result<Written, Error> = match step.action {
+        let written: Result<WriteResponse, Error> = match step.action {
             // Equivalent to a conditional put; alternate to cover both methods.
             Action::Put(value) if expect.is_some() && value % 2 == 0 => {
                 let swap = client.compare_and_set(key, values::of_number(&step.key, value));
@@ -146,28 +148,28 @@ impl Native {
         };
         match written {
             Ok(written) => ended(of_write(step, &written)),
-            Err(error) => self.settle(std::slice::from_ref(step), &error).await,
+            Err(error) => self.resolve(std::slice::from_ref(step), &error).await,
         }
     }
 
-    async fn transaction(&self, steps: &[Step], operations: Vec<BatchOperation>) -> End {
+    async fn transaction(&self, steps: &[Step], operations: Vec<BatchOperation>) -> Completion {
         let batch = self.client.batch();
         let batch = operations.into_iter().fold(batch, quorate_client::Batch::operation);
         match batch.await {
             Ok(done) => ended(of_batch(steps, &done)),
-            Err(error) => self.settle(steps, &error).await,
+            Err(error) => self.resolve(steps, &error).await,
         }
     }
 
     /// Appends by reading the lists and writing them back if they are unchanged.
-    async fn append(&self, steps: &[Step]) -> End {
+    async fn append(&self, steps: &[Step]) -> Completion {
         for _ in 0..APPENDS_MAX {
             let lists = self.client.multi_get(steps.iter().map(|step| step.key.clone())).await;
             let mut operations = Vec::new();
             for (step, got) in steps.iter().zip(lists) {
                 let got = match got {
                     Ok(got) => got,
-                    Err(error) => return End::Fail(error.detail().reason_name().to_owned()),
+                    Err(error) => return Completion::Fail(error.detail().reason_name().to_owned()),
                 };
                 let mut operation = operation(step);
                 if let Action::Append(value) = step.action {
@@ -175,7 +177,7 @@ impl Native {
                         if got.found { values::content(&got.value) } else { Ok(None.into()) };
                     let list = match list {
                         Ok(list) => list,
-                        Err(why) => return End::Wrong(why),
+                        Err(why) => return Completion::Malformed(why),
                     };
                     let list = [list.elements(), &[value]].concat();
                     let value = values::of_list(&list).into();
@@ -186,34 +188,34 @@ impl Native {
                 operations.push(operation);
             }
             let end = self.transaction(steps, operations).await;
-            if !matches!(&end, End::Ok(answer) if !answer.applied) {
+            if !matches!(&end, Completion::Ok(answer) if !answer.applied) {
                 return end;
             }
         }
-        End::Fail("every attempt conflicted".into())
+        Completion::Fail("every attempt conflicted".into())
     }
 
     /// Classifies a failed write, cancelling it to learn its outcome if so configured.
-    async fn settle(&self, steps: &[Step], error: &Error) -> End {
+    async fn resolve(&self, steps: &[Step], error: &Error) -> Completion {
         let Error::Unknown { write: Some(write), .. } = error else { return of_error(error) };
-        if !self.settles {
+        if !self.cancels {
             return of_error(error);
         }
         let Ok(settled) = self.client.cancel(steps[0].key.clone(), write).await else {
             return of_error(error);
         };
         if settled.result() == CancelResult::Barred {
-            return End::Fail("barred".into());
+            return Completion::Fail("barred".into());
         }
         if let Some(failure) = &settled.failure {
-            return End::Fail(failure.reason().name().to_owned());
+            return Completion::Fail(failure.reason().name().to_owned());
         }
         let [step] = steps else {
             let writes = steps.iter().filter(|step| settled.applied && step.action != Action::Get);
             let rows = writes.map(|step| Row::at(&step.key, settled.revision)).collect();
-            let answer = Answer::new(settled.receipt.as_ref().map(receipt), rows);
-            let answer = Answer { replayed: true, ..answer };
-            return End::Ok(if settled.applied { answer } else { answer.refused() });
+            let answer = Response::new(settled.receipt.as_ref().map(receipt), rows);
+            let answer = Response { replayed: true, ..answer };
+            return Completion::Ok(if settled.applied { answer } else { answer.refused() });
         };
         ended(of_write(step, &settled.into()))
     }

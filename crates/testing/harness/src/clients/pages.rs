@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_checker::{Answer, Level, Part, Row, Scan};
+use quorate_checker::{Level, Part, Response, Row, Scan};
 use quorate_client::Client;
 use quorate_proto::hash::key_hash;
 use quorate_proto::v1::kv_client::KvClient;
@@ -17,44 +17,44 @@ use rand::seq::IndexedRandom;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use super::End;
-use super::answers::{Read, receipt, wire_level};
+use super::Completion;
+use super::convert::{Parsed, receipt, wire_level};
 use crate::values;
 
 /// The page size.
 pub(super) const ROWS: u64 = 48;
 
 /// The timeout for one page.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads pages from random nodes.
-pub(super) struct Pages {
+pub(super) struct PageReader {
     nodes: Vec<KvClient<Channel>>,
 }
 
-impl Pages {
-    pub(super) fn new(nodes: Vec<Channel>) -> Pages {
-        Pages { nodes: nodes.into_iter().map(KvClient::new).collect() }
+impl PageReader {
+    pub(super) fn new(nodes: Vec<Channel>) -> PageReader {
+        PageReader { nodes: nodes.into_iter().map(KvClient::new).collect() }
     }
 
     /// Reads one page. `client` provides the cluster map and the session token.
-    pub(super) async fn read(&self, client: &Client, scan: &Scan, level: Level) -> End {
+    pub(super) async fn read(&self, client: &Client, scan: &Scan, level: Level) -> Completion {
         let level = wire_level(level);
         let token = (level == ReadLevel::Session).then(|| client.token());
         let read = Some(ReadOptions { level: level as i32, token, max_staleness: None });
         let (start, end) = range(scan);
         let request = ScanRequest { page_size: ROWS, start, end, read, ..ScanRequest::default() };
         let node = self.nodes.choose(&mut rand::rng()).expect("there are nodes").clone();
-        let messages = match tokio::time::timeout(PATIENCE, receive(node, request)).await {
+        let messages = match tokio::time::timeout(PAGE_TIMEOUT, receive(node, request)).await {
             Ok(Ok(messages)) => messages,
             Ok(Err(status)) => {
                 let failure = Failure::from_details(status.details());
-                return End::Fail(failure.map_or_else(
+                return Completion::Fail(failure.map_or_else(
                     || status.code().to_string(),
                     |(failure, _)| failure.reason().name().to_owned(),
                 ));
             }
-            Err(_) => return End::Fail("timed out".into()),
+            Err(_) => return Completion::Fail("timed out".into()),
         };
         let receipts = || messages.iter().flat_map(|message| &message.receipts);
         let fits = |map: &ClusterMap| receipts().all(|receipt| map.shard(receipt.shard).is_some());
@@ -62,8 +62,8 @@ impl Pages {
             Some(map) => Some(map),
             None => client.map().await.ok().filter(fits),
         };
-        let Some(map) = map else { return End::Fail("the page's shards are gone".into()) };
-        answer(&map, &messages).map_or_else(End::Wrong, End::Ok)
+        let Some(map) = map else { return Completion::Fail("the page's shards are gone".into()) };
+        answer(&map, &messages).map_or_else(Completion::Malformed, Completion::Ok)
     }
 }
 
@@ -77,7 +77,7 @@ pub(super) fn range(scan: &Scan) -> (Bytes, Bytes) {
     (start.into(), [scan.prefix.as_bytes(), &[0xff]].concat().into())
 }
 
-pub(super) fn row(row: &ScanRow) -> Read<Row> {
+pub(super) fn row(row: &ScanRow) -> Parsed<Row> {
     let key = String::from_utf8_lossy(&row.key);
     Ok(Row { value: values::content(&row.value)?, ..Row::at(key, row.revision) })
 }
@@ -88,7 +88,7 @@ async fn receive(
     request: ScanRequest,
 ) -> Result<Vec<ScanResponse>, Status> {
     let mut request = Request::new(request);
-    request.set_timeout(PATIENCE);
+    request.set_timeout(PAGE_TIMEOUT);
     let mut page = node.scan(request).await?.into_inner();
     let mut messages = Vec::new();
     while let Some(message) = page.message().await? {
@@ -100,7 +100,7 @@ async fn receive(
     }
 }
 
-fn answer(map: &ClusterMap, messages: &[ScanResponse]) -> Read<Answer> {
+fn answer(map: &ClusterMap, messages: &[ScanResponse]) -> Parsed<Response> {
     let last = messages.last().ok_or("a page has a message")?;
     let more = !last.next_page_token.is_empty();
     let parts = last.receipts.iter().map(|of_shard| {
@@ -115,5 +115,5 @@ fn answer(map: &ClusterMap, messages: &[ScanResponse]) -> Read<Answer> {
         };
         part.rows.push(row);
     }
-    Ok(Answer { more, parts: parts.into_values().collect(), ..Answer::default() })
+    Ok(Response { more, parts: parts.into_values().collect(), ..Response::default() })
 }

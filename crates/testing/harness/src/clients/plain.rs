@@ -16,24 +16,24 @@ use rand::{Rng, SeedableRng};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::End;
-use super::answers::{Written, condition, max_staleness, of_read, of_write, wire_level};
+use super::Completion;
+use super::convert::{WriteResponse, condition, max_staleness, of_read, of_write, wire_level};
 use crate::values;
 
 /// The timeout of an attempt, often shorter than an election.
-const PATIENCE_MS: std::ops::Range<u64> = 30..400;
+const TIMEOUT_MS: std::ops::Range<u64> = 30..400;
 
 /// The maximum number of attempts per write, if retries are enabled.
 const ATTEMPTS_MAX: u32 = 12;
 
 /// The delay between attempts.
-const REST: Duration = Duration::from_millis(40);
+const RETRY_DELAY: Duration = Duration::from_millis(40);
 
 /// The plain client of one process.
 pub(crate) struct Plain {
     nodes: Vec<KvClient<Channel>>,
     /// Whether writes have a session and are retried.
-    insists: bool,
+    retries: bool,
     session: Option<Bytes>,
     sequence: u64,
     random: StdRng,
@@ -41,7 +41,7 @@ pub(crate) struct Plain {
 
 /// The reported outcome of a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum AttemptOutcome {
     /// No attempt of this write was or will be applied.
     NeverApplied,
     /// This attempt changed nothing.
@@ -51,33 +51,33 @@ enum Verdict {
 }
 
 /// Returns the outcome that the node reported. Without a report it is unknown.
-fn verdict(status: &Status) -> Verdict {
+fn attempt_outcome(status: &Status) -> AttemptOutcome {
     match Failure::from_details(status.details()).map(|(failure, _)| failure.outcome()) {
-        Some(Outcome::NotApplied) => Verdict::NeverApplied,
-        Some(Outcome::AttemptNotApplied) => Verdict::Nothing,
-        Some(Outcome::Unknown | Outcome::Unspecified) | None => Verdict::Maybe,
+        Some(Outcome::NotApplied) => AttemptOutcome::NeverApplied,
+        Some(Outcome::AttemptNotApplied) => AttemptOutcome::Nothing,
+        Some(Outcome::Unknown | Outcome::Unspecified) | None => AttemptOutcome::Maybe,
     }
 }
 
 /// The state of a write after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Known {
+enum WriteState {
     NotApplied,
     Unknown,
     /// The write will be retried.
-    NotYet,
+    Retry,
 }
 
-fn after(verdict: Verdict, maybe: &mut bool, last: bool) -> Known {
-    match verdict {
-        Verdict::NeverApplied => return Known::NotApplied,
-        Verdict::Maybe => *maybe = true,
-        Verdict::Nothing => {}
+fn after(attempt_outcome: AttemptOutcome, maybe: &mut bool, last: bool) -> WriteState {
+    match attempt_outcome {
+        AttemptOutcome::NeverApplied => return WriteState::NotApplied,
+        AttemptOutcome::Maybe => *maybe = true,
+        AttemptOutcome::Nothing => {}
     }
     match (last, *maybe) {
-        (false, _) => Known::NotYet,
-        (true, true) => Known::Unknown,
-        (true, false) => Known::NotApplied,
+        (false, _) => WriteState::Retry,
+        (true, true) => WriteState::Unknown,
+        (true, false) => WriteState::NotApplied,
     }
 }
 
@@ -89,10 +89,10 @@ fn reason(status: &Status) -> String {
 
 impl Plain {
     /// Creates a client from one channel per node.
-    pub(crate) fn new(nodes: Vec<Channel>, insists: bool, seed: u64) -> Plain {
+    pub(crate) fn new(nodes: Vec<Channel>, retries: bool, seed: u64) -> Plain {
         let nodes = nodes.into_iter().map(KvClient::new).collect();
         let random = StdRng::seed_from_u64(seed);
-        Plain { nodes, insists, session: None, sequence: 0, random }
+        Plain { nodes, retries, session: None, sequence: 0, random }
     }
 
     fn any_node(&mut self) -> KvClient<Channel> {
@@ -100,15 +100,15 @@ impl Plain {
     }
 
     /// Wraps a message in a request with a short random timeout.
-    fn hasty<T>(&mut self, message: T) -> tonic::Request<T> {
+    fn with_timeout<T>(&mut self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
-        request.set_timeout(Duration::from_millis(self.random.random_range(PATIENCE_MS)));
+        request.set_timeout(Duration::from_millis(self.random.random_range(TIMEOUT_MS)));
         request
     }
 
-    pub(crate) async fn ask(&mut self, request: &Request) -> End {
+    pub(crate) async fn execute(&mut self, request: &Request) -> Completion {
         let [step] = &request.steps[..] else {
-            return End::Fail("the plain client supports only single-key requests".into());
+            return Completion::Fail("the plain client supports only single-key requests".into());
         };
         if step.action != Action::Get {
             return self.write(step).await;
@@ -117,47 +117,52 @@ impl Plain {
         let level = wire_level(request.level) as i32;
         let most = max_staleness(request).and_then(|most| most.try_into().ok());
         let read = Some(ReadOptions { level, max_staleness: most, ..ReadOptions::default() });
-        match node.get(self.hasty(GetRequest { key, read, ..GetRequest::default() })).await {
-            Ok(got) => of_read(&step.key, got.get_ref()).map_or_else(End::Wrong, End::Ok),
-            Err(status) => End::Fail(reason(&status)),
+        match node.get(self.with_timeout(GetRequest { key, read, ..GetRequest::default() })).await {
+            Ok(got) => {
+                of_read(&step.key, got.get_ref()).map_or_else(Completion::Malformed, Completion::Ok)
+            }
+            Err(status) => Completion::Fail(reason(&status)),
         }
     }
 
-    async fn write(&mut self, step: &Step) -> End {
-        let session = if self.insists {
+    async fn write(&mut self, step: &Step) -> Completion {
+        let session = if self.retries {
             let Some(session) = self.next_write().await else {
-                return End::Fail("no session".into());
+                return Completion::Fail("no session".into());
             };
             Some(session)
         } else {
             None
         };
-        let attempts = if self.insists { ATTEMPTS_MAX } else { 1 };
+        let attempts = if self.retries { ATTEMPTS_MAX } else { 1 };
         let (mut maybe, mut why) = (false, String::new());
         for attempt in 1..=attempts {
             match self.attempt(step, session.clone()).await {
-                Ok(written) => return of_write(step, &written).map_or_else(End::Wrong, End::Ok),
+                Ok(written) => {
+                    return of_write(step, &written)
+                        .map_or_else(Completion::Malformed, Completion::Ok);
+                }
                 Err(status) => {
-                    self.mind(&status);
+                    self.check_session(&status);
                     why = reason(&status);
-                    match after(verdict(&status), &mut maybe, attempt == attempts) {
-                        Known::NotApplied => return End::Fail(why),
-                        Known::Unknown => break,
-                        Known::NotYet => tokio::time::sleep(REST).await,
+                    match after(attempt_outcome(&status), &mut maybe, attempt == attempts) {
+                        WriteState::NotApplied => return Completion::Fail(why),
+                        WriteState::Unknown => break,
+                        WriteState::Retry => tokio::time::sleep(RETRY_DELAY).await,
                     }
                 }
             }
         }
         let id =
             |session: WriteSession| WriteId { session: session.id, sequence: session.sequence };
-        End::Info(why, session.map(|session| id(session).to_string()))
+        Completion::Info(why, session.map(|session| id(session).to_string()))
     }
 
     async fn attempt(
         &mut self,
         step: &Step,
         session: Option<WriteSession>,
-    ) -> Result<Written, Status> {
+    ) -> Result<WriteResponse, Status> {
         let mut node = self.any_node();
         let (key, condition) = (Bytes::from(step.key.clone()), condition(step));
         let return_previous = condition.is_some();
@@ -167,21 +172,21 @@ impl Plain {
                 let rest = CompareAndSetRequest::default();
                 let swap =
                     CompareAndSetRequest { key, value, expect, session, return_previous, ..rest };
-                node.compare_and_set(self.hasty(swap)).await?.into_inner().into()
+                node.compare_and_set(self.with_timeout(swap)).await?.into_inner().into()
             }
             Action::Put(value) => {
                 let value = values::of_number(&step.key, value).into();
                 let put = PutRequest { key, value, session, ..PutRequest::default() };
-                node.put(self.hasty(put)).await?.into_inner().into()
+                node.put(self.with_timeout(put)).await?.into_inner().into()
             }
             Action::Delete => {
                 let rest = DeleteRequest::default();
                 let delete = DeleteRequest { key, condition, session, return_previous, ..rest };
-                node.delete(self.hasty(delete)).await?.into_inner().into()
+                node.delete(self.with_timeout(delete)).await?.into_inner().into()
             }
             Action::Add(delta) => {
                 let add = IncrementRequest { key, delta, session, ..IncrementRequest::default() };
-                node.increment(self.hasty(add)).await?.into_inner().into()
+                node.increment(self.with_timeout(add)).await?.into_inner().into()
             }
             Action::Get | Action::Append(_) => {
                 unreachable!("gets are handled earlier, and no workload sends this client appends")
@@ -192,7 +197,8 @@ impl Plain {
     /// Allocates the next sequence number. Returns `None` if no session can be opened.
     async fn next_write(&mut self) -> Option<WriteSession> {
         if self.session.is_none() {
-            let (mut node, open) = (self.any_node(), self.hasty(OpenSessionRequest::default()));
+            let (mut node, open) =
+                (self.any_node(), self.with_timeout(OpenSessionRequest::default()));
             let opened = node.open_session(open).await;
             self.session = Some(opened.ok()?.into_inner().session_id);
             self.sequence = 0;
@@ -204,7 +210,7 @@ impl Plain {
     }
 
     /// Discards the session if the node no longer accepts it.
-    fn mind(&mut self, status: &Status) {
+    fn check_session(&mut self, status: &Status) {
         let reason = Failure::from_details(status.details()).map(|(failure, _)| failure.reason());
         if matches!(reason, Some(Reason::SessionExpired | Reason::SessionFromFuture)) {
             self.session = None;
@@ -225,16 +231,17 @@ mod tests {
     fn a_node_is_taken_at_its_word() {
         let known = |statuses: &[Status]| {
             let (mut maybe, last) = (false, statuses.len() - 1);
-            let of = |(at, status)| after(verdict(status), &mut maybe, at == last);
-            let known = statuses.iter().enumerate().map(of).find(|known| *known != Known::NotYet);
+            let of = |(at, status)| after(attempt_outcome(status), &mut maybe, at == last);
+            let known =
+                statuses.iter().enumerate().map(of).find(|known| *known != WriteState::Retry);
             known.expect("the last one ends it")
         };
         let silent = || Status::unavailable("a connection broke");
         let attempt = || refused(Outcome::AttemptNotApplied);
-        assert_eq!(known(&[attempt(), attempt()]), Known::NotApplied);
-        assert_eq!(known(&[silent(), attempt()]), Known::Unknown);
-        assert_eq!(known(&[attempt(), refused(Outcome::Unknown)]), Known::Unknown);
+        assert_eq!(known(&[attempt(), attempt()]), WriteState::NotApplied);
+        assert_eq!(known(&[silent(), attempt()]), WriteState::Unknown);
+        assert_eq!(known(&[attempt(), refused(Outcome::Unknown)]), WriteState::Unknown);
         // `NotApplied` also covers earlier attempts.
-        assert_eq!(known(&[silent(), refused(Outcome::NotApplied)]), Known::NotApplied);
+        assert_eq!(known(&[silent(), refused(Outcome::NotApplied)]), WriteState::NotApplied);
     }
 }

@@ -4,7 +4,7 @@ use quorate_client::{Error, Order};
 use quorate_proto::v1::{ClusterMap, ListMovesRequest, ShapeReport};
 
 use super::{Cluster, Network, Node, TIMEOUT, node};
-use crate::wait::reached;
+use crate::wait::try_until;
 
 impl Cluster {
     /// Prepares a new node and returns its id. From then on, all nodes start with `--join`.
@@ -30,7 +30,7 @@ impl Cluster {
 
     /// Kills a node if it is running, and stops managing it.
     pub fn forget(&mut self, id: u64) {
-        if self.runs(id) {
+        if self.is_running(id) {
             self.kill(id);
         }
         self.forgotten.extend(self.nodes.extract_if(.., |node| node.id == id));
@@ -39,7 +39,7 @@ impl Cluster {
     /// Returns the discovery flag and its value.
     pub(super) fn seeds(&self) -> (&'static str, String) {
         let has_grown = self.last_id > self.options.nodes;
-        let entry = |Node { id, place, .. }: &Node| match place.linked(&place.advertised) {
+        let entry = |Node { id, ports, .. }: &Node| match ports.linked(&ports.advertised) {
             address if has_grown => address,
             address => format!("{id}={address}"),
         };
@@ -51,9 +51,9 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns the last error on timeout.
-    pub async fn insist(&self, order: Order) -> Result<ShapeReport, Error> {
+    pub async fn admin_request(&self, order: Order) -> Result<ShapeReport, Error> {
         let client = self.client();
-        match reached(TIMEOUT, || async { client.order(order.clone()).await.ok() }).await {
+        match try_until(TIMEOUT, || async { client.order(order.clone()).await.ok() }).await {
             Some(report) => Ok(report),
             None => client.order(order).await,
         }
@@ -65,9 +65,10 @@ impl Cluster {
     /// Fails if the meta group is unavailable.
     pub async fn newest_map(&self) -> Result<ClusterMap, String> {
         let (client, list) = (self.client(), Order::ListMoves(ListMovesRequest::default()));
-        let epoch = self.insist(list).await.map_err(|error| error.to_string())?.map_epoch;
-        let map =
-            reached(TIMEOUT, || async { client.map().await.ok().filter(|map| map.epoch >= epoch) });
+        let epoch = self.admin_request(list).await.map_err(|error| error.to_string())?.map_epoch;
+        let map = try_until(TIMEOUT, || async {
+            client.map().await.ok().filter(|map| map.epoch >= epoch)
+        });
         map.await.ok_or_else(|| format!("no node returned the map of epoch {epoch}"))
     }
 
@@ -79,7 +80,7 @@ impl Cluster {
         let client = self.client();
         let list = || client.order(Order::ListMoves(ListMovesRequest::default()));
         let is_settled = |it: &ShapeReport| it.moves.is_empty() && it.obstacles.is_empty();
-        match reached(TIMEOUT, || async { list().await.ok().filter(is_settled) }).await {
+        match try_until(TIMEOUT, || async { list().await.ok().filter(is_settled) }).await {
             Some(_) => Ok(()),
             None => Err(format!("moves did not finish within {TIMEOUT:?}: {:?}", list().await)),
         }

@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 
 use super::{Cluster, TIMEOUT};
 use crate::clients::{channel, config};
-use crate::wait::reached;
+use crate::wait::try_until;
 
 const VALID: Duration = Duration::from_secs(365 * 24 * 3_600);
 
@@ -155,7 +155,7 @@ impl Cluster {
         certificates.begin_authority();
         certificates.trust_from(1);
         self.certificates = Some(certificates);
-        self.nodes.iter_mut().for_each(|node| drop(node.observed.take()));
+        self.nodes.iter_mut().for_each(|node| drop(node.status_channel.take()));
     }
 
     /// Returns the cluster's certificates.
@@ -193,7 +193,7 @@ impl Cluster {
     /// If the change fails.
     pub async fn change_auth(&self, change: Change) -> String {
         let client = self.client();
-        let changed = reached(TIMEOUT, || async {
+        let changed = try_until(TIMEOUT, || async {
             match client.change_auth(change.clone()).await {
                 Err(it)
                     if matches!(it.reason(), Some(Reason::ChangeRefused | Reason::NoLeader)) =>
@@ -234,7 +234,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if a step times out or the cluster has no TLS.
-    pub async fn rotate_authority(&mut self) -> Result<(), String> {
+    pub async fn rotate_ca(&mut self) -> Result<(), String> {
         let certificates = self.certificates.as_mut().ok_or("the cluster has no TLS")?;
         let end = SystemTime::now() + VALID;
         let old = certificates.authority().client(ADMIN, end)?;
@@ -261,8 +261,8 @@ impl Cluster {
         tls: &TlsFiles,
         code: Option<tonic::Code>,
     ) -> Result<(), String> {
-        for id in self.ids().into_iter().filter(|id| self.runs(*id)) {
-            let seen = reached(TIMEOUT, || async {
+        for id in self.ids().into_iter().filter(|id| self.is_running(*id)) {
+            let seen = try_until(TIMEOUT, || async {
                 let mut node = ClusterClient::new(Self::channel_to(&self.endpoint(id), Some(tls)));
                 let answer = node.get_info(GetInfoRequest::default()).await;
                 (answer.err().map(|status| status.code()) == code).then_some(())

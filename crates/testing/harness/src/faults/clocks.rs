@@ -10,10 +10,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-use super::{EFFECT, Fault, Kind, Stage, Undo, names};
+use super::{ActiveFault, EFFECT_TIMEOUT, FaultKind, Nemesis, Undo, names};
 use crate::binaries;
 use crate::cluster::Cluster;
-use crate::wait::reached;
+use crate::wait::try_until;
 
 /// The path of `libfaketime` on Debian.
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
@@ -28,32 +28,32 @@ const DRIFTS: [i64; 2] = [-100_000, 100_000];
 const DRIFTED_MS: i64 = 200;
 
 /// The tolerance for a correct clock, which allows for slow responses.
-const RIGHT_MS: i64 = 1_000;
+const TOLERANCE_MS: i64 = 1_000;
 
 /// A clock error.
 #[derive(Clone, Copy, Debug)]
-enum Wrong {
+enum Skew {
     /// An offset in seconds.
-    By(i64),
+    Offset(i64),
     /// A drift in parts per million.
-    Fast(i64),
+    Drift(i64),
 }
 
-impl Wrong {
+impl Skew {
     /// Formats the error for `libfaketime`.
     fn text(self) -> String {
         match self {
             // Without an explicit rate, the library keeps the previous one.
-            Wrong::By(seconds) => format!("{seconds:+} x1.0\n"),
-            Wrong::Fast(ppm) => format!("+0 x{}\n", 1.0 + ppm as f64 / 1e6),
+            Skew::Offset(seconds) => format!("{seconds:+} x1.0\n"),
+            Skew::Drift(ppm) => format!("+0 x{}\n", 1.0 + ppm as f64 / 1e6),
         }
     }
 
     /// Formats the error as a `kvnode start` flag.
     fn flag(self) -> [String; 2] {
         match self {
-            Wrong::By(seconds) => ["--clock-offset-ms".into(), (seconds * 1_000).to_string()],
-            Wrong::Fast(ppm) => ["--clock-drift-ppm".into(), ppm.to_string()],
+            Skew::Offset(seconds) => ["--clock-offset-ms".into(), (seconds * 1_000).to_string()],
+            Skew::Drift(ppm) => ["--clock-drift-ppm".into(), ppm.to_string()],
         }
     }
 }
@@ -67,7 +67,7 @@ pub(super) struct Clocks {
 impl Clocks {
     /// Preloads the library from each node's next start. Returns `None` if that is not possible.
     pub(super) fn prepare(cluster: &mut Cluster) -> Option<Clocks> {
-        let program = cluster.program(1).map_or_else(|| binaries::path("kvnode"), Path::to_owned);
+        let program = cluster.binary(1).map_or_else(|| binaries::path("kvnode"), Path::to_owned);
         let loads = fs::read(program).is_ok_and(|program| {
             // A dynamically linked binary names its loader near the start of the file.
             let head = &program[..program.len().min(4096)];
@@ -78,12 +78,12 @@ impl Clocks {
         }
         let clocks = Clocks { directory: cluster.directory().to_owned() };
         for id in cluster.ids() {
-            clocks.set(id, Wrong::By(0));
+            clocks.set(id, Skew::Offset(0));
             let file = clocks.file(id).display().to_string();
-            cluster.set_variable(id, "LD_PRELOAD", LIBRARY);
-            cluster.set_variable(id, "FAKETIME_TIMESTAMP_FILE", file);
-            cluster.set_variable(id, "FAKETIME_CACHE_DURATION", "1");
-            cluster.set_variable(id, "FAKETIME_DONT_FAKE_MONOTONIC", "1");
+            cluster.set_env(id, "LD_PRELOAD", LIBRARY);
+            cluster.set_env(id, "FAKETIME_TIMESTAMP_FILE", file);
+            cluster.set_env(id, "FAKETIME_CACHE_DURATION", "1");
+            cluster.set_env(id, "FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
         Some(clocks)
     }
@@ -92,50 +92,51 @@ impl Clocks {
         self.directory.join(format!("n{id}.clock"))
     }
 
-    fn set(&self, id: u64, wrong: Wrong) {
-        fs::write(self.file(id), wrong.text()).expect("the cluster's directory is ours");
+    fn set(&self, id: u64, skew: Skew) {
+        fs::write(self.file(id), skew.text()).expect("the cluster's directory is ours");
     }
 }
 
-impl Stage<'_> {
-    pub(super) async fn move_clocks(&mut self) -> Result<Fault, String> {
+impl Nemesis<'_> {
+    pub(super) async fn move_clocks(&mut self) -> Result<ActiveFault, String> {
         let offset = *OFFSETS.choose(self.random).expect("offsets");
-        let (victims, mut moved) = (self.make_clocks_wrong(Wrong::By(offset)).await?, 0);
+        let (victims, mut moved) = (self.skew_clocks(Skew::Offset(offset)).await?, 0);
         for id in &victims {
-            let shown = reached(EFFECT, || async {
-                let ahead = self.ahead(*id).await?;
-                (ahead.abs_diff(offset * 1_000) < 1_000).then_some(())
+            let shown = try_until(EFFECT_TIMEOUT, || async {
+                let offset_ms = self.offset_ms(*id).await?;
+                (offset_ms.abs_diff(offset * 1_000) < 1_000).then_some(())
             });
             moved += usize::from(shown.await.is_some());
         }
-        self.wrong_clocks(Kind::Clock, &format!("{offset:+} s"), victims, moved).await
+        self.confirm_skew(FaultKind::Clock, &format!("{offset:+} s"), victims, moved).await
     }
 
-    pub(super) async fn let_clocks_drift(&mut self) -> Result<Fault, String> {
+    pub(super) async fn let_clocks_drift(&mut self) -> Result<ActiveFault, String> {
         let ppm = *DRIFTS.choose(self.random).expect("drifts");
-        let (victims, mut moved) = (self.make_clocks_wrong(Wrong::Fast(ppm)).await?, 0);
+        let (victims, mut moved) = (self.skew_clocks(Skew::Drift(ppm)).await?, 0);
         for id in &victims {
-            let before = reached(EFFECT, || self.ahead(*id)).await;
-            let shown = reached(EFFECT, || async {
-                let gained = self.ahead(*id).await? - before?;
+            let before = try_until(EFFECT_TIMEOUT, || self.offset_ms(*id)).await;
+            let shown = try_until(EFFECT_TIMEOUT, || async {
+                let gained = self.offset_ms(*id).await? - before?;
                 (gained * ppm.signum() >= DRIFTED_MS).then_some(())
             });
             moved += usize::from(shown.await.is_some());
         }
-        self.wrong_clocks(Kind::ClockDrift, &format!("{:+} %", ppm / 10_000), victims, moved).await
+        self.confirm_skew(FaultKind::ClockDrift, &format!("{:+} %", ppm / 10_000), victims, moved)
+            .await
     }
 
     /// Skews the clock of one node or of all nodes, and returns their ids.
-    async fn make_clocks_wrong(&mut self, wrong: Wrong) -> Result<Vec<u64>, String> {
+    async fn skew_clocks(&mut self, skew: Skew) -> Result<Vec<u64>, String> {
         let victims = match self.random.random_range(0..3) {
             0 => self.cluster.ids(),
             _ => self.some_nodes(1),
         };
         for id in &victims {
-            match &self.places.clocks {
-                Some(clocks) => clocks.set(*id, wrong),
+            match &self.resources.clocks {
+                Some(clocks) => clocks.set(*id, skew),
                 None => {
-                    let [flag, value] = &wrong.flag();
+                    let [flag, value] = &skew.flag();
                     self.restart_node(*id, &[flag, value]).await?;
                 }
             }
@@ -144,41 +145,41 @@ impl Stage<'_> {
     }
 
     /// Returns the fault if the skew was observed on all victims, and otherwise undoes it.
-    async fn wrong_clocks(
+    async fn confirm_skew(
         &mut self,
-        kind: Kind,
+        kind: FaultKind,
         how: &str,
         victims: Vec<u64>,
         seen: usize,
-    ) -> Result<Fault, String> {
+    ) -> Result<ActiveFault, String> {
         if seen == victims.len() {
             let target = format!("{} {how}", names(&victims));
-            return Ok(Fault::new(kind, target, Undo::Clocks(victims.clone())).on(&victims));
+            return Ok(ActiveFault::new(kind, target, Undo::Clocks(victims.clone())).on(&victims));
         }
-        self.set_clocks_right(&victims).await;
+        self.reset_clocks(&victims).await;
         Err(format!("only {seen} of {} nodes show the new time", victims.len()))
     }
 
     /// Estimates how many milliseconds a node's clock is ahead of the local one.
-    async fn ahead(&self, id: u64) -> Option<i64> {
+    async fn offset_ms(&self, id: u64) -> Option<i64> {
         let clock = self.cluster.status(id).await?.clock_ms as i64;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
         Some(clock - now.as_millis() as i64)
     }
 
-    pub(super) async fn set_clocks_right(&mut self, nodes: &[u64]) {
+    pub(super) async fn reset_clocks(&mut self, nodes: &[u64]) {
         for id in nodes {
-            match &self.places.clocks {
+            match &self.resources.clocks {
                 Some(clocks) => {
-                    clocks.set(*id, Wrong::By(0));
-                    let right = reached(EFFECT, || async {
-                        (self.ahead(*id).await?.abs() < RIGHT_MS).then_some(())
+                    clocks.set(*id, Skew::Offset(0));
+                    let right = try_until(EFFECT_TIMEOUT, || async {
+                        (self.offset_ms(*id).await?.abs() < TOLERANCE_MS).then_some(())
                     });
-                    if self.cluster.runs(*id) && right.await.is_none() {
-                        self.wrong.push(format!("the clock of n{id} was not restored"));
+                    if self.cluster.is_running(*id) && right.await.is_none() {
+                        self.violations.push(format!("the clock of n{id} was not restored"));
                     }
                 }
-                None if self.cluster.runs(*id) => {
+                None if self.cluster.is_running(*id) => {
                     // The recovery check reports a node that fails to restart.
                     let _ = self.restart_node(*id, &[]).await;
                 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use rand::Rng;
 use rand::seq::SliceRandom;
 
-use super::{EFFECT, Fault, Kind, Repeat, Stage, Undo, names};
+use super::{ActiveFault, EFFECT_TIMEOUT, FaultKind, Nemesis, Repeat, Undo, names};
 use crate::links::{CLIENTS, Link};
-use crate::wait::reached;
+use crate::wait::try_until;
 
 /// Returns all links between two sets of nodes, in both directions.
 fn between(one: &[u64], other: &[u64]) -> Vec<(u64, u64)> {
@@ -27,35 +27,35 @@ fn ring(nodes: &[u64]) -> Vec<(u64, u64)> {
     cut
 }
 
-impl Stage<'_> {
+impl Nemesis<'_> {
     pub(super) fn set_links(&self, links: &[(u64, u64)], link: Link) {
         self.cluster.links().set_all(links, link);
     }
 
-    pub(super) async fn disturb_links(&mut self, kind: Kind) -> Result<Fault, String> {
+    pub(super) async fn disturb_links(&mut self, kind: FaultKind) -> Result<ActiveFault, String> {
         let mut nodes = self.cluster.ids();
         nodes.shuffle(self.random);
         let half = nodes.len() / 2;
         let (one, others) = (&nodes[..1], &nodes[1..]);
         // A partition either drops packets or resets connections.
-        let closed = if self.random.random() { Link::Silent } else { Link::Cut };
+        let closed = if self.random.random() { Link::Blackhole } else { Link::Cut };
         let (mut links, mut target) = (between(one, others), names(one));
         let (mut link, mut repeat) = (closed, None);
         match kind {
-            Kind::PartitionHalves => {
+            FaultKind::PartitionHalves => {
                 links = between(&nodes[..half], &nodes[half..]);
                 target = format!("{} | {}", names(&nodes[..half]), names(&nodes[half..]));
             }
-            Kind::PartitionRing => {
+            FaultKind::PartitionRing => {
                 links = ring(&nodes);
                 target = format!("ring {}", names(&nodes));
             }
-            Kind::PartitionBridge => {
+            FaultKind::PartitionBridge => {
                 let (left, right) = (&nodes[1..=half], &nodes[half + 1..]);
                 links = between(left, right);
                 target = format!("{} – {} – {}", names(left), names(one), names(right));
             }
-            Kind::PartitionOneWay => {
+            FaultKind::PartitionOneWay => {
                 let hears = self.random.random();
                 links.retain(|(from, _)| (*from == nodes[0]) == hears);
                 let what = if hears { "cannot send" } else { "cannot receive" };
@@ -63,16 +63,16 @@ impl Stage<'_> {
                 // Dropping packets would block both directions.
                 link = Link::Cut;
             }
-            Kind::PartitionFlapping => {
+            FaultKind::PartitionFlapping => {
                 let (for_ms, open_ms) =
                     (self.random.random_range(100..1_500), self.random.random_range(50..1_000));
                 repeat = Some((for_ms, open_ms));
             }
-            Kind::PartitionClients => {
+            FaultKind::PartitionClients => {
                 links = nodes[..=half].iter().map(|id| (CLIENTS, *id)).collect();
                 target = format!("clients | {}", names(&nodes[..=half]));
             }
-            Kind::Slow => {
+            FaultKind::Slow => {
                 let all = nodes.iter().chain([&CLIENTS]);
                 let pairs = all.flat_map(|from| nodes.iter().map(move |to| (*from, *to)));
                 links = pairs.filter(|(from, to)| from != to).collect();
@@ -81,12 +81,12 @@ impl Stage<'_> {
                 link = Link::Slow { delay, jitter, bytes_per_second: 4 << 20 };
                 target = format!("{delay:?} to {:?}", delay + jitter);
             }
-            Kind::Loss => {
+            FaultKind::Loss => {
                 let percent = self.random.random_range(5..40);
                 link = Link::Lossy { percent };
                 target = format!("{target} {percent} %");
             }
-            Kind::Resets => {
+            FaultKind::Resets => {
                 links.extend([(CLIENTS, nodes[0])]);
                 link = Link::Cut;
                 repeat = Some((5, self.random.random_range(100..800)));
@@ -99,15 +99,16 @@ impl Stage<'_> {
         if !self.cluster.links().can(link) {
             return Err("not supported by this --network".into());
         }
-        let before = self.cluster.links().hindered();
+        let before = self.cluster.links().fault_hits();
         self.set_links(&links, link);
-        let met =
-            reached(EFFECT, || async { (self.cluster.links().hindered() > before).then_some(()) });
+        let met = try_until(EFFECT_TIMEOUT, || async {
+            (self.cluster.links().fault_hits() > before).then_some(())
+        });
         if met.await.is_none() {
             self.cluster.links().heal();
             return Err("nothing was sent over these links".into());
         }
-        let mut fault = Fault::new(kind, target, Undo::Heal);
+        let mut fault = ActiveFault::new(kind, target, Undo::Heal);
         if let Some((for_ms, open_ms)) = repeat {
             fault.repeat.push(Repeat::Links { links, closed: link, for_ms, open_ms });
         }
@@ -124,13 +125,13 @@ mod tests {
         for count in [5_u64, 7, 9] {
             let nodes: Vec<u64> = (1..=count).collect();
             let cut = ring(&nodes);
-            let reached = |a: u64| -> Vec<u64> {
+            let try_until = |a: u64| -> Vec<u64> {
                 nodes.iter().copied().filter(|b| !cut.contains(&(a, *b))).collect()
             };
             for a in &nodes {
-                assert!(reached(*a).len() as u64 > count / 2, "{count}: {a} {:?}", reached(*a));
-                assert!((reached(*a).len() as u64) < count, "{count}");
-                let same = nodes.iter().filter(|b| reached(**b) == reached(*a));
+                assert!(try_until(*a).len() as u64 > count / 2, "{count}: {a} {:?}", try_until(*a));
+                assert!((try_until(*a).len() as u64) < count, "{count}");
+                let same = nodes.iter().filter(|b| try_until(**b) == try_until(*a));
                 assert_eq!(same.count(), 1, "{count}: {a}");
             }
         }

@@ -9,12 +9,12 @@ use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::task::block_in_place;
 
-use super::{EFFECT, Fault, Kind, Repeat, Stage, Undo, names};
-use crate::cluster::{CALL, Exit, leaders};
+use super::{ActiveFault, EFFECT_TIMEOUT, FaultKind, Nemesis, Repeat, Undo, names};
+use crate::cluster::{Exit, RPC_TIMEOUT, leaders};
 use crate::links::Link;
-use crate::wait::reached;
+use crate::wait::try_until;
 
-impl Stage<'_> {
+impl Nemesis<'_> {
     pub(super) fn any_node(&mut self) -> u64 {
         *self.cluster.ids().choose(self.random).expect("there are nodes")
     }
@@ -33,33 +33,33 @@ impl Stage<'_> {
         }
     }
 
-    pub(super) async fn kill(&mut self, kind: Kind) -> Fault {
+    pub(super) async fn kill(&mut self, kind: FaultKind) -> ActiveFault {
         let nodes = self.cluster.ids().len();
         let victims = match kind {
-            Kind::KillLeader => vec![self.any_leader().await],
-            Kind::KillMinority => self.some_nodes((nodes - 1) / 2),
-            Kind::KillMajority => self.some_nodes(nodes / 2 + 1),
-            Kind::KillAll => self.cluster.ids(),
+            FaultKind::KillLeader => vec![self.any_leader().await],
+            FaultKind::KillMinority => self.some_nodes((nodes - 1) / 2),
+            FaultKind::KillMajority => self.some_nodes(nodes / 2 + 1),
+            FaultKind::KillAll => self.cluster.ids(),
             _ => vec![self.any_node()],
         };
         self.kill_these(kind, victims)
     }
 
-    fn kill_these(&mut self, kind: Kind, victims: Vec<u64>) -> Fault {
+    fn kill_these(&mut self, kind: FaultKind, victims: Vec<u64>) -> ActiveFault {
         self.cluster.kill_together(&victims);
-        let fault = Fault::new(kind, names(&victims), Undo::Start).on(&victims);
-        Fault { ended: victims, ..fault }
+        let fault = ActiveFault::new(kind, names(&victims), Undo::Start).on(&victims);
+        ActiveFault { ended: victims, ..fault }
     }
 
     /// Forces an election between logs of different lengths (Raft paper §5.4.1).
-    pub(super) async fn kill_ahead(&mut self) -> Result<Fault, String> {
+    pub(super) async fn kill_ahead(&mut self) -> Result<ActiveFault, String> {
         // Nothing is written to group 0.
         let leaders: Vec<u64> = self.cluster.leaders().await.split_off(&1).into_values().collect();
         let leader = *leaders.choose(self.random).ok_or("no shard has a leader")?;
         let others: Vec<u64> = self.cluster.ids().into_iter().filter(|id| *id != leader).collect();
         let behind = *others.choose(self.random).ok_or("it needs three nodes")?;
         self.set_links(&[(leader, behind)], Link::Cut);
-        let lags = reached(EFFECT, || async {
+        let lags = try_until(EFFECT_TIMEOUT, || async {
             // Query the leader first, or it could appear ahead only because it was queried later.
             let ahead = self.cluster.status(leader).await?.replicas;
             let behind = self.cluster.status(behind).await?.replicas;
@@ -68,26 +68,26 @@ impl Stage<'_> {
             };
             ahead.iter().any(|it| it.role() == ReplicaRole::Leader && lacks(it)).then_some(())
         });
-        let killed = lags.await.map(|()| self.kill_these(Kind::KillAhead, vec![leader]));
+        let killed = lags.await.map(|()| self.kill_these(FaultKind::KillAhead, vec![leader]));
         self.set_links(&[(leader, behind)], Link::Open);
         let fault = killed.ok_or("no follower fell behind")?;
-        Ok(Fault { target: format!("n{leader}, ahead of n{behind}"), ..fault })
+        Ok(ActiveFault { target: format!("n{leader}, ahead of n{behind}"), ..fault })
     }
 
-    pub(super) async fn pause(&mut self, kind: Kind) -> Result<Fault, String> {
+    pub(super) async fn pause(&mut self, kind: FaultKind) -> Result<ActiveFault, String> {
         let mut victims = match self.random.random_range(0..3) {
-            _ if kind == Kind::PauseLeader => vec![self.any_leader().await],
+            _ if kind == FaultKind::PauseLeader => vec![self.any_leader().await],
             0 => vec![self.any_leader().await],
             1 => self.some_nodes(1),
             _ => self.some_nodes(2),
         };
-        victims.retain(|id| self.cluster.runs(*id));
+        victims.retain(|id| self.cluster.is_running(*id));
         victims.iter().for_each(|id| self.cluster.pause(*id));
-        let stand = reached(EFFECT, || async {
-            victims.iter().all(|id| self.cluster.stands_still(*id)).then_some(())
+        let stand = try_until(EFFECT_TIMEOUT, || async {
+            victims.iter().all(|id| self.cluster.is_paused(*id)).then_some(())
         });
         let stand = stand.await.is_some();
-        let fault = Fault::new(kind, names(&victims), Undo::Resume(victims.clone()));
+        let fault = ActiveFault::new(kind, names(&victims), Undo::Resume(victims.clone()));
         let fault = fault.on(&victims);
         if stand && !victims.is_empty() {
             return Ok(fault);
@@ -98,7 +98,7 @@ impl Stage<'_> {
 
     /// Restarts a node gracefully, with these flags overriding the defaults.
     pub(super) async fn restart_node(&mut self, id: u64, flags: &[&str]) -> Result<(), String> {
-        let program = self.cluster.program(id).map(Path::to_owned);
+        let program = self.cluster.binary(id).map(Path::to_owned);
         self.restart_node_as(id, program, flags).await
     }
 
@@ -109,35 +109,35 @@ impl Stage<'_> {
         flags: &[&str],
     ) -> Result<(), String> {
         let exit = block_in_place(|| self.cluster.stop(id));
-        self.cluster.set_program(id, program);
-        let (kind, target) = (Kind::Restart.name(), names(&[id]));
-        self.work.note_fault(kind, &target, FaultState::Installed, &[id]);
+        self.cluster.set_binary(id, program);
+        let (kind, target) = (FaultKind::Restart.name(), names(&[id]));
+        self.workers.record_fault(kind, &target, FaultState::Installed, &[id]);
         self.cluster.start_node_with(id, flags);
-        let ready = reached(Duration::from_secs(60), || async {
+        let ready = try_until(Duration::from_secs(60), || async {
             self.cluster.status(id).await.filter(|status| status.ready)
         });
         let ready = ready.await;
-        self.work.note_fault(kind, &target, FaultState::Undone, &[]);
+        self.workers.record_fault(kind, &target, FaultState::Undone, &[]);
         if exit != Exit::Code(0) {
-            self.wrong.push(format!("n{id} exited with {exit:?} on SIGTERM"));
+            self.violations.push(format!("n{id} exited with {exit:?} on SIGTERM"));
         }
         ready.map(drop).ok_or_else(|| format!("n{id} did not become ready"))
     }
 
-    pub(super) async fn restart(&mut self) -> Result<Fault, String> {
+    pub(super) async fn restart(&mut self) -> Result<ActiveFault, String> {
         for id in self.cluster.ids() {
             self.restart_node(id, &[]).await?;
         }
-        Ok(Fault::new(Kind::Restart, "all, one by one", Undo::Start))
+        Ok(ActiveFault::new(FaultKind::Restart, "all, one by one", Undo::Start))
     }
 
     /// Upgrades all nodes but one, rolls them back, and then upgrades all nodes.
-    pub(super) async fn upgrade(&mut self) -> Result<Fault, String> {
-        let places = self.places;
+    pub(super) async fn upgrade(&mut self) -> Result<ActiveFault, String> {
+        let resources = self.resources;
         let (older, newer) =
-            places.upgrade.as_ref().ok_or("no older kvnode was given (--older)")?;
+            resources.upgrade.as_ref().ok_or("no older kvnode was given (--older)")?;
         let mut nodes = self.cluster.ids();
-        if nodes.iter().any(|id| self.cluster.program(*id) != Some(older)) {
+        if nodes.iter().any(|id| self.cluster.binary(*id) != Some(older)) {
             return Err("the nodes are already upgraded".into());
         }
         nodes.shuffle(self.random);
@@ -150,17 +150,17 @@ impl Stage<'_> {
                 self.restart_node_as(*id, program.clone(), &[]).await?;
             }
         }
-        Ok(Fault::new(Kind::Upgrade, format!("all, n{last} last"), Undo::Start))
+        Ok(ActiveFault::new(FaultKind::Upgrade, format!("all, n{last} last"), Undo::Start))
     }
 
-    pub(super) async fn transfer(&mut self) -> Result<Fault, String> {
-        let target = self.hand_over().await?;
-        let fault = Fault::new(Kind::Transfer, target, Undo::Start);
-        Ok(Fault { repeat: vec![Repeat::Transfers], ..fault })
+    pub(super) async fn transfer(&mut self) -> Result<ActiveFault, String> {
+        let target = self.transfer_leader().await?;
+        let fault = ActiveFault::new(FaultKind::Transfer, target, Undo::Start);
+        Ok(ActiveFault { repeat: vec![Repeat::Transfers], ..fault })
     }
 
     /// Transfers the leadership of a random shard to a random other voter.
-    pub(super) async fn hand_over(&mut self) -> Result<String, String> {
+    pub(super) async fn transfer_leader(&mut self) -> Result<String, String> {
         let statuses = self.cluster.statuses().await;
         let led = leaders(&statuses);
         let (shard, from) = led
@@ -177,7 +177,7 @@ impl Stage<'_> {
             voters.iter().map(|voter| voter.node_id).filter(|id| *id != from).collect();
         let to = *others.choose(self.random).ok_or("the shard has one replica")?;
         let client = self.cluster.client();
-        let moved = tokio::time::timeout(CALL, client.transfer_leader(shard, to)).await;
+        let moved = tokio::time::timeout(RPC_TIMEOUT, client.transfer_leader(shard, to)).await;
         match moved {
             Ok(Ok(moved)) if moved.leader_node_id == to => {
                 Ok(format!("shard {shard} n{from} → n{to}"))

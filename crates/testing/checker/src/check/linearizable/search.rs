@@ -17,22 +17,22 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use crate::touch::{Effect, Touch};
+use crate::access::{Access, Effect};
 
-use super::state::State;
+use super::state::Model;
 
 /// The result of a search.
-pub(super) enum Order {
+pub(super) enum SearchResult {
     /// A linearization exists.
     Exists,
     /// No linearization exists.
-    None(Attempt),
+    None(LongestPrefix),
     /// The search ran out of time or memory.
     Undecided,
 }
 
 /// The longest linearizable prefix found.
-pub(super) struct Attempt {
+pub(super) struct LongestPrefix {
     /// Its operations, as indexes into the input.
     pub(super) order: Vec<usize>,
     /// The candidates to follow it, all of which were rejected.
@@ -43,7 +43,7 @@ pub(super) struct Attempt {
 const MEMORY_BYTES: usize = 1 << 30;
 
 /// The number of steps between budget checks.
-const STEPS_PER_LOOK: u64 = 1 << 12;
+const STEPS_PER_CHECK: u64 = 1 << 12;
 
 /// An invocation or completion. The first and last entries of the list are sentinels.
 struct Entry {
@@ -61,19 +61,19 @@ struct Entries {
 }
 
 impl Entries {
-    fn new(touches: &[Touch]) -> Entries {
-        let mut moments: Vec<(u64, bool, usize)> = Vec::with_capacity(2 * touches.len());
-        for (operation, touch) in touches.iter().enumerate() {
-            moments.push((touch.begun, false, operation));
-            if touch.effect != Effect::MayWrite {
-                moments.push((touch.ended, true, operation));
+    fn new(accesses: &[Access]) -> Entries {
+        let mut events: Vec<(u64, bool, usize)> = Vec::with_capacity(2 * accesses.len());
+        for (operation, access) in accesses.iter().enumerate() {
+            events.push((access.begun, false, operation));
+            if access.effect != Effect::MayWrite {
+                events.push((access.ended, true, operation));
             }
         }
         // On equal timestamps, invocations sort first, so the operations count as concurrent.
-        moments.sort_unstable();
-        let mut entries = Entries { all: Vec::new(), ends: vec![0; touches.len()] };
+        events.sort_unstable();
+        let mut entries = Entries { all: Vec::new(), ends: vec![0; accesses.len()] };
         let front = (0, true, usize::MAX);
-        for (at, (_, is_end, operation)) in std::iter::once(front).chain(moments).enumerate() {
+        for (at, (_, is_end, operation)) in std::iter::once(front).chain(events).enumerate() {
             let (previous, next) = (at.wrapping_sub(1), at + 1);
             entries.all.push(Entry { operation, is_end, previous, next });
             if is_end && at > 0 {
@@ -134,17 +134,17 @@ impl Entries {
 }
 
 /// A bit set of the linearized operations.
-struct Taken(Vec<u64>);
+struct LinearizedSet(Vec<u64>);
 
 /// A compressed bit set: the number of leading all-one words, then the rest without trailing zeros.
-type Key = (usize, Box<[u64]>);
+type CompactSet = (usize, Box<[u64]>);
 
-impl Taken {
+impl LinearizedSet {
     fn flip(&mut self, operation: usize) {
         self.0[operation / 64] ^= 1 << (operation % 64);
     }
 
-    fn key(&self) -> Key {
+    fn key(&self) -> CompactSet {
         let ones = self.0.iter().take_while(|word| **word == u64::MAX).count();
         let zeros = self.0[ones..].iter().rev().take_while(|word| **word == 0).count();
         (ones, self.0[ones..self.0.len() - zeros].into())
@@ -153,43 +153,43 @@ impl Taken {
 
 /// A search in progress.
 struct Search<'a, 'h> {
-    touches: &'a [Touch<'h>],
+    accesses: &'a [Access<'h>],
     /// Each write's rank in revision order, if known.
-    places: Vec<Option<usize>>,
+    ranks: Vec<Option<usize>>,
     /// The number of ranked writes linearized so far.
     placed: usize,
     entries: Entries,
-    taken: Taken,
+    taken: LinearizedSet,
     /// The invocation entries of the linearized operations, each with the preceding state.
-    order: Vec<(usize, State)>,
-    state: State,
+    order: Vec<(usize, Model)>,
+    state: Model,
     /// The number of completed operations still to linearize.
     left: usize,
     /// Configurations known to be dead ends.
-    failed: HashSet<(Key, State)>,
+    failed: HashSet<(CompactSet, Model)>,
     failed_bytes: usize,
 }
 
 impl<'a, 'h> Search<'a, 'h> {
-    fn new(touches: &'a [Touch<'h>]) -> Self {
-        let wrote = |number: &usize| touches[*number].effect == Effect::Wrote;
-        let writes = (0..touches.len()).filter(wrote);
+    fn new(accesses: &'a [Access<'h>]) -> Self {
+        let wrote = |number: &usize| accesses[*number].effect == Effect::Wrote;
+        let writes = (0..accesses.len()).filter(wrote);
         let mut writes: Vec<(u64, usize)> =
-            writes.filter_map(|number| Some((touches[number].revision?, number))).collect();
+            writes.filter_map(|number| Some((accesses[number].revision?, number))).collect();
         writes.sort_unstable();
-        let mut places = vec![None; touches.len()];
-        for (place, (_, number)) in writes.into_iter().enumerate() {
-            places[number] = Some(place);
+        let mut ranks = vec![None; accesses.len()];
+        for (rank, (_, number)) in writes.into_iter().enumerate() {
+            ranks[number] = Some(rank);
         }
         Search {
-            touches,
-            places,
+            accesses,
+            ranks,
             placed: 0,
-            entries: Entries::new(touches),
-            taken: Taken(vec![0; touches.len().div_ceil(64)]),
+            entries: Entries::new(accesses),
+            taken: LinearizedSet(vec![0; accesses.len().div_ceil(64)]),
             order: Vec::new(),
-            state: State::ABSENT,
-            left: touches.iter().filter(|touch| has_end(touch)).count(),
+            state: Model::ABSENT,
+            left: accesses.iter().filter(|access| has_end(access)).count(),
             failed: HashSet::new(),
             failed_bytes: 0,
         }
@@ -198,12 +198,12 @@ impl<'a, 'h> Search<'a, 'h> {
     /// Linearizes the operation invoked at this entry, unless that is illegal or a known dead end.
     fn take(&mut self, begin: usize) -> bool {
         let operation = self.entries.all[begin].operation;
-        let touch = &self.touches[operation];
-        let place = self.places[operation];
-        if place.is_some_and(|place| place != self.placed) {
+        let access = &self.accesses[operation];
+        let rank = self.ranks[operation];
+        if rank.is_some_and(|rank| rank != self.placed) {
             return false;
         }
-        let Some(mut after) = self.state.after(touch) else { return false };
+        let Some(mut after) = self.state.after(access) else { return false };
         self.taken.flip(operation);
         if !self.failed.is_empty() {
             let found = (self.taken.key(), after);
@@ -214,8 +214,8 @@ impl<'a, 'h> Search<'a, 'h> {
             after = found.1;
         }
         self.entries.take(begin);
-        self.left -= usize::from(has_end(touch));
-        self.placed += usize::from(place.is_some());
+        self.left -= usize::from(has_end(access));
+        self.placed += usize::from(rank.is_some());
         self.order.push((begin, std::mem::replace(&mut self.state, after)));
         true
     }
@@ -224,15 +224,15 @@ impl<'a, 'h> Search<'a, 'h> {
     fn put_back(&mut self) -> Option<usize> {
         let (begin, before) = self.order.pop()?;
         let failed = (self.taken.key(), std::mem::replace(&mut self.state, before));
-        self.failed_bytes += size_of::<(Key, State)>()
+        self.failed_bytes += size_of::<(CompactSet, Model)>()
             + size_of_val(&*failed.0.1)
             + size_of_val(failed.1.content.elements());
         self.failed.insert(failed);
         let operation = self.entries.all[begin].operation;
         self.entries.put_back(begin);
         self.taken.flip(operation);
-        self.left += usize::from(has_end(&self.touches[operation]));
-        self.placed -= usize::from(self.places[operation].is_some());
+        self.left += usize::from(has_end(&self.accesses[operation]));
+        self.placed -= usize::from(self.ranks[operation].is_some());
         Some(begin)
     }
 
@@ -245,8 +245,8 @@ impl<'a, 'h> Search<'a, 'h> {
             if self.left == 0 {
                 return Ok(());
             }
-            let look = step % STEPS_PER_LOOK == 0;
-            if look && (self.failed_bytes > MEMORY_BYTES || Instant::now() > deadline) {
+            let is_check_due = step % STEPS_PER_CHECK == 0;
+            if is_check_due && (self.failed_bytes > MEMORY_BYTES || Instant::now() > deadline) {
                 break;
             }
             if !self.entries.all[at].is_end {
@@ -265,21 +265,21 @@ impl<'a, 'h> Search<'a, 'h> {
     }
 }
 
-fn has_end(touch: &Touch) -> bool {
-    touch.effect != Effect::MayWrite
+fn has_end(access: &Access) -> bool {
+    access.effect != Effect::MayWrite
 }
 
 /// Searches for a linearization of operations sorted by invocation time.
-pub(super) fn search(touches: &[Touch], deadline: Instant) -> Order {
-    let most = match Search::new(touches).run(usize::MAX, deadline) {
-        Ok(()) => return Order::Exists,
-        Err(None) => return Order::Undecided,
+pub(super) fn search(accesses: &[Access], deadline: Instant) -> SearchResult {
+    let most = match Search::new(accesses).run(usize::MAX, deadline) {
+        Ok(()) => return SearchResult::Exists,
+        Err(None) => return SearchResult::Undecided,
         Err(Some(most)) => most,
     };
     // Repeat the search to recover the longest prefix, so that a successful one need not track it.
-    let mut again = Search::new(touches);
+    let mut again = Search::new(accesses);
     // This takes no longer than the first search, so it needs no real deadline.
     let _ = again.run(most, Instant::now() + Duration::from_secs(3600));
     let order = again.order.iter().map(|(begin, _)| again.entries.all[*begin].operation);
-    Order::None(Attempt { order: order.collect(), stuck: again.entries.candidates() })
+    SearchResult::None(LongestPrefix { order: order.collect(), stuck: again.entries.candidates() })
 }

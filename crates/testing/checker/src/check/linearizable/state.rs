@@ -1,12 +1,12 @@
 //! The sequential model of one key.
 
+use crate::access::{Access, Effect};
 use crate::request::{Action, Expect};
-use crate::touch::{Effect, Touch};
 use crate::value::{Content, Value};
 
 /// The state of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct State {
+pub(super) struct Model {
     /// Never hidden.
     pub(super) content: Content,
     /// The revision of the last write if `exact`, and otherwise an exclusive lower bound.
@@ -14,23 +14,23 @@ pub(super) struct State {
     exact: bool,
 }
 
-impl State {
+impl Model {
     /// The key before any write.
-    pub(super) const ABSENT: State = State { content: Content::Absent, revision: 0, exact: true };
+    pub(super) const ABSENT: Model = Model { content: Content::Absent, revision: 0, exact: true };
 
     /// Returns the state after an operation, or `None` if its result is illegal in this state.
-    pub(super) fn after(&self, touch: &Touch) -> Option<State> {
+    pub(super) fn after(&self, access: &Access) -> Option<Model> {
         let mut next = self.clone();
-        if touch.effect == Effect::Saw {
-            next.show(touch)?;
-            if let (Some(expect), Some(held)) = (touch.expect, touch.held)
+        if access.effect == Effect::Observed {
+            next.show(access)?;
+            if let (Some(expect), Some(held)) = (access.expect, access.held)
                 && next.meets(expect).is_some_and(|meets| meets != held)
             {
                 return None;
             }
             return Some(next);
         }
-        if let Some(expect) = touch.expect {
+        if let Some(expect) = access.expect {
             match (next.meets(expect), expect) {
                 (Some(false), _) => return None,
                 (None, Expect::Revision(revision)) => {
@@ -39,8 +39,8 @@ impl State {
                 _ => {}
             }
         }
-        next.write(touch.action)?;
-        next.show(touch)?;
+        next.write(access.action)?;
+        next.show(access)?;
         Some(next)
     }
 
@@ -81,13 +81,13 @@ impl State {
     }
 
     /// Checks a response against the state, and learns the revision from it.
-    fn show(&mut self, touch: &Touch) -> Option<()> {
+    fn show(&mut self, access: &Access) -> Option<()> {
         let absent = self.content == Content::Absent;
-        let fits = match touch.revision {
+        let fits = match access.revision {
             None => true,
             Some(0) => absent,
             // Only the delete itself reports a revision for an absent key.
-            Some(_) if absent && touch.effect == Effect::Saw => false,
+            Some(_) if absent && access.effect == Effect::Observed => false,
             Some(revision) if self.exact => revision == self.revision,
             Some(revision) => {
                 let later = revision > self.revision;
@@ -95,6 +95,6 @@ impl State {
                 later
             }
         };
-        (fits && self.content.agrees(touch.content)).then_some(())
+        (fits && self.content.agrees(access.content)).then_some(())
     }
 }

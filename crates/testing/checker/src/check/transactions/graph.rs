@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 
+use crate::access::{Access, Effect};
 use crate::history::History;
+use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::operation::NEVER;
 use crate::report::Finding;
 use crate::request::Action;
-use crate::touch::{Effect, Touch};
-use crate::view::{Key, View};
 
 /// The reason why one transaction must precede another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,23 +65,23 @@ struct Versions {
 
 impl<'h> Graph<'h> {
     /// Builds the graph of data dependencies, and reports lists with incompatible orders.
-    pub(super) fn of(view: &View<'h>) -> (Graph<'h>, Vec<Finding>) {
+    pub(super) fn of(view: &IndexedHistory<'h>) -> (Graph<'h>, Vec<Finding>) {
         let operations = view.history.operations.len();
         let mut graph = Graph { after: vec![Vec::new(); operations], operations };
         let mut findings = Vec::new();
         // Only single-shard operations are atomic.
-        let is_atomic = |touch: &&Touch| {
-            let operation = &view.history.operations[touch.operation];
+        let is_atomic = |access: &&Access| {
+            let operation = &view.history.operations[access.operation];
             let parts = operation.answer().map_or(0, |answer| answer.parts.len());
-            touch.strong && operation.request.scan.is_none() && parts < 2
+            access.strong && operation.request.scan.is_none() && parts < 2
         };
         for (name, key) in &view.keys {
-            let touches: Vec<&Touch> = key.touches.iter().filter(is_atomic).collect();
-            let appends = touches.iter().any(|touch| matches!(touch.action, Action::Append(_)));
+            let accesses: Vec<&Access> = key.accesses.iter().filter(is_atomic).collect();
+            let appends = accesses.iter().any(|access| matches!(access.action, Action::Append(_)));
             let versions = if appends {
-                by_lists(view, name, &touches)
+                by_lists(view, name, &accesses)
             } else {
-                Ok(by_revisions(key, &touches))
+                Ok(by_revisions(key, &accesses))
             };
             match versions {
                 Ok(versions) => graph.add(name, &versions),
@@ -149,50 +149,50 @@ impl<'h> Graph<'h> {
 }
 
 /// Infers the version order from the observed lists.
-fn by_lists(view: &View, name: &str, touches: &[&Touch]) -> Result<Versions, Finding> {
-    let seen = touches.iter().filter(|touch| !touch.content.is_hidden());
+fn by_lists(view: &IndexedHistory, name: &str, accesses: &[&Access]) -> Result<Versions, Finding> {
+    let seen = accesses.iter().filter(|access| !access.content.is_hidden());
     let seen: Vec<(usize, &[i64])> =
-        seen.map(|touch| (touch.operation, touch.content.elements())).collect();
+        seen.map(|access| (access.operation, access.content.elements())).collect();
     let longest = seen.iter().max_by_key(|(_, list)| list.len());
     let (who, longest) = longest.copied().unwrap_or_default();
     if let Some((other, _)) = seen.iter().find(|(_, list)| !longest.starts_with(list)) {
         let what = format!(
             "{name}: neither list is a prefix of the other: {}; {}",
-            view.tell(*other),
-            view.tell(who)
+            view.describe(*other),
+            view.describe(who)
         );
         return Err(Finding::new("incompatible order", what, vec![*other, who]));
     }
-    let able = touches.iter().filter(|t| matches!(t.effect, Effect::Wrote | Effect::MayWrite));
+    let able = accesses.iter().filter(|t| matches!(t.effect, Effect::Wrote | Effect::MayWrite));
     let writers: HashMap<i64, usize> =
-        able.filter_map(|touch| Some((touch.writes()?, touch.operation))).collect();
+        able.filter_map(|access| Some((access.writes()?, access.operation))).collect();
     let in_list: HashSet<&i64> = longest.iter().collect();
-    let later = touches.iter().filter(|touch| {
-        touch.effect == Effect::Wrote
-            && touch.writes().is_some_and(|value| !in_list.contains(&value))
+    let later = accesses.iter().filter(|access| {
+        access.effect == Effect::Wrote
+            && access.writes().is_some_and(|value| !in_list.contains(&value))
     });
     Ok(Versions {
         writers: longest.iter().map(|value| writers.get(value).copied()).collect(),
         readers: seen.iter().map(|(reader, list)| (*reader, list.len())).collect(),
-        later: later.map(|touch| touch.operation).collect(),
+        later: later.map(|access| access.operation).collect(),
     })
 }
 
 /// Infers the version order from revisions.
-fn by_revisions(key: &Key, touches: &[&Touch]) -> Versions {
+fn by_revisions(key: &KeyHistory, accesses: &[&Access]) -> Versions {
     let versions: Vec<(u64, Option<usize>)> =
         key.timeline.range(..).map(|(revision, version)| (revision, version.writer)).collect();
     let places: BTreeMap<u64, usize> =
         versions.iter().zip(1..).map(|((revision, _), place)| (*revision, place)).collect();
     // Without deletes, an absent key is in its initial state.
-    let never_removed = !touches.iter().any(|touch| touch.action == Action::Delete);
-    let place = |touch: &&&Touch| match touch.revision? {
+    let never_removed = !accesses.iter().any(|access| access.action == Action::Delete);
+    let place = |access: &&&Access| match access.revision? {
         0 => never_removed.then_some(0),
         revision => places.get(&revision).copied(),
     };
-    let readers = touches.iter().filter(|touch| touch.effect == Effect::Saw);
+    let readers = accesses.iter().filter(|access| access.effect == Effect::Observed);
     Versions {
-        readers: readers.filter_map(|touch| Some((touch.operation, place(&touch)?))).collect(),
+        readers: readers.filter_map(|access| Some((access.operation, place(&access)?))).collect(),
         writers: versions.into_iter().map(|(_, writer)| writer).collect(),
         later: Vec::new(),
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
 use quorate_harness::containers::Containers;
-use quorate_harness::faults::Kind;
+use quorate_harness::faults::FaultKind;
 use quorate_harness::run::Plan;
 use quorate_harness::workload::Workload;
 use quorate_harness::{Network, namespaces};
@@ -46,15 +46,15 @@ pub(crate) enum Command {
     Check(CheckArgs),
 }
 
-fn patience(text: &str) -> Result<Duration, String> {
-    let patience = parse_duration(text)?;
+fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = parse_duration(text)?;
     let least = Duration::from_millis(50);
-    if patience < least { Err(format!("{text} is less than 50ms")) } else { Ok(patience) }
+    if timeout < least { Err(format!("{text} is less than 50ms")) } else { Ok(timeout) }
 }
 
 fn faults(text: &str) -> Result<Faults, String> {
     let words = text.split(',').map(str::trim).filter(|word| *word != "none");
-    let words = words.map(Kind::named).collect::<Result<Vec<_>, String>>()?;
+    let words = words.map(FaultKind::named).collect::<Result<Vec<_>, String>>()?;
     let named = words.iter().filter(|kinds| kinds.len() == 1).flatten().copied().collect();
     let mut kinds = words.concat();
     kinds.sort_unstable();
@@ -65,28 +65,32 @@ fn faults(text: &str) -> Result<Faults, String> {
 /// A parsed `--faults` list.
 #[derive(Clone, Debug)]
 pub(crate) struct Faults {
-    pub(crate) kinds: Vec<Kind>,
+    pub(crate) kinds: Vec<FaultKind>,
     /// The kinds that were named explicitly, not through a prefix or `all`.
-    named: Vec<Kind>,
+    named: Vec<FaultKind>,
 }
 
 impl Faults {
     /// Returns the kinds that this cluster supports. Fails if an unsupported one was named
     /// explicitly.
-    fn of(&self, nodes: u64, network: Network, older: bool) -> Result<Vec<Kind>, String> {
-        let has = |kind: &&Kind| match kind {
-            Kind::Upgrade => older,
-            Kind::PartitionRing => nodes >= 5,
-            Kind::KillAhead => nodes >= 3,
-            Kind::DiskSlow => nodes >= 2,
-            kind => kind.is_of(network),
+    fn of(&self, nodes: u64, network: Network, older: bool) -> Result<Vec<FaultKind>, String> {
+        let has = |kind: &&FaultKind| match kind {
+            FaultKind::Upgrade => older,
+            FaultKind::PartitionRing => nodes >= 5,
+            FaultKind::KillAhead => nodes >= 3,
+            FaultKind::DiskSlow => nodes >= 2,
+            kind => kind.is_supported_by(network),
         };
         match self.named.iter().find(|kind| !has(kind)) {
-            Some(Kind::Upgrade) => Err("upgrade needs an older kvnode: --older FILE".to_owned()),
-            Some(Kind::PartitionRing) => Err("partition-ring needs --nodes 5 or more".to_owned()),
-            Some(Kind::KillAhead) => Err("kill-ahead needs --nodes 3 or more".to_owned()),
-            Some(Kind::DiskSlow) => Err("disk-slow needs --nodes 2 or more".to_owned()),
-            Some(Kind::Loss) => Err("loss needs --network namespaces".to_owned()),
+            Some(FaultKind::Upgrade) => {
+                Err("upgrade needs an older kvnode: --older FILE".to_owned())
+            }
+            Some(FaultKind::PartitionRing) => {
+                Err("partition-ring needs --nodes 5 or more".to_owned())
+            }
+            Some(FaultKind::KillAhead) => Err("kill-ahead needs --nodes 3 or more".to_owned()),
+            Some(FaultKind::DiskSlow) => Err("disk-slow needs --nodes 2 or more".to_owned()),
+            Some(FaultKind::Loss) => Err("loss needs --network namespaces".to_owned()),
             Some(kind) => Err(format!("{kind} needs --network proxies")),
             None => Ok(self.kinds.iter().filter(has).copied().collect()),
         }
@@ -95,18 +99,18 @@ impl Faults {
 
 /// The value of `--network`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Joined {
+pub(crate) enum NetworkArg {
     /// TCP proxies, which can also add latency
     Proxies,
     /// Network namespaces, which can also lose packets; needs root, unshare, ip and nft
     Namespaces,
 }
 
-impl From<Joined> for Network {
-    fn from(joined: Joined) -> Network {
+impl From<NetworkArg> for Network {
+    fn from(joined: NetworkArg) -> Network {
         match joined {
-            Joined::Proxies => Network::Proxies,
-            Joined::Namespaces => Network::Namespaces,
+            NetworkArg::Proxies => Network::Proxies,
+            NetworkArg::Namespaces => Network::Namespaces,
         }
     }
 }
@@ -117,7 +121,7 @@ fn list_of_workloads() -> String {
 }
 
 fn list() -> String {
-    let faults = Kind::ALL.iter().map(|kind| format!("  {kind:20}{}", kind.about()));
+    let faults = FaultKind::ALL.iter().map(|kind| format!("  {kind:20}{}", kind.about()));
     let faults: Vec<String> = faults.collect();
     format!("{}\n\nFaults:\n{}", list_of_workloads(), faults.join("\n"))
 }
@@ -153,14 +157,14 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "N", value_parser = rate)]
     rate: Option<f64>,
     /// Request timeout of the native client, including retries; at least 50ms
-    #[arg(long, value_name = "TIME", default_value = "4s", value_parser = patience)]
+    #[arg(long, value_name = "TIME", default_value = "4s", value_parser = parse_timeout)]
     timeout: Duration,
     /// Use the default node settings instead of those that provoke rare events
     #[arg(long)]
     defaults: bool,
     /// How the nodes are connected
     #[arg(long, value_name = "KIND", default_value = "proxies")]
-    pub(crate) network: Joined,
+    pub(crate) network: NetworkArg,
     /// Older kvnode binary, for the upgrade fault
     #[arg(long, value_name = "FILE")]
     older: Option<PathBuf>,
@@ -238,10 +242,10 @@ pub(crate) struct CampaignArgs {
 
 impl CampaignArgs {
     /// Whether the prerequisites of this fault are met.
-    pub(crate) fn has(&self, kind: Kind) -> bool {
+    pub(crate) fn has(&self, kind: FaultKind) -> bool {
         match kind {
-            Kind::Upgrade => self.older.is_some(),
-            Kind::Loss => namespaces::entered(),
+            FaultKind::Upgrade => self.older.is_some(),
+            FaultKind::Loss => namespaces::entered(),
             _ => true,
         }
     }
@@ -305,14 +309,14 @@ impl AttachArgs {
     ///
     /// # Errors
     /// Fails if containers do not support an explicitly named fault.
-    pub(crate) fn kinds(&self) -> Result<Vec<Kind>, String> {
-        let has = |kind: &&Kind| Containers::KINDS.contains(*kind);
+    pub(crate) fn kinds(&self) -> Result<Vec<FaultKind>, String> {
+        let has = |kind: &&FaultKind| Containers::KINDS.contains(*kind);
         if self.containers.is_empty() {
             return Ok(Vec::new());
         }
         match self.faults.named.iter().find(|kind| !has(kind)) {
             Some(kind) => {
-                let names = Containers::KINDS.map(Kind::name).join(", ");
+                let names = Containers::KINDS.map(FaultKind::name).join(", ");
                 Err(format!("containers do not support {kind}; expected one of {names}"))
             }
             None => Ok(self.faults.kinds.iter().filter(has).copied().collect()),
@@ -360,15 +364,15 @@ mod tests {
 
     #[test]
     fn a_fault_that_the_plan_cannot_have_is_a_sentence_or_left_out() {
-        let slow = || Kind::named("disk-slow").expect("a fault");
+        let slow = || FaultKind::named("disk-slow").expect("a fault");
         let named = Faults { kinds: slow(), named: slow() };
-        let among_all = Faults { kinds: Kind::ALL.to_vec(), named: Vec::new() };
+        let among_all = Faults { kinds: FaultKind::ALL.to_vec(), named: Vec::new() };
         let of = |faults: &Faults, nodes| faults.of(nodes, Network::Proxies, false);
         assert_eq!(of(&named, 1), Err("disk-slow needs --nodes 2 or more".to_owned()));
         assert_eq!(of(&named, 2), Ok(slow()));
-        assert!(of(&among_all, 1).is_ok_and(|kinds| !kinds.contains(&Kind::DiskSlow)));
-        assert!(of(&among_all, 2).is_ok_and(|kinds| kinds.contains(&Kind::DiskSlow)));
-        assert!(of(&among_all, 2).is_ok_and(|kinds| !kinds.contains(&Kind::KillAhead)));
-        assert!(of(&among_all, 3).is_ok_and(|kinds| kinds.contains(&Kind::KillAhead)));
+        assert!(of(&among_all, 1).is_ok_and(|kinds| !kinds.contains(&FaultKind::DiskSlow)));
+        assert!(of(&among_all, 2).is_ok_and(|kinds| kinds.contains(&FaultKind::DiskSlow)));
+        assert!(of(&among_all, 2).is_ok_and(|kinds| !kinds.contains(&FaultKind::KillAhead)));
+        assert!(of(&among_all, 3).is_ok_and(|kinds| kinds.contains(&FaultKind::KillAhead)));
     }
 }

@@ -4,7 +4,7 @@ use quorate_checker::{Header, Options, Verdict, check};
 use quorate_client::{Client, ClientConfig};
 use quorate_harness::containers::Containers;
 use quorate_harness::progress::Progress;
-use quorate_harness::work::{Load, Pace, Work, waiting};
+use quorate_harness::workers::{LoadConfig, Pace, Workers, processes_for_rate};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -19,42 +19,42 @@ pub(crate) async fn run(args: &AttachArgs) -> Result<Verdict, Fatal> {
     let client = Client::connect(config).await.map_err(refused)?;
     let directory = summary::directory(args.out.as_ref())?;
     let seed = rand::rng().random();
-    let usual = Load::new(args.workload, seed);
-    let load = Load {
+    let usual = LoadConfig::new(args.workload, seed);
+    let load = LoadConfig {
         prefix: format!("kvharness/{seed:016x}/"),
-        pace: Pace::Rate(args.rate),
-        processes: waiting(args.rate, usual.timeout),
+        pace: Pace::OpenLoop(args.rate),
+        processes: processes_for_rate(args.rate, usual.timeout),
         ..usual
     };
     let prefix = load.prefix.clone();
     let endpoints = config_addresses(&client, &args.endpoints);
     let header = Header::new(args.workload.name()).about("endpoints", &args.endpoints.join(","));
     let header = header.asked(10, kinds.iter().map(|kind| kind.name()));
-    let cannot_write =
-        |error| Fatal::machine(format!("cannot write {}", directory.display()))(error);
-    let work = Work::start(endpoints, load, &header, &directory.join("history.jsonl"));
-    let work = work.map_err(cannot_write)?;
+    let cannot_write = |error| Fatal::io(format!("cannot write {}", directory.display()))(error);
+    let workers = Workers::start(endpoints, load, &header, &directory.join("history.jsonl"));
+    let workers = workers.map_err(cannot_write)?;
     let progress = Progress::new();
     progress.now(format!("keys begin with {prefix}"));
-    progress.watch(work.counter());
-    let mut wrong = if kinds.is_empty() {
+    progress.watch(workers.counter());
+    let mut violations = if kinds.is_empty() {
         tokio::time::sleep(args.time).await;
         Vec::new()
     } else {
         let random = StdRng::seed_from_u64(seed);
-        containers.suffer(&kinds, args.time, &work, random, &progress).await
+        containers.inject_faults(&kinds, args.time, &workers, random, &progress).await
     };
-    let recorded = work.finish().await.map_err(cannot_write)?;
+    let recorded = workers.finish().await.map_err(cannot_write)?;
     progress.now("deleting the keys");
     remove(&client, &prefix).await.map_err(refused)?;
     progress.finish();
-    wrong.extend(recorded.wrong.iter().map(|wrong| format!("wrong answer: {wrong}")));
+    violations
+        .extend(recorded.violations.iter().map(|violation| format!("wrong answer: {violation}")));
     let report = check(&recorded.history, &Options::default());
     let page = directory.join("report.html");
     summary::page(&page, &recorded.history, &report)?;
-    wrong.iter().for_each(|wrong| println!("{wrong}"));
+    violations.iter().for_each(|violation| println!("{violation}"));
     println!("{report}\nreport: {}", page.display());
-    let verdict = if wrong.is_empty() { report.verdict } else { Verdict::Violation };
+    let verdict = if violations.is_empty() { report.verdict } else { Verdict::Violation };
     if verdict != Verdict::Valid {
         let arguments: Vec<String> = std::env::args().skip(1).collect();
         println!("again:  kvharness {}", arguments.join(" "));

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_checker::Verdict;
 use quorate_harness::Network;
-use quorate_harness::faults::Kind;
+use quorate_harness::faults::FaultKind;
 use quorate_harness::progress::Progress;
-use quorate_harness::run::{Episode, Plan, run as carry_out};
+use quorate_harness::run::{Episode, Plan, run as execute};
 use quorate_harness::workload::Workload;
 use rand::Rng;
 use rand::seq::SliceRandom;
@@ -34,9 +34,9 @@ pub(crate) async fn run(args: &CampaignArgs) -> Result<Verdict, Fatal> {
         args: args.clone(),
         until: Instant::now() + args.budget,
         episodes: Mutex::default(),
-        turns: Mutex::new(Turns::new(args)),
+        schedule: Mutex::new(Schedule::new(args)),
     });
-    let clusters = (0..args.clusters).map(|_| tokio::spawn(campaign.clone().work()));
+    let clusters = (0..args.clusters).map(|_| tokio::spawn(campaign.clone().run_until_deadline()));
     let mut worst = Verdict::Valid;
     for cluster in clusters.collect::<Vec<_>>() {
         worst = worst.max(cluster.await.expect("a run does not panic")?);
@@ -50,33 +50,34 @@ struct Campaign {
     args: CampaignArgs,
     until: Instant,
     episodes: Mutex<Vec<Episode>>,
-    turns: Mutex<Turns>,
+    schedule: Mutex<Schedule>,
 }
 
 /// The time scheduled so far for each pair of workload and fault.
-struct Turns(BTreeMap<(Workload, Kind), Duration>);
+struct Schedule(BTreeMap<(Workload, FaultKind), Duration>);
 
-impl Turns {
-    fn new(args: &CampaignArgs) -> Turns {
+impl Schedule {
+    fn new(args: &CampaignArgs) -> Schedule {
         let pairs = Workload::ALL.into_iter().flat_map(|workload| {
             let kinds = args.faults.kinds.iter().filter(|kind| args.has(**kind));
             kinds.map(move |kind| ((workload, *kind), Duration::ZERO))
         });
-        Turns(pairs.collect())
+        Schedule(pairs.collect())
     }
 
     /// Plans a run from the pairs that have had the least time.
     fn next(&mut self, args: &CampaignArgs) -> Plan {
-        let mut pairs: Vec<(Workload, Kind)> = self.0.keys().copied().collect();
+        let mut pairs: Vec<(Workload, FaultKind)> = self.0.keys().copied().collect();
         pairs.shuffle(&mut rand::rng());
         pairs.sort_by_key(|pair| self.0[pair].as_secs());
         let (workload, first) = pairs[0];
         let network = match first {
-            Kind::Loss => Network::Namespaces,
+            FaultKind::Loss => Network::Namespaces,
             _ => Network::Proxies,
         };
-        let of_run = pairs.iter().filter(|(of, kind)| *of == workload && kind.is_of(network));
-        let faults: Vec<Kind> = of_run.map(|(_, kind)| *kind).take(FAULTS).collect();
+        let of_run =
+            pairs.iter().filter(|(of, kind)| *of == workload && kind.is_supported_by(network));
+        let faults: Vec<FaultKind> = of_run.map(|(_, kind)| *kind).take(FAULTS).collect();
         for kind in &faults {
             // Charge the time now, so that concurrent clusters choose different pairs.
             let time = self.0.get_mut(&(workload, *kind)).expect("it is one of the pairs");
@@ -84,10 +85,10 @@ impl Turns {
         }
         let mut random = rand::rng();
         let mut one_of = |number: u64| random.random_range(0..number) == 0;
-        let large = faults.contains(&Kind::PartitionRing) || one_of(ODD);
+        let large = faults.contains(&FaultKind::PartitionRing) || one_of(ODD);
         let (at_rate, many) = (one_of(ODD), one_of(2));
         // An older release may not sustain a heavy load.
-        let old = faults.contains(&Kind::Upgrade);
+        let old = faults.contains(&FaultKind::Upgrade);
         let plan = Plan::new(workload, faults, random.random_range(0..1_000_000));
         let (drawn, timeout) = ((many && !old).then_some(MANY_PROCESSES), plan.timeout);
         let plan = match args.processes.or(drawn) {
@@ -108,10 +109,10 @@ impl Turns {
 
 impl Campaign {
     /// Executes runs one after another until the deadline.
-    async fn work(self: Arc<Self>) -> Result<Verdict, Fatal> {
+    async fn run_until_deadline(self: Arc<Self>) -> Result<Verdict, Fatal> {
         let mut worst = Verdict::Valid;
         while Instant::now() < self.until {
-            let plan = self.turns.lock().next(&self.args);
+            let plan = self.schedule.lock().next(&self.args);
             worst = worst.max(self.one(&plan).await?);
         }
         Ok(worst)
@@ -123,19 +124,19 @@ impl Campaign {
         eprintln!("{}", plan.command());
         // The progress of concurrent clusters would interleave.
         let progress = if args.clusters == 1 { Progress::new() } else { Progress::quiet() };
-        let outcome = carry_out(plan, &directory, &progress).await;
+        let outcome = execute(plan, &directory, &progress).await;
         progress.finish();
         let outcome =
-            outcome.map_err(Fatal::machine(format!("cannot write {}", directory.display())))?;
+            outcome.map_err(Fatal::io(format!("cannot write {}", directory.display())))?;
         self.episodes.lock().extend_from_slice(&outcome.episodes);
         let verdict = outcome.report.verdict;
         if verdict == Verdict::Valid {
             println!("{}\n{}", plan.command(), outcome.report);
             // Histories are large, so only those of failed runs are kept.
             let removed = std::fs::remove_dir_all(&directory);
-            removed.map_err(Fatal::machine(format!("cannot remove {}", directory.display())))?;
+            removed.map_err(Fatal::io(format!("cannot remove {}", directory.display())))?;
         } else {
-            summary::tell(plan, &outcome, &directory)?;
+            summary::print_outcome(plan, &outcome, &directory)?;
         }
         Ok(verdict)
     }

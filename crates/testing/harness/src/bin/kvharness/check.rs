@@ -11,8 +11,7 @@ use super::Fatal;
 use super::args::{CheckArgs, Export};
 
 fn open(path: &Path) -> Result<BufReader<File>, Fatal> {
-    let file =
-        File::open(path).map_err(Fatal::machine(format!("cannot read {}", path.display())))?;
+    let file = File::open(path).map_err(Fatal::io(format!("cannot read {}", path.display())))?;
     Ok(BufReader::new(file))
 }
 
@@ -27,7 +26,7 @@ pub(crate) fn run(args: &CheckArgs) -> Result<Verdict, Fatal> {
         eprintln!("{} resolves {settled} unknown outcomes", path.display());
     }
     let mut out = BufWriter::new(std::io::stdout().lock());
-    let printed = Fatal::machine("cannot print");
+    let printed = Fatal::io("cannot print");
     if let Some(export) = args.export {
         let exported = match export {
             Export::Porcupine => porcupine(&history, &mut out),

@@ -13,10 +13,10 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 use quorate_checker::Verdict;
-use quorate_harness::faults::Kind;
+use quorate_harness::faults::FaultKind;
 use quorate_harness::{binaries, namespaces};
 
-use args::{Args, Command, Joined};
+use args::{Args, Command, NetworkArg};
 
 /// An error that ends a command without a verdict.
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +26,7 @@ enum Fatal {
     Usage(String),
     /// A local I/O operation failed.
     #[error("{what}: {error}")]
-    Machine {
+    Io {
         /// The failed action, phrased as "cannot …".
         what: String,
         /// The cause.
@@ -36,9 +36,9 @@ enum Fatal {
 
 impl Fatal {
     /// Returns a function for `map_err` that adds context to an I/O error.
-    fn machine(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Fatal {
+    fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Fatal {
         let what = what.into();
-        move |error| Fatal::Machine { what, error }
+        move |error| Fatal::Io { what, error }
     }
 }
 
@@ -70,7 +70,7 @@ fn start(args: Args) -> Result<Verdict, Fatal> {
         binaries::use_directory(&beside.unwrap_or_default()).map_err(Fatal::Usage)?;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(Fatal::machine("cannot start the runtime"))?;
+    let runtime = runtime.map_err(Fatal::io("cannot start the runtime"))?;
     runtime.block_on(async {
         tokio::select! {
             verdict = command(args.command) => verdict,
@@ -83,8 +83,8 @@ fn start(args: Args) -> Result<Verdict, Fatal> {
 /// Moves this process into a private network namespace if the command needs one.
 fn enter_network(command: &Command) -> Result<(), Fatal> {
     let needs_it = match command {
-        Command::Run(args) => args.network == Joined::Namespaces,
-        Command::Campaign(args) => args.faults.kinds.contains(&Kind::Loss),
+        Command::Run(args) => args.network == NetworkArg::Namespaces,
+        Command::Campaign(args) => args.faults.kinds.contains(&FaultKind::Loss),
         _ => false,
     };
     if !needs_it || namespaces::entered() {

@@ -25,7 +25,7 @@ pub(crate) async fn run(args: &ProveArgs) -> Result<Verdict, Fatal> {
     let mut proofs = stream::iter(proofs).buffer_unordered(args.clusters as usize);
     while let Some((number, case, proof)) = proofs.next().await {
         let faults: Vec<&str> = case.faults.iter().map(|kind| kind.name()).collect();
-        let proof = proof.map_err(Fatal::machine("cannot write a history"))?;
+        let proof = proof.map_err(Fatal::io("cannot write a history"))?;
         let (by, seconds) = match proof {
             Ok(Caught { anomalies, seed, seconds }) => {
                 let named = anomalies.into_iter().filter(|anomaly| case.by.contains(anomaly));

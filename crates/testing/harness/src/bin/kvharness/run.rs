@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use quorate_checker::Verdict;
-use quorate_harness::faults::Kind;
+use quorate_harness::faults::FaultKind;
 use quorate_harness::progress::Progress;
-use quorate_harness::run::{Outcome, Plan, run as carry_out};
+use quorate_harness::run::{Outcome, Plan, run as execute};
 use quorate_harness::workload::Workload;
 
 use super::args::RunArgs;
@@ -16,31 +16,33 @@ pub(crate) async fn run(args: &RunArgs) -> Result<Verdict, Fatal> {
     let directory = summary::directory(args.out.as_ref())?;
     eprintln!("{}", plan.command());
     let progress = Progress::new();
-    let outcome = carry_out(&plan, &directory, &progress).await;
+    let outcome = execute(&plan, &directory, &progress).await;
     progress.finish();
-    let outcome =
-        outcome.map_err(Fatal::machine(format!("cannot write {}", directory.display())))?;
-    summary::tell(&plan, &outcome, &directory)?;
+    let outcome = outcome.map_err(Fatal::io(format!("cannot write {}", directory.display())))?;
+    summary::print_outcome(&plan, &outcome, &directory)?;
     Ok(outcome.report.verdict)
 }
 
 /// The faults of the demo, each with its narration.
-const SCENES: [(Kind, &str); 6] = [
+const SCENES: [(FaultKind, &str); 6] = [
     (
-        Kind::KillLeader,
+        FaultKind::KillLeader,
         "A leader dies. The others elect a new one, and nothing that was acknowledged is lost.",
     ),
     (
-        Kind::PartitionHalves,
+        FaultKind::PartitionHalves,
         "The network breaks in two. Only the side with a majority takes writes.",
     ),
     (
-        Kind::Pause,
+        FaultKind::Pause,
         "A node is paused and resumes with outdated state. It must not act as the leader.",
     ),
-    (Kind::Restart, "Every node is restarted, one after the other. Clients should not notice."),
-    (Kind::Clock, "Clocks jump. Elections do not depend on them."),
-    (Kind::KillAll, "The power fails everywhere. What was acknowledged is on the disks."),
+    (
+        FaultKind::Restart,
+        "Every node is restarted, one after the other. Clients should not notice.",
+    ),
+    (FaultKind::Clock, "Clocks jump. Elections do not depend on them."),
+    (FaultKind::KillAll, "The power fails everywhere. What was acknowledged is on the disks."),
 ];
 
 pub(crate) async fn demo() -> Result<Verdict, Fatal> {
@@ -53,16 +55,15 @@ pub(crate) async fn demo() -> Result<Verdict, Fatal> {
     let faults = SCENES.map(|(kind, _)| kind).to_vec();
     let plan = Plan { time: Duration::from_secs(75), ..Plan::new(Workload::Register, faults, 1) };
     let progress = Progress::new().narrated(&SCENES);
-    let outcome = carry_out(&plan, &directory, &progress).await;
+    let outcome = execute(&plan, &directory, &progress).await;
     progress.finish();
-    let outcome =
-        outcome.map_err(Fatal::machine(format!("cannot write {}", directory.display())))?;
+    let outcome = outcome.map_err(Fatal::io(format!("cannot write {}", directory.display())))?;
     let Outcome { report, .. } = &outcome;
     eprintln!(
         "\nChecking linearizability: is there one order of all {} operations \
          that explains what each client saw?\n",
         report.counts.answered
     );
-    summary::tell(&plan, &outcome, &directory)?;
+    summary::print_outcome(&plan, &outcome, &directory)?;
     Ok(report.verdict)
 }

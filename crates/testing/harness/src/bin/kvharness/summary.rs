@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use comfy_table::{CellAlignment, Table, presets};
-use quorate_checker::page::html;
+use quorate_checker::html::write_report;
 use quorate_checker::{History, Report, Verdict};
-use quorate_harness::faults::Kind;
+use quorate_harness::faults::FaultKind;
 use quorate_harness::run::{Episode, Outcome, Plan};
 
 use super::Fatal;
@@ -20,23 +20,23 @@ pub(crate) fn page(path: &Path, history: &History, report: &Report) -> Result<()
     let mut facts = vec![("workload", history.header.workload.as_str())];
     facts.extend(about.iter().map(|(name, what)| (name.as_str(), what.as_str())));
     let file = File::create(path).map(BufWriter::new);
-    let written = file.and_then(|out| html(history, report, &facts, out));
-    written.map_err(Fatal::machine(format!("cannot write {}", path.display())))
+    let written = file.and_then(|out| write_report(history, report, &facts, out));
+    written.map_err(Fatal::io(format!("cannot write {}", path.display())))
 }
 
 /// Creates the output directory.
 pub(crate) fn directory(given: Option<&PathBuf>) -> Result<PathBuf, Fatal> {
     if let Some(path) = given {
         let made = std::fs::create_dir_all(path);
-        made.map_err(Fatal::machine(format!("cannot create {}", path.display())))?;
+        made.map_err(Fatal::io(format!("cannot create {}", path.display())))?;
         return Ok(path.clone());
     }
     let made = tempfile::Builder::new().prefix("kvharness-").tempdir();
-    Ok(made.map_err(Fatal::machine("cannot create a temporary directory"))?.keep())
+    Ok(made.map_err(Fatal::io("cannot create a temporary directory"))?.keep())
 }
 
 /// Prints the result of a run and writes its HTML report.
-pub(crate) fn tell(plan: &Plan, outcome: &Outcome, directory: &Path) -> Result<(), Fatal> {
+pub(crate) fn print_outcome(plan: &Plan, outcome: &Outcome, directory: &Path) -> Result<(), Fatal> {
     let page_path = directory.join("report.html");
     page(&page_path, &outcome.history, &outcome.report)?;
     if !outcome.episodes.is_empty() {
@@ -61,7 +61,7 @@ fn median_and_longest(mut times: Vec<Duration>) -> (String, String) {
 
 /// Builds a table with one row per fault kind.
 pub(crate) fn table(episodes: &[Episode]) -> Table {
-    let mut kinds: BTreeMap<Kind, Vec<&Episode>> = BTreeMap::new();
+    let mut kinds: BTreeMap<FaultKind, Vec<&Episode>> = BTreeMap::new();
     episodes.iter().for_each(|episode| kinds.entry(episode.kind).or_default().push(episode));
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header([
@@ -78,12 +78,12 @@ pub(crate) fn table(episodes: &[Episode]) -> Table {
         let of = |time: fn(&Episode) -> Duration| {
             median_and_longest(hits.iter().map(|episode| time(episode)).collect())
         };
-        let (silence, longest) = of(|episode| episode.silence);
+        let (outage, longest) = of(|episode| episode.outage);
         table.add_row([
             kind.to_string(),
             hits.len().to_string(),
             (episodes.len() - hits.len()).to_string(),
-            silence,
+            outage,
             longest,
             of(|episode| episode.open).1,
             of(|episode| episode.served).1,

@@ -79,7 +79,7 @@ pub struct Part {
 /// The response to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Answer {
+pub struct Response {
     /// Whether all conditions held, and the writes were applied.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
     pub applied: bool,
@@ -105,9 +105,9 @@ fn is_false(flag: &bool) -> bool {
     !flag
 }
 
-impl Default for Answer {
-    fn default() -> Answer {
-        Answer { applied: true, replayed: false, more: false, parts: Vec::new() }
+impl Default for Response {
+    fn default() -> Response {
+        Response { applied: true, replayed: false, more: false, parts: Vec::new() }
     }
 }
 
@@ -119,17 +119,17 @@ impl Part {
     }
 }
 
-impl Answer {
+impl Response {
     /// Creates a response with one part.
     #[must_use]
-    pub fn new(receipt: Option<Receipt>, rows: Vec<Row>) -> Answer {
-        Answer { parts: vec![Part { receipt, rows }], ..Answer::default() }
+    pub fn new(receipt: Option<Receipt>, rows: Vec<Row>) -> Response {
+        Response { parts: vec![Part { receipt, rows }], ..Response::default() }
     }
 
     /// Marks the response as a failed condition. Its rows then show the existing state.
     #[must_use]
-    pub fn refused(self) -> Answer {
-        Answer { applied: false, ..self }
+    pub fn refused(self) -> Response {
+        Response { applied: false, ..self }
     }
 
     /// All rows.
@@ -151,7 +151,7 @@ impl fmt::Display for Row {
     }
 }
 
-impl fmt::Display for Answer {
+impl fmt::Display for Response {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         /// A scan page may have a thousand rows.
         const SHOWN: usize = 8;

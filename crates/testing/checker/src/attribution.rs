@@ -5,17 +5,17 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use crate::answer::Part;
-use crate::entries::{Entry, Identity, Log, Place, identity};
+use crate::entries::{Entry, EntryId, Log, WriteId, write_id};
 use crate::operation::{Decision, NEVER, Operation, Outcome};
 use crate::request::{Action, Expect, Step};
+use crate::response::Part;
 use crate::value::{Content, Value};
 
 /// The signature of a single-step entry: shard, key hash, action, and whether it is conditional.
-type Kind<'a> = (u64, &'a str, &'a str, bool);
+type Signature<'a> = (u64, &'a str, &'a str, bool);
 
 /// Matches operations with log entries.
-pub(crate) struct Owners<'a> {
+pub(crate) struct EntryMatcher<'a> {
     operations: &'a [Operation],
     log: &'a Log,
     /// Each key's newest shard. The logs of split or merged shards no longer exist.
@@ -27,18 +27,18 @@ pub(crate) struct Owners<'a> {
     /// Each shard's highest observed index over time.
     seen: HashMap<u64, Vec<(u64, u64)>>,
     /// Sessionless entries not attributed to any operation.
-    free: BTreeMap<Kind<'a>, Vec<&'a Entry>>,
+    unattributed: BTreeMap<Signature<'a>, Vec<&'a Entry>>,
 }
 
 /// Returns the entries of an acknowledged write. For a replayed response the row's revision
 /// identifies the entry, because the receipt belongs to the retry.
-pub(crate) fn places(operation: &Operation) -> Vec<Place> {
+pub(crate) fn entry_ids(operation: &Operation) -> Vec<EntryId> {
     let Some(answer) = operation.answer().filter(|_| operation.writes()) else { return Vec::new() };
     let written = |key: &str| {
         let steps = &operation.request.steps;
         answer.applied && steps.iter().any(|step| step.key == key && step.action != Action::Get)
     };
-    let place = |part: &Part| {
+    let entry_id = |part: &Part| {
         let receipt = part.receipt?;
         if !answer.replayed {
             return Some((receipt.shard, receipt.index));
@@ -46,7 +46,7 @@ pub(crate) fn places(operation: &Operation) -> Vec<Place> {
         let row = part.rows.iter().find(|row| written(&row.key))?;
         Some((receipt.shard, row.revision.filter(|revision| *revision > 0)?))
     };
-    answer.parts.iter().filter_map(place).collect()
+    answer.parts.iter().filter_map(entry_id).collect()
 }
 
 /// Returns an action's name in the log, if it has a command of its own.
@@ -59,26 +59,28 @@ fn name(action: Action) -> Option<&'static str> {
     }
 }
 
-impl<'a> Owners<'a> {
-    pub(crate) fn of(operations: &'a [Operation], log: &'a Log) -> Owners<'a> {
+impl<'a> EntryMatcher<'a> {
+    pub(crate) fn of(operations: &'a [Operation], log: &'a Log) -> EntryMatcher<'a> {
         let (shards, names, shown, seen) = Default::default();
-        let free = BTreeMap::new();
-        let mut owners = Owners { operations, log, shards, names, shown, seen, free };
-        operations.iter().for_each(|operation| owners.look(operation));
-        let shown = owners.open().filter_map(|(_, operation)| owners.place_shown(operation));
-        let mut owned: HashSet<Place> = shown.collect();
+        let unattributed = BTreeMap::new();
+        let mut matcher =
+            EntryMatcher { operations, log, shards, names, shown, seen, unattributed };
+        operations.iter().for_each(|operation| matcher.observe(operation));
+        let shown =
+            matcher.indeterminate().filter_map(|(_, operation)| matcher.observed_entry(operation));
+        let mut owned: HashSet<EntryId> = shown.collect();
         for operation in operations {
-            for place in places(operation) {
-                owned.insert(place);
-                let entry = log.entries.get(&place);
+            for entry_id in entry_ids(operation) {
+                owned.insert(entry_id);
+                let entry = log.entries.get(&entry_id);
                 if let ([step], Some([name])) =
                     (&operation.request.steps[..], entry.map(|entry| &entry.key_hashes[..]))
                 {
-                    owners.names.entry(&step.key).or_insert(name);
+                    matcher.names.entry(&step.key).or_insert(name);
                 }
             }
         }
-        for seen in owners.seen.values_mut() {
+        for seen in matcher.seen.values_mut() {
             seen.sort_unstable();
             let mut highest = 0;
             for (_, index) in seen {
@@ -89,18 +91,18 @@ impl<'a> Owners<'a> {
         let others = log
             .entries
             .iter()
-            .filter(|(place, entry)| entry.identity().is_none() && !owned.contains(place));
-        for (place, entry) in others {
+            .filter(|(entry_id, entry)| entry.write_id().is_none() && !owned.contains(entry_id));
+        for (entry_id, entry) in others {
             if let (Some(action), [key]) = (&entry.operation, &entry.key_hashes[..]) {
-                let kind = (place.0, &key[..], &action[..], entry.conditional);
-                owners.free.entry(kind).or_default().push(entry);
+                let signature = (entry_id.0, &key[..], &action[..], entry.conditional);
+                matcher.unattributed.entry(signature).or_default().push(entry);
             }
         }
-        owners
+        matcher
     }
 
     /// Records the shards, values and indexes that an operation observed.
-    fn look(&mut self, operation: &'a Operation) {
+    fn observe(&mut self, operation: &'a Operation) {
         for step in &operation.request.steps {
             if let Some(Expect::Value(value)) = step.expect {
                 self.shown.entry((&step.key, value)).or_default();
@@ -131,7 +133,7 @@ impl<'a> Owners<'a> {
     }
 
     /// Whether the log covers every index at which the operation could have had a visible effect.
-    fn would_be_there(&self, operation: &Operation) -> bool {
+    fn log_covers(&self, operation: &Operation) -> bool {
         let writes = operation.request.steps.iter().filter(|step| step.action != Action::Get);
         let mut shards = writes.map(|step| self.shards.get(&step.key[..]));
         shards.all(|shard| {
@@ -144,48 +146,49 @@ impl<'a> Owners<'a> {
 
     /// Resolves indeterminate writes. Returns the outcomes by operation index.
     pub(crate) fn decisions(&self) -> Vec<(usize, Decision)> {
-        let mut decisions = self.by_identity();
-        let alike = self.without_identity();
-        decisions.extend(alike.iter().flat_map(|(kind, numbers)| self.share(kind, numbers)));
+        let mut decisions = self.by_write_id();
+        let alike = self.without_write_id();
+        decisions
+            .extend(alike.iter().flat_map(|(signature, numbers)| self.assign(signature, numbers)));
         decisions.retain(|(number, _)| self.operations[*number].decision.is_none());
         decisions
     }
 
     /// Returns the indeterminate writes.
-    fn open(&self) -> impl Iterator<Item = (usize, &'a Operation)> {
+    fn indeterminate(&self) -> impl Iterator<Item = (usize, &'a Operation)> {
         let all = self.operations.iter().enumerate();
         all.filter(|(_, one)| matches!(one.outcome, Outcome::Info(_)) && one.writes())
     }
 
     /// Resolves the writes that have a write id.
-    fn by_identity(&self) -> Vec<(usize, Decision)> {
-        let mut remembered: HashMap<Identity, Option<Decision>> = HashMap::new();
+    fn by_write_id(&self) -> Vec<(usize, Decision)> {
+        let mut remembered: HashMap<WriteId, Option<Decision>> = HashMap::new();
         for entry in self.log.entries.values() {
-            if let Some(identity) = entry.identity() {
-                let decision = remembered.entry(identity).or_default();
+            if let Some(write_id) = entry.write_id() {
+                let decision = remembered.entry(write_id).or_default();
                 *decision = decision.or(entry.decision());
             }
         }
         let decision = |(number, operation): (usize, &Operation)| {
-            let identity = operation.write.as_deref().and_then(identity)?;
-            let decision = match remembered.get(&identity) {
+            let write_id = operation.write.as_deref().and_then(write_id)?;
+            let decision = match remembered.get(&write_id) {
                 Some(decision) => *decision,
-                None => self.would_be_there(operation).then_some(Decision::NotApplied),
+                None => self.log_covers(operation).then_some(Decision::NotApplied),
             };
             Some((number, decision?))
         };
-        self.open().filter_map(decision).collect()
+        self.indeterminate().filter_map(decision).collect()
     }
 
     /// Groups the unobserved indeterminate writes without an id by signature.
-    fn without_identity(&self) -> BTreeMap<Kind<'a>, Vec<usize>> {
-        let mut alike: BTreeMap<Kind, Vec<usize>> = BTreeMap::new();
-        for (number, operation) in self.open().filter(|(_, one)| one.write.is_none()) {
+    fn without_write_id(&self) -> BTreeMap<Signature<'a>, Vec<usize>> {
+        let mut alike: BTreeMap<Signature, Vec<usize>> = BTreeMap::new();
+        for (number, operation) in self.indeterminate().filter(|(_, one)| one.write.is_none()) {
             if let [step] = &operation.request.steps[..]
-                && let Some(kind) = self.kind(step)
-                && self.place_shown(operation).is_none()
+                && let Some(signature) = self.signature(step)
+                && self.observed_entry(operation).is_none()
             {
-                alike.entry(kind).or_default().push(number);
+                alike.entry(signature).or_default().push(number);
             }
         }
         alike
@@ -197,7 +200,7 @@ impl<'a> Owners<'a> {
     }
 
     /// Returns the entry of an indeterminate put whose value was observed.
-    fn place_shown(&self, operation: &Operation) -> Option<Place> {
+    fn observed_entry(&self, operation: &Operation) -> Option<EntryId> {
         let [Step { key, action: Action::Put(value), .. }] = &operation.request.steps[..] else {
             return None;
         };
@@ -215,20 +218,20 @@ impl<'a> Owners<'a> {
             && (one.action == other.action || is_unseen(one) && is_unseen(other))
     }
 
-    fn kind(&self, step: &Step) -> Option<Kind<'a>> {
+    fn signature(&self, step: &Step) -> Option<Signature<'a>> {
         let (shard, key) = (self.shards.get(&step.key[..])?, self.names.get(&step.key[..])?);
         Some((*shard, key, name(step.action)?, step.expect.is_some()))
     }
 
     /// Returns the entries that no operation explains: duplicates, or writes reported as failed.
     pub(crate) fn unexplained(&self) -> Vec<&'a Entry> {
-        let alike = self.without_identity();
+        let alike = self.without_write_id();
         let names: HashSet<&str> = self.names.values().copied().collect();
-        let of_clients = self.free.iter().filter(|((_, key, ..), _)| names.contains(key));
-        let unexplained = of_clients.flat_map(|(kind, free)| {
+        let of_clients = self.unattributed.iter().filter(|((_, key, ..), _)| names.contains(key));
+        let unexplained = of_clients.flat_map(|(signature, unattributed)| {
             // A conditional entry may have had no effect.
-            let certain = free.iter().filter(|_| !kind.3);
-            certain.skip(alike.get(kind).map_or(0, Vec::len)).copied()
+            let certain = unattributed.iter().filter(|_| !signature.3);
+            certain.skip(alike.get(signature).map_or(0, Vec::len)).copied()
         });
         unexplained.collect()
     }
@@ -237,25 +240,29 @@ impl<'a> Owners<'a> {
     ///
     /// If the candidates are indistinguishable, each entry goes to the one invoked first, which
     /// constrains the linearization least. A candidate without an entry was not applied.
-    fn share(&self, kind: &Kind, numbers: &[usize]) -> Vec<(usize, Decision)> {
+    fn assign(&self, signature: &Signature, numbers: &[usize]) -> Vec<(usize, Decision)> {
         let of = |number: usize| &self.operations[number];
-        let free = self.free.get(kind).map_or(&[][..], |free| free);
+        let unattributed =
+            self.unattributed.get(signature).map_or(&[][..], |unattributed| unattributed);
         // An operation without a recorded completion may have had a session.
         let certain = numbers.iter().filter(|number| {
             let operation = of(**number);
-            operation.ended != NEVER && self.would_be_there(operation)
+            operation.ended != NEVER && self.log_covers(operation)
         });
         let certain: Vec<usize> = certain.copied().collect();
         let step = |number: usize| &of(number).request.steps[0];
         let are_alike = certain.iter().all(|one| self.are_alike(step(*one), step(certain[0])));
         // A delete without a condition or session cannot be rejected.
-        let is_removal = kind.2 == "delete" && !kind.3;
-        let mut left = free.iter();
+        let is_removal = signature.2 == "delete" && !signature.3;
+        let mut left = unattributed.iter();
         let decisions = certain.iter().filter_map(|number| {
-            let floor = self.floor(kind.0, of(*number));
+            let floor = self.floor(signature.0, of(*number));
             let comes_later = |entry: &&&Entry| entry.index > floor;
-            let entry =
-                if are_alike { left.find(comes_later) } else { free.iter().find(comes_later) };
+            let entry = if are_alike {
+                left.find(comes_later)
+            } else {
+                unattributed.iter().find(comes_later)
+            };
             match entry {
                 None => Some((*number, Decision::NotApplied)),
                 Some(entry) if are_alike && is_removal => {

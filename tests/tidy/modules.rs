@@ -137,8 +137,8 @@ impl Modules {
                 continue;
             }
             // The item is declared or re-exported by this module.
-            let handed_on = self.exports.get(&at).and_then(|names| names.get(part));
-            return match handed_on.filter(|_| depth < 8) {
+            let reexport = self.exports.get(&at).and_then(|names| names.get(part));
+            return match reexport.filter(|_| depth < 8) {
                 Some(target) => self.resolve(&at, target, depth + 1).or(Some(at)),
                 None => Some(at),
             };
@@ -180,7 +180,7 @@ fn text(source: &Source) -> String {
 }
 
 /// Returns the nodes that are on a cycle.
-fn in_circles(uses: &BTreeMap<String, BTreeSet<String>>) -> BTreeSet<String> {
+fn on_cycles(uses: &BTreeMap<String, BTreeSet<String>>) -> BTreeSet<String> {
     let reaches_itself = |start: &String| {
         let mut seen = BTreeSet::new();
         let mut queue: Vec<&String> = uses.get(start).into_iter().flatten().collect();
@@ -198,34 +198,34 @@ fn in_circles(uses: &BTreeMap<String, BTreeSet<String>>) -> BTreeSet<String> {
 }
 
 #[test]
-fn no_module_uses_one_that_uses_it() {
-    let mut circles = Vec::new();
+fn modules_have_no_cycles() {
+    let mut cycles = Vec::new();
     for member in members(&manifest("Cargo.toml")) {
         if member == "tests" {
             continue;
         }
         for (level, uses) in Modules::of(&member).siblings() {
-            let circle = in_circles(&uses);
-            if circle.is_empty() {
+            let cycle = on_cycles(&uses);
+            if cycle.is_empty() {
                 continue;
             }
             let place = format!("{member} {}", level.join("::"));
-            let arrows: Vec<String> = circle
+            let arrows: Vec<String> = cycle
                 .iter()
                 .map(|name| {
-                    let to: Vec<_> = uses[name].intersection(&circle).cloned().collect();
+                    let to: Vec<_> = uses[name].intersection(&cycle).cloned().collect();
                     format!("{name} → {}", to.join(" "))
                 })
                 .collect();
-            circles.push(format!("{place}: {}", arrows.join(", ")));
+            cycles.push(format!("{place}: {}", arrows.join(", ")));
         }
     }
-    assert_none("no circle of modules", &circles);
+    assert_none("modules have no cycles", &cycles);
 }
 
 /// A crate above the limit should be split.
 #[test]
-fn no_crate_is_larger_than_one_boundary() {
+fn crates_stay_within_the_size_limit() {
     const LINES_MAX: usize = 12_000;
     let mut large = Vec::new();
     for member in members(&manifest("Cargo.toml")).iter().filter(|member| *member != "tests") {
@@ -240,7 +240,7 @@ fn no_crate_is_larger_than_one_boundary() {
 }
 
 #[test]
-fn the_search_for_circles_finds_circles() {
+fn cycles_are_detected() {
     let code = |text: &str| text.to_owned();
     let path = |text: &str| text.split("::").map(str::to_owned).collect::<Path>();
     let mut modules = Modules {
@@ -260,7 +260,7 @@ fn the_search_for_circles_finds_circles() {
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
     assert_eq!(uses(&modules)["a"], names(&["b"]));
     assert_eq!(uses(&modules)["b"], names(&["c"]));
-    assert!(in_circles(&uses(&modules)).is_empty());
+    assert!(on_cycles(&uses(&modules)).is_empty());
     modules.code.insert(path("c"), code("fn f() -> crate::a::A {}\n"));
-    assert_eq!(in_circles(&uses(&modules)), names(&["a", "b", "c"]));
+    assert_eq!(on_cycles(&uses(&modules)), names(&["a", "b", "c"]));
 }

@@ -1,18 +1,18 @@
 //! Tests that the HTML report is complete, escaped and bounded in size.
 
-use super::html;
-use crate::answer::{Answer, Row};
+use super::write_report;
 use crate::event::{Event, Fault, FaultState, Header};
 use crate::history::History;
 use crate::report::{Counts, Finding, Report, Verdict};
 use crate::request::{Action, Step};
+use crate::response::{Response, Row};
 
 const MS: u64 = 1_000_000;
 
 /// An operation of one process from one moment to another, in milliseconds.
 fn put(process: u64, (from, to): (u64, u64), key: &str) -> [Event; 2] {
     let request = Step::put(key, from as i64).into();
-    let answer = Answer::new(None, vec![Row::at(key, from)]);
+    let answer = Response::new(None, vec![Row::at(key, from)]);
     let ok = Event::Ok { at: to * MS, process, answer, write: None };
     [Event::Invoke { at: from * MS, process, request }, ok]
 }
@@ -33,7 +33,7 @@ fn report(history: &History, findings: Vec<Finding>, undecided: &[&str]) -> Repo
 
 fn page(history: &History, report: &Report, facts: &[(&str, &str)]) -> String {
     let mut out = Vec::new();
-    html(history, report, facts, &mut out).expect("memory takes it");
+    write_report(history, report, facts, &mut out).expect("memory takes it");
     String::from_utf8(out).expect("text")
 }
 
@@ -140,7 +140,7 @@ fn a_page_stays_small() {
         events.push(match number % 3 {
             0 => {
                 let list: Vec<i64> = (0..100).collect();
-                let answer = Answer::new(None, vec![Row::value("a long key", 1, list)]);
+                let answer = Response::new(None, vec![Row::value("a long key", 1, list)]);
                 Event::Ok { at, process, answer, write: None }
             }
             1 => Event::Fail { at, process, reason },

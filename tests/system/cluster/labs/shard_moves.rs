@@ -102,7 +102,7 @@ async fn join_and_leave(count: usize, clerks: u64, links: Link, fate: Fate) {
     }
     strike(&mut cluster, fate, links).await;
     for id in new {
-        assert_eq!(block_in_place(|| cluster.wait_end_within(id, TIMEOUT)), Exit::Code(0));
+        assert_eq!(block_in_place(|| cluster.wait_exit_within(id, TIMEOUT)), Exit::Code(0));
         cluster.forget(id);
     }
     set_all(&cluster, Link::Open);
@@ -189,13 +189,13 @@ async fn test_progress_shutdown() {
 #[ignore = "full tier"]
 async fn test_progress_join() {
     let cluster = start_and_join().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let key = key_in(shards_of(&cluster, 1).await[0], SHARDS, "stays");
     kvctl(&cluster, "node decommission 4 --no-wait", 0);
     until_async("node 4 has left", TIMEOUT, || async {
         let get = quorate_proto::v1::GetRequest { key: key.clone().into(), ..Default::default() };
         cluster.kv(1).get(get).await.expect("a read without retries");
-        cluster.has_ended(4).then_some(())
+        cluster.has_exited(4).then_some(())
     })
     .await;
 }
@@ -206,7 +206,7 @@ async fn test_progress_join() {
 #[ignore = "full tier"]
 async fn test_join_leave() {
     let mut cluster = start_and_join().await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     let (unaffected, arrive) = (shards_of(&cluster, 1).await, shards_of(&cluster, 3).await);
     cluster.kill(4);
     kvctl(&cluster, "node decommission 4 --no-wait", 0);

@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 
 use super::{Certificates, Cluster};
 use crate::binaries;
-use crate::clients::{CALL, config};
+use crate::clients::{RPC_TIMEOUT, config};
 
 impl Cluster {
     /// The client addresses of all nodes, separated by commas.
@@ -23,22 +23,22 @@ impl Cluster {
     /// The client address of one node.
     #[must_use]
     pub fn endpoint(&self, id: u64) -> String {
-        let place = &self.node(id).place;
-        place.direct(&place.client)
+        let ports = &self.node(id).ports;
+        ports.direct(&ports.client)
     }
 
     /// The client address that is subject to network faults, unlike [`Cluster::endpoint`].
     #[must_use]
     pub fn linked_endpoint(&self, id: u64) -> String {
-        let place = &self.node(id).place;
-        place.linked(&place.advertised_client)
+        let ports = &self.node(id).ports;
+        ports.linked(&ports.advertised_client)
     }
 
     /// The address of a node's metrics listener.
     #[must_use]
     pub fn metrics_address(&self, id: u64) -> String {
-        let place = &self.node(id).place;
-        place.direct(&place.metrics)
+        let ports = &self.node(id).ports;
+        ports.direct(&ports.metrics)
     }
 
     /// A client that knows all nodes.
@@ -96,7 +96,7 @@ impl Cluster {
     pub fn page(&self, id: u64, path: &str) -> (u16, String) {
         let address: SocketAddr = self.metrics_address(id).parse().expect("an address");
         let mut stream = TcpStream::connect(address).expect("the metrics listener is there");
-        stream.set_read_timeout(Some(CALL)).expect("a time limit can be set");
+        stream.set_read_timeout(Some(RPC_TIMEOUT)).expect("a time limit can be set");
         let request =
             format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).expect("the listener takes a request");

@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 use std::ops::Bound;
 
+use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::operation::Operation;
 use crate::request::Scan;
-use crate::view::{Key, View};
 
 /// A scan page that received a response.
 pub(super) struct Page<'h> {
@@ -20,7 +20,7 @@ pub(super) struct Page<'h> {
 }
 
 /// Returns all pages of a history in invocation order.
-pub(super) fn pages<'h>(view: &View<'h>) -> Vec<Page<'h>> {
+pub(super) fn pages<'h>(view: &IndexedHistory<'h>) -> Vec<Page<'h>> {
     let operations = view.history.operations.iter().enumerate();
     let pages = operations.filter_map(|(number, operation)| {
         let (scan, answer) = (operation.request.scan.as_ref()?, operation.answer()?);
@@ -36,8 +36,8 @@ impl<'h> Page<'h> {
     /// Returns the known keys in the page's range that it did not return.
     pub(super) fn without<'v>(
         &'v self,
-        view: &'v View<'h>,
-    ) -> impl Iterator<Item = (&'h str, &'v Key<'h>)> {
+        view: &'v IndexedHistory<'h>,
+    ) -> impl Iterator<Item = (&'h str, &'v KeyHistory<'h>)> {
         let from = match &self.scan.after {
             Some(after) => Bound::Excluded(after.as_str()),
             None => Bound::Included(self.scan.prefix.as_str()),

@@ -16,10 +16,12 @@ use quorate_client::TlsFiles;
 use tokio::task::JoinHandle;
 use tokio::time::Interval;
 
-use crate::clients::{End, Native, Plain, Sender, Way, channels, config, native};
+use crate::clients::{
+    ClientKind, Completion, Native, Plain, WorkerClient, channels, config, native,
+};
 use crate::cluster::TIMEOUT;
-use crate::wait::reached;
-use crate::workload::{PROCESSES_MAX, Script, Workload};
+use crate::wait::try_until;
+use crate::workload::{Generator, PROCESSES_MAX, Workload};
 
 /// Up to this many keys, the final reads fetch each key individually as well as by scan.
 const READ_AGAIN: usize = 2_000;
@@ -40,21 +42,21 @@ const WAITING_MAX: f64 = 5_000.0;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Pace {
     /// Closed loop: this long after the previous response.
-    Think(Duration),
+    ClosedLoop(Duration),
     /// Open loop: at this total rate per second. Requests are delayed while all processes are busy,
     /// so use [`processes_for_rate`].
-    Rate(f64),
+    OpenLoop(f64),
 }
 
 /// Returns the number of processes that sustains `rate` even if every request times out.
 #[must_use]
-pub fn waiting(rate: f64, timeout: Duration) -> u64 {
+pub fn processes_for_rate(rate: f64, timeout: Duration) -> u64 {
     PROCESSES.max((rate * timeout.as_secs_f64()).ceil().min(WAITING_MAX) as u64)
 }
 
 /// The configuration of the workers.
 #[derive(Clone, Debug)]
-pub struct Load {
+pub struct LoadConfig {
     /// The workload.
     pub workload: Workload,
     /// The number of processes.
@@ -66,24 +68,24 @@ pub struct Load {
     /// The request timeout of native clients, including retries.
     pub timeout: Duration,
     /// The kinds of client, assigned to processes round-robin.
-    pub ways: Vec<Way>,
+    pub clients: Vec<ClientKind>,
     /// The prefix of all keys. No key with this prefix may exist yet.
     pub prefix: String,
     /// The clients' TLS files, if any.
     pub tls: Option<TlsFiles>,
 }
 
-impl Load {
+impl LoadConfig {
     /// Creates the default configuration for a workload.
     #[must_use]
-    pub fn new(workload: Workload, seed: u64) -> Load {
-        Load {
+    pub fn new(workload: Workload, seed: u64) -> LoadConfig {
+        LoadConfig {
             workload,
             processes: PROCESSES,
             seed,
-            pace: Pace::Think(Duration::from_millis(4)),
+            pace: Pace::ClosedLoop(Duration::from_millis(4)),
             timeout: Duration::from_secs(4),
-            ways: workload.ways().to_vec(),
+            clients: workload.clients().to_vec(),
             prefix: "w/".to_owned(),
             tls: None,
         }
@@ -93,29 +95,29 @@ impl Load {
 type Out = Recorder<BufWriter<File>>;
 
 /// A running set of client processes.
-pub struct Work {
-    shared: Arc<Shared>,
+pub struct Workers {
+    shared: Arc<WorkerState>,
     tasks: Vec<JoinHandle<()>>,
     endpoints: Vec<String>,
-    load: Load,
+    load: LoadConfig,
     path: PathBuf,
 }
 
-struct Shared {
+struct WorkerState {
     recorder: Out,
     stop: AtomicBool,
     heavy: AtomicBool,
-    tally: Arc<Counter>,
+    tally: Arc<OpCounters>,
     /// Descriptions of malformed responses.
-    wrong: Mutex<Vec<String>>,
+    violations: Mutex<Vec<String>>,
     /// Every key accessed so far.
     keys: Mutex<BTreeSet<String>>,
-    turns: Option<tokio::sync::Mutex<Interval>>,
+    ticker: Option<tokio::sync::Mutex<Interval>>,
 }
 
 /// Operation counts by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct OpCounts {
     /// Received a response.
     pub answered: u64,
     /// Definitely not applied.
@@ -126,15 +128,15 @@ pub struct Tally {
 
 /// Live operation counters.
 #[derive(Debug, Default)]
-pub struct Counter([AtomicU64; 3]);
+pub struct OpCounters([AtomicU64; 3]);
 
-impl Counter {
+impl OpCounters {
     /// Returns the current counts.
     #[must_use]
-    pub fn now(&self) -> Tally {
+    pub fn now(&self) -> OpCounts {
         let [answered, failed, unknown] =
             self.0.each_ref().map(|count| count.load(Ordering::Relaxed));
-        Tally { answered, failed, unknown }
+        OpCounts { answered, failed, unknown }
     }
 }
 
@@ -144,10 +146,10 @@ pub struct Recorded {
     /// The history, as written to its file.
     pub history: History,
     /// Descriptions of malformed responses and failed final reads.
-    pub wrong: Vec<String>,
+    pub violations: Vec<String>,
 }
 
-impl Work {
+impl Workers {
     /// Starts the processes against these client addresses.
     ///
     /// # Errors
@@ -157,59 +159,68 @@ impl Work {
     /// If an address is invalid.
     pub fn start(
         endpoints: Vec<String>,
-        load: Load,
+        load: LoadConfig,
         header: &Header,
         history: &Path,
-    ) -> io::Result<Work> {
+    ) -> io::Result<Workers> {
         let recorder = Recorder::new(BufWriter::new(File::create(history)?), header)?;
-        let turns = match load.pace {
-            Pace::Rate(rate) => Some(tokio::time::interval(Duration::from_secs_f64(1.0 / rate))),
-            Pace::Think(_) => None,
+        let ticker = match load.pace {
+            Pace::OpenLoop(rate) => {
+                Some(tokio::time::interval(Duration::from_secs_f64(1.0 / rate)))
+            }
+            Pace::ClosedLoop(_) => None,
         };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(WorkerState {
             recorder,
             stop: AtomicBool::new(false),
             heavy: AtomicBool::new(false),
             tally: Arc::default(),
-            wrong: Mutex::default(),
+            violations: Mutex::default(),
             keys: Mutex::default(),
-            turns: turns.map(tokio::sync::Mutex::new),
+            ticker: ticker.map(tokio::sync::Mutex::new),
         });
-        let mut work =
-            Work { shared, tasks: Vec::new(), endpoints, load, path: history.to_owned() };
-        let (ways, nodes) =
-            (work.load.ways.clone(), channels(&work.endpoints, work.load.tls.as_ref()));
+        let mut workers =
+            Workers { shared, tasks: Vec::new(), endpoints, load, path: history.to_owned() };
+        let (clients, nodes) =
+            (workers.load.clients.clone(), channels(&workers.endpoints, workers.load.tls.as_ref()));
         // A session belongs to a client, so the session workload needs one client per process.
-        let config = config(&work.endpoints, work.load.tls.as_ref()).timeout(work.load.timeout);
-        let connect = |way| native(config.clone(), way);
-        let stream = connect(Way::Pipeline);
-        let alone = work.load.workload == Workload::Session;
+        let config =
+            config(&workers.endpoints, workers.load.tls.as_ref()).timeout(workers.load.timeout);
+        let connect = |kind| native(config.clone(), kind);
+        let stream = connect(ClientKind::Pipeline);
+        let alone = workers.load.workload == Workload::Session;
         // Otherwise processes share clients, to keep an open loop from exhausting connections.
         let mut unary = BTreeMap::new();
-        for process in 0..work.load.processes {
-            let way = ways[process as usize % ways.len()];
-            let (nodes, seed) = (nodes.clone(), work.load.seed ^ process);
-            let sender = match way {
-                Way::Insistent => Sender::Plain(Box::new(Plain::new(nodes, true, seed))),
-                Way::Once => Sender::Plain(Box::new(Plain::new(nodes, false, seed))),
-                Way::Pipeline | Way::Unary => {
-                    let client = match way {
-                        Way::Pipeline if !alone => stream.clone(),
-                        Way::Unary if !alone => {
+        for process in 0..workers.load.processes {
+            let kind = clients[process as usize % clients.len()];
+            let (nodes, seed) = (nodes.clone(), workers.load.seed ^ process);
+            let sender = match kind {
+                ClientKind::Retrying => {
+                    WorkerClient::Plain(Box::new(Plain::new(nodes, true, seed)))
+                }
+                ClientKind::Once => WorkerClient::Plain(Box::new(Plain::new(nodes, false, seed))),
+                ClientKind::Pipeline | ClientKind::Unary => {
+                    let client = match kind {
+                        ClientKind::Pipeline if !alone => stream.clone(),
+                        ClientKind::Unary if !alone => {
                             let client = unary.entry(process % PROCESSES);
-                            client.or_insert_with(|| connect(way)).clone()
+                            client.or_insert_with(|| connect(kind)).clone()
                         }
-                        _ => connect(way),
+                        _ => connect(kind),
                     };
-                    Sender::Native(Native::new(client, nodes, process % 4 < 2))
+                    WorkerClient::Native(Native::new(client, nodes, process % 4 < 2))
                 }
             };
-            let script =
-                Script::new(work.load.workload, &work.load.prefix, process, work.load.seed);
-            let process = Process { number: process, sender, shared: work.shared.clone() };
-            work.tasks.push(tokio::spawn(process.run(script, work.load.pace)));
+            let generator = Generator::new(
+                workers.load.workload,
+                &workers.load.prefix,
+                process,
+                workers.load.seed,
+            );
+            let process = Process { number: process, sender, shared: workers.shared.clone() };
+            workers.tasks.push(tokio::spawn(process.run(generator, workers.load.pace)));
         }
-        Ok(work)
+        Ok(workers)
     }
 
     /// Makes half of the native clients write large values without think time.
@@ -218,27 +229,27 @@ impl Work {
     }
 
     /// Waits for `more` further responses. Returns `false` on timeout.
-    pub async fn continues(&self, more: u64) -> bool {
+    pub async fn wait_for_responses(&self, more: u64) -> bool {
         let enough = self.tally().answered + more;
         let answered = || async { (self.tally().answered >= enough).then_some(()) };
-        reached(TIMEOUT, answered).await.is_some()
+        try_until(TIMEOUT, answered).await.is_some()
     }
 
     /// Returns the counts of completed operations.
     #[must_use]
-    pub fn tally(&self) -> Tally {
+    pub fn tally(&self) -> OpCounts {
         self.shared.tally.now()
     }
 
     /// Returns a handle to the live counters.
     #[must_use]
-    pub fn counter(&self) -> Arc<Counter> {
+    pub fn counter(&self) -> Arc<OpCounters> {
         self.shared.tally.clone()
     }
 
     /// Records a fault event. `restarts` lists the nodes that it killed, which must not have been
     /// restarted yet.
-    pub fn note_fault(&self, kind: &str, target: &str, state: FaultState, restarts: &[u64]) {
+    pub fn record_fault(&self, kind: &str, target: &str, state: FaultState, restarts: &[u64]) {
         self.shared.recorder.fault(kind, target, state, restarts);
     }
 
@@ -262,19 +273,21 @@ impl Work {
         drop(shared.recorder.finish()?);
         let history = History::read(BufReader::new(File::open(&self.path)?));
         let history = history.map_err(io::Error::other)?;
-        Ok(Recorded { history, wrong: shared.wrong.into_inner() })
+        Ok(Recorded { history, violations: shared.violations.into_inner() })
     }
 
     /// Performs the final reads: a full scan, then gets for at least the keys that it did not
     /// return.
     async fn read_all(&self) {
         let tls = self.load.tls.as_ref();
-        let client =
-            native(config(&self.endpoints, tls).timeout(Duration::from_secs(30)), Way::Pipeline);
+        let client = native(
+            config(&self.endpoints, tls).timeout(Duration::from_secs(30)),
+            ClientKind::Pipeline,
+        );
         let nodes = channels(&self.endpoints, tls);
         let reader = |number: u64| Process {
             number: PROCESSES_MAX + number,
-            sender: Sender::Native(Native::new(client.clone(), nodes.clone(), false)),
+            sender: WorkerClient::Native(Native::new(client.clone(), nodes.clone(), false)),
             shared: self.shared.clone(),
         };
         let mut left = std::mem::take(&mut *self.shared.keys.lock());
@@ -286,7 +299,7 @@ impl Work {
             }
             let prefix = self.load.prefix.clone();
             let page = Scan { prefix, after: after.clone(), ..Scan::default() };
-            let End::Ok(answer) = scanner.ask(page.into()).await else {
+            let Completion::Ok(answer) = scanner.execute(page.into()).await else {
                 tokio::time::sleep(Duration::from_millis(500)).await;
                 continue;
             };
@@ -303,7 +316,7 @@ impl Work {
         };
         if !is_readable {
             let what = format!("the final scan failed after key {after:?}");
-            self.shared.wrong.lock().push(what);
+            self.shared.violations.lock().push(what);
             return;
         }
         let left: Vec<String> = left.into_iter().collect();
@@ -312,7 +325,7 @@ impl Work {
             let (mut reader, keys) = (reader(number), keys.to_vec());
             tokio::spawn(async move {
                 for key in keys {
-                    reader.ask(Step::get(key).into()).await;
+                    reader.execute(Step::get(key).into()).await;
                 }
             })
         });
@@ -325,29 +338,29 @@ impl Work {
 /// One logical client.
 struct Process {
     number: u64,
-    sender: Sender,
-    shared: Arc<Shared>,
+    sender: WorkerClient,
+    shared: Arc<WorkerState>,
 }
 
 impl Process {
-    async fn run(mut self, mut script: Script, pace: Pace) {
-        let fills = self.number % 4 < 2 && matches!(self.sender, Sender::Native(_));
+    async fn run(mut self, mut generator: Generator, pace: Pace) {
+        let fills = self.number % 4 < 2 && matches!(self.sender, WorkerClient::Native(_));
         while !self.shared.stop.load(Ordering::SeqCst) {
-            if let Some(turns) = &self.shared.turns {
-                turns.lock().await.tick().await;
+            if let Some(ticker) = &self.shared.ticker {
+                ticker.lock().await.tick().await;
             }
             let heavy = fills && self.shared.heavy.load(Ordering::SeqCst);
-            let request = script.next(heavy);
-            let end = self.ask(request.clone()).await;
-            script.note(&request, &end);
-            if let (Pace::Think(time), false) = (pace, heavy) {
+            let request = generator.next(heavy);
+            let end = self.execute(request.clone()).await;
+            generator.note(&request, &end);
+            if let (Pace::ClosedLoop(time), false) = (pace, heavy) {
                 tokio::time::sleep(time).await;
             }
         }
     }
 
     /// Executes a request and records its invocation and completion.
-    async fn ask(&mut self, request: Request) -> End {
+    async fn execute(&mut self, request: Request) -> Completion {
         for step in &request.steps {
             let mut keys = self.shared.keys.lock();
             if !keys.contains(&step.key) {
@@ -355,22 +368,22 @@ impl Process {
             }
         }
         let pending = self.shared.recorder.invoke(self.number, request.clone());
-        let end = self.sender.ask(&request).await;
+        let end = self.sender.execute(&request).await;
         let counted = match end.clone() {
-            End::Ok(answer) => {
+            Completion::Ok(answer) => {
                 pending.ok(answer, None);
                 0
             }
-            End::Fail(reason) => {
+            Completion::Fail(reason) => {
                 pending.fail(reason);
                 1
             }
-            End::Info(reason, write) => {
+            Completion::Info(reason, write) => {
                 pending.info(reason, write);
                 2
             }
-            End::Wrong(why) => {
-                self.shared.wrong.lock().push(format!("{request}: {why}"));
+            Completion::Malformed(why) => {
+                self.shared.violations.lock().push(format!("{request}: {why}"));
                 pending.info(why, None);
                 2
             }

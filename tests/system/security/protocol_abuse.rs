@@ -54,5 +54,5 @@ async fn floods_bombs_and_silence_cost_a_node_little() {
     println!("{said}");
     assert!(output.status.success() && !honest.is_finished(), "{said}");
     honest.abort();
-    assert!(!cluster.has_ended(1) && !cluster.log(1).contains("panic"), "{}", cluster.log(1));
+    assert!(!cluster.has_exited(1) && !cluster.log(1).contains("panic"), "{}", cluster.log(1));
 }

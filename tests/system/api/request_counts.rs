@@ -222,7 +222,7 @@ async fn each_call_is_counted_once_whatever_its_end() {
     sent.is_counted(&cluster, 1);
 
     // While the node drains, which waits for the other scan.
-    cluster.ask_to_stop(1);
+    cluster.send_sigterm(1);
     let mut refused = 0;
     let began = Instant::now();
     while refused < 3 {

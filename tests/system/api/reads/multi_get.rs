@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_proto::v1::{
     MultiGetRequest, MultiGetResponse, MultiGetResult, ReadLevel, ReadOptions, Reason,
 };
-use quorate_tests::raw::{CALL, at, seen, within};
+use quorate_tests::raw::{RPC_TIMEOUT, at, seen, within};
 use quorate_tests::{Cluster, ClusterOptions};
 use tonic::Status;
 
@@ -18,7 +18,7 @@ async fn multi_get(
 ) -> Result<(Vec<MultiGetResult>, MultiGetResponse), Status> {
     let keys = keys.iter().map(|key| key.clone().into()).collect();
     let request = MultiGetRequest { keys, read, ..MultiGetRequest::default() };
-    let mut stream = cluster.kv(id).multi_get(within(CALL, request)).await?.into_inner();
+    let mut stream = cluster.kv(id).multi_get(within(RPC_TIMEOUT, request)).await?.into_inner();
     let mut results = Vec::new();
     let mut last = None;
     while let Some(mut message) = stream.message().await? {
@@ -47,7 +47,7 @@ async fn many_keys_are_read_in_their_order_from_every_node_at_every_level() {
             client.put(format!("many-{number}"), value(number)).await.expect("a put");
         }
         if replicas > 1 {
-            cluster.wait_equal().await;
+            cluster.wait_converged().await;
         }
         // Backwards, each fifth one twice, with absent ones between.
         let mut keys = Vec::new();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_checker::{Action, Answer, Content, Expect, Level, Receipt, Request, Row, Step};
+use quorate_checker::{Action, Content, Expect, Level, Receipt, Request, Response, Row, Step};
 use quorate_proto::v1::condition::Expect as Wire;
 use quorate_proto::v1::{
     self as api, BatchResponse, CancelResponse, CompareAndSetResponse, Condition, DeleteResponse,
@@ -12,11 +12,11 @@ use quorate_proto::v1::{
 use crate::values;
 
 /// A converted response, or the reason why it is malformed.
-pub(super) type Read<T> = Result<T, String>;
+pub(super) type Parsed<T> = Result<T, String>;
 
 /// The fields common to the responses of all single-key writes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Written {
+pub(super) struct WriteResponse {
     pub applied: bool,
     pub found: bool,
     pub revision: u64,
@@ -29,9 +29,9 @@ pub(super) struct Written {
 
 macro_rules! written {
     ($response:ident $(, $number:ident)?) => {
-        impl From<$response> for Written {
-            fn from(answer: $response) -> Written {
-                Written {
+        impl From<$response> for WriteResponse {
+            fn from(answer: $response) -> WriteResponse {
+                WriteResponse {
                     applied: answer.applied,
                     found: answer.found,
                     revision: answer.revision,
@@ -50,15 +50,15 @@ written!(CompareAndSetResponse);
 written!(IncrementResponse, number);
 
 /// Recovers the original response of a write from its cancellation.
-impl From<CancelResponse> for Written {
-    fn from(settled: CancelResponse) -> Written {
+impl From<CancelResponse> for WriteResponse {
+    fn from(settled: CancelResponse) -> WriteResponse {
         let CancelResponse { applied, found, revision, previous, number, receipt, .. } = settled;
-        Written { applied, found, revision, previous, number, replayed: true, receipt }
+        WriteResponse { applied, found, revision, previous, number, replayed: true, receipt }
     }
 }
 
 /// Converts the response to a single-key write.
-pub(super) fn of_write(step: &Step, written: &Written) -> Read<Answer> {
+pub(super) fn of_write(step: &Step, written: &WriteResponse) -> Parsed<Response> {
     let (key, revision) = (step.key.as_str(), written.revision);
     let row = match step.action {
         _ if !written.applied => match &written.previous {
@@ -71,21 +71,21 @@ pub(super) fn of_write(step: &Step, written: &Written) -> Read<Answer> {
         Action::Get | Action::Put(_) | Action::Append(_) => Row::at(key, revision),
     };
     let receipt = written.receipt.as_ref().map(receipt);
-    let answer = Answer { replayed: written.replayed, ..Answer::new(receipt, vec![row]) };
+    let answer = Response { replayed: written.replayed, ..Response::new(receipt, vec![row]) };
     Ok(if written.applied { answer } else { answer.refused() })
 }
 
 /// Converts the response to a single-key read.
-pub(super) fn of_read(key: &str, got: &GetResponse) -> Read<Answer> {
+pub(super) fn of_read(key: &str, got: &GetResponse) -> Parsed<Response> {
     let row = match got.found {
         true => Row { value: values::content(&got.value)?, ..Row::at(key, got.revision) },
         false => Row::absent(key),
     };
-    Ok(Answer::new(got.receipt.as_ref().map(receipt), vec![row]))
+    Ok(Response::new(got.receipt.as_ref().map(receipt), vec![row]))
 }
 
 /// Converts the response to a batch with one operation per step.
-pub(super) fn of_batch(steps: &[Step], done: &BatchResponse) -> Read<Answer> {
+pub(super) fn of_batch(steps: &[Step], done: &BatchResponse) -> Parsed<Response> {
     let mut rows = Vec::new();
     for (step, result) in steps.iter().zip(&done.results) {
         let (key, revision) = (step.key.as_str(), result.revision);
@@ -102,11 +102,11 @@ pub(super) fn of_batch(steps: &[Step], done: &BatchResponse) -> Read<Answer> {
         });
     }
     let receipt = done.receipt.as_ref().map(receipt);
-    let answer = Answer { replayed: done.replayed, ..Answer::new(receipt, rows) };
+    let answer = Response { replayed: done.replayed, ..Response::new(receipt, rows) };
     Ok(if done.applied { answer } else { answer.refused() })
 }
 
-fn stored(value: &StoredValue) -> Read<Content> {
+fn stored(value: &StoredValue) -> Parsed<Content> {
     if value.value_omitted { Ok(Content::Hidden) } else { values::content(&value.value) }
 }
 

@@ -24,11 +24,11 @@ async fn start(mebibytes: u8) -> Cluster {
     for number in 0..mebibytes {
         client.put(vec![number], vec![number; 1 << 20]).timeout(TIMEOUT).await.expect("a put");
     }
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     assert_eq!(cluster.stop(3), Exit::Code(0));
     cluster.start_all().await;
     client.put("key", RIGHT).await.expect("a put");
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     cluster
 }
 

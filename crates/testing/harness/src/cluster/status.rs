@@ -16,7 +16,7 @@ impl Cluster {
     /// Returns a node's status if it responds within two seconds.
     pub async fn status(&self, id: u64) -> Option<GetStatusResponse> {
         // Status is polled often, so reuse one connection.
-        let channel = self.node(id).observed.get_or_init(|| self.channel(id));
+        let channel = self.node(id).status_channel.get_or_init(|| self.channel(id));
         let mut client = ClusterClient::new(channel.clone());
         // The first request after a restart may find the connection closed.
         for _ in 0..2 {
@@ -41,7 +41,7 @@ impl Cluster {
     /// The groups in the newest map of these nodes.
     async fn groups(&self, statuses: &BTreeMap<u64, GetStatusResponse>) -> Option<BTreeSet<u64>> {
         let (id, _) = statuses.iter().max_by_key(|(_, status)| status.map_epoch)?;
-        let mut client = ClusterClient::new(self.node(*id).observed.get()?.clone());
+        let mut client = ClusterClient::new(self.node(*id).status_channel.get()?.clone());
         let asked =
             tokio::time::timeout(Duration::from_secs(2), client.get_map(GetMapRequest::default()));
         let map = asked.await.ok()?.ok()?.into_inner().map?;
@@ -96,7 +96,8 @@ impl Cluster {
         }
         let is_whole = |replicas: &Vec<&ReplicaStatus>| {
             let first = replicas[0];
-            let running = first.voters.iter().filter(|voter| self.runs(voter.node_id)).count();
+            let running =
+                first.voters.iter().filter(|voter| self.is_running(voter.node_id)).count();
             replicas.len() == running
                 && replicas.iter().all(|replica| replica.digest_applied == first.digest_applied)
         };
@@ -113,7 +114,7 @@ impl Cluster {
     ///
     /// # Panics
     /// On timeout, or if their digests differ.
-    pub async fn wait_equal(&self) {
+    pub async fn wait_converged(&self) {
         let what = "all replicas have applied the same index";
         let differences = until_async(what, TIMEOUT, || self.differences()).await;
         assert!(differences.is_empty(), "{}", differences.join("\n"));

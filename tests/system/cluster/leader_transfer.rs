@@ -13,7 +13,7 @@ use quorate_proto::v1::{
     ClusterMap, MapReplica, Reason, TransferLeaderRequest, TransferLeaderResponse,
 };
 use quorate_tests::cluster::TIMEOUT;
-use quorate_tests::raw::{CALL, failure, within};
+use quorate_tests::raw::{RPC_TIMEOUT, failure, within};
 use quorate_tests::{Cluster, ClusterOptions, until_async};
 use tonic::{Code, Status};
 
@@ -36,7 +36,7 @@ async fn ask(
 
 /// Asks one node, which must hand over.
 async fn hand_over(cluster: &Cluster, node: u64, shard: u64, to: u64) -> TransferLeaderResponse {
-    let answer = ask(cluster, node, shard, to, CALL).await;
+    let answer = ask(cluster, node, shard, to, RPC_TIMEOUT).await;
     answer.unwrap_or_else(|status| panic!("node {node}: shard {shard} to {to}: {status:?}"))
 }
 
@@ -140,7 +140,7 @@ async fn what_cannot_lead_is_refused_and_the_leader_leads_on() {
     let of_1 = replicas(&map, 1);
     let without = cluster.ids().into_iter().find(|id| !of_1.contains(id)).expect("one of four");
     for node in cluster.ids() {
-        let refused = |shard, to| ask(&cluster, node, shard, to, CALL);
+        let refused = |shard, to| ask(&cluster, node, shard, to, RPC_TIMEOUT);
         let status = refused(9, 1).await.expect_err("there are two shards");
         assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
         let said = failure(&status);
@@ -172,7 +172,7 @@ async fn what_cannot_lead_is_refused_and_the_leader_leads_on() {
     cluster.pause(stopped);
     let load = Load::start(&cluster);
     let refused = async |node| {
-        let status = ask(&cluster, node, 1, stopped, CALL).await.expect_err("it is stopped");
+        let status = ask(&cluster, node, 1, stopped, RPC_TIMEOUT).await.expect_err("it is stopped");
         let said = failure(&status);
         assert_eq!((status.code(), said.reason()), (Code::Unavailable, Reason::NotTransferred));
         said
@@ -198,7 +198,7 @@ async fn what_cannot_lead_is_refused_and_the_leader_leads_on() {
     );
     cluster.resume(stopped);
     until_async("the node that was stopped takes over", TIMEOUT, || async {
-        let answer = ask(&cluster, without, 1, stopped, CALL).await.ok()?;
+        let answer = ask(&cluster, without, 1, stopped, RPC_TIMEOUT).await.ok()?;
         (answer.leader_node_id == stopped).then_some(())
     })
     .await;

@@ -63,7 +63,7 @@ impl Limit {
 
 /// A cgroup with one process, which returns to its original cgroup on drop.
 #[derive(Debug)]
-pub(super) struct Group {
+pub(super) struct Cgroup {
     path: PathBuf,
     /// The group that the process was in.
     before: PathBuf,
@@ -92,12 +92,12 @@ fn second(controller: &str) -> Option<PathBuf> {
     VERSION_2.map(Path::new).iter().find(|root| has(root)).map(|root| (*root).to_owned())
 }
 
-impl Group {
+impl Cgroup {
     /// Moves a process into a new cgroup with this limit.
     ///
     /// # Errors
     /// Fails without root, or if the controller is not mounted.
-    pub(super) fn new(pid: u32, limit: Limit) -> Result<Group, String> {
+    pub(super) fn new(pid: u32, limit: Limit) -> Result<Cgroup, String> {
         let controller = limit.controller();
         let failed = |error| format!("cannot create a {controller} cgroup: {error}");
         let first = Path::new(VERSION_1).join(controller);
@@ -116,7 +116,7 @@ impl Group {
         let before = if before.join("cgroup.procs").exists() { before } else { root.clone() };
         // In v2, only the root may hold both processes and limited child groups.
         let path = if is_first { &before } else { &root }.join(format!("quorate-{pid}"));
-        let group = Group { path, before, pid, limit, settings };
+        let group = Cgroup { path, before, pid, limit, settings };
         fs::create_dir_all(&group.path).map_err(failed)?;
         for (file, value, _) in &group.settings {
             fs::write(group.path.join(file), value).map_err(failed)?;
@@ -135,7 +135,7 @@ impl Group {
     }
 }
 
-impl Drop for Group {
+impl Drop for Cgroup {
     fn drop(&mut self) {
         // Lift the limits first, to unblock a process that waits for memory.
         for (file, _, none) in &self.settings {

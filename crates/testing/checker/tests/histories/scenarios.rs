@@ -1,7 +1,7 @@
 //! Realistic scenarios: valid histories that look wrong, and invalid ones that look right.
 
 use quorate_checker::{
-    Action, Answer, Event, Expect, Fault, FaultState, Level, Request, Row, Scan, Step,
+    Action, Event, Expect, Fault, FaultState, Level, Request, Response, Row, Scan, Step,
 };
 
 use crate::anomalies::{at, did, finds, get, put, rows};
@@ -63,7 +63,7 @@ fn what_is_lost_may_happen_late() {
 
 #[test]
 fn a_write_that_is_asked_again_is_answered_as_it_was() {
-    let replayed = |answer| Answer { replayed: true, ..answer };
+    let replayed = |answer| Response { replayed: true, ..answer };
     let first = replayed(at(STRONG, 9, vec![Row::at("x", 5)]));
     let refused = replayed(at(STRONG, 10, vec![Row::value("x", 5, 1)]).refused());
     finds(
@@ -112,7 +112,7 @@ fn a_cluster_that_starts_again_has_what_it_had() {
 fn a_scan_goes_on_while_keys_come_and_go() {
     let page = |time, after: Option<&str>, index, rows, more| {
         let request = Scan { prefix: "s/".into(), after: after.map(Into::into), ..Scan::default() };
-        did(9, time, request, Answer { more, ..at(STRONG, index, rows) })
+        did(9, time, request, Response { more, ..at(STRONG, index, rows) })
     };
     let events = |second| {
         vec![

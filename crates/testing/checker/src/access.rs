@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use crate::answer::{Part, Receipt, Row};
 use crate::history::History;
 use crate::operation::{Decision, NEVER, Operation, Outcome};
 use crate::request::{Action, Expect, Step};
+use crate::response::{Part, Receipt, Row};
 use crate::value::Content;
 
 /// The known effect of an operation on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// It observed the key without changing it.
-    Saw,
+    Observed,
     /// It wrote the key.
     Wrote,
     /// It may have written the key, at any time after it began.
@@ -23,7 +23,7 @@ pub(crate) enum Effect {
 
 /// One operation's access to one key.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Touch<'h> {
+pub(crate) struct Access<'h> {
     /// The operation's index in the history.
     pub(crate) operation: usize,
     pub(crate) begun: u64,
@@ -44,7 +44,7 @@ pub(crate) struct Touch<'h> {
     pub(crate) receipt: Option<&'h Receipt>,
 }
 
-impl Touch<'_> {
+impl Access<'_> {
     /// Returns the value that it tried to put or append.
     pub(crate) fn writes(&self) -> Option<i64> {
         match self.action {
@@ -54,44 +54,44 @@ impl Touch<'_> {
     }
 
     pub(crate) fn is_answered(&self) -> bool {
-        matches!(self.effect, Effect::Saw | Effect::Wrote)
+        matches!(self.effect, Effect::Observed | Effect::Wrote)
     }
 }
 
 /// Skips the list prefix that earlier reads returned, to avoid rechecking a growing list.
 #[derive(Default)]
-pub(crate) struct News<'h> {
+pub(crate) struct NewElements<'h> {
     ended: u64,
     list: &'h [i64],
 }
 
-impl<'h> News<'h> {
+impl<'h> NewElements<'h> {
     /// Returns the elements not known to have been observed by an operation that completed earlier.
-    pub(crate) fn of(&mut self, touch: &Touch<'h>) -> &'h [i64] {
-        let list = touch.content.elements();
+    pub(crate) fn of(&mut self, access: &Access<'h>) -> &'h [i64] {
+        let list = access.content.elements();
         let same = self.list.iter().zip(list).take_while(|(old, new)| old == new).count();
-        let known = if self.ended <= touch.ended { same } else { 0 };
+        let known = if self.ended <= access.ended { same } else { 0 };
         if list.len() > self.list.len() {
-            *self = News { ended: touch.ended, list };
+            *self = NewElements { ended: access.ended, list };
         }
         &list[known..]
     }
 }
 
 /// Returns each key's accesses in invocation order.
-pub(crate) fn touches(history: &History) -> BTreeMap<&str, Vec<Touch<'_>>> {
-    let mut keys: BTreeMap<&str, Vec<Touch>> = BTreeMap::new();
+pub(crate) fn accesses(history: &History) -> BTreeMap<&str, Vec<Access<'_>>> {
+    let mut keys: BTreeMap<&str, Vec<Access>> = BTreeMap::new();
     for (number, operation) in history.operations.iter().enumerate() {
         for step in &operation.request.steps {
-            if let Some(touch) = of_step(number, operation, step) {
-                keys.entry(&step.key).or_default().push(touch);
+            if let Some(access) = of_step(number, operation, step) {
+                keys.entry(&step.key).or_default().push(access);
             }
         }
         if operation.request.scan.is_some() {
             for part in operation.answer().into_iter().flat_map(|answer| &answer.parts) {
                 for row in &part.rows {
-                    let touch = seen(number, operation, Some(part), Some(row));
-                    keys.entry(&row.key).or_default().push(touch);
+                    let access = seen(number, operation, Some(part), Some(row));
+                    keys.entry(&row.key).or_default().push(access);
                 }
             }
         }
@@ -105,13 +105,13 @@ fn seen<'h>(
     operation: &Operation,
     part: Option<&'h Part>,
     row: Option<&'h Row>,
-) -> Touch<'h> {
+) -> Access<'h> {
     let receipt = part.and_then(|part| part.receipt.as_ref());
-    Touch {
+    Access {
         operation: number,
         begun: operation.begun,
         ended: operation.ended,
-        effect: Effect::Saw,
+        effect: Effect::Observed,
         action: Action::Get,
         expect: None,
         held: None,
@@ -123,41 +123,41 @@ fn seen<'h>(
 }
 
 /// Converts a step to an access. Returns `None` for a read without a result.
-fn of_step<'h>(number: usize, operation: &'h Operation, step: &Step) -> Option<Touch<'h>> {
+fn of_step<'h>(number: usize, operation: &'h Operation, step: &Step) -> Option<Access<'h>> {
     let parts = operation.answer().map_or(&[][..], |answer| &answer.parts);
     let row_of = |part: &'h Part| part.rows.iter().find(|row| row.key == step.key);
     // A response without a row for the key still has a receipt.
     let part = parts.iter().find(|part| row_of(part).is_some()).or(parts.first());
-    let mut touch = seen(number, operation, part, part.and_then(row_of));
-    (touch.action, touch.expect) = (step.action, step.expect);
+    let mut access = seen(number, operation, part, part.and_then(row_of));
+    (access.action, access.expect) = (step.action, step.expect);
     let is_read = step.action == Action::Get;
     if is_read && step.expect.is_none() && !parts.iter().any(|part| row_of(part).is_some()) {
         return None;
     }
     match &operation.outcome {
         Outcome::Ok(answer) => {
-            touch.held = match (answer.applied, &operation.request.steps[..]) {
+            access.held = match (answer.applied, &operation.request.steps[..]) {
                 (true, _) => step.expect.map(|_| true),
                 // Which of several conditions was false is not known.
                 (false, [_]) => Some(false),
                 (false, _) => None,
             };
-            if step.action == Action::Delete && touch.revision == Some(0) {
+            if step.action == Action::Delete && access.revision == Some(0) {
                 // Deleting an absent key observes its absence.
-                touch.content = &Content::Absent;
+                access.content = &Content::Absent;
             } else if answer.applied && !is_read {
-                touch.effect = Effect::Wrote;
+                access.effect = Effect::Wrote;
             }
         }
         _ if is_read => return None,
-        Outcome::Fail(_) => touch.effect = Effect::Failed,
+        Outcome::Fail(_) => access.effect = Effect::Failed,
         Outcome::Info(_) => {
-            touch.ended = NEVER;
-            touch.effect = match operation.decision {
+            access.ended = NEVER;
+            access.effect = match operation.decision {
                 Some(Decision::NotApplied) => Effect::Failed,
                 Some(Decision::Applied(revision)) => {
-                    touch.revision = Some(revision);
-                    touch.held = step.expect.map(|_| true);
+                    access.revision = Some(revision);
+                    access.held = step.expect.map(|_| true);
                     // The entry does not record whether the key existed.
                     let is_certain = step.action != Action::Delete;
                     if is_certain { Effect::Wrote } else { Effect::MayWrite }
@@ -166,5 +166,5 @@ fn of_step<'h>(number: usize, operation: &'h Operation, step: &Step) -> Option<T
             };
         }
     }
-    Some(touch)
+    Some(access)
 }

@@ -32,7 +32,7 @@ const READS: usize = 512;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn a_real_file_survives_ten_killed_leaders_and_the_end_of_all_nodes() {
-    if !met("real_input", Need::UnicodeData) {
+    if !met("bulk_load", Need::UnicodeData) {
         return;
     }
     let file = fs::read_to_string(UNICODE_DATA).expect("the file is text");
@@ -74,12 +74,12 @@ async fn a_real_file_survives_ten_killed_leaders_and_the_end_of_all_nodes() {
     let revisions = acknowledged(&journal);
     assert_eq!(revisions.len(), records.len(), "one acknowledgement for each record");
     compare(&cluster.client(), &records, &revisions).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
 
     cluster.kill_all();
     cluster.start_all().await;
     compare(&cluster.client(), &records, &revisions).await;
-    cluster.wait_equal().await;
+    cluster.wait_converged().await;
     // Loaded again, the file changes nothing: kvctl agrees that every record is there.
     let arguments = load_arguments(&cluster.directory().join("again.tsv"));
     let again = cluster.kvctl(&arguments.iter().map(String::as_str).collect::<Vec<_>>());

@@ -8,38 +8,43 @@ use quorate_proto::v1::ReplicaRole;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-use super::{Fault, Kind, Stage, Undo, names};
+use super::{ActiveFault, FaultKind, Nemesis, Undo, names};
 use crate::logs::LogWatch;
-use crate::wait::reached;
+use crate::wait::try_until;
 
 /// How long to wait for the triggering event.
-const PATIENCE: Duration = Duration::from_secs(40);
+const TRIGGER_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A log filter that enables the lines for a started checkpoint and an aborted snapshot.
 pub(crate) const LOG_LEVEL: &str =
     "info,quorate_multiraft::checkpointer=debug,quorate_node::peers::bridge=debug";
 
-impl Stage<'_> {
-    pub(super) async fn kill_at_moment(&mut self, kind: Kind) -> Result<Fault, String> {
+impl Nemesis<'_> {
+    pub(super) async fn timed_kill(&mut self, kind: FaultKind) -> Result<ActiveFault, String> {
         let victim = match kind {
-            Kind::KillInCheckpoint => self.kill_in_checkpoint().await?,
-            Kind::KillInSnapshot => self.kill_in_snapshot().await?,
+            FaultKind::KillInCheckpoint => self.kill_in_checkpoint().await?,
+            FaultKind::KillInSnapshot => self.kill_in_snapshot().await?,
             _ => self.kill_in_start().await?,
         };
-        let fault = Fault::new(kind, names(&[victim]), Undo::Start).on(&[victim]);
-        Ok(Fault { ended: vec![victim], ..fault })
+        let fault = ActiveFault::new(kind, names(&[victim]), Undo::Start).on(&[victim]);
+        Ok(ActiveFault { ended: vec![victim], ..fault })
     }
 
     /// Kills a node in preparation for the timed kill.
     fn kill_before(&mut self, id: u64) {
         self.cluster.kill(id);
-        let kind = Kind::KillOne.name();
-        self.work.note_fault(kind, &names(&[id]), FaultState::Installed, &[id]);
+        let kind = FaultKind::KillOne.name();
+        self.workers.record_fault(kind, &names(&[id]), FaultState::Installed, &[id]);
     }
 
     fn start_before(&mut self, id: u64) {
         self.cluster.start_node(id);
-        self.work.note_fault(Kind::KillOne.name(), &names(&[id]), FaultState::Undone, &[]);
+        self.workers.record_fault(
+            FaultKind::KillOne.name(),
+            &names(&[id]),
+            FaultState::Undone,
+            &[],
+        );
     }
 
     /// Succeeds if the killed node's log ends within a checkpoint.
@@ -47,8 +52,8 @@ impl Stage<'_> {
         const WORDS: [&str; 2] = ["checkpoint: started", "checkpoint: written"];
         let victim = self.any_node();
         let mut log = self.cluster.watch_log(victim);
-        self.work.set_heavy(true);
-        log.wait_for(&WORDS, PATIENCE).await.ok_or("no checkpoint began")?;
+        self.workers.set_heavy(true);
+        log.wait_for(&WORDS, TRIGGER_TIMEOUT).await.ok_or("no checkpoint began")?;
         self.cluster.kill(victim);
         let hit = log.last(&WORDS).is_some_and(|line| line.message.starts_with(WORDS[0]));
         if hit { Ok(victim) } else { self.missed(victim, "the checkpoint was written") }
@@ -56,8 +61,8 @@ impl Stage<'_> {
 
     /// Records a mistimed kill as an ordinary one, and restarts the node.
     fn missed(&mut self, victim: u64, why: &str) -> Result<u64, String> {
-        let kind = Kind::KillOne.name();
-        self.work.note_fault(kind, &names(&[victim]), FaultState::Installed, &[victim]);
+        let kind = FaultKind::KillOne.name();
+        self.workers.record_fault(kind, &names(&[victim]), FaultState::Installed, &[victim]);
         self.start_before(victim);
         Err(why.to_owned())
     }
@@ -76,8 +81,8 @@ impl Stage<'_> {
             *last = (*last).max(replica.last);
         }
         had.retain(|shard, _| before.replicas.iter().any(|replica| replica.shard == *shard));
-        self.work.set_heavy(true);
-        let compacted = reached(PATIENCE, || async {
+        self.workers.set_heavy(true);
+        let compacted = try_until(TRIGGER_TIMEOUT, || async {
             let statuses = self.cluster.statuses().await;
             let replicas = statuses.values().flat_map(|status| &status.replicas);
             let mut led = replicas.filter(|replica| replica.role() == ReplicaRole::Leader);
@@ -86,13 +91,14 @@ impl Stage<'_> {
                 .then_some(())
         });
         let compacted = compacted.await;
-        self.work.set_heavy(false);
+        self.workers.set_heavy(false);
         let mut logs: BTreeMap<u64, LogWatch> =
             self.cluster.ids().into_iter().map(|id| (id, self.cluster.watch_log(id))).collect();
         self.start_before(receiver);
         compacted.ok_or("no leader compacted its log past the node's last index")?;
         let log = logs.get_mut(&receiver).expect("each node has a log");
-        let transfer = log.wait_for(&RECEIVER, PATIENCE).await.ok_or("no snapshot arrived")?;
+        let transfer =
+            log.wait_for(&RECEIVER, TRIGGER_TIMEOUT).await.ok_or("no snapshot arrived")?;
         let sender = transfer.peer.ok_or("the log does not name the sender")?;
         let victim = if self.random.random() { receiver } else { sender };
         self.cluster.kill(victim);
@@ -114,7 +120,7 @@ impl Stage<'_> {
         self.kill_before(victim);
         let mut log = self.cluster.watch_log(victim);
         self.start_before(victim);
-        log.wait_for(&[stage], PATIENCE).await.ok_or("the node did not reach the stage")?;
+        log.wait_for(&[stage], TRIGGER_TIMEOUT).await.ok_or("the node did not reach the stage")?;
         self.cluster.kill(victim);
         let hit = log.last(&["ready: "]).is_none();
         if hit { Ok(victim) } else { self.missed(victim, "the node was ready") }

@@ -6,13 +6,13 @@ use std::time::Duration;
 use quorate_proto::v1::DiskLevel;
 use rand::Rng;
 
+use super::cgroups::{Cgroup, Limit};
 use super::clocks::Clocks;
-use super::groups::{Group, Limit};
-use super::{EFFECT, Fault, Kind, Stage, Undo, names};
+use super::{ActiveFault, EFFECT_TIMEOUT, FaultKind, Nemesis, Undo, names};
 use crate::cluster::Cluster;
 use crate::disks::SmallDisk;
 use crate::slow_disk::SlowDisk;
-use crate::wait::reached;
+use crate::wait::try_until;
 
 /// The node whose disk can be filled.
 const DISK_NODE: u64 = 1;
@@ -37,7 +37,7 @@ const CPU_MICROS: u32 = 5_000;
 
 /// Resources that must exist before the cluster starts. Drop them after the cluster.
 #[derive(Debug, Default)]
-pub struct Places {
+pub struct FaultResources {
     /// `None` if no fault needs the disk, and an error if it could not be created.
     disk: Option<Result<SmallDisk, String>>,
     /// As `disk`.
@@ -47,42 +47,46 @@ pub struct Places {
     pub(super) upgrade: Option<(PathBuf, Option<PathBuf>)>,
 }
 
-impl Places {
+impl FaultResources {
     /// Prepares an unstarted cluster for these faults. For an upgrade, its nodes start on `older`.
     #[must_use]
-    pub fn prepare(cluster: &mut Cluster, kinds: &[Kind], older: Option<&Path>) -> Places {
-        let mut places = Places::default();
-        let has = |kind| kinds.contains(&kind) || kinds.contains(&Kind::Storm);
-        if has(Kind::DiskFull) {
+    pub fn prepare(
+        cluster: &mut Cluster,
+        kinds: &[FaultKind],
+        older: Option<&Path>,
+    ) -> FaultResources {
+        let mut resources = FaultResources::default();
+        let has = |kind| kinds.contains(&kind) || kinds.contains(&FaultKind::Storm);
+        if has(FaultKind::DiskFull) {
             let disk = SmallDisk::try_new(DISK_BYTES);
             if let Ok(disk) = &disk {
-                cluster.place(DISK_NODE, disk.path().to_owned());
+                cluster.set_data_dir(DISK_NODE, disk.path().to_owned());
             }
-            places.disk = Some(disk);
+            resources.disk = Some(disk);
         }
-        if kinds.contains(&Kind::DiskSlow) {
+        if kinds.contains(&FaultKind::DiskSlow) {
             let disk = SlowDisk::new().map_err(|error| error.to_string());
             if let Ok(disk) = &disk {
-                cluster.place(SLOW_NODE, disk.path().join("data"));
+                cluster.set_data_dir(SLOW_NODE, disk.path().join("data"));
             }
-            places.slow = Some(disk);
+            resources.slow = Some(disk);
         }
-        if has(Kind::Clock) || has(Kind::ClockDrift) {
-            places.clocks = Clocks::prepare(cluster);
+        if has(FaultKind::Clock) || has(FaultKind::ClockDrift) {
+            resources.clocks = Clocks::prepare(cluster);
         }
-        if let Some(older) = older.filter(|_| kinds.contains(&Kind::Upgrade)) {
+        if let Some(older) = older.filter(|_| kinds.contains(&FaultKind::Upgrade)) {
             for id in cluster.ids() {
-                let newer = cluster.program(id).map(Path::to_owned);
-                places.upgrade = Some((older.to_owned(), newer));
-                cluster.set_program(id, Some(older.to_owned()));
+                let newer = cluster.binary(id).map(Path::to_owned);
+                resources.upgrade = Some((older.to_owned(), newer));
+                cluster.set_binary(id, Some(older.to_owned()));
             }
         }
-        places
+        resources
     }
 
     pub(super) fn free_disk(&self) {
         if let Some(Ok(disk)) = &self.disk {
-            disk.give_back();
+            disk.release_space();
         }
     }
 
@@ -93,26 +97,26 @@ impl Places {
     }
 }
 
-impl Stage<'_> {
-    pub(super) async fn fill_disk(&mut self) -> Result<Fault, String> {
-        match &self.places.disk {
+impl Nemesis<'_> {
+    pub(super) async fn fill_disk(&mut self) -> Result<ActiveFault, String> {
+        match &self.resources.disk {
             Some(Ok(disk)) => disk.leave_free(FREE_BYTES),
             Some(Err(why)) => return Err(why.clone()),
             None => return Err("no node has a disk of its own".into()),
         }
-        let full = reached(EFFECT, || async {
+        let full = try_until(EFFECT_TIMEOUT, || async {
             let disk = self.cluster.status(DISK_NODE).await?.disk?;
             (disk.level() == DiskLevel::Critical).then_some(())
         });
         if full.await.is_none() {
-            self.places.free_disk();
+            self.resources.free_disk();
             return Err("the node did not report a full disk".into());
         }
-        Ok(Fault::new(Kind::DiskFull, names(&[DISK_NODE]), Undo::Disk).on(&[DISK_NODE]))
+        Ok(ActiveFault::new(FaultKind::DiskFull, names(&[DISK_NODE]), Undo::Disk).on(&[DISK_NODE]))
     }
 
-    pub(super) async fn slow_disk_down(&mut self) -> Result<Fault, String> {
-        let disk = match &self.places.slow {
+    pub(super) async fn slow_disk_down(&mut self) -> Result<ActiveFault, String> {
+        let disk = match &self.resources.slow {
             Some(Ok(disk)) => disk,
             Some(Err(why)) => return Err(why.clone()),
             None => return Err("no node has a disk that can be slow".into()),
@@ -120,40 +124,44 @@ impl Stage<'_> {
         disk.set_sync(SLOW_SYNC);
         let before = disk.syncs();
         // The first sync may have started before the delay was set.
-        let slow = reached(EFFECT, || async { (disk.syncs() > before + 1).then_some(()) });
+        let slow =
+            try_until(EFFECT_TIMEOUT, || async { (disk.syncs() > before + 1).then_some(()) });
         if slow.await.is_none() {
             disk.set_sync(Duration::ZERO);
             return Err("the node wrote nothing".into());
         }
-        Ok(Fault::new(Kind::DiskSlow, names(&[SLOW_NODE]), Undo::SlowDisk).on(&[SLOW_NODE]))
+        Ok(ActiveFault::new(FaultKind::DiskSlow, names(&[SLOW_NODE]), Undo::SlowDisk)
+            .on(&[SLOW_NODE]))
     }
 
-    pub(super) async fn take_memory(&mut self) -> Result<Fault, String> {
+    pub(super) async fn limit_memory(&mut self) -> Result<ActiveFault, String> {
         // Existing memory stays charged to the old cgroup, so only new allocations are limited.
         let group = self.group(Limit::Memory(MEMORY_BYTES))?;
-        self.work.set_heavy(true);
-        let met = reached(EFFECT, || async { group.1.is_met().then_some(()) }).await;
-        self.work.set_heavy(false);
+        self.workers.set_heavy(true);
+        let met = try_until(EFFECT_TIMEOUT, || async { group.1.is_met().then_some(()) }).await;
+        self.workers.set_heavy(false);
         met.ok_or("the node did not reach the limit")?;
-        Ok(Fault::new(Kind::Memory, names(&[group.0]), Undo::Group(group.1)).on(&[group.0]))
+        Ok(ActiveFault::new(FaultKind::Memory, names(&[group.0]), Undo::Cgroup(group.1))
+            .on(&[group.0]))
     }
 
-    pub(super) async fn take_processor(&mut self) -> Result<Fault, String> {
+    pub(super) async fn limit_cpu(&mut self) -> Result<ActiveFault, String> {
         let group = self.group(Limit::Cpu(CPU_MICROS))?;
-        let met = reached(EFFECT, || async { group.1.is_met().then_some(()) });
+        let met = try_until(EFFECT_TIMEOUT, || async { group.1.is_met().then_some(()) });
         met.await.ok_or("the node was not throttled")?;
-        Ok(Fault::new(Kind::Cpu, names(&[group.0]), Undo::Group(group.1)).on(&[group.0]))
+        Ok(ActiveFault::new(FaultKind::Cpu, names(&[group.0]), Undo::Cgroup(group.1))
+            .on(&[group.0]))
     }
 
     /// Moves a random running node into a new cgroup.
-    fn group(&mut self, limit: Limit) -> Result<(u64, Group), String> {
+    fn group(&mut self, limit: Limit) -> Result<(u64, Cgroup), String> {
         let mut running = self.cluster.ids();
-        running.retain(|id| self.cluster.runs(*id));
+        running.retain(|id| self.cluster.is_running(*id));
         if running.is_empty() {
             return Err("no node runs".into());
         }
         let victim = running[self.random.random_range(0..running.len())];
-        let group = Group::new(self.cluster.pid(victim), limit)?;
+        let group = Cgroup::new(self.cluster.pid(victim), limit)?;
         Ok((victim, group))
     }
 }

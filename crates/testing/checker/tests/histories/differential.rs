@@ -2,17 +2,17 @@
 //! must agree with an independent implementation and with the version-order check.
 
 use quorate_checker::{
-    Action, Answer, Event, Expect, Header, History, Options, Outcome, Row, Step, check,
+    Action, Event, Expect, Header, History, Options, Outcome, Response, Row, Step, check,
 };
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
-use todc_utils::Action::{Call, Response};
+use todc_utils::Action::{Call, Response as Return};
 use todc_utils::{Specification, WGLChecker};
 
 use crate::HISTORIES;
+use crate::model::{self, SMALL, Workload};
 use crate::mutants;
-use crate::world::{self, SMALL, Workload};
 
 /// A register; 0 is absent.
 struct Register;
@@ -79,7 +79,7 @@ fn is_linearizable(operations: &[Random]) -> bool {
         let mut actions = Vec::new();
         let mut add = |process, done, begun, ended| {
             actions.push((begun, process, Call(done)));
-            actions.push((ended, process, Response(done)));
+            actions.push((ended, process, Return(done)));
         };
         for (process, one) in operations.iter().enumerate().filter(|(_, one)| !one.unknown) {
             add(process, one.done, one.begun, one.ended);
@@ -107,11 +107,11 @@ fn history(operations: &[Random]) -> History {
     let mut events = Vec::new();
     for (process, one) in (0..).zip(operations) {
         let (step, answer) = match one.done {
-            Done::Read(value) => (Step::get("k"), Answer::new(None, vec![row(value)])),
-            Done::Write(value) => (Step::put("k", value), Answer::default()),
+            Done::Read(value) => (Step::get("k"), Response::new(None, vec![row(value)])),
+            Done::Write(value) => (Step::put("k", value), Response::default()),
             Done::Swap(old, new, swapped) => {
                 let expect = if old == 0 { Expect::Absent } else { Expect::Value(old) };
-                let answer = Answer { applied: swapped, ..Answer::default() };
+                let answer = Response { applied: swapped, ..Response::default() };
                 (Step::new("k", Action::Put(new)).on(expect), answer)
             }
         };
@@ -160,7 +160,7 @@ fn the_order_of_versions_agrees_with_the_search() {
     let mut wrong = 0;
     for seed in 0..MUTATED {
         let mut random = SmallRng::seed_from_u64(seed);
-        let history = world::history(&mut random, Workload::Register, SMALL);
+        let history = model::history(&mut random, Workload::Register, SMALL);
         // Where a removal has no answer, versions leave room that the search does not.
         let unsure = history.operations.iter().any(|operation| {
             matches!(operation.outcome, Outcome::Info(_))

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use quorate_checker::{Header, Options, Verdict, check};
 use quorate_client::Order;
-use quorate_harness::work::{Load, Work};
+use quorate_harness::workers::{LoadConfig, Workers};
 use quorate_harness::workload::Workload;
 use quorate_proto::v1::{ClusterMap, MergeShardsRequest, SetZonesRequest, SplitShardRequest};
 use quorate_tests::cluster::TIMEOUT;
@@ -39,9 +39,9 @@ fn points(cluster: &Cluster, id: u64) -> PathBuf {
 /// Makes the nodes those of the test build from their next start on.
 pub fn use_seeded(cluster: &mut Cluster) {
     for id in cluster.ids() {
-        cluster.set_program(id, Some(programs::seeded()));
+        cluster.set_binary(id, Some(programs::seeded()));
         fs::create_dir_all(points(cluster, id)).expect("a directory");
-        cluster.set_variable(id, "SEEDED_CRASHES", points(cluster, id).to_string_lossy());
+        cluster.set_env(id, "SEEDED_CRASHES", points(cluster, id).to_string_lossy());
     }
 }
 
@@ -53,7 +53,7 @@ pub fn arm(cluster: &Cluster, id: u64, step: &str) {
 /// Starts the nodes that have ended. A mover that has made one change ends at the next one too.
 fn revive(cluster: &mut Cluster, hit: &mut BTreeSet<&str>) {
     for id in cluster.ids() {
-        if cluster.has_ended(id) {
+        if cluster.has_exited(id) {
             assert_eq!(cluster.wait_end(id), CRASHED, "{}", cluster.log(id));
             if !points(cluster, id).join("MapCommitted").exists() {
                 hit.extend(&OF_MAP[..2]);
@@ -127,23 +127,27 @@ async fn bear<'a>(
 }
 
 /// A cluster of one shard, with clients at work.
-async fn start(nodes: u64) -> (Cluster, Work) {
+async fn start(nodes: u64) -> (Cluster, Workers) {
     let mut cluster = Cluster::prepare(ClusterOptions::of(nodes, 1, &[]));
     use_seeded(&mut cluster);
     cluster.start_all().await;
     fill(&cluster.client(), "before", KEYS).await;
     kvctl(&cluster, "balance off", 0);
     let endpoints = cluster.ids().into_iter().map(|id| cluster.endpoint(id)).collect();
-    let load = Load { processes: 3, ..Load::new(Workload::Counter, 1) };
-    let work =
-        Work::start(endpoints, load, &Header::new("crashes"), &cluster.directory().join("history"));
+    let load = LoadConfig { processes: 3, ..LoadConfig::new(Workload::Counter, 1) };
+    let work = Workers::start(
+        endpoints,
+        load,
+        &Header::new("crashes"),
+        &cluster.directory().join("history"),
+    );
     (cluster, work.expect("the history can be written"))
 }
 
-async fn finish(cluster: &Cluster, work: Work) {
+async fn finish(cluster: &Cluster, work: Workers) {
     let recorded = work.finish().await.expect("the history can be read");
     let report = check(&recorded.history, &Options::default());
-    assert_eq!((report.verdict, &recorded.wrong[..]), (Verdict::Valid, &[][..]), "{report}");
+    assert_eq!((report.verdict, &recorded.violations[..]), (Verdict::Valid, &[][..]), "{report}");
     kvctl(cluster, "verify", 0);
 }
 
@@ -196,7 +200,7 @@ async fn moves_continue_after_a_crash_at_each_step() {
 fn crashes_at(cluster: &mut Cluster, id: u64, step: &str) {
     arm(cluster, id, step);
     cluster.start_node(id);
-    let exit = block_in_place(|| cluster.wait_end_within(id, TIMEOUT));
+    let exit = block_in_place(|| cluster.wait_exit_within(id, TIMEOUT));
     assert_eq!(exit, CRASHED, "at {step}: {}", cluster.log(id));
 }
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use quorate_checker::{
-    Action, Answer, Content, Event, Expect, Fault, FaultState, Header, History, Level, Part,
-    Receipt, Request, Row, Scan, Step, Value,
+    Action, Content, Event, Expect, Fault, FaultState, Header, History, Level, Part, Receipt,
+    Request, Response, Row, Scan, Step, Value,
 };
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -113,7 +113,7 @@ enum Stage {
     Asked(Request),
     /// A replica may answer, as this receipt says, and has not read the row of the key yet.
     Reading(String, Receipt),
-    Answered(Answer),
+    Answered(Response),
     Refused,
     Lost,
 }
@@ -194,7 +194,7 @@ impl World<'_> {
                     // What the replica has applied since then is seen, too.
                     let newest = shard.applied[receipt.node as usize].max(receipt.index);
                     let rows = vec![shard.row(&key, newest)];
-                    Stage::Answered(Answer::new(Some(receipt), rows))
+                    Stage::Answered(Response::new(Some(receipt), rows))
                 }
                 Stage::Answered(answer) => {
                     self.note(process, &answer);
@@ -337,7 +337,7 @@ impl World<'_> {
         Stage::Answered(answer)
     }
 
-    fn note(&mut self, process: usize, answer: &Answer) {
+    fn note(&mut self, process: usize, answer: &Response) {
         for part in &answer.parts {
             let receipt = part.receipt.expect("this cluster gives receipts");
             let seen = &mut self.tokens[process][receipt.shard as usize];
@@ -353,7 +353,7 @@ impl World<'_> {
         }
     }
 
-    fn carry_out(&mut self, request: &Request) -> Answer {
+    fn carry_out(&mut self, request: &Request) -> Response {
         if let Some(scan) = &request.scan {
             return self.scan(scan);
         }
@@ -392,7 +392,7 @@ impl World<'_> {
                 rows.push(shard.row(&step.key, index));
             }
         }
-        let answer = Answer::new(Some(receipt), rows);
+        let answer = Response::new(Some(receipt), rows);
         if applied { answer } else { answer.refused() }
     }
 
@@ -419,7 +419,7 @@ impl World<'_> {
     }
 
     /// A page of at most a few rows, each shard at its last index.
-    fn scan(&mut self, scan: &Scan) -> Answer {
+    fn scan(&mut self, scan: &Scan) -> Response {
         let mut rows: Vec<Row> = Vec::new();
         for shard in &self.shards {
             rows.extend(shard.versions.keys().map(|key| shard.row(key, shard.last())));
@@ -437,7 +437,7 @@ impl World<'_> {
             let rows = rows.iter().filter(|row| shard_of(&row.key) == number).cloned().collect();
             Part { receipt: Some(receipt), rows }
         });
-        Answer { parts: parts.collect(), more, ..Answer::default() }
+        Response { parts: parts.collect(), more, ..Response::default() }
     }
 }
 

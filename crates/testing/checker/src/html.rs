@@ -37,7 +37,7 @@ use text::{Escaped, clip, count, number};
 ///
 /// # Panics
 /// If the report refers to operations that are not in the history.
-pub fn html(
+pub fn write_report(
     history: &History,
     report: &Report,
     facts: &[(&str, &str)],
@@ -50,7 +50,7 @@ pub fn html(
         Verdict::Unknown => ("unknown", "Unknown"),
     };
     let workload = Escaped(&history.header.workload);
-    let style = include_str!("page/page.css");
+    let style = include_str!("html/page.css");
     write!(
         out,
         "<!doctype html>\n<html lang=en><head><meta charset=utf-8>\
@@ -67,7 +67,7 @@ pub fn html(
     write!(
         out,
         "<output id=tip></output>\n<script type=module>\n{}</script>\n",
-        include_str!("page/page.js")
+        include_str!("html/page.js")
     )?;
     writeln!(out, "</body></html>")?;
     out.flush()

@@ -10,31 +10,31 @@ use crate::operation::Outcome;
 
 /// The operations that completed in one time bucket.
 #[derive(Clone, Default)]
-struct Part {
+struct Bucket {
     failed: usize,
     unknown: usize,
     /// The sorted latencies of `ok` operations, in nanoseconds.
     answered: Vec<u64>,
 }
 
-impl Part {
+impl Bucket {
     /// Returns a latency quantile.
-    fn within(&self, share: f64) -> Option<u64> {
+    fn quantile(&self, share: f64) -> Option<u64> {
         let last = self.answered.len().checked_sub(1)?;
         Some(self.answered[(last as f64 * share).ceil() as usize])
     }
 }
 
-struct Parts<'a> {
-    parts: Vec<Part>,
+struct Buckets<'a> {
+    parts: Vec<Bucket>,
     axis: &'a Axis,
 }
 
-impl Parts<'_> {
-    fn of<'a>(history: &History, axis: &'a Axis) -> Parts<'a> {
+impl Buckets<'_> {
+    fn of<'a>(history: &History, axis: &'a Axis) -> Buckets<'a> {
         // A bucket needs enough operations for meaningful statistics.
         let count = (history.operations.len() / 20).clamp(10, 240);
-        let mut parts = vec![Part::default(); count];
+        let mut parts = vec![Bucket::default(); count];
         for operation in &history.operations {
             let ended = axis.ended(operation);
             let part = &mut parts[axis.part(ended, count)];
@@ -47,7 +47,7 @@ impl Parts<'_> {
         for part in &mut parts {
             part.answered.sort_unstable();
         }
-        Parts { parts, axis }
+        Buckets { parts, axis }
     }
 
     /// Returns the start coordinate of a bucket.
@@ -61,7 +61,7 @@ impl Parts<'_> {
     }
 
     /// Draws a step line from each bucket's height in percent. `None` leaves a gap.
-    fn steps(&self, height: impl Fn(&Part) -> Option<f64>) -> String {
+    fn steps(&self, height: impl Fn(&Bucket) -> Option<f64>) -> String {
         let mut path = String::new();
         let mut last = None;
         for (number, part) in self.parts.iter().enumerate() {
@@ -81,7 +81,7 @@ impl Parts<'_> {
     }
 
     /// Draws a bar per bucket between two heights in percent.
-    fn bars(&self, height: impl Fn(&Part) -> (f64, f64)) -> String {
+    fn bars(&self, height: impl Fn(&Bucket) -> (f64, f64)) -> String {
         let mut path = String::new();
         for (at, part) in self.parts.iter().enumerate() {
             let (low, high) = height(part);
@@ -94,34 +94,34 @@ impl Parts<'_> {
         path
     }
 
-    fn words(&self, at: usize) -> String {
-        let Part { failed, unknown, answered } = &self.parts[at];
+    fn tooltip(&self, at: usize) -> String {
+        let Bucket { failed, unknown, answered } = &self.parts[at];
         let length = self.axis.end / self.parts.len() as u64;
         let begin = self.axis.moment(length * at as u64, length / 10);
         let end = self.axis.moment(length * (at as u64 + 1), length / 10);
         let rate = number(self.rate(answered.len()).round() as usize);
-        let mut words = format!("{begin} to {end}: {rate} answered per second");
+        let mut tooltip = format!("{begin} to {end}: {rate} answered per second");
         if failed + unknown > 0 {
-            let _ = write!(words, ", {} failed, {} unknown", number(*failed), number(*unknown));
+            let _ = write!(tooltip, ", {} failed, {} unknown", number(*failed), number(*unknown));
         }
-        let times = [0.5, 0.99, 1.0].map(|share| self.parts[at].within(share).map(duration));
+        let times = [0.5, 0.99, 1.0].map(|share| self.parts[at].quantile(share).map(duration));
         if let [Some(median), Some(p99), Some(longest)] = times {
-            let _ = write!(words, "; median {median}, p99 {p99}, longest {longest}");
+            let _ = write!(tooltip, "; median {median}, p99 {p99}, longest {longest}");
         }
-        words
+        tooltip
     }
 }
 
 /// A scale from 0 to a round number.
-struct Linear {
+struct LinearScale {
     top: f64,
     step: f64,
 }
 
-impl Linear {
-    fn to(most: f64, steps: f64) -> Linear {
+impl LinearScale {
+    fn to(most: f64, steps: f64) -> LinearScale {
         let step = nice((most / steps).max(1e-9));
-        Linear { top: (most / step).ceil().max(1.0) * step, step }
+        LinearScale { top: (most / step).ceil().max(1.0) * step, step }
     }
 
     fn height(&self, value: f64) -> f64 {
@@ -140,17 +140,17 @@ impl Linear {
 }
 
 /// A logarithmic scale, from one power of ten to another.
-struct Powers {
+struct LogScale {
     low: i32,
     high: i32,
 }
 
-impl Powers {
-    fn over(values: impl Iterator<Item = u64> + Clone) -> Powers {
+impl LogScale {
+    fn over(values: impl Iterator<Item = u64> + Clone) -> LogScale {
         let power = |value: u64| (value.max(1) as f64).log10();
         let low = values.clone().min().map_or(0, |value| power(value).floor() as i32);
         let high = values.max().map_or(0, |value| power(value).ceil() as i32);
-        Powers { low, high: high.max(low + 1) }
+        LogScale { low, high: high.max(low + 1) }
     }
 
     fn height(&self, value: u64) -> f64 {
@@ -187,11 +187,11 @@ fn chart(
 
 /// Writes the charts, with a tooltip for each bucket.
 pub(super) fn write_charts(out: &mut impl Write, history: &History, axis: &Axis) -> io::Result<()> {
-    let parts = Parts::of(history, axis);
-    let most = |of: fn(&Part) -> usize| parts.parts.iter().map(of).max().unwrap_or_default();
+    let parts = Buckets::of(history, axis);
+    let most = |of: fn(&Bucket) -> usize| parts.parts.iter().map(of).max().unwrap_or_default();
     writeln!(out, "<div class=charts>")?;
 
-    let scale = Linear::to(parts.rate(most(|part| part.answered.len())), 4.0);
+    let scale = LinearScale::to(parts.rate(most(|part| part.answered.len())), 4.0);
     let height = |count: usize| scale.height(parts.rate(count));
     let answered = parts.bars(|part| (0.0, height(part.answered.len())));
     let title = "<b class=ok>Answered</b> operations per second";
@@ -200,7 +200,7 @@ pub(super) fn write_charts(out: &mut impl Write, history: &History, axis: &Axis)
     // Errors get their own scale, so that a few among thousands stay visible.
     let most_lost = most(|part| part.failed + part.unknown);
     if most_lost > 0 {
-        let scale = Linear::to(parts.rate(most_lost), 2.0);
+        let scale = LinearScale::to(parts.rate(most_lost), 2.0);
         let height = |count: usize| match count {
             0 => 0.0,
             _ => scale.height(parts.rate(count)).max(5.0),
@@ -213,9 +213,10 @@ pub(super) fn write_charts(out: &mut impl Write, history: &History, axis: &Axis)
         chart(out, ("low", title), &scale.ticks(), &paths)?;
     }
 
-    let shown = parts.parts.iter().flat_map(|part| [part.within(0.5), part.within(1.0)]).flatten();
-    let scale = Powers::over(shown);
-    let line = |share| parts.steps(|part| part.within(share).map(|time| scale.height(time)));
+    let shown =
+        parts.parts.iter().flat_map(|part| [part.quantile(0.5), part.quantile(1.0)]).flatten();
+    let scale = LogScale::over(shown);
+    let line = |share| parts.steps(|part| part.quantile(share).map(|time| scale.height(time)));
     let title = "Latency: <b class=median>median</b>, <b class=p99>p99</b>, \
                  <b class=longest>longest</b>";
     let paths = [("longest", line(1.0)), ("p99", line(0.99)), ("median", line(0.5))];
@@ -229,8 +230,8 @@ pub(super) fn write_charts(out: &mut impl Write, history: &History, axis: &Axis)
     )?;
     for at in 0..parts.parts.len() {
         let (begin, end) = (parts.x(at), parts.x(at + 1));
-        let (width, words) = (end - begin, Escaped(parts.words(at)));
-        write!(out, "<rect x={begin} width={width} height=1 data-w=\"{words}\"/>")?;
+        let (width, tooltip) = (end - begin, Escaped(parts.tooltip(at)));
+        write!(out, "<rect x={begin} width={width} height=1 data-w=\"{tooltip}\"/>")?;
     }
     writeln!(out, "</svg></div>")
 }

@@ -41,7 +41,7 @@ async fn attack(case: &str) {
     let errors = String::from_utf8_lossy(&attack.stderr);
     println!("{said}");
     for id in cluster.ids() {
-        assert!(!cluster.has_ended(id), "node {id} has ended\n{}", cluster.log(id));
+        assert!(!cluster.has_exited(id), "node {id} has ended\n{}", cluster.log(id));
         let log = cluster.log(id);
         assert!(!log.contains("panic"), "node {id}\n{log}");
     }
