@@ -62,9 +62,9 @@ fn statuses_stay_at_the_edge() {
         "harness",
         "kvnode",
         "listener",
-        "node",
         "proto",
         "service",
+        "store",
         "transport",
     ];
     let banned = ["tonic::Status", "tonic::Code", "Status::new", "Status::with_details"];

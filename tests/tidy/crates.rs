@@ -10,7 +10,7 @@ use super::sources::{assert_none, crate_name, crate_sources, hits, sources};
 
 /// For each crate, the workspace crates that it may depend on.
 const LAYERS: &[(&str, &str)] = &[
-    ("auth", "metrics proto tls"),
+    ("auth", "metrics proto tls token-bucket"),
     ("bench", "client loadgen ports units"),
     ("bugs", ""),
     ("checker", ""),
@@ -18,35 +18,46 @@ const LAYERS: &[(&str, &str)] = &[
     ("config", "bugs platform proto raft units"),
     (
         "controller",
-        "bugs multiraft placement platform proto raft service state-machine storage transport",
+        "bugs datadir multiraft placement platform process proto raft service state-machine \
+         storage store token-bucket transport",
     ),
+    ("datadir", "bugs config multiraft process proto raft storage tls transport"),
     ("fake-cluster", "proto"),
     ("harness", "checker client ports proto tls units"),
     ("kvctl", "auth client loadgen placement tls units"),
     ("kvnode", "bugs config node platform proto tls"),
+    ("listener", "auth config controller multiraft proto raft service store tls transport"),
     ("loadgen", "client"),
     ("metrics", "platform"),
     ("multiraft", "bugs metrics platform raft state-machine storage"),
     (
         "node",
-        "auth bugs config controller metrics multiraft placement platform proto raft service \
-         state-machine storage tls transport",
+        "auth bugs config controller datadir listener metrics multiraft offline placement \
+         platform process proto raft service state-machine storage store tls transport",
+    ),
+    (
+        "offline",
+        "config datadir multiraft placement process proto raft service state-machine storage \
+         store",
     ),
     ("pipeline", "proto"),
     ("placement", "proto"),
     ("platform", ""),
     ("ports", ""),
+    ("process", "multiraft storage token-bucket"),
     ("proto", ""),
     ("raft", "bugs"),
     (
         "service",
         "auth bugs config metrics multiraft pipeline platform proto raft state-machine storage \
-         tls",
+         store tls",
     ),
     ("state-machine", "bugs proto raft storage"),
     ("storage", "bugs raft"),
+    ("store", "auth bugs config metrics multiraft pipeline proto raft state-machine storage tls"),
     ("tests", "checker client harness proto"),
     ("tls", ""),
+    ("token-bucket", ""),
     ("transport", "proto raft tls"),
     ("units", ""),
 ];
@@ -83,7 +94,8 @@ fn crates_use_only_those_below_them() {
 fn the_required_packages_are_used() {
     let required = [
         ("multiraft", &["tokio", "tracing"][..]),
-        ("node", &["tokio", "tonic", "tracing"]),
+        ("node", &["tokio", "tracing"]),
+        ("listener", &["tonic"]),
         ("client", &["tokio", "tonic"]),
         ("service", &["tonic", "prost"]),
         ("state-machine", &["prost"]),

@@ -17,7 +17,7 @@ const TRIGGER_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A log filter that enables the lines for a started checkpoint and an aborted snapshot.
 pub(crate) const LOG_LEVEL: &str =
-    "info,quorate_multiraft::checkpointer=debug,quorate_node::peers::bridge=debug";
+    "info,quorate_multiraft::apply::checkpointer=debug,quorate_node::peers::bridge=debug";
 
 impl Nemesis<'_> {
     pub(super) async fn timed_kill(&mut self, kind: FaultKind) -> Result<ActiveFault, String> {
