@@ -1,9 +1,7 @@
-//! Throughput benchmark: entries per second that one CPU core carries through a group of three
-//! whose network and disks cost nothing. Each is proposed, sent, written, acknowledged, committed
-//! and applied on all three.
+//! Single-core throughput of a three-replica group with no network or disk cost.
 //!
-//! `cargo bench -p quorate-raft` prints entries per second by batch size, and what a round of
-//! heartbeats costs that many groups send at the same time.
+//! `cargo bench -p quorate-raft` prints entries per second by batch size, from proposal to apply on
+//! all replicas, and the cost of a heartbeat round across many groups.
 
 #![allow(clippy::disallowed_types, reason = "a bench measures time")]
 

@@ -1,81 +1,82 @@
-//! Configuration of one group, and the relations between its settings.
+//! Per-group configuration and its validation.
 
 use quorate_bugs::Bugs;
 use thiserror::Error;
 
 use crate::types::Ticks;
 
-/// The settings of a [`crate::Raft`]. They are not persisted, and replicas of one group should
-/// agree on the times.
+/// Settings of a [`crate::Raft`]. They are not persisted. All replicas of a group should use the
+/// same timeouts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Config {
-    /// The interval between two heartbeats of a leader. Heartbeats fall on multiples of it, so that
-    /// all groups led by one node send theirs in the same turn. Default 100 ms.
+    /// The heartbeat interval. Heartbeats are aligned to multiples of it, so that a node can batch
+    /// those of all its groups. Default 100 ms.
     pub heartbeat: Ticks,
-    /// The shortest time without a leader before an election starts; also how long a replica that
-    /// heard from a leader refuses its vote to others. Default 600 ms: six lost heartbeats.
+    /// The minimum election timeout. A replica also rejects votes for this long after hearing from
+    /// a leader. Default 600 ms, or six heartbeats.
     pub election_min: Ticks,
-    /// The election timeout is drawn below this; also how long a leader continues without a quorum
-    /// before it steps down. Default 1,200 ms. A wide range helps against split votes: with the
-    /// default spread of 60 ticks two of three replicas draw the same tick once in 60 elections.
+    /// The exclusive upper bound of the election timeout, and the check-quorum timeout. Default
+    /// 1,200 ms. A wide range reduces split votes: with the default of 60 ticks, two replicas pick
+    /// the same tick once in 60 elections.
     pub election_max: Ticks,
-    /// Ask for votes before raising the term (Raft thesis §9.6), so that a replica which was cut
-    /// off does not depose a working leader on its return. Default on.
+    /// Enables PreVote (Raft thesis §9.6), so that a replica returning from a partition does not
+    /// depose a healthy leader. Default on.
     pub pre_vote: bool,
-    /// A leader without a quorum steps down, and replicas that hear from a leader refuse votes
-    /// (Raft thesis §6.2). Default on.
+    /// Enables CheckQuorum (Raft thesis §6.2): a leader without a quorum steps down, and replicas
+    /// that hear from a leader reject votes. Default on.
     pub check_quorum: bool,
-    /// Give and use leases (Raft thesis §6.4.1), where two clocks differ in rate by at most this
-    /// many thousandths. With leases, no driver's hint starts an election early. `None` = neither;
-    /// a replica that gives none counts for no lease of others. Default none.
+    /// Enables leader leases (Raft thesis §6.4.1), assuming that clock rates differ by at most this
+    /// many thousandths. The driver then cannot start an election early. With `None`, the default,
+    /// the replica neither uses leases nor counts towards one.
     pub lease_drift: Option<u64>,
-    /// How long after its start a replica votes for no candidate, because of promises that it may
-    /// have given before ([`Config::lease_drift`]): the shortest election timeout, if it gave
-    /// leases. Default 0.
+    /// How long a restarted replica withholds its vote, to honour leases that it granted before the
+    /// restart. Set it to the minimum election timeout if [`Config::lease_drift`] was set. Default
+    /// 0.
     pub promised_before: Ticks,
-    /// How long a group must have been without work before it rests: it then has no heartbeats,
-    /// and no deadlines, until something wakes it. The driver has to watch over the nodes that it
-    /// relies on, see [`crate::Liveness`]. `None` = it never rests. Default none.
+    /// How long a group must be idle before it quiesces. A quiesced group has no heartbeats or
+    /// timers, so the driver must monitor its nodes with [`crate::Liveness`]. `None`, the default,
+    /// disables quiescence.
     pub rest_after: Option<Ticks>,
-    /// The largest append, in entry bytes; a single entry may exceed it. Default 1 MiB.
+    /// Maximum entry bytes per append; a single entry may exceed it. Default 1 MiB.
     pub max_append_bytes: u64,
-    /// The largest entry that can be proposed, payload and overhead. Default 2 MiB + 64 KiB: the
-    /// largest request with room for its envelope.
+    /// Maximum size of a proposed entry, including overhead. Default 2 MiB + 64 KiB, which fits the
+    /// largest request and its envelope.
     pub max_entry_bytes: u64,
-    /// Appends sent to one follower and not yet answered. Default 256.
+    /// Maximum unacknowledged appends per follower. Default 256.
     pub max_inflight_messages: usize,
-    /// Bytes sent to one follower and not yet acknowledged. Default 8 MiB: at 1 Gbit/s this fills a
-    /// path with 64 ms of round trip and disk.
+    /// Maximum unacknowledged bytes per follower. Default 8 MiB, which saturates 1 Gbit/s at 64 ms
+    /// of network and disk latency.
     pub max_inflight_bytes: u64,
-    /// The largest write to the durable log, in entry bytes; a single entry may exceed it. Entries
-    /// that do not fit go into further writes. Default 4 MiB.
+    /// Maximum entry bytes per log write; a single entry may exceed it. Larger batches are split.
+    /// Default 4 MiB.
     pub max_persist_bytes: u64,
-    /// Entry bytes that a leader holds without having committed them; above this, proposals are
-    /// refused. It bounds the log of a leader that is cut off, and how long a proposal waits for a
-    /// slow disk: a proposal that would not commit before its caller's deadline is better refused.
-    /// Large ones are refused from three quarters of it on ([`crate::room_for`]). Default 8 MiB.
+    /// Maximum uncommitted entry bytes on a leader before it rejects proposals. This bounds the log
+    /// of a partitioned leader, and the queueing delay behind a slow disk. Large proposals may use
+    /// only three quarters of it ([`crate::limit_for`]). Default 8 MiB.
     pub max_uncommitted_bytes: u64,
-    /// Entry bytes handed out to be applied and not yet reported as applied; above this, committed
+    /// Maximum entry bytes submitted to the state machine but not yet applied. Further committed
     /// entries wait in the log. Default 8 MiB.
     pub max_committed_bytes: u64,
-    /// Reads waiting for an index; above this, reads are refused. Default 65,536.
+    /// Maximum reads waiting for a read index; further reads are rejected. Default 65,536.
     pub max_pending_reads: usize,
-    /// Log, in entry bytes, that a leader keeps for followers that still need it, beyond what it
-    /// could purge. Default 16 MiB: copying that much costs less than most snapshots.
+    /// Maximum entry bytes that a leader withholds from compaction for lagging followers. Default
+    /// 16 MiB, which is cheaper to send than most snapshots.
     pub retain_bytes: u64,
     /// As `retain_bytes`, counted in entries. Default 131,072.
     pub retain_entries: u64,
-    /// As `retain_bytes`, for a follower from the start of a snapshot transfer until it has caught
-    /// up: entries written meanwhile must still be there when the snapshot has arrived, or another
-    /// one has to follow. A value below `retain_bytes` counts as `retain_bytes`. Default 64 MiB.
+    /// Replaces `retain_bytes`, if larger, from the start of a snapshot transfer until the follower
+    /// has caught up. Compacting the entries written during the transfer would force another
+    /// snapshot. Default 64 MiB.
     pub receiver_retain_bytes: u64,
     /// As `receiver_retain_bytes`, counted in entries. Default 524,288.
     pub receiver_retain_entries: u64,
-    /// The mistake to make in a build that has them. Default none.
+    /// The seeded bug selected in a test build. Only the engine and the patches in `tests/bugs` act
+    /// on it.
     pub bugs: Bugs,
 }
 
 impl Default for Config {
+    #[allow(deprecated, reason = "`bugs` still needs a value")]
     fn default() -> Self {
         Self {
             heartbeat: Ticks(10),
@@ -103,33 +104,33 @@ impl Default for Config {
     }
 }
 
-/// Why a [`Config`] cannot work.
+/// An invalid [`Config`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Error)]
 pub enum ConfigError {
-    /// Times that do not fit together.
+    /// The timeouts are inconsistent.
     #[error(
         "times must be 0 < heartbeat, 2 × heartbeat ≤ election_min < election_max; \
          they are heartbeat {heartbeat}, election_min {election_min}, election_max {election_max} \
          (ticks of 10 ms)"
     )]
     Times {
-        /// The heartbeat interval given.
+        /// The configured heartbeat interval.
         heartbeat: Ticks,
-        /// The shortest election timeout given.
+        /// The configured minimum election timeout.
         election_min: Ticks,
-        /// The longest election timeout given.
+        /// The configured maximum election timeout.
         election_max: Ticks,
     },
-    /// A limit that must be above zero.
+    /// The named limit is zero.
     #[error("{0} must be above 0")]
     Zero(&'static str),
 }
 
 impl Config {
-    /// Checks the relations between the settings.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// The first relation that does not hold.
+    /// Returns the first violated constraint.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let Config { heartbeat, election_min, election_max, .. } = *self;
         let times = heartbeat.0 > 0

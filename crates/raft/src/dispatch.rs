@@ -1,6 +1,4 @@
-//! Message dispatch: the rules about terms, then the handler of each kind.
-
-use quorate_bugs::Bug;
+//! Term checks and dispatch of incoming messages.
 
 use crate::message::{Envelope, Message, SnapshotResult};
 use crate::raft::Raft;
@@ -8,23 +6,17 @@ use crate::steps::Append;
 use crate::types::{Index, Replica, Term};
 
 impl Raft {
-    /// The rules about terms (Raft paper §5.1). Returns whether the message is to be handled.
-    pub(crate) fn admit(&mut self, envelope: &Envelope) -> bool {
+    /// Applies the term rules (Raft paper §5.1). Returns whether to dispatch the message.
+    pub(crate) fn check_term(&mut self, envelope: &Envelope) -> bool {
         let Envelope { from, term, message, .. } = envelope;
         if *term > self.term {
             match message {
-                // A pre-vote asks about a term, and changes none.
-                Message::PreVote { .. } if !self.config.bugs.is(Bug::PreVoteRaisesTerm) => {
-                    return true;
-                }
+                // A pre-vote never changes the receiver's term.
+                Message::PreVote { .. } => return true,
                 // A replica that hears from a leader ignores the candidate and its term (thesis
                 // §4.2.3).
-                Message::Vote { transfer: false, .. }
-                    if self.refuses_votes() && !self.config.bugs.is(Bug::VotesWhileLed) =>
-                {
-                    return false;
-                }
-                Message::PreVoteReply { .. } => self.adopt_term_of_refusal(*term),
+                Message::Vote { transfer: false, .. } if self.rejects_votes() => return false,
+                Message::PreVoteReply { .. } => self.adopt_term_from_rejection(*term),
                 _ => self.become_follower(*term, None),
             }
             return true;
@@ -33,17 +25,16 @@ impl Raft {
             return true;
         }
         match message {
-            // A voter in a lower term answers with its own; the term that was asked for is in the
-            // message.
+            // The envelope has the voter's own term, which may be lower. The proposed term is in
+            // the message.
             Message::PreVoteReply { .. } => return true,
-            Message::VoteReply { .. } if self.config.bugs.is(Bug::CountsLateVotes) => return true,
             Message::PreVote { last } => self.on_pre_vote(*from, *term, *last),
             Message::Vote { .. } => {
                 let refused = Message::VoteReply { asked: *term, granted: false };
                 self.send_when_durable(*from, Index(0), refused);
             }
-            // A leader of an older term must learn of the newer one, also when it cannot be voted
-            // out because others still hear from it.
+            // Tell a stale leader about the newer term. An election cannot depose it while other
+            // replicas still hear from it.
             Message::Append { session, timing, .. }
             | Message::Heartbeat { session, timing, .. } => {
                 let (session, timing) = (*session, self.reply_timing(timing));
@@ -96,13 +87,13 @@ impl Raft {
                 self.on_read_index_reply(from, request, index);
             }
             Message::TimeoutNow { last } => self.on_timeout_now(from, last),
-            // They are for the nodes, and for no group.
+            // Handled by `Liveness` and by `step`.
             Message::Pulse { .. } | Message::PulseReply { .. } | Message::ReplicaGone => {}
         }
     }
 
-    /// Answers a message for a replica that is no longer here. Answers are not answered.
-    pub(crate) fn refuse_as_gone(&mut self, envelope: &Envelope) {
+    /// Responds to a request addressed to a replica that is not here. Responses are ignored.
+    pub(crate) fn reply_replica_gone(&mut self, envelope: &Envelope) {
         if envelope.message.wants_answer() {
             self.out.send.push(Envelope {
                 group: self.group,

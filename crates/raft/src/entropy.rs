@@ -1,11 +1,11 @@
-//! Randomness for election timeouts, from a seed.
+//! Seeded pseudo-random numbers for election timeouts.
 
 use std::hash::{Hash, Hasher};
 
 use crate::types::Ticks;
 
-/// A splitmix64 sequence. It is not part of a replica's state: two replicas that differ in nothing
-/// else are equal and have the same hash, so that a model checker visits each state once.
+/// A splitmix64 generator. It is excluded from equality and hashing, so that a model checker does
+/// not distinguish states by it.
 #[derive(Clone, Debug)]
 pub(crate) struct Entropy {
     state: u64,
@@ -19,12 +19,12 @@ impl Entropy {
         entropy
     }
 
-    /// A number that differs from start to start, as the seed does.
+    /// Returns the boot id, which is derived from the seed and so differs after each restart.
     pub(crate) fn boot(&self) -> u64 {
         self.boot
     }
 
-    /// A time span in `[min, max)`.
+    /// Returns a duration in `[min, max)`.
     pub(crate) fn between(&mut self, min: Ticks, max: Ticks) -> Ticks {
         Ticks(min.0 + self.next() % (max.0 - min.0))
     }

@@ -3,25 +3,25 @@
 use thiserror::Error;
 
 use crate::config::ConfigError;
-use crate::membership::{MembershipError, MisfitError};
+use crate::membership::{InvalidConfChange, MembershipError};
 use crate::types::{Index, LogId, Replica, ReplicaId, Term};
 
 /// Why a proposal was rejected. Nothing was appended.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Error)]
 pub enum ProposeError {
-    /// Another replica leads, or none.
+    /// This replica is not the leader.
     #[error("not the leader{}", hint_text(.hint))]
     NotLeader {
-        /// The leader, where known.
+        /// The leader, if known.
         hint: Option<Replica>,
     },
-    /// Leadership is being handed over.
+    /// A leadership transfer is in progress.
     #[error("leadership is being transferred to {to}")]
     Transferring {
-        /// The replica it goes to.
+        /// The transferee.
         to: ReplicaId,
     },
-    /// Too much is proposed and not yet committed.
+    /// The limit on uncommitted bytes is reached.
     #[error("{uncommitted} bytes are proposed and not yet committed; the limit is {limit}")]
     Full {
         /// Bytes waiting for commit.
@@ -45,10 +45,10 @@ pub enum ReadError {
     /// No leader is known.
     #[error("no leader is known")]
     NoLeader,
-    /// Leadership is being handed over: from the start of a transfer no read is promised.
+    /// A leadership transfer is in progress.
     #[error("leadership is being transferred to {to}")]
     Transferring {
-        /// The replica it goes to.
+        /// The transferee.
         to: ReplicaId,
     },
     /// Too many reads are waiting.
@@ -62,13 +62,13 @@ pub enum ReadError {
 /// Why a leadership transfer was not started.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Error)]
 pub enum TransferError {
-    /// Another replica leads, or none.
+    /// This replica is not the leader.
     #[error("not the leader{}", hint_text(.hint))]
     NotLeader {
-        /// The leader, where known.
+        /// The leader, if known.
         hint: Option<Replica>,
     },
-    /// The target leads already.
+    /// The target is already the leader.
     #[error("{0} is already the leader")]
     AlreadyLeader(ReplicaId),
     /// The target is not a voter of the group.
@@ -76,63 +76,63 @@ pub enum TransferError {
     NotVoter(ReplicaId),
 }
 
-/// Why a change of the members was not started.
+/// Why a membership change was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Error)]
 pub enum ChangeError {
-    /// Another replica leads, or none.
+    /// This replica is not the leader.
     #[error("not the leader{}", hint_text(.hint))]
     NotLeader {
-        /// The leader, where known.
+        /// The leader, if known.
         hint: Option<Replica>,
     },
-    /// Leadership is being handed over.
+    /// A leadership transfer is in progress.
     #[error("leadership is being transferred to {to}")]
     Transferring {
-        /// The replica it goes to.
+        /// The transferee.
         to: ReplicaId,
     },
-    /// The leader is new, and does not know yet which members a quorum knows.
-    #[error("the new leader has committed nothing yet; ask again in a moment")]
+    /// The leader has not yet committed an entry of its term.
+    #[error("the new leader has not committed an entry yet; retry shortly")]
     NothingCommitted,
-    /// An earlier change comes first.
-    #[error("the change at entry {index} is not complete; ask again when it is")]
+    /// An earlier change is still in progress.
+    #[error("the change at entry {index} is still in progress; retry when it completes")]
     Unfinished {
         /// The last entry of that change so far.
         index: Index,
     },
-    /// A replica that is to vote does not answer.
-    #[error("{0} does not answer, and would not vote")]
+    /// A learner to be promoted is unreachable.
+    #[error("{0} is unreachable and cannot be promoted")]
     Silent(ReplicaId),
-    /// A replica that is to vote lacks too much of the log.
+    /// A learner to be promoted is too far behind.
     #[error("{replica} has not caught up: it holds entries through {matched} of {last}")]
     Behind {
         /// The replica.
         replica: ReplicaId,
-        /// The last entry that it is known to hold.
+        /// Its match index.
         matched: Index,
-        /// The last entry of the leader.
+        /// The leader's last index.
         last: Index,
     },
-    /// The change does not fit the members.
+    /// The change is invalid for the current membership.
     #[error(transparent)]
-    Misfit(#[from] MisfitError),
+    Misfit(#[from] InvalidConfChange),
 }
 
-/// Why a replica cannot start from its restored state. Each is damage: nothing is repaired here.
+/// Why a replica cannot start from its restored state. The core never repairs corruption.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Error)]
 pub enum RestoreError {
-    /// The configuration cannot work.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// Entries are missing between the base and the first, or between two.
+    /// The log has a gap.
     #[error("expected entry {expected} in the log, found {found}")]
     Gap {
-        /// The index that should follow.
+        /// The expected index.
         expected: Index,
-        /// The entry that is there.
+        /// The entry found instead.
         found: LogId,
     },
-    /// A term in the log goes back, or is above the term of the hard state.
+    /// An entry's term is below its predecessor's or above the hard state's.
     #[error("entry {found} follows an entry of term {before}; the hard state's term is {current}")]
     Term {
         /// The offending entry.
@@ -142,7 +142,7 @@ pub enum RestoreError {
         /// The term of the hard state.
         current: Term,
     },
-    /// The log ends before what the state machine has applied, or holds another entry there.
+    /// The log does not contain the last applied entry.
     #[error("the state machine has applied {applied}, but the log ranges from {base} to {last}")]
     Applied {
         /// The last entry the state machine has applied.
@@ -152,7 +152,7 @@ pub enum RestoreError {
         /// The last entry.
         last: LogId,
     },
-    /// The log ends before what is known to be committed.
+    /// The log ends before the commit index.
     #[error("entries through {commit} are committed, but the log ends at {last}")]
     Commit {
         /// The restored commit index.
@@ -165,7 +165,7 @@ pub enum RestoreError {
     Membership {
         /// The entry's index.
         index: Index,
-        /// What is wrong with it.
+        /// The decoding error.
         source: MembershipError,
     },
 }
@@ -173,6 +173,6 @@ pub enum RestoreError {
 fn hint_text(hint: &Option<Replica>) -> String {
     match hint {
         Some(leader) => format!(" ({} on {} is)", leader.id, leader.node),
-        None => " (none is known)".to_owned(),
+        None => " (leader unknown)".to_owned(),
     }
 }

@@ -1,48 +1,47 @@
-//! Inputs of the core: the calls by which a driver reports to a replica what happened.
+//! The methods through which the driver feeds events to a replica.
 
 use bytes::Bytes;
-use quorate_bugs::Bug;
 
 use crate::error::{ChangeError, ProposeError, ReadError, TransferError};
 use crate::log::Log;
-use crate::members::Members;
 use crate::membership::MembershipChange;
+use crate::membership_history::MembershipHistory;
 use crate::message::{Envelope, Message, SnapshotMeta, SnapshotResult};
 use crate::output::{Event, Install, PersistToken, ReadId, ReadOutcome};
-use crate::raft::{Applying, Raft};
-use crate::reads::Reader;
+use crate::raft::{ApplyState, Raft};
+use crate::reads::ReadWaiter;
 use crate::role::Role;
 use crate::types::{Entry, Index, LogId, ReplicaId, ReplicationSession, Term, Ticks};
 
 impl Raft {
-    /// Handles a message of another replica. No content makes it panic; a message that makes no
-    /// sense is ignored.
+    /// Handles a message from another replica. Invalid messages are ignored and never cause a
+    /// panic.
     pub fn step(&mut self, now: Ticks, envelope: Envelope) {
-        self.observe(now);
-        // A term that leaves no room for later terms can only be damage.
+        self.update_time(now);
+        // A term above `Term::LAST` can only be corruption.
         if envelope.group != self.group
             || envelope.from.id == self.me.id
             || envelope.term > Term::LAST
         {
             return;
         }
-        self.wake_for(&envelope);
+        self.unquiesce_for(&envelope);
         if envelope.to.id != self.me.id {
-            self.refuse_as_gone(&envelope);
+            self.reply_replica_gone(&envelope);
         } else if envelope.message == Message::ReplicaGone {
             self.on_replica_gone(envelope.from.id);
         } else if self.fault.is_some() {
             self.learn_leader(&envelope);
-        } else if self.admit(&envelope) {
+        } else if self.check_term(&envelope) {
             self.dispatch(envelope);
         }
         self.check();
     }
 
-    /// Lets time pass: elections, heartbeats, deadlines. The driver calls it when
-    /// [`Raft::next_deadline`] has come, after the messages that have arrived by then.
+    /// Fires the election and heartbeat timers. Call it at [`Raft::next_deadline`], after stepping
+    /// the messages that have already arrived.
     pub fn advance(&mut self, now: Ticks) {
-        self.observe(now);
+        self.update_time(now);
         match &self.role {
             _ if self.fault.is_some() => {}
             Role::Leader(leader) => {
@@ -59,7 +58,7 @@ impl Raft {
         self.check();
     }
 
-    /// The earliest time at which [`Raft::advance`] has something to do.
+    /// Returns when [`Raft::advance`] must next be called.
     pub fn next_deadline(&self) -> Ticks {
         match &self.role {
             _ if self.fault.is_some() => Ticks(u64::MAX),
@@ -75,49 +74,50 @@ impl Raft {
         }
     }
 
-    /// Behaves as if the election timeout had just passed, because the driver has another reason to
-    /// believe that the leader is gone. At a leader it does nothing.
+    /// Fires the election timer early, for a driver that has other evidence of the leader's
+    /// failure. Has no effect on a leader.
     pub fn election_timeout(&mut self, now: Ticks) {
-        self.observe(now);
+        self.update_time(now);
         self.start_election();
         self.check();
     }
 
-    /// Appends a command. `stamp` is raised to one above the stamp before it, if it is lower. The
-    /// entry is sent and written with the next output. The proposal is decided when
-    /// [`crate::Output::committed`] holds the entry at its index.
+    /// Appends a command, raising `stamp` above the previous entry's if necessary. The next output
+    /// replicates and persists it. The outcome is known once [`crate::Output::committed`] reaches
+    /// its index.
     ///
     /// # Errors
-    /// Nothing was appended: this is not the leader, it is handing over, or a limit is reached.
+    /// Fails without appending if this replica is not the leader, is transferring leadership, or
+    /// has reached a limit.
     pub fn propose(
         &mut self,
         now: Ticks,
         payload: Bytes,
         stamp: u64,
     ) -> Result<LogId, ProposeError> {
-        self.observe(now);
+        self.update_time(now);
         self.propose_command(payload, stamp)
     }
 
-    /// Asks for an index at which a read is linearizable (Raft thesis §6.4). The answer is in
-    /// [`crate::Output::reads`], once a quorum round which began after this call is confirmed; a
-    /// follower asks its leader.
+    /// Requests a read index for a linearizable read (Raft thesis §6.4). The result appears in
+    /// [`crate::Output::reads`] once a quorum confirms a round that began after this call. A
+    /// follower forwards the request to its leader.
     ///
     /// # Errors
-    /// No leader is known, leadership is being handed over, or too many reads wait.
+    /// Fails if no leader is known, leadership is being transferred, or too many reads are pending.
     pub fn read_index(&mut self, now: Ticks, id: ReadId) -> Result<(), ReadError> {
-        self.observe(now);
+        self.update_time(now);
         self.add_read(id, false)
     }
 
-    /// As [`Raft::read_index`], but answered at once while the leader has a lease (Raft thesis
-    /// §6.4.1): linearizable as long as no two clocks differ in rate by more than
+    /// Like [`Raft::read_index`], but skips the quorum round while the leader holds a lease (Raft
+    /// thesis §6.4.1). The read is linearizable if clock drift stays within
     /// [`crate::Config::lease_drift`].
     ///
     /// # Errors
-    /// As [`Raft::read_index`].
+    /// See [`Raft::read_index`].
     pub fn read_by_lease(&mut self, now: Ticks, id: ReadId) -> Result<(), ReadError> {
-        self.observe(now);
+        self.update_time(now);
         if self.holds_lease() {
             self.out.reads.push((id, ReadOutcome::Ready(self.commit)));
             return Ok(());
@@ -126,7 +126,7 @@ impl Raft {
     }
 
     fn add_read(&mut self, id: ReadId, lease: bool) -> Result<(), ReadError> {
-        self.note_work();
+        self.record_activity();
         let limit = self.config.max_pending_reads;
         match &mut self.role {
             Role::Leader(leader) => {
@@ -136,7 +136,7 @@ impl Raft {
                 if leader.reads.len() >= limit {
                     return Err(ReadError::Full { limit });
                 }
-                leader.reads.add(Reader::Local(id));
+                leader.reads.add(ReadWaiter::Local(id));
                 leader.dirty = true;
                 Ok(())
             }
@@ -151,34 +151,34 @@ impl Raft {
         }
     }
 
-    /// Hands leadership to a voter (Raft thesis §3.10): no proposals and no reads from now on,
-    /// until the target has taken over or the shortest election timeout has passed. Asking again
-    /// for the same target changes nothing; another target replaces the first.
+    /// Transfers leadership to a voter (Raft thesis §3.10). Proposals and reads are rejected until
+    /// the target takes over or the minimum election timeout passes. Repeating the call has no
+    /// effect; a different target replaces the first.
     ///
     /// # Errors
-    /// This is not the leader, or the target cannot become the leader.
+    /// Fails if this replica is not the leader or the target is not eligible.
     pub fn transfer_leader(&mut self, now: Ticks, to: ReplicaId) -> Result<(), TransferError> {
-        self.observe(now);
+        self.update_time(now);
         let result = self.start_transfer(to);
         self.check();
         result
     }
 
-    /// Changes the members of the group. Where other replicas vote than before, the change passes
-    /// through a joint configuration (Raft paper §6), which the leader leaves by itself; a leader
-    /// that votes no longer hands over then. The change is made when [`crate::Output::committed`]
-    /// holds a membership that is not joint. Returns the first entry of the change, or `None` if
-    /// everything is so already.
+    /// Starts a membership change. Returns its first entry, or `None` if it changes nothing.
+    ///
+    /// A change of voters goes through a joint configuration (Raft paper §6), which the leader
+    /// leaves automatically. A leader that is no longer a voter then transfers leadership. The
+    /// change is complete when [`crate::Output::committed`] contains a non-joint membership.
     ///
     /// # Errors
-    /// Nothing was appended: this is not the leader or not yet ready, another change is not
-    /// complete, a replica to be promoted lags behind, or the change does not fit the members.
+    /// Fails without appending if this replica is not an established leader, another change is in
+    /// progress, a learner to be promoted is lagging, or the change is invalid.
     pub fn change_membership(
         &mut self,
         now: Ticks,
         change: &MembershipChange,
     ) -> Result<Option<LogId>, ChangeError> {
-        self.observe(now);
+        self.update_time(now);
         let result = self.start_change(change);
         self.check();
         result
@@ -187,22 +187,25 @@ impl Raft {
     /// Reports that a write is durable. Completions may be reported in any order; an unknown one is
     /// ignored.
     pub fn on_persisted(&mut self, now: Ticks, token: PersistToken) {
-        self.observe(now);
+        self.update_time(now);
         if self.persistence.complete(token, self.now) {
             self.count_own_vote();
-            self.count_commit();
+            self.maybe_commit();
         }
         self.check();
     }
 
-    /// Reports that the state machine has applied everything through `index`.
+    /// Reports that the state machine has applied all entries through `index`.
     ///
     /// # Panics
-    /// When `index` was never handed out: the driver and its state machine do not belong together.
+    /// Panics if `index` has not appeared in [`crate::Output::committed`].
     pub fn on_applied(&mut self, now: Ticks, index: Index) {
-        self.observe(now);
-        let Applying { applied, handed, .. } = self.applying;
-        assert!(index <= handed, "{index} is reported as applied, handed out is {handed}");
+        self.update_time(now);
+        let ApplyState { applied, submitted, .. } = self.applying;
+        assert!(
+            index <= submitted,
+            "{index} is reported as applied, but the last submitted is {submitted}"
+        );
         if index > applied {
             let bytes: u64 = self.log.range(applied.next(), index).map(Entry::bytes).sum();
             self.applying.bytes -= bytes;
@@ -212,10 +215,10 @@ impl Raft {
         self.check();
     }
 
-    /// Reports that a bulk message to this peer was dropped. Streaming to the peer stops until it
-    /// answers again.
+    /// Reports that a bulk message to `peer` was dropped. Replication to it pauses until it
+    /// responds again.
     pub fn unreachable(&mut self, now: Ticks, peer: ReplicaId) {
-        self.observe(now);
+        self.update_time(now);
         if let Role::Leader(leader) = &mut self.role
             && let Some(progress) = leader.progress.get_mut(&peer)
         {
@@ -224,13 +227,12 @@ impl Raft {
         self.check();
     }
 
-    /// Reports that a snapshot which ends at `last` is about to be sent, as [`crate::SnapshotSend`]
-    /// asked: from now on the log after it is kept for its receiver, within a margin of its own.
-    /// Without this call only the margin of an ordinary follower applies.
+    /// Reports that a snapshot ending at `last` is about to be sent for a [`crate::SnapshotSend`].
+    /// The log after it is then retained up to the larger limits for snapshot receivers.
     ///
-    /// Returns whether it is still needed. While the order waited for its turn, late answers may
-    /// have shown that the follower holds what it lacked, or leadership or session ended: then
-    /// nothing is sent, and [`Raft::snapshot_sent`] reports that it was not.
+    /// Returns whether the snapshot is still needed. The follower may have caught up, or the term
+    /// or session may have ended, while the request was queued. In that case, send nothing and
+    /// report a failure to [`Raft::snapshot_sent`].
     #[must_use]
     pub fn snapshot_begins(
         &mut self,
@@ -239,15 +241,14 @@ impl Raft {
         session: ReplicationSession,
         last: Index,
     ) -> bool {
-        self.observe(now);
-        let needed = self.keep_for_receiver(to, session, last);
+        self.update_time(now);
+        let needed = self.retain_for_snapshot(to, session, last);
         self.check();
         needed
     }
 
-    /// The bytes of log that are kept in memory only for receivers of snapshots, beyond the margin
-    /// of ordinary followers, given a checkpoint that holds the entries through `through`. Another
-    /// checkpoint does not free them.
+    /// Returns the log bytes up to the checkpoint at `through` that are retained only for snapshot
+    /// receivers. Another checkpoint would not free them.
     #[must_use]
     pub fn kept_for_receivers(&self, through: Index) -> u64 {
         let Role::Leader(leader) = &self.role else { return 0 };
@@ -259,8 +260,7 @@ impl Raft {
         bytes.saturating_sub(self.config.retain_bytes)
     }
 
-    /// Reports the end of a snapshot transfer: all bytes were delivered, or it failed. Each
-    /// [`crate::SnapshotSend`] is answered by one call.
+    /// Reports whether a snapshot was delivered. Call it exactly once per [`crate::SnapshotSend`].
     pub fn snapshot_sent(
         &mut self,
         now: Ticks,
@@ -268,7 +268,7 @@ impl Raft {
         session: ReplicationSession,
         ok: bool,
     ) {
-        self.observe(now);
+        self.update_time(now);
         if ok {
             self.snapshot_delivered(to, session);
         } else {
@@ -280,18 +280,16 @@ impl Raft {
     /// Reports that the snapshot of [`crate::Output::install`] is durably installed: it is now the
     /// state machine's state. Ignored if no such installation is in progress.
     pub fn on_installed(&mut self, now: Ticks, meta: SnapshotMeta) {
-        self.observe(now);
+        self.update_time(now);
         let Some(install) = self.installing.take_if(|install| install.meta == meta) else { return };
         let SnapshotMeta { last, stamp, membership } = meta;
-        // No election is held and no append accepted while installing, so the log cannot have
+        // The replica neither campaigns nor appends during an install, so the log cannot have
         // reached this entry.
         assert!(!self.log.matches(last), "{last} was installed but is in the log already");
         self.log = Log::new(last, stamp);
         self.persistence.reset(last);
-        if !self.config.bugs.is(Bug::SnapshotWithoutMembers) {
-            self.members = Members::new(last.index, membership);
-        }
-        self.applying = Applying { applied: last.index, handed: last.index, bytes: 0 };
+        self.members = MembershipHistory::new(last.index, membership);
+        self.applying = ApplyState { applied: last.index, submitted: last.index, bytes: 0 };
         self.commit = self.commit.max(last.index);
         self.out.events.push(Event::Membership { index: last.index });
         let result = SnapshotResult::Installed { last: last.index };
@@ -299,10 +297,10 @@ impl Raft {
         self.check();
     }
 
-    /// Reports that the snapshot of [`crate::Output::install`] could not be installed; state and
-    /// log are as before.
+    /// Reports that the snapshot in [`crate::Output::install`] could not be installed. The state
+    /// and the log are unchanged.
     pub fn on_install_failed(&mut self, now: Ticks) {
-        self.observe(now);
+        self.update_time(now);
         if let Some(install) = self.installing.take() {
             self.reply_snapshot(&install, SnapshotResult::Failed);
         }
@@ -311,7 +309,7 @@ impl Raft {
 
     fn reply_snapshot(&mut self, install: &Install, result: SnapshotResult) {
         let reply = Message::SnapshotReply { session: install.session, result };
-        // Installing and resetting the log are two writes; the answer waits for both.
+        // The install and the log reset are separate writes; the response waits for both.
         if self.persistence.is_ready(&self.log) {
             self.persistence.send_after(self.envelope(install.from, reply));
         } else {
@@ -319,9 +317,9 @@ impl Raft {
         }
     }
 
-    /// Drops the log through `through`, which a checkpoint holds, from memory; returns the new
-    /// base, through which the log may be purged from disk. Entries not yet applied are never
-    /// dropped. A leader keeps what its active followers still need, within the configured margin.
+    /// Discards in-memory entries up to the checkpoint at `through`. Returns the new base, up to
+    /// which the log may be purged from disk. Unapplied entries are always kept, and a leader keeps
+    /// those that active followers need, within the retention limits.
     pub fn compact(&mut self, through: Index) -> LogId {
         let through = self.purgeable(through.min(self.applying.applied));
         self.log.compact(through);
@@ -329,20 +327,20 @@ impl Raft {
         self.log.base()
     }
 
-    /// Lowers `retain_bytes` of the configuration to this: more groups share the memory by now.
+    /// Lowers [`crate::Config::retain_bytes`], for use when more groups come to share the memory.
     pub fn retain_at_most(&mut self, bytes: u64) {
         self.config.retain_bytes = self.config.retain_bytes.min(bytes);
     }
 
-    /// Sets the wall clock that appends, heartbeats and their replies report; opaque here, 0 =
-    /// unknown.
+    /// Sets the opaque wall-clock value carried by appends, heartbeats and their responses. Zero
+    /// means unknown.
     pub fn set_clock(&mut self, clock: u64) {
         self.clock = clock;
     }
 
-    /// Records the time before anything else: here a leader whose process was stopped notices that
-    /// it no longer leads.
-    pub(crate) fn observe(&mut self, now: Ticks) {
+    /// Advances the time. Runs before each input, so that a leader whose process was paused steps
+    /// down before acting.
+    pub(crate) fn update_time(&mut self, now: Ticks) {
         self.now = self.now.max(now);
         if let Role::Leader(_) = self.role {
             self.check_quorum();

@@ -10,7 +10,7 @@ use crate::status::Status;
 use crate::types::{GroupId, Index, LogId, Replica, ReplicaId, Term, Ticks};
 
 impl Raft {
-    /// The replica's condition, for operators and metrics.
+    /// Returns the replica's status, for operators and metrics.
     #[must_use]
     pub fn status(&self) -> Status {
         let (transferring, progress) = match &self.role {
@@ -38,8 +38,9 @@ impl Raft {
         }
     }
 
-    /// The mistake to make in a build that has them, as in [`crate::Config::bugs`].
+    /// Returns the seeded bug selected in a test build.
     #[must_use]
+    #[allow(deprecated, reason = "selects the seeded bug")]
     pub fn bugs(&self) -> Bugs {
         self.config.bugs
     }
@@ -56,7 +57,7 @@ impl Raft {
         self.me
     }
 
-    /// The leader of the current term, where known.
+    /// The leader of the current term, if known.
     #[must_use]
     pub fn leader(&self) -> Option<Replica> {
         match &self.role {
@@ -66,13 +67,13 @@ impl Raft {
         }
     }
 
-    /// Whether this replica leads, as far as it knows.
+    /// Whether this replica believes that it is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         matches!(self.role, Role::Leader(_))
     }
 
-    /// The role without its data.
+    /// The current role.
     #[must_use]
     pub fn role(&self) -> RoleKind {
         self.role.kind()
@@ -108,20 +109,20 @@ impl Raft {
         self.log.last_stamp()
     }
 
-    /// The size of the log that is kept, in entry bytes.
+    /// The size of the in-memory log, in entry bytes.
     #[must_use]
     pub fn log_bytes(&self) -> u64 {
         self.log.bytes()
     }
 
-    /// The membership in force: the last one in the log, committed or not.
+    /// The membership in effect: the last one in the log, committed or not.
     #[must_use]
     pub fn membership(&self) -> &Membership {
         self.members.current()
     }
 
-    /// At a leader of three voters: the other two, while each of them takes entries as they come,
-    /// so that either makes a quorum with it. `None` during any change of leader or members.
+    /// On the leader of three voters, returns both followers if each is replicating normally, so
+    /// that either completes a quorum. Returns `None` during a transfer or a joint configuration.
     #[must_use]
     pub fn either_follower(&self) -> Option<[Replica; 2]> {
         let Role::Leader(leader) = &self.role else { return None };
@@ -138,14 +139,14 @@ impl Raft {
         Some([able.next()?.peer, able.next()?.peer])
     }
 
-    /// The identity of the entry at an index, where the log holds it.
+    /// Returns the id of the entry at `index`, if it is in the log.
     #[must_use]
     pub fn entry_id(&self, index: Index) -> Option<LogId> {
         self.log.id_at(index)
     }
 
-    /// At the leader: the wall clock of each voter as last reported, its own included, and when the
-    /// report arrived; 0 = not reported in this leadership. Empty at other roles.
+    /// On a leader, returns each voter's last reported wall clock and its arrival time, including
+    /// its own. A clock of 0 has not been reported in this term. Empty in other roles.
     #[must_use]
     pub fn clocks(&self) -> Vec<(ReplicaId, u64, Ticks)> {
         let Role::Leader(leader) = &self.role else { return Vec::new() };
@@ -156,8 +157,8 @@ impl Raft {
         self.members.current().voters().map(|voter| clock(voter.id)).collect()
     }
 
-    /// The newest (own earlier clock reading, index) such that a state which has applied the index
-    /// is no older than the reading. `None` until a quorum has confirmed one since the start.
+    /// Returns the latest `(time, index)` such that a state which has applied `index` is no older
+    /// than the local `time`. Returns `None` until a quorum has confirmed one since startup.
     #[must_use]
     pub fn freshness(&self) -> Option<(Ticks, Index)> {
         self.freshness

@@ -1,5 +1,6 @@
-//! Invariants of one replica state, and of two successive ones. Tests check them after every step;
-//! the cheap part is checked always, in release builds too.
+//! Invariant checks on a replica's state and its transitions.
+//!
+//! Tests run all of them after every step. The cheap ones also run in release builds.
 
 use crate::output::RoleKind;
 use crate::progress::ProgressState;
@@ -8,31 +9,31 @@ use crate::role::Role;
 use crate::types::{Index, LogId, Replica, ReplicaId, Term};
 
 impl Raft {
-    /// The relations between the positions in the log; they cost nothing to check.
+    /// Asserts the cheap invariants, chiefly the order of the log positions.
     pub(crate) fn check(&self) {
         let (base, last) = (self.log.base().index, self.log.last().index);
-        let (applied, handed) = (self.applying.applied, self.applying.handed);
+        let (applied, submitted) = (self.applying.applied, self.applying.submitted);
         let durable = self.persistence.durable();
         assert!(
             base <= applied
-                && applied <= handed
-                && handed <= self.commit.min(durable)
+                && applied <= submitted
+                && submitted <= self.commit.min(durable)
                 && self.commit <= last
                 && durable <= last,
-            "{}: base {base} ≤ applied {applied} ≤ handed {handed} ≤ min(commit {}, durable \
+            "{}: base {base} ≤ applied {applied} ≤ submitted {submitted} ≤ min(commit {}, durable \
              {durable}) ≤ last {last} does not hold",
             self.me,
             self.commit
         );
         let follows = self.role.kind() == RoleKind::Follower;
-        assert!(self.installing.is_none() || follows, "{}: stands while it installs", self.me);
+        assert!(self.installing.is_none() || follows, "{}: campaigns during an install", self.me);
     }
 }
 
-/// Asserts the invariants of one state. Walks the whole log: for tests.
+/// Asserts the invariants of one state. It walks the whole log, so it is meant for tests.
 ///
 /// # Panics
-/// When an invariant does not hold.
+/// Panics if an invariant is violated.
 pub fn check_state(raft: &Raft) {
     raft.check();
     raft.log.check();
@@ -41,7 +42,7 @@ pub fn check_state(raft: &Raft) {
     assert!(raft.log.last().term <= raft.term, "{}: the last entry is from a later term", raft.me);
     let unreported: u64 = raft
         .log
-        .range(raft.applying.applied.next(), raft.applying.handed)
+        .range(raft.applying.applied.next(), raft.applying.submitted)
         .map(crate::types::Entry::bytes)
         .sum();
     assert_eq!(raft.applying.bytes, unreported, "{}: miscounted the bytes being applied", raft.me);
@@ -75,7 +76,7 @@ pub fn check_state(raft: &Raft) {
     }
 }
 
-/// What of a state is compared with the next one, without its log.
+/// A summary of a replica's state, for comparison with a later state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Mark {
     /// The replica.
@@ -96,12 +97,12 @@ pub struct Mark {
     pub base: LogId,
     /// The last entry.
     pub last: LogId,
-    /// The entry that holds the membership in force.
+    /// The entry that holds the membership in effect.
     pub members: Index,
 }
 
 impl Mark {
-    /// The mark of the present state.
+    /// Captures the current state.
     #[must_use]
     pub fn of(raft: &Raft) -> Self {
         Self {
@@ -118,19 +119,19 @@ impl Mark {
         }
     }
 
-    /// Asserts the invariants between this state and a later one of the same start of the replica.
-    /// Of the log it compares the last committed entry, and at a leader the last one: by Log
-    /// Matching (Raft paper §5.3) the entries before them are as they were.
+    /// Asserts the invariants between this state and a later one, with no restart in between. Only
+    /// the last committed entry and a leader's last entry are compared; Log Matching (Raft paper
+    /// §5.3) covers the earlier ones.
     ///
     /// # Panics
-    /// When an invariant does not hold.
+    /// Panics if an invariant is violated.
     pub fn check_next(&self, after: &Raft) {
         let (before, me) = (self, after.me);
         assert!(after.term >= before.term, "{me}: the term went back");
         if after.term == before.term {
             let kept = before.vote.is_none() || after.vote == before.vote;
             assert!(kept, "{me}: voted twice in term {}", after.term);
-            // A leader of a term stays the only one: it can leave the role, but not return to it.
+            // A leader can step down within its term, but cannot regain the role.
             let rises = before.role == RoleKind::Follower && after.is_leader();
             assert!(!rises, "{me}: a follower became the leader of its own term");
         }

@@ -1,11 +1,9 @@
-//! Leases (Raft thesis §6.4.1): followers promise to vote for no candidate for a while, and until
-//! the promises of a quorum end, no other replica can lead.
+//! Leader leases (Raft thesis §6.4.1).
 //!
-//! A promise is measured by two clocks: by that of its giver from the arrival of the leader's
-//! message, by that of the leader from when it sent the message, which is earlier. So the lease
-//! ends first, unless the clocks differ in rate by more than [`crate::Config::lease_drift`] allows.
-
-use quorate_bugs::Bug;
+//! Each follower promises not to vote for a while, and no other leader can be elected until a
+//! quorum's promises expire. The follower counts from when it receives the leader's message, and
+//! the leader from when it sent it. The lease therefore expires first, unless clock drift exceeds
+//! [`crate::Config::lease_drift`].
 
 use crate::message::Timing;
 use crate::quorum;
@@ -13,19 +11,18 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::Ticks;
 
-/// What two clocks lose by being read in whole ticks.
+/// The maximum error, in ticks, from rounding two clocks to whole ticks.
 const ROUNDING: u64 = 2;
 
-/// How much of a promise counts at the leader, where clocks differ in rate by up to `drift`
+/// Returns how much of a promise the leader may rely on, given a clock drift of up to `drift`
 /// thousandths.
-pub(crate) fn counted(promise: Ticks, drift: u64) -> Ticks {
+pub(crate) fn lease_duration(promise: Ticks, drift: u64) -> Ticks {
     let kept = 1_000_u64.saturating_sub(drift);
     Ticks((promise.0.saturating_mul(kept) / 1_000).saturating_sub(ROUNDING))
 }
 
 impl Raft {
-    /// The timing of a reply to the leader that this replica follows, with a promise if it gives
-    /// any.
+    /// Builds the timing of a response to the leader, with a promise if leases are enabled.
     pub(crate) fn reply_with_promise(&mut self, request: &Timing) -> Timing {
         let timing = self.reply_timing(request);
         if self.config.lease_drift.is_none() {
@@ -36,22 +33,23 @@ impl Raft {
         Timing { promise, ..timing }
     }
 
-    /// Whether this replica has promised to vote for no candidate now. Only a leader that hands
-    /// over releases it: from then on that one reads by no lease.
+    /// Whether a promise not to vote is in effect. Only a leadership transfer overrides it, after
+    /// which the old leader serves no lease reads.
     pub(crate) fn has_promised(&self) -> bool {
         self.now < self.promised
     }
 
-    /// Whether no other replica can lead now, and the commit index includes all that was ever
-    /// committed.
+    /// Whether this leader holds a lease and its commit index is up to date.
     pub(crate) fn holds_lease(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        let released = leader.released && !self.config.bugs.is(Bug::LeaseOutlivesTransfer);
-        if self.config.lease_drift.is_none() || released || self.commit < leader.term_start {
+        if self.config.lease_drift.is_none()
+            || leader.lease_revoked
+            || self.commit < leader.term_start
+        {
             return false;
         }
         let until = quorum::reached(self.members.current(), |voter| {
-            // We vote for others only when we lead no longer.
+            // A leader steps down before it votes for another replica.
             if voter == self.me.id {
                 return u64::MAX;
             }
@@ -67,9 +65,9 @@ mod tests {
 
     #[test]
     fn a_lease_ends_before_its_promises() {
-        assert_eq!(counted(Ticks(60), 10), Ticks(57));
-        assert_eq!(counted(Ticks(60), 0), Ticks(58));
-        assert_eq!(counted(Ticks(60), 5_000), Ticks(0), "no clock is that bad");
-        assert_eq!(counted(Ticks(1), 0), Ticks(0));
+        assert_eq!(lease_duration(Ticks(60), 10), Ticks(57));
+        assert_eq!(lease_duration(Ticks(60), 0), Ticks(58));
+        assert_eq!(lease_duration(Ticks(60), 5_000), Ticks(0), "no clock is that bad");
+        assert_eq!(lease_duration(Ticks(1), 0), Ticks(0));
     }
 }

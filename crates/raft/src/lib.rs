@@ -1,141 +1,119 @@
-//! The Raft core of Quorate: a pure state machine without I/O, clock, threads or randomness of its
-//! own. It implements the [paper], with extensions of the [thesis]; both are at the [Raft site].
+//! The Raft core of Quorate: a deterministic state machine with no I/O, clock, threads or source of
+//! randomness. It implements the [paper] and extensions from the [thesis]; see the [Raft site].
 //!
-//! [`Raft`] is one replica of one group. Its inputs are what happened (a message arrived, time
-//! passed, a write is durable, entries are applied); its [`Output`] is what to do about it. Two
-//! runs with the same inputs and seeds are equal to the last bit.
+//! [`Raft`] is one replica of one group. A *driver* feeds it events and executes the resulting
+//! [`Output`]. The same inputs and seed always produce the same outputs.
 //!
 //! [paper]: https://raft.github.io/raft.pdf
 //! [thesis]: https://github.com/ongardie/dissertation
 //! [Raft site]: https://raft.github.io
 //!
-//! # Driving it
+//! # Usage
 //!
-//! One thread owns a `Raft`. A turn of its loop:
+//! One thread at a time owns a `Raft`. In each iteration of its loop:
 //!
-//! 1. Give it every input that has arrived: [`Raft::step`], [`Raft::propose`],
-//!    [`Raft::read_index`], [`Raft::on_persisted`], [`Raft::on_applied`] and so on. Each carries
-//!    `now`, a reading of a clock that runs through suspend, taken *after* the input was taken from
-//!    its queue: so a loop that was stopped for five seconds knows it, and a leader whose quorum is
-//!    out of date steps down before it answers anything.
-//! 2. When [`Raft::next_deadline`] has come, call [`Raft::advance`], after the messages: a
-//!    heartbeat in the inbox counts before an election begins without it.
-//! 3. While [`Raft::has_output`], call [`Raft::take_output`] and carry it out. Proposals of one
-//!    turn share an append, reads of one turn share a quorum round, and everything to be written is
-//!    one write.
+//! 1. Pass in all pending inputs: [`Raft::step`], [`Raft::propose`], [`Raft::read_index`],
+//!    [`Raft::on_persisted`], [`Raft::on_applied`] and so on. Read `now` *after* dequeuing them,
+//!    from a clock that advances during suspend, so that a paused leader steps down before it
+//!    responds to anything.
+//! 2. Call [`Raft::advance`] if [`Raft::next_deadline`] has passed. Doing so after the messages
+//!    lets a queued heartbeat prevent an election.
+//! 3. While [`Raft::has_output`], execute [`Raft::take_output`]. The proposals of an iteration
+//!    share an append and a disk write, and its reads share a quorum round.
 //!
-//! # What must be durable before what
+//! # Durability contract
 //!
-//! Each field of [`Output`] has its own condition:
+//! - [`Output::send`]: send immediately. No message in it depends on a pending write.
+//! - [`Output::persist`]: write in token order. Several writes may be in flight, and
+//!   [`Raft::on_persisted`] may report them in any order.
+//! - [`Persist::send_after`]: send only once that write and all earlier ones are durable. These are
+//!   votes, vote requests, acknowledgements and heartbeat responses.
+//! - [`Output::committed`]: apply in order. The entries are committed *and* locally durable.
+//! - [`Output::reads`]: serve each read once its index is applied.
+//! - [`Output::snapshots`]: call [`Raft::snapshot_begins`] once the snapshot's last index is known,
+//!   send it, and call [`Raft::snapshot_sent`].
+//! - [`Output::install`]: apply all earlier `committed` entries, install durably, and call
+//!   [`Raft::on_installed`] or [`Raft::on_install_failed`].
+//! - [`Output::events`]: notifications that need no action.
 //!
-//! - [`Output::send`]: immediately; nothing in it depends on a write that is not durable.
-//! - [`Output::persist`]: immediately, but writes take effect in the order of their tokens. Several
-//!   may be in flight, and [`Raft::on_persisted`] may report them in any order.
-//! - [`Persist::send_after`]: when that write and all before it are durable, and not before: votes
-//!   given and asked for, acknowledgements, answers to heartbeats.
-//! - [`Output::committed`]: immediately, in order; these entries are committed *and* durable here.
-//! - [`Output::reads`]: a read is served once the state machine has applied its index.
-//! - [`Output::snapshots`]: immediately; each is answered by [`Raft::snapshot_begins`] once it is
-//!   known where the snapshot ends, and by [`Raft::snapshot_sent`].
-//! - [`Output::install`]: after everything in `committed` so far is applied; answered by
-//!   [`Raft::on_installed`] when durable, or [`Raft::on_install_failed`].
-//! - [`Output::events`] are notifications, and ask for nothing.
+//! A [`PersistToken`] does not cover entries that were replaced after it was issued, even if they
+//! were later restored. `base ≤ applied ≤ min(commit, durable)` always holds, and the log on disk
+//! may be purged only up to the position that [`Raft::compact`] returns.
 //!
-//! A [`PersistToken`] covers only entries that were not replaced since: an entry that was replaced
-//! while it was being written, even if it was put back later, becomes durable only with its last
-//! write. At all times `base ≤ applied ≤ min(commit, durable)`, and the log may be purged on disk
-//! only through what [`Raft::compact`] returns.
+//! # Protocol
 //!
-//! # The protocol as implemented
+//! *Roles.* Follower → pre-candidate → candidate → leader ([`RoleKind`]). Each role owns its state,
+//! so a leader's state cannot outlive its term. A replica adopts a higher [`Term`] from any
+//! message, except a pre-vote, or a vote request that arrives while it hears from a leader.
 //!
-//! *Roles.* Follower → pre-candidate → candidate → leader ([`RoleKind`]). A role holds its own
-//! data, so a leader's bookkeeping cannot survive its term. A [`Term`] is adopted from every
-//! message except a pre-vote, and except a vote request received while this replica hears from a
-//! leader.
+//! *Elections.* A replica raises its term only after winning a [`Message::PreVote`] (thesis §9.6).
+//! A candidate sends [`Message::Vote`] and counts its own vote once that vote is durable.
+//! [`quorum::tally`] counts votes (paper §5.2), and the order of [`LogId`] compares logs (§5.4.1).
+//! A response counts only in the term that it names. With [`Config::check_quorum`], a replica
+//! rejects both kinds of request for the minimum election timeout after hearing from a leader, and
+//! a leader steps down unless a quorum responds to a message sent within the maximum timeout.
+//! Learners never campaign, but they do vote, because the candidate may have a newer membership.
 //!
-//! *Elections.* A pre-candidate asks whether it could win ([`Message::PreVote`]) before it raises
-//! the term (thesis §9.6). A candidate's requests ([`Message::Vote`]) leave when its own term and
-//! vote are durable; its own vote counts from then. Vote and log follow the paper's §5.2 and
-//! §5.4.1: [`quorum::tally`] counts the votes, and the order of [`LogId`] compares the logs. An
-//! answer names the term it answers, and counts in no other. A replica that heard from a leader
-//! within the shortest election timeout refuses both kinds of request; a leader that got no answer
-//! from a quorum to anything it sent within the longest one steps down ([`Config::check_quorum`]).
-//! Learners vote when asked, since the asker may know a newer membership, but hold no elections.
+//! *Replication.* For each follower, the leader probes, streams within a window, or waits for a
+//! snapshot ([`ProgressKind`]). The hint in [`AppendResult::Rejected`] lets it skip a whole term
+//! per round trip. A lost append is detected by the next consistency check. Heartbeat responses
+//! also trigger one retry per interval, except during a snapshot install. If a follower has lost
+//! entries that it acknowledged, the leader reports [`Event::Regress`] and resends them. Only a
+//! conflict truncates a log. The leader replicates in parallel with its own write, and counts
+//! itself in [`quorum::reached`] only after it. Entries of earlier terms commit only through an
+//! entry of the current term (§5.4.2), so each term begins with an [`EntryKind::Noop`].
 //!
-//! *Replication.* Per follower a leader probes (one append at a time), streams (bounded by messages
-//! and by bytes), or waits for a snapshot ([`ProgressKind`]). A refusal
-//! ([`AppendResult::Rejected`]) carries the last entry at or before the probe whose term is not
-//! higher; the leader does the same with its own log, so a term is skipped with every answer. Lost
-//! appends are found by the next one's consistency check, or after a heartbeat: per interval, the
-//! answers make one append due, and none while a snapshot is being installed. A follower that lacks
-//! what it had acknowledged before an append or a heartbeat left has lost it: that is an
-//! [`Event::Regress`], and the leader sends the entries again. Only a conflict truncates. The
-//! leader sends before its own disk write is done and counts itself only afterwards
-//! ([`quorum::reached`]); entries of earlier terms are committed only by one of its own (§5.4.2),
-//! the empty entry with which each term begins ([`EntryKind::Noop`]).
+//! *Reads.* [`Raft::read_index`] returns an index confirmed by a heartbeat round that began after
+//! the read arrived (thesis §6.4). One round runs at a time, and all waiting reads share the next.
+//! A follower forwards one [`ReadRequest`] at a time. If it forms a quorum with the leader, the
+//! request itself is the confirmation. A leader serves reads only after committing an entry of its
+//! term, and not during a transfer. [`Raft::read_by_lease`] skips the round, relying on
+//! [`Config::lease_drift`].
 //!
-//! *Reads.* A linearizable read ([`Raft::read_index`]) is an index confirmed by a quorum round
-//! which began after the read arrived (thesis §6.4); `count_rounds` in `steps/leader.rs` confirms
-//! it. One round runs at a time, and all waiting reads share the next; rounds travel in heartbeats.
-//! Followers forward, one request at a time, under numbers never used again ([`ReadRequest`]).
-//! Where that follower and the leader are a quorum, as two of three voters are, its request is the
-//! round. A leader answers only in a term of which an entry is committed, and answers nothing from
-//! the start of a transfer.
-//!
-//! *Leases* are for reads that may rely on clocks ([`Raft::read_by_lease`],
-//! [`Config::lease_drift`]).
-//!
-//! *Rest.* A group that had no work for [`Config::rest_after`] rests (quiescence): its heartbeats
-//! end, and its replicas have no deadlines, until an input wakes them. One exchange per pair of
-//! nodes, for all groups that rest between them, then shows that the leader's node is alive
+//! *Quiescence.* A group that is idle for [`Config::rest_after`] stops its heartbeats and timers
+//! until an input wakes it. One exchange per pair of nodes then monitors all their quiesced groups
 //! ([`Liveness`]).
 //!
-//! *Ages.* Replies carry the follower's own clock reading and the number of its start ([`Timing`]);
-//! the leader returns the newest with its commit index once a round that began later is confirmed
-//! ([`Raft::freshness`]). No two clocks are compared, and no reading outlives the start that took
-//! it.
+//! *Freshness.* Responses carry the follower's clock reading and boot id ([`Timing`]). The leader
+//! echoes the reading with its commit index once a later round is confirmed ([`Raft::freshness`]).
+//! Clocks of different replicas are never compared, and a restart invalidates all readings.
 //!
-//! *Snapshots* pass by reference: the core says which follower needs one ([`SnapshotSend`]) and
-//! resets the log when it is installed ([`Install`]). While a replica installs one, it accepts and
-//! applies no entries, and does not stand for election.
+//! *Snapshots.* The core never holds snapshot data. It requests a transfer ([`SnapshotSend`]) and
+//! resets the log after an [`Install`], during which it does not append, apply or campaign.
 //!
-//! *Identities.* [`ReplicaId`]s vote and acknowledge, and are never used again: a node that lost
-//! its disk comes back as another replica. A message for another replica is answered
-//! [`Message::ReplicaGone`]. Everything that moves a leader's bookkeeping also carries a
-//! [`ReplicationSession`].
+//! *Identity.* A [`ReplicaId`] is never reused: a node that loses its disk returns as a new
+//! replica, and requests for the old one get [`Message::ReplicaGone`]. Responses that update a
+//! follower's progress also carry a [`ReplicationSession`].
 //!
-//! *Stopping.* A replica that meets another history at or below its commit index, or a membership
-//! that it cannot read, stops by itself and says why ([`Fault`]): it cannot know which of two
-//! histories is the group's, and it must not vote under members that it does not know.
+//! *Faults.* A replica stops with a [`Fault`] if it finds a conflict in committed history, since it
+//! cannot tell which side is right, or a membership that it cannot decode.
 //!
-//! *Memberships* ([`Membership`]) are in force as soon as they are in the log, and revert when they
-//! are truncated. A change ([`Raft::change_membership`]) begins only when an entry of the leader's
-//! term and all earlier changes are committed. Where other replicas vote than before, it passes
-//! through a joint configuration (paper §6), which the leader, or the next one, leaves when it is
-//! committed. New replicas are learners until they have caught up (thesis §4.2.1). Removed ones get
-//! messages until they know of their removal, and a removed leader leads until that is committed,
-//! then hands over.
+//! *Membership.* A [`Membership`] takes effect when appended and is reverted if truncated.
+//! [`Raft::change_membership`] requires that an entry of the current term and all earlier changes
+//! are committed. A change of voters uses a joint configuration (paper §6), which any leader leaves
+//! once it is committed. New replicas are learners until they catch up (thesis §4.2.1). Removed
+//! replicas receive messages until they learn of their removal, and a removed leader transfers
+//! leadership once its removal is committed.
 //!
-//! # Where it differs from the paper
+//! # Differences from the paper
 //!
-//! - Time is a reading ([`Ticks`]), not a countdown; heartbeats fall on multiples of their
-//!   interval, so that all groups of a node send theirs in the same turn.
-//! - Pre-vote, check-quorum and leadership transfer are the thesis' extensions, not the paper's.
-//! - A heartbeat's commit index counts only where the last entry is of the leader's term: such an
-//!   entry proves the logs equal, and entries acknowledged earlier may have been lost.
-//! - Answers to heartbeats wait until the term is durable: they confirm reads, and a replica that
+//! - Time is a clock reading ([`Ticks`]), not a countdown. Heartbeats are aligned to multiples of
+//!   their interval, so that a node can batch them across groups.
+//! - PreVote, CheckQuorum and leadership transfer come from the thesis.
+//! - A follower accepts a heartbeat's commit index only if its last entry has the leader's term.
+//!   That proves that the logs match, even if acknowledged entries were lost.
+//! - Heartbeat responses wait until the term is durable. They confirm reads, and a replica that
 //!   forgot the term could confirm those of an older leader.
-//! - A candidate's requests wait for its own disk, which the paper asks only of answers.
-//! - Committed entries are applied only when they are durable at the same replica too.
-//! - A leader may commit what a majority without it holds durably, before its own write is done; it
-//!   applies it afterwards.
-//! - Followers refuse with a hint, and snapshots come as one message after their bytes.
-//! - A running election timer is not restarted by a higher term, only by a message from the leader,
-//!   or by granting a vote.
+//! - Vote requests wait for the disk; the paper requires this only of responses.
+//! - A leader may commit an entry before its own write completes, but no replica applies an entry
+//!   before persisting it.
+//! - Rejections carry a hint, and a snapshot is a single message that follows its data.
+//! - A higher term does not reset the election timer. Only hearing from the leader or granting a
+//!   vote does.
 
+mod compat;
 mod config;
 mod dispatch;
-mod drive;
 mod entropy;
 mod error;
 mod fault;
@@ -145,38 +123,41 @@ pub mod invariants;
 mod lease;
 mod liveness;
 mod log;
-mod members;
 mod membership;
+mod membership_history;
 mod message;
 mod output;
 mod persist;
 mod progress;
 pub mod quorum;
+mod quota;
 mod raft;
 mod reads;
+mod ready;
 mod replication;
 mod role;
-mod room;
 mod status;
 mod steps;
 mod stop;
 mod types;
 
+#[allow(deprecated, reason = "released names stay available")]
+pub use compat::{MisfitError, Resting, RestingGroups, Taken, room_for};
 pub use config::{Config, ConfigError};
 pub use error::{ChangeError, ProposeError, ReadError, RestoreError, TransferError};
 pub use fault::Fault;
-pub use liveness::{Liveness, Overdue, Resting};
-pub use membership::{Membership, MembershipChange, MembershipError, MisfitError};
+pub use liveness::{Liveness, Overdue, Quiesced};
+pub use membership::{InvalidConfChange, Membership, MembershipChange, MembershipError};
 pub use message::{
-    AppendResult, Envelope, Message, ReadRequest, RestingGroups, SnapshotMeta, SnapshotResult,
+    AppendResult, Envelope, Message, QuiescedGroups, ReadRequest, SnapshotMeta, SnapshotResult,
     Timing,
 };
 pub use output::{
     Event, Install, Output, Persist, PersistToken, ReadId, ReadOutcome, RoleKind, SnapshotSend,
     TransferEnd,
 };
+pub use quota::{QuotaUsage, SMALL_BYTES, limit_for};
 pub use raft::{Raft, Restored};
-pub use room::{SMALL_BYTES, Taken, room_for};
 pub use status::{ProgressKind, ProgressStatus, Status};
 pub use types::{
     Entry, EntryKind, GroupId, HardState, Index, LogId, NodeId, Replica, ReplicaId,

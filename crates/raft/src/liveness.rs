@@ -1,44 +1,42 @@
-//! Liveness of nodes, for the groups that rest between them: one exchange per interval and pair of
-//! nodes takes the place of the heartbeats of all these groups.
+//! Node-level liveness for quiesced groups.
 //!
-//! The leaders' node says which groups rest, as a number and a sum, and the other answers whether
-//! the same ones rest there. While they agree, the node is alive, each of these leaders still
-//! leads, and the states are as old as the last round of answers. Where they do not agree for an
-//! election timeout, or one is silent, the groups between them are woken.
+//! One *pulse* per interval and pair of nodes replaces the heartbeats of all their quiesced groups.
+//! The leaders' node sends a count and a checksum of those groups, and the peer responds whether
+//! its own match. A match shows that the node is alive, that the leaders are unchanged, and that
+//! the replicas were current as of the last round. After an election timeout without a match, the
+//! groups are woken.
 
 use std::collections::BTreeMap;
 
-use quorate_bugs::{Bug, Bugs};
-
 use crate::config::Config;
-use crate::message::{Message, RestingGroups, Timing};
-use crate::progress::Reading;
+use crate::message::{Message, QuiescedGroups, Timing};
+use crate::progress::ClockReading;
 use crate::raft::Raft;
 use crate::types::{GroupId, NodeId, Ticks};
 
-/// What a driver keeps of a replica that rests.
+/// The driver's record of a quiesced replica.
 #[derive(Clone, Debug)]
-pub struct Resting {
-    marks: Marks,
-    /// Since when, by the clock of the node.
+pub struct Quiesced {
+    fingerprints: Fingerprints,
+    /// When it quiesced, in local time.
     from: Ticks,
-    /// At a follower: when the leader's node is known to have counted the group, if it is.
+    /// On a follower, when the leader's node was first seen to include this group in its pulses.
     agreed: Option<Ticks>,
 }
 
-/// The hash of a group that rests for each other node.
+/// A quiesced group's hash for each peer node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Marks {
-    /// Whether they are for the nodes of all members, or for the leader's alone.
+struct Fingerprints {
+    /// A leader has a hash for every other member, a follower only for the leader.
     leads: bool,
     by_node: Vec<(NodeId, u64)>,
 }
 
-impl Marks {
+impl Fingerprints {
     fn of(raft: &Raft) -> Option<Self> {
-        let leader = raft.leader().filter(|_| raft.rests())?;
+        let leader = raft.leader().filter(|_| raft.is_quiesced())?;
         let (me, leads) = (raft.me(), raft.is_leader());
-        let mark = |follower: u64| {
+        let fingerprint = |follower: u64| {
             let parts = [raft.group().0, raft.term().0, raft.commit().0, leader.id.0, follower];
             parts.into_iter().fold(0, |hash: u64, part| {
                 let mixed = (hash ^ part).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -48,90 +46,88 @@ impl Marks {
         let by_node = match leads {
             true => {
                 let others = raft.membership().replicas().filter(|replica| *replica != me);
-                others.map(|other| (other.node, mark(other.id.0))).collect()
+                others.map(|other| (other.node, fingerprint(other.id.0))).collect()
             }
-            false => vec![(leader.node, mark(me.id.0))],
+            false => vec![(leader.node, fingerprint(me.id.0))],
         };
         Some(Self { leads, by_node })
     }
 }
 
-/// Groups to be woken with [`Raft::wake`]: those that rest here, with this node, in this role.
+/// Selects the quiesced groups that must be woken with [`Raft::wake`], by peer and role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Overdue {
-    /// The other node.
+    /// The peer node.
     pub node: NodeId,
-    /// Whether the groups are led here, and not there.
+    /// Whether this node leads the groups, rather than the peer.
     pub led_here: bool,
 }
 
 impl Overdue {
-    /// Whether this replica is one of them.
+    /// Returns whether the replica is selected.
     #[must_use]
-    pub fn concerns(&self, resting: &Resting) -> bool {
-        let Marks { leads, by_node } = &resting.marks;
+    pub fn concerns(&self, resting: &Quiesced) -> bool {
+        let Fingerprints { leads, by_node } = &resting.fingerprints;
         *leads == self.led_here && by_node.iter().any(|(node, _)| *node == self.node)
     }
 }
 
-/// One other node.
+/// Liveness state for one peer node.
 #[derive(Clone, Debug, Default)]
-struct Peer {
-    /// Groups that rest with a leader here, and with a leader there.
-    led: RestingGroups,
-    followed: RestingGroups,
-    /// When the newest message left that it answered with the same groups, and the round of that.
+struct PeerLiveness {
+    /// Quiesced groups led by this node and by the peer, respectively.
+    led: QuiescedGroups,
+    followed: QuiescedGroups,
+    /// Send time and round of the latest pulse that the peer confirmed.
     confirmed: Ticks,
     round: u64,
-    /// Its clock's reading in that answer, the same at the start of the running round, and the one
-    /// that a finished round has confirmed.
-    reading: Reading,
-    reading_in_round: Reading,
-    echo: Reading,
-    /// Its wall clock as last reported, and when that arrived; 0 = not yet.
+    /// The peer's clock reading: the latest, as of the start of this round, and as confirmed by a
+    /// completed round.
+    reading: ClockReading,
+    reading_in_round: ClockReading,
+    echo: ClockReading,
+    /// The peer's last reported wall clock, or 0, and its arrival time.
     clock: u64,
     clock_at: Ticks,
-    /// When its last message arrived that had the same groups.
+    /// When the peer's last matching pulse arrived.
     heard: Ticks,
-    /// Since when, by our clock, all groups that are led there are known to rest.
+    /// The latest local time at which the groups led by the peer are known to have been current.
     since: Ticks,
 }
 
-/// The liveness of all nodes with which groups of this node rest. Like [`Raft`] it has no clock and
-/// sends nothing itself.
+/// Tracks the liveness of every node that shares a quiesced group with this one. Like [`Raft`], it
+/// reads no clock and does no I/O.
 #[derive(Clone, Debug)]
 pub struct Liveness {
     interval: Ticks,
-    /// How long a leader and a follower rest without an agreement.
-    leader_patience: Ticks,
-    follower_patience: Ticks,
-    /// Differs from start to start.
+    /// How long a leader and a follower stay quiesced without a matching pulse.
+    leader_timeout: Ticks,
+    follower_timeout: Ticks,
+    /// The boot id, which changes on every restart.
     boot: u64,
-    bugs: Bugs,
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, PeerLiveness>,
     next: Ticks,
-    /// The running round, when it began, and when the one before it did, which all have answered.
+    /// The current round, its start time, and the start time of the last completed round.
     round: u64,
     begun: Ticks,
     since: Ticks,
 }
 
 impl Liveness {
-    /// The group in the envelopes of [`Message::Pulse`] and its answer, which concern no group.
+    /// The placeholder group id in the envelopes of [`Message::Pulse`] and its response.
     pub const GROUP: GroupId = GroupId(u64::MAX);
 
-    /// Nothing rests yet. The times are those of the groups; `boot` differs from start to start.
+    /// Creates an empty tracker with the timeouts of `config`. `boot` must change on every restart.
     #[must_use]
     pub fn new(config: &Config, boot: u64) -> Self {
-        // States of resting groups may be a little older, and the exchange is all that a node at
-        // rest does; three of them fit into the time after which silence wakes the groups.
+        // Pulses are an idle node's only work, so trade some freshness for a longer interval. Three
+        // pulses still fit into the follower's timeout.
         let interval = (2 * config.heartbeat.0).min(config.election_min.0 / 3);
         Self {
             interval: Ticks(interval.max(config.heartbeat.0)),
-            leader_patience: config.election_max,
-            follower_patience: config.election_min,
+            leader_timeout: config.election_max,
+            follower_timeout: config.election_min,
             boot,
-            bugs: config.bugs,
             peers: BTreeMap::new(),
             next: Ticks(0),
             round: 0,
@@ -140,54 +136,53 @@ impl Liveness {
         }
     }
 
-    /// Records whether a replica rests. The driver calls it after each turn of the replica, always
-    /// with the same `known`, which begins as `None`.
-    pub fn note(&mut self, now: Ticks, known: &mut Option<Resting>, raft: &Raft) {
-        if known.is_none() && !raft.rests() {
+    /// Records whether a replica is quiesced. Call it after each iteration of the replica, always
+    /// with the same `known`, which starts as `None`.
+    pub fn note(&mut self, now: Ticks, known: &mut Option<Quiesced>, raft: &Raft) {
+        if known.is_none() && !raft.is_quiesced() {
             return;
         }
-        let marks = Marks::of(raft);
-        if known.as_ref().map(|known| &known.marks) == marks.as_ref() {
+        let fingerprints = Fingerprints::of(raft);
+        if known.as_ref().map(|known| &known.fingerprints) == fingerprints.as_ref() {
             return;
         }
-        if let Some(Resting { marks: Marks { leads, by_node }, .. }) = known.take() {
-            for (node, mark) in by_node {
+        if let Some(Quiesced { fingerprints: Fingerprints { leads, by_node }, .. }) = known.take() {
+            for (node, fingerprint) in by_node {
                 let peer = self.peers.entry(node).or_default();
-                if leads { peer.led.remove(mark) } else { peer.followed.remove(mark) }
+                if leads { peer.led.remove(fingerprint) } else { peer.followed.remove(fingerprint) }
             }
         }
-        if let Some(marks) = marks {
-            for &(node, mark) in &marks.by_node {
+        if let Some(fingerprints) = fingerprints {
+            for &(node, fingerprint) in &fingerprints.by_node {
                 let peer = self.peers.entry(node).or_default();
-                let (groups, agreed) = match marks.leads {
+                let (groups, agreed) = match fingerprints.leads {
                     true => (&mut peer.led, &mut peer.confirmed),
                     false => (&mut peer.followed, &mut peer.heard),
                 };
                 if groups.count == 0 {
                     *agreed = now;
                 }
-                groups.add(mark);
+                groups.add(fingerprint);
             }
-            *known = Some(Resting { marks, from: now, agreed: None });
+            *known = Some(Quiesced { fingerprints, from: now, agreed: None });
         }
     }
 
     /// When [`Liveness::beat`] is due.
     #[must_use]
     pub fn next_beat(&self) -> Ticks {
-        let rests = |peer: &Peer| peer.led.count + peer.followed.count > 0;
-        if self.peers.values().any(rests) { self.next } else { Ticks::NEVER }
+        let quiesced = |peer: &PeerLiveness| peer.led.count + peer.followed.count > 0;
+        if self.peers.values().any(quiesced) { self.next } else { Ticks::NEVER }
     }
 
-    /// The messages to the nodes with which groups rest that are led here; none, if those of this
-    /// interval have left.
+    /// Returns a pulse for each follower node of a quiesced group, at most once per interval.
     pub fn beat(&mut self, now: Ticks, clock: u64) -> Vec<(NodeId, Message)> {
         if now < self.next {
             return Vec::new();
         }
         self.next = Ticks((now.0 / self.interval.0 + 1) * self.interval.0);
         let round = self.round;
-        let led = |peer: &&Peer| peer.led.count > 0;
+        let led = |peer: &&PeerLiveness| peer.led.count > 0;
         if self.peers.values().filter(led).all(|peer| peer.round >= round) {
             self.since = self.begun;
             self.begun = now;
@@ -198,8 +193,8 @@ impl Liveness {
             }
         }
         let peers = self.peers.iter().filter(|(_, peer)| peer.led.count > 0);
-        let pulse = |peer: &Peer| {
-            let Reading { at: echo_time, boot } = peer.echo;
+        let pulse = |peer: &PeerLiveness| {
+            let ClockReading { at: echo_time, boot } = peer.echo;
             let round = self.round;
             let timing =
                 Timing { probe_time: now, echo_time, boot, round, clock, ..Timing::default() };
@@ -208,7 +203,7 @@ impl Liveness {
         peers.map(|(node, peer)| (*node, pulse(peer))).collect()
     }
 
-    /// Takes the message of another node; returns the answer to a [`Message::Pulse`].
+    /// Handles a pulse or its response, and returns the response to a [`Message::Pulse`].
     pub fn step(
         &mut self,
         now: Ticks,
@@ -243,7 +238,7 @@ impl Liveness {
                 if sent >= peer.confirmed {
                     peer.confirmed = sent;
                     peer.round = peer.round.max(timing.round.min(self.round));
-                    peer.reading = Reading { at: timing.probe_time, boot: timing.boot };
+                    peer.reading = ClockReading { at: timing.probe_time, boot: timing.boot };
                 }
                 None
             }
@@ -251,43 +246,39 @@ impl Liveness {
         }
     }
 
-    /// The wall clock that a node last reported, and when that arrived; 0 = not yet.
+    /// Returns a node's last reported wall clock, or 0, and its arrival time.
     #[must_use]
     pub fn clock(&self, node: NodeId) -> (u64, Ticks) {
         self.peers.get(&node).map_or((0, Ticks(0)), |peer| (peer.clock, peer.clock_at))
     }
 
-    /// The groups that have rested for too long without an agreement about them.
+    /// Returns the groups that have gone too long without a matching pulse.
     #[must_use]
     pub fn overdue(&self, now: Ticks) -> Vec<Overdue> {
         let mut overdue = Vec::new();
         for (&node, peer) in &self.peers {
-            if peer.led.count > 0 && now.since(peer.confirmed) >= self.leader_patience {
+            if peer.led.count > 0 && now.since(peer.confirmed) >= self.leader_timeout {
                 overdue.push(Overdue { node, led_here: true });
             }
-            if peer.followed.count > 0
-                && now.since(peer.heard) >= self.follower_patience
-                && !self.bugs.is(Bug::SleepsThroughLostLeader)
-            {
+            if peer.followed.count > 0 && now.since(peer.heard) >= self.follower_timeout {
                 overdue.push(Overdue { node, led_here: false });
             }
         }
         overdue
     }
 
-    /// When the node of the leader that a replica rests with was last heard, by our clock; now for
-    /// a leader.
+    /// Returns when a quiesced follower last heard from its leader's node, or `now` for a leader.
     #[must_use]
-    pub fn heard(&self, now: Ticks, resting: &Resting) -> Ticks {
-        let leader = resting.marks.by_node.first().filter(|_| !resting.marks.leads);
+    pub fn heard(&self, now: Ticks, resting: &Quiesced) -> Ticks {
+        let leader = resting.fingerprints.by_node.first().filter(|_| !resting.fingerprints.leads);
         leader.and_then(|(leader, _)| self.peers.get(leader)).map_or(now, |peer| peer.heard)
     }
 
-    /// A time that the state of a replica which rests is no older than, by our clock; `None` until
-    /// a round has confirmed one. Only rounds count that began when the leader's node had counted
-    /// the group: until then its members may have woken again, and elected another leader.
-    pub fn since(&self, now: Ticks, resting: &mut Resting) -> Option<Ticks> {
-        let Marks { leads, by_node } = &resting.marks;
+    /// Returns the latest local time at which a quiesced replica is known to have been current.
+    /// Only rounds that began after the leader's node included the group count, because until then
+    /// its members may have woken and elected another leader.
+    pub fn since(&self, now: Ticks, resting: &mut Quiesced) -> Option<Ticks> {
+        let Fingerprints { leads, by_node } = &resting.fingerprints;
         let Some((leader, _)) = by_node.first() else { return Some(now) };
         if *leads {
             return Some(self.since).filter(|since| *since >= resting.from);

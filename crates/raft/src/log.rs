@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 
 use crate::types::{Entry, Index, LogId, Term};
 
-/// The kept part of the log.
+/// The uncompacted part of the log.
 ///
-/// Invariants: entries are consecutive from `base.index + 1`; terms never decrease; `runs` has one
-/// element per run of equal terms, the first of them that of the base itself.
+/// Entries are consecutive from `base.index + 1`, and terms never decrease. `runs` has one element
+/// per run of equal terms, starting with that of the base.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Log {
     base: LogId,
@@ -16,8 +16,8 @@ pub(crate) struct Log {
     entries: VecDeque<Entry>,
     /// (first index of the run, term). It lets the search for a conflict skip whole terms.
     runs: VecDeque<(Index, Term)>,
-    /// The last run and the last stamp again. Most steps ask for no more, and among many groups
-    /// they would wait for memory to read them from the queues.
+    /// Cached copies of the last run and stamp. Most steps need nothing else, and with many groups,
+    /// reading them from the queues would miss the CPU cache.
     last_run: (Index, Term),
     last_stamp: u64,
     bytes: u64,
@@ -49,7 +49,7 @@ impl Log {
         self.last_stamp
     }
 
-    /// The last run and the last stamp, as the queues have them.
+    /// Reads the last run and stamp from the queues.
     fn read_end(&self) -> ((Index, Term), u64) {
         let stamp = self.entries.back().map_or(self.base_stamp, |entry| entry.stamp);
         (self.runs[self.runs.len() - 1], stamp)
@@ -70,7 +70,7 @@ impl Log {
         self.position(index).map(|position| &self.entries[position])
     }
 
-    /// The identity of the entry at an index; known for the base too.
+    /// Returns the id of the entry at `index`, which may be the base.
     pub(crate) fn id_at(&self, index: Index) -> Option<LogId> {
         let (first, term) = self.last_run;
         if index >= first {
@@ -79,7 +79,7 @@ impl Log {
         if index == self.base.index { Some(self.base) } else { self.get(index).map(Entry::id) }
     }
 
-    /// Whether this very entry is in the log (or is its base).
+    /// Whether the log contains `id` or has it as its base.
     pub(crate) fn matches(&self, id: LogId) -> bool {
         self.id_at(id.index) == Some(id)
     }
@@ -92,8 +92,8 @@ impl Log {
         self.entries.range(start as usize..end as usize)
     }
 
-    /// Clones of the entries from `from` on, as many as fit into `max_bytes` but at least one if
-    /// there is one; with their size.
+    /// Clones entries from `from` up to `max_bytes`, but at least one if any exists. Also returns
+    /// their size.
     pub(crate) fn batch(&self, from: Index, max_bytes: u64) -> (Vec<Entry>, u64) {
         let mut total = 0;
         let mut count = 0;
@@ -138,7 +138,7 @@ impl Log {
     }
 
     /// The last position at or before `index` whose term is not above `term`; skips whole runs.
-    pub(crate) fn agreement(&self, index: Index, term: Term) -> LogId {
+    pub(crate) fn find_conflict_by_term(&self, index: Index, term: Term) -> LogId {
         let mut index = index.min(self.last().index);
         for &(first, run_term) in self.runs.iter().rev() {
             if first > index {
@@ -229,11 +229,11 @@ mod tests {
     #[test]
     fn agreement_jumps_over_whole_terms() {
         let log = log((2, 1), &[1, 1, 4, 4, 6, 6]);
-        assert_eq!(log.agreement(Index(8), Term(6)), id(8, 6));
-        assert_eq!(log.agreement(Index(99), Term(5)), id(6, 4));
-        assert_eq!(log.agreement(Index(5), Term(5)), id(5, 4));
-        assert_eq!(log.agreement(Index(8), Term(3)), id(4, 1));
-        assert_eq!(log.agreement(Index(8), Term(0)), id(2, 1), "never before the base");
+        assert_eq!(log.find_conflict_by_term(Index(8), Term(6)), id(8, 6));
+        assert_eq!(log.find_conflict_by_term(Index(99), Term(5)), id(6, 4));
+        assert_eq!(log.find_conflict_by_term(Index(5), Term(5)), id(5, 4));
+        assert_eq!(log.find_conflict_by_term(Index(8), Term(3)), id(4, 1));
+        assert_eq!(log.find_conflict_by_term(Index(8), Term(0)), id(2, 1), "never before the base");
     }
 
     #[test]

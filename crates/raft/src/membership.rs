@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bytes::Bytes;
-pub use change::{MembershipChange, MisfitError};
+pub use change::{InvalidConfChange, MembershipChange};
 use thiserror::Error;
 
 use crate::types::{Entry, EntryKind, NodeId, Replica, ReplicaId};
 
 /// The members of a group. A joint configuration (Raft paper §6) has outgoing voters too: while it
-/// is in force, every decision needs a majority of both sets.
+/// is in effect, every decision needs a majority of both sets.
 ///
 /// Invariants: every replica named anywhere has a node; `learners` and `voters` share no replica,
 /// nor do `learners` and `voters_outgoing`; `learners_next` is a subset of `voters_outgoing` and
@@ -27,17 +27,17 @@ pub struct Membership {
     nodes: BTreeMap<ReplicaId, NodeId>,
 }
 
-/// Why bytes are not a membership, or why the parts of one do not fit together.
+/// An undecodable or inconsistent membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error)]
 pub enum MembershipError {
     /// This build does not know the format number.
-    #[error("membership format {0} is not known")]
+    #[error("unknown membership format {0}")]
     Format(u8),
-    /// The bytes are too few or too many.
+    /// The encoding has the wrong length.
     #[error("membership has an invalid length of {0} bytes")]
     Length(usize),
-    /// A replica has roles that exclude each other, or none.
-    #[error("{replica} has the roles {roles:#06b}, which exclude each other")]
+    /// A replica has conflicting roles, or none.
+    #[error("{replica} has conflicting roles {roles:#06b}")]
     Roles {
         /// The replica.
         replica: ReplicaId,
@@ -125,25 +125,25 @@ impl Membership {
         self.nodes.contains_key(&replica)
     }
 
-    /// Whether two sets of voters are in force.
+    /// Whether this is a joint configuration.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.voters_outgoing.is_empty()
     }
 
-    /// Whether the leader ends the joint configuration by itself, once it is committed.
+    /// Whether the leader leaves the joint configuration automatically once it is committed.
     #[must_use]
     pub fn leaves_by_itself(&self) -> bool {
         self.auto_leave
     }
 
-    /// The incoming voters; all voters where the configuration is not joint.
+    /// The incoming voters, or all voters if the configuration is not joint.
     #[must_use]
     pub fn incoming(&self) -> &BTreeSet<ReplicaId> {
         &self.voters
     }
 
-    /// The outgoing voters; empty where the configuration is not joint.
+    /// The outgoing voters; empty unless the configuration is joint.
     #[must_use]
     pub fn outgoing(&self) -> &BTreeSet<ReplicaId> {
         &self.voters_outgoing
@@ -191,7 +191,7 @@ impl Membership {
     /// The inverse of [`Membership::encode`].
     ///
     /// # Errors
-    /// The bytes are not the one encoding of a sound membership.
+    /// Fails unless `bytes` is the canonical encoding of a valid membership.
     pub fn decode(bytes: &[u8]) -> Result<Self, MembershipError> {
         let length = || MembershipError::Length(bytes.len());
         let (header, mut rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or_else(length)?;

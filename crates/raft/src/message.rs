@@ -1,7 +1,7 @@
-//! Messages between the replicas of one group.
+//! Messages between the replicas of a group.
 //!
-//! A message may be lost, repeated, delayed or overtaken by another; each variant says what
-//! repairs its loss.
+//! Messages may be lost, duplicated, delayed or reordered. Each request documents how its loss is
+//! recovered.
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ pub struct Envelope {
     pub group: GroupId,
     /// The sender.
     pub from: Replica,
-    /// The receiver. A replica that has another id answers [`Message::ReplicaGone`] for this one.
+    /// The receiver. A replica with a different id responds with [`Message::ReplicaGone`].
     pub to: Replica,
     /// The sender's current term, for every kind of message. A receiver with a lower term adopts it
     /// (Raft paper §5.1), except from [`Message::PreVote`], which never changes its receiver, and
@@ -31,58 +31,54 @@ pub struct Envelope {
 pub struct Timing {
     /// The sender's own clock when it sent the message.
     pub probe_time: Ticks,
-    /// In a reply: `probe_time` of the message it answers, from which the leader knows when that
-    /// was sent. In a leader's message: the newest `probe_time` of this follower that lies before
-    /// the start of a quorum round which has since been confirmed; 0 = none yet.
+    /// In a response, the request's `probe_time`. From a leader, the follower's latest `probe_time`
+    /// that precedes a confirmed quorum round, or 0.
     pub echo_time: Ticks,
     /// In a leader's message: the leader's commit index when that round began. A follower that has
     /// applied it has a state no older than `echo_time`. 0 in replies.
     pub echo_commit: Index,
-    /// In a reply: the start of the sender's process, whose clock `probe_time` was read from; a
-    /// machine that starts again restarts its readings. In a leader's message: the start that
-    /// `echo_time` belongs to. 0 = not reported.
+    /// The follower's boot id, or 0 if not reported. It qualifies `probe_time` in a response and
+    /// `echo_time` in a leader's message, because a reboot resets the clock.
     pub boot: u64,
-    /// The last quorum round the leader had begun when it sent the message; replies return it.
+    /// The leader's latest quorum round at the time of sending. Responses echo it.
     pub round: u64,
-    /// The sender's wall clock as given to [`crate::Raft::set_clock`]; opaque here, 0 = unknown.
+    /// The sender's opaque wall clock from [`crate::Raft::set_clock`], or 0 if unknown.
     pub clock: u64,
-    /// In a reply: for how long from the arrival of the message, by its own clock, the sender votes
-    /// for no candidate, so that the leader may have a lease. 0 = no promise, and in a leader's
-    /// message.
+    /// In a response, how long after receiving the request the sender will not vote, which is the
+    /// basis of the leader's lease. Otherwise 0.
     pub promise: Ticks,
-    /// In a heartbeat: none will follow until there is work, if all members rest too. In the answer
-    /// to it: the sender rests, and waits for no heartbeat.
+    /// In a heartbeat, asks the follower to quiesce. In the response, confirms that it has.
     pub rest: bool,
 }
 
-/// Groups that rest between a node that leads them and another one: equal at both, unless one of
-/// the groups has woken at one of them.
+/// A digest of the quiesced groups that one node leads and another follows. Both nodes compute the
+/// same value unless a group has woken on one of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct RestingGroups {
-    /// How many.
+pub struct QuiescedGroups {
+    /// The number of groups.
     pub count: u64,
-    /// The sum of a hash of each: its group, term, last entry, leader and follower.
+    /// The sum of each group's hash over its id, term, commit index, leader and follower.
     pub sum: u64,
 }
 
-impl RestingGroups {
-    pub(crate) fn add(&mut self, mark: u64) {
+impl QuiescedGroups {
+    pub(crate) fn add(&mut self, fingerprint: u64) {
         self.count += 1;
-        self.sum = self.sum.wrapping_add(mark);
+        self.sum = self.sum.wrapping_add(fingerprint);
     }
 
-    pub(crate) fn remove(&mut self, mark: u64) {
+    pub(crate) fn remove(&mut self, fingerprint: u64) {
         self.count -= 1;
-        self.sum = self.sum.wrapping_sub(mark);
+        self.sum = self.sum.wrapping_sub(fingerprint);
     }
 }
 
-/// The answer to an append.
+/// The response to an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AppendResult {
-    /// The follower's log equals the leader's through `last`, durably.
+    /// The follower's durable log matches the leader's through `last`.
     Accepted {
-        /// The last index known to be equal.
+        /// The match index.
         last: Index,
     },
     /// The follower has no entry with the append's `prev`.
@@ -90,18 +86,18 @@ pub enum AppendResult {
         /// The index of the append's `prev`: it identifies the append to the leader.
         prev: Index,
         /// The last entry of the follower, at or before `prev`, whose term is not above that of
-        /// `prev`: everything after it conflicts. The leader skips a whole term with each answer.
+        /// `prev`: everything after it conflicts. The leader skips a whole term with each response.
         hint: LogId,
     },
 }
 
-/// The answer to a snapshot.
+/// The response to a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SnapshotResult {
-    /// The follower's state and log are those of the leader through `last`, durably. It is the
-    /// snapshot's last index, or a higher one where the follower did not need the snapshot.
+    /// The follower durably matches the leader through `last`. That is the snapshot's last index,
+    /// or higher if the follower did not need the snapshot.
     Installed {
-        /// The last index known to be equal.
+        /// The match index.
         last: Index,
     },
     /// The snapshot could not be installed; the leader tries again.
@@ -119,54 +115,52 @@ pub struct SnapshotMeta {
     pub membership: Membership,
 }
 
-/// The identity of a follower's request for a read index. It is never used twice: `boot` differs
-/// from one start of the process to the next, so that an answer which outlived a restart cannot be
-/// taken for the answer to a younger request.
+/// The unique id of a follower's ReadIndex request. `boot` prevents a response from before a
+/// restart from matching a newer request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadRequest {
-    /// Derived from the seed of this start.
+    /// The boot id, derived from the seed.
     pub boot: u64,
-    /// Counts the requests since the start.
+    /// The number of requests since startup.
     pub counter: u64,
 }
 
 /// The content of a message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Message {
-    /// "Would you vote for me in the term after mine?" (Raft thesis §9.6). Sent by a pre-candidate
-    /// to all voters; changes nothing at the receiver. Lost: asked again after an election timeout.
+    /// Asks whether the receiver would grant its vote in the sender's next term (Raft thesis §9.6).
+    /// Changes no state. Retried after an election timeout.
     PreVote {
-        /// The asker's last entry.
+        /// The pre-candidate's last entry.
         last: LogId,
     },
-    /// Answers [`Message::PreVote`]. A refusal from a higher term makes the asker adopt that term.
+    /// Response to [`Message::PreVote`]. The pre-candidate adopts a higher term from a rejection.
     PreVoteReply {
-        /// The term that was asked for: the asker's term + 1 when it asked.
+        /// The proposed term: the request's term plus one.
         proposed: Term,
-        /// Whether the vote would be given.
+        /// Whether the vote would be granted.
         granted: bool,
     },
-    /// RequestVote (Raft paper §5.2). Sent by a candidate to all voters, once its own term and vote
-    /// are durable. Lost: a new election after an election timeout.
+    /// RequestVote (Raft paper §5.2), sent once the candidate's own vote is durable. If it is lost,
+    /// the election times out.
     Vote {
         /// The candidate's last entry, for the election restriction (§5.4.1).
         last: LogId,
-        /// The leader asked for this election, so a voter that hears from the leader does not
-        /// refuse.
+        /// Set during a leadership transfer, so that replicas vote even if they hear from a leader.
         transfer: bool,
     },
-    /// Answers [`Message::Vote`], once the vote is durable.
+    /// Response to [`Message::Vote`], sent once the vote is durable.
     VoteReply {
-        /// The term that was asked for. The voter may be in a later one, in which the asker may
-        /// stand for election again: an answer counts only in the term that it answers.
+        /// The request's term. Both sides may have moved on to a later term, in which this response
+        /// must not count.
         asked: Term,
-        /// Whether the vote is given.
+        /// Whether the vote is granted.
         granted: bool,
     },
-    /// AppendEntries (Raft paper §5.3). Sent by the leader; may be empty, to probe or to announce
-    /// the commit index. Lost: found by the next append's consistency check or after a heartbeat.
+    /// AppendEntries (Raft paper §5.3). May be empty, to probe or to announce the commit index. A
+    /// loss is detected by the next consistency check or heartbeat.
     Append {
-        /// The leader's bookkeeping session for this follower.
+        /// The replication session for this follower.
         session: ReplicationSession,
         /// The entry before the first of `entries`.
         prev: LogId,
@@ -177,8 +171,8 @@ pub enum Message {
         /// See [`Timing`].
         timing: Timing,
     },
-    /// Answers [`Message::Append`], once everything it reports is durable. An empty one that
-    /// raises the commit index is not answered.
+    /// Response to [`Message::Append`], sent once everything it reports is durable. An empty append
+    /// that advances the commit index gets no response.
     AppendReply {
         /// The session of the append.
         session: ReplicationSession,
@@ -187,76 +181,75 @@ pub enum Message {
         /// See [`Timing`].
         timing: Timing,
     },
-    /// Sent by the leader at every multiple of the heartbeat interval, and immediately when a
-    /// quorum round begins. Lost: the next one takes its place.
+    /// Sent by the leader at every multiple of the heartbeat interval, and when a read round
+    /// begins. The next one makes up for a loss.
     Heartbeat {
-        /// The leader's bookkeeping session for this follower.
+        /// The replication session for this follower.
         session: ReplicationSession,
         /// The leader's commit index, but no more than this follower has acknowledged.
         commit: Index,
         /// See [`Timing`].
         timing: Timing,
     },
-    /// Answers [`Message::Heartbeat`], once the follower's term is durable.
+    /// Response to [`Message::Heartbeat`], sent once the follower's term is durable.
     HeartbeatReply {
         /// The session of the heartbeat.
         session: ReplicationSession,
         /// A snapshot is being installed; the leader keeps waiting for it.
         installing: bool,
-        /// The last entry of the follower's log, durable or not: what the follower acknowledged is
-        /// at or before it, or was lost. `None` = not reported, to a leader of an earlier term.
+        /// The follower's last entry, durable or not, which lets the leader detect lost entries.
+        /// `None` in a response to a stale leader and in a wake-up notice.
         last: Option<LogId>,
         /// See [`Timing`].
         timing: Timing,
     },
-    /// InstallSnapshot (Raft paper §7), stepped into the follower when all its bytes have arrived.
-    /// Lost: the leader is notified that the transfer failed, or notices after an election timeout,
-    /// and sends again.
+    /// InstallSnapshot (Raft paper §7), stepped into the follower once all data has arrived.
+    /// Retried if the transfer fails or stays unconfirmed for an election timeout.
     InstallSnapshot {
         /// The session in which the leader asked for the transfer.
         session: ReplicationSession,
         /// The description of the snapshot.
         meta: SnapshotMeta,
     },
-    /// Answers [`Message::InstallSnapshot`], once the snapshot is durable.
+    /// Response to [`Message::InstallSnapshot`], sent once the snapshot is durable.
     SnapshotReply {
         /// The session of the snapshot.
         session: ReplicationSession,
         /// The outcome.
         result: SnapshotResult,
     },
-    /// A follower asks for a read index (Raft thesis §6.4). Lost: asked again under a new id.
+    /// A follower's request for a read index (Raft thesis §6.4). Retried with a new id.
     ReadIndex {
-        /// The request's identity.
+        /// The request's id.
         request: ReadRequest,
-        /// Whether a lease of the leader is enough.
+        /// Whether the leader may rely on its lease.
         lease: bool,
     },
-    /// Answers [`Message::ReadIndex`]: at once, where sender and leader are a quorum or a lease is
-    /// enough and the leader has one; else when a round that began after its arrival is confirmed.
+    /// Response to [`Message::ReadIndex`]. It waits for a new quorum round, unless a lease applies
+    /// or the follower and the leader form a quorum.
     ReadIndexReply {
-        /// The identity of the request.
+        /// The id of the request.
         request: ReadRequest,
-        /// The read index; `None` = refused: no index is promised.
+        /// The read index, or `None` if the request was rejected.
         index: Option<Index>,
     },
-    /// The leader asks the receiver to start an election immediately (Raft thesis §3.10). Lost:
-    /// sent again with the next heartbeat, until the transfer is given up.
+    /// Tells the transferee to campaign immediately (Raft thesis §3.10). Resent with each heartbeat
+    /// until the transfer ends.
     TimeoutNow {
-        /// The leader's last entry. A receiver that has not persisted it does not start.
+        /// The leader's last entry. The receiver campaigns only if it has persisted it.
         last: LogId,
     },
-    /// From node to node, beside all groups: takes the place of the heartbeats of those that rest,
-    /// see [`crate::Liveness`]. Lost: the next one takes its place.
+    /// A node-level heartbeat for all quiesced groups; see [`crate::Liveness`]. The next one makes
+    /// up for a loss.
     Pulse {
-        /// The groups that the sender leads and that rest with the receiver.
-        groups: RestingGroups,
+        /// The quiesced groups that the sender leads and the receiver follows.
+        groups: QuiescedGroups,
         /// See [`Timing`]; `echo_commit` is 0.
         timing: Timing,
     },
-    /// Answers [`Message::Pulse`].
+    /// Response to [`Message::Pulse`].
     PulseReply {
-        /// Whether the same groups rest here.
+        /// Whether the responder's quiesced groups match.
         equal: bool,
         /// See [`Timing`].
         timing: Timing,
@@ -274,7 +267,7 @@ impl Message {
         matches!(self, Message::Append { .. } | Message::InstallSnapshot { .. })
     }
 
-    /// Whether the sender waits for an answer; the other kinds are answers themselves.
+    /// Whether this is a request rather than a response.
     #[must_use]
     pub fn wants_answer(&self) -> bool {
         match self {

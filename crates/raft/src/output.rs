@@ -1,14 +1,13 @@
-//! Outputs of the core: the work for its driver. They are the durability contract, one field per
-//! condition.
+//! The work that the core asks of its driver, with one field per ordering rule.
 
 use crate::fault::Fault;
 use crate::message::{Envelope, SnapshotMeta};
 use crate::types::{Entry, HardState, Index, LogId, Replica, ReplicaId, ReplicationSession, Term};
 
-/// The identity of one [`Persist`]. The driver hands it back with [`crate::Raft::on_persisted`].
+/// Identifies a [`Persist`] in [`crate::Raft::on_persisted`].
 ///
-/// It holds (sequence, last entry). The sequence makes it unique: an entry that was written,
-/// replaced and written again is acknowledged only by the last of the three writes.
+/// The sequence number makes it unique, so an entry that was written, replaced and written again
+/// becomes durable only with the last write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PersistToken {
     pub(crate) sequence: u64,
@@ -16,13 +15,13 @@ pub struct PersistToken {
 }
 
 impl PersistToken {
-    /// The last entry of the log when the token was issued.
+    /// The last entry that the write covers.
     #[must_use]
     pub fn last(&self) -> LogId {
         self.last
     }
 
-    /// Counts the tokens of one start of a replica: 1, 2, …
+    /// The write's sequence number, counted from 1 after each restart.
     #[must_use]
     pub fn sequence(&self) -> u64 {
         self.sequence
@@ -31,17 +30,17 @@ impl PersistToken {
 
 /// A write to the durable log.
 ///
-/// Writes of one replica take effect in the order of their tokens, each as a whole: a prefix of
-/// them survives a crash, and [`crate::Raft::new`] accepts any prefix. They may overlap, and their
-/// completions may be reported in any order.
+/// A replica's writes must take effect atomically and in token order, so that a crash leaves a
+/// prefix of them; [`crate::Raft::new`] accepts any prefix. They may overlap, and their completions
+/// may be reported in any order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Persist {
-    /// To be handed to [`crate::Raft::on_persisted`] when this write is durable.
+    /// To be passed to [`crate::Raft::on_persisted`] when this write is durable.
     pub token: PersistToken,
     /// The new hard state, present when the term or the vote changed.
     pub hard_state: Option<HardState>,
-    /// The log restarts after this position: all entries written before are void. Takes effect
-    /// before `entries`.
+    /// Discards all earlier entries and restarts the log after this position. Takes effect before
+    /// `entries`.
     pub reset: Option<LogId>,
     /// Consecutive entries. They replace all entries written earlier at or after the first of them.
     pub entries: Vec<Entry>,
@@ -67,11 +66,11 @@ pub struct SnapshotSend {
     pub at_least: Index,
 }
 
-/// A snapshot that has arrived and should replace state and log.
+/// A received snapshot that should replace the state and the log.
 ///
-/// The driver applies the entries it got in `committed` earlier, installs durably, and reports
-/// [`crate::Raft::on_installed`] or [`crate::Raft::on_install_failed`]. Meanwhile nothing is
-/// committed here.
+/// The driver applies all earlier `committed` entries, installs durably, and calls
+/// [`crate::Raft::on_installed`] or [`crate::Raft::on_install_failed`]. The commit index does not
+/// advance in the meantime.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Install {
     /// The description of the snapshot.
@@ -82,7 +81,7 @@ pub struct Install {
     pub session: ReplicationSession,
 }
 
-/// The identity of a read given to [`crate::Raft::read_index`]; chosen by the caller, opaque here.
+/// An opaque, caller-chosen id for [`crate::Raft::read_index`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(pub u64);
 
@@ -91,18 +90,18 @@ pub struct ReadId(pub u64);
 pub enum ReadOutcome {
     /// Linearizable once the local state has applied this index.
     Ready(Index),
-    /// No index is promised; ask again. The leader changed or is handing over.
+    /// Leadership changed or is being transferred. Retry the read.
     Dropped,
 }
 
-/// A role without its data.
+/// A replica's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RoleKind {
     /// Accepts entries from a leader, or waits for one.
     Follower,
-    /// Asks whether an election could be won.
+    /// Runs a pre-vote.
     PreCandidate,
-    /// Asks for votes.
+    /// Runs an election.
     Candidate,
     /// Leads its term.
     Leader,
@@ -119,52 +118,52 @@ impl std::fmt::Display for RoleKind {
     }
 }
 
-/// How a leadership transfer ended at the leader that was asked for it.
+/// How a leadership transfer ended, as seen by the old leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TransferEnd {
     /// This replica no longer leads. The new leader is usually, but not always, the target.
     SteppedDown,
-    /// Given up after an election timeout; this replica continues to lead.
+    /// Aborted after an election timeout; this replica remains the leader.
     TimedOut,
     /// Replaced by a transfer to another replica.
     Replaced,
 }
 
-/// A notification worth a log line or a metric, in the order of occurrence.
+/// A notification for logs and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
     /// Term, role or known leader changed. Proposals made as leader of an earlier term have an
     /// unknown outcome from here on.
     Role {
-        /// The term now.
+        /// The new term.
         term: Term,
-        /// The role now.
+        /// The new role.
         role: RoleKind,
-        /// The leader of the term, where known.
+        /// The leader of the term, if known.
         leader: Option<Replica>,
     },
-    /// No election is held, because there is no term after the present one ([`Term::LAST`]): this
-    /// group has no leader again. Reported at each election timeout.
+    /// The replica has reached [`Term::LAST`], so the group can never elect another leader.
+    /// Reported at each election timeout.
     NoTermLeft,
-    /// A leader got no answer from a quorum for the longest election timeout and steps down.
+    /// The leader stepped down because no quorum responded within the maximum election timeout.
     QuorumLost {
         /// The term it led.
         term: Term,
     },
     /// A transfer ended.
     Transfer {
-        /// The replica that should have become the leader.
+        /// The transferee.
         to: ReplicaId,
         /// How it ended.
         end: TransferEnd,
     },
-    /// A node answered that this member of the group is not there. Reported once per leadership.
+    /// A node reported that it does not host this member. Reported once per term.
     ReplicaGone {
         /// The replica.
         replica: ReplicaId,
     },
-    /// A follower lost entries that it had acknowledged as durable: its disk drops writes, or was
-    /// put back to an older state. The leader sends them again; votes may be lost too.
+    /// A follower lost entries that it had acknowledged, because its disk drops writes or was
+    /// rolled back. The leader resends them, but votes may have been lost too.
     Regress {
         /// The follower.
         replica: ReplicaId,
@@ -173,14 +172,13 @@ pub enum Event {
         /// The follower's log agrees with the leader's at most through this index.
         agreement: Index,
     },
-    /// This replica has stopped by itself, see [`Fault`]. Reported once.
+    /// This replica stopped because of a [`Fault`]. Reported once.
     Stopped {
-        /// Why.
+        /// The cause.
         fault: Fault,
     },
-    /// The leader sent entries that no sound leader sends: they do not follow each other, or are of
-    /// a later term than its own. They are dropped, and the leader repeats them. Reported once per
-    /// leadership.
+    /// The leader sent entries that are not consecutive or have a future term. They are dropped,
+    /// and the leader will resend them. Reported once per term.
     Malformed {
         /// The leader.
         leader: ReplicaId,
@@ -189,15 +187,15 @@ pub enum Event {
         /// The offending entry.
         found: LogId,
     },
-    /// The log now holds, or after a truncation again holds, another membership in force.
+    /// The membership in effect changed, through an append, a truncation or a snapshot.
     Membership {
-        /// The entry that holds it; for an older one the position it is known from.
+        /// The index of its entry, or of the checkpoint that it was restored from.
         index: Index,
     },
 }
 
-/// Work for the driver. The fields may be carried out concurrently; each documents what it waits
-/// for.
+/// Work for the driver. The fields may be executed concurrently, subject to each one's ordering
+/// rule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Output {
     /// Messages that may be sent immediately. None depends on a write that is not durable.
@@ -206,7 +204,7 @@ pub struct Output {
     pub persist: Option<Persist>,
     /// Entries to apply, in order. They are committed, and durable here.
     pub committed: Vec<Entry>,
-    /// Reads that are decided.
+    /// Completed read requests.
     pub reads: Vec<(ReadId, ReadOutcome)>,
     /// Snapshots to deliver.
     pub snapshots: Vec<SnapshotSend>,

@@ -1,84 +1,79 @@
-//! Persistence: which part of the replica's state is durable, being written, or still to be handed
-//! out.
+//! Tracks which parts of the log and hard state are durable, being written, or not yet submitted.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
-
-use quorate_bugs::{Bug, Bugs};
 
 use crate::log::Log;
 use crate::message::{AppendResult, Envelope, Message};
 use crate::output::{Persist, PersistToken};
 use crate::types::{Entry, HardState, Index, LogId, Ticks};
 
-/// Bookkeeping of asynchronous writes.
+/// The state of asynchronous writes.
 ///
-/// Invariants: `durable ≤ handed ≤` the log's last index; the sequences of `pending` are
-/// consecutive and end at `issued`.
+/// `durable ≤ submitted ≤` the log's last index. The sequence numbers in `pending` are consecutive
+/// and end at `issued`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Persistence {
-    issued: Issued,
-    pending: VecDeque<Pending>,
+    issued: TokenSequence,
+    pending: VecDeque<PendingWrite>,
     /// The last index through which the log's entries are durable.
     durable: Index,
     /// The last index through which the log's entries are durable or in a pending write.
-    handed: Index,
-    /// Whether the hard state changed since it was last handed out.
+    submitted: Index,
+    /// Whether the hard state changed since it was last submitted.
     hard_state_dirty: bool,
     /// The number of pending writes that contain a hard state.
     hard_states_pending: usize,
     reset: Option<LogId>,
     send_after: Vec<Envelope>,
-    /// How long writes take: the longest of late, and the last.
+    /// Write latency: a decaying maximum, and the latest sample.
     write_time: Ticks,
     last_write_time: Ticks,
-    bugs: Bugs,
 }
 
-/// The sequence of the last token issued. It is not part of the state: two replicas with equal
-/// writes under way behave alike, however many there were before.
+/// The last sequence number issued. It is excluded from equality and hashing, because the number of
+/// completed writes does not affect behaviour.
 #[derive(Clone, Debug)]
-struct Issued(u64);
+struct TokenSequence(u64);
 
-impl PartialEq for Issued {
-    fn eq(&self, _: &Issued) -> bool {
+impl PartialEq for TokenSequence {
+    fn eq(&self, _: &TokenSequence) -> bool {
         true
     }
 }
 
-impl Eq for Issued {}
+impl Eq for TokenSequence {}
 
-impl Hash for Issued {
+impl Hash for TokenSequence {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Pending {
+struct PendingWrite {
     sequence: u64,
     /// The last index that will be durable with this write. Lowered when a later write replaces
     /// entries in it: the completion of this write no longer covers those.
     last: Index,
     hard_state: bool,
-    /// When it was handed out.
+    /// When it was submitted.
     begun: Ticks,
     done: bool,
 }
 
 impl Persistence {
-    /// The state after a start: everything through `last` was read from disk.
-    pub(crate) fn new(last: Index, bugs: Bugs) -> Self {
+    /// Creates the state for a log that was read from disk through `last`.
+    pub(crate) fn new(last: Index) -> Self {
         Self {
-            issued: Issued(0),
+            issued: TokenSequence(0),
             pending: VecDeque::new(),
             durable: last,
-            handed: last,
+            submitted: last,
             hard_state_dirty: false,
             hard_states_pending: 0,
             reset: None,
             send_after: Vec::new(),
             write_time: Ticks(0),
             last_write_time: Ticks(0),
-            bugs,
         }
     }
 
@@ -92,19 +87,18 @@ impl Persistence {
         !self.hard_state_dirty && self.hard_states_pending == 0
     }
 
-    /// How long a write takes until it is durable, by the longest of late; a long one is forgotten
-    /// over some twenty quick ones.
+    /// The recent peak write latency. A spike decays over about twenty fast writes.
     pub(crate) fn write_time(&self) -> Ticks {
         self.write_time
     }
 
-    /// How long the write took that was last reported as durable.
+    /// The latency of the last completed write.
     pub(crate) fn last_write_time(&self) -> Ticks {
         self.last_write_time
     }
 
     /// Records that the term or the vote changed.
-    pub(crate) fn touch_hard_state(&mut self) {
+    pub(crate) fn mark_hard_state_dirty(&mut self) {
         self.hard_state_dirty = true;
     }
 
@@ -112,13 +106,11 @@ impl Persistence {
     pub(crate) fn truncate_from(&mut self, from: Index) {
         let keep = from.prev();
         self.durable = self.durable.min(keep);
-        self.handed = self.handed.min(keep);
-        if !self.bugs.is(Bug::ReplacedCountsAsWritten) {
-            for pending in &mut self.pending {
-                pending.last = pending.last.min(keep);
-            }
+        self.submitted = self.submitted.min(keep);
+        for pending in &mut self.pending {
+            pending.last = pending.last.min(keep);
         }
-        // Entries about to be acknowledged will never be written.
+        // Drop queued acknowledgements of entries that will now never be written.
         self.send_after.retain(|envelope| match &envelope.message {
             Message::AppendReply { result: AppendResult::Accepted { last }, .. } => *last < from,
             _ => true,
@@ -129,11 +121,9 @@ impl Persistence {
     pub(crate) fn reset(&mut self, base: LogId) {
         self.reset = Some(base);
         self.durable = base.index;
-        self.handed = base.index;
-        if !self.bugs.is(Bug::WriteOutlivesInstall) {
-            for pending in &mut self.pending {
-                pending.last = Index(0);
-            }
+        self.submitted = base.index;
+        for pending in &mut self.pending {
+            pending.last = Index(0);
         }
     }
 
@@ -156,17 +146,17 @@ impl Persistence {
         self.send_after.push(envelope);
     }
 
-    /// Whether there is something to hand out.
+    /// Whether there is a write to submit.
     pub(crate) fn is_ready(&self, log: &Log) -> bool {
         self.hard_state_dirty
             || self.reset.is_some()
             || !self.send_after.is_empty()
-            || self.handed < log.last().index
+            || self.submitted < log.last().index
     }
 
-    /// Hands out the next write, with at most `max_bytes` of entries, or one entry. The rest
-    /// follows with the next calls, and the messages that wait for all of it with the last one.
-    /// Each write and those before it make a log that a replica can start from.
+    /// Takes the next write, with up to `max_bytes` of entries or a single larger one. If the
+    /// entries are split over several writes, the queued messages go with the last. Every prefix of
+    /// the writes is a valid log to restart from.
     pub(crate) fn take(
         &mut self,
         log: &Log,
@@ -179,24 +169,18 @@ impl Persistence {
         }
         self.issued.0 += 1;
         let sequence = self.issued.0;
-        let (entries, _) = log.batch(self.handed.next(), max_bytes);
-        // Without entries to write, the log ends at the last index handed out.
+        let (entries, _) = log.batch(self.submitted.next(), max_bytes);
+        // Without entries to write, the log ends at the last index submitted.
         let last = entries.last().map_or(log.last(), Entry::id);
         let send_after =
             if last == log.last() { std::mem::take(&mut self.send_after) } else { Vec::new() };
-        let mut dirty = std::mem::take(&mut self.hard_state_dirty);
-        let alone = hard_state.vote.is_none() && entries.is_empty();
-        dirty &= !(alone && self.bugs.is(Bug::TermAloneNotWritten));
+        let dirty = std::mem::take(&mut self.hard_state_dirty);
         self.hard_states_pending += usize::from(dirty);
-        self.handed = last.index;
-        // This may be the last write that becomes durable: the entries that it calls committed must
-        // be there.
-        let mut commit = hard_state.commit.min(last.index);
-        if commit < hard_state.commit && self.bugs.is(Bug::WriteCommitsTooFar) {
-            commit = hard_state.commit;
-        }
+        self.submitted = last.index;
+        // A crash may lose all later writes, so the commit index must not point beyond this one.
+        let commit = hard_state.commit.min(last.index);
         let hard_state = HardState { commit, ..hard_state };
-        self.pending.push_back(Pending {
+        self.pending.push_back(PendingWrite {
             sequence,
             last: last.index,
             hard_state: dirty,
@@ -212,10 +196,8 @@ impl Persistence {
         })
     }
 
-    /// Records that a write is durable. Returns whether anything became durable by it.
-    ///
-    /// A write counts only when all earlier ones are done too: an entry after a hole is not
-    /// durable.
+    /// Records a completed write. Returns whether the durable prefix grew, which requires that all
+    /// earlier writes have completed too.
     pub(crate) fn complete(&mut self, token: PersistToken, now: Ticks) -> bool {
         let Some(front) = self.pending.front().map(|pending| pending.sequence) else {
             return false;
@@ -225,9 +207,9 @@ impl Persistence {
             return false;
         };
         pending.done = true;
-        let faded = Ticks(self.write_time.0 - self.write_time.0.div_ceil(8));
+        let decayed = Ticks(self.write_time.0 - self.write_time.0.div_ceil(8));
         self.last_write_time = now.since(pending.begun);
-        self.write_time = faded.max(self.last_write_time);
+        self.write_time = decayed.max(self.last_write_time);
         let mut progress = false;
         while let Some(done) = self.pending.pop_front_if(|pending| pending.done) {
             self.durable = self.durable.max(done.last);
@@ -240,10 +222,10 @@ impl Persistence {
     /// Asserts the invariants of the type.
     pub(crate) fn check(&self, last: Index) {
         assert!(
-            self.durable <= self.handed && self.handed <= last,
-            "durable {} ≤ handed {} ≤ last {last} does not hold",
+            self.durable <= self.submitted && self.submitted <= last,
+            "durable {} ≤ submitted {} ≤ last {last} does not hold",
             self.durable,
-            self.handed
+            self.submitted
         );
     }
 }
@@ -275,7 +257,7 @@ mod tests {
     #[test]
     fn an_entry_written_again_counts_only_with_its_last_write() {
         let mut log = Log::new(LogId::ZERO, 0);
-        let mut persistence = Persistence::new(Index(0), Bugs::default());
+        let mut persistence = Persistence::new(Index(0));
         push(&mut log, 1);
         push(&mut log, 2);
         let first = take(&mut persistence, &log);
@@ -311,7 +293,7 @@ mod tests {
             },
         };
         let mut log = Log::new(LogId::ZERO, 0);
-        let mut persistence = Persistence::new(Index(0), Bugs::default());
+        let mut persistence = Persistence::new(Index(0));
         push(&mut log, 1);
         push(&mut log, 1);
         persistence.send_after(acknowledge(1));
@@ -339,11 +321,11 @@ mod tests {
     #[test]
     fn entries_too_large_for_one_write_go_in_several_and_are_acknowledged_with_the_last() {
         let mut log = Log::new(LogId::ZERO, 0);
-        let mut persistence = Persistence::new(Index(0), Bugs::default());
+        let mut persistence = Persistence::new(Index(0));
         for _ in 0..5 {
             push(&mut log, 1);
         }
-        persistence.touch_hard_state();
+        persistence.mark_hard_state_dirty();
         let ready = Envelope {
             group: GroupId(1),
             from: Replica::default(),
@@ -378,7 +360,7 @@ mod tests {
     #[test]
     fn completions_out_of_order_leave_no_hole() {
         let mut log = Log::new(LogId::ZERO, 0);
-        let mut persistence = Persistence::new(Index(0), Bugs::default());
+        let mut persistence = Persistence::new(Index(0));
         let tokens: Vec<_> = (0..3)
             .map(|_| {
                 push(&mut log, 1);
@@ -396,11 +378,11 @@ mod tests {
     #[test]
     fn the_hard_state_is_durable_after_its_write_and_all_before() {
         let mut log = Log::new(LogId::ZERO, 0);
-        let mut persistence = Persistence::new(Index(0), Bugs::default());
+        let mut persistence = Persistence::new(Index(0));
         push(&mut log, 1);
         let entry = take(&mut persistence, &log);
         assert_eq!(entry.hard_state, None);
-        persistence.touch_hard_state();
+        persistence.mark_hard_state_dirty();
         assert!(!persistence.hard_state_durable());
         let state = take(&mut persistence, &log);
         assert_eq!(state.hard_state, Some(HardState::default()));

@@ -1,4 +1,4 @@
-//! A leader's bookkeeping about one other member: the entries that it holds, and those in flight.
+//! The leader's replication state for each follower.
 
 use std::collections::VecDeque;
 
@@ -7,17 +7,17 @@ use crate::message::Timing;
 use crate::status::{ProgressKind, ProgressStatus};
 use crate::types::{Index, Replica, ReplicationSession, Ticks};
 
-/// How entries travel to a member.
+/// How the leader replicates to a follower.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum ProgressState {
-    /// Looking for the point where the logs agree: one append, then wait for its answer.
+    /// Searching for the match index, with one append in flight.
     Probe {
-        /// Whether an append is unanswered; a heartbeat reply allows another, once per interval.
+        /// Whether an append is in flight. A heartbeat response clears this, once per interval.
         paused: bool,
     },
-    /// Streaming appends before earlier ones are answered.
+    /// Pipelining appends.
     Replicate(Inflight),
-    /// The entries it needs are purged; it waits for a snapshot.
+    /// Waiting for a snapshot, because the needed entries have been compacted.
     Snapshot {
         /// The position before the leader's first entry when the snapshot was requested; later the
         /// end of the snapshot in transfer.
@@ -29,13 +29,13 @@ pub(crate) enum ProgressState {
 }
 
 impl ProgressState {
-    /// Whether entries may be streamed: it replicates, and its inflight window is not full.
+    /// Whether the state is `Replicate` and the inflight window is not full.
     pub(crate) fn has_window(&self, config: &Config) -> bool {
         matches!(self, ProgressState::Replicate(window) if !window.is_full(config))
     }
 }
 
-/// The inflight window: appends sent and not yet answered, in order.
+/// The window of unacknowledged appends, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Inflight {
     /// (last index, bytes) of each.
@@ -71,19 +71,19 @@ impl Inflight {
     }
 }
 
-/// A reading of a member's clock. It has a meaning only for the process that took it.
+/// A follower's clock reading, meaningful only to the process that took it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Reading {
-    /// The clock's reading; 0 = not yet reported.
+pub(crate) struct ClockReading {
+    /// The reading, or 0 if none was reported.
     pub(crate) at: Ticks,
-    /// The start of the member's process.
+    /// The follower's boot id.
     pub(crate) boot: u64,
 }
 
-/// The rounds in which a member receives what the log held when the round began (thesis §4.2.1).
+/// Tracks catch-up rounds (thesis §4.2.1). Each round replicates the log as of its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct CatchUp {
-    /// The end of the log when the running round began, and when that was.
+    /// The target index and start time of the current round.
     end: Index,
     begun: Ticks,
     /// Whether the last round took less than an election timeout.
@@ -91,7 +91,7 @@ pub(crate) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Records that the member holds the log through `matched`; it ends at `last` now.
+    /// Starts a new round towards `last` if `matched` completes the current one.
     pub(crate) fn record(&mut self, matched: Index, last: Index, now: Ticks, timeout: Ticks) {
         if matched >= self.end {
             *self = Self { end: last, begun: now, quick: now.since(self.begun) < timeout };
@@ -102,9 +102,9 @@ impl CatchUp {
 /// The removal of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Removal {
-    /// The entry that holds the membership without it.
+    /// The index of the entry that removed it.
     pub(crate) index: Index,
-    /// When a message left with which it knows that this entry is committed.
+    /// When the leader first told the member that this entry is committed.
     pub(crate) announced: Option<Ticks>,
 }
 
@@ -116,47 +116,47 @@ pub(crate) struct Progress {
     /// The current session; replies of another one are ignored.
     pub(crate) session: ReplicationSession,
     pub(crate) state: ProgressState,
-    /// Whether it reports that it is installing a snapshot: until it has, it drops every append.
+    /// Whether the follower is installing a snapshot, during which it drops all appends.
     pub(crate) installing: bool,
-    /// Whether it receives a snapshot, or received one and has not caught up since: more of the log
-    /// is kept for it than for others.
+    /// Set from the start of a snapshot transfer until the follower catches up. Selects the larger
+    /// log retention limits.
     pub(crate) snapshot_receiver: bool,
-    /// The last index known to be equal and durable there.
+    /// The match index: the last entry known to be durably replicated.
     pub(crate) matched: Index,
-    /// When that became known.
+    /// When `matched` last advanced.
     pub(crate) matched_at: Ticks,
     /// The next index to send.
     pub(crate) next: Index,
     /// The highest commit index sent in an append.
     pub(crate) sent_commit: Index,
-    /// Whether an append is due even if it is empty: the last ones may be lost.
+    /// Whether to send an append even if it is empty, to detect lost ones.
     pub(crate) ping: bool,
-    /// Whether the next answer to a heartbeat may make an append due. Once per interval: rounds of
-    /// reads send as many heartbeats as there are reads.
+    /// Whether the next heartbeat response may trigger a retry. Set once per interval, because read
+    /// rounds can send many more heartbeats.
     pub(crate) retry_allowed: bool,
-    /// When the newest message that it has answered was sent. The time of sending, not of
-    /// receiving, proves that it still followed then.
+    /// The send time of the latest acknowledged message. A response proves leadership only as of
+    /// that time, not as of its arrival.
     pub(crate) acked: Ticks,
-    /// Until when, by our clock, it votes for no candidate.
+    /// When the follower's promise not to vote expires, in the leader's time.
     pub(crate) promised: Ticks,
-    /// The newest quorum round it has answered.
+    /// The latest quorum round that the follower acknowledged.
     pub(crate) round: u64,
-    /// Its clock's reading in the answer to the newest message that it has answered.
-    pub(crate) reading: Reading,
-    /// `reading` at the start of the running age round.
-    pub(crate) reading_in_round: Reading,
-    /// The age to send to it: (its own reading, commit index), confirmed by a quorum.
-    pub(crate) echo: (Reading, Index),
-    /// Its wall clock, as last reported; 0 = not yet.
+    /// The follower's clock reading in its response to the latest message.
+    pub(crate) reading: ClockReading,
+    /// `reading` at the start of the current freshness round.
+    pub(crate) reading_in_round: ClockReading,
+    /// The quorum-confirmed reading and commit index to echo to the follower.
+    pub(crate) echo: (ClockReading, Index),
+    /// The follower's last reported wall clock, or 0.
     pub(crate) clock: u64,
     /// When that report arrived.
     pub(crate) clock_at: Ticks,
-    /// Whether it rests, as its answer to the last heartbeat says.
-    pub(crate) rests: bool,
-    /// Whether its node reports that it is not there.
+    /// Whether the follower quiesced in response to the last heartbeat.
+    pub(crate) quiesced: bool,
+    /// Whether its node reported that the replica does not exist.
     pub(crate) gone: bool,
     pub(crate) catch_up: CatchUp,
-    /// Set from its removal on, until it knows of it.
+    /// Set if the member was removed but may not know it yet.
     pub(crate) removal: Option<Removal>,
 }
 
@@ -177,27 +177,26 @@ impl Progress {
             acked: now,
             promised: Ticks(0),
             round: 0,
-            reading: Reading::default(),
-            reading_in_round: Reading::default(),
-            echo: (Reading::default(), Index(0)),
+            reading: ClockReading::default(),
+            reading_in_round: ClockReading::default(),
+            echo: (ClockReading::default(), Index(0)),
             clock: 0,
             clock_at: now,
-            rests: false,
+            quiesced: false,
             gone: false,
             catch_up: CatchUp { end: next.prev(), begun: now, quick: false },
             removal: None,
         }
     }
 
-    /// Records the readings of a reply of any kind. A reading in our future can only be damage and
-    /// counts as now.
+    /// Records the timing of a response. An echoed time in the future is corrupt and is clamped to
+    /// `now`.
     pub(crate) fn record_reply(&mut self, timing: &Timing, begun_round: u64, now: Ticks) {
         let sent = timing.echo_time.min(now);
-        // Answers overtake each other, and one that waited for a disk carries readings from before
-        // the wait. The newest reading is not always the largest: a machine that started again
-        // restarted its clock.
+        // Responses can be reordered, and one delayed by a disk write carries old readings. Order
+        // them by our send time, because a reboot resets the follower's clock.
         if sent >= self.acked {
-            self.reading = Reading { at: timing.probe_time, boot: timing.boot };
+            self.reading = ClockReading { at: timing.probe_time, boot: timing.boot };
             self.clock = timing.clock;
             self.clock_at = now;
         }
@@ -206,37 +205,37 @@ impl Progress {
         self.gone = false;
     }
 
-    /// The readings to put into a message to it.
+    /// Builds the timing for a message to the follower.
     pub(crate) fn timing(&self, now: Ticks, round: u64, clock: u64) -> Timing {
-        let (Reading { at: echo_time, boot }, echo_commit) = self.echo;
+        let (ClockReading { at: echo_time, boot }, echo_commit) = self.echo;
         let (promise, rest) = (Ticks(0), false);
         Timing { probe_time: now, echo_time, echo_commit, boot, round, clock, promise, rest }
     }
 
-    /// Whether it answered a message that was sent within `span`.
+    /// Whether the follower acknowledged a message sent within the last `span`.
     pub(crate) fn is_active(&self, now: Ticks, span: Ticks) -> bool {
         !self.gone && now.since(self.acked) < span
     }
 
-    /// Whether it lacks nothing of a log that ends at `last`, and nothing is under way to it.
-    pub(crate) fn is_settled(&self, last: Index) -> bool {
+    /// Whether the follower matches through `last`, with nothing in flight.
+    pub(crate) fn is_fully_replicated(&self, last: Index) -> bool {
         let idle = matches!(&self.state, ProgressState::Replicate(window) if window.len() == 0);
         idle && self.matched == last && !self.installing && !self.gone && self.removal.is_none()
     }
 
-    /// Whether it holds the log, which ends at `last`, as well as a voter does.
+    /// Whether the follower is close enough to `last` to be promoted.
     pub(crate) fn has_caught_up(&self, last: Index) -> bool {
         self.matched >= last || self.catch_up.quick
     }
 
-    /// Whether a removed member needs no more messages: it knows that it is removed, or nothing we
-    /// send would tell it soon. Called before each heartbeat.
-    pub(crate) fn is_dismissed(&mut self, commit: Index, now: Ticks, span: Ticks) -> bool {
+    /// Whether the leader can stop replicating to a removed member, because it knows of its removal
+    /// or cannot be told soon. Called before each heartbeat.
+    pub(crate) fn can_be_untracked(&mut self, commit: Index, now: Ticks, span: Ticks) -> bool {
         let (active, acked, matched) = (self.is_active(now, span), self.acked, self.matched);
         let Some(removal) = self.removal.as_mut().filter(|removal| removal.index <= commit) else {
             return false;
         };
-        // The coming heartbeat says that everything it holds through the commit index is committed.
+        // The next heartbeat announces the commit, provided that the member has the entry.
         let announced = match removal.announced {
             None if matched >= removal.index => *removal.announced.insert(now),
             announced => announced.unwrap_or(Ticks(u64::MAX)),
@@ -244,8 +243,8 @@ impl Progress {
         !active || acked > announced || matches!(self.state, ProgressState::Snapshot { .. })
     }
 
-    /// Records that the logs are equal through `last`, which is durable there. `base` is the
-    /// position before the leader's first entry. Returns whether `matched` advanced.
+    /// Records a durable match through `last`, given the leader's log `base`. Returns whether
+    /// `matched` advanced.
     pub(crate) fn accept(&mut self, last: Index, base: Index) -> bool {
         self.installing = false;
         let advanced = last > self.matched;
@@ -253,7 +252,7 @@ impl Progress {
         self.next = self.next.max(self.matched.next());
         let found = match &mut self.state {
             ProgressState::Probe { .. } => last == self.matched,
-            // The log caught it up before the snapshot did.
+            // The follower may have caught up without the snapshot.
             ProgressState::Snapshot { .. } => self.matched >= base,
             ProgressState::Replicate(inflight) => {
                 inflight.free_through(last);
@@ -267,8 +266,8 @@ impl Progress {
         advanced
     }
 
-    /// Handles an answer to a heartbeat. `last` is the leader's last index, `timeout` how long a
-    /// delivered snapshot may stay unconfirmed. Returns whether something is due for sending.
+    /// Handles a heartbeat response. `last` is the leader's last index, and `timeout` is how long a
+    /// delivered snapshot may stay unconfirmed. Returns whether there is something to send.
     pub(crate) fn on_heartbeat_reply(
         &mut self,
         installing: bool,
@@ -285,7 +284,7 @@ impl Progress {
                 *paused &= !due;
                 due
             }
-            // Missing entries may be lost: an append, even an empty one, detects it.
+            // Appends may have been lost. Even an empty one will detect that.
             ProgressState::Replicate(_) => {
                 let due = self.matched < last && std::mem::take(&mut self.retry_allowed);
                 self.ping |= due;
@@ -306,25 +305,23 @@ impl Progress {
         }
     }
 
-    /// Whether an answer to a message sent at `sent`, saying that the entry at `prev` is missing,
-    /// proves that the member lost it: the acknowledgement was here before that message left. An
-    /// answer that was only overtaken is older.
+    /// Whether a report that `prev` is missing proves data loss rather than reordering. It does if
+    /// `prev` was acknowledged before the request was sent at `sent`.
     pub(crate) fn contradicts(&self, prev: Index, sent: Ticks) -> bool {
         prev <= self.matched && sent > self.matched_at
     }
 
-    /// Forgets what the member holds, as at an election; late answers of the old session are
-    /// ignored.
+    /// Resets the progress under a new session, so that late responses are ignored.
     pub(crate) fn reset(&mut self, session: ReplicationSession, next: Index, now: Ticks) {
         let Self { peer, acked, removal, .. } = *self;
         *self = Progress { acked, removal, ..Progress::new(peer, session, next, now) };
     }
 
-    /// Handles a rejection: no entry at `prev`, and the logs agree at most through `agreement`.
-    /// Returns whether it answers an append that still matters.
+    /// Handles the rejection of `prev`, given that the logs match at most through `agreement`.
+    /// Returns `false` if the rejection is stale.
     pub(crate) fn reject(&mut self, prev: Index, agreement: Index) -> bool {
         match &mut self.state {
-            // An entry known to match cannot be missing: the answer is an old one.
+            // A rejection at or below the match index is stale.
             ProgressState::Replicate(_) if prev > self.matched => {
                 self.next = self.matched.next();
                 self.state = ProgressState::Probe { paused: false };
@@ -358,12 +355,11 @@ impl Progress {
     /// Returns to probing.
     pub(crate) fn restart(&mut self, paused: bool) {
         match self.state {
-            // The point of agreement is as unknown as before: after a lost probe, do not look
-            // further back.
+            // A lost probe says nothing about the match index, so repeat it unchanged.
             ProgressState::Probe { .. } => {}
             ProgressState::Replicate(_) => self.next = self.matched.next(),
-            // The snapshot may be installed although that was not reported, or the member may be
-            // past it. If neither, the answer to the probe leads to another snapshot.
+            // The follower may have installed the snapshot unreported, or be past it. Otherwise the
+            // probe will trigger another snapshot.
             ProgressState::Snapshot { at_least, .. } => {
                 self.next = self.matched.max(at_least).next();
             }
@@ -492,7 +488,7 @@ mod tests {
     #[test]
     fn a_member_is_settled_only_if_nothing_is_left_to_do() {
         let removal = Some(Removal { index: Index(4), announced: None });
-        assert!(streaming().is_settled(Index(4)));
+        assert!(streaming().is_fully_replicated(Index(4)));
         for member in [
             Progress { state: ProgressState::Probe { paused: false }, ..streaming() },
             Progress { matched: Index(3), ..streaming() },
@@ -500,7 +496,7 @@ mod tests {
             Progress { gone: true, ..streaming() },
             Progress { removal, ..streaming() },
         ] {
-            assert!(!member.is_settled(Index(4)), "{member:?}");
+            assert!(!member.is_fully_replicated(Index(4)), "{member:?}");
         }
     }
 
@@ -518,11 +514,11 @@ mod tests {
         let removal = Some(Removal { index: Index(4), announced: None });
         let mut member = Progress { removal, ..streaming() };
         member.reset(member.session, Index(3), Ticks(0));
-        assert!(!member.is_dismissed(Index(4), Ticks(10), Ticks(60)), "it lacks the entry");
+        assert!(!member.can_be_untracked(Index(4), Ticks(10), Ticks(60)), "it lacks the entry");
         member.accept(Index(4), Index(0));
-        assert!(!member.is_dismissed(Index(4), Ticks(20), Ticks(60)), "it has not answered");
+        assert!(!member.can_be_untracked(Index(4), Ticks(20), Ticks(60)), "it has not answered");
         member.acked = Ticks(21);
-        assert!(member.is_dismissed(Index(4), Ticks(30), Ticks(60)));
+        assert!(member.can_be_untracked(Index(4), Ticks(30), Ticks(60)));
     }
 
     proptest! {

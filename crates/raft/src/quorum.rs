@@ -1,4 +1,4 @@
-//! Majorities, of one set of voters and of two (Raft paper §6).
+//! Quorum arithmetic for simple and joint configurations (Raft paper §6).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,11 +8,11 @@ use crate::types::ReplicaId;
 /// The state of a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Tally {
-    /// A quorum said yes.
+    /// A quorum granted the vote.
     Won,
-    /// No quorum can say yes any longer.
+    /// A quorum can no longer be reached.
     Lost,
-    /// Both are still possible.
+    /// The outcome is still pending.
     Open,
 }
 
@@ -42,7 +42,7 @@ fn majority(voters: &BTreeSet<ReplicaId>, value: &mut impl FnMut(ReplicaId) -> u
 }
 
 /// The largest value that a quorum has reached: a majority of the voters and, in a joint
-/// configuration, a majority of the outgoing voters too. 0 where there are no voters.
+/// configuration, a majority of the outgoing voters too. 0 if there are no voters.
 pub fn reached(membership: &Membership, mut value: impl FnMut(ReplicaId) -> u64) -> u64 {
     if membership.incoming().is_empty() {
         return 0;
@@ -51,7 +51,7 @@ pub fn reached(membership: &Membership, mut value: impl FnMut(ReplicaId) -> u64)
     incoming.min(majority(membership.outgoing(), &mut value))
 }
 
-/// The state of a vote. Answers of replicas that are not voters are not counted.
+/// Tallies an election, ignoring votes from non-voters.
 #[must_use]
 pub fn tally(membership: &Membership, votes: &BTreeMap<ReplicaId, bool>) -> Tally {
     if reached(membership, |voter| u64::from(votes.get(&voter) == Some(&true))) == 1 {

@@ -1,15 +1,14 @@
-//! The replica: its data, and how it starts. Its inputs are in `input`, its outputs in `output` and
-//! `drive`, its behaviour in each role in `steps`.
-
-use quorate_bugs::Bug;
+//! The [`Raft`] type and its construction from durable state.
+//!
+//! Inputs are in `input`, outputs in `ready`, and the behaviour of each role in `steps`.
 
 use crate::config::Config;
 use crate::entropy::Entropy;
 use crate::error::RestoreError;
 use crate::fault::Fault;
 use crate::log::Log;
-use crate::members::Members;
 use crate::membership::Membership;
+use crate::membership_history::MembershipHistory;
 use crate::output::{Install, Output};
 use crate::persist::Persistence;
 use crate::role::{Follower, Role};
@@ -26,7 +25,7 @@ pub struct Restored {
     pub base: LogId,
     /// The last entry in the durable state machine; at or after `base`.
     pub applied: LogId,
-    /// The stamp of `applied` (the state machine's log time); 0 where nothing is applied.
+    /// The stamp of `applied` (the state machine's log time); 0 if nothing is applied.
     pub stamp: u64,
     /// The membership as of `applied`.
     pub membership: Membership,
@@ -36,26 +35,24 @@ pub struct Restored {
 
 /// Progress of applying committed entries.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Applying {
+pub(crate) struct ApplyState {
     /// The last index reported as applied.
     pub(crate) applied: Index,
-    /// The last index handed out to be applied.
-    pub(crate) handed: Index,
-    /// The size of the entries handed out and not yet reported.
+    /// The last index submitted to be applied.
+    pub(crate) submitted: Index,
+    /// The size of the entries submitted and not yet reported.
     pub(crate) bytes: u64,
 }
 
-/// One replica of one group: a deterministic state machine. See the crate's page for how to drive
-/// it.
+/// One replica of a Raft group. See the [crate documentation](crate) for usage.
 ///
-/// Two replicas that compare as equal behave alike, except for the election timeouts that they
-/// draw.
+/// Replicas that compare equal behave identically, except for their randomised election timeouts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Raft {
     pub(crate) config: Config,
     pub(crate) group: GroupId,
     pub(crate) me: Replica,
-    /// When this replica was created, and the newest reading given to it.
+    /// The creation time, and the latest time passed in.
     pub(crate) started: Ticks,
     pub(crate) now: Ticks,
     pub(crate) term: Term,
@@ -63,17 +60,17 @@ pub struct Raft {
     pub(crate) commit: Index,
     pub(crate) log: Log,
     pub(crate) persistence: Persistence,
-    pub(crate) members: Members,
-    pub(crate) applying: Applying,
+    pub(crate) members: MembershipHistory,
+    pub(crate) applying: ApplyState,
     pub(crate) role: Role,
     /// The snapshot that the driver was asked to install.
     pub(crate) installing: Option<Install>,
-    /// Why the replica has stopped by itself.
+    /// The fault that stopped this replica.
     pub(crate) fault: Option<Fault>,
     /// Counts the read requests sent to leaders.
     pub(crate) requests: u64,
     pub(crate) clock: u64,
-    /// Until when it votes for no candidate, see `lease`.
+    /// When this replica's promise not to vote expires; see `lease`.
     pub(crate) promised: Ticks,
     /// See [`Raft::freshness`].
     pub(crate) freshness: Option<(Ticks, Index)>,
@@ -83,16 +80,14 @@ pub struct Raft {
 }
 
 impl Raft {
-    /// Starts a replica as a follower. All of `restored` counts as durable. A term known only from
-    /// a snapshot is written with the first output.
+    /// Starts a follower from durable state. A term known only from a snapshot is persisted with
+    /// the first output.
     ///
-    /// `seed` should differ between replicas and between starts, for instance a hash of the node's
-    /// incarnation, the group and a boot counter: election timeouts and the identity of read
-    /// requests come from it.
+    /// `seed` determines election timeouts and read request ids, so it should differ between
+    /// replicas and restarts. A hash of the node's incarnation, the group and a boot counter works.
     ///
     /// # Errors
-    /// A configuration that cannot work, or a log that does not fit together: damage, which is
-    /// reported and never repaired by guessing.
+    /// Fails if the configuration is invalid or the restored state is inconsistent.
     pub fn new(
         config: Config,
         group: GroupId,
@@ -105,7 +100,7 @@ impl Raft {
         let Restored { hard_state, base, applied, stamp, membership, entries } = restored;
         let stamp_at_base = if applied == base { stamp } else { 0 };
         let mut log = Log::new(base, stamp_at_base);
-        let mut members = Members::new(applied.index, membership);
+        let mut members = MembershipHistory::new(applied.index, membership);
         for entry in entries {
             let last = log.last();
             if entry.index != last.index.next() {
@@ -119,9 +114,7 @@ impl Raft {
                 let index = entry.index;
                 let membership = Membership::decode(&entry.payload)
                     .map_err(|source| RestoreError::Membership { index, source })?;
-                if !config.bugs.is(Bug::ForgetsChangeAtStart) {
-                    members.push(index, membership);
-                }
+                members.push(index, membership);
             }
             log.push(entry);
         }
@@ -132,17 +125,17 @@ impl Raft {
         if hard_state.commit > last.index {
             return Err(RestoreError::Commit { commit: hard_state.commit, last });
         }
-        // A snapshot may be durable before the write with the term in which it came. That term has
-        // to be written again before anything is promised in it; otherwise the next start would
-        // find entries of a term that the replica never had.
+        // A snapshot can become durable before the hard state with its term. Persist that term
+        // before acknowledging anything in it, or the next restart would find entries from a future
+        // term.
         let term = hard_state.term.max(last.term);
         let vote = hard_state.vote.filter(|_| hard_state.term == term);
-        let mut persistence = Persistence::new(last.index, config.bugs);
+        let mut persistence = Persistence::new(last.index);
         if term > hard_state.term {
-            persistence.touch_hard_state();
+            persistence.mark_hard_state_dirty();
         }
-        // An answer waits until its term is durable, so who was in no term has promised nothing.
-        let promised = hard_state.term > Term(0) && !config.bugs.is(Bug::ForgetsPromise);
+        // Responses wait for a durable term, so a replica in term 0 has made no promise.
+        let promised = hard_state.term > Term(0);
         let promised = if promised { config.promised_before } else { Ticks(0) };
         let mut entropy = Entropy::new(seed);
         let deadline = now.after(entropy.between(config.election_min, config.election_max));
@@ -158,7 +151,7 @@ impl Raft {
             persistence,
             log,
             members,
-            applying: Applying { applied: applied.index, handed: applied.index, bytes: 0 },
+            applying: ApplyState { applied: applied.index, submitted: applied.index, bytes: 0 },
             role: Role::Follower(Follower::new(None, now, deadline)),
             installing: None,
             fault: None,
@@ -186,7 +179,7 @@ impl Raft {
         self.commit = to;
     }
 
-    /// The identity of the last committed entry.
+    /// The id of the last committed entry.
     pub(crate) fn commit_id(&self) -> LogId {
         // base ≤ commit ≤ last always holds, see `check`.
         self.log.id_at(self.commit).unwrap_or_else(|| panic!("{} is not in the log", self.commit))

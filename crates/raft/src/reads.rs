@@ -7,7 +7,7 @@ use crate::types::{Index, Replica, Ticks};
 
 /// A reader that waits for a read index at the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Reader {
+pub(crate) enum ReadWaiter {
     /// A local caller.
     Local(ReadId),
     /// A follower that forwards the reads of its callers.
@@ -16,20 +16,20 @@ pub(crate) enum Reader {
 
 /// The round that is being confirmed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Running {
+struct ReadRound {
     round: u64,
-    /// The commit index when the round began: at least that of every write acknowledged before its
-    /// readers arrived.
+    /// The commit index when the round began. It covers every write acknowledged before the readers
+    /// arrived.
     index: Index,
-    readers: Vec<Reader>,
+    readers: Vec<ReadWaiter>,
 }
 
 /// The leader's reads. At most one round is being confirmed; a reader that arrives meanwhile waits
 /// for the next one, because acknowledgements already in flight may be older than the reader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct ReadRounds {
-    waiting: Vec<Reader>,
-    running: Option<Running>,
+    waiting: Vec<ReadWaiter>,
+    running: Option<ReadRound>,
 }
 
 impl ReadRounds {
@@ -38,18 +38,18 @@ impl ReadRounds {
         self.waiting.len() + self.running.as_ref().map_or(0, |running| running.readers.len())
     }
 
-    /// Adds a reader. A follower has one request in flight at a time, so of one start the newest
-    /// request replaces an older one, whichever arrived first. Which of two starts is newer is not
-    /// known, so the requests of the last two are kept: remote readers take memory bounded by the
-    /// number of members.
-    pub(crate) fn add(&mut self, reader: Reader) {
-        if let Reader::Remote(replica, request) = reader {
-            let of_replica = |waiting: &Reader| match waiting {
-                Reader::Remote(from, known) if *from == replica => Some(*known),
+    /// Adds a reader. A follower has one request in flight, so only its newest per boot id is kept.
+    /// Boot ids are unordered, so the last two seen are kept, which bounds memory by the number of
+    /// members.
+    pub(crate) fn add(&mut self, reader: ReadWaiter) {
+        if let ReadWaiter::Remote(replica, request) = reader {
+            let of_replica = |waiting: &ReadWaiter| match waiting {
+                ReadWaiter::Remote(from, known) if *from == replica => Some(*known),
                 _ => None,
             };
-            let same_start =
-                |waiting: &Reader| of_replica(waiting).filter(|known| known.boot == request.boot);
+            let same_start = |waiting: &ReadWaiter| {
+                of_replica(waiting).filter(|known| known.boot == request.boot)
+            };
             if self.waiting.iter().filter_map(same_start).any(|known| known > request) {
                 return;
             }
@@ -73,7 +73,7 @@ impl ReadRounds {
             self.is_due(),
             "round {round} begins while another is running, or without a reader"
         );
-        self.running = Some(Running { round, index, readers: std::mem::take(&mut self.waiting) });
+        self.running = Some(ReadRound { round, index, readers: std::mem::take(&mut self.waiting) });
     }
 
     /// The round that is being confirmed.
@@ -82,26 +82,26 @@ impl ReadRounds {
     }
 
     /// Ends the running round as confirmed; returns its index and its readers.
-    pub(crate) fn confirm(&mut self) -> Option<(Index, Vec<Reader>)> {
+    pub(crate) fn confirm(&mut self) -> Option<(Index, Vec<ReadWaiter>)> {
         self.running.take().map(|running| (running.index, running.readers))
     }
 
-    /// Removes and returns all readers: no index will be promised to them.
-    pub(crate) fn drop_all(&mut self) -> Vec<Reader> {
+    /// Removes and returns all readers.
+    pub(crate) fn drop_all(&mut self) -> Vec<ReadWaiter> {
         let mut readers = self.running.take().map_or_else(Vec::new, |running| running.readers);
         readers.append(&mut self.waiting);
         readers
     }
 }
 
-/// The request in flight, with the range of counters it was sent under. Its readers arrived before
-/// the first of these, so an answer to any of them serves all.
+/// A forwarded request and the counters of all its attempts. Its readers arrived before the first
+/// attempt, so a response to any attempt serves them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Asked {
+struct InflightRequest {
     first: u64,
     last: u64,
     retry_at: Ticks,
-    /// Whether a lease is enough for all of them.
+    /// Whether all readers accept a lease read.
     lease: bool,
     readers: Vec<ReadId>,
 }
@@ -110,17 +110,17 @@ struct Asked {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct ForwardedReads {
     waiting: Vec<ReadId>,
-    /// Whether one of those that wait needs a quorum round.
+    /// Whether any waiting reader needs a quorum round.
     needs_round: bool,
-    asked: Option<Asked>,
+    inflight: Option<InflightRequest>,
 }
 
 impl ForwardedReads {
     pub(crate) fn len(&self) -> usize {
-        self.waiting.len() + self.asked.as_ref().map_or(0, |asked| asked.readers.len())
+        self.waiting.len() + self.inflight.as_ref().map_or(0, |inflight| inflight.readers.len())
     }
 
-    /// Adds a reader; `lease` = a lease of the leader is enough for it.
+    /// Adds a reader. `lease` is whether it accepts a lease read.
     pub(crate) fn add(&mut self, reader: ReadId, lease: bool) {
         self.waiting.push(reader);
         self.needs_round |= !lease;
@@ -128,43 +128,48 @@ impl ForwardedReads {
 
     /// Whether a new request should be sent for the waiting reads.
     pub(crate) fn is_due(&self) -> bool {
-        self.asked.is_none() && !self.waiting.is_empty()
+        self.inflight.is_none() && !self.waiting.is_empty()
     }
 
     /// When the request in flight is sent again.
     pub(crate) fn retry_at(&self) -> Option<Ticks> {
-        self.asked.as_ref().map(|asked| asked.retry_at)
+        self.inflight.as_ref().map(|inflight| inflight.retry_at)
     }
 
-    /// Records a request sent with this never-used counter: the one in flight again, or a new one.
-    /// Returns whether a lease is enough for it.
-    pub(crate) fn ask(&mut self, counter: u64, retry_at: Ticks) -> bool {
-        match &mut self.asked {
-            Some(asked) => {
-                asked.last = counter;
-                asked.retry_at = retry_at;
-                asked.lease
+    /// Records a new request or a retry, sent with a fresh `counter`. Returns whether it accepts a
+    /// lease read.
+    pub(crate) fn on_sent(&mut self, counter: u64, retry_at: Ticks) -> bool {
+        match &mut self.inflight {
+            Some(inflight) => {
+                inflight.last = counter;
+                inflight.retry_at = retry_at;
+                inflight.lease
             }
             None => {
                 let readers = std::mem::take(&mut self.waiting);
                 let lease = !std::mem::take(&mut self.needs_round);
-                self.asked =
-                    Some(Asked { first: counter, last: counter, retry_at, lease, readers });
+                self.inflight = Some(InflightRequest {
+                    first: counter,
+                    last: counter,
+                    retry_at,
+                    lease,
+                    readers,
+                });
                 lease
             }
         }
     }
 
-    /// Takes the leader's answer. Returns the readers that waited for it; none, if it does not
-    /// belong to the request in flight.
-    pub(crate) fn answered(&mut self, counter: u64) -> Vec<ReadId> {
-        let asked = self.asked.take_if(|asked| (asked.first..=asked.last).contains(&counter));
-        asked.map_or_else(Vec::new, |asked| asked.readers)
+    /// Takes the readers that a response serves; none if the response is stale.
+    pub(crate) fn on_response(&mut self, counter: u64) -> Vec<ReadId> {
+        let inflight =
+            self.inflight.take_if(|inflight| (inflight.first..=inflight.last).contains(&counter));
+        inflight.map_or_else(Vec::new, |inflight| inflight.readers)
     }
 
-    /// Removes and returns all readers: no index will be promised to them.
+    /// Removes and returns all readers.
     pub(crate) fn drop_all(&mut self) -> Vec<ReadId> {
-        let mut readers = self.asked.take().map_or_else(Vec::new, |asked| asked.readers);
+        let mut readers = self.inflight.take().map_or_else(Vec::new, |inflight| inflight.readers);
         readers.append(&mut self.waiting);
         readers
     }

@@ -1,6 +1,4 @@
-//! Log replication at the leader: appends to followers, their answers, snapshots.
-
-use quorate_bugs::Bug;
+//! Log replication on the leader: appends, their responses, snapshots and log retention.
 
 use crate::config::Config;
 use crate::log::Log;
@@ -11,7 +9,7 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{GroupId, Index, LogId, Replica, ReplicaId, ReplicationSession, Term, Ticks};
 
-/// The leader's state that is the same for all followers while appends are sent.
+/// The leader state borrowed while sending appends to each follower.
 struct AppendSender<'a> {
     log: &'a Log,
     config: &'a Config,
@@ -26,7 +24,7 @@ struct AppendSender<'a> {
 }
 
 impl AppendSender<'_> {
-    /// Sends everything that is due to one follower.
+    /// Sends all pending appends to one follower.
     fn send_due(&mut self, progress: &mut Progress) {
         if progress.gone
             || progress.installing
@@ -38,7 +36,7 @@ impl AppendSender<'_> {
             return;
         }
         if progress.next.prev() < self.log.base().index {
-            self.ask_for_snapshot(progress);
+            self.request_snapshot(progress);
             return;
         }
         if let ProgressState::Probe { paused } = &mut progress.state {
@@ -48,8 +46,7 @@ impl AppendSender<'_> {
         }
         let last = self.log.last().index;
         let mut sent = false;
-        let overruns = self.config.bugs.is(Bug::OverrunsWindow);
-        while progress.next <= last && (progress.state.has_window(self.config) || overruns) {
+        while progress.next <= last && progress.state.has_window(self.config) {
             let (through, bytes) = self.append(progress, self.config.max_append_bytes);
             progress.next = through.next();
             if let ProgressState::Replicate(window) = &mut progress.state {
@@ -57,7 +54,7 @@ impl AppendSender<'_> {
             }
             sent = true;
         }
-        // The whole log was sent to it: from here on it is an ordinary follower.
+        // Normal retention applies again once the whole log has been sent.
         progress.snapshot_receiver &= progress.next <= last;
         let commit_unsent = progress.sent_commit < self.commit.min(progress.next.prev());
         if !sent && (progress.ping || commit_unsent) {
@@ -70,7 +67,7 @@ impl AppendSender<'_> {
     /// and its size.
     fn append(&mut self, progress: &mut Progress, max_bytes: u64) -> (Index, u64) {
         let at = progress.next.prev();
-        // `send_due` asked for a snapshot where the position before the next entry is purged.
+        // If this position were compacted, `send_due` would have requested a snapshot.
         let prev = self.log.id_at(at).unwrap_or_else(|| panic!("{at} is not in the log"));
         let (entries, bytes) = match max_bytes {
             0 => (Vec::new(), 0),
@@ -95,9 +92,8 @@ impl AppendSender<'_> {
         (through, bytes)
     }
 
-    /// Asks for a snapshot, because the entries that the follower needs are purged. A follower that
-    /// does not answer gets none until it does.
-    fn ask_for_snapshot(&mut self, progress: &mut Progress) {
+    /// Requests a snapshot for a follower whose next entries are compacted, unless it is inactive.
+    fn request_snapshot(&mut self, progress: &mut Progress) {
         if !progress.is_active(self.now, self.config.election_max) {
             return;
         }
@@ -113,8 +109,7 @@ impl AppendSender<'_> {
 }
 
 impl Raft {
-    /// Sends everything that is due to all followers. Called once per output, so that proposals
-    /// share appends.
+    /// Sends pending appends to all followers. Called once per output, to batch proposals.
     pub(crate) fn replicate(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         if !std::mem::take(&mut leader.dirty) {
@@ -151,10 +146,7 @@ impl Raft {
             AppendResult::Accepted { last } => self.accepted(from, last),
             AppendResult::Rejected { prev, hint } => {
                 let agreement = self.agreement(hint);
-                if self.config.bugs.is(Bug::RefusalCountsAsMatch) {
-                    self.accepted(from, agreement);
-                }
-                if self.check_regress(from, prev, agreement, timing.echo_time) {
+                if self.check_lost_entries(from, prev, agreement, timing.echo_time) {
                     return;
                 }
                 let Role::Leader(leader) = &mut self.role else { return };
@@ -167,9 +159,8 @@ impl Raft {
         }
     }
 
-    /// Detects from the last entry of a follower's log, as it was when a heartbeat sent at `sent`
-    /// arrived there, that the follower lacks entries which it had acknowledged. Without this, a
-    /// follower whose disk went back would stay behind until the next write.
+    /// Checks for lost entries, given the follower's `last` entry in its response to a heartbeat
+    /// sent at `sent`. Otherwise a rolled-back follower would stay behind until the next write.
     pub(crate) fn check_short_log(&mut self, from: ReplicaId, last: LogId, sent: Ticks) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let Some(matched) = leader.progress.get(&from).map(|progress| progress.matched) else {
@@ -183,20 +174,18 @@ impl Raft {
         } else {
             return false;
         };
-        self.check_regress(from, missing, self.agreement(last), sent)
+        self.check_lost_entries(from, missing, self.agreement(last), sent)
     }
 
-    /// The last index through which a log that ends in `last` can agree with ours: we search our
-    /// own log for the hint as a follower does, and a log that ends in our purged part agrees at
-    /// most through its end.
+    /// Returns an upper bound on the match index of a log that ends in `last`, which may lie in our
+    /// compacted prefix.
     fn agreement(&self, last: LogId) -> Index {
-        self.log.agreement(last.index, last.term).index.min(last.index)
+        self.log.find_conflict_by_term(last.index, last.term).index.min(last.index)
     }
 
-    /// Detects a follower that lacks entries it has acknowledged: its disk went back to an older
-    /// state. It gets them again, in a new session. Its votes may be lost with them, which no
-    /// replica can detect; so this is reported as well as repaired.
-    fn check_regress(
+    /// Detects a follower that lost acknowledged entries, and resends them in a new session. It
+    /// also emits an event, because the follower may have lost votes too, which cannot be detected.
+    fn check_lost_entries(
         &mut self,
         from: ReplicaId,
         prev: Index,
@@ -235,7 +224,7 @@ impl Raft {
         progress.matched_at = self.now;
         progress.catch_up.record(last, end, self.now, self.config.election_min);
         let transferring = leader.transfer.as_ref().is_some_and(|transfer| transfer.to == from);
-        self.count_commit();
+        self.maybe_commit();
         if transferring {
             self.send_timeout_now();
         }
@@ -277,9 +266,9 @@ impl Raft {
         }
     }
 
-    /// Keeps the log after `last` for the receiver of a snapshot that ends there. Returns whether
-    /// that still waits for it, and does not hold it all already.
-    pub(crate) fn keep_for_receiver(
+    /// Retains the log after `last` for a snapshot's receiver. Returns whether the receiver still
+    /// needs the snapshot.
+    pub(crate) fn retain_for_snapshot(
         &mut self,
         to: ReplicaId,
         session: ReplicationSession,
@@ -299,7 +288,7 @@ impl Raft {
         false
     }
 
-    /// Records that the bytes of a snapshot have arrived; the follower's answer is outstanding.
+    /// Records that the bytes of a snapshot have arrived; the follower's response is outstanding.
     pub(crate) fn snapshot_delivered(&mut self, to: ReplicaId, session: ReplicationSession) {
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -311,9 +300,8 @@ impl Raft {
         }
     }
 
-    /// The last index that may be purged: at most `through`, and less where an active follower
-    /// still needs the entries and keeping them stays within the margin, which is wider for one
-    /// that receives a snapshot. A follower that lags further behind gets a snapshot.
+    /// Returns how far the log may be compacted, at most `through`. Entries that an active follower
+    /// needs are kept within the retention limits; a follower further behind gets a snapshot.
     pub(crate) fn purgeable(&self, through: Index) -> Index {
         let Role::Leader(leader) = &self.role else { return through };
         let active = |progress: &&Progress| progress.is_active(self.now, self.config.election_max);
@@ -325,7 +313,7 @@ impl Raft {
         let Config { retain_bytes, retain_entries, .. } = self.config;
         let wide_bytes = self.config.receiver_retain_bytes.max(retain_bytes);
         let wide_entries = self.config.receiver_retain_entries.max(retain_entries);
-        // The lowest positions within the margin, and within the wider one.
+        // The lowest positions allowed by the normal limits and by those for snapshot receivers.
         let (mut floor, mut wide_floor) = (through, through);
         let (mut entries, mut bytes) = (0, 0);
         while wide_floor > lowest

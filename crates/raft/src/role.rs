@@ -1,5 +1,4 @@
-//! The roles, with the data that a replica holds in each; none of it survives the end of the role.
-//! The behaviour of the roles is in `steps`.
+//! Per-role state, which is dropped when the role ends. The behaviour is in `steps`.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +16,12 @@ pub(crate) enum Role {
     Leader(Box<Leader>),
 }
 
-/// The votes of an election or of a pre-election.
+/// The state of an election or a pre-vote.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Ballot {
-    /// The first answer of each replica.
+    /// The first response of each replica.
     pub(crate) votes: BTreeMap<ReplicaId, bool>,
-    /// When to try again.
+    /// When the election times out.
     pub(crate) deadline: Ticks,
 }
 
@@ -46,7 +45,7 @@ impl Role {
     }
 }
 
-/// The data of a follower.
+/// Follower state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Follower {
     /// The leader of the current term, once a message from it arrived.
@@ -56,7 +55,7 @@ pub(crate) struct Follower {
     /// When an election is due.
     pub(crate) deadline: Ticks,
     pub(crate) reads: ForwardedReads,
-    /// Whether the leader sent entries that do not follow each other, which was reported.
+    /// Whether a malformed append from this leader was already reported.
     pub(crate) malformed: bool,
 }
 
@@ -66,10 +65,10 @@ impl Follower {
     }
 }
 
-/// The data of a leader.
+/// Leader state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Leader {
-    /// The first entry of the term. Until it is committed, no entry is known to be (§5.4.2).
+    /// The first entry of this term. The commit index may be stale until it commits (§5.4.2).
     pub(crate) term_start: Index,
     /// All other members, and removed ones that may not know it yet.
     pub(crate) progress: BTreeMap<ReplicaId, Progress>,
@@ -78,39 +77,37 @@ pub(crate) struct Leader {
     pub(crate) next_heartbeat: Ticks,
     /// The next check-quorum deadline: the last known contact with a quorum plus `election_max`.
     pub(crate) quorum_deadline: Ticks,
-    /// When there was last something to do.
-    pub(crate) worked: Ticks,
+    /// When the leader last had work, for quiescence.
+    pub(crate) last_activity: Ticks,
     /// The size of the entries after the commit index.
     pub(crate) uncommitted_bytes: u64,
-    /// Whether something may be due for sending. That is decided once per output, so that many
-    /// proposals become one append.
+    /// Whether there may be appends to send. Checked once per output, to batch proposals.
     pub(crate) dirty: bool,
     /// The last quorum round that was started.
     pub(crate) round: u64,
     pub(crate) reads: ReadRounds,
-    /// The round that confirms ages.
-    pub(crate) age: Option<AgeRound>,
+    /// The freshness round in progress.
+    pub(crate) age: Option<FreshnessRound>,
     pub(crate) transfer: Option<Transfer>,
-    /// Whether a transfer has begun in this term. Its message may arrive at any later time, and
-    /// releases the voters from the promises that make a lease.
-    pub(crate) released: bool,
+    /// Whether a transfer was started in this term. Its `TimeoutNow` may arrive arbitrarily late
+    /// and overrides the voters' promises, so no lease is valid afterwards.
+    pub(crate) lease_revoked: bool,
 }
 
-/// A quorum round after which the age of states is known.
+/// A quorum round that bounds the staleness of replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct AgeRound {
+pub(crate) struct FreshnessRound {
     pub(crate) round: u64,
     /// When it began, and the commit index then.
     pub(crate) begun: Ticks,
     pub(crate) commit: Index,
 }
 
-/// A transfer in progress. From its start the leader accepts no proposals, so that the target can
-/// catch up, and promises no reads: the target may win at any time, unhindered by the others'
-/// leases.
+/// A leadership transfer in progress. The leader rejects proposals so that the transferee can catch
+/// up, and reads because the transferee may win at any time, regardless of leases.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Transfer {
     pub(crate) to: ReplicaId,
-    /// When the transfer is given up.
+    /// When the transfer times out.
     pub(crate) deadline: Ticks,
 }

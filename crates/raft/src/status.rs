@@ -6,7 +6,7 @@ use crate::types::{Index, LogId, Replica, ReplicaId, Term};
 /// How a leader replicates to one follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ProgressKind {
-    /// Looking for the point where the logs agree; one append at a time.
+    /// Searching for the match index, one append at a time.
     Probe,
     /// Streaming appends.
     Replicate,
@@ -19,26 +19,26 @@ pub enum ProgressKind {
 pub struct ProgressStatus {
     /// The member.
     pub replica: ReplicaId,
-    /// How entries travel to it.
+    /// The replication state.
     pub state: ProgressKind,
-    /// The last index known to be equal and durable there.
+    /// The last index known to be durably replicated.
     pub matched: Index,
     /// The next index to send.
     pub next: Index,
-    /// Appends sent and not yet answered.
+    /// The number of unacknowledged appends.
     pub inflight: usize,
-    /// Whether it has answered within the longest election timeout.
+    /// Whether the member responded within the maximum election timeout.
     pub active: bool,
 }
 
-/// The condition of a replica at one time.
+/// A point-in-time view of a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Status {
     /// The current term.
     pub term: Term,
-    /// The role in it.
+    /// The current role.
     pub role: RoleKind,
-    /// The leader of the term, where known.
+    /// The leader of the term, if known.
     pub leader: Option<Replica>,
     /// The commit index.
     pub commit: Index,
@@ -56,6 +56,6 @@ pub struct Status {
     pub transferring: Option<ReplicaId>,
     /// Whether a snapshot is being installed.
     pub installing: bool,
-    /// The other members, as the leader sees them; empty elsewhere.
+    /// The progress of the other members; empty unless this replica is the leader.
     pub progress: Vec<ProgressStatus>,
 }

@@ -1,16 +1,14 @@
 //! Behaviour of the roles, and the transitions between them.
 
 mod candidate;
-mod change;
+mod conf_change;
 mod follower;
 mod leader;
 mod pre_candidate;
-mod rest;
+mod quiesce;
 mod transfer;
 
 pub(crate) use follower::Append;
-
-use quorate_bugs::Bug;
 
 use crate::config::Config;
 use crate::output::{Event, ReadOutcome, TransferEnd};
@@ -18,26 +16,26 @@ use crate::raft::Raft;
 use crate::role::{Follower, Role};
 use crate::types::{Replica, Term, Ticks};
 
-/// How many writes lie between the shortest and the longest election timeout, beyond the usual
-/// spread: a round of votes takes two, and the next candidate should come later.
+/// Write latencies added to the maximum election timeout. An election takes two writes, and the
+/// next candidate should start after it.
 const SPREAD_WRITES: u64 = 5;
 
 impl Raft {
-    /// Starts an election. Learners and removed replicas hold none; nor does a replica that has
-    /// promised so to its leader, whose log is about to be replaced, or that is in the last term.
+    /// Starts an election, unless this replica is not promotable, is bound by a lease promise, is
+    /// installing a snapshot, or is in the last term.
     pub(crate) fn start_election(&mut self) {
         if self.is_leader() || self.fault.is_some() {
             return;
         }
         let last_term = self.term >= Term::LAST;
-        let may_lead = self.members.may_lead(self.me.id, self.commit) && !self.has_promised();
-        let installing =
-            self.installing.is_some() && !self.config.bugs.is(Bug::StandsWhileInstalling);
-        if !may_lead || installing || last_term {
+        let may_campaign =
+            self.members.is_promotable(self.me.id, self.commit) && !self.has_promised();
+        let installing = self.installing.is_some();
+        if !may_campaign || installing || last_term {
             if last_term {
                 self.out.events.push(Event::NoTermLeft);
             }
-            let later = self.draw_deadline();
+            let later = self.new_election_deadline();
             match &mut self.role {
                 Role::Follower(follower) => follower.deadline = later,
                 Role::PreCandidate(ballot) | Role::Candidate(ballot) => ballot.deadline = later,
@@ -54,21 +52,19 @@ impl Raft {
     /// leader or granting a vote restarts it.
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<Replica>) {
         assert!(term >= self.term, "the term cannot go from {} back to {term}", self.term);
-        let forgets = |raft: &Self| raft.vote.is_some() && raft.config.bugs.is(Bug::ForgetsVote);
-        if term > self.term || forgets(self) {
+        if term > self.term {
             self.term = term;
             self.vote = None;
-            self.persistence.touch_hard_state();
+            self.persistence.mark_hard_state_dirty();
         }
         let deadline = match self.role.election_deadline() {
             Some(deadline) => deadline,
-            None => self.draw_deadline(),
+            None => self.new_election_deadline(),
         };
         self.change_role(Role::Follower(Follower::new(leader, self.now, deadline)));
     }
 
-    /// Ends a role and begins another. Reads and transfers that waited for the old role are
-    /// answered.
+    /// Switches roles, dropping the old role's pending reads and ending its transfer.
     fn change_role(&mut self, role: Role) {
         let old = std::mem::replace(&mut self.role, role);
         match old {
@@ -77,7 +73,7 @@ impl Raft {
                 self.out.reads.extend(reads.into_iter().map(|read| (read, ReadOutcome::Dropped)));
             }
             Role::Leader(mut leader) => {
-                self.answer(leader.reads.drop_all(), None);
+                self.respond_to_reads(leader.reads.drop_all(), None);
                 if let Some(transfer) = leader.transfer {
                     let end = TransferEnd::SteppedDown;
                     self.out.events.push(Event::Transfer { to: transfer.to, end });
@@ -89,9 +85,9 @@ impl Raft {
         self.out.events.push(Event::Role { term, role, leader });
     }
 
-    /// Whether votes are refused because this replica has promised so, or hears from a leader (Raft
-    /// thesis §6.2); a leader hears itself while it has a quorum.
-    pub(crate) fn refuses_votes(&self) -> bool {
+    /// Whether a lease promise or recent contact with a leader forbids voting (Raft thesis §6.2). A
+    /// leader counts as in contact while it has a quorum.
+    pub(crate) fn rejects_votes(&self) -> bool {
         let hears_leader = self.config.check_quorum
             && match &self.role {
                 Role::Leader(_) => true,
@@ -104,20 +100,19 @@ impl Raft {
         hears_leader || self.has_promised()
     }
 
-    /// When an election is due. The timeout must be far longer than a round of votes, and that
-    /// takes a write at the candidate and then one at each voter (Raft paper §5.6): where writes
-    /// are slow it is longer, and spread more widely, by what they take here.
-    fn draw_deadline(&mut self) -> Ticks {
-        self.draw_deadline_after(self.now)
+    /// Picks a randomised election deadline. It must far exceed an election, which takes a write on
+    /// the candidate and then on each voter (Raft paper §5.6), so it grows with write latency.
+    fn new_election_deadline(&mut self) -> Ticks {
+        self.new_election_deadline_after(self.now)
     }
 
-    /// The same for a leader that was last heard at this time.
-    fn draw_deadline_after(&mut self, heard: Ticks) -> Ticks {
+    /// Picks an election deadline counted from `heard`.
+    fn new_election_deadline_after(&mut self, heard: Ticks) -> Ticks {
         let (min, max) = self.timeouts(self.persistence.write_time());
         heard.after(self.entropy.between(min, max))
     }
 
-    /// Draws the election timeout again if it is too long for writes that take this time.
+    /// Picks a new election deadline if the current one is too late for this write latency.
     fn shorten_timeout(&mut self, write: Ticks) {
         let (min, max) = self.timeouts(write);
         let deadline = match &mut self.role {
@@ -130,7 +125,7 @@ impl Raft {
         }
     }
 
-    /// The shortest and the longest election timeout where a write takes this time.
+    /// Returns the election timeout range for this write latency.
     fn timeouts(&self, write: Ticks) -> (Ticks, Ticks) {
         let Config { election_min, election_max, .. } = self.config;
         let write = write.min(election_max);

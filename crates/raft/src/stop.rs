@@ -1,4 +1,4 @@
-//! The stop of a replica that cannot continue without contradicting the others.
+//! Stops a replica after a [`Fault`].
 
 use crate::fault::Fault;
 use crate::message::{Envelope, Message};
@@ -7,13 +7,13 @@ use crate::raft::Raft;
 use crate::role::Role;
 
 impl Raft {
-    /// Why this replica has stopped by itself; `None` while it takes part in its group.
+    /// Returns the fault that stopped this replica, if any.
     #[must_use]
     pub fn fault(&self) -> Option<Fault> {
         self.fault
     }
 
-    /// Stops until the next start. Messages that were not handed out yet are dropped.
+    /// Stops the replica until it is restarted, dropping unsent messages.
     pub(crate) fn stop(&mut self, fault: Fault) {
         if let Role::Follower(follower) = &mut self.role {
             let reads = follower.reads.drop_all();
@@ -24,8 +24,7 @@ impl Raft {
         self.out.events.push(Event::Stopped { fault });
     }
 
-    /// Learns from a message who leads; a stopped replica learns nothing else. With it the node can
-    /// forward requests.
+    /// Tracks the leader on a stopped replica, so that its node can still forward requests.
     pub(crate) fn learn_leader(&mut self, envelope: &Envelope) {
         let leads = matches!(envelope.message, Message::Append { .. } | Message::Heartbeat { .. });
         if let Role::Follower(follower) = &mut self.role

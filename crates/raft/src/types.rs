@@ -28,9 +28,8 @@ id! {
     GroupId, "g"
 }
 id! {
-    /// One group's member on one node: the identity that votes. It is never used again, so a node
-    /// that lost its disk comes back as another replica and can never repeat a vote it has
-    /// forgotten.
+    /// A group's member on one node, and the identity that votes. Ids are never reused, so a node
+    /// that lost its disk cannot repeat a forgotten vote.
     ReplicaId, "r"
 }
 id! {
@@ -42,14 +41,14 @@ id! {
     Index, ""
 }
 id! {
-    /// A reading of a clock that runs through suspend (CLOCK_BOOTTIME), in units of 10 ms. The core
-    /// never reads a clock itself: every input carries one of these.
+    /// A time in units of 10 ms, from a clock that advances during suspend (`CLOCK_BOOTTIME`). The
+    /// core reads no clock, so every input carries one.
     Ticks, ""
 }
 
 impl Term {
-    /// The last term, 2^63 − 1. Messages of later ones are damage and are dropped, so no replica in
-    /// it stands for election: it would leave for a term in which the others do not hear it.
+    /// The highest valid term, 2^63 − 1. Messages with a higher term are dropped as corrupt, so a
+    /// replica in this term never campaigns.
     pub const LAST: Self = Self(u64::MAX / 2);
 
     /// The term after this one.
@@ -74,23 +73,23 @@ impl Index {
 }
 
 impl Ticks {
-    /// A time that never comes.
+    /// A deadline that never expires.
     pub const NEVER: Self = Self(u64::MAX);
 
-    /// The reading `span` later. Saturates: after [`Ticks::NEVER`] comes nothing.
+    /// Adds `span`, saturating at [`Ticks::NEVER`].
     #[must_use]
     pub fn after(self, span: Ticks) -> Self {
         Self(self.0.saturating_add(span.0))
     }
 
-    /// How long after `earlier` this reading was taken; 0 when it was taken before it.
+    /// Returns the time since `earlier`, saturating at 0.
     #[must_use]
     pub fn since(self, earlier: Ticks) -> Self {
         Self(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// The identity of a log entry. Two entries with the same `LogId` in one group are the same entry,
+/// The id of a log entry. Two entries with the same `LogId` in one group are the same entry,
 /// and so are all entries before them (Log Matching, Raft paper §5.3).
 ///
 /// The derived order compares the term first: it is the "up-to-date" order of the election
@@ -107,7 +106,7 @@ impl LogId {
     /// The position before the first entry of every log.
     pub const ZERO: LogId = LogId { term: Term(0), index: Index(0) };
 
-    /// Joins a term and an index.
+    /// Creates a log id.
     #[must_use]
     pub fn new(term: Term, index: Index) -> Self {
         Self { term, index }
@@ -120,7 +119,7 @@ impl fmt::Display for LogId {
     }
 }
 
-/// A replica together with the node it lives on: who it is, and where its messages go.
+/// A replica's id and the node that hosts it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Replica {
     /// The identity that votes and acknowledges.
@@ -130,7 +129,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Joins a replica id and a node id.
+    /// Creates a replica address.
     #[must_use]
     pub fn new(id: ReplicaId, node: NodeId) -> Self {
         Self { id, node }
@@ -143,9 +142,8 @@ impl fmt::Display for Replica {
     }
 }
 
-/// One leader's bookkeeping about one follower: (leader term, counter). The leader believes only
-/// replies that carry the session it uses now, so that no reply to an earlier leadership, or from
-/// before a replica was removed and added again, can move its progress.
+/// Identifies one period of replication from a leader to a follower. The leader ignores responses
+/// from other sessions, such as an earlier term or a member that was since removed and re-added.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicationSession {
     /// The leader's term.
@@ -160,17 +158,17 @@ impl fmt::Display for ReplicationSession {
     }
 }
 
-/// The kind of an entry's payload. The numbers are used in messages and in records on disk: they
-/// never change their meaning. 4 is kept for a change of the group itself, such as a split.
+/// The kind of an entry's payload. The numbers appear on the wire and on disk and must not change.
+/// 4 is reserved for changes to the group itself, such as a split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// The empty entry that a new leader appends, so that it can commit what it inherited
-    /// (Raft paper §5.4.2 and §8).
+    /// The empty entry that a new leader appends to commit earlier terms' entries (Raft paper
+    /// §5.4.2 and §8).
     Noop = 1,
-    /// A command of the state machine, opaque here.
+    /// An opaque state machine command.
     Command = 2,
-    /// A [`crate::Membership`], in force as soon as it is in the log.
+    /// A [`crate::Membership`], in effect as soon as it is in the log.
     Membership = 3,
 }
 
@@ -196,24 +194,22 @@ pub struct Entry {
     pub index: Index,
     /// The kind of the payload.
     pub kind: EntryKind,
-    /// The time stamp given by the leader, in whatever unit the caller of `propose` uses. It grows
-    /// from entry to entry.
+    /// A strictly increasing timestamp assigned by the leader, in the unit passed to `propose`.
     pub stamp: u64,
     /// The content; shared, so that a clone costs a reference count.
     pub payload: Bytes,
 }
 
 impl Entry {
-    /// The overhead that an entry is counted with, on top of its payload: about what it costs in
-    /// memory and on the wire.
+    /// The approximate per-entry overhead in memory and on the wire.
     pub const OVERHEAD_BYTES: u64 = 64;
 
-    /// The entry's identity.
+    /// The entry's id.
     pub fn id(&self) -> LogId {
         LogId { term: self.term, index: self.index }
     }
 
-    /// The size that all limits in bytes count: payload and a fixed overhead.
+    /// The size charged to byte limits: the payload plus a fixed overhead.
     pub fn bytes(&self) -> u64 {
         self.payload.len() as u64 + Entry::OVERHEAD_BYTES
     }
@@ -229,8 +225,7 @@ pub struct HardState {
     pub term: Term,
     /// The replica it voted for in that term.
     pub vote: Option<ReplicaId>,
-    /// A lower bound of the commit index. It is written along with the rest, never for its own
-    /// sake.
+    /// A lower bound on the commit index. Changing it alone never triggers a write.
     pub commit: Index,
 }
 

@@ -1,4 +1,4 @@
-//! Changes of a membership, and the joint configuration in between (Raft paper §6).
+//! Computes the configurations that a membership change goes through (Raft paper §6).
 
 use std::collections::BTreeSet;
 
@@ -7,33 +7,32 @@ use thiserror::Error;
 use super::Membership;
 use crate::types::{NodeId, Replica, ReplicaId};
 
-/// A change of the members of a group, made as a whole: no part of it is ever in force without the
-/// others. What is so already is left as it is, so a change may be asked for again.
+/// An atomic membership change. Parts that already hold are ignored, so it is safe to retry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct MembershipChange {
     /// Replicas to add. They begin as learners, which receive the log and do not vote.
     pub add: Vec<Replica>,
-    /// Learners that should vote. They must have caught up with the log.
+    /// Learners to promote. They must have caught up with the log.
     pub promote: Vec<ReplicaId>,
-    /// Voters that should be learners.
+    /// Voters to demote to learners.
     pub demote: Vec<ReplicaId>,
     /// Members to remove. Their ids are never used again.
     pub remove: Vec<ReplicaId>,
 }
 
-/// Why a change does not fit the members of a group.
+/// Why a change is invalid for the current membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error)]
-pub enum MisfitError {
-    /// Replicas and nodes are numbered from 1.
-    #[error("a replica and its node have numbers above 0, not {} on {}", .0.id, .0.node)]
+pub enum InvalidConfChange {
+    /// A replica id or node id is zero.
+    #[error("replica and node ids must be positive, got {} on {}", .0.id, .0.node)]
     Zero(Replica),
     /// Two parts of the change name the same replica.
     #[error("{0} is named twice in one change")]
     Twice(ReplicaId),
-    /// A replica that is to get another role is not a member.
+    /// A replica to be promoted or demoted is not a member.
     #[error("{0} is not a member of the group")]
     Stranger(ReplicaId),
-    /// A replica does not move: another node gets another replica.
+    /// The replica already exists on another node.
     #[error("{replica} is on {node}, and a replica never changes its node")]
     OtherNode {
         /// The replica.
@@ -41,7 +40,7 @@ pub enum MisfitError {
         /// Its node.
         node: NodeId,
     },
-    /// The group could decide nothing any longer.
+    /// The change would remove all voters.
     #[error("no voter would remain")]
     NoVoter,
 }
@@ -55,22 +54,25 @@ impl MembershipChange {
 }
 
 impl Membership {
-    /// This membership, which is not joint, with a change made. The result is joint if other
-    /// replicas vote than before, and is then to be followed by what [`Membership::left`] returns.
-    pub(crate) fn changed(&self, change: &MembershipChange) -> Result<Self, MisfitError> {
+    /// Applies a change to a non-joint membership. If the voters change, the result is joint and
+    /// must be followed by [`Membership::leave_joint`].
+    pub(crate) fn apply_change(
+        &self,
+        change: &MembershipChange,
+    ) -> Result<Self, InvalidConfChange> {
         assert!(!self.is_joint(), "{self} is joint and cannot be changed");
         let mut seen = BTreeSet::new();
         if let Some(twice) = change.named().find(|id| !seen.insert(*id)) {
-            return Err(MisfitError::Twice(twice));
+            return Err(InvalidConfChange::Twice(twice));
         }
         let mut roles = change.promote.iter().chain(&change.demote);
-        if let Some(&stranger) = roles.find(|id| !self.contains(**id)) {
-            return Err(MisfitError::Stranger(stranger));
+        if let Some(&unknown) = roles.find(|id| !self.contains(**id)) {
+            return Err(InvalidConfChange::Stranger(unknown));
         }
         let mut next = self.clone();
         for &replica in &change.add {
             if replica.id.0 == 0 || replica.node.0 == 0 {
-                return Err(MisfitError::Zero(replica));
+                return Err(InvalidConfChange::Zero(replica));
             }
             match self.node_of(replica.id) {
                 None => {
@@ -78,7 +80,9 @@ impl Membership {
                     next.nodes.insert(replica.id, replica.node);
                 }
                 Some(node) if node == replica.node => {}
-                Some(node) => return Err(MisfitError::OtherNode { replica: replica.id, node }),
+                Some(node) => {
+                    return Err(InvalidConfChange::OtherNode { replica: replica.id, node });
+                }
             }
         }
         for id in &change.promote {
@@ -95,26 +99,26 @@ impl Membership {
             next.learners.remove(id);
         }
         if next.voters.is_empty() {
-            return Err(MisfitError::NoVoter);
+            return Err(InvalidConfChange::NoVoter);
         }
         if next.voters != self.voters {
             next.voters_outgoing = self.voters.clone();
             next.auto_leave = true;
         }
-        Ok(next.without_strangers())
+        Ok(next.without_removed())
     }
 
-    /// What follows a joint configuration: the outgoing voters lose their votes.
-    pub(crate) fn left(&self) -> Self {
+    /// Returns the configuration that follows this joint one.
+    pub(crate) fn leave_joint(&self) -> Self {
         let mut next = self.clone();
         next.learners.append(&mut next.learners_next);
         next.voters_outgoing.clear();
         next.auto_leave = false;
-        next.without_strangers()
+        next.without_removed()
     }
 
-    /// Forgets the nodes of replicas that have no role any longer.
-    fn without_strangers(mut self) -> Self {
+    /// Drops the nodes of replicas that no longer have a role.
+    fn without_removed(mut self) -> Self {
         let Self { voters, voters_outgoing, learners, .. } = &self;
         let sets = [voters, voters_outgoing, learners];
         let gone = |id: &&ReplicaId| !sets.iter().any(|set| set.contains(id));
@@ -156,23 +160,23 @@ mod tests {
 
     #[test]
     fn other_voters_need_a_joint_configuration_and_learners_none() {
-        let with_learner = three().changed(&change(&[4], &[], &[], &[])).unwrap();
+        let with_learner = three().apply_change(&change(&[4], &[], &[], &[])).unwrap();
         assert_eq!(with_learner.to_string(), "voters=r1,r2,r3 learners=r4");
-        let joint = with_learner.changed(&change(&[5], &[4], &[2], &[3])).unwrap();
+        let joint = with_learner.apply_change(&change(&[5], &[4], &[2], &[3])).unwrap();
         assert_eq!(
             joint.to_string(),
             "voters=r1,r4 outgoing=r1,r2,r3 learners=r5 next=r2 auto-leave"
         );
         assert_eq!(Membership::decode(&joint.encode()), Ok(joint.clone()));
-        let left = joint.left();
-        assert_eq!(left.to_string(), "voters=r1,r4 learners=r2,r5");
-        assert_eq!(left.node_of(ReplicaId(3)), None);
-        assert_eq!(Membership::decode(&left.encode()), Ok(left));
+        let simple = joint.leave_joint();
+        assert_eq!(simple.to_string(), "voters=r1,r4 learners=r2,r5");
+        assert_eq!(simple.node_of(ReplicaId(3)), None);
+        assert_eq!(Membership::decode(&simple.encode()), Ok(simple));
     }
 
     #[test]
     fn what_is_so_already_changes_nothing() {
-        let members = three().changed(&change(&[4], &[], &[], &[])).unwrap();
+        let members = three().apply_change(&change(&[4], &[], &[], &[])).unwrap();
         for again in [
             change(&[4], &[], &[], &[]),
             change(&[1], &[], &[], &[]),
@@ -181,28 +185,27 @@ mod tests {
             change(&[], &[], &[], &[9]),
             MembershipChange::default(),
         ] {
-            assert_eq!(members.changed(&again).as_ref(), Ok(&members), "{again:?}");
+            assert_eq!(members.apply_change(&again).as_ref(), Ok(&members), "{again:?}");
         }
     }
 
     #[test]
     fn a_change_that_does_not_fit_is_refused_with_its_reason() {
-        let refused = |change| three().changed(&change).unwrap_err();
-        assert_eq!(refused(change(&[0], &[], &[], &[])), MisfitError::Zero(replica(0)));
-        assert_eq!(refused(change(&[4], &[], &[], &[4])), MisfitError::Twice(ReplicaId(4)));
-        assert_eq!(refused(change(&[4], &[4], &[], &[])), MisfitError::Twice(ReplicaId(4)));
-        assert_eq!(refused(change(&[], &[4], &[], &[])), MisfitError::Stranger(ReplicaId(4)));
-        assert_eq!(refused(change(&[], &[], &[4], &[])), MisfitError::Stranger(ReplicaId(4)));
-        assert_eq!(refused(change(&[], &[], &[1], &[2, 3])), MisfitError::NoVoter);
+        let refused = |change| three().apply_change(&change).unwrap_err();
+        assert_eq!(refused(change(&[0], &[], &[], &[])), InvalidConfChange::Zero(replica(0)));
+        assert_eq!(refused(change(&[4], &[], &[], &[4])), InvalidConfChange::Twice(ReplicaId(4)));
+        assert_eq!(refused(change(&[4], &[4], &[], &[])), InvalidConfChange::Twice(ReplicaId(4)));
+        assert_eq!(refused(change(&[], &[4], &[], &[])), InvalidConfChange::Stranger(ReplicaId(4)));
+        assert_eq!(refused(change(&[], &[], &[4], &[])), InvalidConfChange::Stranger(ReplicaId(4)));
+        assert_eq!(refused(change(&[], &[], &[1], &[2, 3])), InvalidConfChange::NoVoter);
         let moved = Replica::new(ReplicaId(1), NodeId(7));
         let elsewhere = MembershipChange { add: vec![moved], ..MembershipChange::default() };
-        let error = MisfitError::OtherNode { replica: ReplicaId(1), node: NodeId(1) };
+        let error = InvalidConfChange::OtherNode { replica: ReplicaId(1), node: NodeId(1) };
         assert_eq!(refused(elsewhere), error);
     }
 
     proptest! {
-        /// Whatever a change does, no two quorums of successive memberships miss each other: then a
-        /// leader of the one and a leader of the other cannot both commit.
+        /// Quorums of successive memberships always intersect, so two leaders cannot both commit.
         #[test]
         fn quorums_of_successive_memberships_meet(
             first in prop::collection::btree_set(1u64..7, 1..6),
@@ -212,7 +215,8 @@ mod tests {
         ) {
             let learners: Vec<_> = learners.difference(&first).copied().collect();
             let before = Membership::of_voters(first.into_iter().map(replica));
-            let before = before.changed(&super::tests::change(&learners, &[], &[], &[])).unwrap();
+            let add_learners = super::tests::change(&learners, &[], &[], &[]);
+            let before = before.apply_change(&add_learners).unwrap();
             let mut change = MembershipChange::default();
             let mut seen = BTreeSet::new();
             for (part, id) in steps {
@@ -224,13 +228,13 @@ mod tests {
                     _ => change.remove.push(ReplicaId(id)),
                 }
             }
-            // Strangers have no role to change.
+            // Only members can change their role.
             change.promote.retain(|id| before.contains(*id));
             change.demote.retain(|id| before.contains(*id));
-            let Ok(after) = before.changed(&change) else { return Ok(()) };
-            let last = if after.is_joint() { after.left() } else { after.clone() };
+            let Ok(after) = before.apply_change(&change) else { return Ok(()) };
+            let last = if after.is_joint() { after.leave_joint() } else { after.clone() };
             prop_assert!(!last.is_joint() && last.incoming() == after.incoming());
-            // The same change, made for each replica by itself.
+            // Compare with the change applied to each replica separately.
             for id in (1..7).map(ReplicaId) {
                 let added = change.add.contains(&replica(id.0));
                 let member = (before.contains(id) || added) && !change.remove.contains(&id);

@@ -1,8 +1,6 @@
-//! The candidate: asks for votes in its own term (Raft paper §5.2).
+//! Elections: campaigning and voting (Raft paper §5.2).
 
 use std::collections::BTreeMap;
-
-use quorate_bugs::Bug;
 
 use crate::message::Message;
 use crate::quorum::{Tally, tally};
@@ -11,15 +9,14 @@ use crate::role::{Ballot, Role};
 use crate::types::{Index, LogId, Replica, Term};
 
 impl Raft {
-    /// Begins an election in the next term. Requests leave when term and vote are durable, and our
-    /// own vote counts from then on: otherwise, after a crash, it could be given to another
-    /// candidate.
+    /// Campaigns in the next term. Requests are sent and our own vote is counted only once it is
+    /// durable; otherwise we could vote again after a crash.
     pub(crate) fn become_candidate(&mut self, transfer: bool) {
         assert!(self.term < Term::LAST, "there is no term to stand for election in");
         self.term = self.term.next();
         self.vote = Some(self.me.id);
-        self.persistence.touch_hard_state();
-        let deadline = self.draw_deadline();
+        self.persistence.mark_hard_state_dirty();
+        let deadline = self.new_election_deadline();
         self.change_role(Role::Candidate(Ballot { votes: BTreeMap::new(), deadline }));
         let last = self.log.last();
         for voter in self.other_voters() {
@@ -27,24 +24,24 @@ impl Raft {
         }
     }
 
-    /// Answers a vote request of the current term, from any role (Raft paper §5.2, §5.4.1). Whether
-    /// the candidate is in our configuration does not matter: ours may be the older one.
+    /// Handles a vote request for the current term (Raft paper §5.2, §5.4.1). The candidate need
+    /// not be in our configuration, which may be outdated.
     pub(crate) fn on_vote(&mut self, from: Replica, last: LogId) {
         let free = match self.vote {
-            Some(vote) => vote == from.id || self.config.bugs.is(Bug::VotesTwice),
+            Some(vote) => vote == from.id,
             None => self.leader().is_none(),
         };
         let granted = free && self.is_up_to_date(last);
         if granted {
             if self.vote.is_none() {
                 self.vote = Some(from.id);
-                self.persistence.touch_hard_state();
+                self.persistence.mark_hard_state_dirty();
             }
             if let Role::PreCandidate(_) = self.role {
-                // Its own election would only compete with the one it supports.
+                // Do not compete with the candidate that we just voted for.
                 self.become_follower(self.term, None);
             }
-            let deadline = self.draw_deadline();
+            let deadline = self.new_election_deadline();
             if let Role::Follower(follower) = &mut self.role {
                 follower.deadline = deadline;
             }
@@ -53,19 +50,14 @@ impl Raft {
         self.send_when_durable(from, Index(0), reply);
     }
 
-    /// Whether a log that ends in `last` has all that is committed, as far as ours shows (Raft
-    /// paper §5.4.1).
+    /// Whether a log that ends in `last` is at least as up to date as ours (Raft paper §5.4.1).
     pub(crate) fn is_up_to_date(&self, last: LogId) -> bool {
-        let ours = self.log.last();
-        let bugs = self.config.bugs;
-        last >= ours
-            || (last.term == ours.term && bugs.is(Bug::VotesForShorterLog))
-            || (last.index > ours.index && bugs.is(Bug::PrefersLongerLog))
+        last >= self.log.last()
     }
 
     pub(crate) fn on_vote_reply(&mut self, from: Replica, asked: Term, granted: bool) {
         if let Role::Candidate(ballot) = &mut self.role
-            && (asked == self.term || self.config.bugs.is(Bug::CountsLateVotes))
+            && asked == self.term
             && self.members.current().is_voter(from.id)
         {
             ballot.votes.entry(from.id).or_insert(granted);
@@ -79,8 +71,8 @@ impl Raft {
             && self.persistence.hard_state_durable()
             && ballot.votes.insert(self.me.id, true).is_none()
         {
-            // Slow writes are forgotten only over many quick ones, and a group without a leader has
-            // few: each split vote would cost it up to six ordinary timeouts.
+            // The latency estimate decays only with writes, and a leaderless group makes few.
+            // Without this, each split vote could cost up to six normal timeouts.
             let write = self.persistence.last_write_time();
             if write <= self.config.heartbeat {
                 self.shorten_timeout(write);
@@ -93,7 +85,7 @@ impl Raft {
         let Role::Candidate(ballot) = &self.role else { return };
         match tally(self.members.current(), &ballot.votes) {
             Tally::Won => self.become_leader(),
-            // The vote stays cast: another replica must not win the same term with our vote.
+            // The vote is kept, so that we cannot vote twice in this term.
             Tally::Lost => self.become_follower(self.term, None),
             Tally::Open => {}
         }

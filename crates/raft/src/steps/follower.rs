@@ -1,7 +1,5 @@
 //! The follower: accepts the leader's log (Raft paper §5.3) and snapshots (§7), and forwards reads.
 
-use quorate_bugs::Bug;
-
 use crate::fault::Fault;
 use crate::membership::Membership;
 use crate::message::{AppendResult, Message, ReadRequest, SnapshotMeta, SnapshotResult, Timing};
@@ -20,7 +18,8 @@ pub(crate) struct Append {
 }
 
 impl Raft {
-    /// Follows the sender of a leader's message in our term. Returns whether it can be the leader.
+    /// Accepts `leader` for the current term and resets the election timer. Returns `false` if the
+    /// term already has a different leader.
     pub(crate) fn follow(&mut self, leader: Replica) -> bool {
         match &self.role {
             Role::Follower(follower) => match follower.leader {
@@ -31,10 +30,10 @@ impl Raft {
             Role::PreCandidate(_) | Role::Candidate(_) => {
                 self.become_follower(self.term, Some(leader));
             }
-            // Two leaders in one term cannot be: ignore the message.
+            // A term cannot have two leaders, so ignore the message.
             Role::Leader(_) => return false,
         }
-        let deadline = self.draw_deadline();
+        let deadline = self.new_election_deadline();
         let now = self.now;
         if let Role::Follower(follower) = &mut self.role {
             follower.heard = now;
@@ -45,8 +44,7 @@ impl Raft {
 
     /// AppendEntries at the receiver (Raft paper figure 2).
     pub(crate) fn on_append(&mut self, from: Replica, append: Append) {
-        // While a snapshot is being installed the log is about to be replaced; the leader repeats
-        // its append afterwards.
+        // A snapshot install is about to replace the log. The leader retries afterwards.
         if !self.follow(from) || self.installing.is_some() {
             return;
         }
@@ -58,29 +56,31 @@ impl Raft {
         if let Some(fork) = positions.filter_map(|id| self.fork(from, id)).next() {
             return self.stop(fork);
         }
-        let has_twin = |theirs: &&Entry| {
+        let content_differs = |theirs: &&Entry| {
             self.log
                 .get(theirs.index)
                 .is_some_and(|ours| ours.term == theirs.term && ours != *theirs)
         };
-        if let Some(twin) = entries.iter().find(has_twin) {
+        if let Some(twin) = entries.iter().find(content_differs) {
             return self.stop(Fault::Twin { leader: from.id, entry: twin.id() });
         }
         self.record_echo(&timing);
         let last = Index(prev.index.0.saturating_add(entries.len() as u64));
-        // The news of a commit needs no answer: its entries were acknowledged when they came. A
-        // leader that has missed that asks again, and by then the commit is known.
-        let is_news = entries.is_empty() && commit.min(last) > self.commit;
+        // A pure commit update needs no response, since its entries were already acknowledged. If
+        // that acknowledgement was lost, the leader's retry no longer advances the commit and gets
+        // one.
+        let is_commit_only = entries.is_empty() && commit.min(last) > self.commit;
         if prev.index < self.commit {
-            // Through our commit index the logs are equal (Leader Completeness, §5.4), and part of
-            // that may be purged here.
+            // The logs match through our commit index (Leader Completeness, §5.4), and some of
+            // those entries may be compacted.
             let known = (self.commit.0 - prev.index.0).min(entries.len() as u64) as usize;
             entries.drain(..known);
             prev = self.commit_id();
         }
         let timing = self.reply_with_promise(&timing);
         if !self.log.matches(prev) {
-            let hint = later(self.log.agreement(prev.index, prev.term), self.commit_id());
+            let hint =
+                later(self.log.find_conflict_by_term(prev.index, prev.term), self.commit_id());
             let result = AppendResult::Rejected { prev: prev.index, hint };
             self.send_when_durable(
                 from,
@@ -92,30 +92,19 @@ impl Raft {
         if let Err(fault) = self.append_missing(entries) {
             return self.stop(fault);
         }
-        let (mut last, end) = (last.max(prev.index), self.log.last().index);
-        if last < end && self.config.bugs.is(Bug::AppendAlwaysTruncates) {
-            self.truncate_from(last.next());
-        }
-        let too_far = last < end && self.config.bugs.is(Bug::AppendCommitsTooFar);
-        self.advance_commit(commit.min(if too_far { end } else { last }));
-        if is_news {
+        let last = last.max(prev.index);
+        self.advance_commit(commit.min(last));
+        if is_commit_only {
             return;
-        }
-        if last < end && self.config.bugs.is(Bug::AcknowledgesWholeLog) {
-            last = end;
         }
         let result = AppendResult::Accepted { last };
         self.send_when_durable(from, last, Message::AppendReply { session, result, timing });
     }
 
-    /// Appends the entries that the log does not have yet. Only a conflict truncates: an append
-    /// that was overtaken by a longer one must not shorten the log (Raft paper §5.3).
+    /// Appends the entries that the log lacks. Only a conflict truncates, because a delayed append
+    /// must not shorten the log (Raft paper §5.3).
     fn append_missing(&mut self, mut entries: Vec<Entry>) -> Result<(), Fault> {
-        let known = |entry: &&Entry| {
-            self.log.matches(entry.id())
-                || (entry.index <= self.log.last().index
-                    && self.config.bugs.is(Bug::KeepsConflictingEntries))
-        };
+        let known = |entry: &&Entry| self.log.matches(entry.id());
         let known = entries.iter().take_while(known).count();
         entries.drain(..known);
         let Some(first) = entries.first().map(|entry| entry.index) else { return Ok(()) };
@@ -141,8 +130,7 @@ impl Raft {
         (ours != theirs).then_some(fork)
     }
 
-    /// Reports malformed entries once per leadership: the leader repeats its append until it is
-    /// answered.
+    /// Reports malformed entries only once per term, since the leader keeps resending them.
     fn report_malformed(&mut self, leader: Replica, before: LogId, found: LogId) {
         if let Role::Follower(follower) = &mut self.role
             && !std::mem::replace(&mut follower.malformed, true)
@@ -155,9 +143,7 @@ impl Raft {
         assert!(from > self.commit, "{from} is committed ({}) and would be truncated", self.commit);
         self.log.truncate_from(from);
         self.persistence.truncate_from(from);
-        if !self.config.bugs.is(Bug::KeepsTruncatedMembers)
-            && let Some(index) = self.members.truncate_from(from)
-        {
+        if let Some(index) = self.members.truncate_from(from) {
             self.out.events.push(Event::Membership { index });
         }
     }
@@ -173,39 +159,37 @@ impl Raft {
             return;
         }
         self.record_echo(timing);
-        // An entry of this term came from this leader, so the logs are equal through the last one.
-        // Without one, the leader knows only what we acknowledged earlier: not enough where a disk
-        // went back to an older state and now holds another history.
-        let shared =
-            self.log.last().term == self.term || self.config.bugs.is(Bug::HeartbeatCommitsTooFar);
+        // A last entry of this term came from this leader, so the logs match. Otherwise the leader
+        // relies on earlier acknowledgements, which a disk rollback may have invalidated.
+        let shared = self.log.last().term == self.term;
         if self.installing.is_none() && shared {
             self.advance_commit(commit.min(self.log.last().index));
         }
         let installing = self.installing.is_some();
-        let rest = timing.rest && self.rest_with_leader(commit);
+        let rest = timing.rest && self.quiesce_follower(commit);
         let timing = Timing { rest, ..self.reply_with_promise(timing) };
         let last = Some(self.log.last());
         let reply = Message::HeartbeatReply { session, installing, last, timing };
         self.send_when_durable(from, Index(0), reply);
     }
 
-    /// InstallSnapshot at the receiver (Raft paper figure 13), with all bytes at hand.
+    /// Handles InstallSnapshot (Raft paper figure 13) after all data has arrived.
     pub(crate) fn on_install_snapshot(
         &mut self,
         from: Replica,
         session: ReplicationSession,
         meta: SnapshotMeta,
     ) {
-        // A position that leaves no room for entries after it can only be damage.
-        let sound = meta.last.term <= self.term && meta.last.index.0 <= u64::MAX / 2;
-        if !sound || !self.follow(from) || self.installing.is_some() {
+        // An index this close to overflow can only be corruption.
+        let valid = meta.last.term <= self.term && meta.last.index.0 <= u64::MAX / 2;
+        if !valid || !self.follow(from) || self.installing.is_some() {
             return;
         }
         if let Some(fork) = self.fork(from, meta.last) {
             return self.stop(fork);
         }
         let is_old = meta.last.index <= self.commit || self.log.matches(meta.last);
-        if is_old && !self.config.bugs.is(Bug::InstallsOldSnapshot) {
+        if is_old {
             // The snapshot holds nothing new, but it proves that everything through its end is
             // committed.
             self.advance_commit(meta.last.index);
@@ -219,17 +203,15 @@ impl Raft {
         self.out.install = Some(install);
     }
 
-    /// Records an age confirmed by the leader; the echo is a reading of our own clock.
+    /// Updates the freshness from a reading of our clock that the leader confirmed and echoed.
     fn record_echo(&mut self, timing: &Timing) {
         let (boot, started, now) = (self.entropy.boot(), self.started, self.now);
-        // A reading of another start, from before this one, or from the future, is not ours.
+        // Ignore readings from another boot or outside this replica's lifetime.
         if timing.boot == boot
             && timing.echo_time >= started.max(Ticks(1))
             && timing.echo_time <= now
         {
-            let foreign = self.config.bugs.is(Bug::AgesByForeignClock);
-            let since = if foreign { timing.probe_time } else { timing.echo_time };
-            self.freshness = self.freshness.max(Some((since, timing.echo_commit)));
+            self.freshness = self.freshness.max(Some((timing.echo_time, timing.echo_commit)));
         }
     }
 
@@ -246,7 +228,7 @@ impl Raft {
         }
     }
 
-    /// Sends a request for the waiting reads, and repeats one whose answer is overdue.
+    /// Forwards waiting reads to the leader, or retries an overdue request.
     pub(crate) fn forward_reads(&mut self) {
         let Role::Follower(follower) = &mut self.role else { return };
         let Some(leader) = follower.leader else { return };
@@ -254,7 +236,7 @@ impl Raft {
         if overdue || follower.reads.is_due() {
             self.requests += 1;
             let retry_at = self.now.after(Ticks(self.config.heartbeat.0 * 2));
-            let lease = follower.reads.ask(self.requests, retry_at);
+            let lease = follower.reads.on_sent(self.requests, retry_at);
             let request = ReadRequest { boot: self.entropy.boot(), counter: self.requests };
             self.send(leader, Message::ReadIndex { request, lease });
         }
@@ -273,9 +255,7 @@ impl Raft {
             && follower.leader.is_some_and(|leader| leader.id == from.id)
         {
             let outcome = index.map_or(ReadOutcome::Dropped, ReadOutcome::Ready);
-            let any = self.config.bugs.is(Bug::TakesAnyAnswer);
-            let counter = if any { self.requests } else { request.counter };
-            let readers = follower.reads.answered(counter);
+            let readers = follower.reads.on_response(request.counter);
             self.out.reads.extend(readers.into_iter().map(|reader| (reader, outcome)));
         }
     }
@@ -299,7 +279,7 @@ fn later(a: LogId, b: LogId) -> LogId {
     if b.index > a.index { b } else { a }
 }
 
-/// The first entry that no sound leader of this term sends, preceded by the entry before it.
+/// Finds the first entry with an invalid index or term. Returns its predecessor's id and its own.
 fn first_malformed(prev: LogId, entries: &[Entry], term: Term) -> Option<(LogId, LogId)> {
     let mut before = prev;
     for found in entries.iter().map(Entry::id) {

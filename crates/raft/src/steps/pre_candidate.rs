@@ -1,5 +1,4 @@
-//! The pre-candidate: asks whether an election could be won before raising the term (Raft thesis
-//! §9.6).
+//! PreVote: checks that an election can be won before raising the term (Raft thesis §9.6).
 
 use std::collections::BTreeMap;
 
@@ -10,10 +9,9 @@ use crate::role::{Ballot, Role};
 use crate::types::{LogId, Replica, Term, Ticks};
 
 impl Raft {
-    /// Asks all voters. The leader is forgotten, so that other replicas that miss it too get our
-    /// consent.
+    /// Starts a pre-vote. This forgets the leader, so that we can grant other replicas' pre-votes.
     pub(crate) fn become_pre_candidate(&mut self) {
-        let deadline = self.draw_deadline();
+        let deadline = self.new_election_deadline();
         let votes = BTreeMap::from([(self.me.id, true)]);
         self.change_role(Role::PreCandidate(Ballot { votes, deadline }));
         let last = self.log.last();
@@ -23,9 +21,9 @@ impl Raft {
         self.count_pre_votes();
     }
 
-    /// Answers a pre-vote. It changes no state here, so the answer does not wait for a write.
+    /// Handles a pre-vote request. It changes no state, so the response needs no write.
     pub(crate) fn on_pre_vote(&mut self, from: Replica, term: Term, last: LogId) {
-        let granted = term >= self.term && !self.refuses_votes() && self.is_up_to_date(last);
+        let granted = term >= self.term && !self.rejects_votes() && self.is_up_to_date(last);
         self.send(from, Message::PreVoteReply { proposed: term.next(), granted });
     }
 
@@ -40,9 +38,9 @@ impl Raft {
         }
     }
 
-    /// Takes over the higher term of a voter that has refused. The question was wrong, and not the
-    /// time for it: it is asked again within an ordinary timeout, however long elections take here.
-    pub(crate) fn adopt_term_of_refusal(&mut self, term: Term) {
+    /// Adopts a higher term from a pre-vote rejection. Only our term was stale, so we retry within
+    /// the normal timeout even if the disk is slow.
+    pub(crate) fn adopt_term_from_rejection(&mut self, term: Term) {
         let asked = matches!(self.role, Role::PreCandidate(_));
         self.become_follower(term, None);
         if asked {

@@ -10,10 +10,10 @@ use crate::types::{ReplicaId, Ticks};
 impl Raft {
     /// Starts a transfer; see [`Raft::transfer_leader`].
     pub(crate) fn start_transfer(&mut self, to: ReplicaId) -> Result<(), TransferError> {
-        // The target's election takes a write there and one at the voters.
+        // The election takes one write on the transferee and one on the voters.
         let writes = Ticks(2 * self.persistence.write_time().min(self.config.election_max).0);
         let deadline = self.now.after(self.config.election_min.after(writes));
-        self.note_work();
+        self.record_activity();
         let Role::Leader(leader) = &mut self.role else {
             return Err(TransferError::NotLeader { hint: self.leader() });
         };
@@ -32,10 +32,10 @@ impl Raft {
             self.out.events.push(Event::Transfer { to: running.to, end });
         }
         leader.transfer = Some(Transfer { to, deadline });
-        leader.released = true;
+        leader.lease_revoked = true;
         leader.dirty = true;
         let readers = leader.reads.drop_all();
-        self.answer(readers, None);
+        self.respond_to_reads(readers, None);
         self.send_timeout_now();
         Ok(())
     }
@@ -53,17 +53,16 @@ impl Raft {
         }
     }
 
-    /// Continues to lead when the target did not take over in time, unless this replica was
-    /// removed.
+    /// Aborts a transfer that timed out. A leader that was removed then steps down.
     pub(crate) fn check_transfer(&mut self) {
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return };
         if let Some(transfer) = leader.transfer.take_if(|transfer| now >= transfer.deadline) {
             let end = TransferEnd::TimedOut;
             self.out.events.push(Event::Transfer { to: transfer.to, end });
-            // A change of the members has waited for this end.
+            // A membership change may have been waiting for the transfer.
             leader.dirty = true;
-            if !self.members.may_lead(self.me.id, self.commit) {
+            if !self.members.is_promotable(self.me.id, self.commit) {
                 self.become_follower(self.term, None);
             }
         }

@@ -1,5 +1,5 @@
-//! Crash recovery: the disk after a power cut. Writes become durable one after the other; a replica
-//! must start from any prefix of them, and the prefix must hold what was acknowledged.
+//! Crash recovery. A replica must restart from any prefix of its writes, and that prefix must
+//! contain everything it acknowledged.
 
 use crate::disk::{Disk, Write};
 use crate::support::{GROUP, entry, log_id, replica};

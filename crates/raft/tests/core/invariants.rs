@@ -1,4 +1,4 @@
-//! The checks between two states of a replica can fail.
+//! Checks that the transition invariants detect violations.
 
 use quorate_raft::Index;
 use quorate_raft::invariants::Mark;

@@ -1,6 +1,5 @@
-//! The labs 3A to 3D of MIT's course on distributed systems (6.5840), by the names of their tests,
-//! in virtual time. What they check by hand, that servers agree and nothing committed is lost, the
-//! simulator's oracle checks at each step; here stands what each lab does to the servers.
+//! Labs 3A to 3D of MIT's distributed systems course (6.5840), under their original test names and
+//! in virtual time. Only the scenarios are here; the simulator's oracle checks safety at each step.
 
 use quorate_raft::{Config, Index, LogId};
 

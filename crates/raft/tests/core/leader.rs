@@ -1,4 +1,4 @@
-//! Heartbeat answers at the leader: clock readings, and the appends that they make due.
+//! The leader's handling of heartbeat responses: clock readings and append retries.
 
 use crate::support::{Bench, log_id, plain};
 use bytes::Bytes;

@@ -1,5 +1,4 @@
-//! Fuzzing with messages that no sound peer would send, at a replica in any role: they may be
-//! answered or ignored, but never make it panic.
+//! Fuzzes a replica in every role with invalid messages, which must never cause a panic.
 
 use crate::steps::{Step, play};
 use crate::support::replica;

@@ -1,6 +1,6 @@
-//! A small group, exhaustively: the core itself, and its messages in every order, lost or late,
-//! with elections, proposals and crashes at any time. Writes are done at once, and time stands
-//! still, so nothing is sent again: what follows from those is for the simulator.
+//! Exhaustive model checking of a small group, with reordered and lost messages, elections,
+//! proposals and crashes. Writes are instant and time is frozen; the simulator covers slow disks
+//! and retries.
 
 use std::collections::BTreeMap;
 

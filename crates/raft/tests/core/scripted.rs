@@ -72,6 +72,7 @@ fn number(word: &str) -> u64 {
 
 impl Script {
     /// A script whose replicas make this mistake, if any.
+    #[allow(deprecated, reason = "selects the seeded bug")]
     pub fn with(bugs: Bugs) -> Self {
         Self { config: Config { bugs, ..Config::default() }, ..Self::default() }
     }
@@ -199,7 +200,7 @@ impl Script {
                 let ids: Vec<_> = ids.map(|id| id.to_string()).collect();
                 format!("log {} members {}", ids.join(" "), self.raft(id).membership())
             }
-            "deadline" if self.raft(id).rests() => "rests".to_owned(),
+            "deadline" if self.raft(id).is_quiesced() => "rests".to_owned(),
             "deadline" => format!("deadline in {}", self.raft(id).next_deadline().0 - self.now),
             "clocks" => {
                 let clocks = self.raft(id).clocks();
@@ -233,6 +234,7 @@ impl Script {
 
     // --- Commands ----------------------------------------------------------------------------
 
+    #[allow(deprecated, reason = "selects the seeded bug")]
     fn cluster(&mut self, args: &[&str]) {
         // A fixed timeout: the script chooses which replica is first.
         self.config =

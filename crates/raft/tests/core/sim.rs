@@ -9,8 +9,6 @@
 //! - `QUORATE_SIM_SEEDS=4000`: this number of them, from `QUORATE_SIM_FIRST` on.
 //! - `QUORATE_SIM_MINUTES=6`: as many as there is time for.
 //! - `QUORATE_SEED=17` with either of the previous two: the default for `QUORATE_SIM_FIRST`.
-//! - `QUORATE_SIM_LEDGER=LABEL`: adds the run to `target/tmp/simulated.txt` under this label, and
-//!   continues with the seeds after those recorded there.
 
 mod bugs;
 mod changes;
@@ -21,8 +19,8 @@ mod network;
 mod oracle;
 mod plan;
 mod play;
+mod quiescence;
 mod recovery;
-mod rest;
 mod rng;
 #[expect(clippy::disallowed_types, reason = "it measures real time, and no run depends on that")]
 mod shrink;
@@ -42,7 +40,7 @@ use quorate_bugs::Bugs;
 use quorate_raft::{Config, GroupId, Index, Ticks};
 use recovery::serve_again;
 use situations::Situation;
-use sweep::{Ledger, Seeds, sweep};
+use sweep::{Seeds, sweep};
 use weather::{Bug, Weather};
 use world::World;
 
@@ -55,34 +53,26 @@ fn number(variable: &str) -> Option<u64> {
 
 #[test]
 fn safety_through_chaos_and_service_after_it() {
-    let version = std::env::var("QUORATE_SIM_LEDGER").ok();
     let (minutes, seeds) = (number("QUORATE_SIM_MINUTES"), number("QUORATE_SIM_SEEDS"));
-    let ledger = Ledger::read();
     let is_long = minutes.is_some() || seeds.is_some();
-    let first = number("QUORATE_SIM_FIRST").unwrap_or_else(|| match version {
-        Some(_) => 1_000_000 + ledger.seeds(),
-        // Leave room to count up from any seed.
-        None if is_long => number("QUORATE_SEED").unwrap_or(0) % (1 << 48),
-        None => 0,
-    });
+    // Leave room to count up from any seed.
+    let base = if is_long { number("QUORATE_SEED").unwrap_or(0) % (1 << 48) } else { 0 };
+    let first = number("QUORATE_SIM_FIRST").unwrap_or(base);
     let threads = std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64);
-    let mut account = sweep(Seeds {
+    let mut stats = sweep(Seeds {
         first,
         count: seeds.unwrap_or(if minutes.is_some() { u64::MAX } else { 200 }),
         time: minutes.map_or(Duration::MAX / 4, |minutes| Duration::from_secs(60 * minutes)),
         // Other tests run beside a short one.
         threads: if is_long { threads } else { 1 },
     });
-    let (seeds, median) = (account.seeds, account.median_ms());
+    let (seeds, median) = (stats.seeds, stats.median_ms());
     println!("{seeds} seeds, {median:.1} ms each in the median; the rarest situations first:");
-    for (name, count) in account.tally.by_rarity() {
+    for (name, count) in stats.tally.by_rarity() {
         println!("{count:>10} {name}");
     }
-    if let Some(version) = version {
-        ledger.add(&version, &account);
-    }
     // A simulation that exercises nothing finds nothing. The rarest may be missing in a short one.
-    let missing = account.tally.by_rarity().into_iter().filter(|(_, count)| *count == 0);
+    let missing = stats.tally.by_rarity().into_iter().filter(|(_, count)| *count == 0);
     let missing: Vec<_> = missing.map(|(name, _)| name).collect();
     let allowed = if seeds >= 10_000 { 0 } else { 5 };
     assert!(missing.len() <= allowed, "{seeds} seeds miss {missing:?}");
@@ -101,10 +91,10 @@ fn safety_through_chaos_and_service_after_it() {
         Situation::AgeKnown,
         Situation::MembersChanged,
     ] {
-        let count = account.tally.count(ordinary);
+        let count = stats.tally.count(ordinary);
         assert!(count >= seeds / 2, "only {count} of {ordinary:?} in {seeds} seeds");
     }
-    let install_crashes = account.tally.count(Situation::CrashedAfterInstall);
+    let install_crashes = stats.tally.count(Situation::CrashedAfterInstall);
     assert!(install_crashes >= seeds / 20, "only {install_crashes} power failures at an install");
 }
 

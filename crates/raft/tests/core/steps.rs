@@ -1,4 +1,4 @@
-//! Whatever may happen to a replica, one after the other: what fuzzing consists of.
+//! The input sequences that the fuzzers apply to a replica.
 
 use bytes::Bytes;
 use quorate_raft::{Config, Message, ReadId, Term, Ticks};

@@ -1,9 +1,11 @@
-//! The proof that the simulation finds something: mistakes that other implementations of Raft have
-//! made are made here too, one at a time, and each is caught.
+//! Checks that the simulator catches every seeded bug in `tests/bugs`. The test needs a patched
+//! core, so run it through `tests/bugs/hunt.sh`.
 //!
 //! Every search uses the same seeds, so the result depends only on the code. `QUORATE_BUGS` limits
 //! the test to a comma-separated list of names.
 
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -13,62 +15,6 @@ use super::kept_plans;
 use super::plan::Plan;
 use super::shrink::try_to_play;
 use crate::scripts;
-
-/// Where a mistake was made before, by its name in `crates/common/bugs`.
-const CASES: &[(&str, &str)] = &[
-    ("commits-alone", "openraft f076cf6f"),
-    ("votes-for-shorter-log", "Raft paper §5.4.1"),
-    ("votes-twice", "hashicorp/raft #661"),
-    ("reads-before-own-commit", "TiKV #6340"),
-    ("reads-without-round", "etcd #741"),
-    ("keeps-conflicting-entries", "Raft paper §5.3"),
-    ("forgets-vote", "CCF #8094"),
-    ("votes-too-early", "hashicorp/raft #661"),
-    ("stands-too-early", "willemt/raft #47"),
-    ("acknowledges-too-early", "etcd #14370"),
-    ("follows-too-early", "raft-rs #372"),
-    ("votes-while-led", "Raft thesis §6.2"),
-    ("pre-vote-raises-term", "Raft thesis §9.6"),
-    ("counts-late-votes", "etcd/raft, TestCandidateSelfVoteAfterLostElection"),
-    ("prefers-longer-log", "openraft a48a3282"),
-    ("stands-while-installing", "first version of this core"),
-    ("commits-earlier-terms", "async-raft #106"),
-    ("counts-itself-too-early", "etcd #14370"),
-    ("refusal-counts-as-match", "CCF #2835"),
-    ("append-commits-too-far", "etcd/raft, TestHandleMsgApp"),
-    ("heartbeat-commits-too-far", "etcd/raft, TestHandleHeartbeat"),
-    ("acknowledges-whole-log", "openraft cecb5de8"),
-    ("append-always-truncates", "openraft 9540c904"),
-    ("believes-old-sessions", "raft-rs #571, and 8 others"),
-    ("overruns-window", "cockroach #135223"),
-    ("stamps-go-back", "first version of this core"),
-    ("replaced-counts-as-written", "etcd/raft, async_storage_writes_append_aba_race"),
-    ("write-outlives-install", "first version of this core"),
-    ("term-alone-not-written", "raft-rs #372"),
-    ("write-commits-too-far", "first version of this core"),
-    ("applies-too-early", "TiKV #16626"),
-    ("applies-while-installing", "openraft eed681d5"),
-    ("installs-old-snapshot", "etcd/raft, TestRestoreIgnoreSnapshot"),
-    ("forgets-old-majority", "Camunda #60086"),
-    ("counts-learner", "Raft thesis §4.2.1"),
-    ("counts-removed", "Raft thesis §4.1"),
-    ("changes-twice-at-once", "Raft thesis §4.1"),
-    ("keeps-truncated-members", "RedisRaft #28"),
-    ("forgets-change-at-start", "Camunda #57389"),
-    ("snapshot-without-members", "openraft 01e813a5"),
-    ("read-joins-round", "TiKV, test_read_index_after_write"),
-    ("asker-is-quorum", "Raft thesis §6.4"),
-    ("reads-at-applied", "etcd #3879"),
-    ("takes-any-answer", "etcd #20418"),
-    ("lease-begins-late", "TiKV, test_lease_read"),
-    ("lease-ignores-drift", "Raft thesis §6.4.1"),
-    ("forgets-promise", "TiKV, test_lease_read"),
-    ("lease-outlives-transfer", "openraft 1ef3e574"),
-    ("writes-while-handing-over", "hashicorp/raft #581"),
-    ("sleeps-through-lost-leader", "TiKV, test_hibernate"),
-    ("ages-too-young", "first version of this core"),
-    ("ages-by-foreign-clock", "first version of this core"),
-];
 
 /// The number of random plans tried for each bug.
 const SEEDS: u64 = 4_000;
@@ -83,10 +29,11 @@ const RARE: [&str; 4] = [
 
 /// Returns what catches the bug: a random plan, a kept plan or a golden script, in that order.
 fn catch(name: &str) -> Option<String> {
-    let bugs = Bugs::named(name).expect("a bug of this name");
+    let bugs = Bugs::named(name).expect("the core is patched by tests/bugs/hunt.sh");
     let seeds = if RARE.contains(&name) { 0 } else { SEEDS };
     for seed in 0..seeds {
         if let Err(failure) = try_to_play(&Plan::of(seed), bugs) {
+            assert!(try_to_play(&Plan::of(seed), Bugs::default()).is_ok(), "control seed {seed}");
             return Some(format!("seed {seed}: {}", failure.lines().next().unwrap_or_default()));
         }
     }
@@ -96,30 +43,53 @@ fn catch(name: &str) -> Option<String> {
     Some(path.display().to_string())
 }
 
-fn chosen() -> Vec<(&'static str, &'static str)> {
-    let mut cases = CASES.to_vec();
+fn patch_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/bugs")
+}
+
+/// Returns the names of the bugs to hunt. Each patch is named after its bug.
+fn chosen() -> Vec<String> {
+    let files = std::fs::read_dir(patch_dir()).expect("a readable directory");
+    let files = files.map(|file| file.expect("a readable entry").file_name());
+    let mut cases: Vec<_> =
+        files.filter_map(|file| Some(file.to_str()?.strip_suffix(".patch")?.to_owned())).collect();
+    cases.sort();
     if let Ok(names) = std::env::var("QUORATE_BUGS")
         && names != "all"
     {
         let names: Vec<_> = names.split(',').collect();
-        cases.retain(|(name, _)| names.contains(name));
-        assert_eq!(cases.len(), names.len(), "one of {names:?} is not a mistake of the core");
+        cases.retain(|name| names.contains(&name.as_str()));
+        assert_eq!(cases.len(), names.len(), "one of {names:?} is not a bug of the core");
     }
     cases
 }
 
 #[test]
+fn the_patches_still_apply() {
+    let output = Command::new(patch_dir().join("hunt.sh")).arg("--check").output();
+    let output = output.expect("the script starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
 #[ignore = "full tier"]
 fn seeded_bugs_are_caught() {
+    // Control: a patch that broke the core unconditionally would make every bug look caught.
+    assert_eq!(scripts::first_that_differs(Bugs::default()), None);
+    for (path, plans) in kept_plans() {
+        let passes = |plan| try_to_play(plan, Bugs::default()).is_ok();
+        assert!(plans.iter().all(passes), "{} fails without a bug", path.display());
+    }
+
     let (cases, next) = (chosen(), AtomicUsize::new(0));
     let survivors = Mutex::new(Vec::new());
     let work = || {
-        while let Some((name, origin)) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
+        while let Some(name) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
             if let Some(by) = catch(name) {
                 eprintln!("{name}: caught by {by}");
             } else {
-                let what = Bugs::what(name).unwrap_or_default();
-                let survivor = format!("{name} ({origin}): {what}");
+                let what = Bugs::description(name).unwrap_or_default();
+                let survivor = format!("{name}: {what}");
                 survivors.lock().expect("no thread panics").push(survivor);
             }
         }

@@ -1,4 +1,4 @@
-//! Changes of the members that the simulation asks for.
+//! Generates membership changes for the simulation.
 
 use quorate_raft::{Membership, MembershipChange, Replica};
 

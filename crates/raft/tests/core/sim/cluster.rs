@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use quorate_raft::invariants::Mark;
 use quorate_raft::{
-    Config, Entry, Index, Liveness, LogId, Membership, ProposeError, Raft, ReadError, ReadId,
-    Replica, ReplicaId, ReplicationSession, Resting, RoleKind, SnapshotMeta, Term, Ticks,
+    Config, Entry, Index, Liveness, LogId, Membership, ProposeError, Quiesced, Raft, ReadError,
+    ReadId, Replica, ReplicaId, ReplicationSession, RoleKind, SnapshotMeta, Term, Ticks,
 };
 
 use super::changes::draw_change;
@@ -56,7 +56,7 @@ pub(super) struct Node {
     /// Whether its disk once went back to an older state.
     pub went_back: bool,
     pub liveness: Liveness,
-    pub resting: Option<Resting>,
+    pub resting: Option<Quiesced>,
 }
 
 /// What was sent.
@@ -161,6 +161,7 @@ impl Cluster {
         self.nodes[node].clock.at(self.now)
     }
 
+    #[allow(deprecated, reason = "selects the seeded bug")]
     pub(super) fn settings(&self, node: usize) -> Config {
         let mut config = self.world.config.clone();
         if self.world.mixed && node % 2 == 1 {
@@ -196,7 +197,8 @@ impl Cluster {
     pub fn fresh_since(&self, node: usize) -> Option<u64> {
         let (reading, _) = self.rafts[node].as_ref()?.freshness()?;
         let state = &self.nodes[node];
-        let at_rest = |mut resting: Resting| state.liveness.since(self.reading(node), &mut resting);
+        let at_rest =
+            |mut resting: Quiesced| state.liveness.since(self.reading(node), &mut resting);
         let at_rest = state.resting.clone().and_then(at_rest);
         Some(state.clock.time_of(reading.max(at_rest.unwrap_or_default())))
     }

@@ -1,5 +1,5 @@
-//! The driver of the simulated replicas: it carries out what they ask for, later or out of order as
-//! far as that is allowed.
+//! Executes the simulated replicas' outputs, with any delay and reordering that the contract
+//! allows.
 
 use std::hash::Hash;
 

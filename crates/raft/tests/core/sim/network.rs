@@ -1,5 +1,5 @@
-//! The simulated network. Messages are lost, doubled, delayed and damaged; on the control
-//! connection a newer one takes the place of an older one of its kind that has not left yet.
+//! The simulated network, which drops, duplicates, delays and corrupts messages. On the control
+//! connection, a message replaces a queued one of the same kind.
 
 use quorate_raft::invariants::Mark;
 use quorate_raft::{
@@ -120,7 +120,7 @@ impl Cluster {
             envelope.message,
             Message::Append { .. } | Message::Heartbeat { .. } | Message::InstallSnapshot { .. }
         );
-        if for_me && term == before.term && raft.is_leader() && !raft.rests() {
+        if for_me && term == before.term && raft.is_leader() && !raft.is_quiesced() {
             self.check_session(node, raft, &envelope);
         }
         self.meet(&before, &envelope);

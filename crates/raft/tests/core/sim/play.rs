@@ -1,4 +1,4 @@
-//! Carries out a plan: first faults, then service again.
+//! Executes a plan: injects its faults, then checks recovery.
 
 use quorate_bugs::Bugs;
 use quorate_raft::Config;
@@ -23,6 +23,7 @@ pub struct Outcome {
 ///
 /// # Panics
 /// When a safety property does not hold, or the cluster does not serve again in time.
+#[allow(deprecated, reason = "selects the seeded bug")]
 pub fn play(plan: &Plan, bugs: Bugs) -> Outcome {
     let mut world = plan.world();
     world.config.bugs = bugs;

@@ -1,4 +1,4 @@
-//! Makes a failing plan as short as it gets, to be read and kept.
+//! Minimises a failing plan.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};

@@ -1,5 +1,4 @@
-//! Situations that a simulation has to meet, and how often it did. One that exercises nothing finds
-//! nothing.
+//! Coverage counters for the situations that a simulation must reach.
 
 /// Declares the situations, each with its name for people.
 macro_rules! situations {

@@ -1,4 +1,4 @@
-//! What befalls a simulated cluster all the time.
+//! Background fault rates of a simulated cluster.
 
 /// The longest delay of a stray message, in ticks.
 pub const STRAY: u64 = 400;

@@ -1,4 +1,4 @@
-//! What is decided before a simulated cluster starts.
+//! The fixed parameters of a simulated cluster.
 
 use quorate_raft::{Config, Membership, NodeId, Replica, ReplicaId, Ticks};
 

@@ -1,6 +1,4 @@
-//! Outputs of the core, collected since the last call and taken once per turn of the driver.
-
-use quorate_bugs::Bug;
+//! Assembles the next [`Output`], the counterpart of etcd's `Ready`.
 
 use crate::message::{Envelope, Message};
 use crate::output::Output;
@@ -9,7 +7,7 @@ use crate::role::Role;
 use crate::types::{Entry, HardState, Index, Replica};
 
 impl Raft {
-    /// Whether [`Raft::take_output`] is due.
+    /// Returns whether [`Raft::take_output`] should be called.
     #[must_use]
     pub fn has_output(&self) -> bool {
         if self.fault.is_some() {
@@ -24,12 +22,12 @@ impl Raft {
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         };
         due || self.persistence.is_ready(&self.log)
-            || self.applicable().is_some()
+            || self.apply_limit().is_some()
             || !self.out.is_empty()
     }
 
-    /// All work that has come up since the last call. The driver calls it once per turn, after all
-    /// inputs of that turn: this batches proposals, reads and writes.
+    /// Takes the work accumulated since the last call. Call it after all inputs of a loop
+    /// iteration, so that proposals, reads and writes are batched.
     pub fn take_output(&mut self) -> Output {
         if self.fault.is_some() {
             return std::mem::take(&mut self.out);
@@ -46,31 +44,28 @@ impl Raft {
         Output { persist, committed, ..std::mem::take(&mut self.out) }
     }
 
-    /// The last index that may be applied, if it was not handed out yet: committed, and durable
-    /// here. `None` while a snapshot is being installed.
-    fn applicable(&self) -> Option<Index> {
-        let mut limit = self.commit.min(self.persistence.durable());
-        if limit < self.commit && self.config.bugs.is(Bug::AppliesTooEarly) {
-            limit = self.commit;
-        }
-        let installing =
-            self.installing.is_some() && !self.config.bugs.is(Bug::AppliesWhileInstalling);
-        let room = self.applying.bytes < self.config.max_committed_bytes;
-        (!installing && room && limit > self.applying.handed).then_some(limit)
+    /// Returns the last index that is both committed and locally durable, if there are entries to
+    /// submit. Returns `None` during a snapshot install or while the apply quota is used up.
+    fn apply_limit(&self) -> Option<Index> {
+        let limit = self.commit.min(self.persistence.durable());
+        let installing = self.installing.is_some();
+        let has_capacity = self.applying.bytes < self.config.max_committed_bytes;
+        (!installing && has_capacity && limit > self.applying.submitted).then_some(limit)
     }
 
     fn take_committed(&mut self) -> Vec<Entry> {
-        let Some(limit) = self.applicable() else { return Vec::new() };
-        let from = self.applying.handed.next();
+        let Some(limit) = self.apply_limit() else { return Vec::new() };
+        let from = self.applying.submitted.next();
         let mut bytes = self.applying.bytes;
-        let room = |entry: &&Entry| {
+        let has_capacity = |entry: &&Entry| {
             let fits = bytes < self.config.max_committed_bytes;
             bytes += entry.bytes();
             fits
         };
-        let committed: Vec<_> = self.log.range(from, limit).take_while(room).cloned().collect();
+        let committed: Vec<_> =
+            self.log.range(from, limit).take_while(has_capacity).cloned().collect();
         self.applying.bytes += committed.iter().map(Entry::bytes).sum::<u64>();
-        self.applying.handed = Index(self.applying.handed.0 + committed.len() as u64);
+        self.applying.submitted = Index(self.applying.submitted.0 + committed.len() as u64);
         committed
     }
 
@@ -78,34 +73,21 @@ impl Raft {
         Envelope { group: self.group, from: self.me, to, term: self.term, message }
     }
 
-    /// Sends a message that promises nothing durable.
+    /// Sends a message that does not depend on durable state.
     pub(crate) fn send(&mut self, to: Replica, message: Message) {
         let envelope = self.envelope(to, message);
         self.out.send.push(envelope);
     }
 
-    /// Sends a message that promises that our term and vote, and the log through `through`, survive
-    /// a crash.
+    /// Sends a message once the term, the vote and the log up to `through` are durable.
     pub(crate) fn send_when_durable(&mut self, to: Replica, through: Index, message: Message) {
         let envelope = self.envelope(to, message);
         let durable =
             self.persistence.hard_state_durable() && self.persistence.durable() >= through;
-        if durable || self.promises_too_early(&envelope.message) {
+        if durable {
             self.out.send.push(envelope);
         } else {
             self.persistence.send_after(envelope);
-        }
-    }
-
-    /// Never, without a mistake that is made on purpose.
-    fn promises_too_early(&self, message: &Message) -> bool {
-        let bugs = self.config.bugs;
-        match message {
-            Message::Vote { .. } => bugs.is(Bug::StandsTooEarly),
-            Message::VoteReply { .. } => bugs.is(Bug::VotesTooEarly),
-            Message::AppendReply { .. } => bugs.is(Bug::AcknowledgesTooEarly),
-            Message::HeartbeatReply { .. } => bugs.is(Bug::FollowsTooEarly),
-            _ => false,
         }
     }
 }

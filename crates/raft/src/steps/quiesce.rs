@@ -1,9 +1,9 @@
-//! Rest (quiescence): a group without work costs nothing until something wakes it.
+//! Quiescence: an idle group stops its heartbeats and timers.
 //!
-//! The leader announces with a heartbeat that no other follows. Followers that have the whole log
-//! answer that they rest, and when all do, the leader rests too. A replica that rests has no
-//! deadline. Every message but those of the leader wakes it, and every message wakes the leader,
-//! which then wakes all. That the leader's node ends or is cut off is for the driver to notice.
+//! The leader asks for it in a heartbeat. Followers that have applied the whole log quiesce and say
+//! so, and once all have, the leader does too. Any message wakes its receiver. A follower woken by
+//! a third party notifies the leader, which wakes the whole group. The driver must detect a failure
+//! of the leader's node.
 
 use crate::message::{Envelope, Message, Timing};
 use crate::raft::Raft;
@@ -11,36 +11,36 @@ use crate::role::Role;
 use crate::types::{Index, NodeId, ReplicationSession, Ticks};
 
 impl Raft {
-    /// Whether this replica rests: nothing happens until an input wakes it.
+    /// Whether this replica is quiesced, and so does nothing until an input wakes it.
     #[must_use]
-    pub fn rests(&self) -> bool {
+    pub fn is_quiesced(&self) -> bool {
         match &self.role {
             Role::Leader(leader) => leader.next_heartbeat == Ticks::NEVER,
             role => role.election_deadline() == Some(Ticks::NEVER),
         }
     }
 
-    /// Reports, while this replica rests, when the node of its leader was last heard: to be called
-    /// before an input that may wake it, whose election timeout then counts from there.
+    /// Tells a quiesced follower when its leader's node was last heard from. Call it before an
+    /// input that may wake the replica; the election timeout then counts from `at`.
     pub fn leader_heard(&mut self, at: Ticks) {
-        let rests = self.rests();
+        let quiesced = self.is_quiesced();
         if let Role::Follower(follower) = &mut self.role
-            && rests
+            && quiesced
         {
             follower.heard = follower.heard.max(at);
         }
     }
 
-    /// Wakes a replica that rests, because its driver no longer knows that the others do, or that
-    /// the leader is alive.
+    /// Wakes a quiesced replica. Call it when the other members may have woken or the leader may
+    /// have failed.
     pub fn wake(&mut self, now: Ticks) {
-        self.observe(now);
-        self.wake_up();
+        self.update_time(now);
+        self.unquiesce();
         self.check();
     }
 
-    /// Takes the wall clocks of other nodes that were reported beside the group, with the times of
-    /// their arrival, where they are newer. A leader that was at rest needs them for its stamps.
+    /// Updates the followers' wall clocks from newer node-level reports and their arrival times. A
+    /// leader that was quiesced needs them to stamp entries.
     pub fn report_clocks(&mut self, clock_of: impl Fn(NodeId) -> (u64, Ticks)) {
         let Role::Leader(leader) = &mut self.role else { return };
         for progress in leader.progress.values_mut() {
@@ -51,23 +51,23 @@ impl Raft {
         }
     }
 
-    /// Records that the leader has something to do.
-    pub(crate) fn note_work(&mut self) {
+    /// Wakes a leader and restarts its idle timer.
+    pub(crate) fn record_activity(&mut self) {
         if self.is_leader() {
-            self.wake_up();
+            self.unquiesce();
         }
         let now = self.now;
         if let Role::Leader(leader) = &mut self.role {
-            leader.worked = now;
+            leader.last_activity = now;
         }
     }
 
-    /// Whether this leader has had nothing to do for long enough, and no member lacks anything.
-    pub(crate) fn may_rest(&self) -> bool {
+    /// Whether this leader has been idle long enough and every member is up to date.
+    pub(crate) fn can_quiesce(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let last = self.log.last().index;
         let members = self.members.current();
-        self.config.rest_after.is_some_and(|after| self.now.since(leader.worked) >= after)
+        self.config.rest_after.is_some_and(|after| self.now.since(leader.last_activity) >= after)
             && self.commit == last
             && self.applying.applied == last
             && !members.is_joint()
@@ -75,46 +75,46 @@ impl Raft {
             && leader.reads.len() == 0
             && leader.transfer.is_none()
             && leader.progress.values().all(|progress| {
-                progress.is_settled(last) && progress.is_active(self.now, self.config.election_max)
+                progress.is_fully_replicated(last)
+                    && progress.is_active(self.now, self.config.election_max)
             })
     }
 
-    /// Rests if the answers to the last heartbeat say that all others do.
-    pub(crate) fn rest_if_all_do(&mut self) {
-        let may_rest = self.may_rest();
+    /// Quiesces the leader if every follower quiesced in response to the last heartbeat.
+    pub(crate) fn maybe_quiesce(&mut self) {
+        let can_quiesce = self.can_quiesce();
         let Role::Leader(leader) = &mut self.role else { return };
-        if may_rest && leader.progress.values().all(|progress| progress.rests) {
+        if can_quiesce && leader.progress.values().all(|progress| progress.quiesced) {
             leader.age = None;
             leader.next_heartbeat = Ticks::NEVER;
             leader.quorum_deadline = Ticks::NEVER;
         }
     }
 
-    /// Rests with a leader that has committed its whole log, through `commit`, if that is ours too.
-    /// Returns whether this replica does.
-    pub(crate) fn rest_with_leader(&mut self, commit: Index) -> bool {
+    /// Quiesces this follower if its log ends at `commit` and is fully durable and applied. Returns
+    /// whether it did.
+    pub(crate) fn quiesce_follower(&mut self, commit: Index) -> bool {
         let last = self.log.last();
         // An entry of this term came from this leader, so the logs are equal.
         let is_equal = last.index == commit && last.term == self.term;
         let applied = self.applying.applied == commit && self.installing.is_none();
         let durable = self.persistence.durable() == commit && self.persistence.hard_state_durable();
         let Role::Follower(follower) = &mut self.role else { return false };
-        let rests = is_equal && applied && durable && follower.reads.len() == 0;
-        if rests {
+        let quiesced = is_equal && applied && durable && follower.reads.len() == 0;
+        if quiesced {
             follower.deadline = Ticks::NEVER;
         }
-        rests
+        quiesced
     }
 
     /// Wakes this replica before it handles a message.
-    pub(crate) fn wake_for(&mut self, envelope: &Envelope) {
-        if !self.rests() || envelope.to.id != self.me.id {
+    pub(crate) fn unquiesce_for(&mut self, envelope: &Envelope) {
+        if !self.is_quiesced() || envelope.to.id != self.me.id {
             return;
         }
         let leader = self.leader().filter(|leader| leader.id != self.me.id);
-        self.wake_up();
-        // Who sends it may have started again, and wait for heartbeats. Any message wakes the
-        // leader.
+        self.unquiesce();
+        // The sender may have restarted and be waiting for heartbeats, so wake the leader.
         if let Some(leader) = leader.filter(|leader| *leader != envelope.from) {
             let timing = self.reply_timing(&Timing::default());
             let (session, last) = (ReplicationSession::default(), None);
@@ -123,9 +123,9 @@ impl Raft {
         }
     }
 
-    /// Ends the rest of this replica; a leader wakes all others.
-    fn wake_up(&mut self) {
-        if !self.rests() {
+    /// Restarts this replica's timers. A leader also wakes its followers.
+    fn unquiesce(&mut self) {
+        if !self.is_quiesced() {
             return;
         }
         let (now, span) = (self.now, self.config.election_max);
@@ -133,12 +133,12 @@ impl Raft {
             Role::Follower(follower) => follower.heard,
             _ => now,
         };
-        let deadline = self.draw_deadline_after(heard);
+        let deadline = self.new_election_deadline_after(heard);
         match &mut self.role {
             Role::Leader(leader) => {
-                // As at its election, the others have not had time to answer.
+                // Give the followers a full timeout to respond, as after an election.
                 leader.quorum_deadline = now.after(span);
-                leader.worked = now;
+                leader.last_activity = now;
                 for progress in leader.progress.values_mut() {
                     progress.acked = now;
                 }

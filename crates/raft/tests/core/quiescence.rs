@@ -1,7 +1,7 @@
-//! One replica at rest, and what its node knows and says about it.
+//! Quiescence of a single replica, and its node's liveness tracking.
 
 use quorate_raft::{
-    Config, Liveness, Message, NodeId, Overdue, ReplicaId, Resting, RestingGroups, Ticks, Timing,
+    Config, Liveness, Message, NodeId, Overdue, Quiesced, QuiescedGroups, ReplicaId, Ticks, Timing,
 };
 
 use crate::support::{Bench, plain};
@@ -19,7 +19,7 @@ fn leader() -> Bench {
 }
 
 /// The node of a replica that has just begun to rest.
-fn node_of(bench: &Bench) -> (Liveness, Resting) {
+fn node_of(bench: &Bench) -> (Liveness, Quiesced) {
     let (mut liveness, mut resting) = (Liveness::new(&plain(), 1), None);
     liveness.note(Ticks(bench.now), &mut resting, &bench.raft);
     (liveness, resting.expect("it rests"))
@@ -31,7 +31,7 @@ fn the_hash_of_a_group_at_rest_keeps_its_value() {
     let bench = leader();
     let sent = node_of(&bench).0.beat(Ticks(bench.now), 0);
     let [(NodeId(2), Message::Pulse { groups, .. })] = sent[..] else { panic!("{sent:?}") };
-    assert_eq!(groups, RestingGroups { count: 1, sum: 0x063a_6d8c_db64_fffe });
+    assert_eq!(groups, QuiescedGroups { count: 1, sum: 0x063a_6d8c_db64_fffe });
 }
 
 #[test]

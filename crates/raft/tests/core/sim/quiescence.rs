@@ -1,4 +1,4 @@
-//! What nodes still say to each other while their group rests, and how it ends.
+//! Simulated pulses between the nodes of a quiesced group, and what wakes it.
 
 use quorate_raft::{Config, Ticks};
 

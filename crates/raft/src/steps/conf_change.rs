@@ -1,6 +1,4 @@
-//! Changes of the members at the leader (Raft paper §6, thesis §4).
-
-use quorate_bugs::Bug;
+//! Membership changes on the leader (Raft paper §6, thesis §4).
 
 use crate::error::ChangeError;
 use crate::membership::{Membership, MembershipChange};
@@ -22,18 +20,18 @@ impl Raft {
         if let Some(transfer) = &leader.transfer {
             return Err(ChangeError::Transferring { to: transfer.to });
         }
-        // Until then our log may hold a change of which a quorum knows nothing, and a quorum may
-        // hold another one: from both sides, single steps could lead to quorums that never meet.
+        // Until an entry of this term commits, another replica may hold a competing uncommitted
+        // change, and the two could lead to disjoint quorums.
         if self.commit < leader.term_start {
             return Err(ChangeError::NothingCommitted);
         }
         let (members, index) = (self.members.current(), self.members.index());
         let leaves = members.is_joint() && *change == MembershipChange::default();
-        let is_open = index > self.commit && !self.config.bugs.is(Bug::ChangesTwiceAtOnce);
-        if is_open || members.is_joint() && !leaves {
+        let is_pending = index > self.commit;
+        if is_pending || members.is_joint() && !leaves {
             return Err(ChangeError::Unfinished { index });
         }
-        let next = if leaves { members.left() } else { members.changed(change)? };
+        let next = if leaves { members.leave_joint() } else { members.apply_change(change)? };
         for &replica in change.promote.iter().filter(|id| !members.is_voter(**id)) {
             self.check_caught_up(replica)?;
         }
@@ -41,15 +39,14 @@ impl Raft {
         Ok(differs.then(|| self.append_membership(next)))
     }
 
-    /// At the leader: whether a member answers and holds the log as well as a voter does, so that
-    /// [`Raft::change_membership`] would promote it. False at other roles.
+    /// Whether a member is active and has caught up enough for [`Raft::change_membership`] to
+    /// promote it. Always `false` on a non-leader.
     #[must_use]
     pub fn has_caught_up(&self, replica: ReplicaId) -> bool {
         self.is_leader() && self.check_caught_up(replica).is_ok()
     }
 
-    /// A voter that is silent, or lacks much of the log, would hold up every commit that needs it
-    /// (thesis §4.2.1).
+    /// Checks that promoting the replica would not stall commits (thesis §4.2.1).
     fn check_caught_up(&self, replica: ReplicaId) -> Result<(), ChangeError> {
         let Role::Leader(leader) = &self.role else { return Ok(()) };
         let active = |it: &&Progress| it.is_active(self.now, self.config.election_max);
@@ -63,20 +60,20 @@ impl Raft {
         }
     }
 
-    /// Appends a membership, which is in force from now on.
+    /// Appends a membership, which takes effect immediately.
     fn append_membership(&mut self, membership: Membership) -> LogId {
-        let id = self.append_own(EntryKind::Membership, membership.encode(), 0);
+        let id = self.append_as_leader(EntryKind::Membership, membership.encode(), 0);
         self.members.push(id.index, membership);
         self.out.events.push(Event::Membership { index: id.index });
         self.track_members();
-        // What waited for a replica that is no longer asked may be decided now.
-        self.count_commit();
-        self.count_rounds();
+        // The new quorum may already cover pending entries and reads.
+        self.maybe_commit();
+        self.confirm_rounds();
         id
     }
 
-    /// Begins to keep the progress of all members. Removed ones keep theirs until they know it, or
-    /// do not answer.
+    /// Creates progress for new members and marks removed ones, which stay tracked until they learn
+    /// of their removal or become inactive.
     pub(crate) fn track_members(&mut self) {
         let (index, next) = (self.members.index(), self.log.last().index.next());
         let (members, me, now) = (self.members.current(), self.me.id, self.now);
@@ -85,8 +82,8 @@ impl Raft {
         let wanted = members.replicas().map(|replica| (replica, None)).chain(removed);
         let Role::Leader(leader) = &mut self.role else { return };
         for (peer, removal) in wanted.filter(|(peer, _)| peer.id != me) {
-            // One that comes back has a new session: answers from before its removal are no longer
-            // about what it holds.
+            // A re-added member gets a new session, so that responses from before its removal are
+            // ignored.
             let known = leader.progress.get_mut(&peer.id);
             let known = known.filter(|known| removal.is_some() || known.removal.is_none());
             if let Some(known) = known {
@@ -100,15 +97,15 @@ impl Raft {
         }
     }
 
-    /// Ends the progress of removed members that know of their removal, or answer nothing.
-    pub(crate) fn forget_removed(&mut self) {
+    /// Stops tracking removed members that know of their removal or are inactive.
+    pub(crate) fn untrack_removed(&mut self) {
         let (commit, now, span) = (self.commit, self.now, self.config.election_max);
         let Role::Leader(leader) = &mut self.role else { return };
-        leader.progress.retain(|_, progress| !progress.is_dismissed(commit, now, span));
+        leader.progress.retain(|_, progress| !progress.can_be_untracked(commit, now, span));
     }
 
-    /// Continues a change once its last step is committed: leaves a joint configuration, or, if
-    /// this replica votes no longer, hands the leadership over.
+    /// Advances a change whose last entry has committed: leaves the joint configuration, or
+    /// transfers leadership if this replica is no longer a voter.
     pub(crate) fn continue_change(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let members = self.members.current();
@@ -116,18 +113,19 @@ impl Raft {
         if !leaves && members.is_voter(self.me.id) {
             return;
         }
-        // During a transfer the log must not grow; the heir continues the change.
+        // The log must not grow during a transfer; the next leader continues the change.
         if leader.transfer.is_some() || self.members.index().max(leader.term_start) > self.commit {
             return;
         }
         if leaves {
-            let next = members.left();
+            let next = members.leave_joint();
             self.append_membership(next);
             return;
         }
         let voters = leader.progress.values().filter(|it| members.is_voter(it.peer.id));
-        let heir = voters.max_by_key(|progress| progress.matched).map(|progress| progress.peer.id);
-        if heir.is_none_or(|heir| self.start_transfer(heir).is_err()) {
+        let transferee =
+            voters.max_by_key(|progress| progress.matched).map(|progress| progress.peer.id);
+        if transferee.is_none_or(|transferee| self.start_transfer(transferee).is_err()) {
             self.become_follower(self.term, None);
         }
     }

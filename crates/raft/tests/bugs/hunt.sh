@@ -1,0 +1,68 @@
+#!/usr/bin/env bash
+# Applies the seeded bugs of the Raft core to a copy of the source, and fails if the simulator
+# misses one. See docs/internals/testing.md#seeded-bugs.
+#
+#   hunt.sh            hunt every bug, or those in QUORATE_BUGS (comma-separated)
+#   hunt.sh --kvnode   also build target/bugs/kvnode, for the fault-injection harness
+#   hunt.sh --check    only check that the patches apply
+#
+# Each patch adds a branch that is selected at run time, so one build serves all bugs.
+set -euo pipefail
+cd "$(dirname "$0")/../../../.."
+patches=$PWD/crates/raft/tests/bugs
+out=$PWD/target/bugs
+
+# Copies the given paths to $out/source and patches them there.
+patched_copy() {
+    mkdir -p "$out/source"
+    tar --format=posix -cf - "$@" | tar -xf - -C "$out/source"
+    for patch in "$patches/setup.diff" "$patches"/*.patch; do
+        # Git must not find the enclosing repository, or it would resolve paths against that.
+        env -u GIT_DIR -u GIT_WORK_TREE GIT_CEILING_DIRECTORIES="$out" \
+            git -C "$out/source" apply --unidiff-zero "$patch" || {
+            echo "error: $patch no longer applies" >&2
+            exit 1
+        }
+    done
+}
+
+run_cargo() {
+    cargo "$1" --quiet --locked --manifest-path "$out/source/Cargo.toml" --target-dir "$out" \
+        --workspace --test core "${@:2}"
+}
+
+case "$*" in
+"" | --kvnode) ;;
+--check)
+    out=$(mktemp -d)
+    trap 'rm -rf "$out"' EXIT
+    patched_copy crates/raft/src crates/common/bugs/src
+    exit
+    ;;
+*)
+    echo "usage: $0 [--kvnode | --check]" >&2
+    exit 2
+    ;;
+esac
+
+rm -rf "$out"
+trap 'rm -rf "$out/debug"' EXIT
+patched_copy Cargo.toml Cargo.lock LICENSE README.md crates deploy docs proto tests
+
+# Start from the libraries of the test build. The copies keep their modification times, so Cargo
+# rebuilds only the patched crates and their dependents.
+for part in deps build .fingerprint; do
+    mkdir -p "$out/debug/$part"
+    [ ! -d "target/debug/$part" ] || find "target/debug/$part" -mindepth 1 -maxdepth 1 \
+        \( -type d -o -name '*.rlib' -o -name '*.rmeta' -o -name '*.so' -o -name '*.d' \) \
+        -exec sh -c 'cp -a "$@" "$0"' "$out/debug/$part" {} +
+done
+
+if [ "$*" = --kvnode ]; then
+    # Built together with a test, kvnode gets the features of the test build, including `seeded`.
+    run_cargo build --bin kvnode
+    cp "$out/debug/kvnode" "$out/kvnode"
+fi
+run_cargo test -- --ignored --nocapture seeded_bugs_are_caught | tee "$out/hunt.log"
+# A filter that matches no test also succeeds.
+grep -q 'ok\. 1 passed' "$out/hunt.log"
