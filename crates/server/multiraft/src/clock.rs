@@ -1,5 +1,7 @@
-//! The clocks of the process: a monotonic clock that runs through suspend, for the Raft core, and
-//! the wall clock in Unix milliseconds, for stamps.
+//! Process clocks: a monotonic clock that includes suspend, for Raft, and the wall clock, for entry
+//! timestamps.
+
+pub mod offsets;
 
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -11,8 +13,7 @@ const NANOS_PER_TICK: u64 = 10_000_000;
 /// One tick of the core's clock.
 pub(crate) const TICK: Duration = Duration::from_nanos(NANOS_PER_TICK);
 
-/// The source of time. It is a value instead of free functions, so that code that reads time has to
-/// take one.
+/// The source of time. It is a value so that dependencies on time are explicit.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Clock;
 
@@ -21,19 +22,19 @@ pub struct Clock;
 pub struct Moment {
     /// The wall clock, as [`Clock::unix_millis`].
     pub wall_ms: u64,
-    /// The time since boot. It cannot be set, so it measures how long ago a clock was read.
+    /// The time since boot. It cannot be set, so it is safe for measuring intervals.
     pub boot_ms: u64,
 }
 
 impl Clock {
-    /// Both clocks now.
+    /// Reads both clocks.
     #[must_use]
     pub fn moment(self) -> Moment {
         Moment { wall_ms: self.unix_millis(), boot_ms: self.boot_nanos() / 1_000_000 }
     }
 
-    /// The time since boot, suspend included, in ticks of 10 ms. It never goes
-    /// back while the machine runs; readings from before and after a reboot cannot be compared.
+    /// Returns the monotonic time since boot, including suspend, in 10 ms ticks. Readings are not
+    /// comparable across reboots.
     #[must_use]
     pub fn now(self) -> Ticks {
         Ticks(self.boot_nanos() / NANOS_PER_TICK)
@@ -49,38 +50,37 @@ impl Clock {
         let shown = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
-        WALL_CLOCK_ERROR.get().map_or(shown, |error| {
-            shown.saturating_add_signed(error.at(self.boot_nanos() / 1_000_000))
+        INJECTED_SKEW.get().map_or(shown, |skew| {
+            shown.saturating_add_signed(skew.at(self.boot_nanos() / 1_000_000))
         })
     }
 }
 
-/// What is wrong with the wall clock of this process on purpose.
+/// A wall-clock error injected by tests.
 #[derive(Debug)]
-struct WallClockError {
+struct InjectedSkew {
     by_ms: i64,
     drift_ppm: i64,
     /// The time since boot at which the drift began.
     since_boot_ms: u64,
 }
 
-impl WallClockError {
-    /// By how much the clock is ahead at this time since boot, in milliseconds.
+impl InjectedSkew {
+    /// Returns the offset in milliseconds at the given time since boot.
     fn at(&self, boot_ms: u64) -> i64 {
         let passed = i64::try_from(boot_ms.saturating_sub(self.since_boot_ms)).unwrap_or(i64::MAX);
         self.by_ms.saturating_add(passed.saturating_mul(self.drift_ppm) / 1_000_000)
     }
 }
 
-static WALL_CLOCK_ERROR: OnceLock<WallClockError> = OnceLock::new();
+static INJECTED_SKEW: OnceLock<InjectedSkew> = OnceLock::new();
 
-/// Makes the wall clock of this process wrong by `by_ms` milliseconds, and lets it gain
-/// `drift_ppm` microseconds in each second from now on. Only the first call counts. It is for the
-/// whole-system tests: they need nodes whose clocks differ, on one machine. The clock of the Raft
-/// core is unaffected.
+/// Skews this process's wall clock by `by_ms` and makes it drift by `drift_ppm`, so that system
+/// tests can run nodes with different clocks on one machine. Only the first call has an effect. The
+/// monotonic clock is unaffected.
 pub fn make_wall_clock_wrong(by_ms: i64, drift_ppm: i64) {
     let since_boot_ms = Clock.moment().boot_ms;
-    WALL_CLOCK_ERROR.get_or_init(|| WallClockError { by_ms, drift_ppm, since_boot_ms });
+    INJECTED_SKEW.get_or_init(|| InjectedSkew { by_ms, drift_ppm, since_boot_ms });
 }
 
 #[cfg(test)]
@@ -108,9 +108,9 @@ mod tests {
 
     #[test]
     fn a_clock_that_drifts_gains_with_time() {
-        let error = WallClockError { by_ms: -3_000, drift_ppm: 100_000, since_boot_ms: 5_000 };
+        let skew = InjectedSkew { by_ms: -3_000, drift_ppm: 100_000, since_boot_ms: 5_000 };
         assert_eq!(
-            [5_000, 15_000, 65_000].map(|boot_ms| error.at(boot_ms)),
+            [5_000, 15_000, 65_000].map(|boot_ms| skew.at(boot_ms)),
             [-3_000, -2_000, 3_000]
         );
     }

@@ -1,12 +1,12 @@
-//! Error types of the engine: why a scrub or an install failed.
+//! Errors of snapshot installs and scrubs.
 
 use quorate_raft::GroupId;
 use quorate_state_machine::ApplyError;
 use quorate_storage::StorageError;
 
-use crate::quarantine::Panicked;
+use crate::panic_guard::Panicked;
 
-/// Why a snapshot of another node is not installed. The replica keeps its state, except after
+/// Why a snapshot was not installed. The replica keeps its state, except after
 /// [`InstallError::State`], which stops it.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {

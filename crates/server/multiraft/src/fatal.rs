@@ -1,16 +1,16 @@
-//! Fatal storage failures: the hook that ends the process.
+//! The hook that exits the process on a fatal storage error.
 
 use std::fmt;
 
 use quorate_storage::StorageError;
 
-/// The hook that ends the process after a failure of the storage: the state of what was written is
-/// unknown, so no thread continues. The node decides the exit code.
+/// Exits the process after a storage failure, since the state on disk is then unknown. The node
+/// chooses the exit code.
 #[derive(Clone, Copy)]
 pub struct FatalHook(pub fn(&StorageError) -> !);
 
 impl FatalHook {
-    /// Ends the process.
+    /// Exits the process.
     pub fn end(self, error: &StorageError) -> ! {
         (self.0)(error)
     }

@@ -3,75 +3,64 @@
 //! ```text
 //!  handlers ──Propose, Read──▶ ┌────────────┐ ──LogInput─────▶ ┌────────────┐
 //!  peers ─────Messages───────▶ │ event loop │ ◀──Persisted───── │ log writer │ one record, one
-//!                              └────────────┘                   └────────────┘ barrier for all
+//!                              └────────────┘                   └────────────┘ sync for all
 //!                                │        ▲  └─messages─▶ transport ◀─messages after durable─┘
 //!                        Entries ▼        │ Applied
 //!                              ┌────────────┐
-//!                              │ apply pool │──answers──▶ handlers
+//!                              │ apply pool │──results──▶ handlers
 //!                              └────────────┘
 //! ```
 //!
-//! A group is driven by one loop and applied by one apply thread, forever. A loop is worked by one
-//! thread at a time, mostly by the one that comes with an input, and never waits. Only the log
-//! writer, the apply pool, the checkpointer and the reader pool touch sled.
+//! Each group is permanently assigned to one event loop and one apply thread. A loop never blocks,
+//! and usually runs on the thread that enqueued its input. Only the log writer, the apply pool,
+//! the checkpointer and the reader pool access sled.
 
-mod apply_pool;
-pub mod bell;
-mod checkpointer;
+mod apply;
+pub mod batching;
 pub mod clock;
-pub mod clock_offset;
-mod create;
+mod engine;
 mod error;
 mod event_loop;
 mod fatal;
-mod flights;
-mod gate;
-mod group;
-mod handle;
-mod inbox;
-mod input;
 mod limits;
 mod log_writer;
-mod map_cell;
+mod mailbox;
 mod metrics;
-mod processors;
-pub mod quarantine;
+pub mod panic_guard;
 mod replica;
 mod request;
-mod reshape;
 pub mod scrub;
-mod shard;
-mod snapshots;
 #[cfg(feature = "testing")]
 pub mod testing;
-mod thrift;
-mod turns;
-mod watchdog;
 
 use quorate_raft::{Envelope, NodeId};
 
-pub use apply_pool::load_machine;
-pub use create::{create_replicas, replica_init};
+pub use apply::pool::load_machine;
+pub use engine::create::{create_replicas, replica_init};
+pub use engine::{Engine, Parts};
 pub use error::{InstallError, ScrubError};
 pub use fatal::FatalHook;
-pub use gate::Gate;
-pub use handle::{Engine, Parts};
+pub use replica::applied_index::AppliedIndexWaiter;
 
+pub use apply::map_cell::MapCell;
+pub use engine::watchdog::BARRIER_MAX;
 pub use limits::Limits;
 pub use log_writer::LogProgress;
-pub use map_cell::MapCell;
 pub use metrics::EngineMetrics;
-pub use replica::{OpenReplicaError, restored, settle_log};
+pub use replica::change_replicas::{Reshape, Reshaped};
+pub use replica::restore::{OpenReplicaError, restored, settle_log};
+pub use replica::shard::{Leadership, Shard, ShardStats, Shards};
+pub use replica::snapshots::{SnapshotOrder, StagedSnapshots};
 pub use request::{Answer, Claim, Proposal, ReadGrant, ReadRequest, RefusedProposal};
-pub use reshape::{Reshape, Reshaped};
-pub use shard::{Leadership, Shard, ShardStats, Shards};
-pub use snapshots::{SnapshotOrder, Staged};
-pub use watchdog::BARRIER_MAX;
 
-/// The transport as the engine sees it: where messages leave the node.
+pub use batching::waker as bell; // TEMPORARY
+pub use clock::offsets as clock_offset; // TEMPORARY
+pub use panic_guard as quarantine; // TEMPORARY
+
+/// The engine's interface to the transport.
 pub trait Outbox: Send + Sync {
-    /// Sends each message to its node, or drops it: Raft repairs the loss of any message. Never
-    /// blocks, and leaves the batch empty.
+    /// Sends each message to its node or drops it, which Raft tolerates. Must not block, and must
+    /// leave `batch` empty.
     fn send_all(&self, batch: &mut Vec<(NodeId, Envelope)>);
 }
 

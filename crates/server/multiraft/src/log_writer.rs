@@ -1,5 +1,5 @@
-//! The log writer: the thread that owns the record log. It writes one record with one barrier for
-//! all groups that have something to persist.
+//! The thread that owns the record log. It group-commits the writes of all Raft groups as one
+//! record with one disk sync.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,50 +11,48 @@ use quorate_raft::{Entry, Envelope, GroupId, Index, NodeId, Persist, PersistToke
 use quorate_storage::{RecordLog, Section, SectionKind, StorageError, Syncs};
 use tokio::sync::oneshot;
 
-use super::Outbox;
-use super::inbox::{Inbox, Weigh};
-use super::input::Input;
-use super::processors::Processors;
-use super::turns::Turns;
+use crate::Outbox;
+use crate::batching::cpu_pressure::CpuPressure;
+use crate::mailbox::combiner::Combiner;
+use crate::mailbox::inbox::{Inbox, Weighted};
+use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
 
-/// How long the thread sleeps when there is nothing to write, before it maintains the log.
+/// The interval between log maintenance runs while idle.
 const MAINTAIN_INTERVAL: Duration = Duration::from_millis(200);
-/// How long it sleeps while dead records wait to be removed: long enough for an append to arrive.
+/// The interval while dead records await removal; long enough for an append to arrive.
 const BEHIND_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Target size of a record, which ends with the write that reaches it. After a slow barrier the
-/// backlog is split, so that a record stays far below the size that can be read back, the groups of
-/// the first records continue while the last is being written, and no barrier takes as long as on a
-/// failing disk.
+/// The soft size limit of a record. Splitting a backlog keeps records well below the readable
+/// maximum, lets the first groups proceed early, and keeps a sync from looking like a hung disk.
 const RECORD_BYTES: u64 = 4 << 20;
 
 /// The inputs of the log writer.
 #[derive(Debug)]
-pub(super) enum LogInput {
+pub(crate) enum LogInput {
     /// Persist the writes of one iteration of a loop.
-    Write(Vec<Write>),
+    Write(Vec<GroupWrite>),
     /// Entries up to `through` are covered by a checkpoint and no longer needed by any follower.
     Purge { group: GroupId, replica: ReplicaId, through: Index },
-    /// The replica has ended. `done` is dropped once its last writes are reported.
+    /// Drop a removed replica's log. `done` is dropped after its last write completion.
     Forget { group: GroupId, replica: ReplicaId, done: oneshot::Sender<()> },
-    /// Write the inputs before this, close the log and end the thread.
+    /// Write the earlier inputs, close the log and exit.
     Close,
 }
 
 /// One group's part of a record.
 #[derive(Debug)]
-pub(super) struct Write {
-    pub(super) group: GroupId,
-    pub(super) replica: ReplicaId,
+pub(crate) struct GroupWrite {
+    pub(crate) group: GroupId,
+    pub(crate) replica: ReplicaId,
     /// The number of the loop that drives the group.
-    pub(super) engine_loop: usize,
-    pub(super) persist: Persist,
+    pub(crate) event_loop: usize,
+    pub(crate) persist: Persist,
 }
 
-impl Weigh for LogInput {
+impl Weighted for LogInput {
     fn weight(&self) -> usize {
-        // All inputs are completions: the core's log holds the entries, and its bounds count them.
+        // The queue needs no limit: the entries are shared with the core's log, which bounds them.
         1
     }
 }
@@ -69,15 +67,14 @@ pub struct LogProgress {
 }
 
 impl LogProgress {
-    /// The sequence of the last durable record; 0 = none. Peers may rely on it: a durable record is
-    /// never lost again.
+    /// The sequence number of the last durable record, or 0. Peers rely on it never decreasing.
     #[must_use]
     pub fn durable_sequence(&self) -> u64 {
         self.durable.load(Ordering::Acquire)
     }
 
     /// Publishes how far the log is durable. Called before anything that depends on it is sent.
-    pub(super) fn set_durable(&self, sequence: u64) {
+    pub(crate) fn set_durable(&self, sequence: u64) {
         self.durable.store(sequence, Ordering::Release);
     }
 
@@ -87,31 +84,31 @@ impl LogProgress {
         self.stored_bytes.load(Ordering::Relaxed)
     }
 
-    /// How many of these bytes are in the storage engine.
+    /// The part of [`Self::stored_bytes`] that is in the database rather than in log files.
     #[must_use]
     pub fn engine_bytes(&self) -> u64 {
         self.engine_bytes.load(Ordering::Relaxed)
     }
 }
 
-pub(super) struct LogWriter {
-    pub(super) log: RecordLog,
-    pub(super) inbox: Arc<Inbox<LogInput>>,
-    pub(super) loops: Vec<Arc<Turns>>,
-    pub(super) outbox: Arc<dyn Outbox>,
-    pub(super) progress: Arc<LogProgress>,
-    pub(super) processors: Arc<Processors>,
-    /// Where the watchdog sees the writes.
-    pub(super) syncs: Arc<Syncs>,
-    pub(super) metrics: Arc<EngineMetrics>,
-    pub(super) bugs: Bugs,
+pub(crate) struct LogWriter {
+    pub(crate) log: RecordLog,
+    pub(crate) inbox: Arc<Inbox<LogInput>>,
+    pub(crate) loops: Vec<Arc<Combiner>>,
+    pub(crate) outbox: Arc<dyn Outbox>,
+    pub(crate) progress: Arc<LogProgress>,
+    pub(crate) cpu_pressure: Arc<CpuPressure>,
+    /// Exposes writes in progress to the watchdog.
+    pub(crate) syncs: Arc<Syncs>,
+    pub(crate) metrics: Arc<EngineMetrics>,
+    pub(crate) bugs: Bugs,
     /// Whether the last record had more than one entry.
-    pub(super) is_shared: bool,
+    pub(crate) last_was_batch: bool,
 }
 
-/// What waits for a record: the writes of each loop in it, and the messages that depend on them.
+/// The tokens, per event loop, and the messages to release once a record is durable.
 #[derive(Default)]
-struct Waiting {
+struct Completions {
     done: Vec<Vec<(GroupId, PersistToken)>>,
     send: Vec<(NodeId, Envelope)>,
 }
@@ -129,33 +126,33 @@ fn record_end(bytes: impl Iterator<Item = u64>) -> usize {
 }
 
 /// Removes the leading writes that make one record; `None` if there are none.
-fn next_record(writes: &mut Vec<Write>) -> Option<Vec<Write>> {
-    let rest = writes.split_off(record_end(writes.iter().map(Write::entry_bytes)));
+fn next_record(writes: &mut Vec<GroupWrite>) -> Option<Vec<GroupWrite>> {
+    let rest = writes.split_off(record_end(writes.iter().map(GroupWrite::entry_bytes)));
     let record = std::mem::replace(writes, rest);
     (!record.is_empty()).then_some(record)
 }
 
-impl Write {
+impl GroupWrite {
     fn entry_bytes(&self) -> u64 {
         self.persist.entries.iter().map(Entry::bytes).sum()
     }
 }
 
 impl LogWriter {
-    /// Writes until it is closed.
+    /// Runs until closed.
     ///
     /// # Errors
-    /// A failed write or barrier; the caller ends the process, nothing is retried.
-    pub(super) fn run(mut self) -> Result<(), StorageError> {
+    /// Returns the first failed write or sync, which is fatal and never retried.
+    pub(crate) fn run(mut self) -> Result<(), StorageError> {
         let mut inputs = Vec::new();
         let mut writes = Vec::new();
         loop {
             let timeout = if self.log.is_behind() { BEHIND_INTERVAL } else { MAINTAIN_INTERVAL };
             self.inbox.drain(&mut inputs, timeout);
-            if !inputs.is_empty() && self.is_shared {
-                // What other threads have for the log by then shares the barrier. A single client
-                // would only wait.
-                self.processors.give_way();
+            if !inputs.is_empty() && self.last_was_batch {
+                // Let other threads add writes to this sync. Skipped for a single client, which
+                // would only be delayed.
+                self.cpu_pressure.yield_now();
                 self.inbox.drain(&mut inputs, Duration::ZERO);
             }
             let mut close = false;
@@ -166,7 +163,7 @@ impl LogWriter {
                         self.log.purge(group, replica, through);
                     }
                     LogInput::Forget { group, replica, done } => {
-                        writes.retain(|write: &Write| {
+                        writes.retain(|write: &GroupWrite| {
                             write.replica != replica || write.group != group
                         });
                         self.log.forget(group, replica);
@@ -188,18 +185,19 @@ impl LogWriter {
         }
     }
 
-    /// Runs a step of the log, which may wait for the disk in any of its writes.
+    /// Runs a log operation under the watchdog, since any write may block.
     fn watched<T>(&mut self, step: impl FnOnce(&mut RecordLog) -> T) -> T {
         let log = &mut self.log;
         self.syncs.watched("write", Path::new("the log"), || step(log))
     }
 
-    fn write(&mut self, writes: Vec<Write>) -> Result<(), StorageError> {
+    fn write(&mut self, writes: Vec<GroupWrite>) -> Result<(), StorageError> {
         let started = Instant::now();
         let mut sections = Vec::with_capacity(writes.len() * 2);
-        let mut waiting = Waiting { done: vec![Vec::new(); self.loops.len()], send: Vec::new() };
+        let mut waiting =
+            Completions { done: vec![Vec::new(); self.loops.len()], send: Vec::new() };
         let (mut entries, mut bytes) = (0, 0);
-        for Write { group, replica, engine_loop, persist } in writes {
+        for GroupWrite { group, replica, event_loop, persist } in writes {
             let mut push = |kind| sections.push(Section { group, replica, kind });
             if let Some(position) = persist.reset {
                 push(SectionKind::Reset(position));
@@ -214,7 +212,7 @@ impl LogWriter {
                 bytes += persist.entries.iter().map(Entry::bytes).sum::<u64>();
                 push(SectionKind::Append(persist.entries));
             }
-            waiting.done[engine_loop].push((group, persist.token));
+            waiting.done[event_loop].push((group, persist.token));
             let messages = persist.send_after.into_iter();
             waiting.send.extend(messages.map(|envelope| (envelope.to.node, envelope)));
         }
@@ -228,19 +226,19 @@ impl LogWriter {
             self.metrics.fsync_seconds.observe_duration(started.elapsed());
             self.metrics.log_record_entries.observe(entries);
             self.metrics.log_record_bytes.observe(bytes);
-            self.is_shared = entries > 1;
+            self.last_was_batch = entries > 1;
         }
         self.release(waiting);
         Ok(())
     }
 
-    /// Sends and reports what waited for a record. Acknowledgements to other nodes first: a leader
-    /// there waits for them, while this node's loops are only notified of their own writes.
-    fn release(&self, Waiting { done, mut send }: Waiting) {
+    /// Releases a durable record's messages and tokens. Messages go first, because remote leaders
+    /// are waiting for them.
+    fn release(&self, Completions { done, mut send }: Completions) {
         self.outbox.send_all(&mut send);
-        for (turns, done) in self.loops.iter().zip(done) {
+        for (combiner, done) in self.loops.iter().zip(done) {
             if !done.is_empty() {
-                turns.finish(Input::Persisted(done));
+                combiner.complete_inline(Input::Persisted(done));
             }
         }
     }
@@ -255,7 +253,7 @@ mod tests {
     use quorate_storage::{DeltaBudget, LogBackend, RecoveredGroup, ShardHeader};
 
     use super::*;
-    use crate::replica::restore;
+    use crate::replica::restore::restore;
     use crate::testing::{GROUP, Peers, replica, sled, store};
 
     fn open(header: &ShardHeader, recovered: Option<RecoveredGroup>) -> Raft {
@@ -266,7 +264,7 @@ mod tests {
 
     /// The writes of a follower that was suspended and then finds more in its inbox than fits into
     /// a record: entries that the others have committed, and the heartbeat of the next leader.
-    fn backlog(raft: &mut Raft) -> Vec<Write> {
+    fn backlog(raft: &mut Raft) -> Vec<GroupWrite> {
         let mut deliver = |from: u64, term: u64, message| {
             let (from, to, term) = (replica(from), replica(1), Term(term));
             raft.step(Ticks(2), Envelope { group: GROUP, from, to, term, message });
@@ -285,8 +283,12 @@ mod tests {
         let mut writes = Vec::new();
         while raft.has_output() {
             let Output { persist, .. } = raft.take_output();
-            let write =
-                |persist| Write { group: GROUP, replica: replica(1).id, engine_loop: 0, persist };
+            let write = |persist| GroupWrite {
+                group: GROUP,
+                replica: replica(1).id,
+                event_loop: 0,
+                persist,
+            };
             writes.extend(persist.map(write));
         }
         writes
@@ -305,14 +307,14 @@ mod tests {
             let mut writer = LogWriter {
                 log: open_log().0,
                 inbox: Arc::new(Inbox::new(usize::MAX)),
-                loops: vec![Arc::new(Turns::of_none())],
+                loops: vec![Arc::new(Combiner::stopped())],
                 outbox: Arc::<Peers>::default(),
                 progress: Arc::default(),
-                processors: Arc::default(),
+                cpu_pressure: Arc::default(),
                 syncs: engine.syncs().clone(),
                 metrics: Arc::new(EngineMetrics::unregistered()),
                 bugs: Bugs::default(),
-                is_shared: false,
+                last_was_batch: false,
             };
             let mut writes = backlog(&mut open(header, None));
             for _ in 0..records {

@@ -7,7 +7,7 @@ quorate_metrics::metrics! {
         commit_seconds: latency,
         /// Time to apply one batch of committed entries.
         apply_seconds: latency,
-        /// Time of one barrier of the log.
+        /// Time of one sync of the log.
         fsync_seconds: latency,
         /// Time of one checkpoint of a shard.
         checkpoint_seconds: latency,

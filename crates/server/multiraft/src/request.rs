@@ -1,4 +1,4 @@
-//! Requests of handlers to an event loop, and the answers: proposals and linearizable reads.
+//! Proposals and read requests to an event loop, and their outcomes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,23 +17,22 @@ pub struct Proposal {
     pub group: GroupId,
     /// The encoded command.
     pub payload: Bytes,
-    /// The identity of a session's write. While the same write is in flight here, for example
-    /// because a client retries on a slow disk, it is not proposed again: it waits for that answer.
+    /// Identifies a session write. A retry of a write that is still in flight shares its outcome
+    /// instead of being proposed again.
     pub write: Option<WriteKey>,
-    /// The receiver of the answer. If it has given up, only the answer is lost, not the proposal.
+    /// Receives the outcome. Dropping the receiver does not cancel the proposal.
     pub answer: oneshot::Sender<Answer>,
-    /// Who decides whether it is proposed.
+    /// Lets the caller cancel the proposal while it is queued.
     pub claim: Claim,
 }
 
-/// Decides once whether a queued proposal is proposed or withdrawn: by the first of the event
-/// loop that takes it and the caller that gives it up. So a caller that could withdraw knows that
-/// nothing was proposed.
+/// Resolves the race between proposing and cancelling a queued proposal. A caller that claims the
+/// flag before the event loop does knows that nothing was proposed.
 #[derive(Clone, Debug, Default)]
 pub struct Claim(Arc<AtomicBool>);
 
 impl Claim {
-    /// Whether this call is the first, and so decides.
+    /// Claims the flag. Only the first call returns `true`.
     #[must_use]
     pub fn decides(&self) -> bool {
         !self.0.swap(true, Ordering::AcqRel)
@@ -43,7 +42,7 @@ impl Claim {
 /// The outcome of a proposal.
 #[derive(Clone, Debug)]
 pub enum Answer {
-    /// It committed and was applied here, at this position of the log.
+    /// The command was committed and applied locally.
     Applied {
         /// The entry that carried it.
         at: LogId,
@@ -52,18 +51,18 @@ pub enum Answer {
         /// The result of the state machine.
         answer: WriteAnswer,
     },
-    /// It was not proposed, and never will be.
+    /// The command was not proposed and never will be.
     Refused(RefusedProposal),
-    /// It was proposed, and a later leader committed without it: certainly not applied.
+    /// The command was proposed, but a later leader replaced it. It will never be applied.
     Lost,
-    /// It was proposed, and this replica cannot determine the outcome: a snapshot replaced its part
-    /// of the log, or the replica stopped.
+    /// The command was proposed, but its outcome is unknown because a snapshot replaced that part
+    /// of the log or the replica stopped.
     Unknown,
 }
 
-/// Answers all handlers that wait for one proposal; those that have given up are ignored.
-pub(super) fn answer_all(mut waiters: Vec<oneshot::Sender<Answer>>, answer: Answer) {
-    // Usually there is one, and the answer is not cloned.
+/// Sends a proposal's outcome to all its waiters, ignoring those that are gone.
+pub(crate) fn respond_all(mut waiters: Vec<oneshot::Sender<Answer>>, answer: Answer) {
+    // Avoid a clone in the usual case of one waiter.
     let last = waiters.pop();
     for waiter in waiters {
         let _ = waiter.send(answer.clone());
@@ -73,10 +72,10 @@ pub(super) fn answer_all(mut waiters: Vec<oneshot::Sender<Answer>>, answer: Answ
     }
 }
 
-/// Why a loop did not propose.
+/// Why a proposal was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusedProposal {
-    /// This replica does not lead; the node of the leader, if it is known here.
+    /// This replica is not the leader. Holds the leader's node, if known.
     NotLeader(Option<NodeId>),
     /// Leadership is being transferred.
     Transferring,
@@ -84,7 +83,7 @@ pub enum RefusedProposal {
     LocalNotReady,
     /// Too many proposed bytes are not yet committed.
     Full,
-    /// The command is larger than an entry may be.
+    /// The command exceeds the maximum entry size.
     TooLarge,
     /// This node holds no replica of the group.
     NoReplica,
@@ -95,18 +94,18 @@ pub enum RefusedProposal {
 pub struct ReadRequest {
     /// The group.
     pub group: GroupId,
-    /// Whether a lease of the leader is enough, which rests on clocks.
+    /// Whether a lease read, which assumes bounded clock drift, is acceptable.
     pub by_lease: bool,
-    /// The receiver of the grant.
+    /// Receives the outcome.
     pub grant: oneshot::Sender<ReadGrant>,
 }
 
 /// The outcome of a ReadIndex round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadGrant {
-    /// A replica that has applied this index may answer.
+    /// The read may be served once this index is applied.
     Ready(Index),
-    /// No index was confirmed: no leader, or leadership changed. Ask again.
+    /// There is no leader, or leadership changed. Retry the read.
     Dropped,
     /// This node holds no replica of the group.
     NoReplica,

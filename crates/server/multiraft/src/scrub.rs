@@ -1,9 +1,9 @@
-//! Scrubs: comparing the rows of each tree with its header.
+//! Scrubbing: verifies each replica's rows against its header.
 //!
-//! After a stop that may have lost what the kernel held (not clean, and the machine has rebooted
-//! since) a replica is scrubbed before it applies, serves reads or sends snapshots; it votes and
-//! appends meanwhile. After a mere kill, and once a day for each replica, the same scrub runs in
-//! the background, paced. After a mismatch that replica stops serving, and the others continue.
+//! After an unclean shutdown and a reboot, the page cache may have been lost, so a replica is
+//! scrubbed before it applies, serves reads or sends snapshots. It still votes and appends. After a
+//! process kill, and once a day, a throttled scrub runs in the background. A mismatch stops only
+//! that replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use quorate_storage::{NodeRecords, StorageError};
 use tracing::{info, warn};
 
 use crate::error::ScrubError;
-use crate::quarantine::guarded;
+use crate::panic_guard::guarded;
 use crate::{Engine, Shard};
 
-/// The node record of the last run: in which boot of the machine it was, and how it ended.
+/// The node record that holds the last run's boot id, or marks a clean shutdown.
 const RECORD: &str = "last-run";
-/// The largest rate at which a background scrub reads.
+/// The read rate limit of a background scrub.
 const PACE_BYTES_PER_SECOND: u64 = 16 << 20;
 /// The time between two background scrubs of one replica.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -30,11 +30,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// How the node's last run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LastRun {
-    /// There was none, or it was stopped in order.
+    /// It shut down cleanly, or this is the first run.
     Clean,
     /// The process was killed; the kernel kept running and lost nothing.
     Killed,
-    /// The machine may have gone down too, and lost what the kernel held.
+    /// The machine may have crashed and lost unsynced writes.
     MayHaveLost,
 }
 
@@ -57,7 +57,7 @@ impl LastRun {
 pub fn begin_run(records: &NodeRecords) -> Result<LastRun, StorageError> {
     let this_boot = boot_id();
     let before = records.get(RECORD)?;
-    let last = judge(before.as_deref(), this_boot.as_deref());
+    let last = classify_last_run(before.as_deref(), this_boot.as_deref());
     records.put(RECORD, format!("running {}", this_boot.unwrap_or_default()).as_bytes())?;
     Ok(last)
 }
@@ -68,18 +68,18 @@ pub fn begin_run(records: &NodeRecords) -> Result<LastRun, StorageError> {
 /// A failed read of the record.
 pub fn last_run(records: &NodeRecords) -> Result<Option<LastRun>, StorageError> {
     let before = records.get(RECORD)?;
-    Ok(before.map(|record| judge(Some(&record), boot_id().as_deref())))
+    Ok(before.map(|record| classify_last_run(Some(&record), boot_id().as_deref())))
 }
 
-/// Records that this run was stopped in order. Nothing is written to the storage after this.
+/// Records a clean shutdown. This must be the last write to the storage.
 ///
 /// # Errors
-/// A failed write.
+/// Fails if the write fails.
 pub fn end_run(records: &NodeRecords) -> Result<(), StorageError> {
     records.put(RECORD, b"clean")
 }
 
-fn judge(before: Option<&[u8]>, this_boot: Option<&str>) -> LastRun {
+fn classify_last_run(before: Option<&[u8]>, this_boot: Option<&str>) -> LastRun {
     match (before, this_boot) {
         (None | Some(b"clean"), _) => LastRun::Clean,
         (Some(record), Some(boot)) if record == format!("running {boot}").as_bytes() => {
@@ -89,8 +89,7 @@ fn judge(before: Option<&[u8]>, this_boot: Option<&str>) -> LastRun {
     }
 }
 
-/// Scrubs replicas that wait for it, one after the other, at the speed of the disk. Returns whether
-/// all are sound.
+/// Runs the startup scrub of each replica in turn, unthrottled. Returns whether all passed.
 pub fn scrub_before_service(engine: &Engine, shards: &[Arc<Shard>]) -> bool {
     let mut all_sound = true;
     for shard in shards {
@@ -111,50 +110,48 @@ fn scrub(engine: &Engine, shard: &Shard, pace: impl FnMut(u64)) -> Result<(), Sc
     }
 }
 
-/// The time of each replica's next scrub, since the start of the node.
+/// The time of each replica's next scrub, relative to startup.
 ///
-/// The first times are spread over one period, from a phase that each start draws at random: a node
-/// that is restarted more often than that still scrubs all of its replicas in time, and never all
-/// at the same time.
-struct Schedule {
-    /// The position in its period at which this start begins, in `0.0..1.0`.
+/// Scrubs are spread over the period from a random phase, so they never all run at once, and a node
+/// that restarts often still reaches every replica eventually.
+struct ScrubSchedule {
+    /// This run's offset into the period, in `0.0..1.0`.
     phase: f64,
     due: BTreeMap<GroupId, Duration>,
 }
 
-impl Schedule {
-    fn new(phase: f64) -> Schedule {
-        Schedule { phase, due: BTreeMap::new() }
+impl ScrubSchedule {
+    fn new(phase: f64) -> ScrubSchedule {
+        ScrubSchedule { phase, due: BTreeMap::new() }
     }
 
     /// Schedules exactly `groups`; new ones are due within a period from `now`, or immediately if
     /// `soon`.
-    fn follow(&mut self, groups: impl Iterator<Item = GroupId>, now: Duration, soon: bool) {
+    fn set_groups(&mut self, groups: impl Iterator<Item = GroupId>, now: Duration, soon: bool) {
         let groups: BTreeSet<GroupId> = groups.collect();
         self.due.retain(|group, _| groups.contains(group));
         for group in groups {
             let first =
-                if soon { Duration::ZERO } else { SCRUB_INTERVAL.mul_f64(self.place(group)) };
+                if soon { Duration::ZERO } else { SCRUB_INTERVAL.mul_f64(self.slot(group)) };
             self.due.entry(group).or_insert(now + first);
         }
     }
 
     /// The position of a group in the period. Multiples of the golden ratio are evenly distributed
     /// however many there are.
-    fn place(&self, group: GroupId) -> f64 {
+    fn slot(&self, group: GroupId) -> f64 {
         (self.phase + group.0 as f64 * 0.618_033_988_749_895).fract()
     }
 
-    /// The group that is due, the longest overdue first; it is due again at its position in the
-    /// next period.
+    /// Takes the most overdue group and reschedules it for its next slot.
     fn take(&mut self, now: Duration) -> Option<GroupId> {
         let (group, due) = self.due.iter().min_by_key(|(_, due)| **due)?;
         let (group, due) = (*group, *due);
         if due > now {
             return None;
         }
-        let place = SCRUB_INTERVAL.mul_f64(self.place(group));
-        let mut next = place;
+        let slot = SCRUB_INTERVAL.mul_f64(self.slot(group));
+        let mut next = slot;
         while next <= now {
             next += SCRUB_INTERVAL;
         }
@@ -167,14 +164,14 @@ impl Schedule {
 /// its position in every period.
 pub async fn keep(engine: Arc<Engine>, last: LastRun) {
     let started = Instant::now();
-    let mut schedule = Schedule::new(rand::random());
+    let mut schedule = ScrubSchedule::new(rand::random());
     let mut soon = last != LastRun::Clean;
     loop {
         let shards = engine.shards().all();
-        schedule.follow(shards.keys().copied(), started.elapsed(), soon);
+        schedule.set_groups(shards.keys().copied(), started.elapsed(), soon);
         soon &= shards.is_empty();
         let due = schedule.take(started.elapsed()).and_then(|group| shards.get(&group).cloned());
-        // Replicas that have ended are deleted only when nothing holds them.
+        // A removed replica cannot be deleted while its handle is held.
         drop(shards);
         let Some(shard) = due else {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -196,7 +193,7 @@ pub async fn keep(engine: Arc<Engine>, last: LastRun) {
     }
 }
 
-/// Paces a scrub: it is not urgent, and other threads read from the same disk.
+/// Throttles a background scrub, to leave disk bandwidth for requests.
 fn sleep_for(bytes: u64) {
     std::thread::sleep(Duration::from_micros(bytes * 1_000_000 / PACE_BYTES_PER_SECOND));
 }
@@ -209,19 +206,19 @@ mod tests {
 
     #[test]
     fn the_record_says_how_the_last_run_ended() {
-        assert_eq!(judge(None, Some("a")), LastRun::Clean, "the first start");
-        assert_eq!(judge(Some(b"clean"), Some("a")), LastRun::Clean);
-        assert_eq!(judge(Some(b"running a"), Some("a")), LastRun::Killed);
-        assert_eq!(judge(Some(b"running a"), Some("b")), LastRun::MayHaveLost);
+        assert_eq!(classify_last_run(None, Some("a")), LastRun::Clean, "the first start");
+        assert_eq!(classify_last_run(Some(b"clean"), Some("a")), LastRun::Clean);
+        assert_eq!(classify_last_run(Some(b"running a"), Some("a")), LastRun::Killed);
+        assert_eq!(classify_last_run(Some(b"running a"), Some("b")), LastRun::MayHaveLost);
         assert_eq!(
-            judge(Some(b"running a"), None),
+            classify_last_run(Some(b"running a"), None),
             LastRun::MayHaveLost,
             "the system reports no boot"
         );
-        assert_eq!(judge(Some(b"running "), None), LastRun::MayHaveLost);
+        assert_eq!(classify_last_run(Some(b"running "), None), LastRun::MayHaveLost);
     }
 
-    /// The text of the record is forever: an older run has written it.
+    /// The record's format is fixed, because older releases write it too.
     #[test]
     fn the_record_of_the_last_run_is_fixed() {
         let dir = tempfile::tempdir().unwrap();
@@ -237,11 +234,11 @@ mod tests {
 
     /// Hours at which each group is scrubbed, in a run of `run` hours.
     fn hours(phase: f64, groups: u64, run: u64) -> BTreeMap<GroupId, Vec<u64>> {
-        let mut schedule = Schedule::new(phase);
+        let mut schedule = ScrubSchedule::new(phase);
         let mut scrubbed: BTreeMap<GroupId, Vec<u64>> = BTreeMap::new();
         for hour in 0..=run {
             let now = Duration::from_secs(hour * 3600);
-            schedule.follow((0..groups).map(GroupId), now, false);
+            schedule.set_groups((0..groups).map(GroupId), now, false);
             while let Some(group) = schedule.take(now) {
                 scrubbed.entry(group).or_default().push(hour);
             }
@@ -272,13 +269,13 @@ mod tests {
 
     #[test]
     fn after_a_kill_all_are_due_immediately_and_then_each_at_its_time() {
-        let mut schedule = Schedule::new(0.5);
-        schedule.follow((0..8).map(GroupId), Duration::ZERO, true);
+        let mut schedule = ScrubSchedule::new(0.5);
+        schedule.set_groups((0..8).map(GroupId), Duration::ZERO, true);
         let due_now = std::iter::from_fn(|| schedule.take(Duration::ZERO)).count();
         assert_eq!(due_now, 8);
         let later = schedule.due.values().collect::<BTreeSet<_>>();
         assert_eq!(later.len(), 8, "they are spread from then on");
-        schedule.follow([GroupId(9)].into_iter(), Duration::ZERO, false);
+        schedule.set_groups([GroupId(9)].into_iter(), Duration::ZERO, false);
         assert_eq!(schedule.due.len(), 1, "removed groups are dropped");
     }
 }

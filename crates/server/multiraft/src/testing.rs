@@ -1,4 +1,4 @@
-//! Test support: a node with an engine on its own disk, and peers that agree with it.
+//! Test support: an engine in a temporary directory, with fake peers that accept every request.
 
 #![allow(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 
@@ -6,8 +6,6 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use crate::fatal::FatalHook;
-use crate::limits::Limits;
 use parking_lot::Mutex;
 use quorate_raft::{
     AppendResult, Config, Envelope, GroupId, Index, LogId, Membership, Message, NodeId, Replica,
@@ -20,10 +18,12 @@ use quorate_storage::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Answer, Claim, Engine, Outbox, Parts, Proposal, Shard};
-use crate::map_cell::MapCell;
+use crate::apply::map_cell::MapCell;
+use crate::engine::watchdog::BARRIER_MAX;
+use crate::fatal::FatalHook;
+use crate::limits::Limits;
 use crate::metrics::EngineMetrics;
-use crate::watchdog::BARRIER_MAX;
+use crate::{Answer, Claim, Engine, Outbox, Parts, Proposal, Shard};
 
 /// The group of a test that needs only one.
 pub const GROUP: GroupId = GroupId(1);
@@ -32,7 +32,7 @@ pub const GROUP: GroupId = GroupId(1);
 pub const TEST_LIMITS: Limits =
     Limits { log_node: 32 << 20, log_group: 16 << 20, request_queue: 8 << 20 };
 
-/// The replica of a group on a node: both have the same number.
+/// Returns the replica whose id and node id are both `number`.
 #[must_use]
 pub fn replica(number: u64) -> Replica {
     Replica { id: ReplicaId(number), node: NodeId(number) }
@@ -44,7 +44,7 @@ pub fn sled(dir: &Path) -> Database {
     Database::open(&dir.join("sled"), DatabaseOptions::default()).unwrap()
 }
 
-/// The new state of node 1's replica, one of `voters`.
+/// Creates the store for node 1's replica in a group of `voters`.
 pub fn store(
     sled: &Database,
     budget: &Arc<DeltaBudget>,
@@ -61,7 +61,7 @@ pub fn store(
     ShardStore::create(sled, init, budget.clone()).unwrap()
 }
 
-/// The reply of a peer that agrees with everything, and whose wall clock shows `clock`.
+/// Returns a positive response from a peer whose wall clock reads `clock`.
 #[must_use]
 pub fn agree(envelope: Envelope, clock: u64) -> Option<Envelope> {
     let Envelope { group, from, to, term, message } = envelope;
@@ -85,14 +85,14 @@ pub fn agree(envelope: Envelope, clock: u64) -> Option<Envelope> {
     Some(Envelope { group, from: to, to: from, term, message })
 }
 
-/// Peers that answer immediately.
+/// Fake peers that respond immediately.
 #[derive(Default)]
 pub struct Peers {
     engine: OnceLock<Weak<Engine>>,
     got: Mutex<Vec<Envelope>>,
-    /// Which messages are not kept there.
+    /// Selects the messages to leave out of `got`.
     unrecorded: OnceLock<fn(&Message) -> bool>,
-    /// A replica that reports this end of its log in its replies to heartbeats.
+    /// Overrides the last entry that a replica reports in heartbeat responses.
     ends: Mutex<Option<(ReplicaId, LogId)>>,
     /// A group whose messages get no answer.
     silent: Mutex<Option<GroupId>>,
@@ -147,14 +147,14 @@ impl Node {
         Self::with_options(limits, delta_bytes, DatabaseOptions::default())
     }
 
-    /// The same over a database with these options.
+    /// Like [`Self::with`], with custom database options.
     #[must_use]
     pub fn with_options(limits: Limits, delta_bytes: u64, options: DatabaseOptions) -> Node {
         let fatal = FatalHook(|error| panic!("the storage failed: {error}"));
         Self::with_parts(limits, delta_bytes, options, LogBackend::Sled, (fatal, BARRIER_MAX))
     }
 
-    /// The same with this log, and with this end where a barrier takes longer than that.
+    /// Like [`Self::with_options`], with a custom log backend, fatal hook and sync timeout.
     pub fn with_parts(
         limits: Limits,
         delta_bytes: u64,
@@ -191,13 +191,13 @@ impl Node {
         self.dir.path()
     }
 
-    /// The checkpoint of a replica, to be sent.
+    /// Pins a replica's checkpoint as a snapshot.
     pub fn pin_snapshot(&self, group: GroupId) -> SnapshotSource {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(self.engine.pin_snapshot(group)).unwrap()
     }
 
-    /// Adds a replica, one of `voters`, which waits for a scrub or not.
+    /// Adds a replica of a group of `voters`, optionally awaiting a scrub.
     pub fn add(
         &self,
         group: GroupId,
@@ -246,7 +246,7 @@ impl Node {
         *self.peers.silent.lock() = Some(group);
     }
 
-    /// Keeps no record of matching messages, which would take memory. Once for a node.
+    /// Stops recording matching messages, to save memory. May be called only once.
     pub fn do_not_record(&self, unwanted: fn(&Message) -> bool) {
         self.peers.unrecorded.set(unwanted).unwrap();
     }
@@ -267,10 +267,10 @@ impl Node {
     }
 }
 
-/// Limits under which a write of 200 KiB is worth a checkpoint.
+/// Limits under which a 200 KiB write triggers a checkpoint.
 pub const SMALL: Limits = Limits { log_group: 64 << 10, ..TEST_LIMITS };
 
-/// A node on which a write of 200 KiB is worth a checkpoint.
+/// Starts a node on which a 200 KiB write triggers a checkpoint.
 #[must_use]
 pub fn small() -> Node {
     Node::with(SMALL, 256 << 10)
@@ -304,8 +304,7 @@ pub fn damage(node: &Node, group: GroupId) {
     }
 }
 
-/// Waits until `done`; after 60 s, which is ten times what a busy machine needs, it panics with
-/// `what`.
+/// Polls until `done`. Panics with `what` after 60 s, ten times what a busy machine needs.
 pub fn wait(what: &str, done: impl Fn() -> bool) {
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(60) {

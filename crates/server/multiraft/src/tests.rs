@@ -1,4 +1,4 @@
-//! Tests of the threads behind the loops: replicas that cannot apply, damage, and a full disk.
+//! Engine tests: replicas that cannot apply, corruption and a full disk.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -359,7 +359,7 @@ fn writes_wait_for_those_before_them_where_processors_are_short_and_not_for_ever
     written(stuck);
     node.silence(stuck);
     // As if each thread that gives way were away for a second.
-    (0..100).for_each(|_| node.engine.processors.observe(1_000_000));
+    (0..100).for_each(|_| node.engine.cpu_pressure.observe(1_000_000));
     // The delay counts from this write, however late the next one is proposed.
     let began = Instant::now();
     let stays = write(stuck);
@@ -389,7 +389,7 @@ fn of_three_voters_one_gets_a_batch_later_where_processors_are_short() {
     };
     // On a busy machine this thread may be away for longer than anything is held.
     wait("a batch leaves for one follower alone", || {
-        (0..100).for_each(|_| node.engine.processors.observe(1_000_000));
+        (0..100).for_each(|_| node.engine.cpu_pressure.observe(1_000_000));
         let index = shard.reader.applied().next();
         let at_first = runtime.block_on(async {
             // The proposals of one task share a turn.

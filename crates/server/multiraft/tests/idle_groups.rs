@@ -1,4 +1,4 @@
-//! What an idle group costs. Alone in this file, because it measures the memory of its process.
+//! Measures the cost of an idle group. It is a separate binary because it measures process memory.
 
 use quorate_multiraft::testing::{Node, store};
 use quorate_raft::{GroupId, Message};

@@ -1,125 +1,124 @@
-//! The queue in front of a thread: bounded in bytes for inputs that may be refused, never refusing
-//! inputs that must arrive.
+//! A byte-bounded input queue with three admission priorities.
 
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use quorate_raft::Taken;
+use quorate_raft::QuotaUsage;
 use tokio::sync::Notify;
 
-/// The size of an input in its queue.
-pub(crate) trait Weigh {
+/// An item with a size that counts towards a queue's limit.
+pub(crate) trait Weighted {
     /// The size in bytes, including a fixed part for the input itself.
     fn weight(&self) -> usize;
 }
 
-/// A queue with many senders and one receiver that drains it whole.
+/// A multi-producer FIFO queue whose consumer drains it in batches.
 ///
-/// Three kinds of input share the order of arrival.
-/// - *Offers* (requests of clients) are refused once the queue holds three quarters of its bound in
-///   bytes; large ones once it holds three quarters of that, so that small ones still pass.
-/// - *Urgent offers* (messages of peers) are refused once it holds all of its bound: however many
-///   clients there are, they do not keep heartbeats and votes out.
-/// - *Completions* (a disk write that is done, entries that are applied) are never refused: the
-///   outstanding tokens bound their number, so a ring of full queues cannot deadlock.
+/// - *Offers* (client requests) may fill three quarters of the limit. Large ones may fill three
+///   quarters of that, leaving capacity for small ones.
+/// - *Urgent offers* (peer messages) may fill all of it, so that clients cannot crowd out
+///   heartbeats and votes.
+/// - *Completions* (finished writes and applies) are always accepted, so that a cycle of full
+///   queues cannot deadlock. The outstanding work bounds their number.
 #[derive(Debug)]
 pub(crate) struct Inbox<T> {
     bound: usize,
     queue: Mutex<Queue<T>>,
     filled: Condvar,
-    /// Notified when a queue without room for offers was drained.
+    /// Notified when a full queue is drained.
     drained: Notify,
-    /// Whether an input wakes the receiver by itself.
-    has_receiver: bool,
+    /// Whether pushing an input wakes the consumer.
+    wakes_on_push: bool,
 }
 
 #[derive(Debug)]
 struct Queue<T> {
     items: Vec<T>,
-    taken: Taken,
+    usage: QuotaUsage,
     closed: bool,
     receiver_waits: bool,
 }
 
 /// Why an offer was refused. The caller gets the input back.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Refused<T> {
+pub(crate) enum OfferError<T> {
     /// The queue has reached its bound.
     Full(T),
-    /// The receiver is ending.
+    /// The queue is closed.
     Closed(T),
 }
 
 impl<T> Queue<T> {
     fn bytes(&self) -> usize {
-        self.taken.all as usize
+        self.usage.all as usize
     }
 }
 
-impl<T: Weigh> Inbox<T> {
-    /// A queue of `bound` bytes, completions not counted: it refuses once it holds that much, so
-    /// the last input may exceed the bound.
+impl<T: Weighted> Inbox<T> {
+    /// Creates a queue with a soft limit of `bound` bytes, which the last input admitted and any
+    /// completions may exceed.
     #[must_use]
     pub fn new(bound: usize) -> Self {
         let queue = Queue {
             items: Vec::new(),
-            taken: Taken::default(),
+            usage: QuotaUsage::default(),
             closed: false,
             receiver_waits: false,
         };
         let (queue, filled, drained) = (Mutex::new(queue), Condvar::new(), Notify::new());
-        Self { bound, queue, filled, drained, has_receiver: true }
+        Self { bound, queue, filled, drained, wakes_on_push: true }
     }
 
-    /// The same for senders that see to their inputs themselves: what waits is [woken](Self::wake).
+    /// Like [`Self::new`], but only [`Self::wake`] wakes the consumer. For producers that usually
+    /// process their own inputs.
     #[must_use]
-    pub fn without_receiver(bound: usize) -> Self {
-        Self { has_receiver: false, ..Self::new(bound) }
+    pub fn with_manual_wake(bound: usize) -> Self {
+        Self { wakes_on_push: false, ..Self::new(bound) }
     }
 
-    /// The number of bytes from which on offers are refused.
+    /// The limit for non-urgent offers.
     fn offer_bound(&self) -> usize {
         self.bound - self.bound / 4
     }
 
-    /// Queues an input unless the queue has no room for offers or is closed.
+    /// Queues a client request.
     ///
     /// # Errors
-    /// The input, with the reason of the refusal.
-    pub fn offer(&self, item: T) -> Result<(), Refused<T>> {
+    /// Returns the input if the queue is closed or has reached the limit for offers.
+    pub fn offer(&self, item: T) -> Result<(), OfferError<T>> {
         self.push_below(self.offer_bound(), item)
     }
 
-    /// Queues an input unless the queue is full to its bound or closed.
+    /// Queues a peer message.
     ///
     /// # Errors
-    /// The input, with the reason of the refusal.
-    pub fn offer_urgent(&self, item: T) -> Result<(), Refused<T>> {
+    /// Returns the input if the queue is closed or full.
+    pub fn offer_urgent(&self, item: T) -> Result<(), OfferError<T>> {
         self.push_below(self.bound, item)
     }
 
-    fn push_below(&self, bound: usize, item: T) -> Result<(), Refused<T>> {
+    fn push_below(&self, bound: usize, item: T) -> Result<(), OfferError<T>> {
         let weight = item.weight();
         let mut queue = self.queue.lock();
         if queue.closed {
-            return Err(Refused::Closed(item));
+            return Err(OfferError::Closed(item));
         }
-        if !queue.taken.has_room(weight as u64, bound as u64) {
-            return Err(Refused::Full(item));
+        if !queue.usage.has_room(weight as u64, bound as u64) {
+            return Err(OfferError::Full(item));
         }
         self.push(&mut queue, item, weight);
         Ok(())
     }
 
-    /// Whether an offer would be accepted. A closed queue accepts none and still counts as having
-    /// room, because waiting for it is pointless.
+    /// Whether the queue has capacity for offers. Also true once it is closed, so that producers
+    /// stop waiting.
     #[must_use]
     pub fn has_room(&self) -> bool {
         let queue = self.queue.lock();
         queue.closed || queue.bytes() < self.offer_bound()
     }
 
-    /// Waits until the queue [has room](Self::has_room).
+    /// Waits until [`Self::has_room`].
     pub async fn room(&self) {
         loop {
             // Created before the check, so that a drain between the two is not missed.
@@ -131,12 +130,12 @@ impl<T: Weigh> Inbox<T> {
         }
     }
 
-    /// Queues a completion, whatever the queue holds. Once the receiver has ended it is dropped.
+    /// Queues a completion regardless of the limit. It is dropped if the queue is closed.
     pub fn complete(&self, item: T) {
         self.complete_all([item]);
     }
 
-    /// Queues completions together.
+    /// Queues several completions under one lock.
     pub fn complete_all(&self, items: impl IntoIterator<Item = T>) {
         let mut queue = self.queue.lock();
         for item in items {
@@ -149,36 +148,36 @@ impl<T: Weigh> Inbox<T> {
 
     fn push(&self, queue: &mut Queue<T>, item: T, weight: usize) {
         queue.items.push(item);
-        queue.taken = queue.taken.with(weight as u64);
-        if self.has_receiver {
+        queue.usage = queue.usage.with(weight as u64);
+        if self.wakes_on_push {
             self.notify(queue);
         }
     }
 
     fn notify(&self, queue: &mut Queue<T>) {
         if queue.receiver_waits {
-            // One wake-up for each time the receiver slept, however many inputs follow.
+            // Notify only once per wait.
             queue.receiver_waits = false;
             self.filled.notify_one();
         }
     }
 
-    /// Wakes the thread that [waits](Self::wait), to look for inputs and at its patience.
+    /// Wakes the thread in [`Self::wait`] to recheck the queue and its timeout.
     pub fn wake(&self) {
         self.notify(&mut self.queue.lock());
     }
 
-    /// Waits until there is an input, until the queue is closed, or as long as `patience` says,
-    /// which is asked again at each wake-up.
-    pub fn wait(&self, patience: impl Fn() -> Duration) {
+    /// Blocks until there is an input, the queue is closed, or `timeout` returns zero. `timeout` is
+    /// called again after each wake-up.
+    pub fn wait(&self, timeout: impl Fn() -> Duration) {
         let mut queue = self.queue.lock();
         while queue.items.is_empty() && !queue.closed {
-            let patience = patience();
-            if patience.is_zero() {
+            let timeout = timeout();
+            if timeout.is_zero() {
                 break;
             }
             queue.receiver_waits = true;
-            self.filled.wait_for(&mut queue, patience);
+            self.filled.wait_for(&mut queue, timeout);
         }
         queue.receiver_waits = false;
     }
@@ -189,20 +188,20 @@ impl<T: Weigh> Inbox<T> {
         self.queue.lock().items.is_empty()
     }
 
-    /// Takes all that is queued into `into`, waiting at most `patience` for the first input.
-    pub fn drain(&self, into: &mut Vec<T>, patience: Duration) {
+    /// Moves all queued inputs to `into`, waiting up to `timeout` for the first.
+    pub fn drain(&self, into: &mut Vec<T>, timeout: Duration) {
         let mut queue = self.queue.lock();
-        if queue.items.is_empty() && !queue.closed && !patience.is_zero() {
+        if queue.items.is_empty() && !queue.closed && !timeout.is_zero() {
             queue.receiver_waits = true;
             self.filled.wait_while_for(
                 &mut queue,
                 |queue| queue.items.is_empty() && !queue.closed,
-                patience,
+                timeout,
             );
             queue.receiver_waits = false;
         }
         let was_full = queue.bytes() >= self.offer_bound();
-        queue.taken = Taken::default();
+        queue.usage = QuotaUsage::default();
         if into.is_empty() {
             std::mem::swap(into, &mut queue.items);
         } else {
@@ -238,7 +237,7 @@ mod tests {
     #[derive(Debug, PartialEq, Eq)]
     struct Item(usize);
 
-    impl Weigh for Item {
+    impl Weighted for Item {
         fn weight(&self) -> usize {
             self.0
         }
@@ -248,9 +247,9 @@ mod tests {
     fn offers_are_refused_when_full_and_completions_are_not() {
         let inbox = Inbox::new(12);
         assert_eq!(inbox.offer(Item(9)), Ok(()));
-        assert_eq!(inbox.offer(Item(1)), Err(Refused::Full(Item(1))));
+        assert_eq!(inbox.offer(Item(1)), Err(OfferError::Full(Item(1))));
         assert_eq!(inbox.offer_urgent(Item(3)), Ok(()), "the last quarter is for what is urgent");
-        assert_eq!(inbox.offer_urgent(Item(1)), Err(Refused::Full(Item(1))));
+        assert_eq!(inbox.offer_urgent(Item(1)), Err(OfferError::Full(Item(1))));
         inbox.complete(Item(2));
         assert_eq!(inbox.bytes(), 14);
         let mut drained = Vec::new();
@@ -258,7 +257,7 @@ mod tests {
         assert_eq!(drained, [Item(9), Item(3), Item(2)]);
         assert_eq!(inbox.offer(Item(1)), Ok(()), "a drained queue has room again");
         inbox.close();
-        assert_eq!(inbox.offer(Item(1)), Err(Refused::Closed(Item(1))));
+        assert_eq!(inbox.offer(Item(1)), Err(OfferError::Closed(Item(1))));
         drained.clear();
         inbox.drain(&mut drained, Duration::from_secs(60));
         assert_eq!(drained, [Item(1)], "what was queued before the end is still there");
@@ -268,12 +267,12 @@ mod tests {
     fn large_offers_leave_room_for_small_ones() {
         let large = SMALL_BYTES as usize + 1;
         let inbox = Inbox::new(16 * large);
-        let taken = (0..100).take_while(|_| inbox.offer(Item(large)).is_ok()).count();
-        assert_eq!(taken, 9, "of the 12 in the part for offers");
+        let usage = (0..100).take_while(|_| inbox.offer(Item(large)).is_ok()).count();
+        assert_eq!(usage, 9, "of the 12 in the part for offers");
         assert_eq!(inbox.offer(Item(1)), Ok(()));
         inbox.complete(Item(20 * large));
         assert_eq!(inbox.offer(Item(1)), Ok(()), "small ones have not had their part");
-        assert!(matches!(inbox.offer(Item(large)), Err(Refused::Full(_))));
+        assert!(matches!(inbox.offer(Item(large)), Err(OfferError::Full(_))));
     }
 
     #[tokio::test]
@@ -313,13 +312,13 @@ mod tests {
 
     #[test]
     fn what_waits_without_a_receiver_is_woken_alone_and_asks_how_long_to_wait() {
-        let inbox = Arc::new(Inbox::<Item>::without_receiver(100));
-        let patience = Arc::new(parking_lot::Mutex::new(Duration::from_secs(60)));
+        let inbox = Arc::new(Inbox::<Item>::with_manual_wake(100));
+        let timeout = Arc::new(parking_lot::Mutex::new(Duration::from_secs(60)));
         let waiting = std::thread::spawn({
-            let (inbox, patience) = (inbox.clone(), patience.clone());
-            move || inbox.wait(|| *patience.lock())
+            let (inbox, timeout) = (inbox.clone(), timeout.clone());
+            move || inbox.wait(|| *timeout.lock())
         });
-        *patience.lock() = Duration::ZERO;
+        *timeout.lock() = Duration::ZERO;
         while !waiting.is_finished() {
             inbox.wake();
             std::thread::yield_now();

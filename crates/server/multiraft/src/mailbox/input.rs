@@ -1,4 +1,4 @@
-//! Inputs of an event loop: requests, and notifications of what has happened.
+//! The requests and notifications that an event loop handles.
 
 use quorate_raft::{
     Envelope, GroupId, Index, Message, NodeId, PersistToken, ReplicaId, ReplicationSession,
@@ -6,14 +6,14 @@ use quorate_raft::{
 };
 use tokio::sync::oneshot;
 
-use super::group::Group;
-use super::inbox::Weigh;
-use super::request::{Proposal, ReadRequest};
-use super::reshape::{Reshape, Reshaped};
+use crate::mailbox::inbox::Weighted;
+use crate::replica::change_replicas::{Reshape, Reshaped};
+use crate::replica::group::Group;
+use crate::request::{Proposal, ReadRequest};
 
-/// An input of a loop.
+/// An input to an event loop.
 #[derive(Debug)]
-pub(super) enum Input {
+pub(crate) enum Input {
     Messages(Vec<Envelope>),
     Propose(Proposal),
     Read(ReadRequest),
@@ -26,7 +26,7 @@ pub(super) enum Input {
         to: ReplicaId,
         session: ReplicationSession,
         last: Index,
-        /// Gets whether the follower still needs it.
+        /// Receives whether the follower still needs the snapshot.
         needed: oneshot::Sender<bool>,
     },
     SnapshotSent {
@@ -50,7 +50,7 @@ pub(super) enum Input {
     Campaign(GroupId),
     Reshape(GroupId, Box<Reshape>, oneshot::Sender<Reshaped>),
     Add(Box<Group>),
-    /// The sender is dropped once no report of a write can follow.
+    /// The sender is dropped after the replica's last write completion.
     Remove(GroupId, oneshot::Sender<()>),
     Status(oneshot::Sender<Vec<(GroupId, Status)>>),
     Stop,
@@ -59,7 +59,7 @@ pub(super) enum Input {
 /// The fixed part of an input's weight: about its size in memory.
 const INPUT_BYTES: usize = 128;
 
-impl Weigh for Input {
+impl Weighted for Input {
     fn weight(&self) -> usize {
         let variable = match self {
             Input::Propose(proposal) => proposal.payload.len(),
@@ -70,7 +70,7 @@ impl Weigh for Input {
     }
 }
 
-pub(super) fn envelope_bytes(envelope: &Envelope) -> usize {
+pub(crate) fn envelope_bytes(envelope: &Envelope) -> usize {
     let entries = match &envelope.message {
         Message::Append { entries, .. } => {
             entries.iter().map(|entry| entry.payload.len() + INPUT_BYTES).sum()

@@ -1,4 +1,4 @@
-//! Creation of replicas: their initial state, and making it durable.
+//! Creates new, empty replicas.
 
 use std::sync::Arc;
 
@@ -27,11 +27,11 @@ pub fn replica_init(
     })
 }
 
-/// Creates replicas durably and adds them to the engine. The preferred leader starts an election
+/// Creates replicas durably and adds them to the engine. The preferred leader campaigns
 /// immediately, so that a new shard does not wait for an election timeout.
 ///
 /// # Errors
-/// A failed write; the caller ends the process.
+/// Returns a write failure, which the caller must treat as fatal.
 pub fn create_replicas(
     sled: &Database,
     budget: &Arc<DeltaBudget>,

@@ -1,4 +1,4 @@
-//! Shard handles: the rest of the node's view of each replica, shared by all threads.
+//! Thread-safe handles through which the rest of the node observes each replica.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,8 +13,8 @@ use quorate_storage::{HashRange, ShardReader};
 use tokio::sync::{oneshot, watch};
 use tracing::error;
 
-use super::gate::Gate;
 use crate::clock::{Clock, TICK};
+use crate::replica::applied_index::AppliedIndexWaiter;
 
 /// The leadership of a group, as this replica knows it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,15 +23,14 @@ pub struct Leadership {
     pub term: Term,
     /// The node of the leader of that term; `None` while this replica knows of none.
     pub leader: Option<NodeId>,
-    /// True if this replica leads and accepts commands: from the commit of its term's first entry
-    /// on, a round trip after its election.
+    /// Whether this replica is the leader and accepts proposals, which it does once the first entry
+    /// of its term commits.
     pub is_leader: bool,
-    /// True if this replica has no vote, not yet or no longer: calls go to the others.
+    /// Whether this replica is neither a voter nor the leader, so requests should go elsewhere.
     pub is_outside: bool,
 }
 
-/// Figures that the loops and apply threads publish. Each was exact at some recent time, not all at
-/// the same time.
+/// Statistics of a replica. Each is updated independently, so they are not a consistent snapshot.
 #[derive(Debug, Default)]
 pub struct ShardStats {
     /// Bytes of the log in memory.
@@ -42,13 +41,13 @@ pub struct ShardStats {
     pub delta_bytes: AtomicU64,
     /// Sessions in the shard's state.
     pub sessions: AtomicU64,
-    /// Bytes that have arrived of the last snapshot.
+    /// Bytes received of the latest snapshot.
     pub received_bytes: AtomicU64,
-    /// Bytes that the children of its split or merge have got.
+    /// Bytes copied to the children of a split or merge.
     pub copied_bytes: AtomicU64,
-    /// The first of those children, while they lack only the newest writes; else 0.
+    /// The first child's id once the copy lacks only the latest writes; otherwise 0.
     pub copied_for: AtomicU64,
-    /// Reads that it was asked for.
+    /// Read requests received.
     pub reads: AtomicU64,
 }
 
@@ -59,43 +58,43 @@ pub struct Shard {
     pub group: GroupId,
     /// The replica, with this node.
     pub replica: Replica,
-    /// The range that the shard owns, by its own state.
+    /// The range that the shard owns, according to its own state.
     pub range: HashRange,
     /// The epoch of that range.
     pub epoch: u64,
-    /// Reads of applied state.
+    /// Reads the applied state.
     pub reader: ShardReader,
-    /// The gate at which readers wait for an index.
-    pub gate: Gate,
-    /// Figures for status, metrics and the checkpointer.
+    /// Lets readers wait for an applied index.
+    pub gate: AppliedIndexWaiter,
+    /// Statistics for status, metrics and the checkpointer.
     pub stats: ShardStats,
     leadership: watch::Sender<Leadership>,
     members: Mutex<Membership>,
     reads_from: AtomicU64,
     seal: OnceLock<Seal>,
-    /// The beginning of the leaderless time; `None` while a leader is known.
+    /// When the leader was lost; `None` while one is known.
     leaderless_since: Mutex<Option<Instant>>,
     /// The newest (clock reading, index) such that a state which has applied the index is no older
     /// than the reading. It stays true under later leaders.
     freshness: Mutex<Option<(Ticks, Index)>>,
     /// Why this replica cannot serve; set once.
     damaged: OnceLock<String>,
-    /// The state is being compared with its header, and is not read until that is done.
+    /// Set during the startup scrub, when the state must not be read.
     scrubbing: AtomicBool,
-    /// Those that wait for a checkpoint which has not begun.
+    /// Callers waiting for the next checkpoint.
     awaits_checkpoint: Mutex<Vec<oneshot::Sender<()>>>,
 }
 
 impl Shard {
     /// A handle of a replica that has just been opened.
-    pub(super) fn new(
+    pub(crate) fn new(
         group: GroupId,
         replica: Replica,
         range: HashRange,
         epoch: u64,
         reader: ShardReader,
     ) -> Self {
-        let gate = Gate::new(reader.applied());
+        let gate = AppliedIndexWaiter::new(reader.applied());
         let leadership = watch::Sender::new(Leadership::default());
         Self {
             group,
@@ -123,13 +122,13 @@ impl Shard {
         *self.leadership.borrow()
     }
 
-    /// A receiver that wakes with each change of leadership.
+    /// Subscribes to leadership changes.
     #[must_use]
     pub fn watch_leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.subscribe()
     }
 
-    pub(super) fn set_leadership(&self, now: Leadership) {
+    pub(crate) fn set_leadership(&self, now: Leadership) {
         self.leadership.send_if_modified(|held| {
             let changed = *held != now;
             if changed {
@@ -143,43 +142,44 @@ impl Shard {
         });
     }
 
-    /// The members in force at this replica; none before a new one has heard of them.
+    /// The current membership; empty until a new replica learns it.
     #[must_use]
     pub fn members(&self) -> Membership {
         self.members.lock().clone()
     }
 
-    /// The index that it must have applied before it answers any read. A new replica gets its vote
-    /// when it holds the log, and may by then have applied less than an earlier one on this node.
+    /// The index that must be applied before serving any read. A new replica is promoted once it
+    /// has the log, when it may still have applied less than its predecessor on this node.
     #[must_use]
     pub fn reads_from(&self) -> Index {
         Index(self.reads_from.load(Ordering::Acquire))
     }
 
-    pub(super) fn set_reads_from(&self, index: Index) {
+    pub(crate) fn set_reads_from(&self, index: Index) {
         self.reads_from.store(index.0, Ordering::Release);
     }
 
-    /// The entry that has ended this shard, from before the gate opens for it. Its keys are then
-    /// written elsewhere, so the state here may be of any age.
+    /// The seal that closed this shard, set before readers can observe its index. Later writes go
+    /// to the children, so a sealed shard may be arbitrarily stale.
     #[must_use]
     pub fn seal(&self) -> Option<Seal> {
         self.seal.get().copied()
     }
 
-    pub(super) fn set_seal(&self, seal: Option<Seal>) {
+    pub(crate) fn set_seal(&self, seal: Option<Seal>) {
         if let Some(seal) = seal {
             self.seal.get_or_init(|| seal);
         }
     }
 
-    /// What a read may claim that has seen `index`: those after the seal belong to the children.
+    /// Clamps the index that a read reports to the seal, since later indexes belong to the
+    /// children.
     #[must_use]
     pub fn claim(&self, index: Index) -> Index {
         self.seal().map_or(index, |seal| seal.at.index.min(index))
     }
 
-    pub(super) fn set_members(&self, members: &Membership) {
+    pub(crate) fn set_members(&self, members: &Membership) {
         self.members.lock().clone_from(members);
     }
 
@@ -189,16 +189,16 @@ impl Shard {
         self.leaderless_since.lock().map(|since| since.elapsed())
     }
 
-    pub(super) fn set_freshness(&self, known: (Ticks, Index)) {
+    pub(crate) fn set_freshness(&self, known: (Ticks, Index)) {
         *self.freshness.lock() = Some(known);
     }
 
-    /// How old a state that has applied the returned index is at most; `None` until a quorum has
-    /// confirmed something since the start of this node.
+    /// Returns the maximum staleness of a state that has applied the returned index, or `None`
+    /// until a quorum has confirmed one since startup.
     #[must_use]
     pub fn age(&self) -> Option<(Duration, Index)> {
         let (since, index) = (*self.freshness.lock())?;
-        // Two readings differ by up to one tick less than the times between which they were taken.
+        // Round up, because both readings are truncated to whole ticks.
         let ticks = Clock.now().since(since).0.saturating_add(1);
         Some((TICK.saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX)), index))
     }
@@ -216,7 +216,7 @@ impl Shard {
         self.damaged.get().is_some()
     }
 
-    pub(super) fn set_scrubbing(&self, scrubbing: bool) {
+    pub(crate) fn set_scrubbing(&self, scrubbing: bool) {
         self.scrubbing.store(scrubbing, Ordering::Release);
     }
 
@@ -226,7 +226,7 @@ impl Shard {
         self.scrubbing.load(Ordering::Acquire)
     }
 
-    /// Whether reads may be answered from this replica's state.
+    /// Whether reads may be served from this replica's state.
     #[must_use]
     pub fn serves(&self) -> bool {
         !self.is_damaged() && !self.is_scrubbing()
@@ -251,20 +251,20 @@ impl Shard {
         self.stats.log_bytes.load(Ordering::Relaxed)
     }
 
-    /// Has a checkpoint of all that is applied written, also if none is due, and waits until it is
-    /// written or given up. That is never if the replica or the engine ends first.
+    /// Requests a checkpoint of all applied entries and waits until it completes or fails. Never
+    /// returns if the replica or the engine stops first.
     pub async fn checkpoint(&self) {
         let (waiter, ended) = oneshot::channel();
         self.awaits_checkpoint.lock().push(waiter);
         let _ = ended.await;
     }
 
-    pub(super) fn is_checkpoint_awaited(&self) -> bool {
+    pub(crate) fn is_checkpoint_awaited(&self) -> bool {
         !self.awaits_checkpoint.lock().is_empty()
     }
 
-    /// Those that wait for the checkpoint that begins now; to be dropped at its end.
-    pub(super) fn take_checkpoint_waiters(&self) -> Vec<oneshot::Sender<()>> {
+    /// Takes the waiters for a checkpoint that is starting. Dropping them signals its end.
+    pub(crate) fn take_checkpoint_waiters(&self) -> Vec<oneshot::Sender<()>> {
         std::mem::take(&mut self.awaits_checkpoint.lock())
     }
 }
@@ -288,7 +288,7 @@ impl Shards {
         self.by_group.load_full()
     }
 
-    pub(super) fn remove(&self, group: GroupId) {
+    pub(crate) fn remove(&self, group: GroupId) {
         self.by_group.rcu(|held| {
             let mut next = BTreeMap::clone(held);
             next.remove(&group);
@@ -296,7 +296,7 @@ impl Shards {
         });
     }
 
-    pub(super) fn insert(&self, shard: &Arc<Shard>) {
+    pub(crate) fn insert(&self, shard: &Arc<Shard>) {
         self.by_group.rcu(|held| {
             let mut next = BTreeMap::clone(held);
             next.insert(shard.group, shard.clone());

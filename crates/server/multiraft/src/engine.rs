@@ -1,11 +1,13 @@
-//! The handle of the engine: start, stop, and the requests that other threads make.
+//! [`Engine`], which starts and stops the threads and accepts requests for them.
+
+pub(crate) mod create;
+pub(crate) mod watchdog;
 
 use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::limits::Limits;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -21,43 +23,43 @@ use quorate_storage::{
 use tokio::sync::{mpsc, oneshot};
 use tracing::info;
 
-use super::Outbox;
-use super::apply_pool::{
+use crate::Outbox;
+use crate::apply::checkpointer::{CheckpointControl, Checkpointer};
+use crate::apply::map_cell::MapCell;
+use crate::apply::pool::{
     Applier, ApplyInput, ApplyPool, ApplyThread, load_machine, load_shard_machine,
 };
-use super::checkpointer::{CheckpointControl, Checkpointer};
-use super::event_loop::{EventLoop, Outputs, State};
-use super::group::Group;
-use super::inbox::{Inbox, Refused};
-use super::input::Input;
-use super::log_writer::{LogInput, LogProgress, LogWriter};
-use super::processors::Processors;
-use super::replica::{OpenReplicaError, restore};
-use super::request::{Proposal, ReadGrant, ReadRequest};
-use super::reshape::{Reshape, Reshaped};
-use super::shard::{Shard, Shards};
-use super::snapshots::{SnapshotOrder, Staged};
-use super::turns::Turns;
-
+use crate::batching::cpu_pressure::CpuPressure;
 use crate::clock::Clock;
+use crate::engine::watchdog::Watchdog;
 use crate::error::{InstallError, ScrubError};
+use crate::event_loop::{EventLoop, LoopState, Outputs};
 use crate::fatal::FatalHook;
-use crate::map_cell::MapCell;
+use crate::limits::Limits;
+use crate::log_writer::{LogInput, LogProgress, LogWriter};
+use crate::mailbox::combiner::Combiner;
+use crate::mailbox::inbox::{Inbox, OfferError};
+use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
-use crate::watchdog::Watchdog;
+use crate::replica::change_replicas::{Reshape, Reshaped};
+use crate::replica::group::Group;
+use crate::replica::restore::{OpenReplicaError, restore};
+use crate::replica::shard::{Shard, Shards};
+use crate::replica::snapshots::{SnapshotOrder, StagedSnapshots};
+use crate::request::{Proposal, ReadGrant, ReadRequest};
 
-/// The parts from which the engine is started.
+/// The settings and dependencies of an [`Engine`].
 pub struct Parts {
     /// This node.
     pub node: NodeId,
-    /// Seeds the randomised election timeouts together with the group: incarnation and boot
-    /// counter.
+    /// Seeds the election timeouts, together with the group id. Derived from the node's incarnation
+    /// and boot counter.
     pub seed: u64,
     /// The Raft settings of every group.
     pub raft: RaftConfig,
     /// The memory that the engine may use.
     pub limits: Limits,
-    /// The record log; the log writer owns it from here on.
+    /// The record log, which the log writer takes over.
     pub log: RecordLog,
     /// The memory that all deltas share.
     pub budget: Arc<DeltaBudget>,
@@ -69,31 +71,30 @@ pub struct Parts {
     pub snapshots: mpsc::Sender<SnapshotOrder>,
     /// The metrics of the engine.
     pub metrics: Arc<EngineMetrics>,
-    /// Ends the process after a failure of the storage.
+    /// Called on a fatal storage error.
     pub fatal: FatalHook,
-    /// How long a barrier may take before the disk counts as hung, which is such a failure:
-    /// [`crate::BARRIER_MAX`], but in tests.
+    /// How long a disk sync may take before it is a fatal error. [`crate::BARRIER_MAX`], except in
+    /// tests.
     pub barrier_max: Duration,
 }
 
-/// The handle of the engine; its methods may be called from any thread, and block only where they
-/// say so.
+/// A thread-safe handle to the multi-Raft engine. Methods do not block unless documented to.
 pub struct Engine {
     node: NodeId,
     seed: u64,
     raft: RaftConfig,
     clock: Clock,
-    loops: Vec<Arc<Turns>>,
+    loops: Vec<Arc<Combiner>>,
     log: Arc<Inbox<LogInput>>,
     progress: Arc<LogProgress>,
-    pub(super) processors: Arc<Processors>,
+    pub(crate) cpu_pressure: Arc<CpuPressure>,
     fatal: FatalHook,
     apply: Arc<ApplyPool>,
     checkpoints: Arc<CheckpointControl>,
     shards: Arc<Shards>,
-    staged: Arc<Staged>,
+    staged: Arc<StagedSnapshots>,
     threads: Mutex<Threads>,
-    /// Looks for as long as the engine is there, beyond [`Engine::stop`].
+    /// Runs until the engine is dropped, even after [`Engine::stop`].
     watchdog: Watchdog,
 }
 
@@ -106,10 +107,10 @@ struct Threads {
 }
 
 impl Engine {
-    /// Starts the threads. There are no replicas yet.
+    /// Starts an engine with no replicas.
     ///
     /// # Errors
-    /// The system did not start a thread.
+    /// Fails if a thread cannot be spawned.
     pub fn start(parts: Parts) -> io::Result<Arc<Engine>> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         // More loops would only take cores from the threads that the loops feed.
@@ -118,7 +119,7 @@ impl Engine {
         let queue_bytes = parts.limits.request_queue as usize / loop_count;
         let (log, apply) =
             (Arc::new(Inbox::new(usize::MAX)), Arc::new(ApplyPool::new(apply_count)));
-        let processors = Arc::<Processors>::default();
+        let cpu_pressure = Arc::<CpuPressure>::default();
         let liveness = Arc::new(Mutex::new(Liveness::new(&parts.raft, parts.seed)));
         let event_loop = |number| EventLoop {
             node: parts.node,
@@ -127,7 +128,7 @@ impl Engine {
             log_max: parts.limits.log_group,
             retained_max: parts.limits.log_node / 4 / loop_count as u64,
             outbox: parts.outbox.clone(),
-            processors: processors.clone(),
+            cpu_pressure: cpu_pressure.clone(),
             liveness: liveness.clone(),
             out: Outputs::new(
                 number,
@@ -135,10 +136,10 @@ impl Engine {
                 parts.snapshots.clone(),
                 parts.metrics.clone(),
             ),
-            state: State::default(),
+            state: LoopState::default(),
         };
         let loops = (0..loop_count).map(event_loop);
-        let loops = loops.map(|each| Arc::new(Turns::new(queue_bytes, Clock, each))).collect();
+        let loops = loops.map(|each| Arc::new(Combiner::new(queue_bytes, Clock, each))).collect();
         let progress = Arc::<LogProgress>::default();
         let syncs = parts.log.database().syncs().clone();
         let engine = Arc::new(Engine {
@@ -149,7 +150,7 @@ impl Engine {
             loops,
             log,
             progress,
-            processors,
+            cpu_pressure,
             fatal: parts.fatal,
             apply,
             checkpoints: Arc::default(),
@@ -166,8 +167,8 @@ impl Engine {
         let fatal = parts.fatal;
         let mut threads = self.threads.lock();
         let sled = parts.log.database().clone();
-        for (number, turns) in self.loops.iter().cloned().enumerate() {
-            threads.loops.push(spawn(&format!("engine-{number}"), move || turns.run())?);
+        for (number, combiner) in self.loops.iter().cloned().enumerate() {
+            threads.loops.push(spawn(&format!("engine-{number}"), move || combiner.run())?);
         }
         for (number, inbox) in self.apply.inboxes().enumerate() {
             let thread = ApplyThread {
@@ -182,7 +183,7 @@ impl Engine {
             };
             threads.apply.push(spawn(&format!("apply-{number}"), move || thread.run())?);
         }
-        // The log that a start has opened is durable.
+        // The recovered log is already durable.
         self.progress.set_durable(parts.log.last_sequence());
         let writer = LogWriter {
             log: parts.log,
@@ -190,11 +191,12 @@ impl Engine {
             loops: self.loops.clone(),
             outbox: parts.outbox,
             progress: self.progress.clone(),
-            processors: self.processors.clone(),
+            cpu_pressure: self.cpu_pressure.clone(),
             syncs: sled.syncs().clone(),
             metrics: parts.metrics.clone(),
+            #[allow(deprecated, reason = "selects the seeded bug")]
             bugs: parts.raft.bugs,
-            is_shared: false,
+            last_was_batch: false,
         };
         threads.log = Some(spawn("log-writer", move || {
             if let Err(error) = writer.run() {
@@ -212,17 +214,17 @@ impl Engine {
             metrics: parts.metrics,
             progress: self.progress.clone(),
             disk: sled.disk().clone(),
-            engine: sled,
+            database: sled,
         };
         threads.checkpointer = Some(spawn("checkpointer", move || checkpointer.run())?);
         Ok(())
     }
 
-    /// Adds a replica, given its state and its recovered part of the log. With `scrub` it votes and
-    /// appends, but applies and serves only after [`Engine::finish_scrub`].
+    /// Adds a replica from its state and recovered log. With `scrub`, it votes and appends but does
+    /// not apply or serve until [`Engine::finish_scrub`].
     ///
     /// # Errors
-    /// Log and state do not fit together, or do not decode.
+    /// Fails if the log and state are inconsistent or cannot be decoded.
     pub fn add(
         &self,
         store: ShardStore,
@@ -233,11 +235,11 @@ impl Engine {
         self.start_replica(store, machine, recovered, scrub)
     }
 
-    /// Adds the child of a split or a merge. Calls wait for it, so its session rows are not read
-    /// again.
+    /// Adds the child of a split or merge. Requests are blocked on it, so the session rows are
+    /// passed in rather than read again.
     ///
     /// # Errors
-    /// As [`Engine::add`].
+    /// See [`Engine::add`].
     pub fn add_child(
         &self,
         store: ShardStore,
@@ -269,44 +271,44 @@ impl Engine {
         let (range, epoch) = (header.range, header.shard_epoch);
         let shard = Arc::new(Shard::new(group, replica, range, epoch, store.reader()));
         shard.set_seal(machine.seal());
-        let engine_loop = self.engine_loop(group).clone();
+        let event_loop = self.event_loop(group).clone();
         let applier = Applier {
             shard: shard.clone(),
             store,
             machine,
-            engine_loop: engine_loop.clone(),
+            event_loop: event_loop.clone(),
             fatal: self.fatal,
             stopped: false,
             held: scrub.then(Vec::new),
         };
         shard.set_scrubbing(scrub);
         self.apply.push(group, ApplyInput::Add(Box::new(applier)));
-        engine_loop.complete(Input::Add(Box::new(Group::new(raft, shard.clone()))));
-        // Here and not in the loop: the next caller must find the replica, or it would create it
-        // again. Requests made from now on reach the loop after the replica itself.
+        event_loop.complete(Input::Add(Box::new(Group::new(raft, shard.clone()))));
+        // Register synchronously, or the next caller could create the replica again. Later requests
+        // are queued behind the `Add`.
         self.shards.insert(&shard);
         info!(shard = group.0, replica = replica.id.0, "replica: opened");
         Ok(shard)
     }
 
-    /// Ends a replica, whether it was added or only has a log, and frees that log. Its end must be
-    /// durable elsewhere. Blocks until no report of its writes can meet a successor.
+    /// Removes a replica, running or not, and frees its log. The removal must already be durable
+    /// elsewhere. Blocks until none of its write completions can reach a successor.
     pub fn remove(&self, group: GroupId, replica: ReplicaId) {
-        let (done, ended) = oneshot::channel();
+        let (done, removed) = oneshot::channel();
         if self.shards.get(group).is_some_and(|shard| shard.replica.id == replica) {
             self.shards.remove(group);
-            self.engine_loop(group).complete(Input::Remove(group, done));
+            self.event_loop(group).complete(Input::Remove(group, done));
         } else {
             self.log.complete(LogInput::Forget { group, replica, done });
         }
-        // The answer is that the sender is dropped.
-        let _ = ended.blocking_recv();
+        // Completion is signalled by dropping the sender.
+        let _ = removed.blocking_recv();
     }
 
     /// Takes the next step of a move, if this node leads its group.
     pub async fn reshape(&self, group: GroupId, order: Reshape) -> Reshaped {
         let (reply, stage) = oneshot::channel();
-        self.engine_loop(group).complete(Input::Reshape(group, Box::new(order), reply));
+        self.event_loop(group).complete(Input::Reshape(group, Box::new(order), reply));
         match stage.await.unwrap_or(Reshaped::Late) {
             // A later leader may have made the move after all.
             Reshaped::Undone if self.confirm_leader(group).await != Some(order.term) => {
@@ -316,8 +318,8 @@ impl Engine {
         }
     }
 
-    /// Waits until a quorum has confirmed that this node leads a group, and all that was committed
-    /// by then is applied. Returns the term; `None` if it does not lead.
+    /// Confirms this node's leadership with a quorum and waits for the read index to be applied.
+    /// Returns the term, or `None` if this node is not the leader.
     pub async fn confirm_leader(&self, group: GroupId) -> Option<Term> {
         let shard = self.shards.get(group)?;
         let before = Some(shard.leadership()).filter(|now| now.is_leader)?;
@@ -328,20 +330,19 @@ impl Engine {
         (shard.leadership() == before).then_some(before.term)
     }
 
-    fn engine_loop(&self, group: GroupId) -> &Arc<Turns> {
+    fn event_loop(&self, group: GroupId) -> &Arc<Combiner> {
         &self.loops[group.0 as usize % self.loops.len()]
     }
 
     /// Proposes a command.
     ///
     /// # Errors
-    /// The proposal, not queued because the loop's queue is full or closed.
+    /// Returns the proposal if the event loop's queue is full or closed.
     pub fn propose(&self, proposal: Proposal) -> Result<(), Box<Proposal>> {
-        let turns = self.engine_loop(proposal.group);
-        turns.offer_proposal(Input::Propose(proposal)).map_err(|refused| match refused {
-            Refused::Full(Input::Propose(proposal)) | Refused::Closed(Input::Propose(proposal)) => {
-                Box::new(proposal)
-            }
+        let combiner = self.event_loop(proposal.group);
+        combiner.offer_proposal(Input::Propose(proposal)).map_err(|refused| match refused {
+            OfferError::Full(Input::Propose(proposal))
+            | OfferError::Closed(Input::Propose(proposal)) => Box::new(proposal),
             _ => unreachable!("a refused input comes back as it was offered"),
         })
     }
@@ -349,11 +350,11 @@ impl Engine {
     /// Begins a linearizable read; false when the loop's queue is full or closed.
     #[must_use]
     pub fn read(&self, read: ReadRequest) -> bool {
-        self.engine_loop(read.group).offer_read(Input::Read(read)).is_ok()
+        self.event_loop(read.group).offer_read(Input::Read(read)).is_ok()
     }
 
-    /// Delivers messages of a peer. Messages that find the queue full are dropped, as on a network;
-    /// a caller that can wait awaits [`Engine::room`] first.
+    /// Delivers a peer's messages, dropping them if the queue is full. For backpressure, await
+    /// [`Engine::room`] first.
     pub fn deliver(&self, envelopes: Vec<Envelope>) {
         if self.loops.len() == 1 {
             let _ = self.loops[0].offer_urgent(Input::Messages(envelopes));
@@ -386,18 +387,18 @@ impl Engine {
 
     /// Reports that a bulk message was dropped before it was sent: the core probes again.
     pub fn bulk_dropped(&self, group: GroupId, to: ReplicaId) {
-        self.engine_loop(group).complete(Input::BulkDropped { group, to });
+        self.event_loop(group).complete(Input::BulkDropped { group, to });
     }
 
-    /// Reports that the process of a peer has ended: groups that it led elect immediately.
+    /// Reports that a peer's process has exited, so that the groups it led hold early elections.
     pub fn peer_refused(&self, node: NodeId) {
         for inbox in &self.loops {
             inbox.complete(Input::PeerRefused(node));
         }
     }
 
-    /// Reports that a snapshot that ends at `last` is about to be sent: the log after it is kept
-    /// for its receiver. Returns whether that still needs it; if not, it is not sent.
+    /// Reports that a snapshot ending at `last` is about to be sent, so that the log after it is
+    /// retained. Returns whether the follower still needs the snapshot.
     pub async fn snapshot_begins(
         &self,
         group: GroupId,
@@ -407,8 +408,8 @@ impl Engine {
     ) -> bool {
         let (needed, is_needed) = oneshot::channel();
         let input = Input::SnapshotBegins { group, to, session, last, needed };
-        self.engine_loop(group).complete(input);
-        // Without an answer the loop has ended, and the node with it.
+        self.event_loop(group).complete(input);
+        // No response means that the node is shutting down.
         is_needed.await.unwrap_or(false)
     }
 
@@ -420,17 +421,16 @@ impl Engine {
         session: ReplicationSession,
         ok: bool,
     ) {
-        self.engine_loop(group).complete(Input::SnapshotSent { group, to, session, ok });
+        self.event_loop(group).complete(Input::SnapshotSent { group, to, session, ok });
     }
 
     /// Reports that a snapshot was received in full: it waits in `staged` while the core decides.
     pub fn snapshot_received(&self, envelope: Envelope) {
         debug_assert!(matches!(envelope.message, Message::InstallSnapshot { .. }));
-        self.engine_loop(envelope.group).complete(Input::Messages(vec![envelope]));
+        self.event_loop(envelope.group).complete(Input::Messages(vec![envelope]));
     }
 
-    /// Ends the scrub for which a replica waited: if it is sound, it applies and serves from now
-    /// on.
+    /// Reports the result of a replica's startup scrub. On success, it starts applying and serving.
     pub fn finish_scrub(&self, group: GroupId, outcome: Result<(), ScrubError>) {
         self.apply.push(group, ApplyInput::Scrubbed { group, outcome });
     }
@@ -449,23 +449,23 @@ impl Engine {
 
     /// The received snapshots that wait for the core's decision.
     #[must_use]
-    pub fn staged(&self) -> &Arc<Staged> {
+    pub fn staged(&self) -> &Arc<StagedSnapshots> {
         &self.staged
     }
 
-    /// Makes a replica start an election now. Safe at any time: votes decide.
+    /// Makes a replica campaign immediately. This never affects safety.
     pub fn campaign(&self, group: GroupId) {
-        self.engine_loop(group).complete(Input::Campaign(group));
+        self.event_loop(group).complete(Input::Campaign(group));
     }
 
-    /// Starts a leadership transfer; the answer says whether it was started.
+    /// Starts a leadership transfer; the result says whether it was accepted.
     pub fn transfer(
         &self,
         group: GroupId,
         to: ReplicaId,
     ) -> oneshot::Receiver<Result<(), TransferError>> {
         let (done, started) = oneshot::channel();
-        self.engine_loop(group).complete(Input::Transfer { group, to, done });
+        self.event_loop(group).complete(Input::Transfer { group, to, done });
         started
     }
 
@@ -493,7 +493,7 @@ impl Engine {
         })
     }
 
-    /// Ends the process for a fatal storage error that a caller got.
+    /// Exits the process because of a fatal storage error.
     pub fn fail(&self, error: &StorageError) -> ! {
         self.fatal.end(error)
     }
@@ -510,8 +510,7 @@ impl Engine {
         &self.progress
     }
 
-    /// How long the write or sync of the data directory that takes longest has been under way, as
-    /// the watchdog counts it; 0 if none takes a quarter of a second.
+    /// Returns the age of the oldest disk write or sync in progress, or zero if it is below 250 ms.
     #[must_use]
     pub fn disk_busy_for(&self) -> Duration {
         self.watchdog.disk_busy_for()
@@ -521,8 +520,8 @@ impl Engine {
     #[must_use]
     pub fn idle_for(&self) -> Duration {
         let now = self.clock.now().0;
-        let behind = self.loops.iter().map(|turns| match turns.last() {
-            // No turn yet: the loop is being started.
+        let behind = self.loops.iter().map(|combiner| match combiner.last() {
+            // The loop has not run yet.
             0 => 0,
             last => now.saturating_sub(last),
         });
@@ -532,13 +531,14 @@ impl Engine {
     /// Bytes queued for the loops.
     #[must_use]
     pub fn queued_bytes(&self) -> u64 {
-        self.loops.iter().map(|turns| turns.queued_bytes() as u64).sum()
+        self.loops.iter().map(|combiner| combiner.queued_bytes() as u64).sum()
     }
 
-    /// Stops in order: checkpoints all shards, closes the log, ends all threads. Blocks until done.
+    /// Shuts down cleanly: checkpoints all shards, closes the log and joins all threads. Blocks
+    /// until done.
     pub fn stop(&self) {
         let mut threads = self.threads.lock();
-        // The checkpointer needs the apply threads and the loops, so it ends first.
+        // The checkpointer needs the apply threads and the loops, so it stops first.
         self.checkpoints.stop();
         join(threads.checkpointer.take());
         for inbox in &self.loops {
@@ -561,7 +561,7 @@ fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHand
 
 fn join(threads: impl IntoIterator<Item = JoinHandle<()>>) {
     for thread in threads {
-        // A panic in a thread has ended the process already.
+        // A panic in the thread would already have exited the process.
         let _ = thread.join();
     }
 }

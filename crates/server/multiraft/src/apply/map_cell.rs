@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use quorate_state_machine::Map;
 use tokio::sync::{Notify, watch};
 
-/// How many maps before the newest one are kept, to say what has changed since.
+/// The number of previous maps kept for computing differences.
 const EARLIER_MAX: usize = 8;
 
 /// The newest cluster map that this node knows. Readers never wait; a newer map wakes watchers.
@@ -56,25 +56,25 @@ impl MapCell {
         })
     }
 
-    /// The map of an epoch, if it is one of the last few before the newest.
+    /// Returns a recently replaced map by its epoch.
     #[must_use]
     pub fn earlier(&self, epoch: u64) -> Option<Arc<Map>> {
         self.earlier.lock().iter().find(|map| map.epoch() == epoch).cloned()
     }
 
-    /// Notes that a caller knows the map of this epoch; a newer one is worth asking for.
+    /// Reports an epoch seen in a request. A newer one wakes [`Self::newer_one`].
     pub fn heard_of(&self, epoch: u64) {
         if epoch > self.epoch() {
             self.newer.notify_one();
         }
     }
 
-    /// Waits until a caller knows a newer map than the one held.
+    /// Waits until a newer epoch is reported.
     pub async fn newer_one(&self) {
         self.newer.notified().await;
     }
 
-    /// A receiver that wakes with each newer map.
+    /// Subscribes to map updates.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Option<Arc<Map>>> {
         self.sender.subscribe()

@@ -1,5 +1,6 @@
-//! The wall clocks of the other nodes: recorded as heartbeats and their replies arrive, published
-//! once a second, and, with this node's own, the median that dates new sessions.
+//! Estimates of the peers' wall clocks, taken from heartbeats.
+//!
+//! The offsets are published once a second, and the median clock dates new sessions.
 
 use std::collections::BTreeMap;
 
@@ -9,42 +10,40 @@ use quorate_state_machine::median;
 
 use crate::clock::Moment;
 
-/// A node has an offset until it has reported nothing for this long.
+/// How long after a node's last report its offset is still published.
 const RECENT_MS: u64 = 10_000;
 
-/// The last report of a node counts in the median for this long: after an hour a clock is still
-/// known to a fraction of a second, and the median of few clocks is better with it.
+/// How long a report counts towards the median. After an hour it is still accurate to a fraction of
+/// a second, and a median of few clocks benefits from it.
 const KNOWN_MS: u64 = 3_600_000;
 
-/// The wall clocks of the other nodes.
+/// Tracks the wall clocks of other nodes.
 ///
-/// A report is the sender's clock at the time it made the message, and is recorded as its clock at
-/// the time of arrival: too low by the transit time, and never too high. So the largest reading of
-/// a second counts, that of the message with the shortest transit time. It is kept as an offset
-/// from the time since boot: so the other clock advances until the next report, and a change of
-/// this node's own wall clock does not move it.
+/// A report underestimates the sender's clock by its transit time, so the largest reading in each
+/// second is used. It is stored relative to the local time since boot, so the estimate advances
+/// between reports and ignores changes to the local wall clock.
 #[derive(Debug, Default)]
 pub struct ClockOffsets {
-    nodes: Mutex<BTreeMap<NodeId, Noted>>,
+    nodes: Mutex<BTreeMap<NodeId, PeerClock>>,
 }
 
 #[derive(Debug)]
-struct Noted {
-    /// Their wall clock less our time since boot, in milliseconds.
+struct PeerClock {
+    /// The peer's wall clock minus our time since boot, in milliseconds.
     from_boot_ms: i64,
-    /// When they last reported, in milliseconds since boot.
+    /// When the peer last reported, in milliseconds since boot.
     at_ms: u64,
     /// `from_boot_ms` was published, so the next report replaces it.
     published: bool,
 }
 
-impl Noted {
-    /// Their wall clock now, in Unix milliseconds.
+impl PeerClock {
+    /// The peer's estimated wall clock, in Unix milliseconds.
     fn wall_ms(&self, now: Moment) -> u64 {
         now.boot_ms.saturating_add_signed(self.from_boot_ms)
     }
 
-    /// Their wall clock less ours, in milliseconds.
+    /// The peer's wall clock minus ours, in milliseconds.
     fn ahead_ms(&self, now: Moment) -> i64 {
         difference(self.wall_ms(now), now.wall_ms)
     }
@@ -59,11 +58,10 @@ fn difference(a: u64, b: u64) -> i64 {
     a.checked_signed_diff(b).unwrap_or(if a > b { i64::MAX } else { i64::MIN })
 }
 
-/// The newest clock, in Unix milliseconds, that these messages of one node report.
+/// Returns the latest wall clock reported in one node's messages, in Unix milliseconds.
 ///
-/// Only heartbeats and their replies count: they leave immediately, while the reply to an append
-/// waits for the disk. Between nodes that share a group with its leader they arrive several times a
-/// second.
+/// Only heartbeats, pulses and their responses count, because append responses wait for the disk. A
+/// leader and its followers exchange several of them per second.
 #[must_use]
 pub fn reported(messages: &[Envelope]) -> Option<u64> {
     let clocks = messages.iter().map(|envelope| match &envelope.message {
@@ -73,54 +71,53 @@ pub fn reported(messages: &[Envelope]) -> Option<u64> {
         | Message::PulseReply { timing, .. } => timing.clock,
         _ => 0,
     });
-    // 0 = unknown.
+    // Zero means unknown.
     clocks.max().filter(|clock| *clock != 0)
 }
 
 impl ClockOffsets {
-    /// Records that a message of `node` reported the clock `theirs_ms`, in Unix milliseconds, and
-    /// arrived now.
+    /// Records a clock report from `node`, in Unix milliseconds, that arrived at `now`.
     pub fn note(&self, node: NodeId, theirs_ms: u64, now: Moment) {
         let from_boot_ms = difference(theirs_ms, now.boot_ms);
         let mut nodes = self.nodes.lock();
-        let noted = nodes.entry(node).or_insert(Noted {
+        let peer = nodes.entry(node).or_insert(PeerClock {
             from_boot_ms,
             at_ms: now.boot_ms,
             published: false,
         });
         let largest =
-            if noted.published { from_boot_ms } else { noted.from_boot_ms.max(from_boot_ms) };
-        *noted = Noted { from_boot_ms: largest, at_ms: now.boot_ms, published: false };
+            if peer.published { from_boot_ms } else { peer.from_boot_ms.max(from_boot_ms) };
+        *peer = PeerClock { from_boot_ms: largest, at_ms: now.boot_ms, published: false };
     }
 
-    /// The median of the wall clocks that this node knows, including its own, in Unix milliseconds:
-    /// the smaller of two, and its own if it knows no other. The leaders of shards bound the log
-    /// time by the same rule, so they accept a session dated by this median whatever any single
-    /// clock shows.
+    /// Returns the lower median of all known wall clocks, including the local one, in Unix
+    /// milliseconds. Leaders bound log time by the same rule, so they accept a session dated by it
+    /// even if one clock is wrong.
     pub fn median_ms(&self, now: Moment) -> u64 {
         let nodes = self.nodes.lock();
         let known = nodes.values().filter(|n| now.boot_ms.saturating_sub(n.at_ms) < KNOWN_MS);
-        let mut clocks: Vec<u64> = known.map(|noted| noted.wall_ms(now)).collect();
+        let mut clocks: Vec<u64> = known.map(|peer| peer.wall_ms(now)).collect();
         clocks.push(now.wall_ms);
         median(&mut clocks).unwrap_or(now.wall_ms)
     }
 
-    /// The wall clock less ours, in milliseconds, of each node that reported within the last 10 s.
+    /// Returns the offset from our clock, in milliseconds, of each node heard from in the last 10
+    /// s.
     pub fn recent_ms(&self, now: Moment) -> BTreeMap<NodeId, i64> {
         let nodes = self.nodes.lock();
-        let recent = nodes.iter().filter(|(_, noted)| noted.is_recent(now));
-        recent.map(|(node, noted)| (*node, noted.ahead_ms(now))).collect()
+        let recent = nodes.iter().filter(|(_, peer)| peer.is_recent(now));
+        recent.map(|(node, peer)| (*node, peer.ahead_ms(now))).collect()
     }
 
-    /// The offsets to publish now, in seconds: one for each node that reported within the last 10
-    /// s, and `None` for each that no longer does.
+    /// Returns each node's offset in seconds, or `None` if it has not reported for 10 s, and starts
+    /// a new sampling period.
     pub fn publish(&self, now: Moment) -> Vec<(NodeId, Option<f64>)> {
         let mut all = Vec::new();
-        self.nodes.lock().retain(|node, noted| {
-            let seconds = noted.ahead_ms(now) as f64 / 1000.0;
-            noted.published = true;
-            all.push((*node, noted.is_recent(now).then_some(seconds)));
-            now.boot_ms.saturating_sub(noted.at_ms) < KNOWN_MS
+        self.nodes.lock().retain(|node, peer| {
+            let seconds = peer.ahead_ms(now) as f64 / 1000.0;
+            peer.published = true;
+            all.push((*node, peer.is_recent(now).then_some(seconds)));
+            now.boot_ms.saturating_sub(peer.at_ms) < KNOWN_MS
         });
         all
     }

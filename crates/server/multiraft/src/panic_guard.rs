@@ -1,10 +1,8 @@
-//! Quarantine: the guarded sections in which a panic does not end the process.
+//! Guarded sections, in which a panic becomes an error instead of exiting the process.
 //!
-//! Some sections handle bytes that may be damaged, and their work can be discarded as a whole:
-//! opening the storage, from the database to the last replica, and the apply, the checkpoint and
-//! the scrub of one shard. A panic inside [`guarded`] is an error of its section; the node's panic
-//! hook asks [`is_guarded`] and ends the process for every other panic. Calls of the storage engine
-//! turn their panics into errors themselves.
+//! They wrap work that reads possibly corrupt data and can be discarded as a whole: opening the
+//! storage, and applying, checkpointing or scrubbing one shard. The node's panic hook exits unless
+//! [`is_guarded`]. The storage crate catches panics in database calls itself.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -35,17 +33,16 @@ thread_local! {
 /// The number of [`guarded_open`] sections in progress in the process.
 static OPENING: AtomicUsize = AtomicUsize::new(0);
 
-/// The name prefix of the storage engine's threads: while it is being opened, a panic of theirs is
-/// a failure to open it.
+/// The name prefix of the database's threads. While it is being opened, their panics count as a
+/// failure to open it.
 const ENGINE_THREADS: &str = "sled";
 
-/// Runs `f`; a panic in it, on this thread, is returned instead of ending the process.
+/// Runs `f` and catches a panic on this thread.
 ///
-/// The caller must discard everything that `f` could have left half changed: that makes the
-/// assertion of unwind safety correct.
+/// For unwind safety, the caller must then discard everything that `f` may have partly modified.
 ///
 /// # Errors
-/// The panic.
+/// Returns the panic.
 pub fn guarded<T>(f: impl FnOnce() -> T) -> Result<T, Panicked> {
     GUARDED.set(GUARDED.get() + 1);
     let result = catch_unwind(AssertUnwindSafe(f));
@@ -53,11 +50,11 @@ pub fn guarded<T>(f: impl FnOnce() -> T) -> Result<T, Panicked> {
     result.map_err(|payload| Panicked { message: payload_text(payload.as_ref()).to_owned() })
 }
 
-/// [`guarded`] for the opening of the storage: a panic on a thread that the storage engine starts
-/// meanwhile does not end the process either.
+/// Like [`guarded`], for opening the storage. Panics on the database's own threads are also
+/// non-fatal in the meantime.
 ///
 /// # Errors
-/// A panic on this thread.
+/// Returns a panic on this thread.
 pub fn guarded_open<T>(f: impl FnOnce() -> T) -> Result<T, Panicked> {
     OPENING.fetch_add(1, Ordering::SeqCst);
     let result = guarded(f);

@@ -1,5 +1,4 @@
-//! A Raft group as its loop drives it: the core, and the handlers that wait for proposals and
-//! reads.
+//! The event loop's state for one Raft group: the core and its pending proposals and reads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,81 +8,78 @@ use std::time::Instant;
 use bytes::Bytes;
 use quorate_bugs::Bug;
 use quorate_raft::{
-    Entry, Envelope, Event, GroupId, Index, LogId, ProposeError, Raft, ReadError, ReadId,
-    ReadOutcome, ReplicationSession, Resting, RoleKind, Term, Ticks, TransferEnd,
+    Entry, Envelope, Event, GroupId, Index, LogId, ProposeError, Quiesced, Raft, ReadError, ReadId,
+    ReadOutcome, ReplicationSession, RoleKind, Term, Ticks, TransferEnd,
 };
 use quorate_state_machine::WriteKey;
 use quorate_state_machine::{LogTime, next_stamp};
 use tokio::sync::oneshot;
 use tracing::{debug, error, info, warn};
 
-use super::request::{Answer, Proposal, ReadGrant, RefusedProposal, answer_all};
-use super::shard::{Leadership, Shard};
 use crate::clock::TICK;
 use crate::metrics::EngineMetrics;
+use crate::replica::shard::{Leadership, Shard};
+use crate::request::{Answer, Proposal, ReadGrant, RefusedProposal, respond_all};
 
-/// A committed entry with the handlers that wait for it; mostly one or none.
+/// A committed entry and its waiting proposers, usually at most one.
 #[derive(Debug)]
-pub(super) struct Committed {
-    pub(super) entry: Entry,
-    pub(super) answers: Vec<oneshot::Sender<Answer>>,
+pub(crate) struct CommittedEntry {
+    pub(crate) entry: Entry,
+    pub(crate) answers: Vec<oneshot::Sender<Answer>>,
 }
 
 /// The handlers that wait for a proposal.
 #[derive(Debug)]
-struct Waiting {
+struct PendingProposal {
     answers: Vec<oneshot::Sender<Answer>>,
     proposed: Instant,
-    /// The identity of the write, and its command.
+    /// The id of the write, and its command.
     write: Option<(WriteKey, Bytes)>,
 }
 
 /// A group and its waiters.
 #[derive(Debug)]
-pub(super) struct Group {
-    pub(super) raft: Raft,
-    pub(super) shard: Arc<Shard>,
-    /// When the loop calls `advance`, as entered in its index of deadlines. It may be early.
-    pub(super) deadline: Ticks,
+pub(crate) struct Group {
+    pub(crate) raft: Raft,
+    pub(crate) shard: Arc<Shard>,
+    /// The group's key in the loop's timer set. It may precede the core's actual deadline.
+    pub(crate) deadline: Ticks,
     /// True while the group is in the loop's list of groups to collect output from.
     touched: bool,
-    /// Handlers whose proposals are in the log, by the position of the entry. If that is cut off,
-    /// the position stays here until a commit decides whether the proposal is lost.
-    waiting: BTreeMap<(Index, Term), Waiting>,
+    /// Pending proposals by log position. A truncated one stays until a commit decides its outcome.
+    waiting: BTreeMap<(Index, Term), PendingProposal>,
     /// The highest term of an entry that was committed here.
     committed_term: Term,
-    /// The positions at which the writes of sessions wait.
+    /// The log position of each pending session write.
     writes: BTreeMap<WriteKey, (Index, Term)>,
-    /// Reads that arrived in this iteration: they share one round. Those for which a lease is
-    /// enough may need none.
+    /// Reads that arrived in this iteration. They share one round, which lease reads may skip.
     new_reads: Vec<oneshot::Sender<ReadGrant>>,
     new_lease_reads: Vec<oneshot::Sender<ReadGrant>>,
     reads: BTreeMap<ReadId, Vec<oneshot::Sender<ReadGrant>>>,
     next_read: u64,
-    /// What was last published: whether it takes commands, the size of the log, and the age of the
-    /// state.
+    /// The last published readiness for proposals, log size and freshness.
     leads: bool,
     log_bytes: u64,
     freshness: Option<(Ticks, Index)>,
-    /// The epoch of the newest map by which its members were changed.
-    pub(super) map_epoch: u64,
-    /// Set while the group rests.
-    pub(super) resting: Option<Resting>,
+    /// The newest map epoch that has driven a membership change.
+    pub(crate) map_epoch: u64,
+    /// Set while the group is quiesced.
+    pub(crate) quiesced: Option<Quiesced>,
     /// A received snapshot that was announced to the core in this iteration.
-    pub(super) announced: Option<ReplicationSession>,
+    pub(crate) announced: Option<ReplicationSession>,
     /// The newest entry that any follower has acknowledged, and in which term.
-    pub(super) acknowledged: (Term, Index),
-    /// The log says once that the term has jumped, and once that none is left.
-    said_jump: bool,
-    said_last: bool,
+    pub(crate) acknowledged: (Term, Index),
+    /// Ensure that a term jump and term exhaustion are each logged once.
+    logged_term_jump: bool,
+    logged_last_term: bool,
 }
 
-/// A step of the term that elections do not explain: they would need a century. A peer that knows
-/// the cluster's secret was wrong, or has forged it.
+/// A term increase that would take a century of elections, and so indicates a faulty or malicious
+/// peer that knows the cluster secret.
 const TERM_JUMP: u64 = 1 << 32;
 
 impl Group {
-    pub(super) fn new(raft: Raft, shard: Arc<Shard>) -> Self {
+    pub(crate) fn new(raft: Raft, shard: Arc<Shard>) -> Self {
         let deadline = raft.next_deadline();
         let mut group = Self {
             raft,
@@ -101,58 +97,59 @@ impl Group {
             log_bytes: 0,
             freshness: None,
             map_epoch: 0,
-            resting: None,
+            quiesced: None,
             announced: None,
             acknowledged: Default::default(),
-            said_jump: false,
-            said_last: false,
+            logged_term_jump: false,
+            logged_last_term: false,
         };
         group.publish();
         group
     }
 
-    /// Puts the group on the loop's list of those whose output is collected next, once.
-    pub(super) fn touch(&mut self, id: GroupId, touched: &mut Vec<GroupId>) {
+    /// Adds the group to the list for output collection, unless it is already there.
+    pub(crate) fn touch(&mut self, id: GroupId, touched: &mut Vec<GroupId>) {
         if !std::mem::replace(&mut self.touched, true) {
             touched.push(id);
         }
     }
 
-    /// Ends what [`Group::touch`] has begun: the group has left the list.
-    pub(super) fn collected(&mut self) {
+    /// Clears the flag set by [`Group::touch`].
+    pub(crate) fn collected(&mut self) {
         self.touched = false;
     }
 
-    /// Handles a message of a peer. Returns whether the term jumped by it, see [`TERM_JUMP`].
-    pub(super) fn step(&mut self, now: Ticks, envelope: Envelope) -> bool {
+    /// Handles a peer's message. Returns whether it raised the term by more than [`TERM_JUMP`].
+    pub(crate) fn step(&mut self, now: Ticks, envelope: Envelope) -> bool {
         let (before, peer) = (self.raft.term(), envelope.from.node);
         self.raft.step(now, envelope);
         let term = self.raft.term();
-        // A group without a past joins one that may have any.
+        // A new replica may join a group at any term.
         if before.0 == 0 || term.0 - before.0 <= TERM_JUMP {
             return false;
         }
-        if !std::mem::replace(&mut self.said_jump, true) {
+        if !std::mem::replace(&mut self.logged_term_jump, true) {
             warn!(
                 shard = self.shard.group.0,
                 peer = peer.0,
                 before = before.0,
                 term = term.0,
-                "term: jumped further than elections do; a peer is wrong, or someone who has the \
-                 secret has forged it. docs/recovery.md says what to do"
+                "term: jumped further than elections do; a peer is faulty, or someone with the \
+                 cluster secret forged a message. See docs/recovery.md"
             );
         }
         true
     }
 
-    /// Proposes, or answers why not. `clock` is this node's own, in Unix milliseconds.
-    pub(super) fn propose(&mut self, now: Ticks, clock: u64, proposal: Proposal) {
+    /// Proposes a command or responds with the rejection. `clock` is the local wall clock in Unix
+    /// milliseconds.
+    pub(crate) fn propose(&mut self, now: Ticks, clock: u64, proposal: Proposal) {
         if !proposal.claim.decides() {
-            // Its caller has left or run out of time while it was queued.
+            // The caller cancelled or timed out while the proposal was queued.
             return;
         }
         // If this replica cannot apply, the entry would commit and its proposer get no answer.
-        if self.raft.is_leader() && !(self.takes_commands() && self.shard.serves()) {
+        if self.raft.is_leader() && !(self.accepts_proposals() && self.shard.serves()) {
             // The handler may have given up; ignore it.
             let _ = proposal.answer.send(Answer::Refused(RefusedProposal::LocalNotReady));
             return;
@@ -167,8 +164,10 @@ impl Group {
                     self.writes.insert(*key, (index, term));
                 }
                 let answers = vec![proposal.answer];
-                self.waiting
-                    .insert((index, term), Waiting { answers, proposed: Instant::now(), write });
+                self.waiting.insert(
+                    (index, term),
+                    PendingProposal { answers, proposed: Instant::now(), write },
+                );
             }
             Err(error) => {
                 let refused = match error {
@@ -185,11 +184,11 @@ impl Group {
         }
     }
 
-    /// Lets a proposal wait for the same write if that is in flight; otherwise returns it.
+    /// Attaches a proposal to an identical write in flight, or returns it if there is none.
     fn join(&mut self, proposal: Proposal) -> Option<Proposal> {
         let position = proposal.write.and_then(|key| self.writes.get(&key));
         let waiting = position.and_then(|position| self.waiting.get_mut(position));
-        let same = |waiting: &&mut Waiting| {
+        let same = |waiting: &&mut PendingProposal| {
             waiting.write.as_ref().is_some_and(|(_, payload)| *payload == proposal.payload)
         };
         match waiting.filter(same) {
@@ -202,19 +201,22 @@ impl Group {
         }
     }
 
-    /// Removes the lowest position up to `through`, with the handlers that wait there.
-    fn next_waiting(&mut self, through: Index) -> Option<((Index, Term), Waiting)> {
+    /// Removes the first pending proposal at or before `through`.
+    fn next_waiting(&mut self, through: Index) -> Option<((Index, Term), PendingProposal)> {
         let (first, _) = self.waiting.first_key_value()?;
         (first.0 <= through).then_some(*first).and_then(|first| self.remove_waiting(first))
     }
 
-    /// Removes the lowest position of an earlier term, with the handlers that wait there.
-    fn next_waiting_before(&mut self, term: Term) -> Option<((Index, Term), Waiting)> {
+    /// Removes the first pending proposal from a term before `term`.
+    fn next_waiting_before(&mut self, term: Term) -> Option<((Index, Term), PendingProposal)> {
         let position = self.waiting.keys().find(|position| position.1 < term).copied()?;
         self.remove_waiting(position)
     }
 
-    fn remove_waiting(&mut self, position: (Index, Term)) -> Option<((Index, Term), Waiting)> {
+    fn remove_waiting(
+        &mut self,
+        position: (Index, Term),
+    ) -> Option<((Index, Term), PendingProposal)> {
         let waiting = self.waiting.remove(&position)?;
         if let Some((key, _)) = &waiting.write
             && self.writes.get(key) == Some(&position)
@@ -224,27 +226,23 @@ impl Group {
         Some((position, waiting))
     }
 
-    /// Whether this replica leads and the empty entry that begins its term is committed. A majority
-    /// has then answered in this term and reported its clocks. Before that the median of
-    /// [`next_stamp`] would be this node's own clock, and a clock that is a year ahead would
-    /// permanently date the group's entries a year ahead.
-    fn takes_commands(&self) -> bool {
+    /// Whether this replica is the leader and has committed an entry of its term, by which time a
+    /// majority has reported its clocks. Any earlier, [`next_stamp`] would see only the local
+    /// clock, and a fast one would permanently push log time ahead.
+    fn accepts_proposals(&self) -> bool {
         let committed = self.raft.entry_id(self.raft.commit());
         self.raft.is_leader() && committed.is_some_and(|id| id.term == self.raft.term())
     }
 
-    /// Whether the log has reached `log_max` bytes and must not grow. Checkpoints keep the log of a
-    /// replica that applies far below that. A replica that is damaged or being scrubbed accepts
-    /// entries and votes like any other, because that helps the group, but no checkpoint covers
-    /// entries that it cannot apply, so memory and disk would run full. When full it is a slow
-    /// follower: it catches up after the scrub, or never.
-    pub(super) fn is_full(&self, log_max: u64) -> bool {
+    /// Whether a replica that cannot apply has reached `log_max` bytes of log. A damaged or
+    /// scrubbing replica still votes and appends, but cannot checkpoint, so its log would grow
+    /// without bound. Once full, it drops appends until it can apply again.
+    pub(crate) fn is_full(&self, log_max: u64) -> bool {
         !self.shard.serves() && self.raft.log_bytes() >= log_max
     }
 
-    /// The current clocks of the voters, including this node's own. A reported clock is advanced by
-    /// the time since its report, so neither the time between two reports nor a voter that is down
-    /// makes a clock slow.
+    /// Estimates the voters' current wall clocks, including ours. Each report is advanced by its
+    /// age, so that an old report does not look like a slow clock.
     fn clocks(&self, now: Ticks, own: u64) -> Vec<u64> {
         let me = self.shard.replica.id;
         let others = self.raft.clocks().into_iter();
@@ -256,26 +254,26 @@ impl Group {
         clocks
     }
 
-    /// Publishes that the group still rested at this time: so the state is no older.
-    pub(super) fn note_age(&self, since: Ticks) {
+    /// Publishes that the quiesced group was still current at `since`.
+    pub(crate) fn publish_freshness(&self, since: Ticks) {
         if self.freshness.is_none_or(|known| known.0 < since) {
             self.shard.set_freshness((since, self.raft.commit()));
         }
     }
 
     /// Whether this leader has proposals in its log that are not committed.
-    pub(super) fn has_uncommitted(&self) -> bool {
+    pub(crate) fn has_uncommitted(&self) -> bool {
         let last = self.waiting.last_key_value();
         self.raft.is_leader() && last.is_some_and(|((index, _), _)| *index > self.raft.commit())
     }
 
-    pub(super) fn read(&mut self, by_lease: bool, grant: oneshot::Sender<ReadGrant>) {
+    pub(crate) fn read(&mut self, by_lease: bool, grant: oneshot::Sender<ReadGrant>) {
         let reads = if by_lease { &mut self.new_lease_reads } else { &mut self.new_reads };
         reads.push(grant);
     }
 
-    /// Passes the iteration's reads to the core, those of one kind as one.
-    pub(super) fn begin_reads(&mut self, now: Ticks) {
+    /// Submits this iteration's reads to the core, as one request per kind.
+    pub(crate) fn begin_reads(&mut self, now: Ticks) {
         let reads = std::mem::take(&mut self.new_reads);
         self.begin(reads, |raft, id| raft.read_index(now, id));
         let reads = std::mem::take(&mut self.new_lease_reads);
@@ -303,7 +301,7 @@ impl Group {
         }
     }
 
-    pub(super) fn finish_read(&mut self, id: ReadId, outcome: ReadOutcome) {
+    pub(crate) fn finish_read(&mut self, id: ReadId, outcome: ReadOutcome) {
         let grant = match outcome {
             ReadOutcome::Ready(index) => ReadGrant::Ready(index),
             ReadOutcome::Dropped => ReadGrant::Dropped,
@@ -311,19 +309,18 @@ impl Group {
         grant_all(self.reads.remove(&id).unwrap_or_default(), grant);
     }
 
-    /// Pairs committed entries with the handlers that wait for them, and answers [`Answer::Lost`]
-    /// to those whose proposal can never commit.
+    /// Pairs committed entries with their proposers, and sends [`Answer::Lost`] for proposals that
+    /// can no longer commit.
     ///
-    /// That is decided at the index of the proposal, or before it by an entry of a later term:
-    /// every later leader has that entry (Leader Completeness, Raft §5.4), and terms never fall
-    /// along a log, so none has what an earlier term put behind it. A proposal that was cut off
-    /// behind the end of the new leader's log is so answered at once, and not when the log has
-    /// grown to its index.
-    pub(super) fn match_waiters(
+    /// A proposal is lost if another entry commits at its index, or if an entry of a later term
+    /// commits before it. Every future leader has that entry (Leader Completeness, Raft §5.4), and
+    /// terms never decrease along a log. The second rule avoids waiting for the log to grow to the
+    /// proposal's index.
+    pub(crate) fn match_waiters(
         &mut self,
         committed: Vec<Entry>,
         metrics: &EngineMetrics,
-    ) -> Vec<Committed> {
+    ) -> Vec<CommittedEntry> {
         let now = Instant::now();
         committed
             .into_iter()
@@ -332,36 +329,35 @@ impl Group {
                 let new_term = entry.term > self.committed_term;
                 self.committed_term = self.committed_term.max(entry.term);
                 while let Some((position, waiting)) = self.next_waiting(entry.index) {
-                    let is_its_own = position == (entry.index, entry.term)
+                    let matches = position == (entry.index, entry.term)
                         || (position.0 == entry.index
                             && self.raft.bugs().is(Bug::AnswersByIndexAlone));
-                    if is_its_own {
+                    if matches {
                         metrics.commit_seconds.observe_duration(now - waiting.proposed);
                         answers = waiting.answers;
                     } else {
-                        answer_all(waiting.answers, Answer::Lost);
+                        respond_all(waiting.answers, Answer::Lost);
                     }
                 }
                 if new_term && !self.raft.bugs().is(Bug::AnswersByIndexAlone) {
                     while let Some((_, waiting)) = self.next_waiting_before(entry.term) {
-                        answer_all(waiting.answers, Answer::Lost);
+                        respond_all(waiting.answers, Answer::Lost);
                     }
                 }
-                Committed { entry, answers }
+                CommittedEntry { entry, answers }
             })
             .collect()
     }
 
-    /// Answers [`Answer::Unknown`] to the waiters up to `last`: a snapshot replaced that part of
-    /// the log, so this replica never sees those entries.
-    pub(super) fn forget_waiters(&mut self, last: Index) {
+    /// Sends [`Answer::Unknown`] for proposals up to `last`, whose entries a snapshot has replaced.
+    pub(crate) fn forget_waiters(&mut self, last: Index) {
         while let Some((_, waiting)) = self.next_waiting(last) {
-            answer_all(waiting.answers, Answer::Unknown);
+            respond_all(waiting.answers, Answer::Unknown);
         }
     }
 
     /// Publishes the size of the log.
-    pub(super) fn note_log_bytes(&mut self) {
+    pub(crate) fn publish_log_bytes(&mut self) {
         if self.log_bytes != self.raft.log_bytes() {
             self.log_bytes = self.raft.log_bytes();
             self.shard.stats.log_bytes.store(self.log_bytes, Ordering::Relaxed);
@@ -369,8 +365,8 @@ impl Group {
     }
 
     /// Logs and counts the events of an iteration, and publishes the leadership for other threads.
-    pub(super) fn note_events(&mut self, events: &[Event], metrics: &EngineMetrics) {
-        self.note_log_bytes();
+    pub(crate) fn handle_events(&mut self, events: &[Event], metrics: &EngineMetrics) {
+        self.publish_log_bytes();
         let freshness = self.raft.freshness();
         if let Some(known) = freshness.filter(|_| freshness != self.freshness) {
             self.freshness = freshness;
@@ -400,13 +396,13 @@ impl Group {
                 let leader = leader.map_or(0, |leader| leader.node.0);
                 info!(shard, term = term.0, %role, leader, "role: changed");
             }
-            Event::NoTermLeft if self.said_last => {}
+            Event::NoTermLeft if self.logged_last_term => {}
             Event::NoTermLeft => {
-                self.said_last = true;
+                self.logged_last_term = true;
                 error!(
                     shard,
-                    "term: the last one is reached, so this shard elects no leader again; stale \
-                     reads still answer. docs/recovery.md says how to move its data elsewhere"
+                    "term: the last one is reached, so this shard cannot elect a leader; stale \
+                     reads still work. See docs/recovery.md to move its data"
                 );
             }
             Event::QuorumLost { term } => {
@@ -453,16 +449,16 @@ impl Group {
         }
     }
 
-    /// Publishes that this leader accepts commands from now on, because the commit that permits it
-    /// is not an event. Called at the end of an iteration.
-    pub(super) fn note_commit(&mut self) {
-        if self.takes_commands() != self.leads {
+    /// Publishes a change in whether proposals are accepted. Called after each iteration, because
+    /// the core emits no event for a term's first commit.
+    pub(crate) fn publish_if_ready(&mut self) {
+        if self.accepts_proposals() != self.leads {
             self.publish();
         }
     }
 
     fn publish(&mut self) {
-        self.leads = self.takes_commands();
+        self.leads = self.accepts_proposals();
         let members = self.raft.membership();
         self.shard.set_members(members);
         if self.shard.leadership().is_outside {

@@ -1,51 +1,53 @@
-//! A move at the leader of its group: the next step follows from the members alone, so any leader
-//! continues where any other has stopped.
+//! Executes a replica move on the group's leader.
+//!
+//! Each step is derived from the current membership, so a new leader can resume a move at any
+//! point.
 
 use quorate_raft::{
     ChangeError, MembershipChange, ProgressKind, Raft, Replica, ReplicaId, Term, Ticks,
 };
 
-/// A move, as the map had it when this replica led already.
+/// The membership change for one move, taken from a map that was read during this leader's term.
 #[derive(Clone, Copy, Debug)]
 pub struct Reshape {
-    /// The term of that leadership.
+    /// The leader's term.
     pub term: Term,
     /// The epoch of that map.
     pub map_epoch: u64,
-    /// The replica that is to vote.
+    /// The replica to add as a voter.
     pub add: Option<Replica>,
-    /// The replica that is to go.
+    /// The replica to remove.
     pub remove: Option<ReplicaId>,
-    /// Take it back, unless the voters have changed already.
+    /// Whether to roll the move back, unless the voters have already changed.
     pub cancelled: bool,
 }
 
-/// Where a move stands.
+/// The status of a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reshaped {
-    /// This replica does not lead in that term, or has seen a newer map.
+    /// The request is stale: this replica does not lead in that term, or has seen a newer map.
     Late,
     /// The learner has not caught up.
     Copying,
-    /// A change of the members, or of the leader, is not complete.
+    /// A membership change or leadership transfer is in progress.
     Switching,
-    /// No majority of the new voters answers: the group would stop.
+    /// The change is invalid, or the new voters would have no reachable majority.
     Blocked,
     /// The new voters are committed.
     Done,
-    /// The old voters are committed without the learner, if this replica still leads.
+    /// The move was rolled back, provided that this replica is still the leader.
     Undone,
 }
 
 impl Reshape {
     /// Takes the next step. `newest` is the epoch of the newest map that this replica has acted on.
-    pub(super) fn step(&self, raft: &mut Raft, newest: &mut u64, now: Ticks) -> Reshaped {
+    pub(crate) fn step(&self, raft: &mut Raft, newest: &mut u64, now: Ticks) -> Reshaped {
         if !raft.is_leader() || raft.term() != self.term || self.map_epoch < *newest {
             return Reshaped::Late;
         }
         *newest = self.map_epoch;
         let mut change = MembershipChange::default();
-        // The core takes a change of nothing only while its members are committed.
+        // An empty change succeeds only if the current membership is committed.
         if raft.membership().is_joint() || raft.change_membership(now, &change).is_err() {
             return Reshaped::Switching;
         }
@@ -64,13 +66,14 @@ impl Reshape {
         begin(raft, &change, now)
     }
 
-    /// Exchanges the voters, if the new ones can serve.
+    /// Swaps the voters, if the new set has a healthy majority.
     fn switch(&self, raft: &mut Raft, now: Ticks) -> Reshaped {
         let (me, mut others) = (raft.me().id, raft.status().progress);
         others.retain(|it| it.active && it.state == ProgressKind::Replicate);
         let follows = |id: ReplicaId| id == me || others.iter().any(|it| it.replica == id);
         let new = self.add.map(|new| new.id);
-        // Only this leader has kept the log since the snapshot: another one would send a second.
+        // Finish catching up before any transfer. Only this leader retains the log since the
+        // snapshot, so another would have to send a new one.
         if !new.is_none_or(|new| follows(new) && raft.has_caught_up(new)) {
             return Reshaped::Copying;
         }
@@ -79,10 +82,12 @@ impl Reshape {
         if voters().filter(|id| follows(*id)).count() * 2 <= voters().count() {
             return Reshaped::Blocked;
         }
-        // A leader that goes hands over first: as a follower it can tell callers who leads.
-        let heirs = others.iter().filter(|it| old.contains(&it.replica) && self.remove == Some(me));
-        if let Some(heir) = heirs.max_by_key(|it| it.matched)
-            && raft.transfer_leader(now, heir.replica).is_ok()
+        // A leader that is being removed transfers first, so that it can redirect clients as a
+        // follower.
+        let transferees =
+            others.iter().filter(|it| old.contains(&it.replica) && self.remove == Some(me));
+        if let Some(transferee) = transferees.max_by_key(|it| it.matched)
+            && raft.transfer_leader(now, transferee.replica).is_ok()
         {
             return Reshaped::Switching;
         }

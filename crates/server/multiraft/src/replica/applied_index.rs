@@ -1,4 +1,4 @@
-//! The applied-index gate, at which readers wait until their replica has applied far enough.
+//! Lets readers wait until a replica has applied an index.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -7,13 +7,13 @@ use parking_lot::Mutex;
 use quorate_raft::Index;
 use tokio::sync::oneshot;
 
-/// Wakes waiting readers when a replica has applied an index.
+/// Wakes readers when the applied index reaches theirs.
 ///
-/// The apply thread calls [`Gate::open`] after each batch; with no reader waiting that costs one
-/// store and one load. Waiters are bounded by the requests in flight: each request waits at most
-/// once, and its waiter is removed when it ends. The index may never be applied.
+/// The apply thread calls [`Self::advance`] after each batch, which costs two atomic operations if
+/// nobody waits. A waiter is removed when its request is dropped, so their number is bounded by the
+/// requests in flight even if an index is never applied.
 #[derive(Debug, Default)]
-pub struct Gate {
+pub struct AppliedIndexWaiter {
     applied: AtomicU64,
     /// The number of waiters; changes only under their lock.
     waiting: AtomicUsize,
@@ -27,36 +27,37 @@ struct Waiters {
     next: u64,
 }
 
-/// A guard that removes a waiter from the gate when its request ends, however it ends.
-struct Waiting<'a> {
-    gate: &'a Gate,
+/// Removes a waiter when its future is dropped.
+struct WaitGuard<'a> {
+    owner: &'a AppliedIndexWaiter,
     key: (u64, u64),
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        // `open` has already removed it, unless the request gave up before.
-        if self.gate.waiters.lock().by_index.remove(&self.key).is_some() {
-            self.gate.waiting.fetch_sub(1, Ordering::SeqCst);
+        // `advance` has already removed it, unless the request was cancelled.
+        if self.owner.waiters.lock().by_index.remove(&self.key).is_some() {
+            self.owner.waiting.fetch_sub(1, Ordering::SeqCst);
         }
     }
 }
 
-impl Gate {
-    /// A gate of a replica that has applied up to `applied`.
+impl AppliedIndexWaiter {
+    /// Creates a waiter list that starts at `applied`.
     #[must_use]
     pub fn new(applied: Index) -> Self {
         Self { applied: AtomicU64::new(applied.0), ..Self::default() }
     }
 
-    /// The index up to which the gate is open.
+    /// Returns the applied index.
     #[must_use]
     pub fn applied(&self) -> Index {
         Index(self.applied.load(Ordering::Acquire))
     }
 
-    /// Opens the gate up to `applied`. It never closes again: a lower index is ignored.
-    pub fn open(&self, applied: Index) {
+    /// Advances the applied index and wakes the readers that it satisfies. A lower index is
+    /// ignored.
+    pub fn advance(&self, applied: Index) {
         // SeqCst on both sides of this store and of the pair in `wait`: either the waiter sees the
         // new index, or this thread sees the waiter.
         self.applied.fetch_max(applied.0, Ordering::SeqCst);
@@ -90,10 +91,10 @@ impl Gate {
             let key = (index.0, waiters.next);
             waiters.next += 1;
             waiters.by_index.insert(key, sender);
-            Waiting { gate: self, key }
+            WaitGuard { owner: self, key }
         };
         if receiver.await.is_err() {
-            // The gate was dropped: the node is ending, and the deadline answers the reader.
+            // The node is shutting down. The caller's deadline ends the wait.
             std::future::pending::<()>().await;
         }
     }
@@ -106,34 +107,34 @@ mod tests {
 
     #[tokio::test]
     async fn a_reader_passes_only_when_its_index_is_applied() {
-        let gate = Arc::new(Gate::new(Index(5)));
-        gate.wait(Index(5)).await;
+        let owner = Arc::new(AppliedIndexWaiter::new(Index(5)));
+        owner.wait(Index(5)).await;
         let waiting = tokio::spawn({
-            let gate = gate.clone();
-            async move { gate.wait(Index(7)).await }
+            let owner = owner.clone();
+            async move { owner.wait(Index(7)).await }
         });
-        while gate.waiting.load(Ordering::SeqCst) == 0 {
+        while owner.waiting.load(Ordering::SeqCst) == 0 {
             tokio::task::yield_now().await;
         }
-        gate.open(Index(6));
+        owner.advance(Index(6));
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());
-        gate.open(Index(8));
+        owner.advance(Index(8));
         waiting.await.expect("the waiter ends");
-        assert_eq!(gate.waiting.load(Ordering::SeqCst), 0);
-        gate.open(Index(3));
-        assert_eq!(gate.applied(), Index(8), "a gate never closes again");
+        assert_eq!(owner.waiting.load(Ordering::SeqCst), 0);
+        owner.advance(Index(3));
+        assert_eq!(owner.applied(), Index(8), "a gate never closes again");
     }
 
     #[tokio::test]
     async fn a_reader_that_gives_up_leaves_nothing_behind() {
-        let gate = Gate::new(Index(5));
+        let owner = AppliedIndexWaiter::new(Index(5));
         for index in [6, 6, 7, u64::MAX] {
-            let wait = gate.wait(Index(index));
+            let wait = owner.wait(Index(index));
             let waited = tokio::time::timeout(std::time::Duration::from_millis(1), wait).await;
             assert!(waited.is_err(), "{index} is not applied");
         }
-        assert_eq!(gate.waiting.load(Ordering::SeqCst), 0);
-        assert!(gate.waiters.lock().by_index.is_empty());
+        assert_eq!(owner.waiting.load(Ordering::SeqCst), 0);
+        assert!(owner.waiters.lock().by_index.is_empty());
     }
 }

@@ -1,60 +1,60 @@
-//! Appends that no commit waits for, held back while processors are short.
+//! Delays appends to the follower outside the fastest quorum, while the CPU is saturated.
 //!
-//! A leader of three needs one follower to commit. Every frame to the other costs both nodes as
-//! much, and a barrier. So the follower that was first to acknowledge of late gets its entries at
-//! once, and the *spare* one gets several batches together (after "thrifty" in Moraru et al.,
-//! Egalitarian Paxos). Should the first fall silent, the other acknowledges first then, and takes
-//! its place. The news of a commit waits for the next entries, to both.
+//! A leader of three needs only one follower to commit, yet each append to the other costs as much
+//! CPU and a disk sync. The follower that last acknowledged first therefore gets entries
+//! immediately, and the *spare* gets several batches at once ("thrifty" in Moraru et al.,
+//! Egalitarian Paxos). If the fast follower stalls, the spare overtakes it and they swap roles.
+//! Commit-only appends to either wait for the next entries.
 //!
-//! To Raft this is a network with a delay of [`HOLD_TICKS`] at most: nothing is dropped, and the
-//! appends to a node keep their order.
+//! To Raft, this looks like a network delay of at most [`HOLD_TICKS`], with no loss or reordering
+//! of appends.
 
 use std::collections::BTreeMap;
 
 use quorate_raft::{AppendResult, Entry, Envelope, Index, Message, NodeId, Term, Ticks};
 
-/// How long an append is held at most.
+/// The maximum delay of an append.
 const HOLD_TICKS: Ticks = Ticks(2);
 
-/// Entries of this size gain nothing by waiting. It is far less than a leader sends unanswered.
+/// Held bytes at which waiting stops paying off. Far below the inflight window.
 const HELD_BYTES: u64 = 256 << 10;
 
-/// A node that appends are sent to.
+/// The appends held for one node.
 #[derive(Debug, Default)]
-struct Follower {
+struct FollowerQueue {
     held: Vec<Envelope>,
     held_bytes: u64,
-    /// When it was last the first to acknowledge an entry, in a count of such acknowledgements.
+    /// The value of `firsts` when this node last acknowledged an entry first.
     was_first: u64,
-    /// Until when nothing is held for it, because its readers wait for what is committed.
+    /// Nothing is held before this time, because the node has reads waiting for the commit index.
     reads_until: Ticks,
 }
 
-impl Follower {
+impl FollowerQueue {
     fn release(&mut self, send: &mut Vec<(NodeId, Envelope)>) {
         self.held_bytes = 0;
         send.extend(self.held.drain(..).map(|envelope| (envelope.to.node, envelope)));
     }
 }
 
-/// What a loop holds back.
+/// The appends that one event loop is delaying.
 #[derive(Debug, Default)]
-pub(super) struct Thrift {
-    followers: BTreeMap<NodeId, Follower>,
+pub(crate) struct LazyReplication {
+    followers: BTreeMap<NodeId, FollowerQueue>,
     firsts: u64,
-    /// When all is released; `None` = nothing is held.
+    /// When to release all appends; `None` while inactive.
     until: Option<Ticks>,
 }
 
-impl Thrift {
-    /// Holds appends from now on, until they are [due](Self::due).
-    pub(super) fn begin(&mut self, now: Ticks) {
+impl LazyReplication {
+    /// Starts holding appends until [`Self::due`].
+    pub(crate) fn begin(&mut self, now: Ticks) {
         self.until.get_or_insert(now.after(HOLD_TICKS));
     }
 
-    /// Notes who is first to acknowledge. `newest` is what any follower has acknowledged so far to
-    /// the group of the message.
-    pub(super) fn note(&mut self, envelope: &Envelope, newest: &mut (Term, Index)) {
+    /// Records which follower acknowledges first. `newest` is the highest position acknowledged so
+    /// far in the message's group.
+    pub(crate) fn record_ack(&mut self, envelope: &Envelope, newest: &mut (Term, Index)) {
         if let Message::AppendReply { result: AppendResult::Accepted { last }, .. } =
             envelope.message
             && (envelope.term, last) > *newest
@@ -66,9 +66,9 @@ impl Thrift {
         }
     }
 
-    /// Holds a message or adds it to `send`, behind those that must not stay back then. `either`
-    /// are two followers of which its sender needs only one, if there are such.
-    pub(super) fn pass(
+    /// Holds a message, or adds it to `send` after any held ones that must precede it. `either`
+    /// names two followers of which the leader needs only one.
+    pub(crate) fn send_or_hold(
         &mut self,
         now: Ticks,
         envelope: Envelope,
@@ -98,15 +98,15 @@ impl Thrift {
         send.push((to, envelope));
     }
 
-    /// Adds what has waited long enough to `send`.
-    pub(super) fn release_due(&mut self, now: Ticks, send: &mut Vec<(NodeId, Envelope)>) {
+    /// Moves the held appends to `send` if they are due.
+    pub(crate) fn release_due(&mut self, now: Ticks, send: &mut Vec<(NodeId, Envelope)>) {
         if self.until.take_if(|until| *until <= now).is_some() {
             self.followers.values_mut().for_each(|follower| follower.release(send));
         }
     }
 
-    /// When what is held has waited long enough.
-    pub(super) fn due(&self) -> Option<Ticks> {
+    /// When the held appends must be released.
+    pub(crate) fn due(&self) -> Option<Ticks> {
         self.until
     }
 
@@ -143,7 +143,7 @@ mod tests {
 
     #[derive(Default)]
     struct Leader {
-        thrift: Thrift,
+        lazy_replication: LazyReplication,
         newest: (Term, Index),
         either: Option<[NodeId; 2]>,
         now: Ticks,
@@ -153,38 +153,38 @@ mod tests {
         /// One that holds entry 2 for the spare follower.
         fn holding() -> Self {
             let mut leader = Self { either: Some([FIRST, SPARE].map(NodeId)), ..Self::default() };
-            leader.thrift.begin(leader.now);
+            leader.lazy_replication.begin(leader.now);
             assert_eq!(leader.replicate(1), [FIRST, SPARE], "neither was first so far");
             leader.acknowledged(1, [FIRST, SPARE]);
             assert_eq!(leader.replicate(2), [FIRST]);
             leader
         }
 
-        fn pass(&mut self, envelope: Envelope) -> Vec<Envelope> {
+        fn send_or_hold(&mut self, envelope: Envelope) -> Vec<Envelope> {
             let mut send = Vec::new();
-            self.thrift.pass(self.now, envelope, self.either, &mut send);
+            self.lazy_replication.send_or_hold(self.now, envelope, self.either, &mut send);
             send.into_iter().map(|(_, envelope)| envelope).collect()
         }
 
         /// The receiver of each message that leaves with an entry.
         fn replicate(&mut self, index: u64) -> Vec<u64> {
-            let sent = [FIRST, SPARE].map(|to| self.pass(append(to, index, 1)));
+            let sent = [FIRST, SPARE].map(|to| self.send_or_hold(append(to, index, 1)));
             sent.iter().flatten().map(|envelope| envelope.to.node.0).collect()
         }
 
         fn acknowledged(&mut self, index: u64, in_order: [u64; 2]) {
             for by in in_order {
                 let reply = agree(append(by, index, 1), 0).expect("a reply");
-                self.thrift.note(&reply, &mut self.newest);
+                self.lazy_replication.record_ack(&reply, &mut self.newest);
             }
         }
 
         /// What leaves a tick later, under further load.
         fn tick(&mut self) -> Vec<Envelope> {
             let mut send = Vec::new();
-            self.thrift.begin(self.now);
+            self.lazy_replication.begin(self.now);
             self.now = self.now.after(Ticks(1));
-            self.thrift.release_due(self.now, &mut send);
+            self.lazy_replication.release_due(self.now, &mut send);
             send.into_iter().map(|(_, envelope)| envelope).collect()
         }
     }
@@ -195,7 +195,7 @@ mod tests {
         assert_eq!(leader.tick(), []);
         assert_eq!(leader.replicate(3), [FIRST]);
         assert_eq!(leader.tick(), [append(SPARE, 2, 1), append(SPARE, 3, 1)]);
-        assert_eq!(leader.thrift.due(), None);
+        assert_eq!(leader.lazy_replication.due(), None);
         assert_eq!(leader.replicate(4), [FIRST, SPARE], "it has not begun again");
     }
 
@@ -204,15 +204,18 @@ mod tests {
         let mut leader = Leader::holding();
         assert_eq!([leader.tick().len(), leader.tick().len()], [0, 1]);
         leader.acknowledged(2, [SPARE, FIRST]);
-        leader.thrift.begin(leader.now);
+        leader.lazy_replication.begin(leader.now);
         assert_eq!(leader.replicate(3), [SPARE]);
     }
 
     #[test]
     fn the_news_of_a_commit_leaves_with_the_next_entries() {
         let mut leader = Leader::holding();
-        assert_eq!(leader.pass(append(FIRST, 3, 0)), []);
-        assert_eq!(leader.pass(append(FIRST, 3, 1)), [append(FIRST, 3, 0), append(FIRST, 3, 1)]);
+        assert_eq!(leader.send_or_hold(append(FIRST, 3, 0)), []);
+        assert_eq!(
+            leader.send_or_hold(append(FIRST, 3, 1)),
+            [append(FIRST, 3, 0), append(FIRST, 3, 1)]
+        );
     }
 
     #[test]
@@ -220,14 +223,14 @@ mod tests {
         let mut leader = Leader::holding();
         let (request, index) = (ReadRequest::default(), Some(Index(2)));
         let reply = envelope(SPARE, Message::ReadIndexReply { request, index });
-        assert_eq!(leader.pass(reply.clone()), [append(SPARE, 2, 1), reply]);
-        assert_eq!(leader.pass(append(SPARE, 3, 0)).len(), 1, "the commit of that index");
+        assert_eq!(leader.send_or_hold(reply.clone()), [append(SPARE, 2, 1), reply]);
+        assert_eq!(leader.send_or_hold(append(SPARE, 3, 0)).len(), 1, "the commit of that index");
     }
 
     #[test]
     fn nothing_is_held_that_is_large_or_for_a_learner_or_needed() {
-        assert_eq!(Leader::holding().pass(append(SPARE, 3, HELD_BYTES as usize)).len(), 2);
-        assert_eq!(Leader::holding().pass(append(4, 2, 1)).len(), 1);
+        assert_eq!(Leader::holding().send_or_hold(append(SPARE, 3, HELD_BYTES as usize)).len(), 2);
+        assert_eq!(Leader::holding().send_or_hold(append(4, 2, 1)).len(), 1);
         let mut needs_both = Leader { either: None, ..Leader::holding() };
         assert_eq!(needs_both.replicate(3), [FIRST, SPARE, SPARE]);
     }

@@ -1,8 +1,8 @@
-//! One wake-up for a batch of answers, after the last of them.
+//! Coalesces task wake-ups for a batch of responses.
 //!
-//! A thread that is woken often takes the processor from the one that wakes it. A task that waits
-//! for many answers would so run after the first, send that alone, and be woken again for the next.
-//! Such a task is woken by a [`Bell`], and who has answers gives them [`together`].
+//! A woken thread often preempts its waker, so a task awaiting many responses would run once for
+//! each. Such a task uses a [`Bell`] instead, and the producer wraps the batch in
+//! [`defer_wakeups`].
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -14,67 +14,67 @@ use std::task::{Context, Poll, Wake, Waker};
 use futures::task::AtomicWaker;
 
 thread_local! {
-    /// The bells that were rung within [`together`]; `None` outside it.
-    static HELD: RefCell<Option<Vec<Arc<Bell>>>> = const { RefCell::new(None) };
+    /// The wakers notified inside [`defer_wakeups`]; `None` outside it.
+    static DEFERRED: RefCell<Option<Vec<Arc<Bell>>>> = const { RefCell::new(None) };
 }
 
-/// Wakes the tasks of the bells that were held, also when a panic passes.
-struct Release;
+/// Delivers the deferred wake-ups on drop, including during a panic.
+struct WakeOnDrop;
 
-impl Drop for Release {
+impl Drop for WakeOnDrop {
     fn drop(&mut self) {
-        HELD.take().into_iter().flatten().for_each(|bell| bell.task.wake());
+        DEFERRED.take().into_iter().flatten().for_each(|batch_waker| batch_waker.task.wake());
     }
 }
 
-/// Runs `work`, and wakes the tasks of the bells that it rings afterwards. It must not wait for
-/// anything: no other thread wakes these tasks meanwhile.
-pub fn together<T>(work: impl FnOnce() -> T) -> T {
-    if HELD.with_borrow(Option::is_some) {
+/// Runs `work`, deferring the wake-ups that it causes until it returns. `work` must not block,
+/// because no other thread can wake those tasks in the meantime.
+pub fn defer_wakeups<T>(work: impl FnOnce() -> T) -> T {
+    if DEFERRED.with_borrow(Option::is_some) {
         return work();
     }
-    HELD.set(Some(Vec::new()));
-    let _release = Release;
+    DEFERRED.set(Some(Vec::new()));
+    let _release = WakeOnDrop;
     work()
 }
 
-/// Runs a future that is woken by a bell.
+/// Runs a future with coalesced wake-ups.
 pub async fn with_bell<F: Future>(future: F) -> F::Output {
-    let (mut future, bell) = (pin!(future), Arc::<Bell>::default());
-    let waker = Waker::from(bell.clone());
+    let (mut future, batch_waker) = (pin!(future), Arc::<Bell>::default());
+    let waker = Waker::from(batch_waker.clone());
     loop {
-        bell.reset();
+        batch_waker.reset();
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return output;
         }
-        bell.rung().await;
+        batch_waker.rung().await;
     }
 }
 
-/// A waker that passes on only the first wake-up after each reset.
+/// A waker that forwards only the first wake-up after each reset.
 #[derive(Debug, Default)]
 pub struct Bell {
-    has_rung: AtomicBool,
+    is_notified: AtomicBool,
     task: AtomicWaker,
 }
 
 impl Bell {
-    /// Forgets that it has rung. All that may ring it is to be polled afterwards.
+    /// Clears the notification. Poll every future that uses this waker afterwards.
     pub fn reset(&self) {
-        self.has_rung.swap(false, Ordering::AcqRel);
+        self.is_notified.swap(false, Ordering::AcqRel);
     }
 
-    /// Waits until it has rung. If it has already, other tasks run first.
+    /// Waits for a notification. If one is already pending, yields to other tasks first.
     pub async fn rung(&self) {
-        let has_rung = || self.has_rung.load(Ordering::Acquire);
-        if has_rung() {
+        let is_notified = || self.is_notified.load(Ordering::Acquire);
+        if is_notified() {
             return tokio::task::yield_now().await;
         }
         poll_fn(|context| {
-            if !has_rung() {
+            if !is_notified() {
                 self.task.register(context.waker());
             }
-            if has_rung() { Poll::Ready(()) } else { Poll::Pending }
+            if is_notified() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
     }
@@ -86,12 +86,13 @@ impl Wake for Bell {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if self.has_rung.swap(true, Ordering::AcqRel) {
+        if self.is_notified.swap(true, Ordering::AcqRel) {
             return;
         }
-        // The list is gone while a thread ends.
-        let held = HELD.try_with(|held| held.borrow_mut().as_mut().map(|it| it.push(self.clone())));
-        if held != Ok(Some(())) {
+        // The thread-local is unavailable during thread exit.
+        let deferred = DEFERRED
+            .try_with(|deferred| deferred.borrow_mut().as_mut().map(|it| it.push(self.clone())));
+        if deferred != Ok(Some(())) {
             self.task.wake();
         }
     }
@@ -125,11 +126,11 @@ mod tests {
         assert!(poll().is_pending());
         let mut early = None;
         let give = || {
-            answers.into_iter().for_each(|answer| together(|| answer.send(7).unwrap()));
+            answers.into_iter().for_each(|answer| defer_wakeups(|| answer.send(7).unwrap()));
             early = Some(task.0.load(Ordering::Relaxed));
             panic!("an entry cannot be applied");
         };
-        assert!(crate::quarantine::guarded(|| together::<()>(give)).is_err());
+        assert!(crate::panic_guard::guarded(|| defer_wakeups::<()>(give)).is_err());
         assert_eq!((early, task.0.load(Ordering::Relaxed)), (Some(0), 1));
         assert_eq!(poll(), Poll::Ready(vec![Ok(7); 3]));
     }

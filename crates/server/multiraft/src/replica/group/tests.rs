@@ -5,7 +5,7 @@ use quorate_raft::{Config, EntryKind, Message, Output, ProgressKind, ProgressSta
 use quorate_storage::DeltaBudget;
 
 use super::*;
-use crate::replica::restore;
+use crate::replica::restore::restore;
 use crate::testing::{GROUP, agree, replica, sled, store};
 use crate::{Claim, Reshape, Reshaped};
 
@@ -34,9 +34,9 @@ fn end_iteration(group: &mut Group, now: Ticks) -> Vec<Envelope> {
             sent.extend(persist.send_after);
             group.raft.on_persisted(now, persist.token);
         }
-        group.note_events(&events, &metrics);
+        group.handle_events(&events, &metrics);
     }
-    group.note_commit();
+    group.publish_if_ready();
     sent
 }
 
@@ -75,7 +75,7 @@ fn propose_write(
 fn lead(group: &mut Group, now: Ticks) {
     group.raft.election_timeout(now);
     let mut sent = end_iteration(group, now);
-    while !group.takes_commands() {
+    while !group.accepts_proposals() {
         sent = answer(group, now, sent, NOW_MS);
     }
 }
@@ -212,14 +212,14 @@ fn a_term_that_jumps_further_than_elections_do_is_noticed() {
     assert!(!step(&mut group, 5));
     assert!(!step(&mut group, 5 + TERM_JUMP));
     assert!(step(&mut group, 6 + 2 * TERM_JUMP));
-    assert_eq!((group.raft.term(), group.said_jump), (Term(6 + 2 * TERM_JUMP), true));
+    assert_eq!((group.raft.term(), group.logged_term_jump), (Term(6 + 2 * TERM_JUMP), true));
     assert!(step(&mut group, Term::LAST.0), "each is counted");
     // No election is held from here on, and that is said once.
     for _ in 0..3 {
         let now = group.raft.next_deadline();
         group.raft.advance(now);
         let sent = end_iteration(&mut group, now);
-        assert!(sent.is_empty() && group.said_last, "{sent:?}");
+        assert!(sent.is_empty() && group.logged_last_term, "{sent:?}");
     }
 }
 

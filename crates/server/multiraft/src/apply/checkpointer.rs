@@ -1,86 +1,86 @@
-//! The checkpointer: a thread that writes checkpoints, one shard at a time, before memory or log
-//! run full.
+//! The thread that checkpoints shards, one at a time, to bound delta memory and log size. It also
+//! reclaims disk space.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::fatal::FatalHook;
-use crate::limits::Limits;
 use parking_lot::{Condvar, Mutex};
 use quorate_raft::GroupId;
 use quorate_storage::{Database, DeltaBudget, Disk, DiskLevel};
 use tokio::sync::oneshot;
 use tracing::debug;
 
-use super::apply_pool::{ApplyInput, ApplyPool};
-use super::input::Input;
-use super::log_writer::LogProgress;
-use super::shard::{Shard, Shards};
-use super::turns::Turns;
+use crate::apply::pool::{ApplyInput, ApplyPool};
+use crate::fatal::FatalHook;
+use crate::limits::Limits;
+use crate::log_writer::LogProgress;
+use crate::mailbox::combiner::Combiner;
+use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
-use crate::quarantine::guarded;
+use crate::panic_guard::guarded;
+use crate::replica::shard::{Shard, Shards};
 
 /// How often the thread checks whether a checkpoint is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// While nothing is written it looks at all shards this often, for what changes without a write.
+/// How often all shards are scanned while there are no writes.
 const QUIET_INTERVAL: Duration = Duration::from_secs(1);
-/// Pages that the storage engine is made to move in one step.
+/// Database pages relocated per garbage collection step.
 const COLLECTED_PAGES: u64 = 512;
 /// While the disk's reserve is in use, deleted rows are removed this often.
-const MAKE_ROOM_INTERVAL: Duration = Duration::from_secs(1);
-/// The file is shrunk again at once when this many bytes less are live.
-const SHRUNK_BYTES: u64 = 8 << 20;
-/// And without that after this time, and after twice as long each time that it was in vain: the
-/// storage engine may have been busy with other segments.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
+/// A drop in live bytes that justifies shrinking the file again immediately.
+const SHRINK_RETRY_BYTES: u64 = 8 << 20;
+/// Initial backoff between other attempts to shrink, doubled each time. A retry can succeed because
+/// the database may have been busy with other segments.
 const SHRINK_PAUSE_MIN: Duration = Duration::from_secs(2);
-/// Cap of that time. Each attempt writes some segments.
+/// Maximum backoff. Each attempt rewrites a few segments.
 const SHRINK_PAUSE_MAX: Duration = Duration::from_secs(1024);
-/// Steps that do not make the file shorter than ever before it is taken to be as short as it gets.
-/// More than one, because the storage engine cuts it off in a thread of its own, which may be late.
-const SHRINK_STEPS_IN_VAIN: u32 = 3;
+/// Steps without progress after which shrinking stops. More than one, because the database
+/// truncates its file asynchronously.
+const MAX_FRUITLESS_STEPS: u32 = 3;
 /// A shard with changes is checkpointed at least this often, so that a restart replays little.
 const CHECKPOINT_AGE_MAX: Duration = Duration::from_secs(300);
 
 /// The last attempt to shrink the file.
 #[derive(Debug, Clone, Copy)]
-struct Shrunk {
+struct ShrinkAttempt {
     at: Instant,
-    /// Live bytes then.
+    /// Live bytes at that time.
     live: u64,
-    /// How long there is no other attempt with as many.
+    /// The backoff before a retry, unless live bytes drop.
     pause: Duration,
 }
 
-impl Shrunk {
-    /// Whether to try again now that `live` bytes are.
+impl ShrinkAttempt {
+    /// Whether to retry, given the current `live` bytes.
     fn is_due(self, live: u64, now: Instant) -> bool {
         self.has_less(live) || now.duration_since(self.at) >= self.pause
     }
 
-    /// This attempt, after an earlier one or none.
+    /// Records an attempt and computes its backoff.
     fn after(earlier: Option<Self>, live: u64, now: Instant) -> Self {
-        let in_vain = earlier.filter(|earlier| !earlier.has_less(live));
-        let pause = in_vain.map_or(SHRINK_PAUSE_MIN, |last| SHRINK_PAUSE_MAX.min(last.pause * 2));
+        let fruitless = earlier.filter(|earlier| !earlier.has_less(live));
+        let pause = fruitless.map_or(SHRINK_PAUSE_MIN, |last| SHRINK_PAUSE_MAX.min(last.pause * 2));
         Self { at: now, live, pause }
     }
 
     fn has_less(self, live: u64) -> bool {
-        live < self.live.saturating_sub(SHRUNK_BYTES)
+        live < self.live.saturating_sub(SHRINK_RETRY_BYTES)
     }
 }
 
-/// Wakes and ends the checkpointer.
+/// Signals the checkpointer to stop.
 #[derive(Debug, Default)]
-pub(super) struct CheckpointControl {
+pub(crate) struct CheckpointControl {
     stop: AtomicBool,
     sleep: Mutex<()>,
     wake: Condvar,
 }
 
 impl CheckpointControl {
-    pub(super) fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.stop.store(true, Ordering::SeqCst);
         self.wake.notify_all();
     }
@@ -97,44 +97,43 @@ impl CheckpointControl {
     }
 }
 
-pub(super) struct Checkpointer {
-    pub(super) control: Arc<CheckpointControl>,
-    pub(super) shards: Arc<Shards>,
-    pub(super) budget: Arc<DeltaBudget>,
-    pub(super) limits: Limits,
-    pub(super) fatal: FatalHook,
-    pub(super) apply: Arc<ApplyPool>,
-    pub(super) loops: Vec<Arc<Turns>>,
-    pub(super) metrics: Arc<EngineMetrics>,
-    pub(super) progress: Arc<LogProgress>,
-    pub(super) disk: Arc<Disk>,
-    pub(super) engine: Database,
+pub(crate) struct Checkpointer {
+    pub(crate) control: Arc<CheckpointControl>,
+    pub(crate) shards: Arc<Shards>,
+    pub(crate) budget: Arc<DeltaBudget>,
+    pub(crate) limits: Limits,
+    pub(crate) fatal: FatalHook,
+    pub(crate) apply: Arc<ApplyPool>,
+    pub(crate) loops: Vec<Arc<Combiner>>,
+    pub(crate) metrics: Arc<EngineMetrics>,
+    pub(crate) progress: Arc<LogProgress>,
+    pub(crate) disk: Arc<Disk>,
+    pub(crate) database: Database,
 }
 
-/// Whether the log is long enough for a checkpoint to be due. The sizes, in bytes, are those of the
-/// longest group's log, of all groups' logs, and of the records on disk. The records are up to
-/// twice as large as the logs, and dead ones count until they are removed. No checkpoint shortens
-/// the part that groups keep for slow followers, a quarter of the share.
-fn log_is_over(limits: &Limits, longest: u64, all: u64, stored: u64) -> bool {
+/// Whether the log size calls for a checkpoint, given the bytes of the longest group's log, of all
+/// logs, and on disk. Records on disk can be twice as large as the logs, and include dead ones. No
+/// checkpoint frees the quarter of the limit that is retained for slow followers.
+fn log_needs_checkpoint(limits: &Limits, longest: u64, all: u64, stored: u64) -> bool {
     longest > limits.log_group / 2
         || all > limits.log_node / 2
         || (stored > limits.log_node && all > limits.log_node / 4)
 }
 
-/// Whether a checkpoint would shorten the log. An empty delta does not say: entries may have
-/// changed nothing, or deleted what others before them created.
+/// Whether a checkpoint would shorten the log. That is possible even with an empty delta, since
+/// entries may be no-ops or cancel out.
 fn is_past_checkpoint(shard: &Shard) -> bool {
     shard.reader.applied() > shard.reader.header().applied().index
 }
 
 impl Checkpointer {
     /// Checkpoints the shards that are due until it is stopped, then all shards once more.
-    pub(super) fn run(self) {
+    pub(crate) fn run(self) {
         let mut last_all = Instant::now();
-        let mut last_room = None::<Instant>;
-        // Since the space became short.
-        let mut shrunk = None::<Shrunk>;
-        // Shards whose last checkpoint was refused: the others go first.
+        let mut last_reclaim = None::<Instant>;
+        // The last attempt since disk space ran low.
+        let mut last_shrink = None::<ShrinkAttempt>;
+        // Shards whose last checkpoint did not complete; the others go first.
         let mut refused = BTreeSet::new();
         let mut quiet = None::<(Instant, [u64; 2])>;
         while !self.control.stopped() {
@@ -151,8 +150,8 @@ impl Checkpointer {
                 }
                 None => {
                     refused.clear();
-                    // After the last write of a load nothing else does.
-                    self.engine.give_back();
+                    // Nothing else frees the database's old buffers once writes have stopped.
+                    self.database.give_back();
                     self.control.pause();
                     quiet = Some((Instant::now(), written));
                 }
@@ -163,20 +162,21 @@ impl Checkpointer {
                 quiet = None;
             }
             if self.disk.level() > DiskLevel::Ok
-                && last_room.is_none_or(|last| last.elapsed() >= MAKE_ROOM_INTERVAL)
+                && last_reclaim.is_none_or(|last| last.elapsed() >= RECLAIM_INTERVAL)
             {
-                self.make_room();
-                last_room = Some(Instant::now());
+                self.reclaim_space();
+                last_reclaim = Some(Instant::now());
                 let live = self.live_bytes();
                 self.disk.set_live(live);
-                let due = |live: &u64| shrunk.is_none_or(|last| last.is_due(*live, Instant::now()));
+                let due =
+                    |live: &u64| last_shrink.is_none_or(|last| last.is_due(*live, Instant::now()));
                 if let Some(live) = live.filter(due)
                     && self.shrink()
                 {
-                    shrunk = Some(Shrunk::after(shrunk, live, Instant::now()));
+                    last_shrink = Some(ShrinkAttempt::after(last_shrink, live, Instant::now()));
                 }
             } else if self.disk.level() == DiskLevel::Ok {
-                shrunk = None;
+                last_shrink = None;
             }
             if last_all.elapsed() >= CHECKPOINT_AGE_MAX {
                 self.checkpoint_all();
@@ -186,8 +186,8 @@ impl Checkpointer {
         self.checkpoint_all();
     }
 
-    /// Live bytes in the storage engine, from which the free room in its file follows; `None` while
-    /// those of some shard are not known.
+    /// Returns the live bytes in the database, which determine the free space in its file, or
+    /// `None` while any shard's are unknown.
     fn live_bytes(&self) -> Option<u64> {
         let mut live = self.progress.engine_bytes();
         for shard in self.shards.all().values() {
@@ -198,14 +198,14 @@ impl Checkpointer {
         Some(live)
     }
 
-    /// Has the storage engine collect one step, so that the checkpoints of shards do not wait long.
+    /// Runs one garbage collection step, short enough not to delay checkpoints.
     fn collect(&self) -> u64 {
-        self.engine.collect(COLLECTED_PAGES).unwrap_or_else(|error| self.fatal.end(&error))
+        self.database.collect(COLLECTED_PAGES).unwrap_or_else(|error| self.fatal.end(&error))
     }
 
-    /// Removes deleted rows: a checkpoint shortens the log and supersedes the rows, and a cleaning
-    /// removes them from the tree.
-    fn make_room(&self) {
+    /// Reclaims the space of deleted rows: a checkpoint shortens the log and supersedes the rows,
+    /// and a clean job removes them from the tree.
+    fn reclaim_space(&self) {
         for (group, shard) in self.shards.all().iter() {
             if is_past_checkpoint(shard) && self.has_space_for(shard) {
                 self.checkpoint(*group);
@@ -217,35 +217,34 @@ impl Checkpointer {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) if error.is_fatal() => self.fatal.end(&error),
                 Ok(Err(error)) => {
-                    self.give_up(*group, error.to_string());
+                    self.mark_damaged(*group, error.to_string());
                 }
                 Err(panicked) => {
-                    self.give_up(*group, panicked.to_string());
+                    self.mark_damaged(*group, panicked.to_string());
                 }
             }
         }
-        // Collect the pages that they occupied, so that these can be written again.
+        // Make their pages reusable.
         while self.collect() == COLLECTED_PAGES && !self.control.stopped() {}
     }
 
-    /// Has the storage engine return the free part of its file, while that makes it shorter;
-    /// `false` if there was nothing to try.
+    /// Shrinks the database file while that makes progress. Returns whether it tried.
     fn shrink(&self) -> bool {
-        let (mut shortest, mut in_vain) = (u64::MAX, 0);
-        while in_vain < SHRINK_STEPS_IN_VAIN
+        let (mut shortest, mut fruitless) = (u64::MAX, 0);
+        while fruitless < MAX_FRUITLESS_STEPS
             && self.disk.level() > DiskLevel::Ok
             && self.disk.may_shrink()
             && !self.control.stopped()
         {
-            let length = self.engine.shrink().unwrap_or_else(|error| self.fatal.end(&error));
-            in_vain = if length < shortest { 0 } else { in_vain + 1 };
+            let length = self.database.shrink().unwrap_or_else(|error| self.fatal.end(&error));
+            fruitless = if length < shortest { 0 } else { fruitless + 1 };
             shortest = shortest.min(length);
         }
         shortest < u64::MAX
     }
 
-    /// Whether the disk has space for a checkpoint of the shard. Above the last quarter of the
-    /// reserve it always has: the deltas' share of the memory bounds every checkpoint.
+    /// Whether the disk has space to checkpoint the shard. It always does above the last quarter of
+    /// the reserve, because the delta budget bounds a checkpoint's size.
     fn has_space_for(&self, shard: &Shard) -> bool {
         let delta = shard.stats.delta_bytes.load(Ordering::Relaxed);
         let free = self.disk.space().map_or(u64::MAX, |space| space.free);
@@ -259,13 +258,13 @@ impl Checkpointer {
         }
     }
 
-    /// The shard whose checkpoint would free the most of the scarcest resource (delta memory, then
-    /// log), or one that is awaited, skipping `refused`; `None` if there is none.
+    /// Picks the next shard to checkpoint, skipping `refused`. Delta memory comes first, then
+    /// explicit requests, then log size.
     fn most_urgent(&self, refused: &BTreeSet<GroupId>) -> Option<GroupId> {
         let all = self.shards.all();
         let shards = || all.values().filter(|shard| !refused.contains(&shard.group));
         let delta = |shard: &Arc<Shard>| shard.stats.delta_bytes.load(Ordering::Relaxed);
-        // Half of the budget: the other half is what arrives while the checkpoint is written.
+        // Start at half the budget, leaving the rest for writes that arrive during the checkpoint.
         let (used, limit) = (self.budget.used(), self.budget.limit());
         if used > limit / 2 {
             // Earlier layers that readers still hold count as used, so a checkpoint of a nearly
@@ -284,13 +283,14 @@ impl Checkpointer {
         let longest =
             shards().filter(|s| is_past_checkpoint(s)).max_by_key(|s| s.own_log_bytes())?;
         let stored = self.progress.stored_bytes();
-        log_is_over(&self.limits, longest.own_log_bytes(), log, stored).then_some(longest.group)
+        log_needs_checkpoint(&self.limits, longest.own_log_bytes(), log, stored)
+            .then_some(longest.group)
     }
 
     /// Writes a checkpoint of a shard; false if there was nothing to write, or it failed.
     fn checkpoint(&self, group: GroupId) -> bool {
         let started = Instant::now();
-        // While it is held, no other replica of the group begins here.
+        // Holding the handle prevents a new replica of this group from being created here.
         let Some(shard) = self.shards.get(group) else { return false };
         let _waiters = shard.take_checkpoint_waiters();
         let (reply, frozen) = oneshot::channel();
@@ -301,8 +301,8 @@ impl Checkpointer {
             Ok(Ok(finished)) => finished,
             Ok(Err(error)) if error.is_fatal() => self.fatal.end(&error),
             // Its tree cannot be read. Only this replica stops; the others continue.
-            Ok(Err(error)) => return self.give_up(group, error.to_string()),
-            Err(panicked) => return self.give_up(group, panicked.to_string()),
+            Ok(Err(error)) => return self.mark_damaged(group, error.to_string()),
+            Err(panicked) => return self.mark_damaged(group, panicked.to_string()),
         };
         let (reply, through) = oneshot::channel();
         self.apply.push(group, ApplyInput::Finish { group, finished, reply });
@@ -317,7 +317,7 @@ impl Checkpointer {
 
     /// Stops a replica whose checkpoint found damage. Its frozen layer stays in memory, because its
     /// last readers may still use it; the replica freezes no further layer.
-    fn give_up(&self, group: GroupId, why: String) -> bool {
+    fn mark_damaged(&self, group: GroupId, why: String) -> bool {
         self.apply.push(group, ApplyInput::Damaged { group, why });
         false
     }
@@ -331,29 +331,30 @@ mod tests {
     fn the_log_is_over_by_group_by_node_and_by_the_records_on_disk() {
         let (group, node) = (64 << 20, 512 << 20);
         let limits = Limits { log_group: group, log_node: node, request_queue: 0 };
-        assert!(!log_is_over(&limits, group / 2, node / 2, node));
-        assert!(log_is_over(&limits, group / 2 + 1, group, group));
-        assert!(log_is_over(&limits, group / 2, node / 2 + 1, node));
-        assert!(log_is_over(&limits, group / 4, node / 4 + 1, node + 1));
+        assert!(!log_needs_checkpoint(&limits, group / 2, node / 2, node));
+        assert!(log_needs_checkpoint(&limits, group / 2 + 1, group, group));
+        assert!(log_needs_checkpoint(&limits, group / 2, node / 2 + 1, node));
+        assert!(log_needs_checkpoint(&limits, group / 4, node / 4 + 1, node + 1));
         // The part kept for slow followers stays, however large the records on disk are.
-        assert!(!log_is_over(&limits, group / 4, node / 4, 9 * node));
+        assert!(!log_needs_checkpoint(&limits, group / 4, node / 4, 9 * node));
     }
 
     #[test]
     fn the_file_is_shrunk_again_when_less_is_live_and_else_less_and_less_often() {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
-        let first = Shrunk::after(None, 100 << 20, start);
+        let first = ShrinkAttempt::after(None, 100 << 20, start);
         assert!(!first.is_due(100 << 20, start + second));
         assert!(!first.is_due(92 << 20, start + second));
         assert!(first.is_due((92 << 20) - 1, start + second));
         assert!(first.is_due(100 << 20, start + 2 * second));
 
-        let second_in_vain = Shrunk::after(Some(first), 99 << 20, start);
+        let second_in_vain = ShrinkAttempt::after(Some(first), 99 << 20, start);
         assert!(!second_in_vain.is_due(99 << 20, start + 3 * second));
         assert!(second_in_vain.is_due(99 << 20, start + 4 * second));
-        let with_less = Shrunk::after(Some(second_in_vain), 10 << 20, start);
+        let with_less = ShrinkAttempt::after(Some(second_in_vain), 10 << 20, start);
         assert!(with_less.is_due(10 << 20, start + 2 * second));
-        let much_later = (0..20).fold(first, |last, _| Shrunk::after(Some(last), last.live, start));
+        let much_later =
+            (0..20).fold(first, |last, _| ShrinkAttempt::after(Some(last), last.live, start));
         assert!(much_later.is_due(100 << 20, start + SHRINK_PAUSE_MAX));
     }
 }

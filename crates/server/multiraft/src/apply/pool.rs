@@ -1,9 +1,7 @@
-//! The apply pool: threads that apply committed entries, answer their proposers and open the gates
-//! for readers.
+//! The threads that apply committed entries, respond to proposers and wake waiting readers.
 //!
-//! Each group belongs to one thread, which owns its state: there is one writer per state and no
-//! lock around it. Checkpoints run elsewhere ([`super::checkpointer`]); this thread only freezes
-//! and finishes them.
+//! Each group belongs to one thread, so its state has a single writer and needs no lock. That
+//! thread only freezes and finishes checkpoints; [`super::checkpointer`] writes them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,64 +21,64 @@ use quorate_storage::{
 use tokio::sync::oneshot;
 use tracing::{error, info, warn};
 
-use super::Shard;
-use super::group::Committed;
-use super::inbox::{Inbox, Weigh};
-use super::input::Input;
-use super::request::{Answer, answer_all};
-use super::snapshots::Staged;
-use super::turns::Turns;
-use crate::bell::together;
+use crate::Shard;
+use crate::apply::map_cell::MapCell;
+use crate::batching::waker::defer_wakeups;
 use crate::error::{InstallError, ScrubError};
 use crate::fatal::FatalHook;
-use crate::map_cell::MapCell;
+use crate::mailbox::combiner::Combiner;
+use crate::mailbox::inbox::{Inbox, Weighted};
+use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
-use crate::quarantine::guarded;
+use crate::panic_guard::guarded;
+use crate::replica::group::CommittedEntry;
+use crate::replica::snapshots::StagedSnapshots;
+use crate::request::{Answer, respond_all};
 
-/// How often a thread checks whether the delta budget lets it apply again, while that is needed.
+/// How often a thread that is blocked on the delta budget checks it again.
 const RESUME_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Answers wait for those of later entries, but not for another entry after this time: applying
-/// may read the disk.
-const ANSWERS_WAIT_MAX: Duration = Duration::from_millis(2);
+/// Batched responses older than this are sent before the next entry is applied, since applying may
+/// read from disk.
+const MAX_RESPONSE_DELAY: Duration = Duration::from_millis(2);
 
-/// The answers of applied entries, which are given together.
+/// Responses to applied entries, batched to reduce wake-ups.
 #[derive(Default)]
-pub(super) struct Answers {
+pub(crate) struct ResponseBatch {
     waiting: Vec<(Vec<oneshot::Sender<Answer>>, Answer)>,
     since: Option<Instant>,
 }
 
-impl Answers {
+impl ResponseBatch {
     fn add(&mut self, waiters: Vec<oneshot::Sender<Answer>>, answer: Answer) {
         if !waiters.is_empty() {
             self.waiting.push((waiters, answer));
             self.since.get_or_insert_with(Instant::now);
         }
-        if self.since.is_some_and(|since| since.elapsed() >= ANSWERS_WAIT_MAX) {
-            self.give();
+        if self.since.is_some_and(|since| since.elapsed() >= MAX_RESPONSE_DELAY) {
+            self.flush();
         }
     }
 
-    fn give(&mut self) {
+    fn flush(&mut self) {
         self.since = None;
-        together(|| self.waiting.drain(..).for_each(|(to, answer)| answer_all(to, answer)));
+        defer_wakeups(|| self.waiting.drain(..).for_each(|(to, answer)| respond_all(to, answer)));
     }
 }
 
 /// The inputs of an apply thread.
-pub(super) enum ApplyInput {
-    /// Apply the entries of this replica from now on.
+pub(crate) enum ApplyInput {
+    /// Register a replica.
     Add(Box<Applier>),
-    /// The replica has ended. What waits for it is dropped.
+    /// Remove a replica and drop its queued inputs.
     Remove(GroupId),
     /// Committed entries, in order.
-    Entries { group: GroupId, entries: Vec<Committed> },
+    Entries { group: GroupId, entries: Vec<CommittedEntry> },
     /// Replace the state by a received snapshot.
     Install { group: GroupId, install: Install },
-    /// The core has decided about a received snapshot: if it still waits, it is not wanted.
+    /// The core has handled a received snapshot. If it is still staged, it is unwanted.
     Decided { group: GroupId, session: ReplicationSession },
-    /// The state was compared with its header: it is sound, or why not.
+    /// The result of the startup scrub.
     Scrubbed { group: GroupId, outcome: Result<(), ScrubError> },
     /// Begin a checkpoint; the reply is `None` when there is nothing to write.
     Freeze { group: GroupId, reply: oneshot::Sender<Option<CheckpointJob>> },
@@ -88,20 +86,20 @@ pub(super) enum ApplyInput {
     Finish { group: GroupId, finished: Finished, reply: oneshot::Sender<LogId> },
     /// Another thread found that the state cannot be read: the replica stops.
     Damaged { group: GroupId, why: String },
-    /// Begin to receive a snapshot into a generation that is not visible yet.
+    /// Start receiving a snapshot into a new, still invisible generation.
     BeginInstall {
         group: GroupId,
         meta: SnapshotMeta,
         reply: oneshot::Sender<Result<Installer, InstallError>>,
     },
-    /// Pin the last checkpoint, to be sent.
+    /// Pin the last checkpoint to send it as a snapshot.
     Pin { group: GroupId, reply: oneshot::Sender<Result<SnapshotSource, StorageError>> },
-    /// End the thread after the inputs before this.
+    /// Exit after handling the earlier inputs.
     Stop,
 }
 
 impl ApplyInput {
-    /// The group, of an input that waits while the deltas are full.
+    /// Returns the group if this input must wait while the delta budget is exhausted.
     fn parked_for(&self) -> Option<GroupId> {
         match self {
             Self::Entries { group, .. }
@@ -112,34 +110,33 @@ impl ApplyInput {
     }
 }
 
-impl Weigh for ApplyInput {
+impl Weighted for ApplyInput {
     fn weight(&self) -> usize {
-        // All inputs are completions. The core bounds the entries: it hands out at most
-        // `max_committed_bytes` before they are reported as applied.
+        // The queue needs no limit: the core submits at most `max_committed_bytes` per group.
         1
     }
 }
 
-/// The state of one replica, with what its thread needs to apply entries.
-pub(super) struct Applier {
-    pub(super) shard: Arc<Shard>,
-    pub(super) store: ShardStore,
-    pub(super) machine: StateMachine,
-    pub(super) engine_loop: Arc<Turns>,
-    pub(super) fatal: FatalHook,
+/// A replica's state machine and store, owned by its apply thread.
+pub(crate) struct Applier {
+    pub(crate) shard: Arc<Shard>,
+    pub(crate) store: ShardStore,
+    pub(crate) machine: StateMachine,
+    pub(crate) event_loop: Arc<Combiner>,
+    pub(crate) fatal: FatalHook,
     /// Set when the replica cannot apply any more; further entries are dropped.
-    pub(super) stopped: bool,
+    pub(crate) stopped: bool,
     /// Entries committed while the state is being scrubbed; `None` once they may be applied.
-    pub(super) held: Option<Vec<Committed>>,
+    pub(crate) held: Option<Vec<CommittedEntry>>,
 }
 
-/// The handle of all apply threads.
-pub(super) struct ApplyPool {
+/// A handle to the apply threads.
+pub(crate) struct ApplyPool {
     threads: Vec<Arc<Inbox<ApplyInput>>>,
 }
 
 impl ApplyPool {
-    pub(super) fn new(threads: usize) -> Self {
+    pub(crate) fn new(threads: usize) -> Self {
         let inbox = || Arc::new(Inbox::new(usize::MAX));
         Self { threads: (0..threads).map(|_| inbox()).collect() }
     }
@@ -148,54 +145,54 @@ impl ApplyPool {
         group.0 as usize % self.threads.len()
     }
 
-    pub(super) fn push(&self, group: GroupId, input: ApplyInput) {
+    pub(crate) fn push(&self, group: GroupId, input: ApplyInput) {
         self.threads[self.thread(group)].complete(input);
     }
 
     /// Pushes the inputs of several groups, and wakes each thread once.
-    pub(super) fn push_all(&self, inputs: &mut Vec<(GroupId, ApplyInput)>) {
+    pub(crate) fn push_all(&self, inputs: &mut Vec<(GroupId, ApplyInput)>) {
         for (number, thread) in self.threads.iter().enumerate() {
             if !inputs.is_empty() {
-                let its = inputs.extract_if(.., |(group, _)| self.thread(*group) == number);
-                thread.complete_all(its.map(|(_, input)| input));
+                let batch = inputs.extract_if(.., |(group, _)| self.thread(*group) == number);
+                thread.complete_all(batch.map(|(_, input)| input));
             }
         }
     }
 
-    pub(super) fn inboxes(&self) -> impl Iterator<Item = &Arc<Inbox<ApplyInput>>> {
+    pub(crate) fn inboxes(&self) -> impl Iterator<Item = &Arc<Inbox<ApplyInput>>> {
         self.threads.iter()
     }
 
-    pub(super) fn stop(&self) {
+    pub(crate) fn stop(&self) {
         for inbox in &self.threads {
             inbox.complete(ApplyInput::Stop);
         }
     }
 }
 
-pub(super) struct ApplyThread {
-    pub(super) inbox: Arc<Inbox<ApplyInput>>,
-    pub(super) budget: Arc<DeltaBudget>,
-    pub(super) map: MapCell,
-    pub(super) staged: Arc<Staged>,
-    pub(super) metrics: Arc<EngineMetrics>,
-    pub(super) fatal: FatalHook,
-    pub(super) appliers: FnvHashMap<GroupId, Box<Applier>>,
-    pub(super) answers: Answers,
+pub(crate) struct ApplyThread {
+    pub(crate) inbox: Arc<Inbox<ApplyInput>>,
+    pub(crate) budget: Arc<DeltaBudget>,
+    pub(crate) map: MapCell,
+    pub(crate) staged: Arc<StagedSnapshots>,
+    pub(crate) metrics: Arc<EngineMetrics>,
+    pub(crate) fatal: FatalHook,
+    pub(crate) appliers: FnvHashMap<GroupId, Box<Applier>>,
+    pub(crate) answers: ResponseBatch,
 }
 
 impl ApplyThread {
-    /// Applies until it is stopped.
-    pub(super) fn run(mut self) {
+    /// Runs until stopped.
+    pub(crate) fn run(mut self) {
         let mut inputs = Vec::new();
-        // Inputs that wait because the deltas are at twice their budget. Control inputs overtake
-        // them: the checkpoint that makes room needs this thread in order to finish.
+        // Inputs held back while the deltas are at twice their budget. Control inputs bypass them,
+        // because the checkpoint that frees memory needs this thread.
         let mut parked: VecDeque<ApplyInput> = VecDeque::new();
         loop {
             let waits_for_budget = !parked.is_empty();
-            let patience =
+            let timeout =
                 if waits_for_budget { RESUME_INTERVAL } else { Duration::from_secs(3600) };
-            self.inbox.drain(&mut inputs, patience);
+            self.inbox.drain(&mut inputs, timeout);
             let mut stop = false;
             for input in inputs.drain(..) {
                 match input {
@@ -212,7 +209,7 @@ impl ApplyThread {
                 let Some(input) = parked.pop_front() else { break };
                 self.handle(input);
             }
-            self.answers.give();
+            self.answers.flush();
             if stop {
                 return;
             }
@@ -221,22 +218,21 @@ impl ApplyThread {
 
     fn handle(&mut self, input: ApplyInput) {
         if !matches!(input, ApplyInput::Entries { .. }) {
-            // It may wait for a barrier.
-            self.answers.give();
+            // Other inputs may block on a disk sync.
+            self.answers.flush();
         }
         match input {
             ApplyInput::Add(applier) => self.add(applier),
             ApplyInput::Remove(group) => drop(self.appliers.remove(&group)),
             ApplyInput::Entries { group, entries } => self.apply(group, entries),
             ApplyInput::Install { group, install } => self.install(group, &install),
-            // A wanted snapshot was taken out by its install before this. An unwanted one is
-            // removed on this thread, because that waits for the disk, and soon, because while it
-            // exists no other snapshot can be received.
+            // An install would already have taken the snapshot. Drop an unwanted one here, because
+            // that blocks on the disk, and promptly, because it prevents receiving another.
             ApplyInput::Decided { group, session } => drop(self.staged.take(group, session)),
             ApplyInput::Scrubbed { group, outcome } => self.finish_scrub(group, outcome),
             ApplyInput::Freeze { group, reply } => {
                 let job = self.appliers.get_mut(&group).and_then(|applier| applier.freeze());
-                // The checkpointer may have ended with the node: the next start applies again.
+                // The checkpointer may have exited; the entries are then replayed on restart.
                 let _ = reply.send(job);
             }
             ApplyInput::Finish { group, finished, reply } => {
@@ -272,10 +268,10 @@ impl ApplyThread {
         assert!(before.is_none(), "group {group} was added twice");
     }
 
-    fn apply(&mut self, group: GroupId, entries: Vec<Committed>) {
+    fn apply(&mut self, group: GroupId, entries: Vec<CommittedEntry>) {
         let Some(applier) = self.appliers.get_mut(&group) else { return };
         if applier.stopped {
-            // Dropping the entries drops the handlers' channels: their outcome is unknown here.
+            // This drops the response channels, so the proposers see an unknown outcome.
             return;
         }
         if let Some(held) = &mut applier.held {
@@ -284,13 +280,13 @@ impl ApplyThread {
         }
         let started = Instant::now();
         let count = entries.len();
-        // A panic in apply means bytes that this replica cannot apply. Stop only this replica:
-        // ending the process would stop its sound shards too.
+        // A panic means that this replica cannot apply an entry. Stop only the replica, so that
+        // healthy shards keep running.
         let applied = guarded(|| applier.apply_all(entries, &self.map, &mut self.answers));
         match applied {
             Ok(Ok(last)) => {
                 let applied = last.map(|last| Input::Applied(group, last));
-                applied.into_iter().for_each(|applied| applier.engine_loop.finish(applied));
+                applied.into_iter().for_each(|applied| applier.event_loop.complete_inline(applied));
             }
             Ok(Err(ApplyError::Storage(error))) => self.fatal.end(&error),
             Ok(Err(error)) => applier.stop(&error.to_string()),
@@ -303,7 +299,7 @@ impl ApplyThread {
 
     fn finish_scrub(&mut self, group: GroupId, outcome: Result<(), ScrubError>) {
         let Some(applier) = self.appliers.get_mut(&group) else { return };
-        // `None`: an install has meanwhile replaced the state that was scrubbed.
+        // `None` means that a snapshot has since replaced the scrubbed state.
         let Some(held) = applier.held.take() else { return };
         match outcome {
             Ok(()) => {
@@ -327,32 +323,32 @@ impl ApplyThread {
                 info!(shard = group.0, index = last.index.0, "snapshot: installed");
                 let applier = &self.appliers[&group];
                 applier.publish_map(&self.map);
-                applier.shard.gate.open(last.index);
+                applier.shard.gate.advance(last.index);
                 applier.publish();
-                applier.engine_loop.complete(Input::Installed(group, install.meta.clone()));
+                applier.event_loop.complete(Input::Installed(group, install.meta.clone()));
             }
             Err(error) => {
                 warn!(shard = group.0, %error, "snapshot: not installed");
-                applier.engine_loop.complete(Input::InstallFailed(group));
+                applier.event_loop.complete(Input::InstallFailed(group));
             }
         }
     }
 }
 
 impl Applier {
-    /// Applies entries in order. Gives the last one that is in the state.
+    /// Applies entries in order and returns the last applied index.
     fn apply_all(
         &mut self,
-        entries: Vec<Committed>,
+        entries: Vec<CommittedEntry>,
         map: &MapCell,
-        to_give: &mut Answers,
+        responses: &mut ResponseBatch,
     ) -> Result<Option<Index>, ApplyError> {
         let mut last = None;
-        for Committed { entry, answers } in entries {
+        for CommittedEntry { entry, answers } in entries {
             let at = LogId { term: entry.term, index: entry.index };
             if entry.index <= self.store.applied().index {
-                // Replayed after an install that overtook it. The core handed it out, so it is
-                // reported as applied like any other entry that is in the state.
+                // Already covered by an installed snapshot. The core still expects it to be
+                // reported as applied.
                 last = Some(entry.index);
                 continue;
             }
@@ -361,7 +357,7 @@ impl Applier {
             let result = match applied {
                 Applied::Noop => None,
                 Applied::Membership(membership) => {
-                    crash_point(step_to(&membership));
+                    crash_point(crash_point_for(&membership));
                     transaction.set_membership(membership);
                     None
                 }
@@ -369,15 +365,15 @@ impl Applier {
             };
             self.shard.set_seal(self.machine.seal());
             transaction.commit();
-            // Before a proposer or a reader hears of the entry.
+            // Publish before any proposer or reader can observe the entry.
             self.publish_map(map);
             last = Some(entry.index);
             if let Some(answer) = result {
-                to_give.add(answers, Answer::Applied { at, log_time: entry.stamp, answer });
+                responses.add(answers, Answer::Applied { at, log_time: entry.stamp, answer });
             }
         }
         if let Some(index) = last {
-            together(|| self.shard.gate.open(index));
+            defer_wakeups(|| self.shard.gate.advance(index));
         }
         Ok(last)
     }
@@ -413,9 +409,8 @@ impl Applier {
         }
     }
 
-    /// Begins a checkpoint. A stopped replica is checkpointed as well: the state that it had
-    /// applied is intact, because an uncommitted transaction leaves nothing behind, and would
-    /// otherwise stay in memory.
+    /// Starts a checkpoint, even for a stopped replica. Its applied state is intact, since an
+    /// aborted transaction leaves no trace, and would otherwise stay in memory.
     fn freeze(&mut self) -> Option<CheckpointJob> {
         if self.held.is_some() { None } else { self.store.freeze() }
     }
@@ -440,8 +435,8 @@ impl Applier {
     }
 }
 
-/// The step of a move that these members end.
-fn step_to(members: &Membership) -> Step {
+/// Returns the crash point for the stage of a move that this membership completes.
+fn crash_point_for(members: &Membership) -> Step {
     match members.replicas().find(|replica| !members.is_voter(replica.id)) {
         _ if members.is_joint() => Step::JointCommitted,
         Some(_) => Step::LearnerCommitted,
@@ -449,10 +444,10 @@ fn step_to(members: &Membership) -> Step {
     }
 }
 
-/// Loads the state machine from the rows of a store.
+/// Loads the state machine from a store.
 ///
 /// # Errors
-/// Rows that do not decode, or a failure to read them.
+/// Fails if rows cannot be read or decoded.
 pub fn load_machine(store: &ShardStore) -> Result<StateMachine, ApplyError> {
     if store.header().group == GroupId(0) {
         return StateMachine::load_meta(store.rows(RowKind::Meta)?);
@@ -460,8 +455,8 @@ pub fn load_machine(store: &ShardStore) -> Result<StateMachine, ApplyError> {
     load_shard_machine(store, store.rows(RowKind::Session)?)
 }
 
-/// As [`load_machine`], for a shard that has these session rows.
-pub(super) fn load_shard_machine(
+/// Like [`load_machine`], for a data shard with the given session rows.
+pub(crate) fn load_shard_machine(
     store: &ShardStore,
     sessions: impl Iterator<Item = Result<(RowKey, Bytes), StorageError>>,
 ) -> Result<StateMachine, ApplyError> {
@@ -488,12 +483,12 @@ mod tests {
 
     #[test]
     fn answers_wait_for_each_other_but_not_for_slow_entries() {
-        let (mut answers, (waiter, mut answer)) = (Answers::default(), oneshot::channel());
+        let (mut answers, (waiter, mut answer)) = (ResponseBatch::default(), oneshot::channel());
         // However long this test takes.
         answers.since = Some(Instant::now() + Duration::from_secs(3600));
         answers.add(vec![waiter], Answer::Lost);
         assert!(answer.try_recv().is_err());
-        answers.since = Instant::now().checked_sub(ANSWERS_WAIT_MAX);
+        answers.since = Instant::now().checked_sub(MAX_RESPONSE_DELAY);
         answers.add(Vec::new(), Answer::Lost);
         assert!(answer.try_recv().is_ok());
     }
@@ -517,7 +512,7 @@ mod tests {
             shard: Arc::new(Shard::new(group, replica, HashRange::ALL, 1, store.reader())),
             machine: load_machine(&store).expect("a machine"),
             store,
-            engine_loop: Arc::new(Turns::of_none()),
+            event_loop: Arc::new(Combiner::stopped()),
             stopped: false,
             held: None,
         };
@@ -530,14 +525,14 @@ mod tests {
         };
         let mut reported = |indexes: std::ops::RangeInclusive<u64>| {
             let entries =
-                indexes.map(|index| Committed { entry: entry(index), answers: Vec::new() });
+                indexes.map(|index| CommittedEntry { entry: entry(index), answers: Vec::new() });
             let last = applier
-                .apply_all(entries.collect(), &MapCell::default(), &mut Answers::default())
+                .apply_all(entries.collect(), &MapCell::default(), &mut ResponseBatch::default())
                 .expect("they are applied");
             last.map(|last| last.0)
         };
         assert_eq!(reported(1..=3), Some(3));
-        // The core counts the entries that it handed out until they are reported, up to a bound.
+        // The core counts the entries that it submitted until they are reported, up to a bound.
         assert_eq!(reported(2..=3), Some(3));
         assert_eq!(reported(3..=4), Some(4));
     }

@@ -1,4 +1,4 @@
-//! Tests of the watchdog: each barrier of a node, on a disk that hangs, ends the process.
+//! Checks that a hang in each kind of disk sync is fatal.
 
 use std::io::{self, BufRead, BufReader};
 use std::panic::resume_unwind;

@@ -1,0 +1,69 @@
+//! Routes each group's output to the transport, the log writer and the apply pool.
+
+use std::sync::Arc;
+
+use quorate_raft::{Envelope, GroupId, NodeId, Output, Ticks};
+use tokio::sync::mpsc;
+
+use crate::apply::pool::{ApplyInput, ApplyPool};
+use crate::batching::lazy_replication::LazyReplication;
+use crate::log_writer::GroupWrite;
+use crate::metrics::EngineMetrics;
+use crate::replica::group::Group;
+use crate::replica::snapshots::SnapshotOrder;
+
+/// Buffers the groups' outputs during an iteration.
+pub(crate) struct Outputs {
+    number: usize,
+    pub(super) apply_pool: Arc<ApplyPool>,
+    snapshots: mpsc::Sender<SnapshotOrder>,
+    pub(super) metrics: Arc<EngineMetrics>,
+    pub(super) send: Vec<(NodeId, Envelope)>,
+    pub(super) lazy_replication: LazyReplication,
+    pub(super) writes: Vec<GroupWrite>,
+    pub(super) apply: Vec<(GroupId, ApplyInput)>,
+}
+
+impl Outputs {
+    pub(crate) fn new(
+        number: usize,
+        apply_pool: Arc<ApplyPool>,
+        snapshots: mpsc::Sender<SnapshotOrder>,
+        metrics: Arc<EngineMetrics>,
+    ) -> Self {
+        let (send, lazy_replication, writes, apply) = Default::default();
+        Self { number, apply_pool, snapshots, metrics, send, lazy_replication, writes, apply }
+    }
+
+    pub(super) fn dispatch(&mut self, now: Ticks, id: GroupId, group: &mut Group, output: Output) {
+        let may_hold = self.lazy_replication.due().is_some() && !output.send.is_empty();
+        let either = may_hold.then(|| group.raft.either_follower()).flatten();
+        let either = either.map(|both| both.map(|follower| follower.node));
+        for envelope in output.send {
+            self.lazy_replication.send_or_hold(now, envelope, either, &mut self.send);
+        }
+        if let Some(persist) = output.persist {
+            let replica = group.shard.replica.id;
+            self.writes.push(GroupWrite { group: id, replica, event_loop: self.number, persist });
+        }
+        if !output.committed.is_empty() {
+            let entries = group.match_waiters(output.committed, &self.metrics);
+            self.apply.push((id, ApplyInput::Entries { group: id, entries }));
+        }
+        for (read, outcome) in output.reads {
+            group.finish_read(read, outcome);
+        }
+        for order in output.snapshots {
+            let (to, session) = (order.to.id, order.session);
+            let order = SnapshotOrder { group: id, from: group.shard.replica, order };
+            if self.snapshots.try_send(order).is_err() {
+                // The queue is full. The core will request the snapshot again.
+                group.raft.snapshot_sent(now, to, session, false);
+            }
+        }
+        if let Some(install) = output.install {
+            self.apply.push((id, ApplyInput::Install { group: id, install }));
+        }
+        group.handle_events(&output.events, &self.metrics);
+    }
+}
