@@ -15,23 +15,26 @@
 //! **Boundary.** What is to be done is decided by the pure functions of `quorate-placement`, and
 //! whether a map may follow another by the state machine. This crate asks, proposes and waits.
 
-mod births;
-mod calls;
-mod door;
-mod fetch;
-mod holdings;
-mod mover;
-mod orders;
-mod pace;
-mod proofs;
+mod admin;
+pub mod consistency_checker;
+mod context;
+mod grpc;
+mod join;
+pub mod leadership;
+mod map_fetcher;
+mod map_updater;
+mod peers;
+mod reconciler;
+mod reports;
+pub mod scheduler;
 mod seals;
-mod site;
-mod survey;
+mod split_merge;
+mod throttle;
 
-pub use calls::ShapeService;
-pub use fetch::{Fetcher, Sighting, check_fetched};
-pub use holdings::Holdings;
-pub use mover::keep as keep_moving;
-pub use pace::{Load, Pace, Traffic, can_wait, is_ahead_of_log};
-pub use proofs::keep as keep_auditing;
-pub use site::{META, Site, propose};
+pub use context::{META, Site};
+pub use grpc::ShapeService;
+pub use map_fetcher::{Fetcher, Sighting, check_fetched};
+pub use map_updater::Keeper;
+pub use peers::{Peers, peer_targets};
+pub use reconciler::Holdings;
+pub use throttle::{Load, Pace, Traffic, can_wait, is_ahead_of_log};

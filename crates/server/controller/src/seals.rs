@@ -13,7 +13,7 @@ use quorate_state_machine::command::encode_seal;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::site::{CALL_TIMEOUT, PATIENCE, Site};
+use crate::context::{CALL_TIMEOUT, PATIENCE, Site};
 
 /// Asks for the seals that are due. The next survey shows which were made.
 pub(crate) async fn drive(site: &Site, survey: &Survey, map: &ClusterMap) {

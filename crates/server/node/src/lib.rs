@@ -56,30 +56,38 @@
 //!
 //! Each periodic task has a constant `*_INTERVAL` in its module.
 
-pub mod auth_file;
+mod address_check;
 mod background;
-mod cluster;
-mod exit;
-pub mod inspect;
+mod bootstrap;
 mod limits;
-pub mod log;
 mod metrics;
-mod migrate;
-mod net;
 mod node;
 mod notify;
 mod peers;
-pub mod recover;
+mod raft_config;
 mod replicas;
-pub mod secret;
 mod security;
-mod trust;
 
-pub use exit::{Fatal, install_panic_hook};
 pub use metrics::Metrics;
-pub use migrate::migrate_log;
-pub use net::http::serve as serve_metrics;
+pub use metrics::http::serve as serve_metrics;
 pub use node::run;
 pub use quorate_multiraft::clock::make_wall_clock_wrong;
+pub use quorate_offline::{inspect, migrate_log, recover};
+pub use quorate_process::{Fatal, install_panic_hook};
 pub use quorate_proto::version::pretend_feature_level;
 pub use quorate_storage::Migrated;
+
+/// A node's local copy of the users and roles.
+pub mod auth_file {
+    pub use quorate_datadir::auth_file::mark_reset;
+}
+
+/// Non-blocking, rate-limited log output to standard error.
+pub mod log {
+    pub use quorate_process::log::{Writer, admits, flush, line};
+}
+
+/// Generation of cluster secrets.
+pub mod secret {
+    pub use quorate_datadir::secret::{create, draw};
+}

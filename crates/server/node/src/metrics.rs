@@ -1,5 +1,7 @@
 //! Metrics of the node, in one registry with those of the engine and the services.
 
+pub(crate) mod http;
+
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -12,12 +14,12 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use quorate_auth::AuthMetrics;
+use quorate_listener::ListenerMetrics;
 use quorate_metrics::{metrics, process, registered};
 use quorate_multiraft::EngineMetrics;
+use quorate_process::log;
 use quorate_proto::version::VERSION;
 use quorate_service::metrics::ServiceMetrics;
-
-use crate::log;
 
 /// A gauge of a real number.
 pub type RealGauge = Gauge<f64, AtomicU64>;
@@ -91,7 +93,7 @@ pub struct Metrics {
     pub node: NodeMetrics,
     expiries: Family<FileLabel, Gauge>,
     connections_closed: Family<ReasonLabel, Counter>,
-    queues: QueueFamilies,
+    queue_bytes: Family<QueueLabel, Gauge>,
     peers: PeerFamilies,
 }
 
@@ -133,10 +135,6 @@ pub struct PeerMetrics {
     pub dropped: Counter,
 }
 
-struct QueueFamilies {
-    bytes: Family<QueueLabel, Gauge>,
-}
-
 struct PeerFamilies {
     connected: Family<PeerLabel, Gauge>,
     sent: Family<PeerLabel, Counter>,
@@ -166,7 +164,12 @@ impl Metrics {
             node: NodeMetrics::register(r),
             expiries: registered(r, "certificate_expiry_seconds", expiry, Family::default()),
             connections_closed: registered(r, "connections_closed", closed, Family::default()),
-            queues: QueueFamilies::register(r),
+            queue_bytes: registered(
+                r,
+                "queue_bytes",
+                "Bytes waiting in a queue",
+                Family::default(),
+            ),
             peers: PeerFamilies::register(r),
             registry: root,
         }
@@ -176,6 +179,22 @@ impl Metrics {
     #[must_use]
     pub fn connections_closed(&self, reason: &'static str) -> Counter {
         self.connections_closed.get_or_create_owned(&ReasonLabel { reason })
+    }
+
+    /// Returns the handles that the gRPC listeners update.
+    pub(crate) fn listener(&self) -> Arc<ListenerMetrics> {
+        Arc::new(ListenerMetrics {
+            service: self.service.clone(),
+            connections: self.node.connections.clone(),
+            connections_refused: self.node.connections_refused.clone(),
+            closed_idle: self.connections_closed("idle"),
+            closed_aged: self.connections_closed("aged"),
+            closed_yielded: self.connections_closed("yielded"),
+            body_bytes: self.queue("bodies").bytes,
+            bodies_refused: self.node.bodies_refused.clone(),
+            requests_overdue: self.node.requests_overdue.clone(),
+            answers_unread: self.node.answers_unread.clone(),
+        })
     }
 
     /// Sets when the certificate in a file expires.
@@ -189,7 +208,7 @@ impl Metrics {
     #[must_use]
     pub fn queue(&self, queue: &'static str) -> QueueMetrics {
         let label = QueueLabel { queue };
-        QueueMetrics { bytes: self.queues.bytes.get_or_create_owned(&label) }
+        QueueMetrics { bytes: self.queue_bytes.get_or_create_owned(&label) }
     }
 
     /// The handles of another node, by its id; keep them.
@@ -245,14 +264,6 @@ impl Default for Metrics {
 impl fmt::Debug for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Metrics")
-    }
-}
-
-impl QueueFamilies {
-    fn register(r: &mut Registry) -> Self {
-        Self {
-            bytes: registered(r, "queue_bytes", "Bytes that wait in a queue", Family::default()),
-        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! The node that `kvnode start` runs, from the lock on its directory to the clean end.
 
+use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -9,11 +10,19 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_bugs::{Step, crash_point};
 use quorate_config::Config;
-use quorate_controller::{Fetcher, Pace, ShapeService, Site, keep_auditing, keep_moving};
+use quorate_controller::{
+    Fetcher, Keeper, Pace, Peers, ShapeService, Site, consistency_checker, leadership,
+    peer_targets, scheduler,
+};
+use quorate_datadir::{
+    Formed, Identity, OpenFailed, Storage, open_storage, peer_watermarks, secret, secret_policy,
+};
+use quorate_listener::{Budget, Door, HEALTH_SERVICES, Services, serve_clients, serve_peers};
 use quorate_multiraft::MapCell;
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::scrub;
 use quorate_multiraft::{BARRIER_MAX, Engine, FatalHook, Limits, Parts};
+use quorate_process::{Fatal, end_for_storage};
 use quorate_proto::secret::ClusterSecret;
 use quorate_proto::v1::{ClusterMap, NodePhase};
 use quorate_proto::version::feature_level;
@@ -31,6 +40,7 @@ use quorate_service::shared::{Shared, SharedCell};
 use quorate_state_machine::{Map, SessionKey, SessionMint};
 use quorate_storage::{Database, DeltaBudget, NodeRecords};
 use quorate_transport::{Credentials, LocalNode, PeerService, Transport, TransportConfig};
+use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -40,20 +50,13 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::background::{disk, gauges, readiness};
-use crate::cluster::{self, AskAnswers, Formed, Identity, Keeper, Plan};
-use crate::exit::{Fatal, end_for_storage};
-use crate::limits;
-use crate::metrics::Metrics;
-use crate::net::bodies::Budget;
-use crate::net::door::Door;
-use crate::net::http;
-use crate::net::listener::{self, Services};
+use crate::bootstrap::{self, AskAnswers, Plan};
+use crate::metrics::{Metrics, http};
 use crate::notify::Manager;
-use crate::peers::{self, Connections, Incoming, Outgoing, Peers, send_snapshots};
-use crate::replicas::{self, OpenFailed, Storage};
-use crate::secret;
+use crate::peers::{self, Connections, Incoming, Outgoing, send_snapshots};
+use crate::raft_config::raft_config;
 use crate::security::{self, Tls};
-use crate::trust;
+use crate::{address_check, limits, replicas};
 
 /// Threads that may wait for the disk on behalf of reads.
 const READ_THREADS: usize = 16;
@@ -126,7 +129,7 @@ impl Node {
         tokio::pin!(ended);
         let hangup = handle_signal(SignalKind::hangup())?;
         let tls = Tls::of_config(&config)?;
-        let (identity, secret) = trust::open(&mut config)?;
+        let (identity, secret) = secret_policy::open(&mut config)?;
         // Again, because the directory may have shown that the node has peers to serve.
         limits::raise_open_files(&config)?;
         let (config, identity) = (Arc::new(config), Arc::new(identity));
@@ -140,7 +143,7 @@ impl Node {
         let shape = ShapeService::default();
         let answers = Arc::new(AskAnswers::new(identity.clone(), &plan, shape.clone()));
         let peer_service = PeerService::new(answers, credentials.clone());
-        let bodies = Arc::new(Budget::new(config.memory.bodies, &metrics));
+        let bodies = Arc::new(Budget::new(config.memory.bodies, &metrics.listener()));
         let node = Node {
             config,
             identity,
@@ -189,9 +192,9 @@ impl Node {
     /// task of the one for clients, which ends after the last of them was served.
     async fn listen(&self, hangup: Signal) -> Result<JoinHandle<()>, Fatal> {
         let config = &self.config;
-        let clients = listener::bind(config.listen, "--listen").await?;
+        let clients = bind(config.listen, "--listen").await?;
         let (reporter, _) = tonic_health::server::health_reporter();
-        for name in listener::HEALTH_SERVICES {
+        for name in HEALTH_SERVICES {
             let status = tonic_health::ServingStatus::NotServing;
             reporter.set_service_status(name, status).await;
         }
@@ -214,14 +217,14 @@ impl Node {
         let bodies = self.bodies.clone();
         let is_shared = config.shares_listener() && !self.has_secret;
         if let Some(address) = config.peer_listen.filter(|_| !is_shared) {
-            let bound = self.peers.spawn(listener::bind(address, "--peer-listen")).await;
+            let bound = self.peers.spawn(bind(address, "--peer-listen")).await;
             let peers = bound.map_err(|error| Fatal::Bug(error.to_string()))??;
             let (services, config) = (services.clone(), config.clone());
-            let (metrics, stop) = (self.metrics.clone(), self.stop.clone());
+            let (metrics, stop) = (self.metrics.listener(), self.stop.clone());
             let bodies = bodies.clone();
             let door = Door::of_peers(self.tls.for_peers(), self.peer_service.clone());
             self.peers.spawn(async move {
-                listener::serve_peers(peers, door, services, &config, bodies, metrics, stop).await;
+                serve_peers(peers, door, services, &config, bodies, metrics, stop).await;
             });
         }
         if let Some(address) = config.metrics_listen {
@@ -231,17 +234,23 @@ impl Node {
             tokio::spawn(http::serve(listener, tls, metrics, health, stop));
         }
         tokio::spawn(self.health.clone().report(reporter));
-        let (config, metrics) = (config.clone(), self.metrics.clone());
+        let (config, metrics) = (config.clone(), self.metrics.listener());
         let stop = self.stop.clone();
         let (guard, health) = (self.cell.guard.clone(), self.health.clone());
-        tokio::spawn(security::watch(self.tls.clone(), guard, health, metrics.clone(), hangup));
+        tokio::spawn(security::watch(
+            self.tls.clone(),
+            guard,
+            health,
+            self.metrics.clone(),
+            hangup,
+        ));
         let door = if is_shared {
             Door::shared(self.cell.clone())
         } else {
             Door::of_clients(self.tls.for_clients(), self.cell.clone())
         };
         let clients = tokio::spawn(async move {
-            listener::serve_clients(clients, door, services, &config, bodies, metrics, stop).await;
+            serve_clients(clients, door, services, &config, bodies, metrics, stop).await;
         });
         let config = &self.config;
         let (node, listen) = (config.node_id.0, config.listen);
@@ -259,7 +268,7 @@ impl Node {
             info!("cluster: {sentence}");
         };
         let key = &self.credentials;
-        let (formed, map) = cluster::enter(&self.config, &self.identity, plan, key, say).await?;
+        let (formed, map) = bootstrap::enter(&self.config, &self.identity, plan, key, say).await?;
         if map.is_some() {
             self.cell.guard.await_state();
         }
@@ -269,8 +278,7 @@ impl Node {
         let opened = {
             let (config, identity) = (self.config.clone(), self.identity.clone());
             let formed = formed.clone();
-            tokio::task::spawn_blocking(move || replicas::open_storage(&config, &identity, &formed))
-                .await
+            tokio::task::spawn_blocking(move || open_storage(&config, &identity, &formed)).await
         };
         let opened = opened.map_err(|_| Fatal::Bug("the storage was not opened".to_owned()))?;
         let storage = match opened {
@@ -290,14 +298,14 @@ impl Node {
     /// Once the cluster has let go of a storage that did not open, sets it aside and runs this
     /// program again in this process, which then joins. Returns only why that failed.
     async fn begin_anew(&self) -> Fatal {
-        cluster::until_released(&self.config, &self.identity, &self.credentials).await;
+        bootstrap::until_released(&self.config, &self.identity, &self.credentials).await;
         match self.identity.set_aside() {
             Ok(place) => {
                 warn!(place = %place.display(), "storage: set aside; the node begins anew");
             }
             Err(error) => return error.into(),
         }
-        crate::log::flush();
+        quorate_process::log::flush();
         let again = |program| Command::new(program).args(std::env::args_os().skip(1)).exec();
         let (Ok(error) | Err(error)) = std::env::current_exe().map(again);
         Fatal::Storage(format!("the storage is set aside; start the node again ({error})"))
@@ -314,7 +322,7 @@ impl Node {
         let outgoing = Arc::new(Outgoing::default());
         let (orders, owed) = mpsc::channel(SNAPSHOT_ORDERS);
         let incarnation = self.identity.incarnation().0;
-        let raft = replicas::raft_config(config, formed.shards, nodes, promised);
+        let raft = raft_config(config, formed.shards, nodes, promised);
         let log_room = raft.receiver_retain_bytes;
         let engine = Engine::start(Parts {
             node: config.node_id,
@@ -336,7 +344,7 @@ impl Node {
         })
         .map_err(|error| Fatal::Bug(format!("the engine cannot be started: {error}")))?;
         if let Some(map) = map {
-            if let Some(notice) = cluster::notice(config, &map) {
+            if let Some(notice) = address_check::notice(config, &map) {
                 warn!("map: not equal to the flags; {notice}");
             }
             map_cell.offer(Map::new(map));
@@ -352,14 +360,14 @@ impl Node {
             life: self.cell.life.clone(),
         });
         let targets = match map_cell.get() {
-            Some(map) => peers::targets(map.proto()),
+            Some(map) => peer_targets(map.proto()),
             None => peers::founders(config, &formed.members),
         };
         let transport_config = TransportConfig {
             cluster_version: map_cell.get().map_or(0, |map| map.cluster_version()),
             ..peers::transport_config(config, nodes)
         };
-        let recollection = peers::recollection(memories, records.clone());
+        let recollection = peer_watermarks::with_store(memories, records.clone());
         let local = LocalNode {
             node: self.identity.node_id(),
             incarnation: self.identity.incarnation(),
@@ -415,13 +423,13 @@ impl Node {
         let site = Arc::new(Site::new(shared.clone(), transport.clone(), incarnation, key));
         self.shape.attach(&site);
         tokio::spawn(Fetcher { site: site.clone(), sighting: inbound.sighting.clone() }.run());
-        tokio::spawn(keep_auditing(site.clone()));
-        tokio::spawn(keep_moving(site));
-        tokio::spawn(cluster::keep_leaderships(shared.clone(), peers));
+        tokio::spawn(consistency_checker::run(site.clone()));
+        tokio::spawn(scheduler::run(site));
+        tokio::spawn(leadership::run(shared.clone(), peers));
         let (metrics, service) = (self.metrics.clone(), self.peer_service.clone());
-        tokio::spawn(gauges::keep(shared.clone(), metrics, transport.clone(), service));
+        tokio::spawn(gauges::run(shared.clone(), metrics, transport.clone(), service));
         let database = sled.clone();
-        tokio::spawn(disk::keep(shared.clone(), self.metrics.clone(), self.health.clone(), sled));
+        tokio::spawn(disk::run(shared.clone(), self.metrics.clone(), self.health.clone(), sled));
         tokio::spawn(self.auth.clone().keep(shared.clone()));
         if let Some(audit) = self.cell.guard.audit() {
             tokio::spawn(anchor::keep(shared.clone(), audit.clone()));
@@ -477,13 +485,13 @@ impl Node {
         shared.life.enter(NodePhase::Draining, "the node is going down");
         // Calls are still accepted and forwarded while leaderships move, so none is rejected for
         // it.
-        cluster::drain_leaderships(&shared, &transport).await;
+        leadership::drain_leaders(&shared, &transport).await;
         shared.life.refuse();
         let started = Instant::now();
         while shared.life.calls() > 0 && started.elapsed() < FINISH_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        cluster::wait_for_others(&transport, started + FINISH_TIMEOUT).await;
+        leadership::wait_for_others(&transport, started + FINISH_TIMEOUT).await;
         self.stop.cancel();
         let engine = shared.engine.clone();
         // Late, because a quorum may need a replica here. On a thread of its own, because all
@@ -528,6 +536,12 @@ struct Serving {
     transport: Transport,
     records: Arc<NodeRecords>,
     database: Database,
+}
+
+async fn bind(address: SocketAddr, flag: &str) -> Result<TcpListener, Fatal> {
+    TcpListener::bind(address).await.map_err(|error| {
+        Fatal::AddressTaken(format!("cannot listen on {address}: {error} ({flag})"))
+    })
 }
 
 fn handle_signal(kind: SignalKind) -> Result<Signal, Fatal> {

@@ -3,12 +3,10 @@
 
 mod bridge;
 mod clock_watch;
-mod memory;
-mod sender;
-mod targets;
+mod config;
+mod snapshot_sender;
 
-pub(crate) use bridge::{Connections, Incoming, Outgoing, Peers};
+pub(crate) use bridge::{Connections, Incoming, Outgoing};
 pub(crate) use clock_watch::{ClockWatch, Finding};
-pub(crate) use memory::{load as load_memories, recollection};
-pub(crate) use sender::send_snapshots;
-pub(crate) use targets::{founders, targets, transport_config};
+pub(crate) use config::{founders, transport_config};
+pub(crate) use snapshot_sender::send_snapshots;

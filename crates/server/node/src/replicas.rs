@@ -1,11 +1,81 @@
-//! The replicas of this node at startup: opens the storage, and the replicas in it.
+//! The replicas at startup: gives the stored replicas to the engine, and creates group 0 on a
+//! founder's first start.
 
-mod loss;
-mod open;
-mod promises;
-mod raft_config;
-mod startup;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-pub(crate) use open::{holdings, open_replicas};
-pub(crate) use raft_config::raft_config;
-pub(crate) use startup::{OpenFailed, Storage, backend_of, open_storage};
+use quorate_controller::{Holdings, META};
+use quorate_datadir::Formed;
+use quorate_multiraft::scrub::LastRun;
+use quorate_multiraft::{Shard, create_replicas, replica_init};
+use quorate_placement::meta_replicas;
+use quorate_process::Fatal;
+use quorate_raft::{GroupId, ReplicaId};
+use quorate_service::shared::Shared;
+use quorate_state_machine::voters_of;
+use quorate_storage::{Database, HashRange, RecoveredGroup, ReplicaKey, ShardStore};
+use tracing::error;
+
+/// Opens the stored replicas, and creates group 0 on a founder's first start. Returns the replicas
+/// that wait for a scrub, and notes the unusable ones with those of `damaged`. `founded` is `None`
+/// for a directory that joined later.
+///
+/// # Errors
+/// A failed write.
+pub(crate) fn open_replicas(
+    shared: &Shared,
+    sled: &Database,
+    founded: Option<&Formed>,
+    stores: Vec<ShardStore>,
+    mut recovered: BTreeMap<ReplicaKey, RecoveredGroup>,
+    last_run: LastRun,
+    mut damaged: BTreeSet<GroupId>,
+) -> Result<Vec<Arc<Shard>>, Fatal> {
+    let scrub_first = last_run == LastRun::MayHaveLost;
+    let mut waiting = Vec::new();
+    let mut has_meta = false;
+    for store in stores {
+        let (group, replica) = (store.header().group, store.header().replica);
+        has_meta |= group == META;
+        match shared.engine.add(store, recovered.remove(&(group, replica)), scrub_first) {
+            Ok(shard) if scrub_first => waiting.push(shard),
+            Ok(_) => {}
+            Err(error) => {
+                error!(shard = group.0, %error, "replica: not opened, damaged");
+                damaged.insert(group);
+            }
+        }
+    }
+    // The state of a replica is created before its first log record.
+    for (group, _) in recovered.into_keys() {
+        if damaged.insert(group) {
+            error!(shard = group.0, "replica: not opened, log entries but no state");
+        }
+    }
+    has_meta |= damaged.contains(&META);
+    let map = shared.map.get();
+    let with_id = |group: GroupId| {
+        let mut all = map.iter().flat_map(|map| map.proto().replicas_of(group.0));
+        let mine = all.find(|replica| replica.node_id == shared.node.0 && !replica.is_lost());
+        // One that the map does not have counts as buried by it.
+        (group, ReplicaId(mine.map_or(0, |replica| replica.replica_id)))
+    };
+    *shared.damaged.lock() = damaged.into_iter().map(with_id).collect();
+    let founders = founded.iter().flat_map(|formed| formed.members.keys()).map(|node| node.0);
+    let replicas = voters_of(&meta_replicas(founders));
+    let wanted = replica_init(META, &replicas, shared.node, HashRange::ALL, 1);
+    // A map shows that this is not the first start: group 0 is then not created again.
+    if let (false, None, Some(meta)) = (has_meta, shared.map.get(), wanted) {
+        create_replicas(sled, &shared.budget, &shared.engine, shared.node, vec![meta])
+            .map_err(|error| Fatal::from(&error))?;
+    }
+    Ok(waiting)
+}
+
+/// What creates and deletes replicas from then on.
+pub(crate) fn holdings(shared: &Arc<Shared>, sled: &Database, formed: &Formed) -> Holdings {
+    let replicas = formed.members.len().min(formed.replicas as usize);
+    let of_meta = meta_replicas(formed.members.keys().map(|node| node.0)).len();
+    let next_replica_id = of_meta + replicas * formed.shards as usize + 1;
+    Holdings::new(shared.clone(), sled.clone(), replicas, next_replica_id as u64)
+}

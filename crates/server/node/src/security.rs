@@ -11,6 +11,8 @@ use std::time::{Duration, SystemTime};
 use quorate_auth::audit::{Audit, AuditSettings, Level};
 use quorate_auth::{Guard, GuardParts, Jwt, JwtSettings};
 use quorate_config::{AuditFull, AuditKeys, AuditLevel, Config, FilePath};
+use quorate_datadir::{Identity, auth_file};
+use quorate_process::Fatal;
 use quorate_proto::raft::v1::StoredAuth;
 use quorate_proto::v1::AuthState;
 use quorate_service::auth::confirm::AuthCopy;
@@ -20,9 +22,6 @@ use quorate_tls::{Acceptor, Certificates, Dialer, Expiry, Files, Name};
 use tokio::signal::unix::Signal;
 use tracing::{info, warn};
 
-use crate::auth_file;
-use crate::cluster::Identity;
-use crate::exit::Fatal;
 use crate::metrics::Metrics;
 
 /// How often the files of certificates, revocation lists and JWT keys are read again.

@@ -5,13 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_controller::leadership::give_all_away;
 use quorate_service::cluster::disk_status;
 use quorate_service::health::Health;
 use quorate_service::shared::Shared;
 use quorate_storage::{Database, DiskLevel, StorageError};
 use tracing::warn;
 
-use crate::cluster::give_all_away;
 use crate::metrics::Metrics;
 
 /// Interval of the measurements.
@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Publishes the used space, and transfers all leaderships when the reserve is reached. The level
 /// itself is updated at each barrier, by the thread that runs it.
-pub(crate) async fn keep(
+pub(crate) async fn run(
     shared: Arc<Shared>,
     metrics: Arc<Metrics>,
     health: Health,

@@ -18,7 +18,7 @@ use crate::peers::{ClockWatch, Finding};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sets the gauges until the node ends.
-pub async fn keep(
+pub async fn run(
     shared: Arc<Shared>,
     metrics: Arc<Metrics>,
     transport: Transport,

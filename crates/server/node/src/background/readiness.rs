@@ -7,9 +7,8 @@ use std::time::{Duration, Instant};
 use quorate_auth::Guard;
 use quorate_proto::v1::NodePhase;
 use quorate_raft::GroupId;
-use tracing::info;
-
 use quorate_service::shared::Shared;
+use tracing::info;
 
 /// Interval at which a starting node checks whether it is ready.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);

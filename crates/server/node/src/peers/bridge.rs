@@ -1,15 +1,13 @@
 //! The bridge between transport and engine: received messages go to the event loops, sent ones to
 //! the peers.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
-use quorate_controller::{Pace, Sighting};
+use quorate_controller::{Pace, Peers, Sighting};
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::clock_offset::{self, ClockOffsets};
 use quorate_multiraft::{Engine, InstallError, MapCell, Outbox};
@@ -19,7 +17,7 @@ use quorate_service::health::PeerSource;
 use quorate_service::shared::{Lifecycle, duration};
 use quorate_storage::{Disk, DiskLevel, Installer};
 use quorate_transport::{Inbound, Lane, PeerHello, SnapshotHeader, SnapshotSink, Transport};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tracing::{debug, error, info};
 
 /// The outbox of the engine. The transport is started after the engine and attached then; messages
@@ -43,38 +41,6 @@ impl Outbox for Outgoing {
             Some(transport) if !batch.is_empty() => transport.send_all(batch.drain(..)),
             _ => batch.clear(),
         }
-    }
-}
-
-/// The hellos of the connected peers.
-#[derive(Debug)]
-pub struct Peers {
-    hellos: Mutex<BTreeMap<NodeId, (PeerHello, Instant)>>,
-    changed: watch::Sender<u64>,
-}
-
-impl Default for Peers {
-    fn default() -> Self {
-        Self { hellos: Mutex::default(), changed: watch::Sender::new(0) }
-    }
-}
-
-impl Peers {
-    /// The last hello of each connected peer, and the time since when it is connected.
-    #[must_use]
-    pub fn connected(&self) -> BTreeMap<NodeId, (PeerHello, Instant)> {
-        self.hellos.lock().clone()
-    }
-
-    /// Wakes when a peer connects or disconnects.
-    #[must_use]
-    pub fn watch(&self) -> watch::Receiver<u64> {
-        self.changed.subscribe()
-    }
-
-    fn note(&self, change: impl FnOnce(&mut BTreeMap<NodeId, (PeerHello, Instant)>)) {
-        change(&mut self.hellos.lock());
-        self.changed.send_modify(|count| *count += 1);
     }
 }
 
@@ -154,16 +120,12 @@ impl Inbound for Incoming {
 
     fn peer_connected(&self, node: NodeId, hello: PeerHello) {
         info!(peer = node.0, build = hello.build, "peer: connected");
-        self.peers.note(|hellos| {
-            hellos.insert(node, (hello, Instant::now()));
-        });
+        self.peers.insert(node, hello);
     }
 
     fn peer_disconnected(&self, node: NodeId, why: &str) {
         info!(peer = node.0, why, "peer: disconnected");
-        self.peers.note(|hellos| {
-            hellos.remove(&node);
-        });
+        self.peers.remove(node);
     }
 
     fn peer_refused(&self, node: NodeId) {
@@ -237,7 +199,7 @@ impl SnapshotSink for Receiving {
         };
         written.map_err(|error| {
             if error.is_fatal() {
-                crate::exit::end_for_storage(&error);
+                quorate_process::end_for_storage(&error);
             }
             self.installer = None;
             error.to_string()

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use quorate_raft::NodeId;
-use tracing::{info, warn};
-
 use quorate_state_machine::{FROM_MEDIAN_MAX_MS, median};
+use tracing::{info, warn};
 
 /// Checks in a row, one per second, after which a clock counts as off: a delayed message briefly
 /// makes any clock look slow.

@@ -1,0 +1,243 @@
+//! Orders of operators: from any node to the leader of the meta group, and into the map.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_placement::orders::carry_out;
+use quorate_placement::{Change, Outlook, Survey, moves, outlook, resharding};
+use quorate_proto::map::voters;
+use quorate_proto::order::Order;
+use quorate_proto::raft::v1::{AuditRequest, OrderRequest, OrderResponse, ReshapeStage};
+use quorate_proto::sent::never_left;
+use quorate_proto::v1::{
+    ClusterMap, Failure, MapMove, MapResharding, MoveStage, MoveStatus, Reason, ShapeReport,
+};
+use quorate_proto::version::SHAPE_LEVEL;
+use quorate_service::context::Context;
+use quorate_service::route::LEADER_TIMEOUT;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::Code;
+
+use crate::context::{Site, no_leader, unknown};
+use crate::{consistency_checker, reports, seals};
+
+/// The pause before the leader is looked for again.
+const ATTEMPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// The least time over which the rate of a copy is measured. Bytes arrive in chunks, so a shorter
+/// one can show a multiple of the true rate.
+const RATE_SPAN: Duration = Duration::from_secs(1);
+
+/// Has the leader of the meta group carry out an order.
+pub(crate) async fn anywhere(
+    site: &Site,
+    context: &Context,
+    order: &Order,
+) -> Result<ShapeReport, Failure> {
+    let give_up = context.deadline.min(context.started + LEADER_TIMEOUT);
+    loop {
+        let map = site.shared.map()?;
+        let nodes: Vec<u64> = match site.meta_leader() {
+            Some(leader) => vec![leader],
+            None => voters(&map.proto().meta_replicas).map(|voter| voter.node_id).collect(),
+        };
+        for node in nodes {
+            match timeout_at(context.deadline, at(site, node, order)).await {
+                Ok(Err(failure)) if failure.reason() == Reason::NoLeader => {}
+                Ok(answer) => return answer,
+                Err(_) => return Err(lost(order)),
+            }
+        }
+        if Instant::now() + ATTEMPT_PAUSE >= give_up {
+            return Err(no_leader());
+        }
+        sleep(ATTEMPT_PAUSE).await;
+    }
+}
+
+fn lost(order: &Order) -> Failure {
+    if order.changes_nothing() { no_leader() } else { unknown() }
+}
+
+fn too_old(node: u64) -> Failure {
+    let message = format!(
+        "n{node} is not known to run a program of feature level {SHAPE_LEVEL}, which changes of \
+         the cluster's shape need; upgrade it first"
+    );
+    Failure::of(Reason::ChangeRefused, message)
+}
+
+async fn at(site: &Site, node: u64, order: &Order) -> Result<ShapeReport, Failure> {
+    if node == site.me() {
+        return here(site, order).await;
+    }
+    let request = OrderRequest { order: Some(order.clone()) };
+    let (mut client, request) = site.call(node, request).ok_or_else(no_leader)?;
+    match client.order(request).await.map(tonic::Response::into_inner) {
+        Ok(OrderResponse { failure: Some(failure), .. }) => Err(failure),
+        Ok(answer) => Ok(answer.report.unwrap_or_default()),
+        Err(error) if error.code() == Code::Unimplemented => Err(too_old(node)),
+        Err(error) if never_left(&error) || error.code() == Code::Unauthenticated => {
+            Err(no_leader())
+        }
+        Err(_) => Err(lost(order)),
+    }
+}
+
+/// Carries out an order, if the meta group is led here.
+pub(crate) async fn here(site: &Site, order: &Order) -> Result<ShapeReport, Failure> {
+    let mut map = site.confirmed_map().await?.proto().clone();
+    let survey = reports::take(site, &map).await;
+    check_version(site, &map, &survey, order)?;
+    let mut sentence = carry_out(&mut map, &survey, order)?;
+    if let Order::VerifyShard(it) = order {
+        let checks =
+            consistency_checker::verify(site, &map, AuditRequest { shard: it.shard, run: it.run })
+                .await;
+        return Ok(ShapeReport { map_epoch: map.epoch, checks, ..ShapeReport::default() });
+    }
+    if !order.changes_nothing() {
+        let raise = |map: &mut ClusterMap| {
+            map.cluster_version = map.cluster_version.max(SHAPE_LEVEL);
+            Ok(())
+        };
+        site.change(raise).await?;
+        sentence = site.change(|map| carry_out(map, &survey, order)).await?;
+        map = site.shared.map()?.proto().clone();
+    }
+    // A plan of thousands of moves takes long, and this may be the thread of the heartbeats.
+    let turn = site.planning.clone().lock_owned().await;
+    let planned = spawn_blocking(move || {
+        let _turn = turn;
+        (outlook(&map, &survey), map, survey)
+    });
+    let (ahead, map, survey) = planned.await.map_err(|_| lost(order))?;
+    Ok(ShapeReport { sentence, ..report(site, &map, &survey, ahead) })
+}
+
+/// The cluster version waits for every node, and a lost one never comes. So an order that gives up
+/// a node waits only for those that are connected; the others need the new program to come back.
+fn check_version(
+    site: &Site,
+    map: &ClusterMap,
+    survey: &Survey,
+    order: &Order,
+) -> Result<(), Failure> {
+    if map.cluster_version >= SHAPE_LEVEL {
+        return Ok(());
+    }
+    let gives_up = matches!(order, Order::RemoveNode(_) | Order::ReplaceNode(_));
+    let is_old = |id: &u64| match survey.answers.get(id) {
+        Some(answer) => answer.feature_level < SHAPE_LEVEL,
+        None => !gives_up || site.call(*id, ()).is_some(),
+    };
+    map.nodes.iter().map(|node| node.id).find(is_old).map_or(Ok(()), |id| Err(too_old(id)))
+}
+
+fn report(site: &Site, map: &ClusterMap, survey: &Survey, ahead: Outlook) -> ShapeReport {
+    let groups: BTreeMap<_, _> = map.groups().collect();
+    let planned = ahead.steps.iter().map(|step| {
+        let (shard, (from_node_id, to_node_id)) = (step.shard, step.change.ends());
+        let copies = matches!(step.change, Change::Add(_) | Change::Replace(..));
+        MoveStatus {
+            shard,
+            from_node_id,
+            to_node_id,
+            of_leader: matches!(step.change, Change::Lead(_)),
+            why: step.why.words().to_owned(),
+            stage: MoveStage::Planned.into(),
+            bytes: if copies { survey.bytes(shard, groups[&shard]) } else { 0 },
+            ..MoveStatus::default()
+        }
+    });
+    let resharded = map.reshardings.iter().map(|one| status_of_resharding(site, map, survey, one));
+    let moves = map
+        .moves
+        .iter()
+        .map(|one| status(site, map, survey, one))
+        .chain(resharded)
+        .chain(planned)
+        .collect();
+    ShapeReport {
+        map_epoch: map.epoch,
+        moves,
+        obstacles: ahead.obstacles,
+        ..ShapeReport::default()
+    }
+}
+
+fn status(site: &Site, map: &ClusterMap, survey: &Survey, one: &MapMove) -> MoveStatus {
+    let (shard, (from_node_id, to_node_id)) = (one.shard, moves::ends(map, one));
+    let progress = site.notes.lock().moves.get(&(shard, one.map_epoch)).copied();
+    let stage = match progress.map(|it| it.stage).unwrap_or_default() {
+        _ if one.cancelled => MoveStage::Cancelling,
+        ReshapeStage::Unspecified | ReshapeStage::Blocked => MoveStage::Waiting,
+        ReshapeStage::Copying => MoveStage::Copying,
+        ReshapeStage::Switching | ReshapeStage::Done | ReshapeStage::Undone => MoveStage::Switching,
+    };
+    let bytes = if to_node_id == 0 { 0 } else { survey.bytes(shard, map.replicas_of(shard)) };
+    let copied_bytes = reports::copied(survey, map, one).min(bytes);
+    MoveStatus {
+        shard,
+        from_node_id,
+        to_node_id,
+        of_leader: false,
+        why: one.why.clone(),
+        stage: stage.into(),
+        bytes,
+        copied_bytes,
+        bytes_per_second: progress.map_or(0, |progress| rate(progress.first, copied_bytes)),
+        children: Vec::new(),
+    }
+}
+
+/// Bytes per second since a time at which some were copied already; 0 = not known yet.
+fn rate((since, before): (std::time::Instant, u64), copied: u64) -> u64 {
+    let span = since.elapsed();
+    if span < RATE_SPAN {
+        return 0;
+    }
+    copied.saturating_sub(before) * 1000 / span.as_millis() as u64
+}
+
+fn status_of_resharding(
+    site: &Site,
+    map: &ClusterMap,
+    survey: &Survey,
+    one: &MapResharding,
+) -> MoveStatus {
+    let shard = one.parents[0];
+    let bytes = one.parents.iter().map(|id| survey.bytes(*id, map.replicas_of(*id))).sum();
+    let (stage, copied_bytes) = if !one.has_begun() {
+        (MoveStage::Planned, 0)
+    } else if resharding::is_sealed(map, survey, one) {
+        (MoveStage::Switching, bytes)
+    } else {
+        (MoveStage::Copying, seals::copied(survey, map, one).min(bytes))
+    };
+    let first = site.notes.lock().copies.get(&one.id()).copied();
+    let (why, children) = (resharding::kind(one).to_owned(), one.children.clone());
+    MoveStatus {
+        shard,
+        why,
+        stage: stage.into(),
+        bytes,
+        copied_bytes,
+        bytes_per_second: first.map_or(0, |first| rate(first, copied_bytes)),
+        children,
+        ..MoveStatus::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_chunk_in_a_moment_is_no_rate() {
+        let ago = |ms| std::time::Instant::now() - Duration::from_millis(ms);
+        assert_eq!(rate((ago(10), 0), 256 << 10), 0);
+        assert!((900..=1_000).contains(&rate((ago(20_000), 5_000), 25_000)));
+    }
+}

@@ -1,0 +1,195 @@
+//! Fetching the map, at a node to which the log of the meta group does not bring it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
+use quorate_proto::map::CHANGES_KNOWN;
+use quorate_proto::raft::v1::AskRequest;
+use quorate_proto::v1::cluster_client::ClusterClient;
+use quorate_proto::v1::{ClusterMap, GetMapRequest};
+use quorate_service::forward::Purpose;
+use quorate_state_machine::{Map, map_rules};
+use quorate_transport::PeerView;
+use tokio::time::{sleep, timeout};
+use tonic::Request;
+use tracing::warn;
+
+use crate::context::{CALL_TIMEOUT, Site};
+
+/// Interval of the questions while there is reason to think that the map is old.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Interval of the questions without such a reason.
+const ASK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The last node that called with a newer map. All that this node knows of may be gone by now.
+#[derive(Debug, Default)]
+pub struct Sighting(Mutex<Option<String>>);
+
+impl Sighting {
+    /// Notes its peer address.
+    pub fn note(&self, address: &str) {
+        *self.0.lock() = Some(address.to_owned());
+    }
+}
+
+/// Fetches newer maps.
+pub struct Fetcher {
+    /// This node.
+    pub site: Arc<Site>,
+    /// Where one was seen.
+    pub sighting: Arc<Sighting>,
+}
+
+impl Fetcher {
+    /// Runs until the node ends.
+    pub async fn run(self) {
+        let (site, cell) = (&self.site, &self.site.shared.map);
+        let (mut asked, mut heard, mut refused) = (Instant::now(), false, BTreeMap::new());
+        loop {
+            let is_behind = tokio::select! {
+                () = site.is_behind.notified() => true,
+                () = cell.newer_one(), if !heard => { heard = true; false }
+                () = sleep(POLL_INTERVAL) => false,
+            };
+            let peers = site.transport.peers();
+            if site.meta_leader().is_some() {
+                // A node that is not connected may have been recovered without this one.
+                if peers.iter().any(|peer| !peer.connected) && is_due(false, asked.elapsed()) {
+                    self.ask(&mut refused).await;
+                    asked = Instant::now();
+                }
+                continue;
+            }
+            // One that no peer talks to may have been removed.
+            let is_alone = peers.iter().all(|peer| !peer.connected);
+            if is_behind || is_due(heard || is_alone || cell.epoch() == 0, asked.elapsed()) {
+                self.ask(&mut refused).await;
+                (asked, heard) = (Instant::now(), false);
+            }
+        }
+    }
+
+    /// Asks until one has a newer map. While all voters of the meta group are connected, other
+    /// connected nodes are left out. `refused` has why the last map of an address was rejected.
+    async fn ask(&self, refused: &mut BTreeMap<String, String>) {
+        let (shared, mut peers) = (&self.site.shared, self.site.transport.peers());
+        let mut others = BTreeSet::from_iter(self.sighting.0.lock().take());
+        let map = shared.map.get();
+        let voters = map.as_ref().map_or(&[][..], |map| &map.proto().meta_replicas);
+        let votes = |peer: &PeerView| voters.iter().any(|voter| voter.node_id == peer.node.0);
+        let has_voters =
+            peers.iter().any(votes) && peers.iter().all(|peer| peer.connected || !votes(peer));
+        others.extend(peers.extract_if(.., |peer| !peer.connected).map(|peer| peer.address));
+        if has_voters {
+            peers.retain(votes);
+        } else {
+            others.extend(shared.config.join.iter().map(ToString::to_string));
+        }
+        let of_peers = peers.iter().map(|peer| self.of_peer(peer).left_future());
+        let of_others = others.iter().map(|address| self.of_address(address).right_future());
+        let mut answers: FuturesUnordered<_> =
+            of_peers.chain(of_others).map(|asked| timeout(CALL_TIMEOUT, asked)).collect();
+        while let Some(answer) = answers.next().await {
+            let Ok(Some((address, map))) = answer else { continue };
+            let Err(why) = check_fetched(&map, &shared.cluster_id) else {
+                refused.remove(&address);
+                shared.map.offer(Map::new(map));
+                return;
+            };
+            if refused.get(&address) != Some(&why) {
+                warn!(address, why, "map: rejected");
+            }
+            refused.insert(address, why);
+        }
+    }
+
+    async fn of_peer(&self, peer: &PeerView) -> Option<(String, ClusterMap)> {
+        let (forward, known, none) =
+            (&self.site.shared.forward, self.site.shared.map.get(), ClusterMap::default());
+        let known = known.as_ref().map_or(&none, |map| map.proto());
+        let mut question = Request::new(GetMapRequest {
+            newer_than: known.epoch,
+            changes_known: CHANGES_KNOWN,
+            ..GetMapRequest::default()
+        });
+        forward.prove(peer.node, question.metadata_mut()).ok()?;
+        let channel = forward.channel(peer.node, Purpose::Calls, &peer.address).ok()?;
+        let answer = ClusterClient::new(channel).get_map(question).await.ok()?;
+        Some((peer.address.clone(), answer.into_inner().take_map(known)?))
+    }
+
+    async fn of_address(&self, address: &str) -> Option<(String, ClusterMap)> {
+        let map_newer_than = Some(self.site.shared.map.epoch());
+        let question = AskRequest { map_newer_than, ..self.site.question() };
+        let answer = quorate_transport::ask(address, question, &self.site.key).await.ok()?;
+        Some((address.to_owned(), answer.map?))
+    }
+}
+
+/// Whether it is time to ask for a newer map, this long after the last time: soon if a caller has
+/// `heard` of one. It may be wrong, and then costs the others a question in each interval.
+fn is_due(heard: bool, since: Duration) -> bool {
+    since >= if heard { POLL_INTERVAL } else { ASK_INTERVAL }
+}
+
+/// Checks a map that was fetched from an address. Only the address identifies the sender, and a
+/// node of another cluster may have that address by now.
+///
+/// # Errors
+/// The reason to reject it, as a sentence.
+pub fn check_fetched(map: &ClusterMap, cluster_id: &[u8]) -> Result<(), String> {
+    if map.cluster_id != cluster_id {
+        return Err(format!("it belongs to another cluster, {}", hex::encode(&map.cluster_id)));
+    }
+    map_rules::check(map).map_err(|broken| broken.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_placement::{Founding, first_map};
+    use quorate_proto::v1::MapNode;
+
+    use super::*;
+
+    fn map() -> ClusterMap {
+        let node = |id: u64| MapNode {
+            id,
+            peer_address: format!("10.0.0.{id}:7401"),
+            client_address: format!("10.0.0.{id}:7400"),
+            labels: BTreeMap::new(),
+            incarnation: vec![id as u8; 16].into(),
+            ..MapNode::default()
+        };
+        first_map(&Founding {
+            cluster_id: [7; 16],
+            cluster_name: "quorate".into(),
+            shards: 4,
+            replicas: 3,
+            cluster_version: 1,
+            nodes: (1..=3).map(node).collect(),
+        })
+    }
+
+    #[test]
+    fn a_map_that_a_caller_knows_is_asked_for_soon() {
+        assert!(is_due(false, ASK_INTERVAL) && !is_due(false, POLL_INTERVAL));
+        assert!(is_due(true, POLL_INTERVAL));
+        assert!(!is_due(true, Duration::ZERO), "callers that are wrong cost the others little");
+    }
+
+    #[test]
+    fn a_fetched_map_is_accepted_only_if_it_is_ours_and_complete() {
+        assert_eq!(check_fetched(&map(), &[7; 16]), Ok(()));
+        let foreign = check_fetched(&map(), &[8; 16]).expect_err("it belongs to another cluster");
+        assert_eq!(foreign, format!("it belongs to another cluster, {}", "07".repeat(16)));
+        let mut with_a_gap = map();
+        with_a_gap.shards.remove(1);
+        let broken = check_fetched(&with_a_gap, &[7; 16]).expect_err("a hash has no owner");
+        assert!(broken.contains("not where the previous shard ends"), "{broken}");
+    }
+}

@@ -1,0 +1,219 @@
+//! The keeper of the cluster map: proposes changes of the map, and makes this node follow it.
+//!
+//! The leader of group 0 proposes the first map, and a change when a node announces another address
+//! or when all nodes have a newer feature level. Every node creates the replicas that the map
+//! assigns to it, gives the transport its peers, and stores the newest map, so that it can serve
+//! its shards without group 0.
+
+mod version;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_datadir::{
+    Dismissal, Formed, Identity, MAP_RECORD, as_announced, newer_than_known, superseded,
+};
+use quorate_placement::{Founding, first_map};
+use quorate_process::{Fatal, end_for_storage};
+use quorate_proto::ids::Incarnation;
+use quorate_proto::v1::{ClusterMap, MapNode, Reason};
+use quorate_raft::NodeId;
+use quorate_service::shared::Shared;
+use quorate_state_machine::Map;
+use quorate_storage::{NodeRecords, StorageError};
+use quorate_transport::Transport;
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use self::version::level_of_all;
+use crate::context::{META, propose};
+use crate::peers::{Peers, peer_targets};
+use crate::reconciler::Holdings;
+
+/// Interval of the keeper without a change that wakes it.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Its interval while rows are being deleted or copied.
+const WORK_INTERVAL: Duration = Duration::from_millis(40);
+
+/// How long the first map waits for founders that have not announced their addresses; then it uses
+/// the addresses of `--initial-cluster`.
+const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(10);
+/// The keeper, with everything that it reads and changes.
+pub struct Keeper {
+    /// The settings, the engine and the newest map.
+    pub shared: Arc<Shared>,
+    /// The identity of this node.
+    pub identity: Arc<Identity>,
+    /// The agreement of the founders.
+    pub formed: Formed,
+    /// The transport.
+    pub transport: Transport,
+    /// The connected peers.
+    pub peers: Arc<Peers>,
+    /// The store of the map.
+    pub records: Arc<NodeRecords>,
+    /// Cancelled when the cluster has removed this node.
+    pub removed: CancellationToken,
+    /// The history that the data of this node belongs to; `None` before its first map.
+    pub history: Option<Bytes>,
+}
+
+/// Runs work that waits for the disk; `None` = the node is stopping. The work handles damage of a
+/// replica's tree itself, so an error concerns the whole node.
+async fn on_disk<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
+) -> Option<T> {
+    Some(spawn_blocking(work).await.ok()?.unwrap_or_else(|error| end_for_storage(&error)))
+}
+
+impl Keeper {
+    /// Runs until the node ends, or is removed.
+    pub async fn run(mut self, mut holdings: Holdings) -> Option<()> {
+        let mut map_changed = self.shared.map.watch();
+        let mut peers_changed = self.peers.watch();
+        let (mut remembered, mut is_done) = (0, true);
+        let started = Instant::now();
+        loop {
+            let newest = map_changed.borrow_and_update().clone();
+            // An earlier map has the replicas of the directory that this one has replaced.
+            if let Some(map) = newest.filter(|map| map.epoch() >= self.identity.joined_epoch()) {
+                if map.epoch() > remembered {
+                    self.follow(&map).await?;
+                    (remembered, is_done) = (map.epoch(), false);
+                }
+                if !is_done {
+                    (is_done, holdings) =
+                        on_disk(move || Ok((holdings.follow(map.proto())?, holdings))).await?;
+                }
+            }
+            self.propose_changes(started).await;
+            tokio::select! {
+                _ = map_changed.changed() => {}
+                _ = peers_changed.changed() => {}
+                () = tokio::time::sleep(if is_done { POLL_INTERVAL } else { WORK_INTERVAL }) => {}
+            }
+        }
+    }
+
+    /// Gives a new map to the transport and stores it; `None` = the node ends.
+    async fn follow(&mut self, map: &Map) -> Option<()> {
+        // A recovery writes its map into the survivors' directories. Any other directory would lose
+        // all its replicas to that map, whether or not the map knows its node.
+        let history = &map.proto().history;
+        if self.history.get_or_insert_with(|| history.clone()) != history {
+            superseded::mark(self.identity.dir().path()).end_process();
+        }
+        if let Some(newer) = newer_than_known(map.proto()) {
+            newer.end_process();
+        }
+        info!(epoch = map.epoch(), shards = map.shards().len(), "map: received a newer one");
+        self.transport.set_map(map.epoch(), map.cluster_version());
+        self.transport.set_peers(&peer_targets(map.proto()));
+        let (bytes, records) = (map.proto().encode_to_vec(), self.records.clone());
+        on_disk(move || records.put(MAP_RECORD, &bytes)).await?;
+        match Dismissal::of(&self.identity, map.proto()) {
+            None => return Some(()),
+            Some(Dismissal::Removed(_)) => self.removed.cancel(),
+            Some(replaced) => Fatal::from(replaced).end_process(),
+        }
+        None
+    }
+
+    async fn propose_changes(&self, started: Instant) {
+        let leads =
+            self.shared.engine.shards().get(META).is_some_and(|meta| meta.leadership().is_leader);
+        if !leads {
+            return;
+        }
+        let old = self.shared.map.get();
+        let next = match &old {
+            None => self.founding(started).as_ref().map(first_map),
+            Some(map) => self.with_news(map),
+        };
+        let Some(next) = next else { return };
+        // After any other failure the keeper checks the map again; because of the expected epoch,
+        // no change is made twice.
+        if let Err(failure) = propose(&self.shared, old.as_deref().map(Map::proto), next).await
+            && failure.reason() == Reason::ChangeRefused
+        {
+            warn!(why = failure.message, "map: change not proposed");
+        }
+    }
+
+    /// The input of the first map, once every founder has announced its addresses.
+    fn founding(&self, started: Instant) -> Option<Founding> {
+        let connected = self.peers.connected();
+        let patient = started.elapsed() < FOUNDERS_TIMEOUT;
+        let mut nodes = Vec::new();
+        for (&node, &incarnation) in &self.formed.members {
+            nodes.push(if node == self.shared.config.node_id {
+                as_announced(&self.shared.config, &self.identity)
+            } else if let Some((hello, _)) = connected.get(&node) {
+                MapNode {
+                    id: node.0,
+                    peer_address: hello.peer_address.clone(),
+                    client_address: hello.client_address.clone(),
+                    labels: hello.labels.clone(),
+                    incarnation: incarnation.to_bytes().to_vec().into(),
+                    ..MapNode::default()
+                }
+            } else if patient {
+                return None;
+            } else {
+                let address = self.shared.config.initial_cluster.get(&node)?.to_string();
+                MapNode {
+                    id: node.0,
+                    peer_address: address.clone(),
+                    client_address: address,
+                    labels: BTreeMap::new(),
+                    incarnation: incarnation.to_bytes().to_vec().into(),
+                    ..MapNode::default()
+                }
+            });
+        }
+        Some(Founding {
+            cluster_id: self.formed.cluster_id.to_bytes(),
+            cluster_name: self.formed.cluster_name.clone(),
+            shards: u64::from(self.formed.shards),
+            replicas: self.formed.replicas,
+            // A founder that is silent may have the first level.
+            cluster_version: level_of_all(&nodes, self.shared.config.node_id, &connected).max(1),
+            nodes,
+        })
+    }
+
+    /// The map with the addresses and labels that nodes of the right incarnation announce, and the
+    /// cluster version that all nodes have; `None` = no change.
+    fn with_news(&self, map: &Map) -> Option<ClusterMap> {
+        let mut next = map.proto().clone();
+        let connected = self.peers.connected();
+        for node in next.nodes.iter_mut().filter(|node| !node.is_gone()) {
+            if Incarnation::from_bytes(&node.incarnation) == Some(self.identity.incarnation()) {
+                let (state, given_labels) = (node.state, node.given_labels.clone());
+                *node = MapNode {
+                    state,
+                    given_labels,
+                    ..as_announced(&self.shared.config, &self.identity)
+                };
+            } else if let Some((hello, _)) = connected.get(&NodeId(node.id))
+                && Incarnation::from_bytes(&node.incarnation) == Some(hello.incarnation)
+            {
+                node.peer_address.clone_from(&hello.peer_address);
+                node.client_address.clone_from(&hello.client_address);
+                node.labels.clone_from(&hello.labels);
+            }
+            node.labels.extend(node.given_labels.clone());
+        }
+        let level = level_of_all(&next.nodes, self.shared.config.node_id, &connected);
+        next.cluster_version = next.cluster_version.max(level);
+        if next == *map.proto() {
+            return None;
+        }
+        next.epoch += 1;
+        Some(next)
+    }
+}

@@ -1,0 +1,203 @@
+//! The replicas of this node follow the map: it creates those that the map gives to it, and deletes
+//! those that the map has buried.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_bugs::{Bug, Step, crash_point};
+use quorate_multiraft::create_replicas;
+use quorate_proto::map::voters;
+use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, NodePhase};
+use quorate_raft::{GroupId, Membership, ReplicaId};
+use quorate_service::shared::Shared;
+use quorate_state_machine::voters_of;
+use quorate_storage::{Database, DiskLevel, HashRange, Remains, ShardInit, StorageError, Users};
+use tracing::{error, info};
+
+use crate::split_merge::Births;
+
+/// How long rows are deleted before the map is looked at again: a tenth of the time, and half of
+/// it while the disk is short of room.
+const DELETE_SLICE: Duration = Duration::from_millis(4);
+
+/// The replicas of this node.
+pub struct Holdings {
+    shared: Arc<Shared>,
+    database: Database,
+    births: Births,
+    /// The replicas of each shard in the first map, and the first replica id after those.
+    founding: (usize, u64),
+    /// Replicas that have ended, and whose state may still be read.
+    ending: BTreeMap<GroupId, Users>,
+    /// The tree that is being deleted, and the key that this has come to.
+    deleting: Option<(Remains, Vec<u8>)>,
+}
+
+impl Holdings {
+    /// Those of a cluster whose first map gave each shard `replicas` replicas, all with ids below
+    /// `next_replica_id`.
+    #[must_use]
+    pub fn new(
+        shared: Arc<Shared>,
+        database: Database,
+        replicas: usize,
+        next_replica_id: u64,
+    ) -> Self {
+        let births = Births::new(shared.clone(), database.clone());
+        Self {
+            shared,
+            database,
+            births,
+            founding: (replicas, next_replica_id),
+            ending: BTreeMap::new(),
+            deleting: None,
+        }
+    }
+
+    /// Follows a map that is durable here: it is the tombstone of what is deleted. Waits for the
+    /// disk. Returns whether all is done; otherwise it is to be called again soon.
+    ///
+    /// # Errors
+    /// A failure of the storage.
+    pub fn follow(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
+        // The engine is about to stop.
+        if self.shared.life.phase() == NodePhase::Draining {
+            return Ok(true);
+        }
+        crash_point(Step::MapStored);
+        self.births.follow(map)?;
+        let Shared { budget, engine, node, .. } = &*self.shared;
+        // Before the parents of a shard end: they show that it never was here.
+        create_replicas(&self.database, budget, engine, *node, self.missing(map))?;
+        let has_ended = self.end_buried(map)?;
+        Ok(self.delete_remains(map)? && !has_ended && map.reshardings.is_empty())
+    }
+
+    /// Returns whether there was any.
+    fn end_buried(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
+        let (engine, bugs) = (&self.shared.engine, self.shared.config.bugs);
+        let mut here: Vec<_> = engine
+            .shards()
+            .all()
+            .values()
+            .map(|it| (it.group, it.replica.id, it.reader.users()))
+            .collect();
+        here.extend(
+            self.shared.damaged.lock().iter().map(|(group, id)| (*group, *id, Users::default())),
+        );
+        let ends = |(group, id, _): &(GroupId, ReplicaId, Users)| {
+            let is_moving = || map.move_of(group.0).is_some_and(|it| it.remove_replica_id == id.0);
+            map.has_buried(group.0, id.0) && !bugs.is(Bug::KeepsRemovedReplica)
+                || bugs.when(Bug::DeletesBeforeMove, is_moving)
+                || bugs.when(Bug::DeletesParentsEarly, || {
+                    map.shard(group.0).is_some_and(|it| !it.is_settled())
+                })
+        };
+        for (group, id, users) in here.into_iter().filter(ends) {
+            engine.remove(group, id);
+            crash_point(Step::ReplicaEnded);
+            self.shared.damaged.lock().remove(&group);
+            self.ending.insert(group, users);
+            info!(shard = group.0, replica = id.0, "replica: ended");
+        }
+        self.ending.keys().for_each(|group| engine.staged().discard(*group));
+        let has_ended = !self.ending.is_empty();
+        for (group, _) in self.ending.extract_if(.., |_, users| users.are_gone()) {
+            Remains::set_aside(&self.database, group)?;
+        }
+        Ok(has_ended)
+    }
+
+    fn missing(&self, map: &ClusterMap) -> Vec<ShardInit> {
+        // How the replicas of a shard in an unknown state begin is not known either.
+        let shards =
+            map.shards.iter().filter(|shard| shard.is_settled() && !is_being_born(map, shard.id));
+        let shards = shards.map(|it| {
+            (it.id, &it.replicas, HashRange { first: it.first, last: it.last }, it.epoch)
+        });
+        let groups = [(0, &map.meta_replicas, HashRange::ALL, 1)].into_iter().chain(shards);
+        groups
+            .filter_map(|(group, replicas, range, shard_epoch)| {
+                let (group, shared) = (GroupId(group), &self.shared);
+                let mine =
+                    replicas.iter().find(|it| it.node_id == shared.node.0 && !it.is_lost())?;
+                let is_taken = shared.engine.shards().get(group).is_some()
+                    || self.ending.contains_key(&group)
+                    || shared.damaged.lock().contains_key(&group);
+                let membership = (!is_taken).then(|| self.first_members(map, group, mine))??;
+                Some(ShardInit {
+                    group,
+                    replica: ReplicaId(mine.replica_id),
+                    membership,
+                    range,
+                    shard_epoch,
+                })
+            })
+            .collect()
+    }
+
+    /// The members with which a replica begins; `None` if it may not. Only those of the first map
+    /// begin with any: all later members are in the log.
+    fn first_members(
+        &self,
+        map: &ClusterMap,
+        group: GroupId,
+        mine: &MapReplica,
+    ) -> Option<Membership> {
+        let ((count, next_id), all) = (self.founding, map.replicas_of(group.0));
+        if !mine.is_voter() {
+            return (mine.role() == MapReplicaRole::Learner).then(Membership::default);
+        }
+        let line = map.lineage.iter().find(|line| line.child == group.0);
+        let is_here = |id| {
+            self.shared.engine.shards().get(id).is_some()
+                || self.shared.damaged.lock().contains_key(&id)
+        };
+        if line.is_some_and(|line| is_here(GroupId(line.parent))) {
+            // This node has missed the split or merge, and gets a snapshot.
+            return Some(Membership::default());
+        }
+        if group.0 == 0 || mine.replica_id >= next_id {
+            // It was here before it got its vote, and what it has promised is gone with it.
+            error!(shard = group.0, replica = mine.replica_id, "replica: missing, damaged");
+            self.shared.damaged.lock().insert(group, ReplicaId(mine.replica_id));
+            return None;
+        }
+        let is_first =
+            all.len() == count && all.iter().all(|it| it.is_voter() && it.replica_id < next_id);
+        Some(if is_first { Membership::of_voters(voters_of(all)) } else { Membership::default() })
+    }
+
+    /// Deletes some rows of replicas that have ended; returns whether none is due. They are kept
+    /// until their group is whole again, so a damaged copy outlasts its repair.
+    fn delete_remains(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
+        let here = self.shared.engine.shards().all();
+        let is_empty = |id| here.get(&GroupId(id)).is_some_and(|it| it.reader.applied().0 == 0);
+        let is_due = |remains: &Remains| {
+            let (group, replicas) = (remains.group.0, map.replicas_of(remains.group.0));
+            let count = voters(replicas).count();
+            match group {
+                0 => count % 2 == 1,
+                _ if is_being_born(map, group) => !self.births.fills(remains),
+                _ if replicas.is_empty() => !map.children_of(group).into_iter().any(is_empty),
+                _ => count >= map.replicas_wanted as usize,
+            }
+        };
+        let Some(remains) = Remains::all(&self.database)?.into_iter().find(is_due) else {
+            // No new map will say that a child has got its snapshot.
+            return Ok(!map.lineage.iter().any(|line| is_empty(line.child)));
+        };
+        let begun = Instant::now();
+        let slice = DELETE_SLICE * if self.shared.disk.level() == DiskLevel::Ok { 1 } else { 10 };
+        self.deleting.take_if(|(tree, _)| *tree != remains);
+        let (_, from) = self.deleting.get_or_insert((remains, Vec::new()));
+        remains.delete(&self.database, from, || begun.elapsed() < slice)?;
+        Ok(false)
+    }
+}
+
+/// Whether the replicas of a shard are still made of the rows of their parents.
+fn is_being_born(map: &ClusterMap, shard: u64) -> bool {
+    map.reshardings.iter().any(|one| one.children.contains(&shard))
+}

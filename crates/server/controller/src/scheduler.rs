@@ -1,0 +1,193 @@
+//! The mover: at the leader of the meta group it begins moves, drives them and ends them.
+//!
+//! A request may be late by any time, and come from a mover that was deposed. It must not make a
+//! move that has been cancelled since, because the learner of that is deleted. So each round first
+//! learns the terms of the shards' leaders, **then** reads the map linearizably, and sends both. A
+//! leader ignores another term, and an older map than it has seen. The leader that confirms a
+//! cancelling was asked with a newer map than the late request has; hence the term of that request
+//! is its own, where the epoch bars it, or an earlier one, in which nothing commits any more.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use quorate_multiraft::{Reshape, Reshaped};
+use quorate_placement::{Survey, groups_at_zone_risk, moves, resharding};
+use quorate_proto::raft::v1::{self as wire, ReshapeRequest, ReshapeStage};
+use quorate_proto::v1::{ClusterMap, Failure, MapMove, MapNodeState, Reason};
+use quorate_proto::version::SHAPE_LEVEL;
+use quorate_raft::{GroupId, NodeId, Replica, ReplicaId, Term};
+use tokio::time::timeout;
+use tracing::warn;
+
+use crate::context::{CALL_TIMEOUT, PATIENCE, Progress, Site};
+use crate::{consistency_checker, reports, seals};
+
+/// Interval of the rounds while nothing moves.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Interval of the rounds while a balancing or a decommission waits for a node.
+const WAIT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Interval of the rounds while something moves.
+const MOVE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Interval at which the balance is looked at without a change of the nodes.
+const BALANCE_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Runs until the node ends.
+pub async fn run(site: Arc<Site>) {
+    let mut maps = site.shared.map.watch();
+    let mut balanced = Instant::now();
+    let mut known_zones = Vec::new();
+    loop {
+        let (map, mut pause) = (maps.borrow_and_update().clone(), POLL_INTERVAL);
+        if let Some(map) = map.as_ref().map(|map| map.proto()) {
+            let is_back = reports::note_silence(&site, map);
+            let begun = Instant::now();
+            if site.leads() && map.cluster_version >= SHAPE_LEVEL {
+                // Neither the first map nor a new `--locality` comes with a request to balance.
+                let zones: Vec<_> =
+                    map.nodes.iter().map(|it| it.labels.get("zone").cloned()).collect();
+                let spreads = zones != known_zones && !groups_at_zone_risk(map).is_empty();
+                let balances = is_back || spreads || balanced.elapsed() >= BALANCE_INTERVAL;
+                if balances {
+                    balanced = begun;
+                }
+                match round(&site, map, balances).await {
+                    Ok(()) => known_zones = zones,
+                    Err(failure) if failure.reason() == Reason::ChangeRefused => {
+                        warn!(why = failure.message, "map: change not proposed");
+                    }
+                    // The next round sees what has come of it.
+                    Err(_) => {}
+                }
+            } else {
+                let mut notes = site.notes.lock();
+                notes.moves.clear();
+                notes.stalled.clear();
+            }
+            if is_changing(map) {
+                // With many shards, rounds must not take a whole processor.
+                pause = MOVE_INTERVAL.max(begun.elapsed());
+            } else if waits(map) {
+                pause = WAIT_INTERVAL;
+            }
+        }
+        let _ = timeout(pause, maps.changed()).await;
+    }
+}
+
+fn is_changing(map: &ClusterMap) -> bool {
+    !map.moves.is_empty() || !map.reshardings.is_empty()
+}
+
+fn waits(map: &ClusterMap) -> bool {
+    map.policy.as_ref().is_some_and(|policy| policy.balancing)
+        || map.nodes.iter().any(|node| node.state() == MapNodeState::Leaving)
+}
+
+async fn round(site: &Site, known: &ClusterMap, balances: bool) -> Result<(), Failure> {
+    let survey = reports::take(site, known).await;
+    if survey.repairs {
+        consistency_checker::stop_outvoted(site, known, &survey).await;
+    }
+    let (mut stages, mut hopeless) = (Vec::new(), Vec::new());
+    if is_changing(known) {
+        let map = site.confirmed_map().await?;
+        let map = map.proto();
+        seals::drive(site, &survey, map).await;
+        seals::note_copies(site, &survey, map);
+        let driven = join_all(map.moves.iter().map(|one| drive(site, &survey, map, one))).await;
+        stages.extend(
+            map.moves.iter().cloned().zip(driven.into_iter().map(Option::unwrap_or_default)),
+        );
+        hopeless = note_progress(site, &survey, map, &stages);
+    }
+    let overdue = seals::overdue(site, &survey, known);
+    site.change(|map| {
+        moves::cancel(map, |one, _| hopeless.contains(&(one.shard, one.map_epoch)));
+        for (one, stage) in &stages {
+            if matches!(stage, ReshapeStage::Done | ReshapeStage::Undone) {
+                moves::end(map, one, *stage == ReshapeStage::Done);
+            }
+        }
+        if balances {
+            moves::rebalance(map);
+        }
+        overdue.iter().for_each(|(id, why)| resharding::end(map, *id, why));
+        resharding::advance(map, &survey);
+        moves::advance(map, &survey);
+        Ok(())
+    })
+    .await
+}
+
+/// Has the leader of a group take the next step of its move.
+async fn drive(
+    site: &Site,
+    survey: &Survey,
+    map: &ClusterMap,
+    one: &MapMove,
+) -> Option<ReshapeStage> {
+    let (term, leader) = survey.leader(map, one.shard)?;
+    let new = map.replica(one.shard, one.add_replica_id);
+    if !one.cancelled && new.is_some_and(|new| !survey.is_sound(one.shard, new)) {
+        return None;
+    }
+    let request = ReshapeRequest {
+        group: one.shard,
+        term,
+        map_epoch: map.epoch,
+        add: new.map(|new| wire::Replica { id: new.replica_id, node: new.node_id }),
+        remove: one.remove_replica_id,
+        cancelled: one.cancelled,
+    };
+    if leader == site.me() {
+        return Some(reshape(site, request).await);
+    }
+    let (mut client, request) = site.call(leader, request)?;
+    Some(timeout(CALL_TIMEOUT, client.reshape(request)).await.ok()?.ok()?.get_ref().stage())
+}
+
+/// Takes the next step of a move in a group that is led here.
+pub(crate) async fn reshape(site: &Site, request: ReshapeRequest) -> ReshapeStage {
+    let order = Reshape {
+        term: Term(request.term),
+        map_epoch: request.map_epoch,
+        add: request.add.map(|new| Replica { id: ReplicaId(new.id), node: NodeId(new.node) }),
+        remove: (request.remove != 0).then_some(ReplicaId(request.remove)),
+        cancelled: request.cancelled,
+    };
+    match timeout(CALL_TIMEOUT, site.shared.engine.reshape(GroupId(request.group), order)).await {
+        Ok(Reshaped::Late) | Err(_) => ReshapeStage::Unspecified,
+        Ok(Reshaped::Copying) => ReshapeStage::Copying,
+        Ok(Reshaped::Switching) => ReshapeStage::Switching,
+        Ok(Reshaped::Blocked) => ReshapeStage::Blocked,
+        Ok(Reshaped::Done) => ReshapeStage::Done,
+        Ok(Reshaped::Undone) => ReshapeStage::Undone,
+    }
+}
+
+/// Notes how the moves go. Returns the shards and epochs of those to cancel.
+fn note_progress(
+    site: &Site,
+    survey: &Survey,
+    map: &ClusterMap,
+    stages: &[(MapMove, ReshapeStage)],
+) -> Vec<(u64, u64)> {
+    let (now, notes) = (Instant::now(), &mut site.notes.lock().moves);
+    let before = std::mem::take(notes);
+    for (one, stage) in stages {
+        let (id, stage) = ((one.shard, one.map_epoch), *stage);
+        let first = (now, reports::copied(survey, map, one));
+        let known = before.get(&id).copied().unwrap_or(Progress { stage, first, hopeful: now });
+        let has_room = |node| survey.answers.get(&node).is_some_and(|it| it.free_bytes > 0);
+        let new = map.replica(one.shard, one.add_replica_id);
+        let goes_on = stage != ReshapeStage::Blocked
+            && new.is_none_or(|new| survey.is_sound(one.shard, new) && has_room(new.node_id));
+        let hopeful = if goes_on { now } else { known.hopeful };
+        notes.insert(id, Progress { stage, hopeful, ..known });
+    }
+    notes.iter().filter(|(_, it)| now - it.hopeful >= PATIENCE).map(|(id, _)| *id).collect()
+}

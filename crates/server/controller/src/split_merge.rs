@@ -1,0 +1,213 @@
+//! The children of splits and merges on this node: made of the rows that their parents have here.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use quorate_bugs::{Bug, Step, crash_point};
+use quorate_multiraft::quarantine::guarded;
+use quorate_multiraft::{Shard, replica_init};
+use quorate_proto::hash::key_hash;
+use quorate_proto::map::voters;
+use quorate_proto::v1::{ClusterMap, MapReplica, MapResharding, MapShard};
+use quorate_raft::{GroupId, Index, NodeId, Replica, ReplicaId};
+use quorate_service::shared::Shared;
+use quorate_state_machine::{ApplyError, Seal, inherit_sessions};
+use quorate_storage::{
+    Database, DiskLevel, HashRange, Offspring, Remains, ShardInit, StorageError,
+};
+use tracing::{info, warn};
+
+use crate::consistency_checker::read_rows;
+use crate::throttle::{Load, Traffic};
+
+/// How long rows are copied before the map is looked at again; ten times that while calls wait.
+const SLICE: Duration = Duration::from_millis(40);
+
+/// A copy gives way only until this many of its rows are outdated: their keys are held in memory.
+const OUTDATED_MAX: usize = 50_000;
+
+/// The copies under way.
+pub(crate) struct Births {
+    shared: Arc<Shared>,
+    database: Database,
+    traffic: Traffic,
+    /// By their first children.
+    copies: BTreeMap<u64, Birth>,
+}
+
+struct Birth {
+    copy: Offspring,
+    /// The bytes of its parents at its beginning.
+    first_size: u64,
+    /// The bytes that its rate has allowed so far, and until when.
+    allowed: (f64, Instant),
+}
+
+impl Births {
+    pub(crate) fn new(shared: Arc<Shared>, database: Database) -> Self {
+        Self { shared, database, traffic: Traffic::default(), copies: BTreeMap::new() }
+    }
+
+    /// Takes a step for each split and merge of a map that is durable here.
+    pub(crate) fn follow(&mut self, map: &ClusterMap) -> Result<(), StorageError> {
+        self.copies.retain(|id, _| map.resharding_of(*id).is_some());
+        for one in map.reshardings.iter().filter(|one| one.has_begun()) {
+            let here = |id: &u64| self.shared.engine.shards().get(GroupId(*id));
+            let parents: Vec<Arc<Shard>> = one.parents.iter().filter_map(here).collect();
+            let children = || one.children.iter().filter_map(|id| map.shard(*id));
+            let missing: Vec<_> = children().filter_map(|child| self.missing(child)).collect();
+            let is_able = parents.iter().filter(|it| it.serves()).count() == one.parents.len();
+            if missing.is_empty() || !is_able || !self.try_step(one, &parents, missing)? {
+                self.copies.remove(&one.id());
+                note(&parents, 0, 0);
+            }
+            children().for_each(|child| self.campaign(child));
+        }
+        Ok(())
+    }
+
+    /// Whether a copy under way writes to this tree.
+    pub(crate) fn fills(&self, tree: &Remains) -> bool {
+        self.copies.values().any(|birth| birth.copy.fills(tree))
+    }
+
+    fn missing(&self, child: &MapShard) -> Option<ShardInit> {
+        let (group, shared) = (GroupId(child.id), &self.shared);
+        let is_here = shared.engine.shards().get(group).is_some()
+            || shared.damaged.lock().contains_key(&group);
+        // Also those that are lost by now: all replicas begin with the same members.
+        let member =
+            |it: &MapReplica| Replica { id: ReplicaId(it.replica_id), node: NodeId(it.node_id) };
+        let members: Vec<Replica> = child.replicas.iter().map(member).collect();
+        let range = HashRange { first: child.first, last: child.last };
+        replica_init(group, &members, shared.node, range, child.epoch)
+            .filter(|_| !is_here && child.has_voter_on(shared.node.0))
+    }
+
+    /// The preferred leader asks until the others are there to answer; later elections are Raft's.
+    fn campaign(&self, child: &MapShard) {
+        let Some(shard) = self.shared.engine.shards().get(GroupId(child.id)) else { return };
+        let now = shard.leadership();
+        let is_first = now.leader.is_none() && now.term <= shard.reader.header().applied().term;
+        if is_first
+            && voters(&child.replicas).next().is_some_and(|it| it.node_id == self.shared.node.0)
+        {
+            self.shared.engine.campaign(shard.group);
+        }
+    }
+
+    /// Returns whether the copy is still of use.
+    fn try_step(
+        &mut self,
+        one: &MapResharding,
+        parents: &[Arc<Shard>],
+        missing: Vec<ShardInit>,
+    ) -> Result<bool, StorageError> {
+        // The last rows of a copy fit into the reserve, and their parents then make room.
+        let is_near = parents[0].stats.copied_for.load(Ordering::Relaxed) == one.id();
+        if self.shared.disk.level() == DiskLevel::Critical && !is_near {
+            return Ok(true);
+        }
+        let why = match guarded(|| self.step(one.id(), parents, missing)) {
+            Ok(Ok(()) | Err(ApplyError::Storage(StorageError::TooManyPins { .. }))) => {
+                return Ok(true);
+            }
+            Ok(Err(ApplyError::Storage(error))) if error.is_fatal() => return Err(error),
+            Ok(Err(error)) => error.to_string(),
+            Err(panicked) => panicked.to_string(),
+        };
+        warn!(shard = one.id(), why, "copy: failed");
+        // It begins again unless this finds the fault in a parent.
+        for parent in parents {
+            read_rows(&self.shared.engine, parent);
+        }
+        Ok(false)
+    }
+
+    fn step(
+        &mut self,
+        id: u64,
+        parents: &[Arc<Shard>],
+        missing: Vec<ShardInit>,
+    ) -> Result<(), ApplyError> {
+        let size: u64 = parents.iter().map(|it| it.reader.status().counts.bytes).sum();
+        let mut entry = match self.copies.entry(id) {
+            Entry::Occupied(entry) => entry,
+            Entry::Vacant(entry) => {
+                info!(shard = id, "copy: started");
+                let readers = parents.iter().map(|parent| parent.reader.clone()).collect();
+                let copy = Offspring::begin(&self.database, readers, missing, key_hash)?;
+                entry.insert_entry(Birth { copy, first_size: size, allowed: (0.0, Instant::now()) })
+            }
+        };
+        let applied = |it: &Arc<Shard>| it.seal().filter(|seal| it.gate.applied() >= seal.at.index);
+        let seals: Vec<Seal> = parents.iter().filter_map(applied).collect();
+        let (Birth { copy, first_size, allowed: (allowed, until) }, now) =
+            (entry.get_mut(), Instant::now());
+        // What was written meanwhile is copied at the full rate, or it might never be caught up.
+        let gives_way = copy.bytes() < *first_size
+            && copy.outdated() < OUTDATED_MAX
+            && self.traffic.load(self.shared.engine.shards()) >= Load::Busy;
+        let (rate, busy_rate) =
+            (self.shared.config.move_rate.0, self.shared.config.move_rate_busy.0);
+        let rate = if gives_way { busy_rate.min(rate) } else { rate };
+        *allowed += (now + SLICE - *until).as_secs_f64() * rate as f64;
+        *until = now + SLICE;
+        // Or a shard that grows faster than that would never be split.
+        let allowed = *allowed as u64 + size.saturating_sub(*first_size);
+        let mut bytes = copy.bytes();
+        if bytes >= allowed && seals.is_empty() {
+            return Ok(());
+        }
+        let is_near = copy.copy(|row| {
+            bytes += row as u64;
+            match seals[..] {
+                [] => now.elapsed() < SLICE && bytes < allowed,
+                _ => now.elapsed() < SLICE * 10,
+            }
+        })?;
+        crash_point(if seals.is_empty() { Step::RowsCopied } else { Step::SealApplied });
+        note(parents, copy.bytes(), if is_near { id } else { 0 });
+        if is_near && seals.len() == parents.len() {
+            let copy = entry.remove().copy;
+            self.deliver(copy, &seals)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the children durable, and starts them.
+    fn deliver(&self, copy: Offspring, seals: &[Seal]) -> Result<(), ApplyError> {
+        let Shared { budget, config, damaged, engine, .. } = &*self.shared;
+        let Seal { mut at, log_time } = seals.iter().copied().fold(seals[0], Seal::join);
+        if config.bugs.is(Bug::ChildIndexRestarts) {
+            at.index = Index(1);
+        } else if at.index > seals[0].at.index && config.bugs.is(Bug::MergeTakesFirstIndex) {
+            at.index = seals[0].at.index;
+        }
+        let mut rows = copy.sessions();
+        let loses = if rows.len() == 1 { Bug::SplitLosesSessions } else { Bug::MergeLosesSessions };
+        if config.bugs.is(loses) {
+            rows = &rows[..rows.len() - 1];
+        }
+        let sessions = inherit_sessions(rows)?;
+        for store in copy.finish((at, log_time), &sessions, budget)? {
+            let (group, replica) = (store.header().group, store.header().replica);
+            if let Err(error) = engine.add_child(store, &sessions) {
+                warn!(shard = group.0, %error, "replica: not opened, damaged");
+                damaged.lock().insert(group, replica);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Publishes how far a copy is, for the next survey.
+fn note(parents: &[Arc<Shard>], bytes: u64, ready_for: u64) {
+    for parent in parents {
+        parent.stats.copied_bytes.store(bytes, Ordering::Relaxed);
+        parent.stats.copied_for.store(ready_for, Ordering::Relaxed);
+    }
+}

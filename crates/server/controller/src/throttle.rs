@@ -1,0 +1,227 @@
+//! How fast rows are copied for moves, splits and merges.
+//!
+//! A copy takes processors and disk from clients, so it *gives way* while there are some: it has
+//! `--move-rate-busy` in place of `--move-rate`. The sender of a snapshot decides that for each
+//! chunk, because a new node has no clients yet, and the receiver keeps the pace. A repair gives
+//! way only where many clients leave no processor for it.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quorate_multiraft::Shards;
+use quorate_platform::machine_cpu_seconds;
+use quorate_proto::v1::{ClusterMap, MapReplica};
+
+use crate::context::META;
+
+/// Time that was not used may be made up for this long, as after a barrier.
+const BURST: Duration = Duration::from_millis(100);
+
+/// Reads and applied entries per second from which a node is busy.
+const BUSY_PER_SECOND: f64 = 20.0;
+
+/// The least time over which they are counted.
+const TRAFFIC_SPAN: Duration = Duration::from_millis(500);
+
+/// Reads and applied entries per second from which clients may be why processors are used up.
+const HEAVY_PER_SECOND: f64 = 1_000.0;
+
+/// The part of their time from which processors are used up. Clients that wait for each answer use
+/// more, and a copy at the full rate uses less of two of them.
+const USED_UP: f64 = 0.7;
+
+/// A bound of bytes per second, for all that share it.
+#[derive(Debug)]
+pub struct Pace {
+    rate: usize,
+    busy_rate: usize,
+    /// When all that has passed so far is paid for, and when what gave way is: that must not
+    /// slow the others down.
+    paid: Mutex<(Instant, Instant)>,
+}
+
+impl Pace {
+    /// With these bytes per second, which are not 0: of all, and of those that give way.
+    #[must_use]
+    pub fn new(rate: usize, busy_rate: usize) -> Self {
+        Self { rate, busy_rate, paid: Mutex::new((Instant::now(), Instant::now())) }
+    }
+
+    /// How long to wait after these bytes.
+    pub fn after(&self, bytes: usize, gives_way: bool, now: Instant) -> Duration {
+        let pay = |paid: &mut Instant, rate: usize| {
+            *paid = now.max(*paid) + Duration::from_secs_f64(bytes as f64 / rate as f64);
+            paid.saturating_duration_since(now + BURST)
+        };
+        let (all, slow) = &mut *self.paid.lock();
+        let wait = pay(all, self.rate);
+        if gives_way { wait.max(pay(slow, self.busy_rate)) } else { wait }
+    }
+}
+
+/// A count that only grows, and how fast it did between the last two looks.
+#[derive(Debug)]
+struct Meter {
+    at: Instant,
+    count: Option<f64>,
+    per_second: Option<f64>,
+}
+
+impl Meter {
+    /// `None` until there were two looks with a count, of which this may be one.
+    fn look(&mut self, now: Instant, count: impl FnOnce() -> Option<f64>) -> Option<f64> {
+        let span = now.saturating_duration_since(self.at);
+        if span >= TRAFFIC_SPAN {
+            let count = count();
+            let grown = count.zip(self.count).map(|(count, before)| count - before);
+            *self = Self { at: now, count, per_second: grown.map(|by| by / span.as_secs_f64()) };
+        }
+        self.per_second
+    }
+}
+
+/// What clients ask of this node.
+#[derive(Debug)]
+pub struct Traffic {
+    operations: Mutex<Meter>,
+    used_seconds: Mutex<Meter>,
+}
+
+impl Default for Traffic {
+    fn default() -> Self {
+        let meter = |count| Mutex::new(Meter { at: Instant::now(), count, per_second: None });
+        Self { operations: meter(Some(0.0)), used_seconds: meter(machine_cpu_seconds()) }
+    }
+}
+
+/// How much that was of late.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Load {
+    /// Next to nothing.
+    Idle,
+    /// Enough for them to feel a copy.
+    Busy,
+    /// Much, and the processors of the machine are used up. Never where the system does not say so.
+    Saturated,
+}
+
+impl Traffic {
+    /// The load between the last two looks, of which this may be one.
+    pub fn load(&self, shards: &Shards) -> Load {
+        let operations = || {
+            let shards = shards.all();
+            let of_users = shards.values().filter(|shard| shard.group != META);
+            of_users.map(|it| it.reader.applied().0 + it.stats.reads.load(Ordering::Relaxed)).sum()
+        };
+        self.load_at(Instant::now(), operations, machine_cpu_seconds)
+    }
+
+    fn load_at(
+        &self,
+        now: Instant,
+        operations: impl FnOnce() -> u64,
+        used_seconds: impl FnOnce() -> Option<f64>,
+    ) -> Load {
+        let rate = self.operations.lock().look(now, || Some(operations() as f64)).unwrap_or(0.0);
+        let used = self.used_seconds.lock().look(now, used_seconds).unwrap_or(0.0);
+        if rate >= HEAVY_PER_SECOND && used >= USED_UP {
+            Load::Saturated
+        } else if rate >= BUSY_PER_SECOND {
+            Load::Busy
+        } else {
+            Load::Idle
+        }
+    }
+}
+
+/// Whether the move of a shard can wait for a few clients. It cannot while anything is being
+/// repaired or may have to be, for a replica that is lost or a node that is not up: that would wait
+/// for this move.
+pub fn can_wait(map: &ClusterMap, shard: u64, is_up: impl Fn(u64) -> bool) -> bool {
+    let mut replicas = map.groups().flat_map(|(_, replicas)| replicas);
+    map.move_of(shard).is_some()
+        && !map.moves.iter().any(|one| one.repairs)
+        && !replicas.any(MapReplica::is_lost)
+        && map.nodes.iter().all(|node| node.is_gone() || is_up(node.id))
+}
+
+/// Whether a snapshot of which this part is `sent` will arrive before the log that its receiver
+/// needs afterwards outgrows the room for it, of which this part is `logged`; both from 0 to 1.
+/// The log has a start of a quarter, and leaves a quarter for catching up.
+#[must_use]
+pub fn is_ahead_of_log(sent: f64, logged: f64) -> bool {
+    logged <= 0.25 + sent.min(1.0) / 2.0
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::v1::{MapMove, MapNode, MapReplicaRole};
+
+    use super::*;
+
+    #[test]
+    fn receivers_share_the_rate_and_save_up_little() {
+        let pace = Pace::new(1_000, 100);
+        let later = Instant::now() + Duration::from_secs(60);
+        let waits = [(100, false), (500, false), (200, true), (100, false)]
+            .map(|(bytes, gives_way)| pace.after(bytes, gives_way, later).as_millis());
+        assert_eq!(waits, [0, 500, 1_900, 800]);
+        assert_eq!(Pace::new(100, 1_000).after(110, true, later).as_secs(), 1, "never faster");
+    }
+
+    #[test]
+    fn a_node_is_busy_while_its_counts_grow() {
+        let (traffic, start) = (Traffic::default(), Instant::now());
+        let looks = [(1_000, 10), (2_000, 40), (2_100, 40), (3_000, 50), (4_000, 0)];
+        let seen = looks.map(|(millis, operations)| {
+            traffic.load_at(start + Duration::from_millis(millis), || operations, || None)
+        });
+        assert_eq!(seen, [Load::Idle, Load::Busy, Load::Busy, Load::Idle, Load::Idle]);
+    }
+
+    #[test]
+    fn a_node_is_saturated_while_it_does_much_and_the_processors_are_used_up() {
+        let (traffic, start) = (Traffic::default(), Instant::now());
+        for (second, operations, used, load) in [
+            (1, 5_000, None, Load::Busy),
+            (2, 10_000, Some(50.0), Load::Busy),
+            (3, 15_000, Some(50.9), Load::Saturated),
+            (4, 20_000, Some(51.4), Load::Busy),
+            (5, 20_500, Some(52.4), Load::Busy),
+        ] {
+            let now = start + Duration::from_secs(second);
+            assert_eq!(traffic.load_at(now, || operations, || used), load, "second {second}");
+        }
+    }
+
+    #[test]
+    fn a_repair_does_not_wait_nor_a_move_that_is_in_its_way() {
+        let voter = |node_id| MapReplica { replica_id: node_id, node_id, role: 0 };
+        let map = |repairs| ClusterMap {
+            nodes: (1..=4).map(|id| MapNode { id, ..MapNode::default() }).collect(),
+            meta_replicas: vec![voter(1), voter(2), voter(3)],
+            moves: vec![MapMove { repairs, ..MapMove::default() }],
+            ..ClusterMap::default()
+        };
+        assert!(can_wait(&map(false), 0, |_| true));
+        assert!(!can_wait(&map(false), 0, |node| node != 4));
+        assert!(!can_wait(&map(true), 0, |_| true));
+        let mut degraded = map(false);
+        degraded.meta_replicas[1].set_role(MapReplicaRole::Lost);
+        assert!(!can_wait(&degraded, 0, |_| true));
+    }
+
+    /// A GiB at 2 or 16 MiB a second, with 32 MiB for the log.
+    #[test]
+    fn giving_way_lets_no_writes_outrun_a_move_that_had_a_quarter_to_spare() {
+        for kib_per_second in [0.0, 10.0, 60.0, 200.0, 380.0] {
+            let (mut sent, mut logged) = (0.0, 0.0);
+            while sent < 1.0 {
+                sent += if is_ahead_of_log(sent, logged) { 2.0 } else { 16.0 } / 1_024.0;
+                logged += kib_per_second / 32_768.0;
+            }
+            assert!(logged < 1.0, "{kib_per_second} KiB a second fill {logged} of the room");
+        }
+    }
+}

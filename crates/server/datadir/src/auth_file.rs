@@ -1,0 +1,96 @@
+//! The file `AUTH`: a node's copy of the auth state. It is beside the storage, so that callers are
+//! checked while that opens, and when it does not.
+//!
+//! | bytes | field |
+//! |---|---|
+//! | 1 | format: 1 |
+//! | 4 | CRC-32C of the rest, little-endian |
+//! | | a `StoredAuth` |
+
+use std::io;
+use std::path::Path;
+
+use prost::Message;
+use quorate_process::Fatal;
+use quorate_proto::raft::v1::StoredAuth;
+use quorate_proto::v1::AuthMode;
+
+use crate::identity::{look, replace};
+
+const NAME: &str = "AUTH";
+const FORMAT: u8 = 1;
+
+/// The copy in a data directory; `None` = there is none.
+pub fn read(directory: &Path) -> Result<Option<StoredAuth>, String> {
+    let path = directory.join(NAME);
+    match std::fs::read(&path) {
+        Ok(bytes) => {
+            decode(&bytes).map(Some).ok_or_else(|| format!("{} is damaged", path.display()))
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(format!("{} cannot be read: {error}", path.display())),
+    }
+}
+
+/// Replaces it, durably.
+pub fn write(directory: &Path, stored: &StoredAuth) -> Result<(), Fatal> {
+    Ok(replace(directory, NAME, &encode(stored))?)
+}
+
+/// Removes what an earlier node of this directory has left.
+pub fn remove(directory: &Path) -> Result<(), Fatal> {
+    match std::fs::remove_file(directory.join(NAME)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(Fatal::Storage(format!("cannot remove {NAME} in {}: {error}", directory.display())))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Marks the directory of a stopped node: once a majority of the meta group runs with this mark,
+/// callers are no longer checked. Users and roles stay. Returns the node's id.
+///
+/// # Errors
+/// The node runs, or callers are not checked as far as it knows.
+pub fn mark_reset(directory: &Path) -> Result<u64, Fatal> {
+    let (identity, _lock) = look(directory)?;
+    let state = read(directory).map_err(Fatal::Storage)?.and_then(|stored| stored.state);
+    let Some(state) = state.filter(|state| state.mode() != AuthMode::Unspecified) else {
+        let directory = directory.display();
+        return Err(Fatal::Usage(format!("auth is not enabled, as far as {directory} knows")));
+    };
+    write(directory, &StoredAuth { reset_of: state.enabled_at, state: Some(state) })?;
+    Ok(identity.node_id.0)
+}
+
+fn encode(stored: &StoredAuth) -> Vec<u8> {
+    let message = stored.encode_to_vec();
+    [&[FORMAT], &crc32c::crc32c(&message).to_le_bytes()[..], &message].concat()
+}
+
+fn decode(bytes: &[u8]) -> Option<StoredAuth> {
+    let (checksum, message) = bytes.strip_prefix(&[FORMAT])?.split_first_chunk()?;
+    let is_whole = u32::from_le_bytes(*checksum) == crc32c::crc32c(message);
+    StoredAuth::decode(message).ok().filter(|stored| is_whole && stored.state.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::v1::AuthState;
+
+    use super::*;
+
+    #[test]
+    fn the_bytes_of_the_auth_file_are_fixed_and_no_other_opens_the_node() {
+        let state = AuthState { revision: 7, mode: AuthMode::Enabled.into(), ..Default::default() };
+        let stored = StoredAuth { state: Some(state), reset_of: 5 };
+        let bytes = encode(&stored);
+        assert_eq!(hex::encode(&bytes), "013999c49d0a04080710021005");
+        assert_eq!(decode(&bytes), Some(stored));
+        for at in 0..bytes.len() {
+            let mut flipped = bytes.clone();
+            flipped[at] ^= 2;
+            assert_eq!((decode(&flipped), decode(&bytes[..at])), (None, None), "byte {at}");
+        }
+    }
+}

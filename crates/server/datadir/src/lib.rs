@@ -1,0 +1,17 @@
+//! The data directory of a node: its lock, its metadata files, and opening the storage in it.
+//!
+//! The running node and the offline tools both use this crate. It rejects a directory that is
+//! unsafe to use, such as one that belongs to another cluster or has lost acknowledged writes.
+
+pub mod auth_file;
+mod identity;
+mod membership;
+pub mod peer_watermarks;
+pub mod secret;
+pub mod secret_policy;
+mod storage;
+pub mod superseded;
+
+pub use identity::{DataDir, DirLock, Formed, Identity, IdentityError, Record, look};
+pub use membership::{Dismissal, as_announced, newer_than_known};
+pub use storage::{MAP_RECORD, OpenFailed, Storage, backend_of, open_storage};

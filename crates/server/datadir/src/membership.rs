@@ -1,0 +1,87 @@
+//! This node in the map: what it says of itself, and whether the map still has it.
+
+use quorate_config::Config;
+use quorate_process::Fatal;
+use quorate_proto::ids::Incarnation;
+use quorate_proto::v1::{ClusterMap, MapNode, MapNodeState};
+use quorate_proto::version::{VERSION, feature_level};
+
+use crate::identity::Identity;
+
+/// This node as its settings describe it.
+pub fn as_announced(config: &Config, identity: &Identity) -> MapNode {
+    MapNode {
+        id: config.node_id.0,
+        peer_address: config.advertise.to_string(),
+        client_address: config.advertise_client.to_string(),
+        labels: config.locality.clone(),
+        incarnation: identity.incarnation().to_bytes().to_vec().into(),
+        ..MapNode::default()
+    }
+}
+
+/// Why a data directory has no part in its cluster any more.
+#[derive(Debug, thiserror::Error)]
+pub enum Dismissal {
+    /// The node with this id was removed.
+    #[error(
+        "node {0} was removed from its cluster. To use this machine again, start it with an empty \
+         data directory, another --node-id, and --join"
+    )]
+    Removed(u64),
+    /// The node with this id now has another data directory.
+    #[error(
+        "this data directory was given up by `kvctl node replace {0}` or a recovery, and cannot \
+         be used again; start the node with an empty one"
+    )]
+    Replaced(u64),
+}
+
+impl Dismissal {
+    /// What a map says of this directory; it must not be from before the directory joined.
+    pub fn of(identity: &Identity, map: &ClusterMap) -> Option<Self> {
+        let node = map.node(identity.node_id().0)?;
+        if node.state() == MapNodeState::Removed {
+            return Some(Self::Removed(node.id));
+        }
+        let is_another = Incarnation::from_bytes(&node.incarnation) != Some(identity.incarnation());
+        is_another.then_some(Self::Replaced(node.id))
+    }
+}
+
+impl From<Dismissal> for Fatal {
+    fn from(dismissal: Dismissal) -> Self {
+        Self::Identity(dismissal.to_string())
+    }
+}
+
+/// Returns the error to exit with if the cluster version is newer than this binary supports.
+pub fn newer_than_known(map: &ClusterMap) -> Option<Fatal> {
+    let (version, known) = (map.cluster_version, feature_level());
+    (version > known).then(|| {
+        Fatal::NewerFormat(format!(
+            "the cluster has version {version}, and this program (kvnode {VERSION}) knows up to \
+             {known}: since all nodes were upgraded they write what it cannot read. Start this \
+             node with the program of the other nodes; nothing was changed here"
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::version::FEATURE_LEVEL;
+
+    use super::*;
+
+    #[test]
+    fn a_map_of_a_newer_version_ends_the_process_with_exit_code_12() {
+        let map = |cluster_version| ClusterMap { cluster_version, ..ClusterMap::default() };
+        assert_eq!(newer_than_known(&map(FEATURE_LEVEL)), None);
+        let end = newer_than_known(&map(FEATURE_LEVEL + 1)).expect("it is newer");
+        assert_eq!(end.code(), 12);
+        assert!(
+            end.to_string().starts_with("the cluster has version 5, and this program"),
+            "{end}"
+        );
+    }
+}

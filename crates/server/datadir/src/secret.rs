@@ -1,0 +1,286 @@
+//! The file with the secret of the cluster.
+//!
+//! It is read at each start, and nothing of it is kept elsewhere: a node whose file has another
+//! secret than that of its peers finds that out when they refuse each other.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+
+use quorate_process::Fatal;
+use quorate_proto::secret::ClusterSecret;
+use quorate_tls::text;
+use tracing::{info, warn};
+
+/// The name of the file that a node alone makes in its data directory.
+const OWN_FILE: &str = "secret";
+/// The longest file that is read; a secret needs a tenth of it.
+const BYTES_MAX: u64 = 1024;
+
+/// The publicly known value that nodes without a secret use in its place. They run the usual
+/// handshake with it, so a node with a secret rejects them like any peer with the wrong secret.
+pub fn placeholder() -> ClusterSecret {
+    ClusterSecret::from_bytes(*b"quorate cluster without a secret")
+}
+
+/// The secret of a single node, which is generated in its data directory at the first start.
+///
+/// # Errors
+/// [`Fatal::Usage`] with a sentence that names the file.
+pub(crate) fn own(data_dir: &Path) -> Result<ClusterSecret, Fatal> {
+    let path = data_dir.join(OWN_FILE);
+    if write(&path)? {
+        info!(file = %path.display(), "secret: made, for this node alone");
+    }
+    read(&path)
+}
+
+/// A new secret, as the text of its file.
+#[must_use]
+pub fn draw() -> String {
+    ClusterSecret::from_bytes(rand::random()).to_text()
+}
+
+/// Makes a secret and writes it to a new file that only its owner may read. An existing file is
+/// never overwritten; with `if_absent` one with a secret in it is as good as a new one.
+///
+/// # Errors
+/// [`Fatal::Usage`] with a sentence that names the file.
+pub fn create(path: &Path, if_absent: bool) -> Result<(), Fatal> {
+    match (write(path)?, if_absent) {
+        (true, _) => Ok(()),
+        (false, true) => read(path).map(|_| ()),
+        (false, false) => Err(Fatal::Usage(format!(
+            "{} exists, and a secret that nodes may use is never overwritten; name another file, \
+             or keep this one with --if-absent",
+            path.display()
+        ))),
+    }
+}
+
+/// The secret in a file.
+pub(crate) fn read(path: &Path) -> Result<ClusterSecret, Fatal> {
+    let user = rustix::process::geteuid().as_raw();
+    let refused = |why: String| Fatal::Usage(format!("the secret file {} {why}", path.display()));
+    let unreadable = |error: io::Error| match error.kind() {
+        io::ErrorKind::NotFound => refused(
+            "does not exist; make one with `kvnode secret --out FILE` and copy it to each node \
+             (--secret-file)"
+                .to_owned(),
+        ),
+        io::ErrorKind::PermissionDenied => refused(format!(
+            "cannot be read by user {user}: {error}; change its owner or group, in Kubernetes \
+             with `fsGroup` (--secret-file)"
+        )),
+        _ => refused(format!("cannot be read: {error} (--secret-file)")),
+    };
+    let file = File::open(path).map_err(unreadable)?;
+    let metadata = file.metadata().map_err(unreadable)?;
+    let mode = metadata.mode() & 0o777;
+    let chmod = |problem: &str| {
+        refused(format!(
+            "{problem} (mode {mode:03o}); run `chmod 600 {}`, or in Kubernetes mount it with \
+             `defaultMode: 0440`",
+            path.display()
+        ))
+    };
+    match exposure(mode, metadata.uid(), user) {
+        Exposure::Private => {}
+        Exposure::PublicMount => warn!(
+            file = %path.display(),
+            "secret: readable by all users; restrict it to the node's group, in Kubernetes with \
+             `defaultMode: 0440` and `fsGroup`"
+        ),
+        Exposure::Public => return Err(chmod("can be read by all users")),
+        Exposure::Writable => return Err(chmod("can be written by other users")),
+        Exposure::ForeignOwner => {
+            return Err(refused(format!(
+                "can be written by its owner, user {} (mode {mode:03o}); `chown` it to root or to \
+                 the node's user, {user}",
+                metadata.uid()
+            )));
+        }
+    }
+    let mut bytes = Vec::new();
+    file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(unreadable)?;
+    match ClusterSecret::parse(text::trim(&text::decode(&bytes).map_err(unreadable)?)) {
+        Ok(secret) if secret == placeholder() => {
+            Err(refused("holds a publicly known value (`kvnode secret`)".to_owned()))
+        }
+        Ok(secret) => Ok(secret),
+        Err(expected) => Err(refused(format!("holds no secret: {expected} (`kvnode secret`)"))),
+    }
+}
+
+/// Who besides the node can access a secret file.
+#[derive(Debug, PartialEq, Eq)]
+enum Exposure {
+    /// At most its group can read it.
+    Private,
+    /// Everyone can read it, and the node's user cannot change that: Kubernetes' default.
+    PublicMount,
+    /// Everyone can read it, and the node's user owns it.
+    Public,
+    /// Its group or everyone can write it.
+    Writable,
+    /// Its owner can write it, and is neither root nor the node's user.
+    ForeignOwner,
+}
+
+fn exposure(mode: u32, owner: u32, user: u32) -> Exposure {
+    let allows = |bits| mode & bits != 0;
+    if !allows(0o077) {
+        // Whoever owns it: a node that runs as root may use the file of the service's user.
+        Exposure::Private
+    } else if allows(0o022) {
+        Exposure::Writable
+    } else if allows(0o200) && owner != user && owner != 0 {
+        Exposure::ForeignOwner
+    } else if !allows(0o004) {
+        Exposure::Private
+    } else if owner == user {
+        Exposure::Public
+    } else {
+        Exposure::PublicMount
+    }
+}
+
+/// Writes a new secret to a file, whole or not at all, unless there is one already. Returns whether
+/// it did.
+fn write(path: &Path) -> Result<bool, Fatal> {
+    let failed = |error: io::Error| {
+        Fatal::Usage(format!("cannot write the secret file {}: {error}", path.display()))
+    };
+    if path.exists() {
+        return Ok(false);
+    }
+    let directory = match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    };
+    let name = path.file_name().ok_or_else(|| failed(io::ErrorKind::InvalidInput.into()))?;
+    let beside = format!(".{}.{}.new", name.to_string_lossy(), std::process::id());
+    let beside = directory.join(beside);
+    let made = || -> io::Result<bool> {
+        let mut file =
+            OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&beside)?;
+        file.write_all(draw().as_bytes())?;
+        file.sync_all()?;
+        // Unlike a rename, a second name does not replace a file that appeared meanwhile.
+        match fs::hard_link(&beside, path) {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+            Err(error) => Err(error),
+        }
+    };
+    let made = made();
+    // What was not written need not be removed.
+    let _ = fs::remove_file(&beside);
+    let made = made.map_err(failed)?;
+    File::open(directory).and_then(|handle| handle.sync_all()).map_err(failed)?;
+    Ok(made)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    fn usage(result: Result<impl std::fmt::Debug, Fatal>) -> String {
+        match result {
+            Err(Fatal::Usage(sentence)) => sentence,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_secret_is_made_once_and_kept() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("cluster.secret");
+        create(&path, false).unwrap();
+        let first = read(&path).unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+        assert!(usage(create(&path, false)).contains("is never overwritten"));
+        create(&path, true).unwrap();
+        assert_eq!(read(&path).unwrap(), first);
+        assert_eq!(fs::read_dir(home.path()).unwrap().count(), 1, "something is left beside it");
+        create(&home.path().join("other"), true).unwrap();
+        assert_ne!(read(&home.path().join("other")).unwrap(), first);
+    }
+
+    #[test]
+    fn the_placeholder_is_fixed_and_rejected_as_a_secret() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("cluster.secret");
+        create(&path, false).unwrap();
+        let digits = hex::encode("quorate cluster without a secret");
+        fs::write(&path, format!("quorate-secret-1 {digits}\n")).unwrap();
+        assert!(usage(read(&path)).contains("publicly known"));
+    }
+
+    #[test]
+    fn mounted_secrets_are_accepted_and_exposed_ones_are_not() {
+        for (mode, owner, user, expected) in [
+            (0o440, 0, 1000, Exposure::Private),
+            (0o640, 0, 1000, Exposure::Private),
+            (0o440, 0, 0, Exposure::Private),
+            (0o600, 1000, 0, Exposure::Private),
+            (0o644, 0, 1000, Exposure::PublicMount),
+            (0o444, 0, 1000, Exposure::PublicMount),
+            (0o644, 0, 0, Exposure::Public),
+            (0o444, 1000, 1000, Exposure::Public),
+            (0o660, 0, 1000, Exposure::Writable),
+            (0o602, 1000, 1000, Exposure::Writable),
+            (0o644, 1001, 1000, Exposure::ForeignOwner),
+        ] {
+            assert_eq!(exposure(mode, owner, user), expected, "{mode:o} of {owner} as {user}");
+        }
+        let home = tempfile::tempdir().unwrap();
+        let (path, link) = (home.path().join("..data"), home.path().join("secret"));
+        create(&path, false).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o440)).unwrap();
+        std::os::unix::fs::symlink(&path, &link).unwrap();
+        read(&link).unwrap();
+    }
+
+    #[test]
+    fn encoding_and_line_ending_do_not_change_the_secret() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("cluster.secret");
+        create(&path, false).unwrap();
+        let line = format!("quorate-secret-1 {}", "aB".repeat(32));
+        for (start, end) in [("", ""), ("", "\n"), ("", " \r\n"), ("\u{feff}", "\r\n\r\n")] {
+            let text = format!("{start}{line}{end}");
+            let utf16 = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            for bytes in [text.into_bytes(), utf16] {
+                fs::write(&path, bytes).unwrap();
+                assert_eq!(read(&path).unwrap(), ClusterSecret::from_bytes([0xab; 32]));
+            }
+        }
+    }
+
+    #[test]
+    fn each_bad_file_gets_its_sentence() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("cluster.secret");
+        assert!(usage(read(&path)).contains("does not exist; make one with `kvnode secret"));
+        create(&path, false).unwrap();
+        for mode in [0o644, 0o604, 0o620, 0o777] {
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+            let said = usage(read(&path));
+            assert!(said.contains(&format!("(mode {mode:03o})")), "{said}");
+            assert!(said.contains("`chmod 600 "), "{said}");
+        }
+        for content in ["", "hunter2", "quorate-secret-2 00"] {
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+            fs::write(&path, content).unwrap();
+            for said in [usage(read(&path)), usage(create(&path, true))] {
+                assert!(said.contains("holds no secret: expected one line"), "{said}");
+                assert!(said.contains("cluster.secret") && !said.contains("hunter2"), "{said}");
+            }
+        }
+        assert!(usage(create(&home.path().join("no/dir"), false)).contains("cannot write"));
+    }
+}

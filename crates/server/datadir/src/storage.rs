@@ -1,0 +1,326 @@
+//! The storage at startup: opens the database, the log, the states and the map of a directory.
+
+mod lease_promise;
+mod loss;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use prost::Message;
+use quorate_config::{Config, LogStore};
+use quorate_multiraft::quarantine::guarded_open;
+use quorate_multiraft::scrub::{self, LastRun};
+use quorate_multiraft::settle_log;
+use quorate_process::{Fatal, end_for_storage};
+use quorate_proto::v1::ClusterMap;
+use quorate_raft::GroupId;
+use quorate_storage::{
+    Database, DatabaseOptions, DeltaBudget, FatalHook, LogBackend, NodeRecords, RecordLog,
+    RecoveredGroup, Remains, ReplicaKey, ShardStore, StorageError, log_backend,
+};
+use quorate_transport::Memories;
+use tracing::{error, info};
+
+use crate::identity::{Formed, Identity};
+use crate::membership::{Dismissal, newer_than_known};
+use crate::secret_policy::secret_required;
+use crate::{peer_watermarks, superseded};
+
+/// Name of the node record that holds the latest cluster map.
+pub const MAP_RECORD: &str = "map";
+
+/// The open storage and its content.
+pub struct Storage {
+    /// The database.
+    pub sled: Database,
+    /// Memory budget of the deltas and the value cache.
+    pub budget: Arc<DeltaBudget>,
+    /// Node-level records.
+    pub records: Arc<NodeRecords>,
+    /// The Raft log of all groups.
+    pub log: RecordLog,
+    /// Hard state and entries of each replica, as read from the log.
+    pub recovered: BTreeMap<ReplicaKey, RecoveredGroup>,
+    /// Checkpointed state of each replica.
+    pub stores: Vec<ShardStore>,
+    /// Replicas whose state cannot be opened.
+    pub damaged: BTreeSet<GroupId>,
+    /// The stored cluster map.
+    pub map: Option<ClusterMap>,
+    /// The boot numbers and log positions that the peers have reported.
+    pub memories: Memories,
+    /// For how long replicas may have promised their votes before this start.
+    pub promised: Duration,
+    /// How the previous process exited.
+    pub last_run: LastRun,
+}
+
+/// Error type of [`open_storage`]: the consequence of the failure.
+pub enum OpenFailed {
+    /// The process ends with this reason.
+    Ends(Fatal),
+    /// The node stays up, live and not ready, and reports this sentence.
+    Stays(String),
+}
+
+impl From<StorageError> for OpenFailed {
+    fn from(error: StorageError) -> Self {
+        match error {
+            StorageError::InUse { .. } => Self::Ends(Fatal::InUse(error.to_string())),
+            StorageError::NewerFormat { .. } => Self::Ends(Fatal::NewerFormat(error.to_string())),
+            StorageError::WrongBackend { .. } => Self::Ends(Fatal::Usage(error.to_string())),
+            StorageError::Barrier { .. } => Self::Ends(Fatal::Fsync(error.to_string())),
+            other => Self::Stays(other.to_string()),
+        }
+    }
+}
+
+/// The hook for the first failure of the database: ends the process once the storage is open. Until
+/// then the failure is returned as a value, and [`OpenFailed`] is its consequence.
+fn end_process_once(opened: &Arc<AtomicBool>) -> FatalHook {
+    let opened = Arc::clone(opened);
+    Arc::new(move |error: &StorageError| {
+        if opened.load(Ordering::SeqCst) {
+            end_for_storage(error);
+        }
+    })
+}
+
+/// Adds the directory and the consequence, which the error of the database does not name.
+fn cannot_open(sled: &Path, error: StorageError) -> OpenFailed {
+    match error {
+        StorageError::Database { .. } | StorageError::OpenPanicked { .. } => {
+            OpenFailed::Stays(format!(
+                "{} cannot be opened: {error}. It was not changed; the other nodes serve its \
+                 shards",
+                sled.display()
+            ))
+        }
+        other => other.into(),
+    }
+}
+
+/// Opens the storage in a member's directory. All of it is guarded: otherwise bytes that make any
+/// part panic would end the process at every start.
+///
+/// # Errors
+/// Whether the process ends, or the node stays up to report why it does not serve.
+pub fn open_storage(
+    config: &Config,
+    identity: &Identity,
+    formed: &Formed,
+) -> Result<Storage, OpenFailed> {
+    let dir = identity.dir().path();
+    superseded::check(dir).map_err(OpenFailed::Ends)?;
+    stays_on_panic(dir, || open_all(config, identity, formed)).map_err(|failed| match failed {
+        OpenFailed::Stays(why) => OpenFailed::Stays(format!(
+            "{why}. If every shard has a majority on other nodes, this node is rebuilt after \
+             --repair-after or `kvctl node replace {}`; otherwise keep {} and see \
+             `kvnode recover --help`",
+            identity.node_id().0,
+            dir.display()
+        )),
+        ends @ OpenFailed::Ends(_) => ends,
+    })
+}
+
+/// Adds the location of the log to damage of a record, which names only its sequence.
+fn locate_in_log(dir: &Path, backend: LogBackend, error: StorageError) -> StorageError {
+    let StorageError::Damaged { what } = error else { return error };
+    let place = dir.join(if backend == LogBackend::File { "log" } else { "sled/db" });
+    StorageError::damaged(format!("{what} (the log is in {})", place.display()))
+}
+
+fn stays_on_panic<T>(
+    dir: &Path,
+    open: impl FnOnce() -> Result<T, OpenFailed>,
+) -> Result<T, OpenFailed> {
+    guarded_open(open).unwrap_or_else(|panicked| {
+        Err(OpenFailed::Stays(format!(
+            "{} cannot be opened: reading it {panicked}. It was not changed; the other nodes \
+             serve its shards",
+            dir.display()
+        )))
+    })
+}
+
+fn open_all(config: &Config, identity: &Identity, formed: &Formed) -> Result<Storage, OpenFailed> {
+    let dir = identity.dir();
+    if identity.storage_created() && !dir.sled_dir().join("db").exists() {
+        return Err(OpenFailed::Stays(format!(
+            "{} is missing, and with it votes and entries that this node has acknowledged. Restore \
+             the directory that was moved away; with an older copy the node could vote twice",
+            dir.sled_dir().display()
+        )));
+    }
+    let opened = Arc::new(AtomicBool::new(false));
+    let options = DatabaseOptions {
+        cache_bytes: config.memory.engine_cache,
+        on_fatal: end_process_once(&opened),
+        bugs: config.bugs,
+        ..DatabaseOptions::default()
+    };
+    let sled = Database::open(&dir.sled_dir(), options)
+        .map_err(|error| cannot_open(&dir.sled_dir(), error))?;
+    let backend = backend(config.log_store, dir.path(), identity.storage_created())?;
+    let (mut log, mut recovered) = RecordLog::open(backend, &sled, dir.path())
+        .map_err(|error| locate_in_log(dir.path(), backend, error))?;
+    // No replica sends a message before this is written, so a loss of the storage is noticed.
+    identity.set_storage_created().map_err(|error| OpenFailed::Ends(error.into()))?;
+    let records = Arc::new(NodeRecords::open(&sled)?);
+    let map = match records.get(MAP_RECORD)? {
+        Some(bytes) => Some(ClusterMap::decode(bytes.as_slice()).map_err(|error| {
+            OpenFailed::Stays(format!("the stored cluster map does not decode: {error}"))
+        })?),
+        None => None,
+    };
+    if let Some(map) = &map
+        && map.cluster_id[..] != formed.cluster_id.to_bytes()
+    {
+        return Err(OpenFailed::Ends(Fatal::Identity(format!(
+            "{} holds data of another cluster than IDENTITY says",
+            dir.path().display()
+        ))));
+    }
+    if let Some(newer) = map.as_ref().and_then(newer_than_known) {
+        return Err(OpenFailed::Ends(newer));
+    }
+    if let Some(dismissal) = map.as_ref().and_then(|map| Dismissal::of(identity, map)) {
+        return Err(OpenFailed::Ends(dismissal.into()));
+    }
+    loss::check(&sled, &records, identity, formed, map.as_ref())?;
+    let has_grown = identity.joined_epoch() > 0 || formed.members.len() == 1;
+    let members = map.iter().flat_map(|map| &map.nodes).filter(|node| !node.is_gone());
+    let has_peers = members.count() > 1;
+    if has_grown && has_peers && config.initial_cluster.len() == 1 && config.join.is_empty() {
+        return Err(OpenFailed::Ends(Fatal::Identity(
+            "this node is one of several, but with these flags it would found a second cluster if \
+             it lost its disk; give --join with the peer addresses of some others"
+                .to_owned(),
+        )));
+    }
+    // Only a node that has generated its own secret has neither, and its peers would reject it.
+    if has_peers && config.secret_file.is_none() && config.peer_listen.is_none() {
+        let cause = "belongs to a cluster of several nodes with a secret";
+        return Err(OpenFailed::Ends(secret_required(config, cause)));
+    }
+    // What is left of a replica that has ended must not run again: its log may lack its vote.
+    let is_buried =
+        |(group, id): ReplicaKey| map.as_ref().is_some_and(|map| map.has_buried(group.0, id.0));
+    for ((group, replica), _) in recovered.extract_if(.., |key, _| is_buried(*key)) {
+        log.forget(group, replica);
+    }
+    let promise = if config.lease_reads { config.election_min } else { Duration::ZERO };
+    let promised = lease_promise::longest(promise, &records)?;
+    let memories = peer_watermarks::load(&records)?.map_err(OpenFailed::Stays)?;
+    let plan = config.memory;
+    let budget = Arc::new(DeltaBudget::with_cache(plan.delta, plan.value_cache));
+    let (mut stores, mut damaged) = (Vec::new(), BTreeSet::new());
+    for (group, store) in ShardStore::open_all(&sled, &budget)? {
+        match store {
+            Ok(store) if is_buried((group, store.header().replica)) => {
+                drop(store);
+                Remains::set_aside(&sled, group)?;
+            }
+            Ok(store) => stores.push(store),
+            // Only this replica is lost; its peers serve the shard.
+            Err(error) => {
+                error!(shard = group.0, %error, "replica: not opened, damaged");
+                damaged.insert(group);
+            }
+        }
+    }
+    settle_log(&mut log, stores.iter().map(ShardStore::header), &mut recovered)?;
+    let last_run = scrub::begin_run(&records)?;
+    let last_run = if sled.loss().is_some() { LastRun::MayHaveLost } else { last_run };
+    if last_run != LastRun::Clean {
+        info!(last_run = last_run.name(), "storage: open after an unclean end");
+    }
+    opened.store(true, Ordering::SeqCst);
+    Ok(Storage {
+        sled,
+        budget,
+        records,
+        log,
+        recovered,
+        stores,
+        damaged,
+        map,
+        memories,
+        promised,
+        last_run,
+    })
+}
+
+/// The store as the storage knows it.
+pub fn backend_of(store: LogStore) -> LogBackend {
+    match store {
+        LogStore::Sled => LogBackend::Sled,
+        LogStore::File => LogBackend::File,
+    }
+}
+
+/// The store of the log: the one that was asked for, that of the directory, or files.
+fn backend(
+    asked: Option<LogStore>,
+    dir: &Path,
+    storage_created: bool,
+) -> Result<LogBackend, StorageError> {
+    if let Some(asked) = asked {
+        return Ok(backend_of(asked));
+    }
+    match log_backend(dir)? {
+        Some(recorded) => Ok(recorded),
+        // Nothing may be begun beside a log that was here.
+        None if storage_created => {
+            let what = format!("{} had a log, but its file MARK is missing", dir.display());
+            Err(StorageError::Damaged { what })
+        }
+        None => Ok(LogBackend::File),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_keeps_the_store_of_its_log_and_a_new_one_gets_files() {
+        let of = |asked, dir: &Path, created| backend(asked, dir, created).expect("a store");
+        for store in [LogBackend::Sled, LogBackend::File] {
+            let home = tempfile::tempdir().unwrap();
+            let dir = home.path();
+            assert_eq!(of(None, dir, false), LogBackend::File, "a new one");
+            let options = DatabaseOptions::default();
+            let sled = Database::open(&dir.join("sled"), options).unwrap();
+            drop(RecordLog::open(store, &sled, dir).unwrap());
+            assert_eq!(of(None, dir, true), store);
+            assert_eq!(of(Some(LogStore::Sled), dir, true), LogBackend::Sled, "as it was asked");
+            std::fs::remove_file(dir.join("MARK")).unwrap();
+            let error = backend(None, dir, true).expect_err("a log without a mark");
+            assert!(error.to_string().contains("MARK is missing"), "{error}");
+        }
+    }
+
+    #[test]
+    fn after_a_panic_over_the_directory_the_node_stays_up_to_report_it() {
+        let met = stays_on_panic::<()>(Path::new("/data"), || panic!("a record that cannot be"));
+        let Err(OpenFailed::Stays(why)) = met else { panic!("the node would end or continue") };
+        assert!(why.starts_with("/data cannot be opened") && why.contains("cannot be."), "{why}");
+    }
+
+    #[test]
+    fn a_failure_of_the_engine_does_not_end_a_process_that_only_opens_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let opened = Arc::new(AtomicBool::new(false));
+        let on_fatal = end_process_once(&opened);
+        let options = DatabaseOptions { on_fatal, ..DatabaseOptions::default() };
+        let sled = Database::open(dir.path(), options).unwrap();
+        let message = "a page cannot be".to_owned();
+        let error = sled.fail(StorageError::Database { action: "insert a value into", message });
+        assert!(matches!(OpenFailed::from(error), OpenFailed::Stays(_)));
+    }
+}

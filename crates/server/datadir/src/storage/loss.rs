@@ -1,0 +1,37 @@
+//! What a node does when its database has lost writes.
+
+use quorate_multiraft::scrub::{self, LastRun};
+use quorate_proto::map::voters;
+use quorate_proto::v1::ClusterMap;
+use quorate_storage::{Database, Loss, NodeRecords, StorageError};
+use tracing::warn;
+
+use crate::identity::{Formed, Identity};
+
+/// Fails if the database has certainly lost writes: its replicas may have forgotten entries that
+/// they acknowledged, so the node must not vote, and is rebuilt instead.
+///
+/// The only voter of a group cannot be rebuilt. It starts, and verifies its replicas before it
+/// serves them, as does a node whose loss is uncertain.
+pub(super) fn check(
+    database: &Database,
+    records: &NodeRecords,
+    identity: &Identity,
+    formed: &Formed,
+    map: Option<&ClusterMap>,
+) -> Result<(), StorageError> {
+    let Some(loss) = database.loss() else { return Ok(()) };
+    let is_certain = loss == Loss::Tail || scrub::last_run(records)? == Some(LastRun::Clean);
+    let me = [identity.node_id().0];
+    let is_only_voter = match map {
+        Some(map) => map.groups().any(|(_, all)| voters(all).map(|it| it.node_id).eq(me)),
+        None => formed.members.len() == 1 && identity.joined_epoch() == 0,
+    };
+    let path = database.dir().join("db");
+    let path = path.display();
+    if is_certain && !is_only_voter {
+        return Err(StorageError::damaged(format!("{path} has lost writes that were durable")));
+    }
+    warn!(%path, "storage: writes may be lost; replicas are verified before they serve");
+    Ok(())
+}

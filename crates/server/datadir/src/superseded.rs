@@ -1,0 +1,49 @@
+//! The file `SUPERSEDED`: this node has met a cluster that was recovered without its directory.
+//!
+//! The directory may hold the only copies of the writes that the recovery lost, so its data and its
+//! map stay as they are. The file keeps a supervisor from restarting such nodes, which could form a
+//! majority and acknowledge writes beside the recovered cluster.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use quorate_process::Fatal;
+
+use crate::identity::{SUPERSEDED_FILE, replace};
+
+fn refusal(dir: &Path) -> Fatal {
+    Fatal::Identity(format!(
+        "this data directory was given up by `kvnode recover`. Its data is intact, and may hold \
+         writes that the recovery lost. To join the recovered cluster, start the node with an \
+         empty directory and --join. To undo the recovery, stop all nodes of the recovered \
+         cluster, then delete {} and start this node, or run `kvnode recover` on the old \
+         directories (docs/recovery.md)",
+        dir.join(SUPERSEDED_FILE).display()
+    ))
+}
+
+/// Creates the file, and returns the reason with which the process ends.
+pub fn mark(dir: &Path) -> Fatal {
+    let refusal = refusal(dir);
+    if let Err(error) = replace(dir, SUPERSEDED_FILE, format!("{refusal}\n").as_bytes()) {
+        tracing::error!(%error, "node: the directory was not marked; do not restart it");
+    }
+    refusal
+}
+
+/// Fails if the file exists.
+pub fn check(dir: &Path) -> Result<(), Fatal> {
+    if dir.join(SUPERSEDED_FILE).exists() { Err(refusal(dir)) } else { Ok(()) }
+}
+
+/// Removes the file durably, if it exists.
+pub fn clear(dir: &Path) -> Result<(), Fatal> {
+    let path = dir.join(SUPERSEDED_FILE);
+    match fs::remove_file(&path).and_then(|()| File::open(dir)?.sync_all()) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(Fatal::Storage(format!("cannot remove {}: {error}", path.display())))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,157 @@
+//! One write to a socket for all that a connection has to send at a time.
+//!
+//! The HTTP/2 library writes each frame of 256 bytes or more by itself: a system call, a segment
+//! and a wake-up of the client for each answer.
+
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BytesMut};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// With this many bytes held, a write waits until the socket has taken them.
+const HELD_BYTES_MAX: usize = 64 << 10;
+
+/// A stream that holds back what is written until its user [waits](Self::serve).
+pub(crate) struct Corked<S>(Arc<Mutex<Held<S>>>);
+
+struct Held<S> {
+    stream: S,
+    bytes: BytesMut,
+}
+
+impl<S: AsyncWrite + Unpin> Held<S> {
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.bytes.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.bytes))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.bytes.advance(written),
+            }
+        }
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> Corked<S> {
+    /// Runs the user of a stream, and sends what it has written whenever it waits. What the socket
+    /// does not take at its end is lost, unless it has shut the stream down.
+    ///
+    /// # Errors
+    /// A write has failed.
+    pub(crate) async fn serve<F: Future<Output = io::Result<()>>>(
+        stream: S,
+        user: impl FnOnce(Self) -> F,
+    ) -> io::Result<()> {
+        let held = Arc::new(Mutex::new(Held { stream, bytes: BytesMut::new() }));
+        let mut user = pin!(user(Self(held.clone())));
+        poll_fn(|context| {
+            let ended = user.as_mut().poll(context);
+            let mut held = held.lock();
+            if held.poll_send(context)?.is_ready() {
+                // An idle connection keeps no buffer.
+                held.bytes = BytesMut::new();
+            }
+            ended
+        })
+        .await
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.lock().stream).poll_read(context, buffer)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut held = self.0.lock();
+        if held.bytes.len() >= HELD_BYTES_MAX {
+            ready!(held.poll_send(context))?;
+        }
+        let length = parts.iter().map(|part| part.len()).sum();
+        held.bytes.reserve(length);
+        parts.iter().for_each(|part| held.bytes.extend_from_slice(part));
+        Poll::Ready(Ok(length))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut held = self.0.lock();
+        ready!(held.poll_send(context))?;
+        Pin::new(&mut held.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures::{FutureExt, poll};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn what_is_written_leaves_together_when_its_writer_waits() {
+        let (ours, mut theirs) = duplex(100);
+        let served = Corked::serve(ours, async |mut ours| {
+            let mut read = [0; 100];
+            for _ in 0..3 {
+                ours.write_all(b"answer").await?;
+                ours.flush().await?;
+                assert!(theirs.read(&mut read).now_or_never().is_none());
+            }
+            tokio::task::yield_now().await;
+            assert_eq!(theirs.read(&mut read).now_or_never().unwrap()?, 18);
+            Ok(())
+        });
+        served.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_slow_reader_stops_the_writer_and_misses_nothing() {
+        let (ours, mut theirs) = duplex(1_000);
+        let all: Vec<u8> = (0..50_000).flat_map(u32::to_le_bytes).collect();
+        let written = Cell::new(0);
+        let mut served = pin!(Corked::serve(ours, async |mut ours| {
+            for frame in all.chunks(1_000) {
+                ours.write_all(frame).await?;
+                written.set(written.get() + frame.len());
+            }
+            ours.shutdown().await
+        }));
+        assert!(poll!(&mut served).is_pending());
+        assert!(written.get() <= HELD_BYTES_MAX + 2_000, "{written:?}");
+        let mut read = Vec::new();
+        tokio::try_join!(served, theirs.read_to_end(&mut read)).unwrap();
+        assert!(read == all);
+    }
+}

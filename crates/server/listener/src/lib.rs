@@ -1,0 +1,29 @@
+//! The gRPC listeners of a node: everything between a TCP socket and a service handler.
+//!
+//! | Stage | Module |
+//! |---|---|
+//! | Accept a connection and run HTTP/2 on it | `server` |
+//! | Limit the number and lifetime of connections | `limiter` |
+//! | Complete the TLS handshake and check request headers | `acceptor`, `protocol` |
+//! | Limit the memory and time that bodies use | `bodies` |
+//! | Pass each request to its service | `dispatch` |
+//! | Run a connection's requests on one task and coalesce its writes | `executor`, `cork` |
+
+mod acceptor;
+mod bodies;
+mod cork;
+mod dispatch;
+mod executor;
+mod health;
+mod limiter;
+mod metrics;
+mod protocol;
+mod reflection;
+mod resets;
+mod server;
+
+pub use acceptor::Door;
+pub use bodies::Budget;
+pub use limiter::{NEW_MAX, PEERS_MAX, YIELDED_MAX};
+pub use metrics::ListenerMetrics;
+pub use server::{HEALTH_SERVICES, Services, serve_clients, serve_peers};

@@ -1,0 +1,50 @@
+//! Rejection of HTTP/2 requests that are not gRPC calls. tonic checks neither method nor type.
+
+use hyper::http::header::{ALLOW, CONTENT_TYPE};
+use hyper::http::request::Parts;
+use hyper::http::{HeaderValue, Method, Response, StatusCode};
+use tonic::Status;
+
+const GRPC: &[u8] = b"application/grpc";
+
+/// Why a request is not a gRPC call.
+#[derive(Clone, Copy)]
+pub(crate) enum NotGrpc {
+    Method,
+    ContentType,
+}
+
+impl NotGrpc {
+    /// Returns `None` for a gRPC call.
+    pub(crate) fn of(request: &Parts) -> Option<Self> {
+        if request.method != Method::POST {
+            return Some(Self::Method);
+        }
+        (!request.headers.get(CONTENT_TYPE).is_some_and(is_grpc)).then_some(Self::ContentType)
+    }
+
+    pub(crate) fn status(self) -> Status {
+        Status::invalid_argument(match self {
+            Self::Method => "this port serves gRPC: the method must be POST",
+            Self::ContentType => "this port serves gRPC: the content-type must be application/grpc",
+        })
+    }
+
+    /// Sets an HTTP error status. Other HTTP clients would take the 200 of gRPC for success.
+    pub(crate) fn set_http_status<B>(self, response: &mut Response<B>) {
+        *response.status_mut() = match self {
+            Self::Method => {
+                response.headers_mut().insert(ALLOW, HeaderValue::from_static("POST"));
+                StatusCode::METHOD_NOT_ALLOWED
+            }
+            Self::ContentType => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+        };
+    }
+}
+
+/// Accepts a subtype or parameters, as in `application/grpc+proto`, but not gRPC-Web.
+fn is_grpc(content_type: &HeaderValue) -> bool {
+    content_type.as_bytes().split_at_checked(GRPC.len()).is_some_and(|(start, rest)| {
+        start.eq_ignore_ascii_case(GRPC) && matches!(rest, [] | [b'+' | b';' | b' ', ..])
+    })
+}

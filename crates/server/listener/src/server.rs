@@ -1,0 +1,381 @@
+//! The listeners: one for clients, and one for peers, which no client needs to reach. A node
+//! without a secret may serve both on one.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use quorate_config::Config;
+use quorate_multiraft::bell::with_bell;
+use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
+use quorate_proto::limits::{BEARER_TOKEN_BYTES_MAX, DECODE_BYTES_MAX};
+use quorate_proto::v1::auth_server::AuthServer;
+use quorate_proto::v1::cluster_server::ClusterServer;
+use quorate_proto::v1::kv_server::KvServer;
+use quorate_service::auth::AuthService;
+use quorate_service::auth::confirm::AuthCopy;
+use quorate_service::cluster::ClusterService;
+use quorate_service::kv::KvService;
+use quorate_tls::Stream;
+use quorate_transport::PeerService;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tonic::service::interceptor::InterceptedService;
+use tonic::service::{Interceptor, Routes};
+use tracing::{debug, warn};
+
+use crate::acceptor::Door;
+use crate::bodies::Budget;
+use crate::cork::Corked;
+use crate::dispatch::{Calls, Served};
+use crate::executor::Batches;
+use crate::health;
+use crate::limiter::{self, Caller, Limits, Place, Places};
+use crate::metrics::ListenerMetrics;
+use crate::reflection::{reflection_v1, reflection_v1alpha};
+use crate::resets::ResetPacer;
+
+/// Interval of pings to a client without traffic.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// A client may give up all its calls at once, and begin and give up as many more, before the
+/// server has looked at them. One with more resets than this many times its calls is disconnected:
+/// it makes the server work for nothing. Peers stay below the limit through [`ResetPacer`].
+const PENDING_RESETS_PER_CALL: usize = 2;
+/// The bytes of one answer that wait for the socket although its reader has left room for them.
+const SEND_BUFFER_BYTES: usize = 32 << 10;
+/// The largest HTTP/2 frame of a node, which writes each by itself. A connection holds one while it
+/// comes, so clients, which are many, keep the default of 16 KiB.
+const PEER_FRAME_BYTES: u32 = 128 << 10;
+
+/// The largest request about users. Callers that are not known may send one.
+const AUTH_REQUEST_BYTES_MAX: usize = 64 << 10;
+/// The headers of a call. HTTP/2 rejects more without an explanation, so this leaves room for an
+/// oversized token to reach the check that gives one.
+const HEADER_BYTES_MAX: u32 = 2 * BEARER_TOKEN_BYTES_MAX as u32;
+
+/// The services of a listener.
+#[derive(Clone)]
+pub struct Services {
+    /// Reads and writes of keys.
+    pub kv: KvService,
+    /// Map and status of the cluster.
+    pub cluster: ClusterService,
+    /// Users and roles.
+    pub auth: AuthService,
+    /// What other nodes ask about these.
+    pub records: AuthCopy,
+    /// Messages of other nodes.
+    pub peer: PeerService,
+    /// Their questions about the cluster's shape.
+    pub shape: quorate_controller::ShapeService,
+    /// The state of the gRPC health service.
+    pub health: tonic_health::server::HealthReporter,
+}
+
+/// Serves the client API until `stop`; then finishes the calls in flight. Peers are served too if
+/// the door is [shared](Door::shared).
+pub async fn serve_clients(
+    listener: TcpListener,
+    door: Door,
+    services: Services,
+    config: &Config,
+    bodies: Arc<Budget>,
+    metrics: Arc<ListenerMetrics>,
+    stop: CancellationToken,
+) {
+    let places = Arc::new(Places::new(Limits::of(config), metrics));
+    let peers = door.is_shared().then(|| peer_routes(services.clone()));
+    let mut routes = Routes::builder();
+    routes
+        .add_service(of(Caller::Client, kv(services.kv.clone())))
+        .add_service(of(Caller::Client, cluster(services.cluster)))
+        .add_service(of(Caller::Client, auth(services.auth)))
+        .add_service(of(Caller::Probe, health::server(services.health)));
+    if config.reflection {
+        routes
+            .add_service(of(Caller::Client, reflection_v1()))
+            .add_service(of(Caller::Client, reflection_v1alpha()));
+    }
+    let served = Served { routes: routes.routes().prepare(), peers, direct: Some(services.kv) };
+    serve(listener, door, config.max_calls_per_connection, served, places, bodies, stop).await;
+}
+
+/// Serves peers, and calls that they pass on with a proof of the secret, until `stop`; then
+/// finishes the calls in flight.
+pub async fn serve_peers(
+    listener: TcpListener,
+    door: Door,
+    services: Services,
+    config: &Config,
+    bodies: Arc<Budget>,
+    metrics: Arc<ListenerMetrics>,
+    stop: CancellationToken,
+) {
+    // Every caller of this listener counts as a peer.
+    let limits = Limits { clients: 0, ..Limits::of(config) };
+    let places = Arc::new(Places::new(limits, metrics));
+    let served = Served { routes: peer_routes(services), peers: None, direct: None };
+    serve(listener, door, config.max_calls_per_connection, served, places, bodies, stop).await;
+}
+
+fn peer_routes(services: Services) -> Routes {
+    let passed_on = limiter::admit_passed_on(services.peer.clone());
+    let mut routes = Routes::builder();
+    routes
+        .add_service(InterceptedService::new(services.peer.into_server(), limiter::admit_proven()))
+        .add_service(InterceptedService::new(services.shape.into_server(), passed_on.clone()))
+        .add_service(InterceptedService::new(services.records.into_server(), passed_on.clone()))
+        .add_service(InterceptedService::new(kv(services.kv), passed_on.clone()))
+        .add_service(InterceptedService::new(cluster(services.cluster), passed_on));
+    routes.routes().prepare()
+}
+
+/// A service whose callers take places of this kind.
+fn of<S>(caller: Caller, service: S) -> InterceptedService<S, impl Interceptor + Clone> {
+    InterceptedService::new(service, limiter::admit(caller))
+}
+
+fn kv(service: KvService) -> KvServer<KvService> {
+    KvServer::new(service)
+        .max_decoding_message_size(DECODE_BYTES_MAX)
+        .max_encoding_message_size(DECODE_BYTES_MAX)
+}
+
+fn auth(service: AuthService) -> AuthServer<AuthService> {
+    AuthServer::new(service).max_decoding_message_size(AUTH_REQUEST_BYTES_MAX)
+}
+
+fn cluster(service: ClusterService) -> ClusterServer<ClusterService> {
+    ClusterServer::new(service).max_decoding_message_size(DECODE_BYTES_MAX)
+}
+
+/// The HTTP/2 server of a connection. Not tonic's: that one ends each call at the time-out that its
+/// caller named, as CANCELLED, while a call here ends by its own deadline and says what is known of
+/// its outcome.
+fn server(calls_max: u32, window: u32, batches: Batches) -> Server {
+    let mut server = Server::new(batches);
+    server
+        .timer(TokioTimer::new())
+        .auto_date_header(false)
+        .max_concurrent_streams(calls_max)
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .max_pending_accept_reset_streams(Some(calls_max as usize * PENDING_RESETS_PER_CALL))
+        .keep_alive_interval(Some(KEEPALIVE_INTERVAL))
+        .keep_alive_timeout(Duration::from_secs(10))
+        .initial_stream_window_size(1 << 20)
+        .initial_connection_window_size(window)
+        .max_send_buf_size(SEND_BUFFER_BYTES);
+    server
+}
+
+type Server = http2::Builder<Batches>;
+
+/// The names of the health service, as initial entries of the reporter.
+pub const HEALTH_SERVICES: [&str; 2] = [READY_SERVICE, LIVE_SERVICE];
+
+/// Accepts connections and serves each separately, so that each can be closed by itself. A
+/// connection is new at first; see [`places`].
+async fn serve(
+    listener: TcpListener,
+    door: Door,
+    calls_max: u32,
+    served: Served,
+    places: Arc<Places>,
+    bodies: Arc<Budget>,
+    stop: CancellationToken,
+) {
+    let door = Arc::new(door);
+    let mut connections = JoinSet::new();
+    // In the order of their deadlines; some are no longer new.
+    let mut newest: VecDeque<Arc<Place>> = VecDeque::new();
+    loop {
+        let due = newest.front().map(|place| place.deadline());
+        let stream = tokio::select! {
+            () = stop.cancelled() => break,
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                if let Some(place) = newest.pop_front() {
+                    place.close_overdue();
+                }
+                continue;
+            }
+            Some(_) = connections.join_next(), if !connections.is_empty() => continue,
+            stream = accept(&listener) => stream,
+        };
+        let Some((stream, address)) = stream else { continue };
+        if newest.len() >= limiter::NEW_MAX {
+            newest.retain(|place| place.is_new());
+        }
+        if newest.len() >= limiter::NEW_MAX
+            && let Some(oldest) = newest.pop_front()
+        {
+            oldest.make_room();
+        }
+        let place = places.enter();
+        newest.push_back(place.clone());
+        let (served, door, bodies) = (served.clone(), door.clone(), bodies.clone());
+        let (stop, held) = (stop.clone(), Held(place.clone()));
+        connections.spawn(async move {
+            // It is a new connection meanwhile, with the time and the room of those.
+            let accepted = tokio::select! {
+                accepted = door.accept(stream, address) => accepted,
+                () = place.closed().cancelled() => return,
+                () = stop.cancelled() => return,
+            };
+            match accepted {
+                Ok((stream, caller)) => {
+                    let batches = Batches::new(bodies.clone());
+                    let mut server = server(calls_max, bodies.connection_window(), batches.clone());
+                    if door.is_of_peers() {
+                        server.max_frame_size(PEER_FRAME_BYTES);
+                    }
+                    let calls = Calls::new(served, place.clone(), door, caller, bodies);
+                    let serve = |stream| serve_one(server, calls, stream, place, stop);
+                    let pacer = ResetPacer::new(calls_max, batches.clone());
+                    let serving = Corked::serve(Placed::new(stream, held, pacer), serve);
+                    if let Err(error) = batches.run(serving).await {
+                        debug!(%error, "connection: failed");
+                    }
+                }
+                Err(error) => debug!(%error, "connection: its handshake failed"),
+            }
+        });
+    }
+    drop(listener);
+    while connections.join_next().await.is_some() {}
+}
+
+/// Waits for a connection, and gives its caller's address too; `None` if it failed before it was
+/// served.
+async fn accept(listener: &TcpListener) -> Option<(TcpStream, IpAddr)> {
+    match listener.accept().await {
+        Ok((stream, caller)) => match stream.set_nodelay(true) {
+            Ok(()) => Some((stream, caller.ip())),
+            Err(error) => {
+                debug!(%error, "connection: broken before it was served");
+                None
+            }
+        },
+        Err(error) => {
+            // Out of descriptors, or the peer has disconnected; neither ends the listener.
+            warn!(%error, "connection: not accepted");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            None
+        }
+    }
+}
+
+/// Serves one connection until it ends. To close it in order, its client gets a GOAWAY, and the
+/// calls in flight end first.
+async fn serve_one(
+    server: Server,
+    calls: Calls,
+    connection: Corked<Placed>,
+    place: Arc<Place>,
+    stop: CancellationToken,
+) -> std::io::Result<()> {
+    let calls = Arc::new(calls);
+    let calls = service_fn(move |request| calls.clone().answer(request));
+    let serving = server.serve_connection(TokioIo::new(connection), calls);
+    let mut serving = pin!(serving);
+    let leaves = async {
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = place.until_leaving() => {}
+        }
+    };
+    let overdue = async {
+        place.leaving().cancelled().await;
+        place.until_overdue().await;
+    };
+    // With bells, or they would be polled for each call.
+    let (mut leaves, mut overdue) = (pin!(with_bell(leaves)), pin!(with_bell(overdue)));
+    let (mut left, mut closed) = (false, false);
+    loop {
+        tokio::select! {
+            ended = &mut serving => return ended.map_err(std::io::Error::other),
+            () = &mut leaves, if !left => {
+                left = true;
+                serving.as_mut().graceful_shutdown();
+            }
+            () = &mut overdue, if !closed => {
+                closed = true;
+                place.close();
+            }
+        }
+    }
+}
+
+/// A place, which is freed when this is dropped.
+struct Held(Arc<Place>);
+
+/// A connection that frees its place when it ends, and ends when its place is closed.
+struct Placed {
+    stream: Stream,
+    place: Held,
+    pacer: ResetPacer,
+    closed: Pin<Box<WaitForCancellationFutureOwned>>,
+}
+
+impl Placed {
+    fn new(stream: Stream, place: Held, pacer: ResetPacer) -> Self {
+        let closed = Box::pin(place.0.closed().clone().cancelled_owned());
+        Self { stream, place, pacer, closed }
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.0.leave();
+    }
+}
+
+impl AsyncRead for Placed {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        // The server always waits for bytes of a new connection, so it is woken here.
+        if self.closed.as_mut().poll(context).is_ready() {
+            return Poll::Ready(Err(std::io::ErrorKind::ConnectionAborted.into()));
+        }
+        let Self { stream, place, pacer, .. } = &mut *self;
+        pacer.poll_read(stream, || place.0.is_peer(), context, buffer)
+    }
+}
+
+impl AsyncWrite for Placed {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<std::io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

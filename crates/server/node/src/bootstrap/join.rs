@@ -1,0 +1,157 @@
+//! Joining a cluster that runs. Any member shows its map, and the leader of the meta group, which
+//! that leads to, decides.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_config::Config;
+use quorate_controller::check_fetched;
+use quorate_datadir::{Formed, Identity, as_announced};
+use quorate_proto::raft::v1::{Applicant, AskRequest, AskResponse};
+use quorate_proto::v1::{ClusterMap, MapNode, MapNodeState};
+use quorate_proto::version::feature_level;
+use quorate_storage::Space;
+use quorate_transport::Credentials;
+
+use super::ask::formed_from_wire;
+
+/// How long a member may take to answer, its look at this node included.
+const KNOCK_DEADLINE: Duration = Duration::from_secs(3);
+
+/// What came of asking once.
+pub(super) enum Verdict {
+    Member(Formed, Box<ClusterMap>),
+    Wait(String),
+    Refused(String),
+}
+
+/// A node without a storage, and so without a map of its own.
+pub(super) struct Joiner<'a> {
+    config: &'a Config,
+    key: &'a Credentials,
+    me: MapNode,
+    /// The cluster, with the newest of its maps so far.
+    known: Option<(Formed, ClusterMap)>,
+}
+
+impl<'a> Joiner<'a> {
+    pub(super) fn new(config: &'a Config, identity: &Identity, key: &'a Credentials) -> Self {
+        Self { config, key, me: as_announced(config, identity), known: None }
+    }
+
+    /// Whether the cluster keeps the place of this node for an empty directory, or for this one.
+    pub(super) async fn is_expected(&mut self) -> bool {
+        // The second time the meta group is asked, which has the newest map.
+        for _ in 0..2 {
+            self.ask_all(AskRequest::default()).await;
+        }
+        let place = self.known.as_ref().and_then(|(_, map)| map.node(self.me.id));
+        place.is_some_and(|it| {
+            it.state() == MapNodeState::Vacant || it.incarnation == self.me.incarnation
+        })
+    }
+
+    /// Asks to be admitted; the first time only which cluster it is, so that two do not admit it.
+    pub(super) async fn knock(&mut self) -> Verdict {
+        let space = Space::of(&self.config.data_dir);
+        let applicant = self.known.is_some().then(|| Applicant {
+            node: Some(self.me.clone()),
+            feature_level: feature_level(),
+            free_bytes: space.map_or(0, |space| space.free.saturating_sub(space.reserve())),
+        });
+        let otherwise = self.ask_all(AskRequest { applicant, ..AskRequest::default() }).await;
+        let has_me =
+            |map: &ClusterMap| map.nodes.iter().any(|it| it.incarnation == self.me.incarnation);
+        match self.known.take_if(|(_, map)| has_me(map)) {
+            Some((formed, map)) => Verdict::Member(formed, Box::new(map)),
+            None => otherwise,
+        }
+    }
+
+    /// Reports that the storage of this member has failed. Succeeds once its directory is given
+    /// up, and each group has committed members without it; until then says what it waits for.
+    pub(super) async fn report_failure(&mut self, identity: &Identity) -> Result<(), String> {
+        let verdict =
+            self.ask_all(AskRequest { storage_failed: true, ..AskRequest::default() }).await;
+        let is_released = self.known.as_ref().is_some_and(|(formed, map)| {
+            identity.formed().as_ref() == Some(formed)
+                && map.epoch > identity.joined_epoch()
+                && map.node(self.me.id).is_some_and(|node| node.state() == MapNodeState::Vacant)
+                && map.groups().flat_map(|(_, of)| of).all(|it| it.node_id != self.me.id)
+        });
+        match verdict {
+            _ if is_released => Ok(()),
+            Verdict::Wait(why) | Verdict::Refused(why) if self.known.is_none() => {
+                Err(format!("no member is reached (--join): {why}"))
+            }
+            _ => {
+                Err("it takes --repair-after, and a sound majority of each shard elsewhere".into())
+            }
+        }
+    }
+
+    fn addresses(&self) -> BTreeSet<String> {
+        let seeds = self.config.join.iter().chain(self.config.initial_cluster.values());
+        let mut all: BTreeSet<String> = seeds.map(ToString::to_string).collect();
+        if let Some((_, map)) = &self.known {
+            let nodes = map.meta_replicas.iter().filter_map(|replica| map.node(replica.node_id));
+            all.extend(nodes.map(|node| node.peer_address.clone()));
+        }
+        all.retain(|address| !address.is_empty() && *address != self.me.peer_address);
+        all
+    }
+
+    /// Asks everyone once, and keeps the newest map. Returns what stands in the way.
+    async fn ask_all(&mut self, question: AskRequest) -> Verdict {
+        let question = AskRequest {
+            from_node: self.me.id,
+            from_incarnation: self.me.incarnation.clone(),
+            cluster_name: self.config.cluster_name.clone(),
+            map_newer_than: Some(self.known.as_ref().map_or(0, |(_, map)| map.epoch)),
+            ..question
+        };
+        let addresses = super::resolve::expand(self.addresses(), tokio::net::lookup_host).await;
+        let asked = addresses.iter().map(|address| {
+            let asked = quorate_transport::ask(address, question.clone(), self.key);
+            tokio::time::timeout(KNOCK_DEADLINE, asked)
+        });
+        let (mut objection, mut others) = (None, Vec::new());
+        for (address, answer) in addresses.iter().zip(join_all(asked).await) {
+            match answer.unwrap_or_else(|_| Err(format!("silent for {KNOCK_DEADLINE:?}"))) {
+                Ok(answer) if answer.refused => return Verdict::Refused(answer.objection),
+                Ok(answer) if !answer.objection.is_empty() => objection = Some(answer.objection),
+                Ok(answer) => match self.learn(answer) {
+                    Ok(what) => others.push(format!("{address} {what}")),
+                    Err(why) => return Verdict::Refused(format!("{address} (--join): {why}")),
+                },
+                Err(why) => others.push(format!("no answer from {address} ({why})")),
+            }
+        }
+        if addresses.is_empty() {
+            return Verdict::Refused(
+                "--join names only this node; give addresses of members".into(),
+            );
+        }
+        Verdict::Wait(objection.unwrap_or_else(|| others.join("; ")))
+    }
+
+    /// Keeps the map of an answer if it is newer. Returns why its node does not admit this one.
+    fn learn(&mut self, answer: AskResponse) -> Result<&'static str, String> {
+        let Some(formed) = &answer.formed else { return Ok("is not a member of a cluster") };
+        let formed = formed_from_wire(formed)?;
+        if let Some((other, _)) = self.known.as_ref().filter(|(known, _)| *known != formed) {
+            let (one, other) = (formed.cluster_id, other.cluster_id);
+            return Err(format!("it is in cluster {one}, and another node in cluster {other}"));
+        }
+        let epoch = self.known.as_ref().map_or(0, |(_, map)| map.epoch);
+        if let Some(map) = answer.map.filter(|map| map.epoch > epoch) {
+            check_fetched(&map, &formed.cluster_id.to_bytes())?;
+            self.known = Some((formed, map));
+        }
+        Ok(match self.known {
+            Some(_) => "does not lead the meta group",
+            None => "is starting, or runs an older program",
+        })
+    }
+}

@@ -1,0 +1,226 @@
+//! The snapshots that the leaders of this node send.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_controller::{Load, META, Traffic, can_wait, is_ahead_of_log};
+use quorate_multiraft::{Shard, SnapshotOrder};
+use quorate_placement::moves;
+use quorate_proto::v1::ClusterMap;
+use quorate_raft::{GroupId, NodeId};
+use quorate_service::shared::Shared;
+use quorate_storage::SnapshotSource as StoredSnapshot;
+use quorate_transport::{SnapshotHeader, SnapshotSource, Transport};
+use tokio::sync::mpsc;
+use tracing::{info, warn};
+
+use crate::metrics::Metrics;
+
+/// With this part of a receiver's room in the log, a snapshot that is to give way waits for a new
+/// checkpoint; at most for this time.
+const LOGGED_MAX: f64 = 0.125;
+const CHECKPOINT_WAIT: Duration = Duration::from_secs(10);
+
+/// How long a snapshot waits at most for the move of the meta group to the same node.
+const META_WAIT: Duration = Duration::from_secs(2);
+
+/// What the transfers from this node share.
+struct Sender {
+    shared: Arc<Shared>,
+    transport: Transport,
+    traffic: Traffic,
+    /// Bytes of a group's log that are kept for the receiver of a snapshot.
+    log_room: u64,
+    /// Transfers to voters, which may be waiting for the turn that a move has.
+    to_voters: AtomicUsize,
+}
+
+impl Sender {
+    /// Whether a snapshot of this shard is to give way, as far as its log allows.
+    fn would_give_way(&self, shard: &Shard) -> bool {
+        let Self { shared, transport, traffic, to_voters, .. } = self;
+        let is_up = |node| {
+            node == shared.node.0 || transport.peer(NodeId(node)).is_some_and(|it| it.connected)
+        };
+        let is_wanted = match traffic.load(shared.engine.shards()) {
+            Load::Idle => false,
+            Load::Busy => {
+                shared.map.get().is_some_and(|map| can_wait(map.proto(), shard.group.0, is_up))
+            }
+            Load::Saturated => true,
+        };
+        is_wanted && to_voters.load(Ordering::Relaxed) == 0 && shard.seal().is_none()
+    }
+
+    /// The part of the room for a receiver that the log of a shard takes.
+    fn logged(&self, shard: &Shard) -> f64 {
+        shard.log_bytes() as f64 / self.log_room as f64
+    }
+
+    /// A peer gets one snapshot at a time, and that of the meta group is small and must not wait
+    /// for hours.
+    async fn let_meta_go_first(&self, group: GroupId, to: NodeId) {
+        let is_its_turn = |map: &ClusterMap| {
+            group == META || map.move_of(META.0).is_none_or(|one| moves::ends(map, one).1 != to.0)
+        };
+        let mut maps = self.shared.map.watch();
+        let turn = maps.wait_for(|map| map.as_ref().is_none_or(|map| is_its_turn(map.proto())));
+        // That move may be in trouble of its own.
+        let _ = tokio::time::timeout(META_WAIT, turn).await;
+    }
+
+    /// Has a checkpoint written if the log since the last one leaves little time to give way.
+    async fn make_time(&self, shard: &Shard) {
+        if self.logged(shard) >= LOGGED_MAX && self.would_give_way(shard) {
+            // The last one serves too.
+            let _ = tokio::time::timeout(CHECKPOINT_WAIT, shard.checkpoint()).await;
+        }
+    }
+}
+
+/// Sends the snapshots that the leaders of this node order, until the engine ends. They keep
+/// `log_room` bytes of log for a receiver.
+pub async fn send_snapshots(
+    shared: Arc<Shared>,
+    transport: Transport,
+    log_room: u64,
+    metrics: Arc<Metrics>,
+    mut orders: mpsc::Receiver<SnapshotOrder>,
+) {
+    let (traffic, to_voters) = Default::default();
+    let sender = Arc::new(Sender { shared, transport, traffic, log_room, to_voters });
+    while let Some(SnapshotOrder { group, from, order }) = orders.recv().await {
+        let (sender, metrics) = (sender.clone(), metrics.clone());
+        // One task per order, of which a core has at most one per follower; the turn of the peer
+        // allows one transfer at a time.
+        tokio::spawn(async move {
+            let to = order.to;
+            let shard = sender.shared.engine.shards().get(group);
+            let voters = usize::from(shard.is_some_and(|it| it.members().is_voter(to.id)));
+            sender.to_voters.fetch_add(voters, Ordering::Relaxed);
+            let sent = send_snapshot(&sender, group, from, &order).await;
+            sender.to_voters.fetch_sub(voters, Ordering::Relaxed);
+            match &sent {
+                Ok(bytes) => {
+                    metrics.node.snapshots_sent.inc();
+                    info!(shard = group.0, peer = to.node.0, bytes, "snapshot: sent");
+                }
+                Err(why) => warn!(shard = group.0, peer = to.node.0, why, "snapshot: not sent"),
+            }
+            sender.shared.engine.snapshot_sent(group, to.id, order.session, sent.is_ok());
+        });
+    }
+}
+
+async fn send_snapshot(
+    sender: &Arc<Sender>,
+    group: GroupId,
+    from: quorate_raft::Replica,
+    order: &quorate_raft::SnapshotSend,
+) -> Result<u64, String> {
+    let (engine, transport) = (&sender.shared.engine, &sender.transport);
+    sender.let_meta_go_first(group, order.to.node).await;
+    let turn = transport.snapshot_turn(order.to.node).await.map_err(|error| error.to_string())?;
+    let shard = engine.shards().get(group).ok_or("the replica has ended")?;
+    sender.make_time(&shard).await;
+    let source = engine.pin_snapshot(group).await.map_err(|error| error.to_string())?;
+    let meta = source.meta();
+    if meta.last.index < order.at_least {
+        return Err(format!(
+            "the checkpoint ends at {}, before the first entry the leader still has",
+            meta.last
+        ));
+    }
+    if !engine.snapshot_begins(group, order.to.id, order.session, meta.last.index).await {
+        return Err(format!("its receiver needs no checkpoint that ends at {}", meta.last));
+    }
+    let header = SnapshotHeader {
+        group,
+        from,
+        to: order.to,
+        term: order.term,
+        session: order.session,
+        meta,
+    };
+    let chunks = Transfer { sender: sender.clone(), chunks: Chunks { source, shard }, sent: 0 };
+    turn.send(&header, chunks).await.map_err(|error| error.to_string())
+}
+
+/// The chunks of a checkpoint, read while they are sent.
+struct Chunks {
+    source: StoredSnapshot,
+    /// The owner of the checkpoint: damage found in it is damage of that replica.
+    shard: Arc<Shard>,
+}
+
+impl Chunks {
+    fn read(&mut self) -> Result<Option<Bytes>, String> {
+        self.source.next_chunk().map_err(|error| {
+            if error.is_fatal() {
+                quorate_process::end_for_storage(&error);
+            }
+            if error.is_damage() {
+                self.shard.set_damaged(&error.to_string());
+            }
+            error.to_string()
+        })
+    }
+}
+
+/// A snapshot under way.
+struct Transfer {
+    sender: Arc<Sender>,
+    chunks: Chunks,
+    /// Bytes that were read.
+    sent: u64,
+}
+
+impl SnapshotSource for Transfer {
+    fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
+        let chunk = self.chunks.read()?;
+        self.sent += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
+        Ok(chunk)
+    }
+
+    fn gives_way(&self) -> bool {
+        let Self { sender, chunks: Chunks { source, shard }, sent } = self;
+        let sent = *sent as f64 / source.header().frontier.counts.bytes.max(1) as f64;
+        sender.would_give_way(shard) && is_ahead_of_log(sent, sender.logged(shard))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_multiraft::testing::{self, GROUP};
+
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_that_is_not_due_is_written_for_who_awaits_it() {
+        let node = testing::small();
+        let shard = node.lead(GROUP, 1);
+        node.propose(GROUP, testing::put(GROUP, "key", 1)).blocking_recv().unwrap();
+        let applied = shard.reader.applied();
+        assert!(shard.reader.header().applied().index < applied);
+        let awaited = async { tokio::time::timeout(CHECKPOINT_WAIT * 6, shard.checkpoint()).await };
+        tokio::runtime::Runtime::new().unwrap().block_on(awaited).unwrap();
+        assert_eq!(shard.reader.header().applied().index, applied);
+        node.engine.stop();
+    }
+
+    #[test]
+    fn damage_found_while_a_snapshot_is_sent_marks_its_replica_damaged() {
+        let node = testing::small();
+        let shard = node.lead(GROUP, 1);
+        testing::checkpoint(&node, &shard);
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let pinned = runtime.block_on(node.engine.pin_snapshot(GROUP));
+        let mut chunks = Chunks { source: pinned.unwrap(), shard: shard.clone() };
+        testing::damage(&node, GROUP);
+        let mut ended = std::iter::from_fn(|| chunks.read().transpose());
+        assert!(ended.any(|chunk| chunk.is_err()) && shard.is_damaged());
+        node.engine.stop();
+    }
+}

@@ -1,0 +1,224 @@
+//! Recovery from the loss of a majority, over the data directories of the stopped survivors.
+//!
+//! Of each shard the replica with the newest log becomes the only voter. A new meta group gets a
+//! map with a new history, which buries all other replicas and gives up the other nodes. The
+//! cluster then rebuilds what it lacks as after any loss. Nothing calls this but an operator.
+
+mod apply;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use quorate_datadir::{auth_file, newer_than_known};
+use quorate_placement::resharding;
+use quorate_process::Fatal;
+use quorate_proto::ids::Incarnation;
+use quorate_proto::v1::{AuthMode, AuthState, ClusterMap};
+use quorate_raft::ReplicaId;
+use quorate_state_machine::{LogTime, SessionId};
+
+use crate::inspect::{self, CopyPlace, Health, LOST_TAIL, Report, Source, Tip};
+
+/// The event by which a map shows that it was made here.
+const RECOVERED: &str = "the cluster was recovered from its survivors, with a new history";
+
+/// What can be saved.
+pub struct Recovery {
+    /// The shards in order of their ranges, each with what is left of it.
+    pub shards: Vec<(u64, Option<Saved>)>,
+    /// The users and roles that are kept; `None` = no survivor has any.
+    pub auth: Option<AuthState>,
+    survivors: BTreeMap<u64, Survivor>,
+    /// The newest map that one of them has.
+    map: ClusterMap,
+}
+
+/// The best sound replica of a shard.
+pub struct Saved {
+    /// Its node.
+    pub node: u64,
+    /// How many of the shard's voters are sound survivors, and how many it has.
+    pub voters: (usize, usize),
+    /// Every majority had a survivor in it, so no acknowledged write is missing.
+    pub is_complete: bool,
+    /// The last index that is kept.
+    pub through: u64,
+    /// The log time there, in Unix milliseconds. Sessions forget their writes after it.
+    pub time_ms: u64,
+    /// Entries up to there that no survivor knows to be committed; they will be.
+    pub undecided: u64,
+    /// Entries after it that a damaged survivor knows to be committed: certainly lost.
+    pub gap: u64,
+    replica: ReplicaId,
+    tip: Tip,
+}
+
+impl Saved {
+    /// The sessions that it knows, each with the highest sequence that has reached it.
+    #[must_use]
+    pub fn sessions(&self) -> &BTreeMap<SessionId, u64> {
+        &self.tip.sessions
+    }
+}
+
+struct Survivor {
+    path: PathBuf,
+    report: Report,
+    tips: BTreeMap<u64, Tip>,
+}
+
+impl Recovery {
+    /// Reads copies of these directories, made one after the other under `copy_dir`.
+    ///
+    /// # Errors
+    /// One is in use, cannot be read, or is not that of a member of the same cluster.
+    pub fn plan(directories: &[PathBuf], copy_dir: Option<&Path>) -> Result<Self, Fatal> {
+        let (mut survivors, mut map) = (BTreeMap::new(), ClusterMap::default());
+        for path in directories {
+            let (survivor, its) = read(path, copy_dir)?;
+            map = std::cmp::max_by_key(map, its, |map| map.epoch);
+            let id = survivor.report.node_id;
+            if survivors.insert(id, survivor).is_some() {
+                return Err(Fatal::Usage(format!("node {id} is given twice (--data-dir)")));
+            }
+        }
+        newer_than_known(&map).map_or(Ok(()), Err)?;
+        for (id, Survivor { path, report, .. }) in &survivors {
+            let known = map.node(*id).and_then(|node| Incarnation::from_bytes(&node.incarnation));
+            if known.is_none_or(|known| known.to_string() != report.incarnation) {
+                return Err(Fatal::Identity(format!(
+                    "{} is of another cluster than the newest map, or was given up; leave it out. \
+                     To undo a recovery, give only directories that were not part of it",
+                    path.display()
+                )));
+            }
+        }
+        let undecided = end_reshardings(&survivors, &mut map);
+        let mut shards: Vec<_> =
+            map.shards.iter().map(|shard| (shard.id, save(&survivors, &map, shard.id))).collect();
+        let parents = shards.iter_mut().filter(|(id, _)| undecided.contains(id));
+        parents.flat_map(|(_, saved)| saved).for_each(|saved| saved.is_complete = false);
+        let copies = survivors.values().map(|survivor| auth_file::read(&survivor.path));
+        let copies: Vec<_> = copies.collect::<Result<_, _>>().map_err(Fatal::Storage)?;
+        let auth = auth_to_keep(copies.into_iter().filter_map(|copy| copy?.state));
+        Ok(Self { shards, auth, survivors, map })
+    }
+
+    /// The members that are not among the survivors: their directories are given up.
+    #[must_use]
+    pub fn lost_nodes(&self) -> Vec<u64> {
+        let members = self.map.nodes.iter().filter(|node| !node.is_gone()).map(|node| node.id);
+        members.filter(|id| !self.survivors.contains_key(id)).collect()
+    }
+}
+
+/// The newest of the survivors' copies of the users and roles.
+fn auth_to_keep(copies: impl Iterator<Item = AuthState>) -> Option<AuthState> {
+    let mut auth = copies.max_by_key(|copy| copy.revision)?;
+    if auth.mode() == AuthMode::Enabling {
+        // The lost nodes may have taken the second step.
+        auth.set_mode(AuthMode::Enabled);
+        auth.revision += 1;
+    }
+    Some(auth)
+}
+
+/// Keeps the children of each split and merge if all have survived or no parent has. Returns the
+/// parents: where they are kept, their children may have taken writes.
+fn end_reshardings(survivors: &BTreeMap<u64, Survivor>, map: &mut ClusterMap) -> Vec<u64> {
+    let mut parents = Vec::new();
+    for one in map.reshardings.clone() {
+        let saved = |ids: &[u64]| ids.iter().filter_map(|id| save(survivors, map, *id)).count();
+        let children = saved(&one.children);
+        let keeps_children =
+            children == one.children.len() || children > 0 && saved(&one.parents) == 0;
+        if keeps_children != one.has_switched() {
+            resharding::exchange(map, one.id());
+        }
+        resharding::end(map, one.id(), "the cluster is recovered");
+        parents.extend(one.parents.iter().filter(|_| one.has_begun()));
+    }
+    parents
+}
+
+fn read(path: &Path, copy_dir: Option<&Path>) -> Result<(Survivor, ClusterMap), Fatal> {
+    let source = Source::open(path)?;
+    let place = CopyPlace::new(&source, copy_dir)?;
+    let mut found = inspect::read(source, place.path())?;
+    let tips = found.shards().filter_map(|shard| Some((shard, found.tip(shard)?))).collect();
+    let (report, map) = (found.report.clone(), found.map.take());
+    drop(found);
+    place.remove();
+    let of_node = report.problems.iter().find(|it| it.shard.is_none() && it.what != LOST_TAIL);
+    match (map, of_node.map(|problem| problem.what.as_str())) {
+        (Some(map), None) => Ok((Survivor { path: path.to_owned(), report, tips }, map)),
+        (_, what) => {
+            let (path, what) = (path.display(), what.unwrap_or("it has no cluster map"));
+            Err(Fatal::Storage(format!("{path} cannot be used: {what}; leave it out")))
+        }
+    }
+}
+
+fn save(survivors: &BTreeMap<u64, Survivor>, map: &ClusterMap, shard: u64) -> Option<Saved> {
+    let groups = survivors.iter().filter_map(|(node, survivor)| {
+        Some((*node, survivor.report.groups.iter().find(|group| group.shard == shard)?))
+    });
+    let commit = groups.clone().filter_map(|(_, group)| group.commit).max().unwrap_or(0);
+    let sound: BTreeMap<ReplicaId, (u64, &Tip)> = groups
+        .filter(|(_, group)| group.health == Health::Ok)
+        .filter_map(|(node, group)| {
+            Some((ReplicaId(group.replica_id?), (node, survivors[&node].tips.get(&shard)?)))
+        })
+        .collect();
+    // As in an election (Raft paper §5.4.1).
+    let (&replica, &(node, tip)) =
+        sound.iter().max_by_key(|(_, (.., tip))| (tip.last.term, tip.last.index))?;
+    // A survivor that has lost writes is a usable source, but may have acknowledged more.
+    let remembers = |id: &ReplicaId| {
+        let problems = sound.get(id).map(|(node, _)| &survivors[node].report.problems);
+        problems.is_some_and(|all| all.iter().all(|it| it.what != LOST_TAIL))
+    };
+    let left = |voters: &BTreeSet<ReplicaId>| {
+        (voters.iter().filter(|id| remembers(id)).count(), voters.len())
+    };
+    let (voters, outgoing) = (left(tip.members.incoming()), left(tip.members.outgoing()));
+    // An earlier recovery, complete or not, has made it the only voter; that proves nothing.
+    let is_forced = voters.1 == 1
+        && (map.replicas_of(shard).len() > 1
+            || map.events.iter().any(|it| it.sentence == RECOVERED));
+    let through = tip.last.index.0;
+    Some(Saved {
+        node,
+        voters,
+        is_complete: !is_forced
+            && voters.1 > 0
+            && [voters, outgoing].iter().all(|(left, all)| left * 2 >= *all),
+        through,
+        time_ms: LogTime(tip.stamp).millis(),
+        undecided: through.saturating_sub(commit),
+        gap: commit.saturating_sub(through),
+        replica,
+        tip: tip.clone(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_users_are_kept_and_half_enabled_counts_as_enabled() {
+        let kept = |copies: &[(u64, AuthMode)]| {
+            let copy = |&(revision, mode): &(u64, AuthMode)| AuthState {
+                revision,
+                mode: mode.into(),
+                ..AuthState::default()
+            };
+            auth_to_keep(copies.iter().map(copy)).map(|auth| (auth.revision, auth.mode()))
+        };
+        let (off, half, on) = (AuthMode::Unspecified, AuthMode::Enabling, AuthMode::Enabled);
+        assert_eq!(kept(&[]), None);
+        assert_eq!(kept(&[(7, off), (6, on)]), Some((7, off)));
+        assert_eq!(kept(&[(3, off), (4, half)]), Some((5, on)));
+    }
+}

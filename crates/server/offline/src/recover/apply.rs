@@ -1,0 +1,164 @@
+//! Writing a recovery into the directories of the survivors.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use prost::Message;
+use quorate_datadir::{MAP_RECORD, look, superseded};
+use quorate_multiraft::clock::Clock;
+use quorate_multiraft::{replica_init, restored, settle_log};
+use quorate_placement::moves::{give_up, rebalance};
+use quorate_process::Fatal;
+use quorate_proto::v1::{ClusterMap, MapNodeState, MapReplica};
+use quorate_proto::version::SHAPE_LEVEL;
+use quorate_raft::{
+    Entry, EntryKind, GroupId, HardState, Index, LogId, Membership, NodeId, Replica, Term,
+};
+use quorate_service::auth::records::AUTH_KEY;
+use quorate_state_machine::{Record, rows_of_map, voters_of};
+use quorate_storage::{
+    Database, DatabaseOptions, DeltaBudget, HashRange, NodeRecords, RecordLog, Remains, RowKey,
+    RowKind, Section, SectionKind, ShardStore, StorageError, log_backend,
+};
+
+use super::{RECOVERED, Recovery};
+use crate::migrate::fatal;
+
+/// By how much epochs and replica ids jump. The lost nodes may have gone further than any survivor
+/// knows, and what they or their clients remember must be old.
+const LEAP: u64 = 1_000_000;
+
+/// Memory for the rows of the map.
+const BUDGET_BYTES: u64 = 64 << 20;
+
+impl Recovery {
+    /// Makes the survivors the cluster. After an interruption it is to be planned and applied again
+    /// before any of them starts.
+    ///
+    /// # Errors
+    /// A node has run since the plan, or a disk fails.
+    pub fn apply(&self) -> Result<(), Fatal> {
+        let mut locks = Vec::new();
+        for (id, survivor) in &self.survivors {
+            let (record, lock) = look(&survivor.path)?;
+            if record.boot_counter != survivor.report.boot_counter {
+                return Err(Fatal::InUse(format!("node {id} has run since it was read")));
+            }
+            locks.push(lock);
+        }
+        let map = self.new_map();
+        self.survivors
+            .iter()
+            .try_for_each(|(id, it)| self.write(NodeId(*id), &it.path, &map))
+            .map_err(fatal)?;
+        self.survivors.values().try_for_each(|survivor| superseded::clear(&survivor.path))
+    }
+
+    fn new_map(&self) -> ClusterMap {
+        let mut map = self.map.clone();
+        self.lost_nodes().into_iter().for_each(|id| give_up(&mut map, id, MapNodeState::Vacant));
+        // A recovery that was interrupted has used ids that are in no map.
+        let groups = self.survivors.values().flat_map(|survivor| &survivor.report.groups);
+        let mut next_id =
+            groups.filter_map(|group| group.replica_id).fold(map.next_replica_id, u64::max) + LEAP;
+        let first = self.survivors.keys().next().copied().unwrap_or_default();
+        let alone = |replica_id, node_id| vec![MapReplica { replica_id, node_id, role: 0 }];
+        let mut new = || {
+            next_id += 1;
+            alone(next_id, first)
+        };
+
+        for (shard, (_, saved)) in map.shards.iter_mut().zip(&self.shards) {
+            shard.replicas =
+                saved.as_ref().map_or_else(&mut new, |it| alone(it.replica.0, it.node));
+        }
+        map.meta_replicas = new();
+        map.moves.clear();
+        rebalance(&mut map);
+        map.note(RECOVERED.to_owned());
+        map.events.last_mut().into_iter().for_each(|event| event.clock_ms = Clock.unix_millis());
+        ClusterMap {
+            epoch: map.epoch + LEAP,
+            history: rand::random::<[u8; 16]>().to_vec().into(),
+            next_replica_id: next_id + 1,
+            cluster_version: map.cluster_version.max(SHAPE_LEVEL),
+            ..map
+        }
+    }
+
+    fn write(&self, node: NodeId, path: &Path, map: &ClusterMap) -> Result<(), StorageError> {
+        let database = Database::open(&path.join("sled"), DatabaseOptions::default())?;
+        let budget = Arc::new(DeltaBudget::new(BUDGET_BYTES));
+        self.make_only_voters(node, path, &database, &budget)?;
+        let create = |group, replicas: &[MapReplica], range, epoch| {
+            let init = replica_init(GroupId(group), &voters_of(replicas), node, range, epoch);
+            init.map(|init| {
+                Remains::set_aside(&database, init.group)?;
+                ShardStore::create(&database, init, budget.clone())
+            })
+            .transpose()
+        };
+        for (shard, _) in
+            map.shards.iter().zip(&self.shards).filter(|(_, (_, saved))| saved.is_none())
+        {
+            create(
+                shard.id,
+                &shard.replicas,
+                HashRange { first: shard.first, last: shard.last },
+                shard.epoch,
+            )?;
+        }
+        if let Some(mut meta) = create(0, &map.meta_replicas, HashRange::ALL, 1)? {
+            let mut rows = meta.begin(LogId { term: Term(1), index: Index(1) }, 1);
+            rows_of_map(map).iter().try_for_each(|(key, row)| rows.put(key, row.to_vec()))?;
+            if let Some(auth) = &self.auth {
+                let value = auth.encode_to_vec().into();
+                let record =
+                    Record { create_revision: 1, revision: 1, log_time: 1, expiry: None, value };
+                rows.put(&RowKey::new(RowKind::User, 0, AUTH_KEY.as_bytes()), record.encode())?;
+            }
+            rows.commit();
+            meta.freeze().map(|checkpoint| checkpoint.run()).transpose()?;
+        }
+        NodeRecords::open(&database)?.put(MAP_RECORD, &map.encode_to_vec())
+    }
+
+    /// Ends the log of each saved replica of a node with a membership of itself alone.
+    fn make_only_voters(
+        &self,
+        node: NodeId,
+        path: &Path,
+        database: &Database,
+        budget: &Arc<DeltaBudget>,
+    ) -> Result<(), StorageError> {
+        let changed =
+            || StorageError::Damaged { what: format!("{} is not as it was read", path.display()) };
+        let (mut log, mut logs) =
+            RecordLog::open(log_backend(path)?.ok_or_else(changed)?, database, path)?;
+        let mut stores = ShardStore::open_all(database, budget)?;
+        for (shard, saved) in &self.shards {
+            let Some(saved) = saved.as_ref().filter(|it| it.node == node.0) else { continue };
+            let (group, replica, last) = (GroupId(*shard), saved.replica, saved.tip.last);
+            let store = stores.remove(&group).ok_or_else(changed)??;
+            settle_log(&mut log, [store.header()], &mut logs)?;
+            let state = restored(store.header(), logs.entry((group, replica)).or_default())
+                .map_err(|_| changed())?;
+            log.purge(group, replica, state.base.index);
+            let (term, index) = (state.hard_state.term.max(last.term).next(), last.index.next());
+            let payload = Membership::of_voters([Replica { id: replica, node }]).encode();
+            let entry = Entry {
+                term,
+                index,
+                kind: EntryKind::Membership,
+                stamp: saved.tip.stamp + 1,
+                payload,
+            };
+            let kinds = [
+                SectionKind::HardState(HardState { term, vote: Some(replica), commit: index }),
+                SectionKind::Append(vec![entry]),
+            ];
+            log.append(&kinds.map(|kind| Section { group, replica, kind }))?;
+        }
+        log.close()
+    }
+}

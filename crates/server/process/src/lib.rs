@@ -1,0 +1,9 @@
+//! Process-wide facilities of a node: exit codes, the panic hook and log output.
+//!
+//! The running node and the offline tools share them. `quorate-node` re-exports [`Fatal`],
+//! [`install_panic_hook`] and most of [`log`] as part of its released API.
+
+mod exit;
+pub mod log;
+
+pub use exit::{Fatal, end_for_storage, install_panic_hook};
