@@ -19,7 +19,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
-use crate::context::{Site, no_leader, unknown};
+use crate::context::{ControllerContext, no_leader, outcome_unknown};
 use crate::{consistency_checker, reports, seals};
 
 /// The pause before the leader is looked for again.
@@ -27,37 +27,37 @@ const ATTEMPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The least time over which the rate of a copy is measured. Bytes arrive in chunks, so a shorter
 /// one can show a multiple of the true rate.
-const RATE_SPAN: Duration = Duration::from_secs(1);
+const RATE_WINDOW: Duration = Duration::from_secs(1);
 
 /// Has the leader of the meta group carry out an order.
-pub(crate) async fn anywhere(
-    site: &Site,
+pub(crate) async fn route(
+    ctx: &ControllerContext,
     context: &Context,
     order: &Order,
 ) -> Result<ShapeReport, Failure> {
-    let give_up = context.deadline.min(context.started + LEADER_TIMEOUT);
+    let deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
     loop {
-        let map = site.shared.map()?;
-        let nodes: Vec<u64> = match site.meta_leader() {
+        let map = ctx.shared.map()?;
+        let nodes: Vec<u64> = match ctx.meta_leader() {
             Some(leader) => vec![leader],
             None => voters(&map.proto().meta_replicas).map(|voter| voter.node_id).collect(),
         };
         for node in nodes {
-            match timeout_at(context.deadline, at(site, node, order)).await {
+            match timeout_at(context.deadline, execute_on(ctx, node, order)).await {
                 Ok(Err(failure)) if failure.reason() == Reason::NoLeader => {}
-                Ok(answer) => return answer,
-                Err(_) => return Err(lost(order)),
+                Ok(response) => return response,
+                Err(_) => return Err(response_lost(order)),
             }
         }
-        if Instant::now() + ATTEMPT_PAUSE >= give_up {
+        if Instant::now() + ATTEMPT_PAUSE >= deadline {
             return Err(no_leader());
         }
         sleep(ATTEMPT_PAUSE).await;
     }
 }
 
-fn lost(order: &Order) -> Failure {
-    if order.changes_nothing() { no_leader() } else { unknown() }
+fn response_lost(order: &Order) -> Failure {
+    if order.changes_nothing() { no_leader() } else { outcome_unknown() }
 }
 
 fn too_old(node: u64) -> Failure {
@@ -68,32 +68,39 @@ fn too_old(node: u64) -> Failure {
     Failure::of(Reason::ChangeRefused, message)
 }
 
-async fn at(site: &Site, node: u64, order: &Order) -> Result<ShapeReport, Failure> {
-    if node == site.me() {
-        return here(site, order).await;
+async fn execute_on(
+    ctx: &ControllerContext,
+    node: u64,
+    order: &Order,
+) -> Result<ShapeReport, Failure> {
+    if node == ctx.node_id() {
+        return execute(ctx, order).await;
     }
     let request = OrderRequest { order: Some(order.clone()) };
-    let (mut client, request) = site.call(node, request).ok_or_else(no_leader)?;
+    let (mut client, request) = ctx.peer_request(node, request).ok_or_else(no_leader)?;
     match client.order(request).await.map(tonic::Response::into_inner) {
         Ok(OrderResponse { failure: Some(failure), .. }) => Err(failure),
-        Ok(answer) => Ok(answer.report.unwrap_or_default()),
+        Ok(response) => Ok(response.report.unwrap_or_default()),
         Err(error) if error.code() == Code::Unimplemented => Err(too_old(node)),
         Err(error) if never_left(&error) || error.code() == Code::Unauthenticated => {
             Err(no_leader())
         }
-        Err(_) => Err(lost(order)),
+        Err(_) => Err(response_lost(order)),
     }
 }
 
 /// Carries out an order, if the meta group is led here.
-pub(crate) async fn here(site: &Site, order: &Order) -> Result<ShapeReport, Failure> {
-    let mut map = site.confirmed_map().await?.proto().clone();
-    let survey = reports::take(site, &map).await;
-    check_version(site, &map, &survey, order)?;
+pub(crate) async fn execute(
+    ctx: &ControllerContext,
+    order: &Order,
+) -> Result<ShapeReport, Failure> {
+    let mut map = ctx.confirmed_map().await?.proto().clone();
+    let survey = reports::collect(ctx, &map).await;
+    check_version(ctx, &map, &survey, order)?;
     let mut sentence = carry_out(&mut map, &survey, order)?;
     if let Order::VerifyShard(it) = order {
         let checks =
-            consistency_checker::verify(site, &map, AuditRequest { shard: it.shard, run: it.run })
+            consistency_checker::verify(ctx, &map, AuditRequest { shard: it.shard, run: it.run })
                 .await;
         return Ok(ShapeReport { map_epoch: map.epoch, checks, ..ShapeReport::default() });
     }
@@ -102,24 +109,24 @@ pub(crate) async fn here(site: &Site, order: &Order) -> Result<ShapeReport, Fail
             map.cluster_version = map.cluster_version.max(SHAPE_LEVEL);
             Ok(())
         };
-        site.change(raise).await?;
-        sentence = site.change(|map| carry_out(map, &survey, order)).await?;
-        map = site.shared.map()?.proto().clone();
+        ctx.update_map(raise).await?;
+        sentence = ctx.update_map(|map| carry_out(map, &survey, order)).await?;
+        map = ctx.shared.map()?.proto().clone();
     }
     // A plan of thousands of moves takes long, and this may be the thread of the heartbeats.
-    let turn = site.planning.clone().lock_owned().await;
+    let guard = ctx.planning.clone().lock_owned().await;
     let planned = spawn_blocking(move || {
-        let _turn = turn;
+        let _guard = guard;
         (outlook(&map, &survey), map, survey)
     });
-    let (ahead, map, survey) = planned.await.map_err(|_| lost(order))?;
-    Ok(ShapeReport { sentence, ..report(site, &map, &survey, ahead) })
+    let (schedule, map, survey) = planned.await.map_err(|_| response_lost(order))?;
+    Ok(ShapeReport { sentence, ..report(ctx, &map, &survey, schedule) })
 }
 
 /// The cluster version waits for every node, and a lost one never comes. So an order that gives up
 /// a node waits only for those that are connected; the others need the new program to come back.
 fn check_version(
-    site: &Site,
+    ctx: &ControllerContext,
     map: &ClusterMap,
     survey: &Survey,
     order: &Order,
@@ -129,15 +136,20 @@ fn check_version(
     }
     let gives_up = matches!(order, Order::RemoveNode(_) | Order::ReplaceNode(_));
     let is_old = |id: &u64| match survey.answers.get(id) {
-        Some(answer) => answer.feature_level < SHAPE_LEVEL,
-        None => !gives_up || site.call(*id, ()).is_some(),
+        Some(response) => response.feature_level < SHAPE_LEVEL,
+        None => !gives_up || ctx.peer_request(*id, ()).is_some(),
     };
     map.nodes.iter().map(|node| node.id).find(is_old).map_or(Ok(()), |id| Err(too_old(id)))
 }
 
-fn report(site: &Site, map: &ClusterMap, survey: &Survey, ahead: Outlook) -> ShapeReport {
+fn report(
+    ctx: &ControllerContext,
+    map: &ClusterMap,
+    survey: &Survey,
+    schedule: Outlook,
+) -> ShapeReport {
     let groups: BTreeMap<_, _> = map.groups().collect();
-    let planned = ahead.steps.iter().map(|step| {
+    let planned = schedule.steps.iter().map(|step| {
         let (shard, (from_node_id, to_node_id)) = (step.shard, step.change.ends());
         let copies = matches!(step.change, Change::Add(_) | Change::Replace(..));
         MoveStatus {
@@ -151,25 +163,25 @@ fn report(site: &Site, map: &ClusterMap, survey: &Survey, ahead: Outlook) -> Sha
             ..MoveStatus::default()
         }
     });
-    let resharded = map.reshardings.iter().map(|one| status_of_resharding(site, map, survey, one));
+    let resharded = map.reshardings.iter().map(|one| status_of_resharding(ctx, map, survey, one));
     let moves = map
         .moves
         .iter()
-        .map(|one| status(site, map, survey, one))
+        .map(|one| status(ctx, map, survey, one))
         .chain(resharded)
         .chain(planned)
         .collect();
     ShapeReport {
         map_epoch: map.epoch,
         moves,
-        obstacles: ahead.obstacles,
+        obstacles: schedule.obstacles,
         ..ShapeReport::default()
     }
 }
 
-fn status(site: &Site, map: &ClusterMap, survey: &Survey, one: &MapMove) -> MoveStatus {
+fn status(ctx: &ControllerContext, map: &ClusterMap, survey: &Survey, one: &MapMove) -> MoveStatus {
     let (shard, (from_node_id, to_node_id)) = (one.shard, moves::ends(map, one));
-    let progress = site.notes.lock().moves.get(&(shard, one.map_epoch)).copied();
+    let progress = ctx.observed.lock().moves.get(&(shard, one.map_epoch)).copied();
     let stage = match progress.map(|it| it.stage).unwrap_or_default() {
         _ if one.cancelled => MoveStage::Cancelling,
         ReshapeStage::Unspecified | ReshapeStage::Blocked => MoveStage::Waiting,
@@ -195,14 +207,14 @@ fn status(site: &Site, map: &ClusterMap, survey: &Survey, one: &MapMove) -> Move
 /// Bytes per second since a time at which some were copied already; 0 = not known yet.
 fn rate((since, before): (std::time::Instant, u64), copied: u64) -> u64 {
     let span = since.elapsed();
-    if span < RATE_SPAN {
+    if span < RATE_WINDOW {
         return 0;
     }
     copied.saturating_sub(before) * 1000 / span.as_millis() as u64
 }
 
 fn status_of_resharding(
-    site: &Site,
+    ctx: &ControllerContext,
     map: &ClusterMap,
     survey: &Survey,
     one: &MapResharding,
@@ -216,7 +228,7 @@ fn status_of_resharding(
     } else {
         (MoveStage::Copying, seals::copied(survey, map, one).min(bytes))
     };
-    let first = site.notes.lock().copies.get(&one.id()).copied();
+    let first = ctx.observed.lock().copies.get(&one.id()).copied();
     let (why, children) = (resharding::kind(one).to_owned(), one.children.clone());
     MoveStatus {
         shard,

@@ -18,35 +18,38 @@ use quorate_raft::GroupId;
 use quorate_storage::StorageError;
 use tokio::time::{sleep, timeout};
 
-use crate::context::{CALL_TIMEOUT, Site};
+use crate::context::{ControllerContext, RPC_TIMEOUT};
 use crate::reports;
 
 /// The pause between two rounds of audits.
-const AUDIT_INTERVAL: Duration = Duration::from_secs(4);
+const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// After an audit of all rows the node rests this many times as long as it took.
-const AUDIT_REST: u32 = 200;
+const PAUSE_FACTOR: u32 = 200;
 /// Larger replicas would push all else out of the cache: the daily scrub reads those.
-const AUDITED_BYTES_MAX: u64 = 16 << 20;
+const CHECKED_BYTES_MAX: u64 = 16 << 20;
 
 /// Stops the replicas whose digest is not that of their majority; as damaged ones they are rebuilt.
-pub(crate) async fn stop_outvoted(site: &Site, map: &ClusterMap, survey: &Survey) {
+pub(crate) async fn stop_diverged(ctx: &ControllerContext, map: &ClusterMap, survey: &Survey) {
     for (shard, all) in map.groups() {
         for replica in all.iter().filter(|it| survey.is_sound(shard, it)) {
             let Some((index, false)) = survey.compare(shard, all, replica) else { continue };
             let request = OutvoteRequest { shard, replica_id: replica.replica_id, index };
-            if replica.node_id == site.me() {
-                outvote(site, request);
-            } else if let Some((mut client, request)) = site.call(replica.node_id, request) {
+            if replica.node_id == ctx.node_id() {
+                mark_diverged(ctx, request);
+            } else if let Some((mut client, request)) = ctx.peer_request(replica.node_id, request) {
                 // The next survey finds it again.
-                let _ = timeout(CALL_TIMEOUT, client.outvote(request)).await;
+                let _ = timeout(RPC_TIMEOUT, client.outvote(request)).await;
             }
         }
     }
 }
 
 /// Stops a replica of this node.
-pub(crate) fn outvote(site: &Site, OutvoteRequest { shard, replica_id, index }: OutvoteRequest) {
-    let here = site.shared.engine.shards().get(GroupId(shard));
+pub(crate) fn mark_diverged(
+    ctx: &ControllerContext,
+    OutvoteRequest { shard, replica_id, index }: OutvoteRequest,
+) {
+    let here = ctx.shared.engine.shards().get(GroupId(shard));
     if let Some(shard) = here.filter(|shard| shard.replica.id.0 == replica_id) {
         shard.set_damaged(&format!(
             "a majority of the replicas has another digest at index {index}"
@@ -55,27 +58,30 @@ pub(crate) fn outvote(site: &Site, OutvoteRequest { shard, replica_id, index }: 
 }
 
 /// Has a replica of this node read its rows, unless another one does. Returns whether it has.
-pub(crate) async fn audit(site: &Site, AuditRequest { shard: group, run }: AuditRequest) -> bool {
-    let is_done = || site.notes.lock().audited.get(&group) == Some(&run);
+pub(crate) async fn check_replica(
+    ctx: &ControllerContext,
+    AuditRequest { shard: group, run }: AuditRequest,
+) -> bool {
+    let is_done = || ctx.observed.lock().checked.get(&group) == Some(&run);
     if !is_done()
-        && let Ok(turn) = site.auditing.clone().try_lock_owned()
-        && let Some(shard) = site.shared.engine.shards().get(GroupId(group))
+        && let Ok(guard) = ctx.checking.clone().try_lock_owned()
+        && let Some(shard) = ctx.shared.engine.shards().get(GroupId(group))
     {
-        let (notes, engine) = (site.notes.clone(), site.shared.engine.clone());
+        let (observed, engine) = (ctx.observed.clone(), ctx.shared.engine.clone());
         let reading = tokio::task::spawn_blocking(move || {
-            if read_rows(&engine, &shard) {
-                notes.lock().audited.insert(group, run);
+            if verify_rows(&engine, &shard) {
+                observed.lock().checked.insert(group, run);
             }
-            drop(turn);
+            drop(guard);
         });
         // A large one is asked for again.
-        let _ = timeout(CALL_TIMEOUT / 2, reading).await;
+        let _ = timeout(RPC_TIMEOUT / 2, reading).await;
     }
     is_done()
 }
 
 /// Stops a replica whose rows do not have its digest. Returns whether they could be looked at.
-pub(crate) fn read_rows(engine: &Engine, shard: &Shard) -> bool {
+pub(crate) fn verify_rows(engine: &Engine, shard: &Shard) -> bool {
     match guarded(|| shard.reader.audit()) {
         Ok(Ok(())) => {}
         Ok(Err(StorageError::TooManyPins { .. })) => return false,
@@ -88,38 +94,38 @@ pub(crate) fn read_rows(engine: &Engine, shard: &Shard) -> bool {
 
 /// Audits the replicas that are in use, again and again, until the node ends: the deltas of all,
 /// which have a budget together, and all rows of small ones.
-pub async fn run(site: Arc<Site>) {
-    let deltas = audit_in_turn(&site.shared.engine, 0, |_, shard| {
+pub async fn run(ctx: Arc<ControllerContext>) {
+    let deltas = check_periodically(&ctx.shared.engine, 0, |_, shard| {
         if let Err(error) = shard.reader.audit_delta() {
             shard.set_damaged(&error.to_string());
         }
     });
-    let rows = audit_in_turn(&site.shared.engine, AUDIT_REST, |engine, shard| {
-        if shard.reader.status().counts.bytes <= AUDITED_BYTES_MAX {
-            read_rows(engine, shard);
+    let rows = check_periodically(&ctx.shared.engine, PAUSE_FACTOR, |engine, shard| {
+        if shard.reader.status().counts.bytes <= CHECKED_BYTES_MAX {
+            verify_rows(engine, shard);
         }
     });
     tokio::join!(deltas, rows);
 }
 
 /// After each audit it rests `rest` times as long as that took.
-async fn audit_in_turn(engine: &Arc<Engine>, rest: u32, audit: fn(&Engine, &Shard)) {
-    let mut audited = BTreeMap::new();
+async fn check_periodically(engine: &Arc<Engine>, pause_factor: u32, audit: fn(&Engine, &Shard)) {
+    let mut checked = BTreeMap::new();
     loop {
-        sleep(AUDIT_INTERVAL).await;
+        sleep(CHECK_INTERVAL).await;
         let groups: Vec<GroupId> = engine.shards().all().keys().copied().collect();
-        audited.retain(|group, _| groups.binary_search(group).is_ok());
+        checked.retain(|group, _| groups.binary_search(group).is_ok());
         for group in groups {
             let Some(shard) = engine.shards().get(group).filter(|shard| shard.serves()) else {
                 continue;
             };
             let used = (shard.reader.applied().0, shard.stats.reads.load(Ordering::Relaxed));
             // What was applied before the first round may be from before the node started.
-            if audited.insert(group, used).unwrap_or((used.0, 0)) != used {
+            if checked.insert(group, used).unwrap_or((used.0, 0)) != used {
                 let (engine, begun) = (engine.clone(), Instant::now());
                 // It fails only when the node ends.
                 let _ = tokio::task::spawn_blocking(move || audit(&engine, &shard)).await;
-                sleep(begun.elapsed() * rest).await;
+                sleep(begun.elapsed() * pause_factor).await;
             }
         }
     }
@@ -127,14 +133,14 @@ async fn audit_in_turn(engine: &Arc<Engine>, rest: u32, audit: fn(&Engine, &Shar
 
 /// What can be said of the voters of a shard by now.
 pub(crate) async fn verify(
-    site: &Site,
+    ctx: &ControllerContext,
     map: &ClusterMap,
     request: AuditRequest,
 ) -> Vec<ReplicaCheck> {
     let mut all = map.replicas_of(request.shard).to_vec();
     all.retain(|replica| replica.role() != MapReplicaRole::Learner);
-    let read = join_all(all.iter().map(|replica| audit_at(site, replica, request))).await;
-    let survey = reports::take(site, map).await;
+    let read = join_all(all.iter().map(|replica| check_on_node(ctx, replica, request))).await;
+    let survey = reports::collect(ctx, map).await;
     let checks = all.iter().zip(read).map(|(replica, read)| {
         let compared = survey.compare(request.shard, &all, replica);
         let verdict = match (survey.held(request.shard, replica), compared) {
@@ -151,10 +157,14 @@ pub(crate) async fn verify(
     checks.collect()
 }
 
-async fn audit_at(site: &Site, replica: &MapReplica, request: AuditRequest) -> Option<bool> {
-    if replica.node_id == site.me() {
-        return Some(audit(site, request).await);
+async fn check_on_node(
+    ctx: &ControllerContext,
+    replica: &MapReplica,
+    request: AuditRequest,
+) -> Option<bool> {
+    if replica.node_id == ctx.node_id() {
+        return Some(check_replica(ctx, request).await);
     }
-    let (mut client, request) = site.call(replica.node_id, request)?;
-    Some(timeout(CALL_TIMEOUT, client.audit(request)).await.ok()?.ok()?.get_ref().done)
+    let (mut client, request) = ctx.peer_request(replica.node_id, request)?;
+    Some(timeout(RPC_TIMEOUT, client.audit(request)).await.ok()?.ok()?.get_ref().done)
 }

@@ -28,59 +28,59 @@ use tracing::info;
 pub const META: GroupId = GroupId(0);
 
 /// How long another node may take to answer.
-pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A move, a split or a merge is given up when it has lacked a replica that it needs this long: it
 /// keeps every other change from its shard.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(15);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the meta group may take to commit or to confirm its leader.
 const META_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This node.
-pub struct Site {
+pub struct ControllerContext {
     pub(crate) shared: Arc<Shared>,
     pub(crate) transport: Transport,
     pub(crate) incarnation: Incarnation,
     pub(crate) key: Credentials,
-    pub(crate) notes: Arc<Mutex<Notes>>,
+    pub(crate) observed: Arc<Mutex<ObservedState>>,
     /// The leader of the meta group has named a newer map.
-    pub(crate) is_behind: Notify,
+    pub(crate) map_outdated: Notify,
     /// Held while a replica reads all its rows.
-    pub(crate) auditing: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) checking: Arc<tokio::sync::Mutex<()>>,
     /// Held while a whole plan is made, so that those who ask for one take one processor at most.
     pub(crate) planning: Arc<tokio::sync::Mutex<()>>,
     /// Held from reading the map until its change is applied, so that changes here do not collide.
-    changing: tokio::sync::Mutex<()>,
+    updating: tokio::sync::Mutex<()>,
 }
 
 /// What this process has observed. It decides when things are done, never whether they are safe.
 #[derive(Default)]
-pub(crate) struct Notes {
+pub(crate) struct ObservedState {
     /// Since when nodes have not been connected.
-    pub silent: BTreeMap<u64, Instant>,
+    pub disconnected_since: BTreeMap<u64, Instant>,
     /// Of each shard: when it had done how many operations, and how many a second before that.
     pub load: BTreeMap<u64, (Instant, u64, u64)>,
     /// Of each replica here: the last run for which it has read all its rows.
-    pub audited: BTreeMap<u64, u64>,
+    pub checked: BTreeMap<u64, u64>,
     /// Since when something is in the way of splits and merges, by their first children.
     pub stalled: BTreeMap<u64, Instant>,
     /// When the copy of each of them was first seen here, and its bytes by then.
     pub copies: BTreeMap<u64, (Instant, u64)>,
     /// The moves, by their shards and epochs.
-    pub moves: BTreeMap<(u64, u64), Progress>,
+    pub moves: BTreeMap<(u64, u64), MoveProgress>,
 }
 
 /// How a move goes.
 #[derive(Clone, Copy)]
-pub(crate) struct Progress {
+pub(crate) struct MoveProgress {
     pub stage: ReshapeStage,
     /// When it was first seen here, and the bytes that were copied by then.
     pub first: (Instant, u64),
     /// When nothing was last in its way.
-    pub hopeful: Instant,
+    pub last_unblocked: Instant,
 }
 
-impl Site {
+impl ControllerContext {
     /// The node with this data directory, which proves the cluster's secret with `key`.
     #[must_use]
     pub fn new(
@@ -89,11 +89,21 @@ impl Site {
         incarnation: Incarnation,
         key: Credentials,
     ) -> Self {
-        let (notes, is_behind, auditing, planning, changing) = Default::default();
-        Self { shared, transport, incarnation, key, notes, is_behind, auditing, planning, changing }
+        let (observed, map_outdated, checking, planning, updating) = Default::default();
+        Self {
+            shared,
+            transport,
+            incarnation,
+            key,
+            observed,
+            map_outdated,
+            checking,
+            planning,
+            updating,
+        }
     }
 
-    pub(crate) fn me(&self) -> u64 {
+    pub(crate) fn node_id(&self) -> u64 {
         self.shared.node.0
     }
 
@@ -103,8 +113,8 @@ impl Site {
         now.leader.filter(|_| !now.is_outside).map(|node| node.0)
     }
 
-    pub(crate) fn leads(&self) -> bool {
-        self.meta_leader() == Some(self.me())
+    pub(crate) fn is_meta_leader(&self) -> bool {
+        self.meta_leader() == Some(self.node_id())
     }
 
     /// The map with every change that was committed before this call.
@@ -116,11 +126,11 @@ impl Site {
     }
 
     /// Edits the newest map, and commits that if it differs.
-    pub(crate) async fn change<T>(
+    pub(crate) async fn update_map<T>(
         &self,
         edit: impl FnOnce(&mut ClusterMap) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let _changing = self.changing.lock().await;
+        let _changing = self.updating.lock().await;
         let old = self.shared.map()?;
         let mut new = old.proto().clone();
         let result = edit(&mut new)?;
@@ -134,7 +144,7 @@ impl Site {
     }
 
     /// A call to another node, with its proof; `None` while that is not connected.
-    pub(crate) fn call<T>(
+    pub(crate) fn peer_request<T>(
         &self,
         node: u64,
         message: T,
@@ -147,9 +157,9 @@ impl Site {
     }
 
     /// A question of this node to one that need not know it.
-    pub(crate) fn question(&self) -> AskRequest {
+    pub(crate) fn ask_request(&self) -> AskRequest {
         let from_incarnation = self.incarnation.to_bytes().to_vec().into();
-        AskRequest { from_node: self.me(), from_incarnation, ..AskRequest::default() }
+        AskRequest { from_node: self.node_id(), from_incarnation, ..AskRequest::default() }
     }
 }
 
@@ -157,7 +167,7 @@ pub(crate) fn no_leader() -> Failure {
     Failure::of(Reason::NoLeader, "the meta group has no leader that can change the map now")
 }
 
-pub(crate) fn unknown() -> Failure {
+pub(crate) fn outcome_unknown() -> Failure {
     let message = "the change of the map may have been made; asking for it again is safe";
     Failure::of(Reason::OutcomeUnknown, message)
 }
@@ -186,15 +196,15 @@ pub(crate) async fn propose(
     checked.map_err(|rule| {
         Failure::of(Reason::ChangeRefused, format!("the map would break a rule: {rule}"))
     })?;
-    let (answer, answered) = oneshot::channel();
+    let (answer, response) = oneshot::channel();
     let proposal = Proposal { group: META, payload, write: None, answer, claim: Claim::default() };
     shared.engine.propose(proposal).map_err(|_| no_leader())?;
-    match timeout(META_TIMEOUT, answered).await {
+    match timeout(META_TIMEOUT, response).await {
         Ok(Ok(Answer::Applied { answer: WriteAnswer::MapChanged { epoch }, .. })) => {
             info!(epoch, news = (!news.is_empty()).then(|| news.join("; ")), "map: changed");
             Ok(())
         }
         Ok(Ok(Answer::Applied { .. } | Answer::Refused(_) | Answer::Lost)) => Err(no_leader()),
-        Ok(Ok(Answer::Unknown) | Err(_)) | Err(_) => Err(unknown()),
+        Ok(Ok(Answer::Unknown) | Err(_)) | Err(_) => Err(outcome_unknown()),
     }
 }

@@ -11,21 +11,21 @@ use quorate_proto::raft::v1::{
 use quorate_service::cluster::Orders;
 use tonic::{Request, Response, Status};
 
-use crate::context::{Site, no_leader};
+use crate::context::{ControllerContext, no_leader};
 use crate::{admin, consistency_checker, join, reports, scheduler, seals};
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The calls. They can be served before the node has opened its storage, and succeed after it.
 #[derive(Clone, Default)]
-pub struct ShapeService {
-    site: Arc<OnceLock<Arc<Site>>>,
+pub struct ControllerService {
+    ctx: Arc<OnceLock<Arc<ControllerContext>>>,
 }
 
-impl ShapeService {
+impl ControllerService {
     /// Answers for this node from now on.
-    pub fn attach(&self, site: &Arc<Site>) {
-        self.site.get_or_init(|| site.clone());
+    pub fn attach(&self, ctx: &Arc<ControllerContext>) {
+        self.ctx.get_or_init(|| ctx.clone());
     }
 
     /// The gRPC service for other nodes; their listener checks their proofs.
@@ -36,62 +36,62 @@ impl ShapeService {
 
     /// What carries out the orders of clients.
     #[must_use]
-    pub fn orders(&self) -> Orders {
-        let site = self.site.clone();
+    pub fn admin_handler(&self) -> Orders {
+        let ctx = self.ctx.clone();
         Arc::new(move |context, order| {
-            let site = site.get().cloned().ok_or_else(no_leader);
-            Box::pin(async move { admin::anywhere(&*site?, &context, &order).await })
+            let ctx = ctx.get().cloned().ok_or_else(no_leader);
+            Box::pin(async move { admin::route(&*ctx?, &context, &order).await })
         })
     }
 
     /// Answers a node that has proved the secret, and asks for the map or to become a member.
-    pub async fn answer(&self, question: AskRequest) -> AskResponse {
-        match self.site.get() {
-            Some(site) => join::answer(site, question).await,
+    pub async fn handle_ask(&self, request: AskRequest) -> AskResponse {
+        match self.ctx.get() {
+            Some(ctx) => join::handle_ask(ctx, request).await,
             None => AskResponse::default(),
         }
     }
 
-    fn site(&self) -> Result<&Arc<Site>, Status> {
-        self.site.get().ok_or_else(|| Status::unavailable("the node is starting"))
+    fn ctx(&self) -> Result<&Arc<ControllerContext>, Status> {
+        self.ctx.get().ok_or_else(|| Status::unavailable("the node is starting"))
     }
 }
 
 #[tonic::async_trait]
-impl Shape for ShapeService {
-    async fn survey(&self, call: Request<SurveyRequest>) -> Answer<SurveyResponse> {
-        let site = self.site()?;
-        if call.get_ref().map_epoch > site.shared.map.epoch() {
-            site.is_behind.notify_one();
+impl Shape for ControllerService {
+    async fn survey(&self, request: Request<SurveyRequest>) -> RpcResult<SurveyResponse> {
+        let ctx = self.ctx()?;
+        if request.get_ref().map_epoch > ctx.shared.map.epoch() {
+            ctx.map_outdated.notify_one();
         }
-        Ok(Response::new(reports::here(site)))
+        Ok(Response::new(reports::local(ctx)))
     }
 
-    async fn reshape(&self, call: Request<ReshapeRequest>) -> Answer<ReshapeResponse> {
-        let stage = scheduler::reshape(self.site()?, call.into_inner()).await.into();
+    async fn reshape(&self, request: Request<ReshapeRequest>) -> RpcResult<ReshapeResponse> {
+        let stage = scheduler::reshape(self.ctx()?, request.into_inner()).await.into();
         Ok(Response::new(ReshapeResponse { stage }))
     }
 
-    async fn seal(&self, call: Request<SealRequest>) -> Answer<SealResponse> {
-        seals::seal(self.site()?, call.get_ref().shard).await;
+    async fn seal(&self, request: Request<SealRequest>) -> RpcResult<SealResponse> {
+        seals::seal(self.ctx()?, request.get_ref().shard).await;
         Ok(Response::new(SealResponse {}))
     }
 
-    async fn audit(&self, call: Request<AuditRequest>) -> Answer<AuditResponse> {
-        let done = consistency_checker::audit(self.site()?, call.into_inner()).await;
+    async fn audit(&self, request: Request<AuditRequest>) -> RpcResult<AuditResponse> {
+        let done = consistency_checker::check_replica(self.ctx()?, request.into_inner()).await;
         Ok(Response::new(AuditResponse { done }))
     }
 
-    async fn outvote(&self, call: Request<OutvoteRequest>) -> Answer<OutvoteResponse> {
-        consistency_checker::outvote(self.site()?, call.into_inner());
+    async fn outvote(&self, request: Request<OutvoteRequest>) -> RpcResult<OutvoteResponse> {
+        consistency_checker::mark_diverged(self.ctx()?, request.into_inner());
         Ok(Response::new(OutvoteResponse {}))
     }
 
-    async fn order(&self, call: Request<OrderRequest>) -> Answer<OrderResponse> {
-        let order = call.into_inner().order;
+    async fn order(&self, request: Request<OrderRequest>) -> RpcResult<OrderResponse> {
+        let order = request.into_inner().order;
         let order = order.ok_or_else(|| Status::unimplemented("the order is not known here"))?;
-        let done = match self.site.get() {
-            Some(site) => admin::here(site, &order).await,
+        let done = match self.ctx.get() {
+            Some(ctx) => admin::execute(ctx, &order).await,
             None => Err(no_leader()),
         };
         Ok(Response::new(match done {

@@ -9,52 +9,52 @@ use quorate_proto::v1::{ClusterMap, Failure, MapNode, MapReplica, Reason, Replac
 use quorate_proto::version::SHAPE_LEVEL;
 use tokio::time::timeout;
 
-use crate::context::{CALL_TIMEOUT, Site};
+use crate::context::{ControllerContext, RPC_TIMEOUT};
 use crate::reports;
 
 /// The greatest difference of an applicant's clock to that of the cluster.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(1);
 
 /// Why an applicant is not a member, in a sentence for its operator.
-enum Objection {
+enum JoinError {
     /// It may pass.
-    ForNow(String),
-    Final(String),
+    Retry(String),
+    Rejected(String),
 }
 
-impl From<Failure> for Objection {
+impl From<Failure> for JoinError {
     fn from(failure: Failure) -> Self {
-        Self::ForNow(failure.message)
+        Self::Retry(failure.message)
     }
 }
 
 /// The part of the answer to a question that needs the map.
-pub(crate) async fn answer(site: &Site, question: AskRequest) -> AskResponse {
-    let mut answer = AskResponse::default();
-    if question.storage_failed && site.leads() {
-        let given_up = give_up(site, &question).await;
-        answer.objection = given_up.err().map(|failure| failure.message).unwrap_or_default();
+pub(crate) async fn handle_ask(ctx: &ControllerContext, request: AskRequest) -> AskResponse {
+    let mut response = AskResponse::default();
+    if request.storage_failed && ctx.is_meta_leader() {
+        let replaced = replace_failed_node(ctx, &request).await;
+        response.objection = replaced.err().map(|failure| failure.message).unwrap_or_default();
     }
-    if let Some(applicant) = question.applicant.filter(|_| site.leads()) {
-        (answer.objection, answer.refused) =
-            match admit(site, &question.cluster_name, applicant).await {
+    if let Some(applicant) = request.applicant.filter(|_| ctx.is_meta_leader()) {
+        (response.objection, response.refused) =
+            match admit(ctx, &request.cluster_name, applicant).await {
                 Ok(()) => (String::new(), false),
-                Err(Objection::ForNow(sentence)) => (sentence, false),
-                Err(Objection::Final(sentence)) => (sentence, true),
+                Err(JoinError::Retry(message)) => (message, false),
+                Err(JoinError::Rejected(message)) => (message, true),
             };
     }
-    let map = site.shared.map.get();
-    let wanted = map.filter(|map| question.map_newer_than.is_some_and(|epoch| map.epoch() > epoch));
-    AskResponse { map: wanted.map(|map| map.proto().clone()), ..answer }
+    let map = ctx.shared.map.get();
+    let wanted = map.filter(|map| request.map_newer_than.is_some_and(|epoch| map.epoch() > epoch));
+    AskResponse { map: wanted.map(|map| map.proto().clone()), ..response }
 }
 
 /// Gives up a directory whose storage has failed for as long as a repair waits, if the others can
 /// do without it, and none of them is being rebuilt.
-async fn give_up(site: &Site, question: &AskRequest) -> Result<(), Failure> {
+async fn replace_failed_node(ctx: &ControllerContext, request: &AskRequest) -> Result<(), Failure> {
     let (node_id, survey) =
-        (question.from_node, reports::take(site, site.shared.map()?.proto()).await);
-    site.change(|map| {
-        let node = map.node(node_id).filter(|it| it.incarnation == question.from_incarnation);
+        (request.from_node, reports::collect(ctx, ctx.shared.map()?.proto()).await);
+    ctx.update_map(|map| {
+        let node = map.node(node_id).filter(|it| it.incarnation == request.from_incarnation);
         let is_whole =
             map.moves.is_empty() && map.groups().flat_map(|(_, of)| of).all(MapReplica::is_voter);
         if node.is_some_and(MapNode::is_member) && is_whole && survey.lost.contains(&node_id) {
@@ -67,81 +67,86 @@ async fn give_up(site: &Site, question: &AskRequest) -> Result<(), Failure> {
     .await
 }
 
-async fn admit(site: &Site, name: &str, applicant: Applicant) -> Result<(), Objection> {
-    let mut map = site.confirmed_map().await?.proto().clone();
+async fn admit(ctx: &ControllerContext, name: &str, applicant: Applicant) -> Result<(), JoinError> {
+    let mut map = ctx.confirmed_map().await?.proto().clone();
     let Applicant { node, feature_level, free_bytes } = applicant;
     let node = node.unwrap_or_default();
-    check_cluster(site, &map, name, feature_level)?;
+    check_cluster(ctx, &map, name, feature_level)?;
     let is_expected = map.node(node.id).is_some();
-    join(&mut map, node.clone()).map_err(Objection::Final)?;
-    let doubt = look_at(site, &node, free_bytes).await?;
-    if let Some(doubt) = doubt.filter(|_| !is_expected) {
+    join(&mut map, node.clone()).map_err(JoinError::Rejected)?;
+    let failed_check = probe(ctx, &node, free_bytes).await?;
+    if let Some(failed_check) = failed_check.filter(|_| !is_expected) {
         let id = node.id;
-        return Err(Objection::ForNow(format!(
-            "{doubt}; `kvctl node admit {id}` lets it in anyway"
+        return Err(JoinError::Retry(format!(
+            "{failed_check}; `kvctl node admit {id}` lets it in anyway"
         )));
     }
-    let refused = |sentence| Failure::of(Reason::ChangeRefused, sentence);
-    Ok(site.change(|map| join(map, node).map_err(refused)).await?)
+    let refused = |message| Failure::of(Reason::ChangeRefused, message);
+    Ok(ctx.update_map(|map| join(map, node).map_err(refused)).await?)
 }
 
-fn check_cluster(site: &Site, map: &ClusterMap, name: &str, level: u32) -> Result<(), Objection> {
-    let (ours, version, config) = (&map.cluster_name, map.cluster_version, &site.shared.config);
+fn check_cluster(
+    ctx: &ControllerContext,
+    map: &ClusterMap,
+    name: &str,
+    level: u32,
+) -> Result<(), JoinError> {
+    let (ours, version, config) = (&map.cluster_name, map.cluster_version, &ctx.shared.config);
     if name != ours {
-        return Err(Objection::Final(format!(
+        return Err(JoinError::Rejected(format!(
             "the cluster is named {ours}, but this node was started with --cluster-name {name}"
         )));
     }
     if level < version {
-        return Err(Objection::Final(format!(
+        return Err(JoinError::Rejected(format!(
             "this program has feature level {level}, and the cluster has version {version}; start \
              this node with the program of the others"
         )));
     }
     if version < SHAPE_LEVEL {
-        return Err(Objection::ForNow(format!(
+        return Err(JoinError::Retry(format!(
             "the cluster has version {version}, and takes new nodes from version {SHAPE_LEVEL} on; \
              upgrade and start all its nodes"
         )));
     }
     let is_alone = map.nodes.iter().filter(|node| !node.is_gone()).count() == 1;
     if is_alone && config.initial_cluster.len() == 1 && config.join.is_empty() {
-        return Err(Objection::ForNow(format!(
+        return Err(JoinError::Retry(format!(
             "node {} is started as a cluster by itself, and would found a second one if it lost \
              its disk; restart it with --join and the peer addresses of the new nodes",
-            site.me()
+            ctx.node_id()
         )));
     }
     Ok(())
 }
 
 /// Calls the applicant where it says it is. Returns what speaks against it.
-async fn look_at(
-    site: &Site,
+async fn probe(
+    ctx: &ControllerContext,
     node: &MapNode,
     free_bytes: u64,
-) -> Result<Option<String>, Objection> {
-    let (shared, address, begun) = (&site.shared, &node.peer_address, Instant::now());
-    let asked = timeout(CALL_TIMEOUT, quorate_transport::ask(address, site.question(), &site.key));
-    let answer = match asked.await {
+) -> Result<Option<String>, JoinError> {
+    let (shared, address, begun) = (&ctx.shared, &node.peer_address, Instant::now());
+    let asked = timeout(RPC_TIMEOUT, quorate_transport::ask(address, ctx.ask_request(), &ctx.key));
+    let response = match asked.await {
         Ok(Ok(other)) if other.incarnation != node.incarnation => {
             Err(format!("node {} is there", other.node_id))
         }
-        Ok(answer) => answer,
-        Err(_) => Err(format!("it does not answer within {CALL_TIMEOUT:?}")),
+        Ok(response) => response,
+        Err(_) => Err(format!("it does not answer within {RPC_TIMEOUT:?}")),
     };
-    let me = site.me();
-    let answer = answer.map_err(|why| {
-        Objection::ForNow(format!(
+    let me = ctx.node_id();
+    let response = response.map_err(|why| {
+        JoinError::Retry(format!(
             "node {me} does not reach this node at {address} (--advertise): {why}"
         ))
     })?;
-    let (took, most) = (begun.elapsed(), shared.config.election_min);
+    let (took, limit) = (begun.elapsed(), shared.config.election_min);
     let now = shared.clocks.median_ms(shared.clock.moment());
-    let offset = Duration::from_millis(answer.clock_ms.abs_diff(now));
-    Ok(if took > most {
+    let offset = Duration::from_millis(response.clock_ms.abs_diff(now));
+    Ok(if took > limit {
         Some(format!(
-            "connecting to this node takes {took:.0?}, more than --election-min ({most:?})"
+            "connecting to this node takes {took:.0?}, more than --election-min ({limit:?})"
         ))
     } else if offset > CLOCK_OFFSET_MAX + took {
         Some(format!(

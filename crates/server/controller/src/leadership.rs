@@ -15,8 +15,8 @@ use quorate_service::shared::Shared;
 use quorate_transport::{PeerView, Transport};
 use tracing::{debug, info, warn};
 
-use self::slow_disk::DiskRace;
-use crate::peers::Peers;
+use self::slow_disk::SlowDiskDetector;
+use crate::peers::ConnectedPeers;
 
 /// Interval of the checks for a slow disk and for replicas that do not serve.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -30,21 +30,21 @@ const SETTLED_AFTER: Duration = Duration::from_secs(10);
 const OFFER_BACKOFF_POLLS_MAX: u32 = 64;
 /// Shortest interval between two transfers of the same leadership by a replica that does not serve:
 /// possibly none of the replicas does.
-const RELIEVE_INTERVAL: Duration = Duration::from_secs(5);
+const NON_SERVING_INTERVAL: Duration = Duration::from_secs(5);
 /// A drain continues after this time even if it still has leaderships.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shortest interval between two transfers of all leaderships because of a slow disk: the next
 /// leader needs some writes to begin.
-const FLEE_INTERVAL: Duration = Duration::from_secs(10);
+const EVICT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Transfers leaderships to their preferred nodes, and away from this one while its disk is slow.
-pub async fn run(shared: Arc<Shared>, peers: Arc<Peers>) {
+pub async fn run(shared: Arc<Shared>, peers: Arc<ConnectedPeers>) {
     let slow_disk = shared.config.election_max;
-    let mut looked = Instant::now();
-    let mut fled: Option<Instant> = None;
-    let mut race = DiskRace::default();
-    let (mut preferred, mut relieved) = (SentOff::default(), SentOff::default());
-    let mut held = Held::default();
+    let mut last_check = Instant::now();
+    let mut last_eviction: Option<Instant> = None;
+    let mut detector = SlowDiskDetector::default();
+    let (mut preferred, mut non_serving) = (TransferHistory::default(), TransferHistory::default());
+    let mut held = ObservedTerms::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if shared.life.phase() == NodePhase::Draining {
@@ -53,21 +53,21 @@ pub async fn run(shared: Arc<Shared>, peers: Arc<Peers>) {
         }
         let busy = shared.engine.disk_busy_for();
         if busy.is_zero() {
-            race = DiskRace::default();
-        } else if race.is_lost(&shared.engine.status().await, slow_disk)
-            && fled.is_none_or(|fled| fled.elapsed() >= FLEE_INTERVAL)
+            detector = SlowDiskDetector::default();
+        } else if detector.is_slow(&shared.engine.status().await, slow_disk)
+            && last_eviction.is_none_or(|last_eviction| last_eviction.elapsed() >= EVICT_INTERVAL)
         {
-            fled = Some(Instant::now());
+            last_eviction = Some(Instant::now());
             warn!("disk: slower than those of others; transferring all leaderships");
-            give_all_away(&shared).await;
+            evict_leaders(&shared).await;
         }
         if busy > slow_disk {
             continue;
         }
-        relieve(&shared.engine, || departing(&shared), &mut relieved).await;
-        if looked.elapsed() >= PREFER_INTERVAL {
-            looked = Instant::now();
-            prefer(&shared, &peers, &mut preferred, &mut held).await;
+        evict_non_serving(&shared.engine, || ineligible(&shared), &mut non_serving).await;
+        if last_check.elapsed() >= PREFER_INTERVAL {
+            last_check = Instant::now();
+            transfer_to_preferred(&shared, &peers, &mut preferred, &mut held).await;
         }
     }
 }
@@ -75,35 +75,47 @@ pub async fn run(shared: Arc<Shared>, peers: Arc<Peers>) {
 /// Transfers the leaderships of replicas that do not serve, because they are damaged or not yet
 /// scrubbed: their proposals commit, but they cannot answer the clients. The targets are the other
 /// replicas in turn, because it is unknown here which of those serve, but none of `departing`.
-async fn relieve(engine: &Engine, departing: impl Fn() -> BTreeSet<ReplicaId>, sent: &mut SentOff) {
+async fn evict_non_serving(
+    engine: &Engine,
+    ineligible: impl Fn() -> BTreeSet<ReplicaId>,
+    history: &mut TransferHistory,
+) {
     let shards = engine.shards().all();
     let unserved = shards.values().filter(|s| !s.serves() && s.leadership().is_leader);
     let due: BTreeSet<GroupId> = unserved
         .map(|shard| shard.group)
-        .filter(|group| sent.last(*group).is_none_or(|last| last.elapsed() >= RELIEVE_INTERVAL))
+        .filter(|group| {
+            history.last(*group).is_none_or(|last| last.elapsed() >= NON_SERVING_INTERVAL)
+        })
         .collect();
     if due.is_empty() {
         return;
     }
-    let departing = departing();
+    let ineligible = ineligible();
     for (group, status) in engine.status().await {
         if !due.contains(&group) {
             continue;
         }
         let others = status.progress.iter().map(|other| other.replica);
-        let able = others.filter(|other| caught_up(&status, *other) && !departing.contains(other));
-        let able: Vec<_> = able.collect();
-        let turn = sent.times(group) % able.len().max(1);
-        if let Some(to) = able.get(turn) {
+        let eligible =
+            others.filter(|other| caught_up(&status, *other) && !ineligible.contains(other));
+        let eligible: Vec<_> = eligible.collect();
+        let turn = history.count(group) % eligible.len().max(1);
+        if let Some(to) = eligible.get(turn) {
             info!(shard = group.0, to = to.0, "leader: transferring, this replica does not serve");
-            sent.note(group);
+            history.record(group);
             drop(engine.transfer(group, *to));
         }
     }
 }
 
 /// Transfers leaderships to their preferred nodes, but for those that a client has placed here.
-async fn prefer(shared: &Shared, peers: &Peers, sent: &mut SentOff, held: &mut Held) {
+async fn transfer_to_preferred(
+    shared: &Shared,
+    peers: &ConnectedPeers,
+    history: &mut TransferHistory,
+    held: &mut ObservedTerms,
+) {
     let Some(map) = shared.map.get() else { return };
     let connected = peers.connected();
     let settled = |node: NodeId| {
@@ -128,11 +140,11 @@ async fn prefer(shared: &Shared, peers: &Peers, sent: &mut SentOff, held: &mut H
         if map.proto().move_of(group.0).is_some() {
             continue;
         }
-        if !held.as_before(group, status.term) || shared.transfers.keeps(group, status.term) {
+        if !held.is_unchanged(group, status.term) || shared.transfers.keeps(group, status.term) {
             continue;
         }
-        if settled(node).is_some_and(|since| sent.may_offer(group, since)) {
-            sent.note(group);
+        if settled(node).is_some_and(|since| history.may_offer(group, since)) {
+            history.record(group);
             debug!(shard = group.0, to = node.0, "leader: transferring to the preferred node");
             // The answer shows only whether the transfer began; the next check sees its result.
             drop(shared.engine.transfer(group, replica));
@@ -143,13 +155,13 @@ async fn prefer(shared: &Shared, peers: &Peers, sent: &mut SentOff, held: &mut H
 /// The terms of the leaderships at the last check. A client that has one placed says so to the new
 /// leader only when it leads: what has just come is not given away yet.
 #[derive(Default)]
-struct Held {
+struct ObservedTerms {
     terms: BTreeMap<GroupId, Term>,
 }
 
-impl Held {
+impl ObservedTerms {
     /// Whether the leadership was here in this term at the check before.
-    fn as_before(&mut self, group: GroupId, term: Term) -> bool {
+    fn is_unchanged(&mut self, group: GroupId, term: Term) -> bool {
         self.terms.insert(group, term) == Some(term)
     }
 }
@@ -171,16 +183,16 @@ fn best_targets(
 ) -> BTreeMap<GroupId, ReplicaId> {
     let of_group = |(group, status): &(GroupId, Status)| {
         let others = status.progress.iter();
-        let able = others.filter(|other| other.active && !without.contains(&other.replica));
-        let best = able.max_by_key(|other| other.matched)?;
+        let eligible = others.filter(|other| other.active && !without.contains(&other.replica));
+        let best = eligible.max_by_key(|other| other.matched)?;
         Some((*group, best.replica))
     };
     status.iter().filter_map(of_group).collect()
 }
 
 /// Transfers every leadership of this node to the most advanced other replica, if there is one.
-pub async fn give_all_away(shared: &Shared) {
-    for (group, replica) in best_targets(&shared.engine.status().await, &departing(shared)) {
+pub async fn evict_leaders(shared: &Shared) {
+    for (group, replica) in best_targets(&shared.engine.status().await, &ineligible(shared)) {
         drop(shared.engine.transfer(group, replica));
     }
 }
@@ -193,7 +205,7 @@ pub async fn drain_leaders(shared: &Shared, transport: &Transport) {
     // Nodes that are stopped together learn of each other before one hands a leadership to another.
     transport.report().await;
     while started.elapsed() < DRAIN_TIMEOUT {
-        let targets = best_targets(&shared.engine.status().await, &departing(shared));
+        let targets = best_targets(&shared.engine.status().await, &ineligible(shared));
         if targets.is_empty() {
             break;
         }
@@ -206,18 +218,18 @@ pub async fn drain_leaders(shared: &Shared, transport: &Transport) {
 }
 
 /// The replicas that cannot take a leadership: without a vote, or on nodes that shut down too.
-fn departing(shared: &Shared) -> BTreeSet<ReplicaId> {
+fn ineligible(shared: &Shared) -> BTreeSet<ReplicaId> {
     let Some(map) = shared.map.get() else { return BTreeSet::new() };
     let of_shards = map.shards().iter().flat_map(|shard| &shard.replicas);
     let replicas = map.proto().meta_replicas.iter().chain(of_shards);
-    let departing =
+    let ineligible =
         replicas.filter(|replica| !replica.is_voter() || (shared.departs)(NodeId(replica.node_id)));
-    departing.map(|replica| ReplicaId(replica.replica_id)).collect()
+    ineligible.map(|replica| ReplicaId(replica.replica_id)).collect()
 }
 
 /// Waits, after the last call here, for the nodes that shut down together with this one: their last
 /// calls may need its votes, or reads of what it leads.
-pub async fn wait_for_others(transport: &Transport, until: Instant) {
+pub async fn wait_for_draining_peers(transport: &Transport, until: Instant) {
     transport.depart(Departure::Finished);
     let serves = |peer: &PeerView| peer.connected && peer.departure == Departure::Begun;
     while transport.peers().iter().any(serves) && Instant::now() < until {
@@ -227,14 +239,14 @@ pub async fn wait_for_others(transport: &Transport, until: Instant) {
 
 /// Time of the last transfer, and number of transfers, of each leadership from here.
 #[derive(Default)]
-struct SentOff {
+struct TransferHistory {
     by_group: BTreeMap<GroupId, (Instant, usize)>,
 }
 
-impl SentOff {
-    fn note(&mut self, group: GroupId) {
-        let times = self.times(group) + 1;
-        self.by_group.insert(group, (Instant::now(), times));
+impl TransferHistory {
+    fn record(&mut self, group: GroupId) {
+        let count = self.count(group) + 1;
+        self.by_group.insert(group, (Instant::now(), count));
     }
 
     /// Whether to offer the group to a node that has been connected since `since`.
@@ -247,7 +259,7 @@ impl SentOff {
             }
             Some(last) => {
                 let checks =
-                    2u32.saturating_pow(self.times(group) as u32).min(OFFER_BACKOFF_POLLS_MAX);
+                    2u32.saturating_pow(self.count(group) as u32).min(OFFER_BACKOFF_POLLS_MAX);
                 last.elapsed() >= PREFER_INTERVAL * checks
             }
         }
@@ -257,8 +269,8 @@ impl SentOff {
         self.by_group.get(&group).map(|(last, _)| *last)
     }
 
-    fn times(&self, group: GroupId) -> usize {
-        self.by_group.get(&group).map_or(0, |(_, times)| *times)
+    fn count(&self, group: GroupId) -> usize {
+        self.by_group.get(&group).map_or(0, |(_, count)| *count)
     }
 }
 
@@ -284,45 +296,45 @@ mod tests {
             "{answer:?}"
         );
 
-        let mut sent = SentOff::default();
+        let mut history = TransferHistory::default();
         // The second transfer goes to the peer that was not the target of the first.
         for turn in 0..2 {
-            sent.by_group.insert(GROUP, (Instant::now() - RELIEVE_INTERVAL, turn));
-            while sent.times(GROUP) == turn {
-                relieve(&node.engine, BTreeSet::new, &mut sent).await;
+            history.by_group.insert(GROUP, (Instant::now() - NON_SERVING_INTERVAL, turn));
+            while history.count(GROUP) == turn {
+                evict_non_serving(&node.engine, BTreeSet::new, &mut history).await;
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             let to = turn as u64 + 2;
             node.wait_sent(|e| e.to.id.0 == to && matches!(e.message, Message::TimeoutNow { .. }));
-            relieve(&node.engine, BTreeSet::new, &mut sent).await;
-            assert_eq!(sent.times(GROUP), turn + 1, "not again immediately");
+            evict_non_serving(&node.engine, BTreeSet::new, &mut history).await;
+            assert_eq!(history.count(GROUP), turn + 1, "not again immediately");
         }
         node.engine.stop();
     }
 
     #[test]
     fn a_leadership_that_comes_back_is_offered_less_and_less_often() {
-        let mut sent = SentOff::default();
+        let mut history = TransferHistory::default();
         let (now, second) = (Instant::now(), Duration::from_secs(1));
         let connected = now - 1_000 * second;
-        let mut after = |times: usize, seconds: u32| {
-            sent.by_group.insert(GROUP, (now - seconds * second, times));
-            sent.may_offer(GROUP, connected)
+        let mut after = |count: usize, seconds: u32| {
+            history.by_group.insert(GROUP, (now - seconds * second, count));
+            history.may_offer(GROUP, connected)
         };
         assert!(!after(1, 1) && after(1, 2));
         assert!(!after(3, 7) && after(3, 8));
         assert!(!after(100, 63) && after(100, 64));
         assert!(after(100, 1_001), "it has reconnected since");
-        assert_eq!(sent.times(GROUP), 0);
-        assert!(sent.may_offer(GROUP, connected));
+        assert_eq!(history.count(GROUP), 0);
+        assert!(history.may_offer(GROUP, connected));
     }
 
     #[test]
     fn a_leadership_that_has_just_come_is_kept_until_the_next_check() {
-        let mut held = Held::default();
-        assert!(!held.as_before(GROUP, Term(3)));
-        assert!(held.as_before(GROUP, Term(3)));
-        assert!(!held.as_before(GROUP, Term(5)), "it left and came back");
-        assert!(held.as_before(GROUP, Term(5)));
+        let mut held = ObservedTerms::default();
+        assert!(!held.is_unchanged(GROUP, Term(3)));
+        assert!(held.is_unchanged(GROUP, Term(3)));
+        assert!(!held.is_unchanged(GROUP, Term(5)), "it left and came back");
+        assert!(held.is_unchanged(GROUP, Term(5)));
     }
 }

@@ -31,10 +31,10 @@ mod seals;
 mod split_merge;
 mod throttle;
 
-pub use context::{META, Site};
-pub use grpc::ShapeService;
-pub use map_fetcher::{Fetcher, Sighting, check_fetched};
-pub use map_updater::Keeper;
-pub use peers::{Peers, peer_targets};
-pub use reconciler::Holdings;
-pub use throttle::{Load, Pace, Traffic, can_wait, is_ahead_of_log};
+pub use context::{ControllerContext, META};
+pub use grpc::ControllerService;
+pub use map_fetcher::{MapFetcher, MapSourceHint, check_fetched};
+pub use map_updater::MapUpdater;
+pub use peers::{ConnectedPeers, peer_targets};
+pub use reconciler::ReplicaReconciler;
+pub use throttle::{ClientLoad, CopyRateLimiter, LoadMonitor, is_ahead_of_log, may_throttle};

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Request;
 use tracing::warn;
 
-use crate::context::{CALL_TIMEOUT, Site};
+use crate::context::{ControllerContext, RPC_TIMEOUT};
 
 /// Interval of the questions while there is reason to think that the map is old.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,47 +28,47 @@ const ASK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The last node that called with a newer map. All that this node knows of may be gone by now.
 #[derive(Debug, Default)]
-pub struct Sighting(Mutex<Option<String>>);
+pub struct MapSourceHint(Mutex<Option<String>>);
 
-impl Sighting {
+impl MapSourceHint {
     /// Notes its peer address.
-    pub fn note(&self, address: &str) {
+    pub fn set(&self, address: &str) {
         *self.0.lock() = Some(address.to_owned());
     }
 }
 
 /// Fetches newer maps.
-pub struct Fetcher {
+pub struct MapFetcher {
     /// This node.
-    pub site: Arc<Site>,
+    pub ctx: Arc<ControllerContext>,
     /// Where one was seen.
-    pub sighting: Arc<Sighting>,
+    pub map_source: Arc<MapSourceHint>,
 }
 
-impl Fetcher {
+impl MapFetcher {
     /// Runs until the node ends.
     pub async fn run(self) {
-        let (site, cell) = (&self.site, &self.site.shared.map);
+        let (ctx, cell) = (&self.ctx, &self.ctx.shared.map);
         let (mut asked, mut heard, mut refused) = (Instant::now(), false, BTreeMap::new());
         loop {
-            let is_behind = tokio::select! {
-                () = site.is_behind.notified() => true,
+            let map_outdated = tokio::select! {
+                () = ctx.map_outdated.notified() => true,
                 () = cell.newer_one(), if !heard => { heard = true; false }
                 () = sleep(POLL_INTERVAL) => false,
             };
-            let peers = site.transport.peers();
-            if site.meta_leader().is_some() {
+            let peers = ctx.transport.peers();
+            if ctx.meta_leader().is_some() {
                 // A node that is not connected may have been recovered without this one.
                 if peers.iter().any(|peer| !peer.connected) && is_due(false, asked.elapsed()) {
-                    self.ask(&mut refused).await;
+                    self.fetch(&mut refused).await;
                     asked = Instant::now();
                 }
                 continue;
             }
             // One that no peer talks to may have been removed.
             let is_alone = peers.iter().all(|peer| !peer.connected);
-            if is_behind || is_due(heard || is_alone || cell.epoch() == 0, asked.elapsed()) {
-                self.ask(&mut refused).await;
+            if map_outdated || is_due(heard || is_alone || cell.epoch() == 0, asked.elapsed()) {
+                self.fetch(&mut refused).await;
                 (asked, heard) = (Instant::now(), false);
             }
         }
@@ -76,9 +76,9 @@ impl Fetcher {
 
     /// Asks until one has a newer map. While all voters of the meta group are connected, other
     /// connected nodes are left out. `refused` has why the last map of an address was rejected.
-    async fn ask(&self, refused: &mut BTreeMap<String, String>) {
-        let (shared, mut peers) = (&self.site.shared, self.site.transport.peers());
-        let mut others = BTreeSet::from_iter(self.sighting.0.lock().take());
+    async fn fetch(&self, refused: &mut BTreeMap<String, String>) {
+        let (shared, mut peers) = (&self.ctx.shared, self.ctx.transport.peers());
+        let mut others = BTreeSet::from_iter(self.map_source.0.lock().take());
         let map = shared.map.get();
         let voters = map.as_ref().map_or(&[][..], |map| &map.proto().meta_replicas);
         let votes = |peer: &PeerView| voters.iter().any(|voter| voter.node_id == peer.node.0);
@@ -90,12 +90,13 @@ impl Fetcher {
         } else {
             others.extend(shared.config.join.iter().map(ToString::to_string));
         }
-        let of_peers = peers.iter().map(|peer| self.of_peer(peer).left_future());
-        let of_others = others.iter().map(|address| self.of_address(address).right_future());
-        let mut answers: FuturesUnordered<_> =
-            of_peers.chain(of_others).map(|asked| timeout(CALL_TIMEOUT, asked)).collect();
-        while let Some(answer) = answers.next().await {
-            let Ok(Some((address, map))) = answer else { continue };
+        let of_peers = peers.iter().map(|peer| self.fetch_from_peer(peer).left_future());
+        let of_others =
+            others.iter().map(|address| self.fetch_from_address(address).right_future());
+        let mut responses: FuturesUnordered<_> =
+            of_peers.chain(of_others).map(|asked| timeout(RPC_TIMEOUT, asked)).collect();
+        while let Some(response) = responses.next().await {
+            let Ok(Some((address, map))) = response else { continue };
             let Err(why) = check_fetched(&map, &shared.cluster_id) else {
                 refused.remove(&address);
                 shared.map.offer(Map::new(map));
@@ -108,26 +109,26 @@ impl Fetcher {
         }
     }
 
-    async fn of_peer(&self, peer: &PeerView) -> Option<(String, ClusterMap)> {
+    async fn fetch_from_peer(&self, peer: &PeerView) -> Option<(String, ClusterMap)> {
         let (forward, known, none) =
-            (&self.site.shared.forward, self.site.shared.map.get(), ClusterMap::default());
+            (&self.ctx.shared.forward, self.ctx.shared.map.get(), ClusterMap::default());
         let known = known.as_ref().map_or(&none, |map| map.proto());
-        let mut question = Request::new(GetMapRequest {
+        let mut request = Request::new(GetMapRequest {
             newer_than: known.epoch,
             changes_known: CHANGES_KNOWN,
             ..GetMapRequest::default()
         });
-        forward.prove(peer.node, question.metadata_mut()).ok()?;
+        forward.prove(peer.node, request.metadata_mut()).ok()?;
         let channel = forward.channel(peer.node, Purpose::Calls, &peer.address).ok()?;
-        let answer = ClusterClient::new(channel).get_map(question).await.ok()?;
-        Some((peer.address.clone(), answer.into_inner().take_map(known)?))
+        let response = ClusterClient::new(channel).get_map(request).await.ok()?;
+        Some((peer.address.clone(), response.into_inner().take_map(known)?))
     }
 
-    async fn of_address(&self, address: &str) -> Option<(String, ClusterMap)> {
-        let map_newer_than = Some(self.site.shared.map.epoch());
-        let question = AskRequest { map_newer_than, ..self.site.question() };
-        let answer = quorate_transport::ask(address, question, &self.site.key).await.ok()?;
-        Some((address.to_owned(), answer.map?))
+    async fn fetch_from_address(&self, address: &str) -> Option<(String, ClusterMap)> {
+        let map_newer_than = Some(self.ctx.shared.map.epoch());
+        let request = AskRequest { map_newer_than, ..self.ctx.ask_request() };
+        let response = quorate_transport::ask(address, request, &self.ctx.key).await.ok()?;
+        Some((address.to_owned(), response.map?))
     }
 }
 

@@ -14,10 +14,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use prost::Message;
 use quorate_datadir::{
-    Dismissal, Formed, Identity, MAP_RECORD, as_announced, newer_than_known, superseded,
+    ClusterIdentity, Identity, MAP_RECORD, RemovalReason, local_map_node, superseded,
+    unsupported_version,
 };
 use quorate_placement::{Founding, first_map};
-use quorate_process::{Fatal, end_for_storage};
+use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::ids::Incarnation;
 use quorate_proto::v1::{ClusterMap, MapNode, Reason};
 use quorate_raft::NodeId;
@@ -29,10 +30,10 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use self::version::level_of_all;
+use self::version::min_feature_level;
 use crate::context::{META, propose};
-use crate::peers::{Peers, peer_targets};
-use crate::reconciler::Holdings;
+use crate::peers::{ConnectedPeers, peer_targets};
+use crate::reconciler::ReplicaReconciler;
 
 /// Interval of the keeper without a change that wakes it.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,19 +42,19 @@ const WORK_INTERVAL: Duration = Duration::from_millis(40);
 
 /// How long the first map waits for founders that have not announced their addresses; then it uses
 /// the addresses of `--initial-cluster`.
-const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(10);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The keeper, with everything that it reads and changes.
-pub struct Keeper {
+pub struct MapUpdater {
     /// The settings, the engine and the newest map.
     pub shared: Arc<Shared>,
     /// The identity of this node.
     pub identity: Arc<Identity>,
     /// The agreement of the founders.
-    pub formed: Formed,
+    pub formed: ClusterIdentity,
     /// The transport.
     pub transport: Transport,
     /// The connected peers.
-    pub peers: Arc<Peers>,
+    pub peers: Arc<ConnectedPeers>,
     /// The store of the map.
     pub records: Arc<NodeRecords>,
     /// Cancelled when the cluster has removed this node.
@@ -64,30 +65,31 @@ pub struct Keeper {
 
 /// Runs work that waits for the disk; `None` = the node is stopping. The work handles damage of a
 /// replica's tree itself, so an error concerns the whole node.
-async fn on_disk<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Option<T> {
-    Some(spawn_blocking(work).await.ok()?.unwrap_or_else(|error| end_for_storage(&error)))
+    Some(spawn_blocking(work).await.ok()?.unwrap_or_else(|error| exit_on_storage_error(&error)))
 }
 
-impl Keeper {
+impl MapUpdater {
     /// Runs until the node ends, or is removed.
-    pub async fn run(mut self, mut holdings: Holdings) -> Option<()> {
+    pub async fn run(mut self, mut reconciler: ReplicaReconciler) -> Option<()> {
         let mut map_changed = self.shared.map.watch();
         let mut peers_changed = self.peers.watch();
-        let (mut remembered, mut is_done) = (0, true);
+        let (mut stored_epoch, mut is_done) = (0, true);
         let started = Instant::now();
         loop {
             let newest = map_changed.borrow_and_update().clone();
             // An earlier map has the replicas of the directory that this one has replaced.
             if let Some(map) = newest.filter(|map| map.epoch() >= self.identity.joined_epoch()) {
-                if map.epoch() > remembered {
-                    self.follow(&map).await?;
-                    (remembered, is_done) = (map.epoch(), false);
+                if map.epoch() > stored_epoch {
+                    self.install(&map).await?;
+                    (stored_epoch, is_done) = (map.epoch(), false);
                 }
                 if !is_done {
-                    (is_done, holdings) =
-                        on_disk(move || Ok((holdings.follow(map.proto())?, holdings))).await?;
+                    (is_done, reconciler) =
+                        run_blocking(move || Ok((reconciler.reconcile(map.proto())?, reconciler)))
+                            .await?;
                 }
             }
             self.propose_changes(started).await;
@@ -100,24 +102,24 @@ impl Keeper {
     }
 
     /// Gives a new map to the transport and stores it; `None` = the node ends.
-    async fn follow(&mut self, map: &Map) -> Option<()> {
+    async fn install(&mut self, map: &Map) -> Option<()> {
         // A recovery writes its map into the survivors' directories. Any other directory would lose
         // all its replicas to that map, whether or not the map knows its node.
         let history = &map.proto().history;
         if self.history.get_or_insert_with(|| history.clone()) != history {
             superseded::mark(self.identity.dir().path()).end_process();
         }
-        if let Some(newer) = newer_than_known(map.proto()) {
+        if let Some(newer) = unsupported_version(map.proto()) {
             newer.end_process();
         }
         info!(epoch = map.epoch(), shards = map.shards().len(), "map: received a newer one");
         self.transport.set_map(map.epoch(), map.cluster_version());
         self.transport.set_peers(&peer_targets(map.proto()));
         let (bytes, records) = (map.proto().encode_to_vec(), self.records.clone());
-        on_disk(move || records.put(MAP_RECORD, &bytes)).await?;
-        match Dismissal::of(&self.identity, map.proto()) {
+        run_blocking(move || records.put(MAP_RECORD, &bytes)).await?;
+        match RemovalReason::of(&self.identity, map.proto()) {
             None => return Some(()),
-            Some(Dismissal::Removed(_)) => self.removed.cancel(),
+            Some(RemovalReason::Removed(_)) => self.removed.cancel(),
             Some(replaced) => Fatal::from(replaced).end_process(),
         }
         None
@@ -131,8 +133,8 @@ impl Keeper {
         }
         let old = self.shared.map.get();
         let next = match &old {
-            None => self.founding(started).as_ref().map(first_map),
-            Some(map) => self.with_news(map),
+            None => self.initial_layout(started).as_ref().map(first_map),
+            Some(map) => self.with_announcements(map),
         };
         let Some(next) = next else { return };
         // After any other failure the keeper checks the map again; because of the expected epoch,
@@ -145,13 +147,13 @@ impl Keeper {
     }
 
     /// The input of the first map, once every founder has announced its addresses.
-    fn founding(&self, started: Instant) -> Option<Founding> {
+    fn initial_layout(&self, started: Instant) -> Option<Founding> {
         let connected = self.peers.connected();
-        let patient = started.elapsed() < FOUNDERS_TIMEOUT;
+        let keep_waiting = started.elapsed() < ANNOUNCE_TIMEOUT;
         let mut nodes = Vec::new();
         for (&node, &incarnation) in &self.formed.members {
             nodes.push(if node == self.shared.config.node_id {
-                as_announced(&self.shared.config, &self.identity)
+                local_map_node(&self.shared.config, &self.identity)
             } else if let Some((hello, _)) = connected.get(&node) {
                 MapNode {
                     id: node.0,
@@ -161,7 +163,7 @@ impl Keeper {
                     incarnation: incarnation.to_bytes().to_vec().into(),
                     ..MapNode::default()
                 }
-            } else if patient {
+            } else if keep_waiting {
                 return None;
             } else {
                 let address = self.shared.config.initial_cluster.get(&node)?.to_string();
@@ -181,14 +183,15 @@ impl Keeper {
             shards: u64::from(self.formed.shards),
             replicas: self.formed.replicas,
             // A founder that is silent may have the first level.
-            cluster_version: level_of_all(&nodes, self.shared.config.node_id, &connected).max(1),
+            cluster_version: min_feature_level(&nodes, self.shared.config.node_id, &connected)
+                .max(1),
             nodes,
         })
     }
 
     /// The map with the addresses and labels that nodes of the right incarnation announce, and the
     /// cluster version that all nodes have; `None` = no change.
-    fn with_news(&self, map: &Map) -> Option<ClusterMap> {
+    fn with_announcements(&self, map: &Map) -> Option<ClusterMap> {
         let mut next = map.proto().clone();
         let connected = self.peers.connected();
         for node in next.nodes.iter_mut().filter(|node| !node.is_gone()) {
@@ -197,7 +200,7 @@ impl Keeper {
                 *node = MapNode {
                     state,
                     given_labels,
-                    ..as_announced(&self.shared.config, &self.identity)
+                    ..local_map_node(&self.shared.config, &self.identity)
                 };
             } else if let Some((hello, _)) = connected.get(&NodeId(node.id))
                 && Incarnation::from_bytes(&node.incarnation) == Some(hello.incarnation)
@@ -208,7 +211,7 @@ impl Keeper {
             }
             node.labels.extend(node.given_labels.clone());
         }
-        let level = level_of_all(&next.nodes, self.shared.config.node_id, &connected);
+        let level = min_feature_level(&next.nodes, self.shared.config.node_id, &connected);
         next.cluster_version = next.cluster_version.max(level);
         if next == *map.proto() {
             return None;

@@ -12,12 +12,12 @@ use tokio::sync::watch;
 
 /// The connected peers and what they announced in their handshakes.
 #[derive(Debug, Default)]
-pub struct Peers {
+pub struct ConnectedPeers {
     hellos: Mutex<BTreeMap<NodeId, (PeerHello, Instant)>>,
     changed: watch::Sender<()>,
 }
 
-impl Peers {
+impl ConnectedPeers {
     /// Records that `node` has connected.
     pub fn insert(&self, node: NodeId, hello: PeerHello) {
         self.hellos.lock().insert(node, (hello, Instant::now()));

@@ -15,26 +15,26 @@ use quorate_state_machine::voters_of;
 use quorate_storage::{Database, DiskLevel, HashRange, Remains, ShardInit, StorageError, Users};
 use tracing::{error, info};
 
-use crate::split_merge::Births;
+use crate::split_merge::ChildBuilder;
 
 /// How long rows are deleted before the map is looked at again: a tenth of the time, and half of
 /// it while the disk is short of room.
 const DELETE_SLICE: Duration = Duration::from_millis(4);
 
 /// The replicas of this node.
-pub struct Holdings {
+pub struct ReplicaReconciler {
     shared: Arc<Shared>,
     database: Database,
-    births: Births,
+    child_builder: ChildBuilder,
     /// The replicas of each shard in the first map, and the first replica id after those.
-    founding: (usize, u64),
+    initial: (usize, u64),
     /// Replicas that have ended, and whose state may still be read.
-    ending: BTreeMap<GroupId, Users>,
+    stopping: BTreeMap<GroupId, Users>,
     /// The tree that is being deleted, and the key that this has come to.
     deleting: Option<(Remains, Vec<u8>)>,
 }
 
-impl Holdings {
+impl ReplicaReconciler {
     /// Those of a cluster whose first map gave each shard `replicas` replicas, all with ids below
     /// `next_replica_id`.
     #[must_use]
@@ -44,13 +44,13 @@ impl Holdings {
         replicas: usize,
         next_replica_id: u64,
     ) -> Self {
-        let births = Births::new(shared.clone(), database.clone());
+        let child_builder = ChildBuilder::new(shared.clone(), database.clone());
         Self {
             shared,
             database,
-            births,
-            founding: (replicas, next_replica_id),
-            ending: BTreeMap::new(),
+            child_builder,
+            initial: (replicas, next_replica_id),
+            stopping: BTreeMap::new(),
             deleting: None,
         }
     }
@@ -60,22 +60,22 @@ impl Holdings {
     ///
     /// # Errors
     /// A failure of the storage.
-    pub fn follow(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
+    pub fn reconcile(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
         // The engine is about to stop.
         if self.shared.life.phase() == NodePhase::Draining {
             return Ok(true);
         }
         crash_point(Step::MapStored);
-        self.births.follow(map)?;
+        self.child_builder.advance(map)?;
         let Shared { budget, engine, node, .. } = &*self.shared;
         // Before the parents of a shard end: they show that it never was here.
         create_replicas(&self.database, budget, engine, *node, self.missing(map))?;
-        let has_ended = self.end_buried(map)?;
-        Ok(self.delete_remains(map)? && !has_ended && map.reshardings.is_empty())
+        let has_ended = self.gc_replicas(map)?;
+        Ok(self.delete_orphan_trees(map)? && !has_ended && map.reshardings.is_empty())
     }
 
     /// Returns whether there was any.
-    fn end_buried(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
+    fn gc_replicas(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
         let (engine, bugs) = (&self.shared.engine, self.shared.config.bugs);
         let mut here: Vec<_> = engine
             .shards()
@@ -98,12 +98,12 @@ impl Holdings {
             engine.remove(group, id);
             crash_point(Step::ReplicaEnded);
             self.shared.damaged.lock().remove(&group);
-            self.ending.insert(group, users);
+            self.stopping.insert(group, users);
             info!(shard = group.0, replica = id.0, "replica: ended");
         }
-        self.ending.keys().for_each(|group| engine.staged().discard(*group));
-        let has_ended = !self.ending.is_empty();
-        for (group, _) in self.ending.extract_if(.., |_, users| users.are_gone()) {
+        self.stopping.keys().for_each(|group| engine.staged().discard(*group));
+        let has_ended = !self.stopping.is_empty();
+        for (group, _) in self.stopping.extract_if(.., |_, users| users.are_gone()) {
             Remains::set_aside(&self.database, group)?;
         }
         Ok(has_ended)
@@ -112,7 +112,7 @@ impl Holdings {
     fn missing(&self, map: &ClusterMap) -> Vec<ShardInit> {
         // How the replicas of a shard in an unknown state begin is not known either.
         let shards =
-            map.shards.iter().filter(|shard| shard.is_settled() && !is_being_born(map, shard.id));
+            map.shards.iter().filter(|shard| shard.is_settled() && !is_initializing(map, shard.id));
         let shards = shards.map(|it| {
             (it.id, &it.replicas, HashRange { first: it.first, last: it.last }, it.epoch)
         });
@@ -120,15 +120,16 @@ impl Holdings {
         groups
             .filter_map(|(group, replicas, range, shard_epoch)| {
                 let (group, shared) = (GroupId(group), &self.shared);
-                let mine =
+                let local =
                     replicas.iter().find(|it| it.node_id == shared.node.0 && !it.is_lost())?;
                 let is_taken = shared.engine.shards().get(group).is_some()
-                    || self.ending.contains_key(&group)
+                    || self.stopping.contains_key(&group)
                     || shared.damaged.lock().contains_key(&group);
-                let membership = (!is_taken).then(|| self.first_members(map, group, mine))??;
+                let membership =
+                    (!is_taken).then(|| self.initial_membership(map, group, local))??;
                 Some(ShardInit {
                     group,
-                    replica: ReplicaId(mine.replica_id),
+                    replica: ReplicaId(local.replica_id),
                     membership,
                     range,
                     shard_epoch,
@@ -139,15 +140,15 @@ impl Holdings {
 
     /// The members with which a replica begins; `None` if it may not. Only those of the first map
     /// begin with any: all later members are in the log.
-    fn first_members(
+    fn initial_membership(
         &self,
         map: &ClusterMap,
         group: GroupId,
-        mine: &MapReplica,
+        local: &MapReplica,
     ) -> Option<Membership> {
-        let ((count, next_id), all) = (self.founding, map.replicas_of(group.0));
-        if !mine.is_voter() {
-            return (mine.role() == MapReplicaRole::Learner).then(Membership::default);
+        let ((count, next_id), all) = (self.initial, map.replicas_of(group.0));
+        if !local.is_voter() {
+            return (local.role() == MapReplicaRole::Learner).then(Membership::default);
         }
         let line = map.lineage.iter().find(|line| line.child == group.0);
         let is_here = |id| {
@@ -158,10 +159,10 @@ impl Holdings {
             // This node has missed the split or merge, and gets a snapshot.
             return Some(Membership::default());
         }
-        if group.0 == 0 || mine.replica_id >= next_id {
+        if group.0 == 0 || local.replica_id >= next_id {
             // It was here before it got its vote, and what it has promised is gone with it.
-            error!(shard = group.0, replica = mine.replica_id, "replica: missing, damaged");
-            self.shared.damaged.lock().insert(group, ReplicaId(mine.replica_id));
+            error!(shard = group.0, replica = local.replica_id, "replica: missing, damaged");
+            self.shared.damaged.lock().insert(group, ReplicaId(local.replica_id));
             return None;
         }
         let is_first =
@@ -171,7 +172,7 @@ impl Holdings {
 
     /// Deletes some rows of replicas that have ended; returns whether none is due. They are kept
     /// until their group is whole again, so a damaged copy outlasts its repair.
-    fn delete_remains(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
+    fn delete_orphan_trees(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
         let here = self.shared.engine.shards().all();
         let is_empty = |id| here.get(&GroupId(id)).is_some_and(|it| it.reader.applied().0 == 0);
         let is_due = |remains: &Remains| {
@@ -179,7 +180,7 @@ impl Holdings {
             let count = voters(replicas).count();
             match group {
                 0 => count % 2 == 1,
-                _ if is_being_born(map, group) => !self.births.fills(remains),
+                _ if is_initializing(map, group) => !self.child_builder.fills(remains),
                 _ if replicas.is_empty() => !map.children_of(group).into_iter().any(is_empty),
                 _ => count >= map.replicas_wanted as usize,
             }
@@ -198,6 +199,6 @@ impl Holdings {
 }
 
 /// Whether the replicas of a shard are still made of the rows of their parents.
-fn is_being_born(map: &ClusterMap, shard: u64) -> bool {
+fn is_initializing(map: &ClusterMap, shard: u64) -> bool {
     map.reshardings.iter().any(|one| one.children.contains(&shard))
 }

@@ -12,21 +12,21 @@ use quorate_proto::version::feature_level;
 use quorate_raft::NodeId;
 use tokio::time::timeout;
 
-use crate::context::{CALL_TIMEOUT, Site};
+use crate::context::{ControllerContext, RPC_TIMEOUT};
 
 /// The time over which the load of a shard is taken: a burst moves nothing.
-const LOAD_SPAN: Duration = Duration::from_secs(60);
+const LOAD_WINDOW: Duration = Duration::from_secs(60);
 
 /// Earlier digests that a replica reports: those that apply at full speed share one of them.
-const MARKS: usize = 3;
+const RECENT_DIGESTS: usize = 3;
 
 /// What this node holds.
-pub(crate) fn here(site: &Site) -> SurveyResponse {
-    let shared = &site.shared;
+pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
+    let shared = &ctx.shared;
     let shards = shared.engine.shards().all();
     let open = shards.values().map(|shard| {
         let (now, state) = (shard.leadership(), shard.reader.status());
-        let marks = shard.reader.marks().into_iter().rev().take(MARKS);
+        let marks = shard.reader.marks().into_iter().rev().take(RECENT_DIGESTS);
         let marks = [(state.applied.index, state.digest)].into_iter().chain(marks);
         let digests = marks.map(|(index, digest)| DigestMark {
             applied: index.0,
@@ -57,7 +57,7 @@ pub(crate) fn here(site: &Site) -> SurveyResponse {
     replicas.sort_by_key(|replica| replica.shard);
     let (space, room) = (shared.disk.space(), shared.disk.room());
     SurveyResponse {
-        incarnation: site.incarnation.to_bytes().to_vec().into(),
+        incarnation: ctx.incarnation.to_bytes().to_vec().into(),
         feature_level: feature_level(),
         free_bytes: space.map_or(0, |space| (space.free + room).saturating_sub(space.reserve())),
         replicas,
@@ -66,33 +66,35 @@ pub(crate) fn here(site: &Site) -> SurveyResponse {
 
 /// Notes which nodes are not connected. Every node does, so that a new leader need not wait anew.
 /// Returns whether one is back whose replicas may have been rebuilt elsewhere.
-pub(crate) fn note_silence(site: &Site, map: &ClusterMap) -> bool {
-    let (silent, after) = (&mut site.notes.lock().silent, site.shared.config.repair_after);
+pub(crate) fn track_disconnects(ctx: &ControllerContext, map: &ClusterMap) -> bool {
+    let (disconnected_since, after) =
+        (&mut ctx.observed.lock().disconnected_since, ctx.shared.config.repair_after);
     let mut is_back = false;
     for MapNode { id, .. } in &map.nodes {
-        if *id == site.me() || site.transport.peer(NodeId(*id)).is_some_and(|it| it.connected) {
-            is_back |= silent.remove(id).is_some_and(|since| since.elapsed() >= after);
+        if *id == ctx.node_id() || ctx.transport.peer(NodeId(*id)).is_some_and(|it| it.connected) {
+            is_back |= disconnected_since.remove(id).is_some_and(|since| since.elapsed() >= after);
         } else {
-            silent.entry(*id).or_insert_with(Instant::now);
+            disconnected_since.entry(*id).or_insert_with(Instant::now);
         }
     }
     is_back && !after.is_zero()
 }
 
 /// Asks all nodes at once.
-pub(crate) async fn take(site: &Site, map: &ClusterMap) -> Survey {
-    let asked = map.nodes.iter().map(|node| ask(site, node, map.epoch));
+pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> Survey {
+    let asked = map.nodes.iter().map(|node| fetch(ctx, node, map.epoch));
     let answers: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
-    let (after, mut notes) = (site.shared.config.repair_after, site.notes.lock());
+    let (after, mut observed) = (ctx.shared.config.repair_after, ctx.observed.lock());
     let repairs = !after.is_zero();
-    let lost = notes.silent.iter().filter(|(_, since)| repairs && since.elapsed() >= after);
+    let lost =
+        observed.disconnected_since.iter().filter(|(_, since)| repairs && since.elapsed() >= after);
     let lost = lost.map(|(id, _)| *id).collect();
-    let config = &site.shared.config;
+    let config = &ctx.shared.config;
     let (split_bytes, split_load) =
         (config.shard_split_bytes.0 as u64, config.shard_split_load.into());
     let mut survey =
         Survey { answers, lost, repairs, split_bytes, split_load, ..Survey::default() };
-    let before = std::mem::take(&mut notes.load);
+    let before = std::mem::take(&mut observed.load);
     for (shard, replicas) in map.groups() {
         // With one missing, its reads would seem to be made when it is back.
         let held = replicas.iter().map(|replica| survey.held(shard, replica));
@@ -100,23 +102,27 @@ pub(crate) async fn take(site: &Site, map: &ClusterMap) -> Survey {
         let reads: u64 = held.iter().map(|it| it.reads).sum();
         let done = reads + held.iter().map(|it| it.applied).max().unwrap_or(0);
         let mut known = before.get(&shard).copied().unwrap_or((Instant::now(), done, 0));
-        if known.0.elapsed() >= LOAD_SPAN {
+        if known.0.elapsed() >= LOAD_WINDOW {
             known =
                 (Instant::now(), done, done.saturating_sub(known.1) / known.0.elapsed().as_secs());
         }
-        notes.load.insert(shard, known);
+        observed.load.insert(shard, known);
         survey.load.insert(shard, known.2);
     }
     survey
 }
 
-async fn ask(site: &Site, node: &MapNode, map_epoch: u64) -> Option<(u64, SurveyResponse)> {
-    if node.id == site.me() {
-        return Some((node.id, here(site)));
+async fn fetch(
+    ctx: &ControllerContext,
+    node: &MapNode,
+    map_epoch: u64,
+) -> Option<(u64, SurveyResponse)> {
+    if node.id == ctx.node_id() {
+        return Some((node.id, local(ctx)));
     }
-    let (mut client, request) = site.call(node.id, SurveyRequest { map_epoch })?;
-    let answer = timeout(CALL_TIMEOUT, client.survey(request)).await.ok()?.ok()?.into_inner();
-    (answer.incarnation == node.incarnation).then_some((node.id, answer))
+    let (mut client, request) = ctx.peer_request(node.id, SurveyRequest { map_epoch })?;
+    let response = timeout(RPC_TIMEOUT, client.survey(request)).await.ok()?.ok()?.into_inner();
+    (response.incarnation == node.incarnation).then_some((node.id, response))
 }
 
 /// The bytes that the learner of a move has.

@@ -20,7 +20,7 @@ use quorate_raft::{GroupId, NodeId, Replica, ReplicaId, Term};
 use tokio::time::timeout;
 use tracing::warn;
 
-use crate::context::{CALL_TIMEOUT, PATIENCE, Progress, Site};
+use crate::context::{ControllerContext, MoveProgress, RPC_TIMEOUT, STALL_TIMEOUT};
 use crate::{consistency_checker, reports, seals};
 
 /// Interval of the rounds while nothing moves.
@@ -36,16 +36,16 @@ const MOVE_INTERVAL: Duration = Duration::from_millis(50);
 const BALANCE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Runs until the node ends.
-pub async fn run(site: Arc<Site>) {
-    let mut maps = site.shared.map.watch();
+pub async fn run(ctx: Arc<ControllerContext>) {
+    let mut maps = ctx.shared.map.watch();
     let mut balanced = Instant::now();
     let mut known_zones = Vec::new();
     loop {
         let (map, mut pause) = (maps.borrow_and_update().clone(), POLL_INTERVAL);
         if let Some(map) = map.as_ref().map(|map| map.proto()) {
-            let is_back = reports::note_silence(&site, map);
+            let is_back = reports::track_disconnects(&ctx, map);
             let begun = Instant::now();
-            if site.leads() && map.cluster_version >= SHAPE_LEVEL {
+            if ctx.is_meta_leader() && map.cluster_version >= SHAPE_LEVEL {
                 // Neither the first map nor a new `--locality` comes with a request to balance.
                 let zones: Vec<_> =
                     map.nodes.iter().map(|it| it.labels.get("zone").cloned()).collect();
@@ -54,7 +54,7 @@ pub async fn run(site: Arc<Site>) {
                 if balances {
                     balanced = begun;
                 }
-                match round(&site, map, balances).await {
+                match round(&ctx, map, balances).await {
                     Ok(()) => known_zones = zones,
                     Err(failure) if failure.reason() == Reason::ChangeRefused => {
                         warn!(why = failure.message, "map: change not proposed");
@@ -63,9 +63,9 @@ pub async fn run(site: Arc<Site>) {
                     Err(_) => {}
                 }
             } else {
-                let mut notes = site.notes.lock();
-                notes.moves.clear();
-                notes.stalled.clear();
+                let mut observed = ctx.observed.lock();
+                observed.moves.clear();
+                observed.stalled.clear();
             }
             if is_changing(map) {
                 // With many shards, rounds must not take a whole processor.
@@ -87,26 +87,26 @@ fn waits(map: &ClusterMap) -> bool {
         || map.nodes.iter().any(|node| node.state() == MapNodeState::Leaving)
 }
 
-async fn round(site: &Site, known: &ClusterMap, balances: bool) -> Result<(), Failure> {
-    let survey = reports::take(site, known).await;
+async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> Result<(), Failure> {
+    let survey = reports::collect(ctx, known).await;
     if survey.repairs {
-        consistency_checker::stop_outvoted(site, known, &survey).await;
+        consistency_checker::stop_diverged(ctx, known, &survey).await;
     }
-    let (mut stages, mut hopeless) = (Vec::new(), Vec::new());
+    let (mut stages, mut stalled) = (Vec::new(), Vec::new());
     if is_changing(known) {
-        let map = site.confirmed_map().await?;
+        let map = ctx.confirmed_map().await?;
         let map = map.proto();
-        seals::drive(site, &survey, map).await;
-        seals::note_copies(site, &survey, map);
-        let driven = join_all(map.moves.iter().map(|one| drive(site, &survey, map, one))).await;
+        seals::drive(ctx, &survey, map).await;
+        seals::track_copies(ctx, &survey, map);
+        let driven = join_all(map.moves.iter().map(|one| drive(ctx, &survey, map, one))).await;
         stages.extend(
             map.moves.iter().cloned().zip(driven.into_iter().map(Option::unwrap_or_default)),
         );
-        hopeless = note_progress(site, &survey, map, &stages);
+        stalled = track_progress(ctx, &survey, map, &stages);
     }
-    let overdue = seals::overdue(site, &survey, known);
-    site.change(|map| {
-        moves::cancel(map, |one, _| hopeless.contains(&(one.shard, one.map_epoch)));
+    let overdue = seals::overdue(ctx, &survey, known);
+    ctx.update_map(|map| {
+        moves::cancel(map, |one, _| stalled.contains(&(one.shard, one.map_epoch)));
         for (one, stage) in &stages {
             if matches!(stage, ReshapeStage::Done | ReshapeStage::Undone) {
                 moves::end(map, one, *stage == ReshapeStage::Done);
@@ -125,7 +125,7 @@ async fn round(site: &Site, known: &ClusterMap, balances: bool) -> Result<(), Fa
 
 /// Has the leader of a group take the next step of its move.
 async fn drive(
-    site: &Site,
+    ctx: &ControllerContext,
     survey: &Survey,
     map: &ClusterMap,
     one: &MapMove,
@@ -143,15 +143,15 @@ async fn drive(
         remove: one.remove_replica_id,
         cancelled: one.cancelled,
     };
-    if leader == site.me() {
-        return Some(reshape(site, request).await);
+    if leader == ctx.node_id() {
+        return Some(reshape(ctx, request).await);
     }
-    let (mut client, request) = site.call(leader, request)?;
-    Some(timeout(CALL_TIMEOUT, client.reshape(request)).await.ok()?.ok()?.get_ref().stage())
+    let (mut client, request) = ctx.peer_request(leader, request)?;
+    Some(timeout(RPC_TIMEOUT, client.reshape(request)).await.ok()?.ok()?.get_ref().stage())
 }
 
 /// Takes the next step of a move in a group that is led here.
-pub(crate) async fn reshape(site: &Site, request: ReshapeRequest) -> ReshapeStage {
+pub(crate) async fn reshape(ctx: &ControllerContext, request: ReshapeRequest) -> ReshapeStage {
     let order = Reshape {
         term: Term(request.term),
         map_epoch: request.map_epoch,
@@ -159,7 +159,7 @@ pub(crate) async fn reshape(site: &Site, request: ReshapeRequest) -> ReshapeStag
         remove: (request.remove != 0).then_some(ReplicaId(request.remove)),
         cancelled: request.cancelled,
     };
-    match timeout(CALL_TIMEOUT, site.shared.engine.reshape(GroupId(request.group), order)).await {
+    match timeout(RPC_TIMEOUT, ctx.shared.engine.reshape(GroupId(request.group), order)).await {
         Ok(Reshaped::Late) | Err(_) => ReshapeStage::Unspecified,
         Ok(Reshaped::Copying) => ReshapeStage::Copying,
         Ok(Reshaped::Switching) => ReshapeStage::Switching,
@@ -170,24 +170,29 @@ pub(crate) async fn reshape(site: &Site, request: ReshapeRequest) -> ReshapeStag
 }
 
 /// Notes how the moves go. Returns the shards and epochs of those to cancel.
-fn note_progress(
-    site: &Site,
+fn track_progress(
+    ctx: &ControllerContext,
     survey: &Survey,
     map: &ClusterMap,
     stages: &[(MapMove, ReshapeStage)],
 ) -> Vec<(u64, u64)> {
-    let (now, notes) = (Instant::now(), &mut site.notes.lock().moves);
-    let before = std::mem::take(notes);
+    let (now, observed) = (Instant::now(), &mut ctx.observed.lock().moves);
+    let before = std::mem::take(observed);
     for (one, stage) in stages {
         let (id, stage) = ((one.shard, one.map_epoch), *stage);
         let first = (now, reports::copied(survey, map, one));
-        let known = before.get(&id).copied().unwrap_or(Progress { stage, first, hopeful: now });
+        let known =
+            before.get(&id).copied().unwrap_or(MoveProgress { stage, first, last_unblocked: now });
         let has_room = |node| survey.answers.get(&node).is_some_and(|it| it.free_bytes > 0);
         let new = map.replica(one.shard, one.add_replica_id);
-        let goes_on = stage != ReshapeStage::Blocked
+        let can_progress = stage != ReshapeStage::Blocked
             && new.is_none_or(|new| survey.is_sound(one.shard, new) && has_room(new.node_id));
-        let hopeful = if goes_on { now } else { known.hopeful };
-        notes.insert(id, Progress { stage, hopeful, ..known });
+        let last_unblocked = if can_progress { now } else { known.last_unblocked };
+        observed.insert(id, MoveProgress { stage, last_unblocked, ..known });
     }
-    notes.iter().filter(|(_, it)| now - it.hopeful >= PATIENCE).map(|(id, _)| *id).collect()
+    observed
+        .iter()
+        .filter(|(_, it)| now - it.last_unblocked >= STALL_TIMEOUT)
+        .map(|(id, _)| *id)
+        .collect()
 }

@@ -13,18 +13,18 @@ use quorate_state_machine::command::encode_seal;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::context::{CALL_TIMEOUT, PATIENCE, Site};
+use crate::context::{ControllerContext, RPC_TIMEOUT, STALL_TIMEOUT};
 
 /// Asks for the seals that are due. The next survey shows which were made.
-pub(crate) async fn drive(site: &Site, survey: &Survey, map: &ClusterMap) {
+pub(crate) async fn drive(ctx: &ControllerContext, survey: &Survey, map: &ClusterMap) {
     let asked = resharding::to_seal(map, survey).into_iter().map(|shard| async move {
         crash_point(Step::SealDue);
         let (_, leader) = survey.leader(map, shard)?;
-        if leader == site.me() {
-            seal(site, shard).await;
+        if leader == ctx.node_id() {
+            seal(ctx, shard).await;
         } else {
-            let (mut client, request) = site.call(leader, SealRequest { shard })?;
-            timeout(CALL_TIMEOUT, client.seal(request)).await.ok()?.ok()?;
+            let (mut client, request) = ctx.peer_request(leader, SealRequest { shard })?;
+            timeout(RPC_TIMEOUT, client.seal(request)).await.ok()?.ok()?;
         }
         Some(())
     });
@@ -32,28 +32,32 @@ pub(crate) async fn drive(site: &Site, survey: &Survey, map: &ClusterMap) {
 }
 
 /// Proposes the seal of a shard that is led here, unless the request is known to be late.
-pub(crate) async fn seal(site: &Site, shard: u64) {
+pub(crate) async fn seal(ctx: &ControllerContext, shard: u64) {
     let is_parent =
         |map: &ClusterMap| map.reshardings.iter().any(|one| one.parents.contains(&shard));
-    let (answer, answered) = oneshot::channel();
+    let (answer, response) = oneshot::channel();
     let (group, payload) = (GroupId(shard), encode_seal(shard));
     let proposal = Proposal { group, payload, write: None, answer, claim: Claim::default() };
-    if site.shared.map.get().is_some_and(|map| is_parent(map.proto()))
-        && site.shared.engine.propose(proposal).is_ok()
+    if ctx.shared.map.get().is_some_and(|map| is_parent(map.proto()))
+        && ctx.shared.engine.propose(proposal).is_ok()
     {
-        let _ = timeout(CALL_TIMEOUT, answered).await;
+        let _ = timeout(RPC_TIMEOUT, response).await;
     }
 }
 
 /// The splits and merges that have stood still for too long, each with the reason.
-pub(crate) fn overdue(site: &Site, survey: &Survey, map: &ClusterMap) -> Vec<(u64, String)> {
-    let stalled = &mut site.notes.lock().stalled;
+pub(crate) fn overdue(
+    ctx: &ControllerContext,
+    survey: &Survey,
+    map: &ClusterMap,
+) -> Vec<(u64, String)> {
+    let stalled = &mut ctx.observed.lock().stalled;
     let (before, mut overdue) = (std::mem::take(stalled), Vec::new());
     for one in &map.reshardings {
         let Some(why) = resharding::obstacle(map, survey, one) else { continue };
         let since = before.get(&one.id()).copied().unwrap_or_else(Instant::now);
         stalled.insert(one.id(), since);
-        overdue.extend((since.elapsed() >= PATIENCE).then(|| (one.id(), why)));
+        overdue.extend((since.elapsed() >= STALL_TIMEOUT).then(|| (one.id(), why)));
     }
     overdue
 }
@@ -66,8 +70,8 @@ pub(crate) fn copied(survey: &Survey, map: &ClusterMap, one: &MapResharding) -> 
 }
 
 /// Notes the copies that have begun, for their rates.
-pub(crate) fn note_copies(site: &Site, survey: &Survey, map: &ClusterMap) {
-    let copies = &mut site.notes.lock().copies;
+pub(crate) fn track_copies(ctx: &ControllerContext, survey: &Survey, map: &ClusterMap) {
+    let copies = &mut ctx.observed.lock().copies;
     copies.retain(|id, _| map.resharding_of(*id).is_some());
     for one in map.reshardings.iter().filter(|one| one.has_begun()) {
         copies.entry(one.id()).or_insert_with(|| (Instant::now(), copied(survey, map, one)));

@@ -20,8 +20,8 @@ use quorate_storage::{
 };
 use tracing::{info, warn};
 
-use crate::consistency_checker::read_rows;
-use crate::throttle::{Load, Traffic};
+use crate::consistency_checker::verify_rows;
+use crate::throttle::{ClientLoad, LoadMonitor};
 
 /// How long rows are copied before the map is looked at again; ten times that while calls wait.
 const SLICE: Duration = Duration::from_millis(40);
@@ -30,39 +30,43 @@ const SLICE: Duration = Duration::from_millis(40);
 const OUTDATED_MAX: usize = 50_000;
 
 /// The copies under way.
-pub(crate) struct Births {
+pub(crate) struct ChildBuilder {
     shared: Arc<Shared>,
     database: Database,
-    traffic: Traffic,
+    load_monitor: LoadMonitor,
     /// By their first children.
-    copies: BTreeMap<u64, Birth>,
+    copies: BTreeMap<u64, ChildCopy>,
 }
 
-struct Birth {
+struct ChildCopy {
     copy: Offspring,
     /// The bytes of its parents at its beginning.
-    first_size: u64,
+    initial_size: u64,
     /// The bytes that its rate has allowed so far, and until when.
     allowed: (f64, Instant),
 }
 
-impl Births {
+impl ChildBuilder {
     pub(crate) fn new(shared: Arc<Shared>, database: Database) -> Self {
-        Self { shared, database, traffic: Traffic::default(), copies: BTreeMap::new() }
+        Self { shared, database, load_monitor: LoadMonitor::default(), copies: BTreeMap::new() }
     }
 
     /// Takes a step for each split and merge of a map that is durable here.
-    pub(crate) fn follow(&mut self, map: &ClusterMap) -> Result<(), StorageError> {
+    pub(crate) fn advance(&mut self, map: &ClusterMap) -> Result<(), StorageError> {
         self.copies.retain(|id, _| map.resharding_of(*id).is_some());
-        for one in map.reshardings.iter().filter(|one| one.has_begun()) {
+        for resharding in map.reshardings.iter().filter(|resharding| resharding.has_begun()) {
             let here = |id: &u64| self.shared.engine.shards().get(GroupId(*id));
-            let parents: Vec<Arc<Shard>> = one.parents.iter().filter_map(here).collect();
-            let children = || one.children.iter().filter_map(|id| map.shard(*id));
+            let parents: Vec<Arc<Shard>> = resharding.parents.iter().filter_map(here).collect();
+            let children = || resharding.children.iter().filter_map(|id| map.shard(*id));
             let missing: Vec<_> = children().filter_map(|child| self.missing(child)).collect();
-            let is_able = parents.iter().filter(|it| it.serves()).count() == one.parents.len();
-            if missing.is_empty() || !is_able || !self.try_step(one, &parents, missing)? {
-                self.copies.remove(&one.id());
-                note(&parents, 0, 0);
+            let parents_ready =
+                parents.iter().filter(|it| it.serves()).count() == resharding.parents.len();
+            if missing.is_empty()
+                || !parents_ready
+                || !self.try_step(resharding, &parents, missing)?
+            {
+                self.copies.remove(&resharding.id());
+                publish_progress(&parents, 0, 0);
             }
             children().for_each(|child| self.campaign(child));
         }
@@ -102,16 +106,16 @@ impl Births {
     /// Returns whether the copy is still of use.
     fn try_step(
         &mut self,
-        one: &MapResharding,
+        resharding: &MapResharding,
         parents: &[Arc<Shard>],
         missing: Vec<ShardInit>,
     ) -> Result<bool, StorageError> {
         // The last rows of a copy fit into the reserve, and their parents then make room.
-        let is_near = parents[0].stats.copied_for.load(Ordering::Relaxed) == one.id();
-        if self.shared.disk.level() == DiskLevel::Critical && !is_near {
+        let is_caught_up = parents[0].stats.copied_for.load(Ordering::Relaxed) == resharding.id();
+        if self.shared.disk.level() == DiskLevel::Critical && !is_caught_up {
             return Ok(true);
         }
-        let why = match guarded(|| self.step(one.id(), parents, missing)) {
+        let why = match guarded(|| self.step(resharding.id(), parents, missing)) {
             Ok(Ok(()) | Err(ApplyError::Storage(StorageError::TooManyPins { .. }))) => {
                 return Ok(true);
             }
@@ -119,10 +123,10 @@ impl Births {
             Ok(Err(error)) => error.to_string(),
             Err(panicked) => panicked.to_string(),
         };
-        warn!(shard = one.id(), why, "copy: failed");
+        warn!(shard = resharding.id(), why, "copy: failed");
         // It begins again unless this finds the fault in a parent.
         for parent in parents {
-            read_rows(&self.shared.engine, parent);
+            verify_rows(&self.shared.engine, parent);
         }
         Ok(false)
     }
@@ -140,29 +144,33 @@ impl Births {
                 info!(shard = id, "copy: started");
                 let readers = parents.iter().map(|parent| parent.reader.clone()).collect();
                 let copy = Offspring::begin(&self.database, readers, missing, key_hash)?;
-                entry.insert_entry(Birth { copy, first_size: size, allowed: (0.0, Instant::now()) })
+                entry.insert_entry(ChildCopy {
+                    copy,
+                    initial_size: size,
+                    allowed: (0.0, Instant::now()),
+                })
             }
         };
         let applied = |it: &Arc<Shard>| it.seal().filter(|seal| it.gate.applied() >= seal.at.index);
         let seals: Vec<Seal> = parents.iter().filter_map(applied).collect();
-        let (Birth { copy, first_size, allowed: (allowed, until) }, now) =
+        let (ChildCopy { copy, initial_size, allowed: (allowed, until) }, now) =
             (entry.get_mut(), Instant::now());
         // What was written meanwhile is copied at the full rate, or it might never be caught up.
-        let gives_way = copy.bytes() < *first_size
+        let is_throttled = copy.bytes() < *initial_size
             && copy.outdated() < OUTDATED_MAX
-            && self.traffic.load(self.shared.engine.shards()) >= Load::Busy;
+            && self.load_monitor.load(self.shared.engine.shards()) >= ClientLoad::Busy;
         let (rate, busy_rate) =
             (self.shared.config.move_rate.0, self.shared.config.move_rate_busy.0);
-        let rate = if gives_way { busy_rate.min(rate) } else { rate };
+        let rate = if is_throttled { busy_rate.min(rate) } else { rate };
         *allowed += (now + SLICE - *until).as_secs_f64() * rate as f64;
         *until = now + SLICE;
         // Or a shard that grows faster than that would never be split.
-        let allowed = *allowed as u64 + size.saturating_sub(*first_size);
+        let allowed = *allowed as u64 + size.saturating_sub(*initial_size);
         let mut bytes = copy.bytes();
         if bytes >= allowed && seals.is_empty() {
             return Ok(());
         }
-        let is_near = copy.copy(|row| {
+        let is_caught_up = copy.copy(|row| {
             bytes += row as u64;
             match seals[..] {
                 [] => now.elapsed() < SLICE && bytes < allowed,
@@ -170,16 +178,16 @@ impl Births {
             }
         })?;
         crash_point(if seals.is_empty() { Step::RowsCopied } else { Step::SealApplied });
-        note(parents, copy.bytes(), if is_near { id } else { 0 });
-        if is_near && seals.len() == parents.len() {
+        publish_progress(parents, copy.bytes(), if is_caught_up { id } else { 0 });
+        if is_caught_up && seals.len() == parents.len() {
             let copy = entry.remove().copy;
-            self.deliver(copy, &seals)?;
+            self.create_children(copy, &seals)?;
         }
         Ok(())
     }
 
     /// Makes the children durable, and starts them.
-    fn deliver(&self, copy: Offspring, seals: &[Seal]) -> Result<(), ApplyError> {
+    fn create_children(&self, copy: Offspring, seals: &[Seal]) -> Result<(), ApplyError> {
         let Shared { budget, config, damaged, engine, .. } = &*self.shared;
         let Seal { mut at, log_time } = seals.iter().copied().fold(seals[0], Seal::join);
         if config.bugs.is(Bug::ChildIndexRestarts) {
@@ -205,7 +213,7 @@ impl Births {
 }
 
 /// Publishes how far a copy is, for the next survey.
-fn note(parents: &[Arc<Shard>], bytes: u64, ready_for: u64) {
+fn publish_progress(parents: &[Arc<Shard>], bytes: u64, ready_for: u64) {
     for parent in parents {
         parent.stats.copied_bytes.store(bytes, Ordering::Relaxed);
         parent.stats.copied_for.store(ready_for, Ordering::Relaxed);

@@ -22,18 +22,18 @@ const BURST: Duration = Duration::from_millis(100);
 const BUSY_PER_SECOND: f64 = 20.0;
 
 /// The least time over which they are counted.
-const TRAFFIC_SPAN: Duration = Duration::from_millis(500);
+const SAMPLE_WINDOW: Duration = Duration::from_millis(500);
 
 /// Reads and applied entries per second from which clients may be why processors are used up.
 const HEAVY_PER_SECOND: f64 = 1_000.0;
 
 /// The part of their time from which processors are used up. Clients that wait for each answer use
 /// more, and a copy at the full rate uses less of two of them.
-const USED_UP: f64 = 0.7;
+const CPU_SATURATED: f64 = 0.7;
 
 /// A bound of bytes per second, for all that share it.
 #[derive(Debug)]
-pub struct Pace {
+pub struct CopyRateLimiter {
     rate: usize,
     busy_rate: usize,
     /// When all that has passed so far is paid for, and when what gave way is: that must not
@@ -41,7 +41,7 @@ pub struct Pace {
     paid: Mutex<(Instant, Instant)>,
 }
 
-impl Pace {
+impl CopyRateLimiter {
     /// With these bytes per second, which are not 0: of all, and of those that give way.
     #[must_use]
     pub fn new(rate: usize, busy_rate: usize) -> Self {
@@ -49,30 +49,30 @@ impl Pace {
     }
 
     /// How long to wait after these bytes.
-    pub fn after(&self, bytes: usize, gives_way: bool, now: Instant) -> Duration {
+    pub fn delay_after(&self, bytes: usize, is_throttled: bool, now: Instant) -> Duration {
         let pay = |paid: &mut Instant, rate: usize| {
             *paid = now.max(*paid) + Duration::from_secs_f64(bytes as f64 / rate as f64);
             paid.saturating_duration_since(now + BURST)
         };
         let (all, slow) = &mut *self.paid.lock();
         let wait = pay(all, self.rate);
-        if gives_way { wait.max(pay(slow, self.busy_rate)) } else { wait }
+        if is_throttled { wait.max(pay(slow, self.busy_rate)) } else { wait }
     }
 }
 
 /// A count that only grows, and how fast it did between the last two looks.
 #[derive(Debug)]
-struct Meter {
+struct RateMeter {
     at: Instant,
     count: Option<f64>,
     per_second: Option<f64>,
 }
 
-impl Meter {
+impl RateMeter {
     /// `None` until there were two looks with a count, of which this may be one.
-    fn look(&mut self, now: Instant, count: impl FnOnce() -> Option<f64>) -> Option<f64> {
+    fn sample(&mut self, now: Instant, count: impl FnOnce() -> Option<f64>) -> Option<f64> {
         let span = now.saturating_duration_since(self.at);
-        if span >= TRAFFIC_SPAN {
+        if span >= SAMPLE_WINDOW {
             let count = count();
             let grown = count.zip(self.count).map(|(count, before)| count - before);
             *self = Self { at: now, count, per_second: grown.map(|by| by / span.as_secs_f64()) };
@@ -83,21 +83,21 @@ impl Meter {
 
 /// What clients ask of this node.
 #[derive(Debug)]
-pub struct Traffic {
-    operations: Mutex<Meter>,
-    used_seconds: Mutex<Meter>,
+pub struct LoadMonitor {
+    operations: Mutex<RateMeter>,
+    used_seconds: Mutex<RateMeter>,
 }
 
-impl Default for Traffic {
+impl Default for LoadMonitor {
     fn default() -> Self {
-        let meter = |count| Mutex::new(Meter { at: Instant::now(), count, per_second: None });
+        let meter = |count| Mutex::new(RateMeter { at: Instant::now(), count, per_second: None });
         Self { operations: meter(Some(0.0)), used_seconds: meter(machine_cpu_seconds()) }
     }
 }
 
 /// How much that was of late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Load {
+pub enum ClientLoad {
     /// Next to nothing.
     Idle,
     /// Enough for them to feel a copy.
@@ -106,9 +106,9 @@ pub enum Load {
     Saturated,
 }
 
-impl Traffic {
+impl LoadMonitor {
     /// The load between the last two looks, of which this may be one.
-    pub fn load(&self, shards: &Shards) -> Load {
+    pub fn load(&self, shards: &Shards) -> ClientLoad {
         let operations = || {
             let shards = shards.all();
             let of_users = shards.values().filter(|shard| shard.group != META);
@@ -122,15 +122,15 @@ impl Traffic {
         now: Instant,
         operations: impl FnOnce() -> u64,
         used_seconds: impl FnOnce() -> Option<f64>,
-    ) -> Load {
-        let rate = self.operations.lock().look(now, || Some(operations() as f64)).unwrap_or(0.0);
-        let used = self.used_seconds.lock().look(now, used_seconds).unwrap_or(0.0);
-        if rate >= HEAVY_PER_SECOND && used >= USED_UP {
-            Load::Saturated
+    ) -> ClientLoad {
+        let rate = self.operations.lock().sample(now, || Some(operations() as f64)).unwrap_or(0.0);
+        let used = self.used_seconds.lock().sample(now, used_seconds).unwrap_or(0.0);
+        if rate >= HEAVY_PER_SECOND && used >= CPU_SATURATED {
+            ClientLoad::Saturated
         } else if rate >= BUSY_PER_SECOND {
-            Load::Busy
+            ClientLoad::Busy
         } else {
-            Load::Idle
+            ClientLoad::Idle
         }
     }
 }
@@ -138,7 +138,7 @@ impl Traffic {
 /// Whether the move of a shard can wait for a few clients. It cannot while anything is being
 /// repaired or may have to be, for a replica that is lost or a node that is not up: that would wait
 /// for this move.
-pub fn can_wait(map: &ClusterMap, shard: u64, is_up: impl Fn(u64) -> bool) -> bool {
+pub fn may_throttle(map: &ClusterMap, shard: u64, is_up: impl Fn(u64) -> bool) -> bool {
     let mut replicas = map.groups().flat_map(|(_, replicas)| replicas);
     map.move_of(shard).is_some()
         && !map.moves.iter().any(|one| one.repairs)
@@ -162,36 +162,49 @@ mod tests {
 
     #[test]
     fn receivers_share_the_rate_and_save_up_little() {
-        let pace = Pace::new(1_000, 100);
+        let pace = CopyRateLimiter::new(1_000, 100);
         let later = Instant::now() + Duration::from_secs(60);
         let waits = [(100, false), (500, false), (200, true), (100, false)]
-            .map(|(bytes, gives_way)| pace.after(bytes, gives_way, later).as_millis());
+            .map(|(bytes, is_throttled)| pace.delay_after(bytes, is_throttled, later).as_millis());
         assert_eq!(waits, [0, 500, 1_900, 800]);
-        assert_eq!(Pace::new(100, 1_000).after(110, true, later).as_secs(), 1, "never faster");
+        assert_eq!(
+            CopyRateLimiter::new(100, 1_000).delay_after(110, true, later).as_secs(),
+            1,
+            "never faster"
+        );
     }
 
     #[test]
     fn a_node_is_busy_while_its_counts_grow() {
-        let (traffic, start) = (Traffic::default(), Instant::now());
+        let (load_monitor, start) = (LoadMonitor::default(), Instant::now());
         let looks = [(1_000, 10), (2_000, 40), (2_100, 40), (3_000, 50), (4_000, 0)];
         let seen = looks.map(|(millis, operations)| {
-            traffic.load_at(start + Duration::from_millis(millis), || operations, || None)
+            load_monitor.load_at(start + Duration::from_millis(millis), || operations, || None)
         });
-        assert_eq!(seen, [Load::Idle, Load::Busy, Load::Busy, Load::Idle, Load::Idle]);
+        assert_eq!(
+            seen,
+            [
+                ClientLoad::Idle,
+                ClientLoad::Busy,
+                ClientLoad::Busy,
+                ClientLoad::Idle,
+                ClientLoad::Idle
+            ]
+        );
     }
 
     #[test]
     fn a_node_is_saturated_while_it_does_much_and_the_processors_are_used_up() {
-        let (traffic, start) = (Traffic::default(), Instant::now());
+        let (load_monitor, start) = (LoadMonitor::default(), Instant::now());
         for (second, operations, used, load) in [
-            (1, 5_000, None, Load::Busy),
-            (2, 10_000, Some(50.0), Load::Busy),
-            (3, 15_000, Some(50.9), Load::Saturated),
-            (4, 20_000, Some(51.4), Load::Busy),
-            (5, 20_500, Some(52.4), Load::Busy),
+            (1, 5_000, None, ClientLoad::Busy),
+            (2, 10_000, Some(50.0), ClientLoad::Busy),
+            (3, 15_000, Some(50.9), ClientLoad::Saturated),
+            (4, 20_000, Some(51.4), ClientLoad::Busy),
+            (5, 20_500, Some(52.4), ClientLoad::Busy),
         ] {
             let now = start + Duration::from_secs(second);
-            assert_eq!(traffic.load_at(now, || operations, || used), load, "second {second}");
+            assert_eq!(load_monitor.load_at(now, || operations, || used), load, "second {second}");
         }
     }
 
@@ -204,12 +217,12 @@ mod tests {
             moves: vec![MapMove { repairs, ..MapMove::default() }],
             ..ClusterMap::default()
         };
-        assert!(can_wait(&map(false), 0, |_| true));
-        assert!(!can_wait(&map(false), 0, |node| node != 4));
-        assert!(!can_wait(&map(true), 0, |_| true));
+        assert!(may_throttle(&map(false), 0, |_| true));
+        assert!(!may_throttle(&map(false), 0, |node| node != 4));
+        assert!(!may_throttle(&map(true), 0, |_| true));
         let mut degraded = map(false);
         degraded.meta_replicas[1].set_role(MapReplicaRole::Lost);
-        assert!(!can_wait(&degraded, 0, |_| true));
+        assert!(!may_throttle(&degraded, 0, |_| true));
     }
 
     /// A GiB at 2 or 16 MiB a second, with 32 MiB for the log.

@@ -15,7 +15,7 @@ use quorate_process::Fatal;
 use quorate_proto::raft::v1::StoredAuth;
 use quorate_proto::v1::AuthMode;
 
-use crate::identity::{look, replace};
+use crate::identity::{open_offline, write_atomic};
 
 const NAME: &str = "AUTH";
 const FORMAT: u8 = 1;
@@ -34,7 +34,7 @@ pub fn read(directory: &Path) -> Result<Option<StoredAuth>, String> {
 
 /// Replaces it, durably.
 pub fn write(directory: &Path, stored: &StoredAuth) -> Result<(), Fatal> {
-    Ok(replace(directory, NAME, &encode(stored))?)
+    Ok(write_atomic(directory, NAME, &encode(stored))?)
 }
 
 /// Removes what an earlier node of this directory has left.
@@ -53,7 +53,7 @@ pub fn remove(directory: &Path) -> Result<(), Fatal> {
 /// # Errors
 /// The node runs, or callers are not checked as far as it knows.
 pub fn mark_reset(directory: &Path) -> Result<u64, Fatal> {
-    let (identity, _lock) = look(directory)?;
+    let (identity, _lock) = open_offline(directory)?;
     let state = read(directory).map_err(Fatal::Storage)?.and_then(|stored| stored.state);
     let Some(state) = state.filter(|state| state.mode() != AuthMode::Unspecified) else {
         let directory = directory.display();

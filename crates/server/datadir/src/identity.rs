@@ -25,9 +25,9 @@ use quorate_proto::ids::{ClusterId, Incarnation};
 use quorate_raft::NodeId;
 use rustix::fs::{FlockOperation, flock};
 
-pub(crate) use file::replace;
+pub(crate) use file::write_atomic;
 use file::{read_identity, sync_dir};
-pub use record::Record;
+pub use record::IdentityRecord;
 
 /// The name of the identity file in the data directory.
 pub const IDENTITY_FILE: &str = "IDENTITY";
@@ -48,7 +48,7 @@ const FIRST_RELEASE_README: &str =
 
 /// The agreement of the members when the cluster formed. It never changes afterwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Formed {
+pub struct ClusterIdentity {
     /// Computed from the cluster name and the members; see [`Formed::new`].
     pub cluster_id: ClusterId,
     /// The name given by `--cluster-name`.
@@ -61,7 +61,7 @@ pub struct Formed {
     pub replicas: u32,
 }
 
-impl Formed {
+impl ClusterIdentity {
     /// The agreement on these members; every node that agrees computes the same cluster id.
     pub fn new(
         cluster_name: &str,
@@ -134,14 +134,14 @@ pub enum IdentityError {
 
 impl From<IdentityError> for Fatal {
     fn from(error: IdentityError) -> Self {
-        let sentence = error.to_string();
+        let message = error.to_string();
         match error {
-            IdentityError::InUse(_) => Self::InUse(sentence),
-            IdentityError::NewerFormat { .. } => Self::NewerFormat(sentence),
+            IdentityError::InUse(_) => Self::InUse(message),
+            IdentityError::NewerFormat { .. } => Self::NewerFormat(message),
             IdentityError::Mismatch(_)
             | IdentityError::Damaged { .. }
             | IdentityError::Missing(_)
-            | IdentityError::Io { .. } => Self::Identity(sentence),
+            | IdentityError::Io { .. } => Self::Identity(message),
         }
     }
 }
@@ -159,7 +159,7 @@ impl IdentityError {
 /// # Errors
 /// As [`Identity::open`]; [`IdentityError::Missing`] and [`Fatal::Identity`] without an
 /// `IDENTITY`.
-pub fn look(path: &Path) -> Result<(Record, Option<DirLock>), Fatal> {
+pub fn open_offline(path: &Path) -> Result<(IdentityRecord, Option<DirLock>), Fatal> {
     let is_dir = |stat: fs::Metadata| match stat.is_dir() {
         true => Ok(()),
         false => Err(io::ErrorKind::NotADirectory.into()),
@@ -251,7 +251,7 @@ impl DataDir {
     ///
     /// # Errors
     /// The reason that the process ends with.
-    pub fn of_config(config: &Config) -> Result<Self, Fatal> {
+    pub fn from_config(config: &Config) -> Result<Self, Fatal> {
         Self::open(&config.data_dir).map_err(|error| match error {
             // A path that cannot be such a directory; the identity itself is not in doubt.
             IdentityError::Io { .. } => {
@@ -265,7 +265,7 @@ impl DataDir {
     ///
     /// # Errors
     /// As [`Identity::open`].
-    pub fn record_of(&self, node_id: NodeId) -> Result<Option<Record>, IdentityError> {
+    pub fn read_record(&self, node_id: NodeId) -> Result<Option<IdentityRecord>, IdentityError> {
         match read_identity(&self.path)? {
             Some(record) if record.node_id != node_id => Err(IdentityError::Mismatch(format!(
                 "the data directory {} belongs to node {}, but this node was started with \
@@ -281,7 +281,7 @@ impl DataDir {
 
     /// Whether the first release was the last version to run here. Its `IDENTITY` is like that of
     /// later versions, but every version rewrites `README` at each start.
-    pub fn is_of_first_release(&self) -> bool {
+    pub fn last_used_by_first_release(&self) -> bool {
         let readme = fs::read(self.path.join(README_FILE));
         readme.is_ok_and(|text| text.starts_with(FIRST_RELEASE_README.as_bytes()))
     }
@@ -356,7 +356,7 @@ pub struct Identity {
     incarnation: Incarnation,
     boot_counter: u64,
     /// The content of the file.
-    record: RwLock<Record>,
+    record: RwLock<IdentityRecord>,
     /// Serialises writers of the file.
     writing: Mutex<()>,
 }
@@ -369,9 +369,9 @@ impl Identity {
     /// [`IdentityError::Mismatch`] when the directory belongs to another node id; the other
     /// variants as documented there. An `IDENTITY` that cannot be read is never overwritten.
     pub fn open(dir: DataDir, node_id: NodeId) -> Result<Self, IdentityError> {
-        let record = match dir.record_of(node_id)? {
-            Some(record) => Record { boot_counter: record.boot_counter + 1, ..record },
-            None => Record {
+        let record = match dir.read_record(node_id)? {
+            Some(record) => IdentityRecord { boot_counter: record.boot_counter + 1, ..record },
+            None => IdentityRecord {
                 node_id,
                 incarnation: Incarnation(rand::random()),
                 boot_counter: 1,
@@ -380,9 +380,9 @@ impl Identity {
                 joined_epoch: 0,
             },
         };
-        replace(dir.path(), README_FILE, README_TEXT.as_bytes())?;
-        replace(dir.path(), IDENTITY_FILE, record.to_text().as_bytes())?;
-        let Record { node_id, incarnation, boot_counter, .. } = record;
+        write_atomic(dir.path(), README_FILE, README_TEXT.as_bytes())?;
+        write_atomic(dir.path(), IDENTITY_FILE, record.to_text().as_bytes())?;
+        let IdentityRecord { node_id, incarnation, boot_counter, .. } = record;
         let record = RwLock::new(record);
         Ok(Self { dir, node_id, incarnation, boot_counter, record, writing: Mutex::new(()) })
     }
@@ -408,7 +408,7 @@ impl Identity {
     }
 
     /// The agreement of the cluster; `None` until this node has formed or joined.
-    pub fn formed(&self) -> Option<Formed> {
+    pub fn formed(&self) -> Option<ClusterIdentity> {
         self.record.read().formed.clone()
     }
 
@@ -421,7 +421,7 @@ impl Identity {
     /// # Panics
     /// When the node has already formed with another agreement, or is not among the members: a
     /// node belongs to one cluster forever.
-    pub fn set_formed(&self, agreed: Formed) -> Result<(), IdentityError> {
+    pub fn set_formed(&self, agreed: ClusterIdentity) -> Result<(), IdentityError> {
         let _writing = self.writing.lock();
         if let Some(before) = self.formed() {
             assert_eq!(before, agreed, "a node that has formed cannot form otherwise");
@@ -442,9 +442,14 @@ impl Identity {
     ///
     /// # Errors
     /// [`IdentityError::Io`].
-    pub fn set_joined(&self, formed: Formed, joined_epoch: u64) -> Result<(), IdentityError> {
+    pub fn set_joined(
+        &self,
+        formed: ClusterIdentity,
+        joined_epoch: u64,
+    ) -> Result<(), IdentityError> {
         let _writing = self.writing.lock();
-        let record = Record { formed: Some(formed), joined_epoch, ..self.record.read().clone() };
+        let record =
+            IdentityRecord { formed: Some(formed), joined_epoch, ..self.record.read().clone() };
         self.write(record)
     }
 
@@ -496,8 +501,8 @@ impl Identity {
     }
 
     /// Replaces the file, then the copy in memory. The caller holds `writing`.
-    fn write(&self, record: Record) -> Result<(), IdentityError> {
-        replace(self.dir.path(), IDENTITY_FILE, record.to_text().as_bytes())?;
+    fn write(&self, record: IdentityRecord) -> Result<(), IdentityError> {
+        write_atomic(self.dir.path(), IDENTITY_FILE, record.to_text().as_bytes())?;
         *self.record.write() = record;
         Ok(())
     }

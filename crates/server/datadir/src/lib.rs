@@ -12,6 +12,8 @@ pub mod secret_policy;
 mod storage;
 pub mod superseded;
 
-pub use identity::{DataDir, DirLock, Formed, Identity, IdentityError, Record, look};
-pub use membership::{Dismissal, as_announced, newer_than_known};
-pub use storage::{MAP_RECORD, OpenFailed, Storage, backend_of, open_storage};
+pub use identity::{
+    ClusterIdentity, DataDir, DirLock, Identity, IdentityError, IdentityRecord, open_offline,
+};
+pub use membership::{RemovalReason, local_map_node, unsupported_version};
+pub use storage::{MAP_RECORD, NodeStorage, OpenFailure, backend_of, open_storage};

@@ -9,7 +9,7 @@ use quorate_proto::version::{VERSION, feature_level};
 use crate::identity::Identity;
 
 /// This node as its settings describe it.
-pub fn as_announced(config: &Config, identity: &Identity) -> MapNode {
+pub fn local_map_node(config: &Config, identity: &Identity) -> MapNode {
     MapNode {
         id: config.node_id.0,
         peer_address: config.advertise.to_string(),
@@ -22,7 +22,7 @@ pub fn as_announced(config: &Config, identity: &Identity) -> MapNode {
 
 /// Why a data directory has no part in its cluster any more.
 #[derive(Debug, thiserror::Error)]
-pub enum Dismissal {
+pub enum RemovalReason {
     /// The node with this id was removed.
     #[error(
         "node {0} was removed from its cluster. To use this machine again, start it with an empty \
@@ -37,7 +37,7 @@ pub enum Dismissal {
     Replaced(u64),
 }
 
-impl Dismissal {
+impl RemovalReason {
     /// What a map says of this directory; it must not be from before the directory joined.
     pub fn of(identity: &Identity, map: &ClusterMap) -> Option<Self> {
         let node = map.node(identity.node_id().0)?;
@@ -49,14 +49,14 @@ impl Dismissal {
     }
 }
 
-impl From<Dismissal> for Fatal {
-    fn from(dismissal: Dismissal) -> Self {
-        Self::Identity(dismissal.to_string())
+impl From<RemovalReason> for Fatal {
+    fn from(reason: RemovalReason) -> Self {
+        Self::Identity(reason.to_string())
     }
 }
 
 /// Returns the error to exit with if the cluster version is newer than this binary supports.
-pub fn newer_than_known(map: &ClusterMap) -> Option<Fatal> {
+pub fn unsupported_version(map: &ClusterMap) -> Option<Fatal> {
     let (version, known) = (map.cluster_version, feature_level());
     (version > known).then(|| {
         Fatal::NewerFormat(format!(
@@ -76,8 +76,8 @@ mod tests {
     #[test]
     fn a_map_of_a_newer_version_ends_the_process_with_exit_code_12() {
         let map = |cluster_version| ClusterMap { cluster_version, ..ClusterMap::default() };
-        assert_eq!(newer_than_known(&map(FEATURE_LEVEL)), None);
-        let end = newer_than_known(&map(FEATURE_LEVEL + 1)).expect("it is newer");
+        assert_eq!(unsupported_version(&map(FEATURE_LEVEL)), None);
+        let end = unsupported_version(&map(FEATURE_LEVEL + 1)).expect("it is newer");
         assert_eq!(end.code(), 12);
         assert!(
             end.to_string().starts_with("the cluster has version 5, and this program"),

@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use quorate_process::end_for_storage;
+use quorate_process::exit_on_storage_error;
 use quorate_proto::ids::Incarnation;
 use quorate_storage::{NodeRecords, StorageError};
 use quorate_transport::{Memories, MemoryStore, Recollection, Remembered, StartId};
@@ -32,15 +32,15 @@ pub fn load(records: &NodeRecords) -> Result<Result<Memories, String>, StorageEr
 
 /// The loaded memories, and the record to store them in.
 pub fn with_store(memories: Memories, records: Arc<NodeRecords>) -> Recollection {
-    Recollection { memories, store: Arc::new(Keeper(records)) }
+    Recollection { memories, store: Arc::new(WatermarkRecord(records)) }
 }
 
-struct Keeper(Arc<NodeRecords>);
+struct WatermarkRecord(Arc<NodeRecords>);
 
-impl MemoryStore for Keeper {
+impl MemoryStore for WatermarkRecord {
     fn keep(&self, memories: &Memories) {
         if let Err(error) = self.0.put(RECORD, &encode(memories)) {
-            end_for_storage(&error);
+            exit_on_storage_error(&error);
         }
     }
 }

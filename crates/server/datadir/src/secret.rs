@@ -14,7 +14,7 @@ use quorate_tls::text;
 use tracing::{info, warn};
 
 /// The name of the file that a node alone makes in its data directory.
-const OWN_FILE: &str = "secret";
+const GENERATED_FILE: &str = "secret";
 /// The longest file that is read; a secret needs a tenth of it.
 const BYTES_MAX: u64 = 1024;
 
@@ -28,8 +28,8 @@ pub fn placeholder() -> ClusterSecret {
 ///
 /// # Errors
 /// [`Fatal::Usage`] with a sentence that names the file.
-pub(crate) fn own(data_dir: &Path) -> Result<ClusterSecret, Fatal> {
-    let path = data_dir.join(OWN_FILE);
+pub(crate) fn load_or_generate(data_dir: &Path) -> Result<ClusterSecret, Fatal> {
+    let path = data_dir.join(GENERATED_FILE);
     if write(&path)? {
         info!(file = %path.display(), "secret: made, for this node alone");
     }
@@ -160,15 +160,19 @@ fn write(path: &Path) -> Result<bool, Fatal> {
         _ => Path::new("."),
     };
     let name = path.file_name().ok_or_else(|| failed(io::ErrorKind::InvalidInput.into()))?;
-    let beside = format!(".{}.{}.new", name.to_string_lossy(), std::process::id());
-    let beside = directory.join(beside);
+    let temporary = format!(".{}.{}.new", name.to_string_lossy(), std::process::id());
+    let temporary = directory.join(temporary);
     let made = || -> io::Result<bool> {
-        let mut file =
-            OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&beside)?;
+        let mut file = OpenOptions::new()
+            .create(true)
+            .truncate(true)
+            .write(true)
+            .mode(0o600)
+            .open(&temporary)?;
         file.write_all(draw().as_bytes())?;
         file.sync_all()?;
         // Unlike a rename, a second name does not replace a file that appeared meanwhile.
-        match fs::hard_link(&beside, path) {
+        match fs::hard_link(&temporary, path) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
             Err(error) => Err(error),
@@ -176,7 +180,7 @@ fn write(path: &Path) -> Result<bool, Fatal> {
     };
     let made = made();
     // What was not written need not be removed.
-    let _ = fs::remove_file(&beside);
+    let _ = fs::remove_file(&temporary);
     let made = made.map_err(failed)?;
     File::open(directory).and_then(|handle| handle.sync_all()).map_err(failed)?;
     Ok(made)
@@ -190,7 +194,7 @@ mod tests {
 
     fn usage(result: Result<impl std::fmt::Debug, Fatal>) -> String {
         match result {
-            Err(Fatal::Usage(sentence)) => sentence,
+            Err(Fatal::Usage(message)) => message,
             other => panic!("{other:?}"),
         }
     }

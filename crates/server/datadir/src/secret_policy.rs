@@ -15,7 +15,7 @@ use quorate_proto::secret::ClusterSecret;
 use quorate_proto::v1::AuthMode;
 use tracing::warn;
 
-use crate::identity::{DataDir, Identity, Record, replace};
+use crate::identity::{DataDir, Identity, IdentityRecord, write_atomic};
 use crate::{auth_file, secret};
 
 const MARKER: &str = "NO_SECRET";
@@ -26,8 +26,8 @@ const MARKER: &str = "NO_SECRET";
 /// # Errors
 /// The directory or the secret cannot be used, or the node requires a secret and has none.
 pub fn open(config: &mut Config) -> Result<(Identity, Option<ClusterSecret>), Fatal> {
-    let dir = DataDir::of_config(config)?;
-    let last = dir.record_of(config.node_id)?;
+    let dir = DataDir::from_config(config)?;
+    let last = dir.read_record(config.node_id)?;
     if let Some(file) = &config.secret_file {
         // Read first, so that a mistyped path does not count as a start with a secret.
         return with_secret(dir, config, secret::read(&file.0)?);
@@ -37,7 +37,7 @@ pub fn open(config: &mut Config) -> Result<(Identity, Option<ClusterSecret>), Fa
     // A member may restart without --initial-cluster; a secret of its own would lock it out.
     let is_member_without_secret = founders > 1 && !had_secret;
     if !config.omits_secret() && !is_member_without_secret {
-        return with_secret(dir, config, secret::own(&config.data_dir)?);
+        return with_secret(dir, config, secret::load_or_generate(&config.data_dir)?);
     }
     if had_secret {
         return Err(secret_required(config, "has been used with a secret"));
@@ -48,7 +48,7 @@ pub fn open(config: &mut Config) -> Result<(Identity, Option<ClusterSecret>), Fa
     config.validate_without_secret().map_err(|error| Fatal::Usage(error.to_string()))?;
     // Written before the boot is counted, so that a crash in between leaves the marker valid.
     let boot = last.map_or(1, |last| last.boot_counter + 1);
-    replace(dir.path(), MARKER, format!("{boot}\n").as_bytes())?;
+    write_atomic(dir.path(), MARKER, format!("{boot}\n").as_bytes())?;
     let identity = Identity::open(dir, config.node_id)?;
 
     let address = *config.peer_listen.get_or_insert(config.listen);
@@ -77,7 +77,7 @@ fn with_secret(
     Ok((Identity::open(dir, config.node_id)?, Some(secret)))
 }
 
-fn has_used_secret(dir: &DataDir, last: &Record) -> Result<bool, Fatal> {
+fn has_used_secret(dir: &DataDir, last: &IdentityRecord) -> Result<bool, Fatal> {
     let path = dir.path().join(MARKER);
     let covered = match fs::read(&path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).trim_end().parse().unwrap_or(0),
@@ -86,7 +86,7 @@ fn has_used_secret(dir: &DataDir, last: &Record) -> Result<bool, Fatal> {
             return Err(Fatal::Identity(format!("cannot read {}: {error}", path.display())));
         }
     };
-    Ok(last.boot_counter > covered && !dir.is_of_first_release())
+    Ok(last.boot_counter > covered && !dir.last_used_by_first_release())
 }
 
 /// A damaged copy does not count: the node serves no client until it has fetched a new one.

@@ -14,7 +14,7 @@ use quorate_config::{Config, LogStore};
 use quorate_multiraft::quarantine::guarded_open;
 use quorate_multiraft::scrub::{self, LastRun};
 use quorate_multiraft::settle_log;
-use quorate_process::{Fatal, end_for_storage};
+use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::GroupId;
 use quorate_storage::{
@@ -24,8 +24,8 @@ use quorate_storage::{
 use quorate_transport::Memories;
 use tracing::{error, info};
 
-use crate::identity::{Formed, Identity};
-use crate::membership::{Dismissal, newer_than_known};
+use crate::identity::{ClusterIdentity, Identity};
+use crate::membership::{RemovalReason, unsupported_version};
 use crate::secret_policy::secret_required;
 use crate::{peer_watermarks, superseded};
 
@@ -33,7 +33,7 @@ use crate::{peer_watermarks, superseded};
 pub const MAP_RECORD: &str = "map";
 
 /// The open storage and its content.
-pub struct Storage {
+pub struct NodeStorage {
     /// The database.
     pub sled: Database,
     /// Memory budget of the deltas and the value cache.
@@ -59,41 +59,41 @@ pub struct Storage {
 }
 
 /// Error type of [`open_storage`]: the consequence of the failure.
-pub enum OpenFailed {
+pub enum OpenFailure {
     /// The process ends with this reason.
-    Ends(Fatal),
+    Exit(Fatal),
     /// The node stays up, live and not ready, and reports this sentence.
-    Stays(String),
+    StayUp(String),
 }
 
-impl From<StorageError> for OpenFailed {
+impl From<StorageError> for OpenFailure {
     fn from(error: StorageError) -> Self {
         match error {
-            StorageError::InUse { .. } => Self::Ends(Fatal::InUse(error.to_string())),
-            StorageError::NewerFormat { .. } => Self::Ends(Fatal::NewerFormat(error.to_string())),
-            StorageError::WrongBackend { .. } => Self::Ends(Fatal::Usage(error.to_string())),
-            StorageError::Barrier { .. } => Self::Ends(Fatal::Fsync(error.to_string())),
-            other => Self::Stays(other.to_string()),
+            StorageError::InUse { .. } => Self::Exit(Fatal::InUse(error.to_string())),
+            StorageError::NewerFormat { .. } => Self::Exit(Fatal::NewerFormat(error.to_string())),
+            StorageError::WrongBackend { .. } => Self::Exit(Fatal::Usage(error.to_string())),
+            StorageError::Barrier { .. } => Self::Exit(Fatal::Fsync(error.to_string())),
+            other => Self::StayUp(other.to_string()),
         }
     }
 }
 
 /// The hook for the first failure of the database: ends the process once the storage is open. Until
 /// then the failure is returned as a value, and [`OpenFailed`] is its consequence.
-fn end_process_once(opened: &Arc<AtomicBool>) -> FatalHook {
+fn exit_once_opened(opened: &Arc<AtomicBool>) -> FatalHook {
     let opened = Arc::clone(opened);
     Arc::new(move |error: &StorageError| {
         if opened.load(Ordering::SeqCst) {
-            end_for_storage(error);
+            exit_on_storage_error(error);
         }
     })
 }
 
 /// Adds the directory and the consequence, which the error of the database does not name.
-fn cannot_open(sled: &Path, error: StorageError) -> OpenFailed {
+fn cannot_open(sled: &Path, error: StorageError) -> OpenFailure {
     match error {
         StorageError::Database { .. } | StorageError::OpenPanicked { .. } => {
-            OpenFailed::Stays(format!(
+            OpenFailure::StayUp(format!(
                 "{} cannot be opened: {error}. It was not changed; the other nodes serve its \
                  shards",
                 sled.display()
@@ -111,19 +111,19 @@ fn cannot_open(sled: &Path, error: StorageError) -> OpenFailed {
 pub fn open_storage(
     config: &Config,
     identity: &Identity,
-    formed: &Formed,
-) -> Result<Storage, OpenFailed> {
+    formed: &ClusterIdentity,
+) -> Result<NodeStorage, OpenFailure> {
     let dir = identity.dir().path();
-    superseded::check(dir).map_err(OpenFailed::Ends)?;
-    stays_on_panic(dir, || open_all(config, identity, formed)).map_err(|failed| match failed {
-        OpenFailed::Stays(why) => OpenFailed::Stays(format!(
+    superseded::check(dir).map_err(OpenFailure::Exit)?;
+    stay_up_on_panic(dir, || open_all(config, identity, formed)).map_err(|failed| match failed {
+        OpenFailure::StayUp(why) => OpenFailure::StayUp(format!(
             "{why}. If every shard has a majority on other nodes, this node is rebuilt after \
              --repair-after or `kvctl node replace {}`; otherwise keep {} and see \
              `kvnode recover --help`",
             identity.node_id().0,
             dir.display()
         )),
-        ends @ OpenFailed::Ends(_) => ends,
+        ends @ OpenFailure::Exit(_) => ends,
     })
 }
 
@@ -134,12 +134,12 @@ fn locate_in_log(dir: &Path, backend: LogBackend, error: StorageError) -> Storag
     StorageError::damaged(format!("{what} (the log is in {})", place.display()))
 }
 
-fn stays_on_panic<T>(
+fn stay_up_on_panic<T>(
     dir: &Path,
-    open: impl FnOnce() -> Result<T, OpenFailed>,
-) -> Result<T, OpenFailed> {
+    open: impl FnOnce() -> Result<T, OpenFailure>,
+) -> Result<T, OpenFailure> {
     guarded_open(open).unwrap_or_else(|panicked| {
-        Err(OpenFailed::Stays(format!(
+        Err(OpenFailure::StayUp(format!(
             "{} cannot be opened: reading it {panicked}. It was not changed; the other nodes \
              serve its shards",
             dir.display()
@@ -147,10 +147,14 @@ fn stays_on_panic<T>(
     })
 }
 
-fn open_all(config: &Config, identity: &Identity, formed: &Formed) -> Result<Storage, OpenFailed> {
+fn open_all(
+    config: &Config,
+    identity: &Identity,
+    formed: &ClusterIdentity,
+) -> Result<NodeStorage, OpenFailure> {
     let dir = identity.dir();
     if identity.storage_created() && !dir.sled_dir().join("db").exists() {
-        return Err(OpenFailed::Stays(format!(
+        return Err(OpenFailure::StayUp(format!(
             "{} is missing, and with it votes and entries that this node has acknowledged. Restore \
              the directory that was moved away; with an older copy the node could vote twice",
             dir.sled_dir().display()
@@ -159,7 +163,7 @@ fn open_all(config: &Config, identity: &Identity, formed: &Formed) -> Result<Sto
     let opened = Arc::new(AtomicBool::new(false));
     let options = DatabaseOptions {
         cache_bytes: config.memory.engine_cache,
-        on_fatal: end_process_once(&opened),
+        on_fatal: exit_once_opened(&opened),
         bugs: config.bugs,
         ..DatabaseOptions::default()
     };
@@ -169,34 +173,34 @@ fn open_all(config: &Config, identity: &Identity, formed: &Formed) -> Result<Sto
     let (mut log, mut recovered) = RecordLog::open(backend, &sled, dir.path())
         .map_err(|error| locate_in_log(dir.path(), backend, error))?;
     // No replica sends a message before this is written, so a loss of the storage is noticed.
-    identity.set_storage_created().map_err(|error| OpenFailed::Ends(error.into()))?;
+    identity.set_storage_created().map_err(|error| OpenFailure::Exit(error.into()))?;
     let records = Arc::new(NodeRecords::open(&sled)?);
     let map = match records.get(MAP_RECORD)? {
         Some(bytes) => Some(ClusterMap::decode(bytes.as_slice()).map_err(|error| {
-            OpenFailed::Stays(format!("the stored cluster map does not decode: {error}"))
+            OpenFailure::StayUp(format!("the stored cluster map does not decode: {error}"))
         })?),
         None => None,
     };
     if let Some(map) = &map
         && map.cluster_id[..] != formed.cluster_id.to_bytes()
     {
-        return Err(OpenFailed::Ends(Fatal::Identity(format!(
+        return Err(OpenFailure::Exit(Fatal::Identity(format!(
             "{} holds data of another cluster than IDENTITY says",
             dir.path().display()
         ))));
     }
-    if let Some(newer) = map.as_ref().and_then(newer_than_known) {
-        return Err(OpenFailed::Ends(newer));
+    if let Some(newer) = map.as_ref().and_then(unsupported_version) {
+        return Err(OpenFailure::Exit(newer));
     }
-    if let Some(dismissal) = map.as_ref().and_then(|map| Dismissal::of(identity, map)) {
-        return Err(OpenFailed::Ends(dismissal.into()));
+    if let Some(reason) = map.as_ref().and_then(|map| RemovalReason::of(identity, map)) {
+        return Err(OpenFailure::Exit(reason.into()));
     }
     loss::check(&sled, &records, identity, formed, map.as_ref())?;
     let has_grown = identity.joined_epoch() > 0 || formed.members.len() == 1;
     let members = map.iter().flat_map(|map| &map.nodes).filter(|node| !node.is_gone());
     let has_peers = members.count() > 1;
     if has_grown && has_peers && config.initial_cluster.len() == 1 && config.join.is_empty() {
-        return Err(OpenFailed::Ends(Fatal::Identity(
+        return Err(OpenFailure::Exit(Fatal::Identity(
             "this node is one of several, but with these flags it would found a second cluster if \
              it lost its disk; give --join with the peer addresses of some others"
                 .to_owned(),
@@ -205,23 +209,23 @@ fn open_all(config: &Config, identity: &Identity, formed: &Formed) -> Result<Sto
     // Only a node that has generated its own secret has neither, and its peers would reject it.
     if has_peers && config.secret_file.is_none() && config.peer_listen.is_none() {
         let cause = "belongs to a cluster of several nodes with a secret";
-        return Err(OpenFailed::Ends(secret_required(config, cause)));
+        return Err(OpenFailure::Exit(secret_required(config, cause)));
     }
     // What is left of a replica that has ended must not run again: its log may lack its vote.
-    let is_buried =
+    let is_tombstoned =
         |(group, id): ReplicaKey| map.as_ref().is_some_and(|map| map.has_buried(group.0, id.0));
-    for ((group, replica), _) in recovered.extract_if(.., |key, _| is_buried(*key)) {
+    for ((group, replica), _) in recovered.extract_if(.., |key, _| is_tombstoned(*key)) {
         log.forget(group, replica);
     }
     let promise = if config.lease_reads { config.election_min } else { Duration::ZERO };
     let promised = lease_promise::longest(promise, &records)?;
-    let memories = peer_watermarks::load(&records)?.map_err(OpenFailed::Stays)?;
+    let memories = peer_watermarks::load(&records)?.map_err(OpenFailure::StayUp)?;
     let plan = config.memory;
     let budget = Arc::new(DeltaBudget::with_cache(plan.delta, plan.value_cache));
     let (mut stores, mut damaged) = (Vec::new(), BTreeSet::new());
     for (group, store) in ShardStore::open_all(&sled, &budget)? {
         match store {
-            Ok(store) if is_buried((group, store.header().replica)) => {
+            Ok(store) if is_tombstoned((group, store.header().replica)) => {
                 drop(store);
                 Remains::set_aside(&sled, group)?;
             }
@@ -240,7 +244,7 @@ fn open_all(config: &Config, identity: &Identity, formed: &Formed) -> Result<Sto
         info!(last_run = last_run.name(), "storage: open after an unclean end");
     }
     opened.store(true, Ordering::SeqCst);
-    Ok(Storage {
+    Ok(NodeStorage {
         sled,
         budget,
         records,
@@ -265,12 +269,12 @@ pub fn backend_of(store: LogStore) -> LogBackend {
 
 /// The store of the log: the one that was asked for, that of the directory, or files.
 fn backend(
-    asked: Option<LogStore>,
+    requested: Option<LogStore>,
     dir: &Path,
     storage_created: bool,
 ) -> Result<LogBackend, StorageError> {
-    if let Some(asked) = asked {
-        return Ok(backend_of(asked));
+    if let Some(requested) = requested {
+        return Ok(backend_of(requested));
     }
     match log_backend(dir)? {
         Some(recorded) => Ok(recorded),
@@ -289,7 +293,8 @@ mod tests {
 
     #[test]
     fn a_directory_keeps_the_store_of_its_log_and_a_new_one_gets_files() {
-        let of = |asked, dir: &Path, created| backend(asked, dir, created).expect("a store");
+        let of =
+            |requested, dir: &Path, created| backend(requested, dir, created).expect("a store");
         for store in [LogBackend::Sled, LogBackend::File] {
             let home = tempfile::tempdir().unwrap();
             let dir = home.path();
@@ -307,8 +312,8 @@ mod tests {
 
     #[test]
     fn after_a_panic_over_the_directory_the_node_stays_up_to_report_it() {
-        let met = stays_on_panic::<()>(Path::new("/data"), || panic!("a record that cannot be"));
-        let Err(OpenFailed::Stays(why)) = met else { panic!("the node would end or continue") };
+        let met = stay_up_on_panic::<()>(Path::new("/data"), || panic!("a record that cannot be"));
+        let Err(OpenFailure::StayUp(why)) = met else { panic!("the node would end or continue") };
         assert!(why.starts_with("/data cannot be opened") && why.contains("cannot be."), "{why}");
     }
 
@@ -316,11 +321,11 @@ mod tests {
     fn a_failure_of_the_engine_does_not_end_a_process_that_only_opens_it() {
         let dir = tempfile::tempdir().unwrap();
         let opened = Arc::new(AtomicBool::new(false));
-        let on_fatal = end_process_once(&opened);
+        let on_fatal = exit_once_opened(&opened);
         let options = DatabaseOptions { on_fatal, ..DatabaseOptions::default() };
         let sled = Database::open(dir.path(), options).unwrap();
         let message = "a page cannot be".to_owned();
         let error = sled.fail(StorageError::Database { action: "insert a value into", message });
-        assert!(matches!(OpenFailed::from(error), OpenFailed::Stays(_)));
+        assert!(matches!(OpenFailure::from(error), OpenFailure::StayUp(_)));
     }
 }

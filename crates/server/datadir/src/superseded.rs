@@ -10,7 +10,7 @@ use std::path::Path;
 
 use quorate_process::Fatal;
 
-use crate::identity::{SUPERSEDED_FILE, replace};
+use crate::identity::{SUPERSEDED_FILE, write_atomic};
 
 fn refusal(dir: &Path) -> Fatal {
     Fatal::Identity(format!(
@@ -26,7 +26,7 @@ fn refusal(dir: &Path) -> Fatal {
 /// Creates the file, and returns the reason with which the process ends.
 pub fn mark(dir: &Path) -> Fatal {
     let refusal = refusal(dir);
-    if let Err(error) = replace(dir, SUPERSEDED_FILE, format!("{refusal}\n").as_bytes()) {
+    if let Err(error) = write_atomic(dir, SUPERSEDED_FILE, format!("{refusal}\n").as_bytes()) {
         tracing::error!(%error, "node: the directory was not marked; do not restart it");
     }
     refusal

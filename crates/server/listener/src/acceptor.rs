@@ -19,13 +19,13 @@ use tonic::metadata::MetadataMap;
 
 /// Who is let through to the services of a listener.
 #[derive(Clone)]
-pub struct Door {
-    acceptor: Acceptor,
-    side: Side,
+pub struct ConnectionAcceptor {
+    tls: Acceptor,
+    audience: Audience,
 }
 
 #[derive(Clone)]
-enum Side {
+enum Audience {
     Clients(SharedCell),
     Peers(PeerService),
     /// Clients and peers of a node without a secret.
@@ -35,35 +35,35 @@ enum Side {
     Open,
 }
 
-impl Door {
+impl ConnectionAcceptor {
     /// That of clients, whose calls the guard of this cell checks.
-    pub fn of_clients(acceptor: Acceptor, cell: SharedCell) -> Self {
-        Self { acceptor, side: Side::Clients(cell) }
+    pub fn for_clients(tls: Acceptor, cell: SharedCell) -> Self {
+        Self { tls, audience: Audience::Clients(cell) }
     }
 
     /// That of nodes, which then prove the secret to this service.
-    pub fn of_peers(acceptor: Acceptor, service: PeerService) -> Self {
-        Self { acceptor, side: Side::Peers(service) }
+    pub fn for_peers(tls: Acceptor, service: PeerService) -> Self {
+        Self { tls, audience: Audience::Peers(service) }
     }
 
     /// That of clients and peers on one port. Only for a node without a secret, which has no TLS.
     pub fn shared(cell: SharedCell) -> Self {
-        Self { acceptor: Acceptor::default(), side: Side::Shared(cell) }
+        Self { tls: Acceptor::default(), audience: Audience::Shared(cell) }
     }
 
     /// Whether it admits both clients and peers.
     pub(crate) fn is_shared(&self) -> bool {
-        matches!(self.side, Side::Shared(_))
+        matches!(self.audience, Audience::Shared(_))
     }
 
     #[cfg(test)]
     pub(crate) fn open() -> Self {
-        Self { acceptor: Acceptor::default(), side: Side::Open }
+        Self { tls: Acceptor::default(), audience: Audience::Open }
     }
 
     /// Whether it is that of nodes.
-    pub(crate) fn is_of_peers(&self) -> bool {
-        matches!(self.side, Side::Peers(_))
+    pub(crate) fn is_for_peers(&self) -> bool {
+        matches!(self.audience, Audience::Peers(_))
     }
 
     /// The connection after its handshake, and what that has shown of the caller.
@@ -72,14 +72,14 @@ impl Door {
         stream: TcpStream,
         address: IpAddr,
     ) -> std::io::Result<(Stream, Arc<Caller>)> {
-        let (stream, standing) = self.acceptor.accept(stream).await?;
+        let (stream, standing) = self.tls.accept(stream).await?;
         Ok((stream, Arc::new(Caller { address: Some(address), standing, token: None })))
     }
 
     /// Whether a call that is let through earns its connection a place. One that is open to
     /// everyone does not by itself, or strangers could keep all places.
-    pub(crate) fn gives_place(&self, path: &str, caller: &Caller) -> bool {
-        let Side::Clients(cell) = &self.side else { return true };
+    pub(crate) fn grants_slot(&self, path: &str, caller: &Caller) -> bool {
+        let Audience::Clients(cell) = &self.audience else { return true };
         let access = Rule::of_path(path).map(|rule| rule.access);
         !matches!(access, Some(Access::Everyone | Access::Password))
             || !cell.guard.is_stranger(caller)
@@ -87,45 +87,52 @@ impl Door {
 
     /// The caller of a call on a connection. A method without a rule is not served, whatever the
     /// listener has.
-    pub(crate) fn screen(&self, call: &Parts, on: &Arc<Caller>) -> Result<Arc<Caller>, Status> {
+    pub(crate) fn screen(
+        &self,
+        request: &Parts,
+        connection: &Arc<Caller>,
+    ) -> Result<Arc<Caller>, Status> {
         let unknown = || Status::unimplemented("this listener has no such method");
-        let rule = Rule::of_path(call.uri.path()).ok_or_else(unknown);
-        match &self.side {
-            Side::Shared(_) if is_peer_call(call) => rule.map(|_| on.clone()),
-            Side::Clients(cell) | Side::Shared(cell) => match rule? {
+        let rule = Rule::of_path(request.uri.path()).ok_or_else(unknown);
+        match &self.audience {
+            Audience::Shared(_) if is_peer_call(request) => rule.map(|_| connection.clone()),
+            Audience::Clients(cell) | Audience::Shared(cell) => match rule? {
                 Rule { access: Access::Nodes, .. } => Err(unknown()),
-                rule => screen_client(cell, rule, call, on),
+                rule => screen_client(cell, rule, request, connection),
             },
-            Side::Peers(service) => {
-                let refusal = refusal_of_peer(&on.standing).inspect(|why| service.refused(why));
-                refusal.map_or(rule, |why| Err(Status::unauthenticated(why))).map(|_| on.clone())
+            Audience::Peers(service) => {
+                let refusal =
+                    peer_tls_error(&connection.standing).inspect(|why| service.refused(why));
+                refusal
+                    .map_or(rule, |why| Err(Status::unauthenticated(why)))
+                    .map(|_| connection.clone())
             }
             #[cfg(test)]
-            Side::Open => Ok(on.clone()),
+            Audience::Open => Ok(connection.clone()),
         }
     }
 }
 
 /// Whether a call on a shared listener is for the peer services, which then check its proof.
-pub(crate) fn is_peer_call(call: &Parts) -> bool {
-    call.headers.contains_key(CALL_PROOF)
-        || Rule::of_path(call.uri.path()).is_some_and(|rule| rule.access == Access::Nodes)
+pub(crate) fn is_peer_call(request: &Parts) -> bool {
+    request.headers.contains_key(CALL_PROOF)
+        || Rule::of_path(request.uri.path()).is_some_and(|rule| rule.access == Access::Nodes)
 }
 
 fn screen_client(
     cell: &SharedCell,
     rule: &'static Rule,
-    call: &Parts,
-    on: &Arc<Caller>,
+    request: &Parts,
+    connection: &Arc<Caller>,
 ) -> Result<Arc<Caller>, Status> {
-    let text = |name| call.headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let text = |name| request.headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let caller = text(AUTHORIZATION).map_or_else(
-        || on.clone(),
+        || connection.clone(),
         |given| {
             // What is not a bearer token is a wrong one, and never means the certificate.
             let bearer = given.split_once(' ').filter(|it| it.0.eq_ignore_ascii_case("bearer"));
             let token = Some(bearer.unwrap_or_default().1.trim().to_owned());
-            Arc::new(Caller { token, ..Caller::clone(on) })
+            Arc::new(Caller { token, ..Caller::clone(connection) })
         },
     );
     let (request_id, map_epoch) = (text(REQUEST_ID).unwrap_or_default(), cell.map_epoch());
@@ -135,12 +142,12 @@ fn screen_client(
     let screened = token.map_or(Ok(()), check_token_length).and_then(|()| cell.guard.screen(ask));
     screened.map(|()| caller).map_err(|failure| {
         let subject = Method::named(rule.method()).map_or(Subject::Read, Subject::of_unread);
-        let context = Context::of(&MetadataMap::from_headers(call.headers.clone()));
+        let context = Context::of(&MetadataMap::from_headers(request.headers.clone()));
         context.status(&subject.report(failure))
     })
 }
 
-fn refusal_of_peer(standing: &Standing) -> Option<String> {
+fn peer_tls_error(standing: &Standing) -> Option<String> {
     let has = match standing {
         Standing::Unasked | Standing::Certified(Name::Node(_)) => return None,
         Standing::Plain => "no TLS".to_owned(),

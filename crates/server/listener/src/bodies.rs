@@ -37,8 +37,8 @@ use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-pub(crate) use self::request::Received;
-pub(crate) use self::response::{Sent, while_read};
+pub(crate) use self::request::RequestBody;
+pub(crate) use self::response::{ResponseBody, with_response_timeout};
 use crate::metrics::ListenerMetrics;
 
 /// What a stream that waits leaves unread in its window at most. All that wait together leave no
@@ -47,47 +47,47 @@ const STREAM_WINDOW: u64 = 1 << 20;
 
 /// How long a body may stand still.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience {
+pub(crate) struct BodyTimeouts {
     /// From the headers of a request to its end, and from the first byte of a streamed message to
     /// its last.
     pub(crate) request: Duration,
     /// Between two pieces of an answer.
-    pub(crate) answer: Duration,
+    pub(crate) response: Duration,
 }
 
-impl Patience {
+impl BodyTimeouts {
     /// The times of a node.
     pub(crate) const DEFAULT: Self =
-        Self { request: Duration::from_secs(10), answer: Duration::from_secs(30) };
+        Self { request: Duration::from_secs(10), response: Duration::from_secs(30) };
 }
 
 /// The bytes of bodies that a node holds.
-pub struct Budget {
+pub struct BodyBudget {
     limit: u64,
     used: AtomicU64,
     /// Streams that may wait for their turn.
     waiting: Arc<Semaphore>,
     /// The turn to go beyond the budget with a message of a stream.
-    turn: Arc<Semaphore>,
-    patience: Patience,
+    overdraft: Arc<Semaphore>,
+    timeouts: BodyTimeouts,
     metrics: Arc<ListenerMetrics>,
 }
 
-impl Budget {
+impl BodyBudget {
     /// A budget of `limit` bytes.
     #[must_use]
     pub fn new(limit: u64, metrics: &Arc<ListenerMetrics>) -> Self {
-        Self::with(limit, Patience::DEFAULT, metrics)
+        Self::with(limit, BodyTimeouts::DEFAULT, metrics)
     }
 
     /// A budget with other times.
-    pub(crate) fn with(limit: u64, patience: Patience, metrics: &Arc<ListenerMetrics>) -> Self {
+    pub(crate) fn with(limit: u64, timeouts: BodyTimeouts, metrics: &Arc<ListenerMetrics>) -> Self {
         Self {
             limit,
             used: AtomicU64::new(0),
             waiting: Arc::new(Semaphore::new((limit / STREAM_WINDOW) as usize)),
-            turn: Arc::new(Semaphore::new(1)),
-            patience,
+            overdraft: Arc::new(Semaphore::new(1)),
+            timeouts,
             metrics: metrics.clone(),
         }
     }
@@ -123,7 +123,7 @@ impl Budget {
     }
 
     /// Takes `bytes` whether they fit or not.
-    fn take_beyond(&self, bytes: u64) {
+    fn force_take(&self, bytes: u64) {
         self.used.fetch_add(bytes, Ordering::Relaxed);
         self.metrics.body_bytes.inc_by(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
@@ -146,7 +146,7 @@ impl Budget {
 }
 
 /// The answers of operations, before they are the body of a stream.
-impl AnswerBudget for Budget {
+impl AnswerBudget for BodyBudget {
     fn take(&self, bytes: u64) -> bool {
         Self::take(self, bytes, bytes)
     }
@@ -161,13 +161,13 @@ impl AnswerBudget for Budget {
 }
 
 /// What one body holds of the budget.
-struct Share {
-    budget: Arc<Budget>,
+struct Reservation {
+    budget: Arc<BodyBudget>,
     bytes: u64,
 }
 
-impl Share {
-    fn new(budget: Arc<Budget>) -> Self {
+impl Reservation {
+    fn new(budget: Arc<BodyBudget>) -> Self {
         Self { budget, bytes: 0 }
     }
 
@@ -181,8 +181,8 @@ impl Share {
         fits
     }
 
-    fn take_beyond(&mut self, bytes: usize) {
-        self.budget.take_beyond(bytes as u64);
+    fn force_take(&mut self, bytes: usize) {
+        self.budget.force_take(bytes as u64);
         self.bytes += bytes as u64;
     }
 
@@ -194,7 +194,7 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.give_back(self.bytes);
     }
@@ -202,16 +202,16 @@ impl Drop for Share {
 
 /// What a refusal needs to know of its call.
 #[derive(Clone)]
-pub(crate) struct Call {
+pub(crate) struct RequestInfo {
     request_id: Option<HeaderValue>,
     /// It is a stream of requests, which may be idle between two messages.
     streams: bool,
     /// It is a Pipeline, whose answers had room before they came here.
-    had_room: bool,
+    prepaid: bool,
     subject: Subject,
 }
 
-impl Call {
+impl RequestInfo {
     /// The call of this request; `None` if its bodies are not limited here.
     pub(crate) fn of<B>(request: &Request<B>) -> Option<Self> {
         let path = request.uri().path();
@@ -223,7 +223,7 @@ impl Call {
         Some(Self {
             request_id: request.headers().get(REQUEST_ID).cloned(),
             streams: matches!(name, "Pipeline" | "ServerReflectionInfo"),
-            had_room: method == Some(Method::Pipeline),
+            prepaid: method == Some(Method::Pipeline),
             subject: method.map_or(Subject::Read, Subject::of_unread),
         })
     }
@@ -237,8 +237,8 @@ impl Call {
     }
 
     /// The refusal of a request that was not received whole, so nothing of it is done.
-    fn refusal(&self, sentence: String) -> Status {
-        self.status(&self.subject.report(Failure::of(Reason::Overloaded, sentence)))
+    fn rejection(&self, message: String) -> Status {
+        self.status(&self.subject.report(Failure::of(Reason::Overloaded, message)))
     }
 
     /// The answer to a request that cannot be read, in place of the library's, which has these
@@ -248,8 +248,8 @@ impl Call {
         let status = Status::from_header_map(headers)?;
         let failure = match status.code() {
             Code::Internal => {
-                let sentence = format!("the request cannot be read: {}", status.message());
-                Failure::of(Reason::BadRequest, sentence)
+                let message = format!("the request cannot be read: {}", status.message());
+                Failure::of(Reason::BadRequest, message)
             }
             Code::OutOfRange => oversized(&status),
             _ => return None,
@@ -258,11 +258,11 @@ impl Call {
     }
 
     /// The end of a call whose answer is not sent. A write may be applied.
-    fn unanswered(&self, sentence: String) -> Status {
+    fn response_dropped(&self, message: String) -> Status {
         let reason = match self.subject {
             Subject::Read => Reason::Overloaded,
             Subject::Write | Subject::Attempt => Reason::OutcomeUnknown,
         };
-        self.status(&self.subject.report(Failure::of(reason, sentence)))
+        self.status(&self.subject.report(Failure::of(reason, message)))
     }
 }

@@ -14,17 +14,17 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// With this many bytes held, a write waits until the socket has taken them.
-const HELD_BYTES_MAX: usize = 64 << 10;
+const BUFFER_BYTES_MAX: usize = 64 << 10;
 
 /// A stream that holds back what is written until its user [waits](Self::serve).
-pub(crate) struct Corked<S>(Arc<Mutex<Held<S>>>);
+pub(crate) struct Corked<S>(Arc<Mutex<CorkBuffer<S>>>);
 
-struct Held<S> {
+struct CorkBuffer<S> {
     stream: S,
     bytes: BytesMut,
 }
 
-impl<S: AsyncWrite + Unpin> Held<S> {
+impl<S: AsyncWrite + Unpin> CorkBuffer<S> {
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.bytes.is_empty() {
             match ready!(Pin::new(&mut self.stream).poll_write(context, &self.bytes))? {
@@ -46,7 +46,7 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
         stream: S,
         user: impl FnOnce(Self) -> F,
     ) -> io::Result<()> {
-        let held = Arc::new(Mutex::new(Held { stream, bytes: BytesMut::new() }));
+        let held = Arc::new(Mutex::new(CorkBuffer { stream, bytes: BytesMut::new() }));
         let mut user = pin!(user(Self(held.clone())));
         poll_fn(|context| {
             let ended = user.as_mut().poll(context);
@@ -86,7 +86,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let mut held = self.0.lock();
-        if held.bytes.len() >= HELD_BYTES_MAX {
+        if held.bytes.len() >= BUFFER_BYTES_MAX {
             ready!(held.poll_send(context))?;
         }
         let length = parts.iter().map(|part| part.len()).sum();
@@ -149,7 +149,7 @@ mod tests {
             ours.shutdown().await
         }));
         assert!(poll!(&mut served).is_pending());
-        assert!(written.get() <= HELD_BYTES_MAX + 2_000, "{written:?}");
+        assert!(written.get() <= BUFFER_BYTES_MAX + 2_000, "{written:?}");
         let mut read = Vec::new();
         tokio::try_join!(served, theirs.read_to_end(&mut read)).unwrap();
         assert!(read == all);

@@ -22,18 +22,18 @@ use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
-use crate::acceptor::{Door, is_peer_call};
-use crate::bodies::{Budget, Call, Received, Sent};
-use crate::limiter::{InFlight, Place};
+use crate::acceptor::{ConnectionAcceptor, is_peer_call};
+use crate::bodies::{BodyBudget, RequestBody, RequestInfo, ResponseBody};
+use crate::limiter::{ConnectionSlot, RequestGuard};
 use crate::protocol::NotGrpc;
 
 /// The path of streams of operations.
 const PIPELINE: &str = "/quorate.v1.Kv/Pipeline";
 
 /// The connection as the services see it.
-struct Placed(Arc<Place>);
+struct SlotHandle(Arc<ConnectionSlot>);
 
-impl Connection for Placed {
+impl Connection for SlotHandle {
     fn begin(&self) -> Box<dyn Send> {
         Box::new(self.0.begin())
     }
@@ -49,7 +49,7 @@ impl Connection for Placed {
 
 /// What a listener serves.
 #[derive(Clone)]
-pub(crate) struct Served {
+pub(crate) struct RouteTable {
     pub(crate) routes: Routes,
     /// The routes of peers, if they share the listener with clients.
     pub(crate) peers: Option<Routes>,
@@ -58,62 +58,62 @@ pub(crate) struct Served {
 }
 
 /// The service of one connection: the routes, and its place for counting.
-pub(crate) struct Calls {
-    served: Served,
-    place: Arc<Place>,
-    door: Arc<Door>,
+pub(crate) struct Dispatcher {
+    table: RouteTable,
+    slot: Arc<ConnectionSlot>,
+    acceptor: Arc<ConnectionAcceptor>,
     caller: Arc<Caller>,
     connection: CallerConnection,
-    bodies: Arc<Budget>,
+    bodies: Arc<BodyBudget>,
 }
 
-impl Calls {
+impl Dispatcher {
     /// The routes, for the connection of this place, whose caller has come through this door.
     pub(crate) fn new(
-        served: Served,
-        place: Arc<Place>,
-        door: Arc<Door>,
+        table: RouteTable,
+        slot: Arc<ConnectionSlot>,
+        acceptor: Arc<ConnectionAcceptor>,
         caller: Arc<Caller>,
-        bodies: Arc<Budget>,
+        bodies: Arc<BodyBudget>,
     ) -> Self {
-        let connection = CallerConnection(Arc::new(Placed(place.clone())));
-        Self { served, place, door, caller, connection, bodies }
+        let connection = CallerConnection(Arc::new(SlotHandle(slot.clone())));
+        Self { table, slot, acceptor, caller, connection, bodies }
     }
 
     /// Answers a call.
-    pub(crate) fn answer(
+    pub(crate) fn dispatch(
         self: Arc<Self>,
         request: Request<Incoming>,
-    ) -> impl Future<Output = Result<Response<Counted>, Infallible>> {
+    ) -> impl Future<Output = Result<Response<TrackedBody>, Infallible>> {
         let path = request.uri().path();
         // At once: a call is counted even if it is given up before it is first polled.
-        let arrival = Arrival::of(path, self.place.metrics());
-        let limited = Call::of(&request);
+        let arrival = Arrival::of(path, self.slot.metrics());
+        let limited = RequestInfo::of(&request);
         let (mut head, body) = request.into_parts();
         let not_grpc = NotGrpc::of(&head);
         let caller = match not_grpc {
-            None => self.door.screen(&head, &self.caller),
+            None => self.acceptor.screen(&head, &self.caller),
             Some(cause) => Err(cause.status()),
         };
         if let (Err(status), Some(arrival)) = (&caller, &arrival) {
             arrival.answered(status.code() as i32);
         }
         // A stream of operations counts its operations itself.
-        let call = (caller.is_ok() && head.uri.path() != PIPELINE).then(|| self.place.begin());
+        let call = (caller.is_ok() && head.uri.path() != PIPELINE).then(|| self.slot.begin());
         async move {
-            let answer = match (caller, &limited) {
+            let response = match (caller, &limited) {
                 (Err(status), _) => {
-                    let mut answer = status.into_http();
+                    let mut response = status.into_http();
                     if let Some(cause) = not_grpc {
-                        cause.set_http_status(&mut answer);
+                        cause.set_http_status(&mut response);
                     }
-                    answer
+                    response
                 }
                 (Ok(caller), Some(call)) => {
-                    let from_peer = self.place.is_peer();
-                    let body = Received::new(body, call.clone(), self.bodies.clone(), from_peer);
-                    match self.directly(&mut head, body, &caller, arrival.as_deref()).await {
-                        Ok(answer) => answer,
+                    let from_peer = self.slot.is_peer();
+                    let body = RequestBody::new(body, call.clone(), self.bodies.clone(), from_peer);
+                    match self.try_direct(&mut head, body, &caller, arrival.as_deref()).await {
+                        Ok(response) => response,
                         Err(body) => {
                             self.route(head, body, caller, arrival.as_ref(), Some(call)).await
                         }
@@ -121,30 +121,33 @@ impl Calls {
                 }
                 (Ok(caller), None) => self.route(head, Body::new(body), caller, None, None).await,
             };
-            let answer = answer.map(|body| Sent::new(body, limited, self.bodies.clone()));
-            Ok(answer.map(|body| Counted { body, _call: call, _arrival: arrival }))
+            let response =
+                response.map(|body| ResponseBody::new(body, limited, self.bodies.clone()));
+            Ok(response.map(|body| TrackedBody { body, _call: call, _arrival: arrival }))
         }
     }
 
     /// Answers a call without the routes, or gives its body back for them.
-    async fn directly(
+    async fn try_direct(
         &self,
         head: &mut Parts,
-        mut body: Received,
+        mut body: RequestBody,
         caller: &Arc<Caller>,
         arrival: Option<&Arrival>,
-    ) -> Result<Response<Answer>, Body> {
+    ) -> Result<Response<Payload>, Body> {
         // The routes give a connection its place, and refuse what is compressed.
-        let is_usual = self.place.is_client() && !head.headers.contains_key("grpc-encoding");
-        let service = self.served.direct.as_ref().filter(|_| is_usual);
+        let is_usual = self.slot.is_client() && !head.headers.contains_key("grpc-encoding");
+        let service = self.table.direct.as_ref().filter(|_| is_usual);
         let Some((service, begin)) = service.zip(direct::of_path(head.uri.path())) else {
             return Err(Body::new(body));
         };
         let metadata = MetadataMap::from_headers(std::mem::take(&mut head.headers));
         let origin = Origin { metadata: &metadata, caller: Some(caller), arrival };
-        if let Some(answering) = body.whole(|it| begin(service.calls(), origin, it)).await {
+        if let Some(pending) =
+            body.decode_single_frame(|it| begin(service.calls(), origin, it)).await
+        {
             drop(body);
-            return Ok(answering.await.map_or_else(Status::into_http, of_message));
+            return Ok(pending.await.map_or_else(Status::into_http, unary_response));
         }
         head.headers = metadata.into_headers();
         Err(Body::new(body))
@@ -157,41 +160,41 @@ impl Calls {
         body: Body,
         caller: Arc<Caller>,
         arrival: Option<&'a Arc<Arrival>>,
-        limited: Option<&'a Call>,
-    ) -> BoxFuture<'a, Response<Answer>> {
+        limited: Option<&'a RequestInfo>,
+    ) -> BoxFuture<'a, Response<Payload>> {
         // Where the interceptor of each service finds it.
-        if self.door.gives_place(head.uri.path(), &caller) {
-            head.extensions.insert(self.place.clone());
+        if self.acceptor.grants_slot(head.uri.path(), &caller) {
+            head.extensions.insert(self.slot.clone());
         }
         head.extensions.insert(caller);
         head.extensions.insert(self.connection.clone());
         if let Some(arrival) = arrival {
             head.extensions.insert(arrival.clone());
         }
-        let peers = self.served.peers.as_ref().filter(|_| is_peer_call(&head));
-        let routes = peers.unwrap_or(&self.served.routes);
+        let peers = self.table.peers.as_ref().filter(|_| is_peer_call(&head));
+        let routes = peers.unwrap_or(&self.table.routes);
         // Routes are always ready.
-        let answer = routes.clone().call(Request::from_parts(head, body));
+        let response = routes.clone().call(Request::from_parts(head, body));
         Box::pin(async move {
-            let Ok(mut answer) = answer.await;
+            let Ok(mut response) = response.await;
             if let Some(arrival) = arrival {
                 let call = limited.filter(|_| !arrival.is_handled());
-                if let Some(status) = call.and_then(|call| call.unreadable(answer.headers())) {
-                    answer = status.into_http();
+                if let Some(status) = call.and_then(|call| call.unreadable(response.headers())) {
+                    response = status.into_http();
                 }
-                arrival.answered(status(answer.headers()));
+                arrival.answered(status(response.headers()));
             }
-            answer.map(Answer::Stream)
+            response.map(Payload::Stream)
         })
     }
 }
 
-fn of_message(answer: tonic::Response<Bytes>) -> Response<Answer> {
-    let (metadata, message, _) = answer.into_parts();
-    let mut answer = Response::new(Answer::Message(message));
-    *answer.headers_mut() = metadata.into_headers();
-    answer.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
-    answer
+fn unary_response(response: tonic::Response<Bytes>) -> Response<Payload> {
+    let (metadata, message, _) = response.into_parts();
+    let mut response = Response::new(Payload::Message(message));
+    *response.headers_mut() = metadata.into_headers();
+    response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response
 }
 
 /// The status of an answer without a message; UNKNOWN if there is none.
@@ -202,7 +205,7 @@ fn status(headers: &HeaderMap) -> i32 {
 
 /// What is left to send of an answer.
 #[derive(Default)]
-enum Answer {
+enum Payload {
     /// Whatever this has.
     Stream(Body),
     /// This message, and the status OK.
@@ -213,7 +216,7 @@ enum Answer {
     Nothing,
 }
 
-impl HttpBody for Answer {
+impl HttpBody for Payload {
     type Data = Bytes;
     type Error = Status;
 
@@ -244,14 +247,14 @@ impl HttpBody for Answer {
 }
 
 /// The body of an answer. It is dropped after it was sent whole, or when the call is cancelled.
-pub(crate) struct Counted {
-    body: Sent<Answer>,
-    _call: Option<InFlight>,
+pub(crate) struct TrackedBody {
+    body: ResponseBody<Payload>,
+    _call: Option<RequestGuard>,
     /// With what a drain waits for.
     _arrival: Option<Arc<Arrival>>,
 }
 
-impl HttpBody for Counted {
+impl HttpBody for TrackedBody {
     type Data = Bytes;
     type Error = <Body as HttpBody>::Error;
 

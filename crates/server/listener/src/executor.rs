@@ -17,28 +17,28 @@ use parking_lot::Mutex;
 use quorate_multiraft::bell::Bell;
 use tokio::task::coop::unconstrained;
 
-use crate::bodies::{Budget, while_read};
+use crate::bodies::{BodyBudget, with_response_timeout};
 
-type Call = BoxFuture<'static, ()>;
+type Task = BoxFuture<'static, ()>;
 
 /// What a connection gives its calls to. HTTP/2 bounds their number.
 #[derive(Clone)]
-pub(crate) struct Batches {
-    begun: Arc<Mutex<Vec<Call>>>,
+pub(crate) struct ConnectionExecutor {
+    spawned: Arc<Mutex<Vec<Task>>>,
     round: Arc<AtomicU64>,
-    bodies: Arc<Budget>,
+    bodies: Arc<BodyBudget>,
 }
 
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Batches {
-    fn execute(&self, call: F) {
-        let call = while_read(Box::pin(call), self.bodies.clone());
-        self.begun.lock().push(Box::pin(call));
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor {
+    fn execute(&self, task: F) {
+        let task = with_response_timeout(Box::pin(task), self.bodies.clone());
+        self.spawned.lock().push(Box::pin(task));
     }
 }
 
-impl Batches {
-    pub(crate) fn new(bodies: Arc<Budget>) -> Self {
-        Self { begun: Arc::default(), round: Arc::default(), bodies }
+impl ConnectionExecutor {
+    pub(crate) fn new(bodies: Arc<BodyBudget>) -> Self {
+        Self { spawned: Arc::default(), round: Arc::default(), bodies }
     }
 
     /// The number of the current round. A round polls the connection, then the calls that it began.
@@ -48,18 +48,18 @@ impl Batches {
 
     /// Runs a connection and the calls that it begins, which end with it.
     pub(crate) async fn run<F: Future>(self, connection: F) -> F::Output {
-        let (mut connection, mut calls) = (pin!(connection), FuturesUnordered::new());
+        let (mut connection, mut tasks) = (pin!(connection), FuturesUnordered::new());
         let bell = Arc::<Bell>::default();
         let waker = Waker::from(bell.clone());
         loop {
-            advance(&mut calls, &waker);
+            advance(&mut tasks, &waker);
             // Their answers have rung it for what comes next.
             bell.reset();
             if let Poll::Ready(end) = connection.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return end;
             }
-            calls.extend(self.begun.lock().drain(..));
-            advance(&mut calls, &waker);
+            tasks.extend(self.spawned.lock().drain(..));
+            advance(&mut tasks, &waker);
             self.round.fetch_add(1, Ordering::Relaxed);
             bell.rung().await;
         }
@@ -67,9 +67,9 @@ impl Batches {
 }
 
 /// Polls the calls that were woken. The runtime's budget is made for one of them, not for all.
-fn advance(calls: &mut FuturesUnordered<Call>, waker: &Waker) {
+fn advance(tasks: &mut FuturesUnordered<Task>, waker: &Waker) {
     let context = &mut Context::from_waker(waker);
-    while Pin::new(&mut unconstrained(calls.next())).poll(context) == Poll::Ready(Some(())) {}
+    while Pin::new(&mut unconstrained(tasks.next())).poll(context) == Poll::Ready(Some(())) {}
 }
 
 #[cfg(test)]
@@ -83,16 +83,18 @@ mod tests {
     async fn a_connection_finds_the_answers_of_all_its_calls_at_once_and_ends_the_rest() {
         // Several times the budget of a task.
         const CALLS: usize = 1_000;
-        let batches =
-            Batches::new(Arc::new(Budget::new(1 << 20, &ListenerMetrics::unregistered())));
+        let executor = ConnectionExecutor::new(Arc::new(BodyBudget::new(
+            1 << 20,
+            &ListenerMetrics::unregistered(),
+        )));
         let (answers, mut to_write) = mpsc::channel(CALLS);
         for answers in std::iter::repeat_n(answers, CALLS) {
-            batches.execute(async move {
+            executor.execute(async move {
                 answers.send(()).await.unwrap();
                 std::future::pending::<()>().await;
             });
         }
-        assert_eq!(batches.run(to_write.recv_many(&mut Vec::new(), CALLS)).await, CALLS);
+        assert_eq!(executor.run(to_write.recv_many(&mut Vec::new(), CALLS)).await, CALLS);
         assert!(to_write.is_closed());
     }
 }

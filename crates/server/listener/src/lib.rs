@@ -22,8 +22,8 @@ mod reflection;
 mod resets;
 mod server;
 
-pub use acceptor::Door;
-pub use bodies::Budget;
-pub use limiter::{NEW_MAX, PEERS_MAX, YIELDED_MAX};
+pub use acceptor::ConnectionAcceptor;
+pub use bodies::BodyBudget;
+pub use limiter::{EVICTED_MAX, PEERS_MAX, PENDING_MAX};
 pub use metrics::ListenerMetrics;
 pub use server::{HEALTH_SERVICES, Services, serve_clients, serve_peers};

@@ -13,7 +13,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use tokio::io::{AsyncRead, ReadBuf};
 
-use crate::executor::Batches;
+use crate::executor::ConnectionExecutor;
 
 const PREFACE_BYTES: usize = 24;
 const FRAME_HEADER_BYTES: usize = 9;
@@ -23,7 +23,7 @@ const BURST_MAX: u32 = 256;
 
 /// Reads one connection in bursts with a limited number of resets.
 pub(crate) struct ResetPacer {
-    batches: Batches,
+    executor: ConnectionExecutor,
     burst: u32,
     scanner: Scanner,
     /// The part of the last read that lies beyond the burst.
@@ -41,10 +41,10 @@ enum State {
 
 impl ResetPacer {
     /// A pacer for a connection that `batches` runs, and that tolerates `calls_max` pending resets.
-    pub(crate) fn new(calls_max: u32, batches: Batches) -> Self {
+    pub(crate) fn new(calls_max: u32, executor: ConnectionExecutor) -> Self {
         let burst = calls_max.min(BURST_MAX);
         let scanner = Scanner::new(burst);
-        Self { batches, burst, scanner, unread: Bytes::new(), state: State::Reading }
+        Self { executor, burst, scanner, unread: Bytes::new(), state: State::Reading }
     }
 
     /// Reads from `stream`. Every caller gets the first pause: on a connection that was opened
@@ -57,10 +57,10 @@ impl ResetPacer {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if matches!(self.state, State::Reading) && self.scanner.resets_left == 0 {
-            self.state = State::Paused(self.batches.round());
+            self.state = State::Paused(self.executor.round());
         }
         if let State::Paused(round) = self.state {
-            if round == self.batches.round() {
+            if round == self.executor.round() {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }

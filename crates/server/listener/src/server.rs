@@ -36,13 +36,13 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes};
 use tracing::{debug, warn};
 
-use crate::acceptor::Door;
-use crate::bodies::Budget;
+use crate::acceptor::ConnectionAcceptor;
+use crate::bodies::BodyBudget;
 use crate::cork::Corked;
-use crate::dispatch::{Calls, Served};
-use crate::executor::Batches;
+use crate::dispatch::{Dispatcher, RouteTable};
+use crate::executor::ConnectionExecutor;
 use crate::health;
-use crate::limiter::{self, Caller, Limits, Place, Places};
+use crate::limiter::{self, CallerKind, ConnectionLimiter, ConnectionLimits, ConnectionSlot};
 use crate::metrics::ListenerMetrics;
 use crate::reflection::{reflection_v1, reflection_v1alpha};
 use crate::resets::ResetPacer;
@@ -79,7 +79,7 @@ pub struct Services {
     /// Messages of other nodes.
     pub peer: PeerService,
     /// Their questions about the cluster's shape.
-    pub shape: quorate_controller::ShapeService,
+    pub controller: quorate_controller::ControllerService,
     /// The state of the gRPC health service.
     pub health: tonic_health::server::HealthReporter,
 }
@@ -88,62 +88,68 @@ pub struct Services {
 /// the door is [shared](Door::shared).
 pub async fn serve_clients(
     listener: TcpListener,
-    door: Door,
+    acceptor: ConnectionAcceptor,
     services: Services,
     config: &Config,
-    bodies: Arc<Budget>,
+    bodies: Arc<BodyBudget>,
     metrics: Arc<ListenerMetrics>,
     stop: CancellationToken,
 ) {
-    let places = Arc::new(Places::new(Limits::of(config), metrics));
-    let peers = door.is_shared().then(|| peer_routes(services.clone()));
+    let limiter = Arc::new(ConnectionLimiter::new(ConnectionLimits::of(config), metrics));
+    let peers = acceptor.is_shared().then(|| peer_routes(services.clone()));
     let mut routes = Routes::builder();
     routes
-        .add_service(of(Caller::Client, kv(services.kv.clone())))
-        .add_service(of(Caller::Client, cluster(services.cluster)))
-        .add_service(of(Caller::Client, auth(services.auth)))
-        .add_service(of(Caller::Probe, health::server(services.health)));
+        .add_service(limited_as(CallerKind::Client, kv(services.kv.clone())))
+        .add_service(limited_as(CallerKind::Client, cluster(services.cluster)))
+        .add_service(limited_as(CallerKind::Client, auth(services.auth)))
+        .add_service(limited_as(CallerKind::Probe, health::server(services.health)));
     if config.reflection {
         routes
-            .add_service(of(Caller::Client, reflection_v1()))
-            .add_service(of(Caller::Client, reflection_v1alpha()));
+            .add_service(limited_as(CallerKind::Client, reflection_v1()))
+            .add_service(limited_as(CallerKind::Client, reflection_v1alpha()));
     }
-    let served = Served { routes: routes.routes().prepare(), peers, direct: Some(services.kv) };
-    serve(listener, door, config.max_calls_per_connection, served, places, bodies, stop).await;
+    let table = RouteTable { routes: routes.routes().prepare(), peers, direct: Some(services.kv) };
+    serve(listener, acceptor, config.max_calls_per_connection, table, limiter, bodies, stop).await;
 }
 
 /// Serves peers, and calls that they pass on with a proof of the secret, until `stop`; then
 /// finishes the calls in flight.
 pub async fn serve_peers(
     listener: TcpListener,
-    door: Door,
+    acceptor: ConnectionAcceptor,
     services: Services,
     config: &Config,
-    bodies: Arc<Budget>,
+    bodies: Arc<BodyBudget>,
     metrics: Arc<ListenerMetrics>,
     stop: CancellationToken,
 ) {
     // Every caller of this listener counts as a peer.
-    let limits = Limits { clients: 0, ..Limits::of(config) };
-    let places = Arc::new(Places::new(limits, metrics));
-    let served = Served { routes: peer_routes(services), peers: None, direct: None };
-    serve(listener, door, config.max_calls_per_connection, served, places, bodies, stop).await;
+    let limits = ConnectionLimits { clients: 0, ..ConnectionLimits::of(config) };
+    let limiter = Arc::new(ConnectionLimiter::new(limits, metrics));
+    let table = RouteTable { routes: peer_routes(services), peers: None, direct: None };
+    serve(listener, acceptor, config.max_calls_per_connection, table, limiter, bodies, stop).await;
 }
 
 fn peer_routes(services: Services) -> Routes {
-    let passed_on = limiter::admit_passed_on(services.peer.clone());
+    let forwarded = limiter::admit_forwarded(services.peer.clone());
     let mut routes = Routes::builder();
     routes
-        .add_service(InterceptedService::new(services.peer.into_server(), limiter::admit_proven()))
-        .add_service(InterceptedService::new(services.shape.into_server(), passed_on.clone()))
-        .add_service(InterceptedService::new(services.records.into_server(), passed_on.clone()))
-        .add_service(InterceptedService::new(kv(services.kv), passed_on.clone()))
-        .add_service(InterceptedService::new(cluster(services.cluster), passed_on));
+        .add_service(InterceptedService::new(
+            services.peer.into_server(),
+            limiter::admit_peer_stream(),
+        ))
+        .add_service(InterceptedService::new(services.controller.into_server(), forwarded.clone()))
+        .add_service(InterceptedService::new(services.records.into_server(), forwarded.clone()))
+        .add_service(InterceptedService::new(kv(services.kv), forwarded.clone()))
+        .add_service(InterceptedService::new(cluster(services.cluster), forwarded));
     routes.routes().prepare()
 }
 
 /// A service whose callers take places of this kind.
-fn of<S>(caller: Caller, service: S) -> InterceptedService<S, impl Interceptor + Clone> {
+fn limited_as<S>(
+    caller: CallerKind,
+    service: S,
+) -> InterceptedService<S, impl Interceptor + Clone> {
     InterceptedService::new(service, limiter::admit(caller))
 }
 
@@ -164,8 +170,8 @@ fn cluster(service: ClusterService) -> ClusterServer<ClusterService> {
 /// The HTTP/2 server of a connection. Not tonic's: that one ends each call at the time-out that its
 /// caller named, as CANCELLED, while a call here ends by its own deadline and says what is known of
 /// its outcome.
-fn server(calls_max: u32, window: u32, batches: Batches) -> Server {
-    let mut server = Server::new(batches);
+fn server(calls_max: u32, window: u32, executor: ConnectionExecutor) -> Server {
+    let mut server = Server::new(executor);
     server
         .timer(TokioTimer::new())
         .auto_date_header(false)
@@ -180,7 +186,7 @@ fn server(calls_max: u32, window: u32, batches: Batches) -> Server {
     server
 }
 
-type Server = http2::Builder<Batches>;
+type Server = http2::Builder<ConnectionExecutor>;
 
 /// The names of the health service, as initial entries of the reporter.
 pub const HEALTH_SERVICES: [&str; 2] = [READY_SERVICE, LIVE_SERVICE];
@@ -189,24 +195,24 @@ pub const HEALTH_SERVICES: [&str; 2] = [READY_SERVICE, LIVE_SERVICE];
 /// connection is new at first; see [`places`].
 async fn serve(
     listener: TcpListener,
-    door: Door,
+    acceptor: ConnectionAcceptor,
     calls_max: u32,
-    served: Served,
-    places: Arc<Places>,
-    bodies: Arc<Budget>,
+    table: RouteTable,
+    limiter: Arc<ConnectionLimiter>,
+    bodies: Arc<BodyBudget>,
     stop: CancellationToken,
 ) {
-    let door = Arc::new(door);
+    let acceptor = Arc::new(acceptor);
     let mut connections = JoinSet::new();
     // In the order of their deadlines; some are no longer new.
-    let mut newest: VecDeque<Arc<Place>> = VecDeque::new();
+    let mut pending: VecDeque<Arc<ConnectionSlot>> = VecDeque::new();
     loop {
-        let due = newest.front().map(|place| place.deadline());
+        let due = pending.front().map(|slot| slot.deadline());
         let stream = tokio::select! {
             () = stop.cancelled() => break,
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                if let Some(place) = newest.pop_front() {
-                    place.close_overdue();
+                if let Some(slot) = pending.pop_front() {
+                    slot.close_overdue();
                 }
                 continue;
             }
@@ -214,37 +220,38 @@ async fn serve(
             stream = accept(&listener) => stream,
         };
         let Some((stream, address)) = stream else { continue };
-        if newest.len() >= limiter::NEW_MAX {
-            newest.retain(|place| place.is_new());
+        if pending.len() >= limiter::PENDING_MAX {
+            pending.retain(|slot| slot.is_pending());
         }
-        if newest.len() >= limiter::NEW_MAX
-            && let Some(oldest) = newest.pop_front()
+        if pending.len() >= limiter::PENDING_MAX
+            && let Some(oldest) = pending.pop_front()
         {
-            oldest.make_room();
+            oldest.evict_pending();
         }
-        let place = places.enter();
-        newest.push_back(place.clone());
-        let (served, door, bodies) = (served.clone(), door.clone(), bodies.clone());
-        let (stop, held) = (stop.clone(), Held(place.clone()));
+        let slot = limiter.register();
+        pending.push_back(slot.clone());
+        let (table, acceptor, bodies) = (table.clone(), acceptor.clone(), bodies.clone());
+        let (stop, guard) = (stop.clone(), SlotGuard(slot.clone()));
         connections.spawn(async move {
             // It is a new connection meanwhile, with the time and the room of those.
             let accepted = tokio::select! {
-                accepted = door.accept(stream, address) => accepted,
-                () = place.closed().cancelled() => return,
+                accepted = acceptor.accept(stream, address) => accepted,
+                () = slot.closed().cancelled() => return,
                 () = stop.cancelled() => return,
             };
             match accepted {
                 Ok((stream, caller)) => {
-                    let batches = Batches::new(bodies.clone());
-                    let mut server = server(calls_max, bodies.connection_window(), batches.clone());
-                    if door.is_of_peers() {
+                    let executor = ConnectionExecutor::new(bodies.clone());
+                    let mut server =
+                        server(calls_max, bodies.connection_window(), executor.clone());
+                    if acceptor.is_for_peers() {
                         server.max_frame_size(PEER_FRAME_BYTES);
                     }
-                    let calls = Calls::new(served, place.clone(), door, caller, bodies);
-                    let serve = |stream| serve_one(server, calls, stream, place, stop);
-                    let pacer = ResetPacer::new(calls_max, batches.clone());
-                    let serving = Corked::serve(Placed::new(stream, held, pacer), serve);
-                    if let Err(error) = batches.run(serving).await {
+                    let calls = Dispatcher::new(table, slot.clone(), acceptor, caller, bodies);
+                    let serve = |stream| serve_connection(server, calls, stream, slot, stop);
+                    let pacer = ResetPacer::new(calls_max, executor.clone());
+                    let serving = Corked::serve(SlotStream::new(stream, guard, pacer), serve);
+                    if let Err(error) = executor.run(serving).await {
                         debug!(%error, "connection: failed");
                     }
                 }
@@ -278,70 +285,70 @@ async fn accept(listener: &TcpListener) -> Option<(TcpStream, IpAddr)> {
 
 /// Serves one connection until it ends. To close it in order, its client gets a GOAWAY, and the
 /// calls in flight end first.
-async fn serve_one(
+async fn serve_connection(
     server: Server,
-    calls: Calls,
-    connection: Corked<Placed>,
-    place: Arc<Place>,
+    calls: Dispatcher,
+    connection: Corked<SlotStream>,
+    slot: Arc<ConnectionSlot>,
     stop: CancellationToken,
 ) -> std::io::Result<()> {
     let calls = Arc::new(calls);
-    let calls = service_fn(move |request| calls.clone().answer(request));
+    let calls = service_fn(move |request| calls.clone().dispatch(request));
     let serving = server.serve_connection(TokioIo::new(connection), calls);
     let mut serving = pin!(serving);
-    let leaves = async {
+    let shutdown = async {
         tokio::select! {
             () = stop.cancelled() => {}
-            () = place.until_leaving() => {}
+            () = slot.until_shutdown() => {}
         }
     };
     let overdue = async {
-        place.leaving().cancelled().await;
-        place.until_overdue().await;
+        slot.leaving().cancelled().await;
+        slot.until_overdue().await;
     };
     // With bells, or they would be polled for each call.
-    let (mut leaves, mut overdue) = (pin!(with_bell(leaves)), pin!(with_bell(overdue)));
+    let (mut shutdown, mut overdue) = (pin!(with_bell(shutdown)), pin!(with_bell(overdue)));
     let (mut left, mut closed) = (false, false);
     loop {
         tokio::select! {
             ended = &mut serving => return ended.map_err(std::io::Error::other),
-            () = &mut leaves, if !left => {
+            () = &mut shutdown, if !left => {
                 left = true;
                 serving.as_mut().graceful_shutdown();
             }
             () = &mut overdue, if !closed => {
                 closed = true;
-                place.close();
+                slot.close();
             }
         }
     }
 }
 
 /// A place, which is freed when this is dropped.
-struct Held(Arc<Place>);
+struct SlotGuard(Arc<ConnectionSlot>);
 
 /// A connection that frees its place when it ends, and ends when its place is closed.
-struct Placed {
+struct SlotStream {
     stream: Stream,
-    place: Held,
+    slot: SlotGuard,
     pacer: ResetPacer,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-impl Placed {
-    fn new(stream: Stream, place: Held, pacer: ResetPacer) -> Self {
-        let closed = Box::pin(place.0.closed().clone().cancelled_owned());
-        Self { stream, place, pacer, closed }
+impl SlotStream {
+    fn new(stream: Stream, slot: SlotGuard, pacer: ResetPacer) -> Self {
+        let closed = Box::pin(slot.0.closed().clone().cancelled_owned());
+        Self { stream, slot, pacer, closed }
     }
 }
 
-impl Drop for Held {
+impl Drop for SlotGuard {
     fn drop(&mut self) {
-        self.0.leave();
+        self.0.release();
     }
 }
 
-impl AsyncRead for Placed {
+impl AsyncRead for SlotStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -351,12 +358,12 @@ impl AsyncRead for Placed {
         if self.closed.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(std::io::ErrorKind::ConnectionAborted.into()));
         }
-        let Self { stream, place, pacer, .. } = &mut *self;
-        pacer.poll_read(stream, || place.0.is_peer(), context, buffer)
+        let Self { stream, slot, pacer, .. } = &mut *self;
+        pacer.poll_read(stream, || slot.0.is_peer(), context, buffer)
     }
 }
 
-impl AsyncWrite for Placed {
+impl AsyncWrite for SlotStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

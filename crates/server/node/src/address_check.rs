@@ -6,7 +6,7 @@ use quorate_proto::v1::ClusterMap;
 /// The notice that the flags of a member name other addresses than the map. `None` when they agree,
 /// or when the map does not know the node.
 #[must_use]
-pub fn notice(config: &Config, map: &ClusterMap) -> Option<String> {
+pub fn mismatch_warning(config: &Config, map: &ClusterMap) -> Option<String> {
     let me = map.nodes.iter().find(|node| node.id == config.node_id.0)?;
     let mut parts = Vec::new();
     let mut own = vec![
@@ -65,9 +65,9 @@ mod tests {
     #[test]
     fn addresses_equal_to_those_of_the_map_need_no_notice() {
         let all = (Key::InitialCluster, "1=127.0.0.1:7401,2=127.0.0.1:7402");
-        assert_eq!(notice(&config(&[all]), &map()), None);
-        assert_eq!(notice(&config(&[]), &map()), None);
-        assert_eq!(notice(&config(&[(Key::NodeId, "9")]), &map()), None);
+        assert_eq!(mismatch_warning(&config(&[all]), &map()), None);
+        assert_eq!(mismatch_warning(&config(&[]), &map()), None);
+        assert_eq!(mismatch_warning(&config(&[(Key::NodeId, "9")]), &map()), None);
     }
 
     #[test]
@@ -76,7 +76,7 @@ mod tests {
             (Key::Listen, "127.0.0.1:7501"),
             (Key::InitialCluster, "1=127.0.0.1:7501,2=b:1,3=c:1"),
         ];
-        let said = notice(&config(&flags), &map()).unwrap();
+        let said = mismatch_warning(&config(&flags), &map()).unwrap();
         for part in [
             "--advertise is 127.0.0.1:7501, but the cluster map has 127.0.0.1:7401 for this node",
             "--initial-cluster has 2=b:1, but the cluster map has 127.0.0.1:7402 for node 2",
@@ -86,7 +86,7 @@ mod tests {
         }
         assert!(!said.contains("--advertise-client"), "{said}");
         let flags = [(Key::AdvertiseClient, "c:1")];
-        let said = notice(&config(&flags), &map()).unwrap();
+        let said = mismatch_warning(&config(&flags), &map()).unwrap();
         assert!(said.starts_with("--advertise-client is c:1, but "), "{said}");
     }
 }

@@ -33,18 +33,18 @@ use std::time::Duration;
 
 use quorate_bugs::crash_point;
 use quorate_config::Config;
-use quorate_datadir::{Formed, Identity, IdentityError};
+use quorate_datadir::{ClusterIdentity, Identity, IdentityError};
 use quorate_process::Fatal;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::NodeId;
 use quorate_transport::Credentials;
 use tokio::time::Instant;
 
-pub use ask::AskAnswers;
-pub use decide::{Answer, Decision, Waiting, decide};
+pub use ask::BootstrapResponder;
+pub use decide::{AwaitedPeer, BootstrapDecision, PeerState, decide};
 
 /// Interval at which a waiting node logs the peers that it waits for.
-const SAY_INTERVAL: Duration = Duration::from_secs(2);
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which a node reports that its storage did not open.
 const FAILED_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -53,7 +53,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Formation plan of the flags. Nodes form a cluster only when their plans are equal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct BootstrapPlan {
     me: NodeId,
     cluster_name: String,
     initial_cluster: BTreeMap<NodeId, String>,
@@ -63,7 +63,7 @@ pub struct Plan {
     given: (bool, bool),
 }
 
-impl Plan {
+impl BootstrapPlan {
     /// The plan of node `me`.
     ///
     /// # Errors
@@ -99,7 +99,7 @@ impl Plan {
     ///
     /// # Errors
     /// [`Fatal::Usage`] with the sentence of [`Plan::new`].
-    pub fn of_config(config: &Config) -> Result<Self, Fatal> {
+    pub fn from_config(config: &Config) -> Result<Self, Fatal> {
         let initial = config.initial_cluster.iter().map(|(node, at)| (*node, at.to_string()));
         let (initial, name) = (initial.collect(), &config.cluster_name);
         Self::new(config.node_id, name, initial, config.shards, config.replicas)
@@ -148,7 +148,7 @@ impl Plan {
     ///
     /// # Errors
     /// [`IdentityError::Mismatch`] for another cluster name.
-    fn check_formed(&self, formed: &Formed) -> Result<Vec<String>, IdentityError> {
+    fn check_formed(&self, formed: &ClusterIdentity) -> Result<Vec<String>, IdentityError> {
         if self.cluster_name != formed.cluster_name {
             return Err(IdentityError::Mismatch(format!(
                 "this directory belongs to cluster {}, but this node was started with \
@@ -185,7 +185,7 @@ pub enum BootstrapError {
 impl From<BootstrapError> for Fatal {
     fn from(error: BootstrapError) -> Self {
         match error {
-            BootstrapError::Refused(sentence) => Self::Identity(sentence),
+            BootstrapError::Refused(message) => Self::Identity(message),
             BootstrapError::Identity(error) => error.into(),
         }
     }
@@ -196,35 +196,35 @@ impl From<BootstrapError> for Fatal {
 ///
 /// # Errors
 /// [`BootstrapError`]; a retry does not help.
-pub async fn enter(
+pub async fn form_or_join(
     config: &Config,
     identity: &Arc<Identity>,
-    plan: &Plan,
+    plan: &BootstrapPlan,
     key: &Credentials,
-    mut say: impl FnMut(&str),
-) -> Result<(Formed, Option<ClusterMap>), BootstrapError> {
+    mut report: impl FnMut(&str),
+) -> Result<(ClusterIdentity, Option<ClusterMap>), BootstrapError> {
     let mut joiner = join::Joiner::new(config, identity, key);
     if config.join.is_empty() || identity.formed().is_some() {
-        match run(identity, plan, key, &mut say).await {
+        match run(identity, plan, key, &mut report).await {
             Err(BootstrapError::Refused(_)) if joiner.is_expected().await => {}
             formed => return Ok((formed?, None)),
         }
     }
-    let mut said_at = Instant::now();
+    let mut reported_at = Instant::now();
     loop {
-        match joiner.knock().await {
-            join::Verdict::Member(formed, map) => {
+        match joiner.try_join().await {
+            join::JoinResult::Member(formed, map) => {
                 crash_point(quorate_bugs::Step::NodeAdmitted);
                 identity.set_joined(formed.clone(), map.epoch)?;
                 crash_point(quorate_bugs::Step::NodeJoined);
                 return Ok((formed, Some(*map)));
             }
-            join::Verdict::Refused(sentence) => return Err(BootstrapError::Refused(sentence)),
-            join::Verdict::Wait(why) if said_at.elapsed() >= SAY_INTERVAL => {
-                said_at = Instant::now();
-                say(&format!("waiting to join the cluster: {why}"));
+            join::JoinResult::Refused(message) => return Err(BootstrapError::Refused(message)),
+            join::JoinResult::Wait(why) if reported_at.elapsed() >= REPORT_INTERVAL => {
+                reported_at = Instant::now();
+                report(&format!("waiting to join the cluster: {why}"));
             }
-            join::Verdict::Wait(_) => {}
+            join::JoinResult::Wait(_) => {}
         }
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
@@ -232,7 +232,7 @@ pub async fn enter(
 
 /// Waits, after the storage did not open, until the cluster needs nothing of this directory. That
 /// takes a majority of every group without it, so nodes that all fail keep all that they have.
-pub async fn until_released(config: &Config, identity: &Identity, key: &Credentials) {
+pub async fn wait_until_replaced(config: &Config, identity: &Identity, key: &Credentials) {
     let mut joiner = join::Joiner::new(config, identity, key);
     let mut said = String::new();
     while let Err(why) = joiner.report_failure(identity).await {
@@ -255,35 +255,36 @@ pub async fn until_released(config: &Config, identity: &Identity, key: &Credenti
 /// [`BootstrapError`]; a retry does not help.
 pub async fn run(
     identity: &Arc<Identity>,
-    plan: &Plan,
+    plan: &BootstrapPlan,
     key: &Credentials,
-    mut say: impl FnMut(&str),
-) -> Result<Formed, BootstrapError> {
-    let mut formation = Formation::new(Arc::clone(identity), plan.clone(), key.clone());
+    mut report: impl FnMut(&str),
+) -> Result<ClusterIdentity, BootstrapError> {
+    let mut formation = Bootstrapper::new(Arc::clone(identity), plan.clone(), key.clone());
     let started = Instant::now();
-    let mut said_at: Option<Instant> = None;
+    let mut reported_at: Option<Instant> = None;
     loop {
         if let Some(formed) = identity.formed() {
             for warning in plan.check_formed(&formed)? {
-                say(&warning);
+                report(&warning);
             }
             return Ok(formed);
         }
         match formation.round().await {
-            Step::Settled(agreed) => {
+            RoundResult::Settled(agreed) => {
                 identity.set_formed(agreed)?;
                 continue;
             }
-            Step::Again => continue,
-            Step::Refused(sentence) => return Err(BootstrapError::Refused(sentence)),
-            Step::Wait(waiting) => {
+            RoundResult::Again => continue,
+            RoundResult::Refused(message) => return Err(BootstrapError::Refused(message)),
+            RoundResult::Wait(waiting) => {
                 // Nothing is logged in the first second: nodes that start together do not start at
                 // exactly the same time.
-                let due = said_at.map_or(started + Duration::from_secs(1), |at| at + SAY_INTERVAL);
+                let due =
+                    reported_at.map_or(started + Duration::from_secs(1), |at| at + REPORT_INTERVAL);
                 if Instant::now() >= due {
-                    said_at = Some(Instant::now());
+                    reported_at = Some(Instant::now());
                     let whom: Vec<String> = waiting.iter().map(ToString::to_string).collect();
-                    say(&format!("waiting to form the cluster: {}", whom.join("; ")));
+                    report(&format!("waiting to form the cluster: {}", whom.join("; ")));
                 }
             }
         }
@@ -293,47 +294,51 @@ pub async fn run(
 
 /// Result of one round of questions.
 #[derive(Debug)]
-enum Step {
+enum RoundResult {
     /// Persist this and start.
-    Settled(Formed),
+    Settled(ClusterIdentity),
     /// The first of two equal rounds; ask again immediately.
     Again,
-    Wait(Vec<Waiting>),
+    Wait(Vec<AwaitedPeer>),
     Refused(String),
 }
 
 /// The questions of one unformed node.
-struct Formation {
+struct Bootstrapper {
     identity: Arc<Identity>,
-    plan: Plan,
+    plan: BootstrapPlan,
     key: Credentials,
     /// The agreement that the last round would have formed.
-    seen: Option<Formed>,
+    seen: Option<ClusterIdentity>,
 }
 
-impl Formation {
-    fn new(identity: Arc<Identity>, plan: Plan, key: Credentials) -> Self {
+impl Bootstrapper {
+    fn new(identity: Arc<Identity>, plan: BootstrapPlan, key: Credentials) -> Self {
         Self { identity, plan, key, seen: None }
     }
 
     /// Asks every peer once.
-    async fn round(&mut self) -> Step {
+    async fn round(&mut self) -> RoundResult {
         let answers = ask::ask_all(&self.identity, &self.plan, &self.key).await;
         self.settle(&answers)
     }
 
-    fn settle(&mut self, answers: &BTreeMap<NodeId, Answer>) -> Step {
+    fn settle(&mut self, answers: &BTreeMap<NodeId, PeerState>) -> RoundResult {
         let seen = self.seen.take();
         match decide(self.identity.incarnation(), &self.plan, answers) {
-            Decision::Form(agreed) if self.plan.initial_cluster.len() == 1 => Step::Settled(agreed),
-            Decision::Form(agreed) if seen.as_ref() == Some(&agreed) => Step::Settled(agreed),
-            Decision::Form(agreed) => {
-                self.seen = Some(agreed);
-                Step::Again
+            BootstrapDecision::Form(agreed) if self.plan.initial_cluster.len() == 1 => {
+                RoundResult::Settled(agreed)
             }
-            Decision::Join(agreed) => Step::Settled(agreed),
-            Decision::Wait(waiting) => Step::Wait(waiting),
-            Decision::Refuse(sentence) => Step::Refused(sentence),
+            BootstrapDecision::Form(agreed) if seen.as_ref() == Some(&agreed) => {
+                RoundResult::Settled(agreed)
+            }
+            BootstrapDecision::Form(agreed) => {
+                self.seen = Some(agreed);
+                RoundResult::Again
+            }
+            BootstrapDecision::Join(agreed) => RoundResult::Settled(agreed),
+            BootstrapDecision::Wait(waiting) => RoundResult::Wait(waiting),
+            BootstrapDecision::Refuse(message) => RoundResult::Refused(message),
         }
     }
 }

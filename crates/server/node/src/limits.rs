@@ -1,7 +1,7 @@
 //! Limits of the operating system, checked before the node starts.
 
 use quorate_config::{Config, Key, LogStore};
-use quorate_listener::{NEW_MAX, PEERS_MAX, YIELDED_MAX};
+use quorate_listener::{EVICTED_MAX, PEERS_MAX, PENDING_MAX};
 use quorate_process::Fatal;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -20,16 +20,16 @@ const PROCESS_FILES: u64 = 32;
 
 /// The number of files that a node may have open at the same time.
 fn needed(config: &Config) -> u64 {
-    let peers = config.peer_listen.map_or(0, |_| NEW_MAX + PEERS_MAX);
+    let peers = config.peer_listen.map_or(0, |_| PENDING_MAX + PEERS_MAX);
     let metrics = config.metrics_listen.map_or(0, |_| http::CONNECTIONS);
-    let inbound = config.max_connections + NEW_MAX + peers + metrics;
+    let inbound = config.max_connections + PENDING_MAX + peers + metrics;
     let log = match config.log_store {
         Some(LogStore::Sled) => 0,
         Some(LogStore::File) | None => config.memory.log_node / BYTES_PER_LOG_FILE,
     };
     let others = config.initial_cluster.len().saturating_sub(1) as u64;
     let own = STORAGE_FILES + log + PROCESS_FILES;
-    inbound as u64 + YIELDED_MAX + others * FILES_PER_PEER + own
+    inbound as u64 + EVICTED_MAX + others * FILES_PER_PEER + own
 }
 
 /// Raises the limit of open files to the number that the configured connections need.

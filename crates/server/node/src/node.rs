@@ -11,18 +11,21 @@ use parking_lot::Mutex;
 use quorate_bugs::{Step, crash_point};
 use quorate_config::Config;
 use quorate_controller::{
-    Fetcher, Keeper, Pace, Peers, ShapeService, Site, consistency_checker, leadership,
-    peer_targets, scheduler,
+    ConnectedPeers, ControllerContext, ControllerService, CopyRateLimiter, MapFetcher, MapUpdater,
+    consistency_checker, leadership, peer_targets, scheduler,
 };
 use quorate_datadir::{
-    Formed, Identity, OpenFailed, Storage, open_storage, peer_watermarks, secret, secret_policy,
+    ClusterIdentity, Identity, NodeStorage, OpenFailure, open_storage, peer_watermarks, secret,
+    secret_policy,
 };
-use quorate_listener::{Budget, Door, HEALTH_SERVICES, Services, serve_clients, serve_peers};
+use quorate_listener::{
+    BodyBudget, ConnectionAcceptor, HEALTH_SERVICES, Services, serve_clients, serve_peers,
+};
 use quorate_multiraft::MapCell;
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::scrub;
 use quorate_multiraft::{BARRIER_MAX, Engine, FatalHook, Limits, Parts};
-use quorate_process::{Fatal, end_for_storage};
+use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::secret::ClusterSecret;
 use quorate_proto::v1::{ClusterMap, NodePhase};
 use quorate_proto::version::feature_level;
@@ -50,12 +53,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::background::{disk, gauges, readiness};
-use crate::bootstrap::{self, AskAnswers, Plan};
+use crate::bootstrap::{self, BootstrapPlan, BootstrapResponder};
 use crate::metrics::{Metrics, http};
-use crate::notify::Manager;
-use crate::peers::{self, Connections, Incoming, Outgoing, send_snapshots};
+use crate::notify::ServiceManager;
+use crate::peers::{self, EngineInbound, EngineOutbox, PeerStatusSource, send_snapshots};
 use crate::raft_config::raft_config;
-use crate::security::{self, Tls};
+use crate::security::{self, NodeTls};
 use crate::{address_check, limits, replicas};
 
 /// Threads that may wait for the disk on behalf of reads.
@@ -66,7 +69,7 @@ const SCAN_THREADS: usize = 8;
 /// does not resolve, of which each connection to another node may hold one.
 const BLOCKING_THREADS: usize = 512;
 /// Bound of ordered snapshots that have not begun.
-const SNAPSHOT_ORDERS: usize = 4096;
+const SNAPSHOT_QUEUE_MAX: usize = 4096;
 /// Longest wait of a drain for calls in flight.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longest wait of a drain, after that, for the connections of clients to close: their last answers
@@ -108,14 +111,14 @@ struct Node {
     /// The secret of the cluster, or the placeholder unless `has_secret`.
     secret: ClusterSecret,
     has_secret: bool,
-    tls: Tls,
+    tls: NodeTls,
     /// How it proves to its peers that it is one of them.
     credentials: Credentials,
     auth: AuthCopy,
     peer_service: PeerService,
-    shape: ShapeService,
+    controller: ControllerService,
     /// What all listeners hold of requests and answers.
-    bodies: Arc<Budget>,
+    bodies: Arc<BodyBudget>,
     /// The runtime for all that nodes say to each other.
     peers: Handle,
     stop: CancellationToken,
@@ -128,22 +131,23 @@ impl Node {
         let ended = wait_for_signal()?;
         tokio::pin!(ended);
         let hangup = handle_signal(SignalKind::hangup())?;
-        let tls = Tls::of_config(&config)?;
+        let tls = NodeTls::from_config(&config)?;
         let (identity, secret) = secret_policy::open(&mut config)?;
         // Again, because the directory may have shown that the node has peers to serve.
         limits::raise_open_files(&config)?;
         let (config, identity) = (Arc::new(config), Arc::new(identity));
-        let plan = Plan::of_config(&config)?;
+        let plan = BootstrapPlan::from_config(&config)?;
         let has_secret = secret.is_some();
         let secret = secret.unwrap_or_else(secret::placeholder);
         let credentials = Credentials::of(&secret).with_dialer(tls.dialer());
         let metrics = Arc::new(Metrics::new());
         let (cell, auth) = security::open(&config, &identity, &metrics)?;
         let health = Health::new(cell.clone());
-        let shape = ShapeService::default();
-        let answers = Arc::new(AskAnswers::new(identity.clone(), &plan, shape.clone()));
+        let controller = ControllerService::default();
+        let answers =
+            Arc::new(BootstrapResponder::new(identity.clone(), &plan, controller.clone()));
         let peer_service = PeerService::new(answers, credentials.clone());
-        let bodies = Arc::new(Budget::new(config.memory.bodies, &metrics.listener()));
+        let bodies = Arc::new(BodyBudget::new(config.memory.bodies, &metrics.listener()));
         let node = Node {
             config,
             identity,
@@ -157,13 +161,13 @@ impl Node {
             peer_service,
             bodies,
             peers,
-            shape,
+            controller,
             stop: CancellationToken::new(),
             removed: CancellationToken::new(),
             cell,
         };
         let clients = node.listen(hangup).await?;
-        let manager = Manager::of_environment().map(Arc::new);
+        let manager = ServiceManager::from_env().map(Arc::new);
         if let Some(manager) = manager.clone() {
             tokio::spawn(manager.report(node.cell.life.clone()));
         }
@@ -177,7 +181,7 @@ impl Node {
             serving = node.start(&plan) => serving?,
         };
         tokio::select! {
-            fatal = node.begin_anew(), if serving.is_none() => return Err(fatal),
+            fatal = node.rejoin_empty(), if serving.is_none() => return Err(fatal),
             name = ended => info!(signal = name, "node: draining"),
             () = node.removed.cancelled() => info!("node: removed from the cluster, draining"),
         }
@@ -203,7 +207,7 @@ impl Node {
             calls.clone(),
             config.clone(),
             self.health.clone(),
-            self.shape.orders(),
+            self.controller.admin_handler(),
         );
         let services = Services {
             kv: KvService::new(calls.clone()),
@@ -211,7 +215,7 @@ impl Node {
             records: self.auth.clone(),
             cluster,
             peer: self.peer_service.clone(),
-            shape: self.shape.clone(),
+            controller: self.controller.clone(),
             health: reporter.clone(),
         };
         let bodies = self.bodies.clone();
@@ -222,9 +226,10 @@ impl Node {
             let (services, config) = (services.clone(), config.clone());
             let (metrics, stop) = (self.metrics.listener(), self.stop.clone());
             let bodies = bodies.clone();
-            let door = Door::of_peers(self.tls.for_peers(), self.peer_service.clone());
+            let acceptor =
+                ConnectionAcceptor::for_peers(self.tls.for_peers(), self.peer_service.clone());
             self.peers.spawn(async move {
-                serve_peers(peers, door, services, &config, bodies, metrics, stop).await;
+                serve_peers(peers, acceptor, services, &config, bodies, metrics, stop).await;
             });
         }
         if let Some(address) = config.metrics_listen {
@@ -244,13 +249,13 @@ impl Node {
             self.metrics.clone(),
             hangup,
         ));
-        let door = if is_shared {
-            Door::shared(self.cell.clone())
+        let acceptor = if is_shared {
+            ConnectionAcceptor::shared(self.cell.clone())
         } else {
-            Door::of_clients(self.tls.for_clients(), self.cell.clone())
+            ConnectionAcceptor::for_clients(self.tls.for_clients(), self.cell.clone())
         };
         let clients = tokio::spawn(async move {
-            serve_clients(clients, door, services, &config, bodies, metrics, stop).await;
+            serve_clients(clients, acceptor, services, &config, bodies, metrics, stop).await;
         });
         let config = &self.config;
         let (node, listen) = (config.node_id.0, config.listen);
@@ -261,14 +266,15 @@ impl Node {
 
     /// Forms or joins the cluster, opens the storage, starts all parts. `None` = the storage did
     /// not open, and the node stays up to report that.
-    async fn start(&self, plan: &Plan) -> Result<Option<Serving>, Fatal> {
+    async fn start(&self, plan: &BootstrapPlan) -> Result<Option<RunningNode>, Fatal> {
         let life = self.cell.life.clone();
-        let say = |sentence: &str| {
-            life.enter(NodePhase::Forming, sentence);
-            info!("cluster: {sentence}");
+        let report = |message: &str| {
+            life.enter(NodePhase::Forming, message);
+            info!("cluster: {message}");
         };
         let key = &self.credentials;
-        let (formed, map) = bootstrap::enter(&self.config, &self.identity, plan, key, say).await?;
+        let (formed, map) =
+            bootstrap::form_or_join(&self.config, &self.identity, plan, key, report).await?;
         if map.is_some() {
             self.cell.guard.await_state();
         }
@@ -282,9 +288,9 @@ impl Node {
         };
         let opened = opened.map_err(|_| Fatal::Bug("the storage was not opened".to_owned()))?;
         let storage = match opened {
-            Ok(storage) => Storage { map: map.or(storage.map), ..storage },
-            Err(OpenFailed::Ends(fatal)) => return Err(fatal),
-            Err(OpenFailed::Stays(why)) => {
+            Ok(storage) => NodeStorage { map: map.or(storage.map), ..storage },
+            Err(OpenFailure::Exit(fatal)) => return Err(fatal),
+            Err(OpenFailure::StayUp(why)) => {
                 error!(why, "storage: not opened; the node stays up without serving");
                 self.cell.life.enter(NodePhase::StorageFailed, why);
                 return Ok(None);
@@ -297,8 +303,8 @@ impl Node {
 
     /// Once the cluster has let go of a storage that did not open, sets it aside and runs this
     /// program again in this process, which then joins. Returns only why that failed.
-    async fn begin_anew(&self) -> Fatal {
-        bootstrap::until_released(&self.config, &self.identity, &self.credentials).await;
+    async fn rejoin_empty(&self) -> Fatal {
+        bootstrap::wait_until_replaced(&self.config, &self.identity, &self.credentials).await;
         match self.identity.set_aside() {
             Ok(place) => {
                 warn!(place = %place.display(), "storage: set aside; the node begins anew");
@@ -311,19 +317,23 @@ impl Node {
         Fatal::Storage(format!("the storage is set aside; start the node again ({error})"))
     }
 
-    async fn serve(&self, formed: Formed, storage: Storage) -> Result<Serving, Fatal> {
+    async fn serve(
+        &self,
+        formed: ClusterIdentity,
+        storage: NodeStorage,
+    ) -> Result<RunningNode, Fatal> {
         let config = &self.config;
-        let Storage { sled, budget, records, log, recovered, stores, .. } = storage;
-        let Storage { damaged, map, memories, promised, last_run, .. } = storage;
+        let NodeStorage { sled, budget, records, log, recovered, stores, .. } = storage;
+        let NodeStorage { damaged, map, memories, promised, last_run, .. } = storage;
         let members = |map: &ClusterMap| map.nodes.iter().filter(|node| !node.is_gone()).count();
         let nodes = map.as_ref().map_or(formed.members.len(), members);
         let map_cell = MapCell::default();
-        let peers = Arc::new(Peers::default());
-        let outgoing = Arc::new(Outgoing::default());
-        let (orders, owed) = mpsc::channel(SNAPSHOT_ORDERS);
+        let peers = Arc::new(ConnectedPeers::default());
+        let outgoing = Arc::new(EngineOutbox::default());
+        let (orders, snapshot_requests) = mpsc::channel(SNAPSHOT_QUEUE_MAX);
         let incarnation = self.identity.incarnation().0;
         let raft = raft_config(config, formed.shards, nodes, promised);
-        let log_room = raft.receiver_retain_bytes;
+        let retain_bytes = raft.receiver_retain_bytes;
         let engine = Engine::start(Parts {
             node: config.node_id,
             seed: (incarnation as u64) ^ self.identity.boot_counter().rotate_left(32),
@@ -339,29 +349,32 @@ impl Node {
             map: map_cell.clone(),
             snapshots: orders,
             metrics: self.metrics.engine.clone(),
-            fatal: FatalHook(end_for_storage),
+            fatal: FatalHook(exit_on_storage_error),
             barrier_max: BARRIER_MAX,
         })
         .map_err(|error| Fatal::Bug(format!("the engine cannot be started: {error}")))?;
         if let Some(map) = map {
-            if let Some(notice) = address_check::notice(config, &map) {
-                warn!("map: not equal to the flags; {notice}");
+            if let Some(mismatch_warning) = address_check::mismatch_warning(config, &map) {
+                warn!("map: not equal to the flags; {mismatch_warning}");
             }
             map_cell.offer(Map::new(map));
         }
-        let inbound = Arc::new(Incoming {
+        let inbound = Arc::new(EngineInbound {
             engine: engine.clone(),
             peers: peers.clone(),
             disk: sled.disk().clone(),
             clocks: Arc::default(),
             map: map_cell.clone(),
-            sighting: Arc::default(),
-            pace: Arc::new(Pace::new(config.move_rate.0, config.move_rate_busy.0)),
+            map_source: Arc::default(),
+            copy_limiter: Arc::new(CopyRateLimiter::new(
+                config.move_rate.0,
+                config.move_rate_busy.0,
+            )),
             life: self.cell.life.clone(),
         });
         let targets = match map_cell.get() {
             Some(map) => peer_targets(map.proto()),
-            None => peers::founders(config, &formed.members),
+            None => peers::initial_targets(config, &formed.members),
         };
         let transport_config = TransportConfig {
             cluster_version: map_cell.get().map_or(0, |map| map.cluster_version()),
@@ -384,7 +397,7 @@ impl Node {
         let transport = transport.map_err(Fatal::Bug)?;
         outgoing.attach(transport.clone());
         self.peer_service.attach(&transport);
-        self.health.set_peers(Box::new(Connections(transport.clone())));
+        self.health.set_peers(Box::new(PeerStatusSource(transport.clone())));
         let shared = self.shared(&inbound, &map_cell, &budget, &formed, transport.clone());
         self.cell.set(shared.clone());
         let waiting = replicas::open_replicas(
@@ -400,15 +413,21 @@ impl Node {
             let (engine, database) = (engine.clone(), sled.clone());
             tokio::task::spawn_blocking(move || {
                 if scrub::scrub_before_service(&engine, &waiting) {
-                    database.clear_loss().unwrap_or_else(|error| end_for_storage(&error));
+                    database.clear_loss().unwrap_or_else(|error| exit_on_storage_error(&error));
                 }
             });
         }
         tokio::spawn(scrub::keep(engine.clone(), last_run));
         let metrics = self.metrics.clone();
-        tokio::spawn(send_snapshots(shared.clone(), transport.clone(), log_room, metrics, owed));
-        let holdings = replicas::holdings(&shared, &sled, &formed);
-        let keeper = Keeper {
+        tokio::spawn(send_snapshots(
+            shared.clone(),
+            transport.clone(),
+            retain_bytes,
+            metrics,
+            snapshot_requests,
+        ));
+        let reconciler = replicas::reconciler(&shared, &sled, &formed);
+        let updater = MapUpdater {
             shared: shared.clone(),
             identity: self.identity.clone(),
             formed,
@@ -418,13 +437,14 @@ impl Node {
             removed: self.removed.clone(),
             history: map_cell.get().map(|map| map.proto().history.clone()),
         };
-        tokio::spawn(keeper.run(holdings));
+        tokio::spawn(updater.run(reconciler));
         let (incarnation, key) = (self.identity.incarnation(), self.credentials.clone());
-        let site = Arc::new(Site::new(shared.clone(), transport.clone(), incarnation, key));
-        self.shape.attach(&site);
-        tokio::spawn(Fetcher { site: site.clone(), sighting: inbound.sighting.clone() }.run());
-        tokio::spawn(consistency_checker::run(site.clone()));
-        tokio::spawn(scheduler::run(site));
+        let ctx =
+            Arc::new(ControllerContext::new(shared.clone(), transport.clone(), incarnation, key));
+        self.controller.attach(&ctx);
+        tokio::spawn(MapFetcher { ctx: ctx.clone(), map_source: inbound.map_source.clone() }.run());
+        tokio::spawn(consistency_checker::run(ctx.clone()));
+        tokio::spawn(scheduler::run(ctx));
         tokio::spawn(leadership::run(shared.clone(), peers));
         let (metrics, service) = (self.metrics.clone(), self.peer_service.clone());
         tokio::spawn(gauges::run(shared.clone(), metrics, transport.clone(), service));
@@ -435,15 +455,15 @@ impl Node {
             tokio::spawn(anchor::keep(shared.clone(), audit.clone()));
         }
         tokio::spawn(readiness::become_ready(shared.clone(), self.cell.guard.clone()));
-        Ok(Serving { shared, transport, records, database })
+        Ok(RunningNode { shared, transport, records, database })
     }
 
     fn shared(
         &self,
-        inbound: &Incoming,
+        inbound: &EngineInbound,
         map: &MapCell,
         budget: &Arc<DeltaBudget>,
-        formed: &Formed,
+        formed: &ClusterIdentity,
         transport: Transport,
     ) -> Arc<Shared> {
         let peers = transport.clone();
@@ -480,8 +500,8 @@ impl Node {
 
     /// Drains the node: stops being ready, transfers leaderships, rejects new calls, finishes the
     /// calls in flight, checkpoints everything.
-    async fn drain(&self, serving: Serving, clients: JoinHandle<()>) -> Result<(), Fatal> {
-        let Serving { shared, transport, records, database } = serving;
+    async fn drain(&self, serving: RunningNode, clients: JoinHandle<()>) -> Result<(), Fatal> {
+        let RunningNode { shared, transport, records, database } = serving;
         shared.life.enter(NodePhase::Draining, "the node is going down");
         // Calls are still accepted and forwarded while leaderships move, so none is rejected for
         // it.
@@ -491,7 +511,7 @@ impl Node {
         while shared.life.calls() > 0 && started.elapsed() < FINISH_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        leadership::wait_for_others(&transport, started + FINISH_TIMEOUT).await;
+        leadership::wait_for_draining_peers(&transport, started + FINISH_TIMEOUT).await;
         self.stop.cancel();
         let engine = shared.engine.clone();
         // Late, because a quorum may need a replica here. On a thread of its own, because all
@@ -531,7 +551,7 @@ impl Node {
 }
 
 /// The parts of a running node that its end needs.
-struct Serving {
+struct RunningNode {
     shared: Arc<Shared>,
     transport: Transport,
     records: Arc<NodeRecords>,

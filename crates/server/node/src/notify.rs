@@ -22,19 +22,19 @@ use tracing::warn;
 /// The variable with the address of the service manager's socket.
 const VARIABLE: &str = "NOTIFY_SOCKET";
 /// How often a change of the phase is looked for.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The service manager of this process.
 #[derive(Debug)]
-pub(crate) struct Manager {
+pub(crate) struct ServiceManager {
     socket: UnixDatagram,
     address: SocketAddr,
 }
 
-impl Manager {
+impl ServiceManager {
     /// The one that the environment names. `None` without one, and, after a warning, for one that
     /// cannot be used: a node serves without it.
-    pub(crate) fn of_environment() -> Option<Self> {
+    pub(crate) fn from_env() -> Option<Self> {
         let name = std::env::var_os(VARIABLE).filter(|name| !name.is_empty())?;
         Self::at(name.as_bytes())
             .inspect_err(|error| {
@@ -71,7 +71,7 @@ impl Manager {
     pub(crate) async fn report(self: Arc<Self>, life: Arc<Lifecycle>) {
         let mut reported = Reported::default();
         let mut is_failing = false;
-        let mut interval = tokio::time::interval(LOOK_INTERVAL);
+        let mut interval = tokio::time::interval(POLL_INTERVAL);
         loop {
             interval.tick().await;
             let phase = life.phase();
@@ -79,8 +79,8 @@ impl Manager {
                 return;
             }
             let mut next = reported.clone();
-            let Some(news) = next.news(phase, &life.detail()) else { continue };
-            match self.send(&news) {
+            let Some(update) = next.update(phase, &life.detail()) else { continue };
+            match self.send(&update) {
                 Ok(()) => (reported, is_failing) = (next, false),
                 Err(_) if is_failing => {}
                 Err(error) => {
@@ -99,14 +99,14 @@ impl Manager {
 /// What was reported last.
 #[derive(Clone, Debug, Default)]
 struct Reported {
-    is_over: bool,
+    has_started: bool,
     status: String,
 }
 
 impl Reported {
     /// The message for the node as it is now; `None` if it is as reported.
-    fn news(&mut self, phase: NodePhase, detail: &str) -> Option<String> {
-        let is_over = match phase {
+    fn update(&mut self, phase: NodePhase, detail: &str) -> Option<String> {
+        let has_started = match phase {
             NodePhase::Ready | NodePhase::StorageFailed => true,
             // It has a detail from the first second of waiting on.
             NodePhase::Forming => !detail.is_empty(),
@@ -119,11 +119,11 @@ impl Reported {
             status.push_str(": ");
             status.push_str(&detail.replace('\n', " "));
         }
-        let begins = is_over && !self.is_over;
+        let begins = has_started && !self.has_started;
         if !begins && status == self.status {
             return None;
         }
-        self.is_over |= is_over;
+        self.has_started |= has_started;
         self.status.clone_from(&status);
         let ready = if begins { "READY=1\n" } else { "" };
         Some(format!("{ready}STATUS={status}"))
@@ -137,22 +137,22 @@ mod tests {
     #[test]
     fn each_change_is_reported_once_and_the_end_of_the_start_once() {
         let mut reported = Reported::default();
-        let mut news = |phase, detail| reported.news(phase, detail);
-        assert_eq!(news(NodePhase::Forming, "").unwrap(), "STATUS=forming");
-        assert_eq!(news(NodePhase::Forming, ""), None);
-        let starting = news(NodePhase::Starting, "opening\nthe storage").unwrap();
+        let mut update = |phase, detail| reported.update(phase, detail);
+        assert_eq!(update(NodePhase::Forming, "").unwrap(), "STATUS=forming");
+        assert_eq!(update(NodePhase::Forming, ""), None);
+        let starting = update(NodePhase::Starting, "opening\nthe storage").unwrap();
         assert_eq!(starting, "STATUS=starting: opening the storage");
-        assert_eq!(news(NodePhase::Ready, "").unwrap(), "READY=1\nSTATUS=ready");
-        assert_eq!(news(NodePhase::Ready, ""), None);
+        assert_eq!(update(NodePhase::Ready, "").unwrap(), "READY=1\nSTATUS=ready");
+        assert_eq!(update(NodePhase::Ready, ""), None);
     }
 
     #[test]
     fn a_start_that_waits_for_founders_or_failed_is_over() {
-        let waiting = Reported::default().news(NodePhase::Forming, "waiting for node 2");
+        let waiting = Reported::default().update(NodePhase::Forming, "waiting for node 2");
         assert_eq!(waiting.unwrap(), "READY=1\nSTATUS=forming: waiting for node 2");
-        let failed = Reported::default().news(NodePhase::StorageFailed, "no");
+        let failed = Reported::default().update(NodePhase::StorageFailed, "no");
         assert_eq!(failed.unwrap(), "READY=1\nSTATUS=storage failed: no");
-        let starting = Reported::default().news(NodePhase::Starting, "no map");
+        let starting = Reported::default().update(NodePhase::Starting, "no map");
         assert_eq!(starting.unwrap(), "STATUS=starting: no map");
     }
 
@@ -162,11 +162,13 @@ mod tests {
         let path = directory.path().join("notify");
         let life = Arc::new(Lifecycle::default());
         life.enter(NodePhase::Ready, "");
-        tokio::spawn(Arc::new(Manager::at(path.as_os_str().as_bytes()).unwrap()).report(life));
-        tokio::time::sleep(3 * LOOK_INTERVAL).await;
+        tokio::spawn(
+            Arc::new(ServiceManager::at(path.as_os_str().as_bytes()).unwrap()).report(life),
+        );
+        tokio::time::sleep(3 * POLL_INTERVAL).await;
         let socket = UnixDatagram::bind(&path).unwrap();
         socket.set_nonblocking(true).unwrap();
-        tokio::time::sleep(3 * LOOK_INTERVAL).await;
+        tokio::time::sleep(3 * POLL_INTERVAL).await;
         let mut text = [0; 64];
         let length = socket.recv(&mut text).unwrap();
         assert_eq!(&text[..length], b"READY=1\nSTATUS=ready");
@@ -179,11 +181,11 @@ mod tests {
         let name = format!("quorate-test-{}", std::process::id());
         let address = abstract_socket_address(name.as_bytes()).unwrap();
         let socket = UnixDatagram::bind_addr(&address).unwrap();
-        Manager::at(format!("@{name}").as_bytes()).unwrap().stopping();
+        ServiceManager::at(format!("@{name}").as_bytes()).unwrap().stopping();
         let mut text = [0; 64];
         let length = socket.recv(&mut text).unwrap();
         assert_eq!(&text[..length], b"STOPPING=1\nSTATUS=draining");
-        let refused = Manager::at(b"vsock:2:1").unwrap_err();
+        let refused = ServiceManager::at(b"vsock:2:1").unwrap_err();
         assert_eq!(refused.to_string(), "expected an absolute path, or @ and a name");
     }
 }

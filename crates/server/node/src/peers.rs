@@ -6,7 +6,7 @@ mod clock_watch;
 mod config;
 mod snapshot_sender;
 
-pub(crate) use bridge::{Connections, Incoming, Outgoing};
-pub(crate) use clock_watch::{ClockWatch, Finding};
-pub(crate) use config::{founders, transport_config};
+pub(crate) use bridge::{EngineInbound, EngineOutbox, PeerStatusSource};
+pub(crate) use clock_watch::{ClockEvent, ClockWatch};
+pub(crate) use config::{initial_targets, transport_config};
 pub(crate) use snapshot_sender::send_snapshots;

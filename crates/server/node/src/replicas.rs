@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_controller::{Holdings, META};
-use quorate_datadir::Formed;
+use quorate_controller::{META, ReplicaReconciler};
+use quorate_datadir::ClusterIdentity;
 use quorate_multiraft::scrub::LastRun;
 use quorate_multiraft::{Shard, create_replicas, replica_init};
 use quorate_placement::meta_replicas;
@@ -25,7 +25,7 @@ use tracing::error;
 pub(crate) fn open_replicas(
     shared: &Shared,
     sled: &Database,
-    founded: Option<&Formed>,
+    bootstrapped: Option<&ClusterIdentity>,
     stores: Vec<ShardStore>,
     mut recovered: BTreeMap<ReplicaKey, RecoveredGroup>,
     last_run: LastRun,
@@ -61,8 +61,9 @@ pub(crate) fn open_replicas(
         (group, ReplicaId(mine.map_or(0, |replica| replica.replica_id)))
     };
     *shared.damaged.lock() = damaged.into_iter().map(with_id).collect();
-    let founders = founded.iter().flat_map(|formed| formed.members.keys()).map(|node| node.0);
-    let replicas = voters_of(&meta_replicas(founders));
+    let initial_members =
+        bootstrapped.iter().flat_map(|formed| formed.members.keys()).map(|node| node.0);
+    let replicas = voters_of(&meta_replicas(initial_members));
     let wanted = replica_init(META, &replicas, shared.node, HashRange::ALL, 1);
     // A map shows that this is not the first start: group 0 is then not created again.
     if let (false, None, Some(meta)) = (has_meta, shared.map.get(), wanted) {
@@ -73,9 +74,13 @@ pub(crate) fn open_replicas(
 }
 
 /// What creates and deletes replicas from then on.
-pub(crate) fn holdings(shared: &Arc<Shared>, sled: &Database, formed: &Formed) -> Holdings {
+pub(crate) fn reconciler(
+    shared: &Arc<Shared>,
+    sled: &Database,
+    formed: &ClusterIdentity,
+) -> ReplicaReconciler {
     let replicas = formed.members.len().min(formed.replicas as usize);
     let of_meta = meta_replicas(formed.members.keys().map(|node| node.0)).len();
     let next_replica_id = of_meta + replicas * formed.shards as usize + 1;
-    Holdings::new(shared.clone(), sled.clone(), replicas, next_replica_id as u64)
+    ReplicaReconciler::new(shared.clone(), sled.clone(), replicas, next_replica_id as u64)
 }

@@ -28,11 +28,11 @@ use crate::metrics::Metrics;
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 /// The status of a node warns of a certificate this long before its end.
-const NOTICE: Duration = Duration::from_secs(14 * DAY.as_secs());
+const EXPIRY_WARNING: Duration = Duration::from_secs(14 * DAY.as_secs());
 
 /// The certificates of a node; `None` for a side without TLS.
 #[derive(Clone)]
-pub struct Tls {
+pub struct NodeTls {
     node: u64,
     clients: Option<Arc<Certificates>>,
     peers: Option<Arc<Certificates>>,
@@ -43,9 +43,9 @@ fn path(file: Option<&FilePath>) -> Option<PathBuf> {
     file.map(|file| file.0.clone())
 }
 
-impl Tls {
+impl NodeTls {
     /// Reads the files, and checks that the other nodes will take this one for what it is.
-    pub fn of_config(config: &Config) -> Result<Self, Fatal> {
+    pub fn from_config(config: &Config) -> Result<Self, Fatal> {
         let read = |cert: &Option<_>, key: &Option<_>, authorities: &Option<_>, flags: &str| {
             let identity = path(cert.as_ref()).zip(path(key.as_ref()));
             let (authorities, revoked) = (path(authorities.as_ref()), path(config.crl.as_ref()));
@@ -120,7 +120,7 @@ impl Tls {
         let mut earliest = BTreeMap::new();
         for Expiry { file, subject, at } in listeners.iter().flat_map(|it| it.expiries()) {
             let (file, end) = (file.display().to_string(), humantime::format_rfc3339_seconds(at));
-            if at < now + NOTICE {
+            if at < now + EXPIRY_WARNING {
                 let tense = if at < now { "has expired" } else { "expires" };
                 warnings.insert(format!(
                     "has a certificate that {tense} at {end}: {file} (subject {subject})"
@@ -191,21 +191,21 @@ pub fn open(
         metrics: metrics.auth.clone(),
     })));
     let directory = config.data_dir.clone();
-    let keep = move |stored: &StoredAuth| {
+    let persist = move |stored: &StoredAuth| {
         auth_file::write(&directory, stored).unwrap_or_else(|fatal| fatal.end_process());
     };
-    Ok((cell.clone(), AuthCopy::new(cell, reset_of, Box::new(keep))))
+    Ok((cell.clone(), AuthCopy::new(cell, reset_of, Box::new(persist))))
 }
 
 /// Reloads the files and updates the warnings of the status, periodically and on SIGHUP.
 pub async fn watch(
-    tls: Tls,
+    tls: NodeTls,
     guard: Arc<Guard>,
     health: Health,
     metrics: Arc<Metrics>,
     mut hangup: Signal,
 ) {
-    let look = Arc::new(move || {
+    let reload = Arc::new(move || {
         let mut warnings = tls.reload(&metrics, SystemTime::now());
         match guard.reload_jwks() {
             Ok(true) => info!("keys of JWTs: read again"),
@@ -222,8 +222,8 @@ pub async fn watch(
         health.set_warnings(Vec::from_iter(warnings));
     });
     loop {
-        let look = look.clone();
-        if tokio::task::spawn_blocking(move || look()).await.is_err() {
+        let reload = reload.clone();
+        if tokio::task::spawn_blocking(move || reload()).await.is_err() {
             return;
         }
         tokio::select! {

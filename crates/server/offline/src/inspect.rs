@@ -12,7 +12,7 @@ mod report;
 
 pub use copy::{CopyPlace, Source};
 pub use entries::EntryLine;
-pub(crate) use groups::Tip;
+pub(crate) use groups::LogTip;
 pub(crate) use read::LOST_TAIL;
 pub use read::{Inspection, read};
 pub use report::{

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use quorate_config::LogStore;
-use quorate_datadir::{OpenFailed, backend_of, look};
+use quorate_datadir::{OpenFailure, backend_of, open_offline};
 use quorate_process::Fatal;
 use quorate_storage::{Database, DatabaseOptions, Migrated, StorageError, log_backend};
 
@@ -14,7 +14,7 @@ use quorate_storage::{Database, DatabaseOptions, Migrated, StorageError, log_bac
 /// The directory is in use, is none, has no log, or is damaged; a failure of the disk.
 pub fn migrate_log(path: &Path, to: LogStore) -> Result<Option<Migrated>, Fatal> {
     // The lock is held until the move is done.
-    let (_, _lock) = look(path)?;
+    let (_, _lock) = open_offline(path)?;
     if log_backend(path).map_err(fatal)?.is_none() {
         let path = path.display();
         return Err(Fatal::Usage(format!(
@@ -27,7 +27,7 @@ pub fn migrate_log(path: &Path, to: LogStore) -> Result<Option<Migrated>, Fatal>
 
 pub(crate) fn fatal(error: StorageError) -> Fatal {
     match error.into() {
-        OpenFailed::Ends(fatal) => fatal,
-        OpenFailed::Stays(why) => Fatal::Storage(why),
+        OpenFailure::Exit(fatal) => fatal,
+        OpenFailure::StayUp(why) => Fatal::Storage(why),
     }
 }

@@ -9,7 +9,7 @@ mod apply;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use quorate_datadir::{auth_file, newer_than_known};
+use quorate_datadir::{auth_file, unsupported_version};
 use quorate_placement::resharding;
 use quorate_process::Fatal;
 use quorate_proto::ids::Incarnation;
@@ -17,7 +17,7 @@ use quorate_proto::v1::{AuthMode, AuthState, ClusterMap};
 use quorate_raft::ReplicaId;
 use quorate_state_machine::{LogTime, SessionId};
 
-use crate::inspect::{self, CopyPlace, Health, LOST_TAIL, Report, Source, Tip};
+use crate::inspect::{self, CopyPlace, Health, LOST_TAIL, LogTip, Report, Source};
 
 /// The event by which a map shows that it was made here.
 const RECOVERED: &str = "the cluster was recovered from its survivors, with a new history";
@@ -50,7 +50,7 @@ pub struct Saved {
     /// Entries after it that a damaged survivor knows to be committed: certainly lost.
     pub gap: u64,
     replica: ReplicaId,
-    tip: Tip,
+    tip: LogTip,
 }
 
 impl Saved {
@@ -64,7 +64,7 @@ impl Saved {
 struct Survivor {
     path: PathBuf,
     report: Report,
-    tips: BTreeMap<u64, Tip>,
+    tips: BTreeMap<u64, LogTip>,
 }
 
 impl Recovery {
@@ -82,7 +82,7 @@ impl Recovery {
                 return Err(Fatal::Usage(format!("node {id} is given twice (--data-dir)")));
             }
         }
-        newer_than_known(&map).map_or(Ok(()), Err)?;
+        unsupported_version(&map).map_or(Ok(()), Err)?;
         for (id, Survivor { path, report, .. }) in &survivors {
             let known = map.node(*id).and_then(|node| Incarnation::from_bytes(&node.incarnation));
             if known.is_none_or(|known| known.to_string() != report.incarnation) {
@@ -94,8 +94,11 @@ impl Recovery {
             }
         }
         let undecided = end_reshardings(&survivors, &mut map);
-        let mut shards: Vec<_> =
-            map.shards.iter().map(|shard| (shard.id, save(&survivors, &map, shard.id))).collect();
+        let mut shards: Vec<_> = map
+            .shards
+            .iter()
+            .map(|shard| (shard.id, best_replica(&survivors, &map, shard.id)))
+            .collect();
         let parents = shards.iter_mut().filter(|(id, _)| undecided.contains(id));
         parents.flat_map(|(_, saved)| saved).for_each(|saved| saved.is_complete = false);
         let copies = survivors.values().map(|survivor| auth_file::read(&survivor.path));
@@ -128,7 +131,8 @@ fn auth_to_keep(copies: impl Iterator<Item = AuthState>) -> Option<AuthState> {
 fn end_reshardings(survivors: &BTreeMap<u64, Survivor>, map: &mut ClusterMap) -> Vec<u64> {
     let mut parents = Vec::new();
     for one in map.reshardings.clone() {
-        let saved = |ids: &[u64]| ids.iter().filter_map(|id| save(survivors, map, *id)).count();
+        let saved =
+            |ids: &[u64]| ids.iter().filter_map(|id| best_replica(survivors, map, *id)).count();
         let children = saved(&one.children);
         let keeps_children =
             children == one.children.len() || children > 0 && saved(&one.parents) == 0;
@@ -159,12 +163,16 @@ fn read(path: &Path, copy_dir: Option<&Path>) -> Result<(Survivor, ClusterMap), 
     }
 }
 
-fn save(survivors: &BTreeMap<u64, Survivor>, map: &ClusterMap, shard: u64) -> Option<Saved> {
+fn best_replica(
+    survivors: &BTreeMap<u64, Survivor>,
+    map: &ClusterMap,
+    shard: u64,
+) -> Option<Saved> {
     let groups = survivors.iter().filter_map(|(node, survivor)| {
         Some((*node, survivor.report.groups.iter().find(|group| group.shard == shard)?))
     });
     let commit = groups.clone().filter_map(|(_, group)| group.commit).max().unwrap_or(0);
-    let sound: BTreeMap<ReplicaId, (u64, &Tip)> = groups
+    let sound: BTreeMap<ReplicaId, (u64, &LogTip)> = groups
         .filter(|(_, group)| group.health == Health::Ok)
         .filter_map(|(node, group)| {
             Some((ReplicaId(group.replica_id?), (node, survivors[&node].tips.get(&shard)?)))

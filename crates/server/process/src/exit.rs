@@ -71,7 +71,7 @@ impl Fatal {
     /// Reports the reason once: in the log if it accepts errors, otherwise as text on stderr. Waits
     /// at most a second for its reader. The log ends with it.
     pub fn report(&self) {
-        log::end_with(|| {
+        log::finish_with(|| {
             if tracing::dispatcher::has_been_set() && tracing::enabled!(tracing::Level::ERROR) {
                 tracing::error!(exit_code = self.code(), "{self}");
             } else {
@@ -96,14 +96,14 @@ impl From<&StorageError> for Fatal {
 }
 
 /// Ends the process for a storage failure: it is unknown which writes are durable.
-pub fn end_for_storage(error: &StorageError) -> ! {
+pub fn exit_on_storage_error(error: &StorageError) -> ! {
     Fatal::from(error).end_process()
 }
 
 /// Makes every panic outside a guarded section end the process with code 70.
 pub fn install_panic_hook() {
     std::panic::set_hook(Box::new(|info| {
-        let fatal = Fatal::Bug(panic_sentence(info));
+        let fatal = Fatal::Bug(panic_message(info));
         if is_guarded() {
             tracing::warn!("panic: caught in a guarded section; {fatal}");
         } else {
@@ -113,12 +113,13 @@ pub fn install_panic_hook() {
     }));
 }
 
-fn panic_sentence(info: &PanicHookInfo<'_>) -> String {
+fn panic_message(info: &PanicHookInfo<'_>) -> String {
     let thread = std::thread::current();
     let name = thread.name().unwrap_or("unnamed");
-    let place = info.location().map_or_else(String::new, |place| format!(" at {place}"));
+    let location = info.location().map_or_else(String::new, |location| format!(" at {location}"));
     let backtrace = std::backtrace::Backtrace::capture();
-    let mut sentence = format!("thread {name} panicked{place}: {}", payload_text(info.payload()));
+    let mut sentence =
+        format!("thread {name} panicked{location}: {}", payload_text(info.payload()));
     if backtrace.status() == std::backtrace::BacktraceStatus::Captured {
         sentence.push_str(&format!("\n{backtrace}"));
     }
@@ -167,7 +168,7 @@ mod tests {
             false => Ok(()),
         });
         let options = DatabaseOptions { before_sync, ..DatabaseOptions::default() };
-        let ends = (FatalHook(end_for_storage), Duration::from_secs(2));
+        let ends = (FatalHook(exit_on_storage_error), Duration::from_secs(2));
         let node = Node::with_parts(TEST_LIMITS, 8 << 20, options, LogBackend::Sled, ends);
         node.lead(GROUP, 1);
         is_bad.store(true, Ordering::SeqCst);

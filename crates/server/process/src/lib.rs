@@ -6,4 +6,4 @@
 mod exit;
 pub mod log;
 
-pub use exit::{Fatal, end_for_storage, install_panic_hook};
+pub use exit::{Fatal, exit_on_storage_error, install_panic_hook};

@@ -21,8 +21,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use tracing::{Event, Level, Metadata};
 
-use queue::Queue;
-use rate_limit::Limiter;
+use queue::LineQueue;
+use rate_limit::CallsiteLimiter;
 
 /// Bytes of lines that wait for standard error.
 const QUEUE_BYTES: usize = 1 << 20;
@@ -40,10 +40,10 @@ pub struct DroppedLabel {
 }
 
 static DROPPED: LazyLock<Family<DroppedLabel, Counter>> = LazyLock::new(Family::default);
-static LIMITER: LazyLock<Limiter> = LazyLock::new(Limiter::default);
+static LIMITER: LazyLock<CallsiteLimiter> = LazyLock::new(CallsiteLimiter::default);
 /// The queue and its thread. Without a thread, lines are written by those that log.
-static QUEUE: LazyLock<Option<Arc<Queue>>> = LazyLock::new(|| {
-    let queue = Arc::new(Queue::new(QUEUE_BYTES, count("unread")));
+static QUEUE: LazyLock<Option<Arc<LineQueue>>> = LazyLock::new(|| {
+    let queue = Arc::new(LineQueue::new(QUEUE_BYTES, count("unread")));
     let writes = queue.clone();
     let run = move || {
         let mut reported = Instant::now();
@@ -72,7 +72,7 @@ pub fn dropped() -> Family<DroppedLabel, Counter> {
 /// Puts formatted log lines, one each call of `write`, on their way to standard error.
 #[derive(Debug)]
 pub struct Writer {
-    most: usize,
+    limit: usize,
 }
 
 impl Writer {
@@ -80,14 +80,14 @@ impl Writer {
     #[must_use]
     pub fn of(level: Level) -> Self {
         let more = if level == Level::ERROR { ERROR_BYTES } else { 0 };
-        Self { most: QUEUE_BYTES + more }
+        Self { limit: QUEUE_BYTES + more }
     }
 }
 
 impl io::Write for Writer {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         match &*QUEUE {
-            Some(queue) => queue.push(line, self.most),
+            Some(queue) => queue.push(line, self.limit),
             None => io::stderr().write_all(line)?,
         }
         Ok(line.len())
@@ -115,11 +115,11 @@ pub fn flush() {
 
 /// Makes what `say` logs the end of the log, where people look for the reason of an exit, and waits
 /// as [`flush`] does. Other threads run on until the exit, but their lines are left out.
-pub(crate) fn end_with(say: impl FnOnce()) {
+pub(crate) fn finish_with(log_last: impl FnOnce()) {
     LIMITER.report();
-    let Some(queue) = &*QUEUE else { return say() };
+    let Some(queue) = &*QUEUE else { return log_last() };
     queue.close_to_others();
-    say();
+    log_last();
     queue.flush(FLUSH_TIMEOUT);
 }
 

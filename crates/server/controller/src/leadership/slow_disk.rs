@@ -9,14 +9,14 @@ use quorate_raft::{GroupId, Index, RoleKind, Status};
 /// here shows that a majority is faster. If all disks are slow, as under overload, a transfer would
 /// have a cost and no benefit.
 #[derive(Default)]
-pub(super) struct DiskRace {
+pub(super) struct SlowDiskDetector {
     /// For each group that is led here, an entry that was not durable here at the last look.
-    entries: BTreeMap<GroupId, Entry>,
+    entries: BTreeMap<GroupId, PendingEntry>,
 }
 
 /// An entry on its way to the disks.
 #[derive(Clone, Copy)]
-struct Entry {
+struct PendingEntry {
     index: Index,
     /// When it was first seen.
     seen: Instant,
@@ -25,32 +25,37 @@ struct Entry {
 }
 
 /// How far the logs of a group are that this node leads.
-struct Led {
+struct LeaderProgress {
     group: GroupId,
     last: Index,
     commit: Index,
     durable: Index,
 }
 
-impl DiskRace {
+impl SlowDiskDetector {
     /// Whether this node takes longer for an entry than thrice the time of a majority and `grace`,
     /// by the status of its groups now.
-    pub(super) fn is_lost(&mut self, groups: &[(GroupId, Status)], grace: Duration) -> bool {
+    pub(super) fn is_slow(&mut self, groups: &[(GroupId, Status)], grace: Duration) -> bool {
         let led = groups.iter().filter(|(_, status)| status.role == RoleKind::Leader);
-        let led = led.map(|(group, status)| Led {
+        let led = led.map(|(group, status)| LeaderProgress {
             group: *group,
             last: status.last.index,
             commit: status.commit,
             durable: status.persisted,
         });
-        self.loses(led, Instant::now(), grace)
+        self.observe(led, Instant::now(), grace)
     }
 
-    fn loses(&mut self, led: impl Iterator<Item = Led>, now: Instant, grace: Duration) -> bool {
+    fn observe(
+        &mut self,
+        led: impl Iterator<Item = LeaderProgress>,
+        now: Instant,
+        grace: Duration,
+    ) -> bool {
         let earlier = std::mem::take(&mut self.entries);
         for group in led.filter(|group| group.last > group.durable) {
             let still = earlier.get(&group.group).filter(|entry| entry.index > group.durable);
-            let new = Entry { index: group.last, seen: now, committed: None };
+            let new = PendingEntry { index: group.last, seen: now, committed: None };
             let mut entry = still.copied().unwrap_or(new);
             if entry.committed.is_none() && group.commit >= entry.index {
                 entry.committed = Some(now.duration_since(entry.seen));
@@ -71,29 +76,29 @@ mod tests {
     #[test]
     fn a_disk_loses_the_race_when_others_take_a_third_of_its_time() {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
-        let mut race = DiskRace::default();
-        let mut is_lost = |last: u64, commit: u64, durable: u64, seconds: u32| {
-            let led = Led {
+        let mut detector = SlowDiskDetector::default();
+        let mut is_slow = |last: u64, commit: u64, durable: u64, seconds: u32| {
+            let led = LeaderProgress {
                 group: GroupId(1),
                 last: Index(last),
                 commit: Index(commit),
                 durable: Index(durable),
             };
-            race.loses([led].into_iter(), start + seconds * second, second)
+            detector.observe([led].into_iter(), start + seconds * second, second)
         };
-        assert!(!is_lost(7, 7, 7, 0));
+        assert!(!is_slow(7, 7, 7, 0));
         // A disk that hangs: entry 9 is committed within a second, and not durable here.
-        assert!(!is_lost(9, 7, 7, 1));
-        assert!(!is_lost(12, 9, 7, 2));
-        assert!(!is_lost(13, 13, 8, 5));
-        assert!(is_lost(14, 14, 8, 6));
+        assert!(!is_slow(9, 7, 7, 1));
+        assert!(!is_slow(12, 9, 7, 2));
+        assert!(!is_slow(13, 13, 8, 5));
+        assert!(is_slow(14, 14, 8, 6));
         // It follows, however far behind.
-        assert!(!is_lost(15, 15, 9, 20));
-        assert!(!is_lost(16, 16, 15, 30));
+        assert!(!is_slow(15, 15, 9, 20));
+        assert!(!is_slow(16, 16, 15, 30));
         // Where nothing is committed, the others are as slow.
-        assert!(!is_lost(20, 16, 16, 40));
-        assert!(!is_lost(20, 16, 16, 90));
-        assert!(!is_lost(20, 20, 16, 100));
-        assert!(!is_lost(20, 20, 16, 200));
+        assert!(!is_slow(20, 16, 16, 40));
+        assert!(!is_slow(20, 16, 16, 90));
+        assert!(!is_slow(20, 20, 16, 100));
+        assert!(!is_slow(20, 20, 16, 200));
     }
 }

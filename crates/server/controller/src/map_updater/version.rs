@@ -15,7 +15,7 @@ use quorate_transport::PeerHello;
 
 /// The lowest feature level among these nodes. 0 while one of them is not connected: it may come
 /// back with an older program than it had.
-pub(super) fn level_of_all(
+pub(super) fn min_feature_level(
     nodes: &[MapNode],
     own: NodeId,
     connected: &BTreeMap<NodeId, (PeerHello, Instant)>,
@@ -68,7 +68,8 @@ mod tests {
     #[test]
     fn the_version_is_what_every_node_of_the_map_announces_now() {
         let nodes = [node(1), node(2), node(3)];
-        let level = |peers: &[_]| level_of_all(&nodes, NodeId(1), &peers.iter().cloned().collect());
+        let level =
+            |peers: &[_]| min_feature_level(&nodes, NodeId(1), &peers.iter().cloned().collect());
         let newer = FEATURE_LEVEL + 1;
         assert_eq!(level(&[peer(2, 2, newer), peer(3, 3, newer)]), FEATURE_LEVEL, "its own");
         assert_eq!(level(&[peer(2, 2, newer), peer(3, 3, 1)]), 1, "one node is old");

@@ -8,14 +8,14 @@ use std::path::Path;
 
 use quorate_storage::crash;
 
-use super::record::{Record, RecordError};
+use super::record::{IdentityRecord, RecordError};
 use super::{IDENTITY_FILE, IdentityError};
 
 /// The longest `IDENTITY` that is read; a cluster of 1,000 members needs far less.
 const IDENTITY_BYTES_MAX: u64 = 1 << 20;
 
 /// The identity in this directory; `None` when there is none.
-pub(super) fn read_identity(dir: &Path) -> Result<Option<Record>, IdentityError> {
+pub(super) fn read_identity(dir: &Path) -> Result<Option<IdentityRecord>, IdentityError> {
     let path = dir.join(IDENTITY_FILE);
     let bytes = match fs::metadata(&path) {
         Ok(stat) if stat.len() > IDENTITY_BYTES_MAX => {
@@ -26,7 +26,7 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<Record>, IdentityError>
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(IdentityError::io("read", &path)(error)),
     };
-    match Record::from_bytes(&bytes) {
+    match IdentityRecord::from_bytes(&bytes) {
         Ok(record) => Ok(Some(record)),
         Err(RecordError::NewerFormat(found)) => {
             Err(IdentityError::NewerFormat { dir: dir.to_owned(), found })
@@ -37,7 +37,7 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<Record>, IdentityError>
 
 /// Writes `bytes` to `dir/name`: temporary file, fsync, rename, fsync of the directory. Overwrites
 /// a temporary file that an earlier crash left.
-pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), IdentityError> {
+pub(crate) fn write_atomic(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), IdentityError> {
     let temporary = dir.join(format!("{name}.tmp"));
     let write = || -> io::Result<()> {
         let mut file = OpenOptions::new()

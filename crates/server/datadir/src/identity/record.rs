@@ -6,11 +6,11 @@ use std::fmt::Write;
 
 use quorate_raft::NodeId;
 
-use super::{ClusterId, FORMAT, Formed, Incarnation};
+use super::{ClusterId, ClusterIdentity, FORMAT, Incarnation};
 
 /// The content of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct IdentityRecord {
     /// The number given by `--node-id`.
     pub node_id: NodeId,
     /// The random number drawn when the directory was new.
@@ -20,7 +20,7 @@ pub struct Record {
     /// Whether the storage was created here.
     pub storage_created: bool,
     /// The agreement of the cluster; `None` before it.
-    pub formed: Option<Formed>,
+    pub formed: Option<ClusterIdentity>,
     /// The epoch of the map with which it joined; 0 = it is a founder, or not a member yet.
     pub joined_epoch: u64,
 }
@@ -36,7 +36,7 @@ fn damaged(why: impl Into<String>) -> RecordError {
     RecordError::Damaged(why.into())
 }
 
-impl Record {
+impl IdentityRecord {
     /// The oldest format that holds it: a founder can go back to the first version.
     pub fn format(&self) -> u32 {
         if self.joined_epoch == 0 { 1 } else { FORMAT }
@@ -95,12 +95,12 @@ impl Record {
         let storage_created = fields.flag("storage_created")?;
         let formed = match fields.flag("formed")? {
             false => None,
-            true => Some(Formed {
+            true => Some(ClusterIdentity {
                 cluster_id: ClusterId(fields.id("cluster_id")?),
                 cluster_name: unescape(&fields.take("cluster_name")?)?,
                 members: parse_members(&fields.take("members")?)?,
-                shards: fields.small("shards")?,
-                replicas: fields.small("replicas")?,
+                shards: fields.number_u32("shards")?,
+                replicas: fields.number_u32("replicas")?,
             }),
         };
         fields.finish()?;
@@ -155,7 +155,7 @@ impl Fields {
         value.parse().map_err(|_| damaged(format!("{key} is {value:?}; expected a number")))
     }
 
-    fn small(&mut self, key: &str) -> Result<u32, RecordError> {
+    fn number_u32(&mut self, key: &str) -> Result<u32, RecordError> {
         let value = self.take(key)?;
         value.parse().map_err(|_| damaged(format!("{key} is {value:?}; expected a number")))
     }

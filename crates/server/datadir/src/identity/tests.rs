@@ -8,8 +8,10 @@ use quorate_process::Fatal;
 use quorate_raft::NodeId;
 use tempfile::TempDir;
 
-use super::record::{Record, RecordError};
-use super::{ClusterId, DataDir, Formed, IDENTITY_FILE, Identity, IdentityError, Incarnation};
+use super::record::{IdentityRecord, RecordError};
+use super::{
+    ClusterId, ClusterIdentity, DataDir, IDENTITY_FILE, Identity, IdentityError, Incarnation,
+};
 
 fn open(dir: &Path, node: u64) -> Result<Identity, IdentityError> {
     Identity::open(DataDir::open(dir)?, NodeId(node))
@@ -19,12 +21,12 @@ fn code(error: IdentityError) -> u8 {
     Fatal::from(error).code()
 }
 
-fn formed(identity: &Identity) -> Formed {
+fn formed(identity: &Identity) -> ClusterIdentity {
     let members = BTreeMap::from([
         (identity.node_id(), identity.incarnation()),
         (NodeId(9), Incarnation(u128::MAX)),
     ]);
-    Formed::new("a name = 50% of\nit", members, 64, 3)
+    ClusterIdentity::new("a name = 50% of\nit", members, 64, 3)
 }
 
 #[test]
@@ -173,14 +175,14 @@ fn a_node_forms_once() {
     identity.set_formed(formed(&identity)).unwrap();
     identity.set_formed(formed(&identity)).unwrap();
     let members = BTreeMap::from([(identity.node_id(), identity.incarnation())]);
-    let _ = identity.set_formed(Formed::new("other", members, 64, 3));
+    let _ = identity.set_formed(ClusterIdentity::new("other", members, 64, 3));
 }
 
 #[test]
 fn the_cluster_id_follows_only_from_name_and_members() {
     let members = BTreeMap::from([(NodeId(1), Incarnation(1)), (NodeId(2), Incarnation(2))]);
     let id = |name: &str, members: &BTreeMap<_, _>, shards| {
-        Formed::new(name, members.clone(), shards, 3).cluster_id
+        ClusterIdentity::new(name, members.clone(), shards, 3).cluster_id
     };
     // A golden value: every node of every version must compute the same one.
     assert_eq!(id("quorate", &members, 64).to_string(), GOLDEN_CLUSTER_ID);
@@ -195,7 +197,7 @@ const GOLDEN_CLUSTER_ID: &str = "2c803bf1f87f570b3fbc939565ba7df3";
 
 #[test]
 fn the_text_is_readable() {
-    let record = Record {
+    let record = IdentityRecord {
         joined_epoch: 0,
         node_id: NodeId(1),
         incarnation: Incarnation(0xab),
@@ -232,14 +234,14 @@ fn the_text_is_fixed() {
     );
     let members =
         BTreeMap::from([(NodeId(1), Incarnation(0xab)), (NodeId(9), Incarnation(u128::MAX))]);
-    let formed = Formed {
+    let formed = ClusterIdentity {
         cluster_id: ClusterId(0x0001_0203_0405_0607_0809_0a0b_0c0d_0e0f),
         cluster_name: "50% of\nit".to_owned(),
         members,
         shards: 64,
         replicas: 3,
     };
-    let record = Record {
+    let record = IdentityRecord {
         joined_epoch: 0,
         node_id: NodeId(1),
         incarnation: Incarnation(0xab),
@@ -248,20 +250,25 @@ fn the_text_is_fixed() {
         formed: Some(formed),
     };
     assert_eq!(record.to_text(), text);
-    assert_eq!(Record::from_bytes(text.as_bytes()), Ok(record));
+    assert_eq!(IdentityRecord::from_bytes(text.as_bytes()), Ok(record));
 }
 
 #[test]
 fn a_record_that_does_not_name_its_own_node_is_damaged() {
-    let record = Record {
+    let record = IdentityRecord {
         joined_epoch: 0,
         node_id: NodeId(1),
         incarnation: Incarnation(1),
         boot_counter: 1,
         storage_created: true,
-        formed: Some(Formed::new("q", BTreeMap::from([(NodeId(2), Incarnation(1))]), 1, 1)),
+        formed: Some(ClusterIdentity::new(
+            "q",
+            BTreeMap::from([(NodeId(2), Incarnation(1))]),
+            1,
+            1,
+        )),
     };
-    let read = Record::from_bytes(record.to_text().as_bytes());
+    let read = IdentityRecord::from_bytes(record.to_text().as_bytes());
     assert_eq!(read, Err(RecordError::Damaged("its members do not name this node".into())));
 }
 
@@ -277,13 +284,13 @@ proptest! {
         let mut members: BTreeMap<_, _> =
             others.into_iter().map(|(node, id)| (NodeId(node), Incarnation(id))).collect();
         members.insert(NodeId(node), Incarnation(incarnation));
-        let record = Record { joined_epoch: 0,
+        let record = IdentityRecord { joined_epoch: 0,
             node_id: NodeId(node),
             incarnation: Incarnation(incarnation),
             boot_counter,
             storage_created,
-            formed: is_formed.then(|| Formed::new(&name, members, shards, replicas)),
+            formed: is_formed.then(|| ClusterIdentity::new(&name, members, shards, replicas)),
         };
-        prop_assert_eq!(Record::from_bytes(record.to_text().as_bytes()), Ok(record));
+        prop_assert_eq!(IdentityRecord::from_bytes(record.to_text().as_bytes()), Ok(record));
     }
 }

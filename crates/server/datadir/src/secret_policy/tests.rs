@@ -9,7 +9,7 @@ use quorate_raft::NodeId;
 use tempfile::tempdir;
 
 use super::*;
-use crate::identity::Formed;
+use crate::identity::ClusterIdentity;
 
 const CLUSTER: (Key, &str) = (Key::InitialCluster, "1=127.0.0.1:7401,2=127.0.0.1:7402");
 
@@ -32,7 +32,7 @@ fn start_older_version(dir: &Path) {
 fn form_without_secret(dir: &Path) {
     let (identity, _) = open(&mut config(dir, &[CLUSTER])).unwrap();
     let members = [(NodeId(1), identity.incarnation()), (NodeId(2), Incarnation(2))];
-    identity.set_formed(Formed::new("quorate", BTreeMap::from(members), 1, 3)).unwrap();
+    identity.set_formed(ClusterIdentity::new("quorate", BTreeMap::from(members), 1, 3)).unwrap();
 }
 
 #[track_caller]

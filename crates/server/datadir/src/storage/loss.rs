@@ -6,7 +6,7 @@ use quorate_proto::v1::ClusterMap;
 use quorate_storage::{Database, Loss, NodeRecords, StorageError};
 use tracing::warn;
 
-use crate::identity::{Formed, Identity};
+use crate::identity::{ClusterIdentity, Identity};
 
 /// Fails if the database has certainly lost writes: its replicas may have forgotten entries that
 /// they acknowledged, so the node must not vote, and is rebuilt instead.
@@ -17,7 +17,7 @@ pub(super) fn check(
     database: &Database,
     records: &NodeRecords,
     identity: &Identity,
-    formed: &Formed,
+    formed: &ClusterIdentity,
     map: Option<&ClusterMap>,
 ) -> Result<(), StorageError> {
     let Some(loss) = database.loss() else { return Ok(()) };

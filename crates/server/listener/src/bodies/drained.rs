@@ -13,28 +13,28 @@ use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use super::Patience;
+use super::BodyTimeouts;
 
 /// A request body that can be read to its end in the background when it is dropped. Its stream
 /// stays open meanwhile, so the limit on concurrent streams bounds the number of such tasks.
-pub(super) struct Drained {
+pub(super) struct DrainOnDrop {
     /// `None` only while it is dropped.
     body: Option<Incoming>,
     drains: bool,
 }
 
-impl Drained {
+impl DrainOnDrop {
     pub(super) fn new(body: Incoming, drains: bool) -> Self {
         Self { body: Some(body), drains }
     }
 }
 
-impl Drop for Drained {
+impl Drop for DrainOnDrop {
     fn drop(&mut self) {
         if let Some(mut body) = self.body.take_if(|body| self.drains && !body.is_end_stream())
             && let Ok(runtime) = Handle::try_current()
         {
-            runtime.spawn(timeout(Patience::DEFAULT.request, async move {
+            runtime.spawn(timeout(BodyTimeouts::DEFAULT.request, async move {
                 let mut next = |context: &mut Context<'_>| Pin::new(&mut body).poll_frame(context);
                 while let Some(Ok(_)) = poll_fn(&mut next).await {}
             }));
@@ -42,7 +42,7 @@ impl Drop for Drained {
     }
 }
 
-impl HttpBody for Drained {
+impl HttpBody for DrainOnDrop {
     type Data = Bytes;
     type Error = hyper::Error;
 

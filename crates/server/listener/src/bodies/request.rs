@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use tokio_util::sync::PollSemaphore;
 use tonic::Status;
 
-use super::drained::Drained;
-use super::timer::Timer;
-use super::{Budget, Call, Share};
+use super::drained::DrainOnDrop;
+use super::timer::LazyTimer;
+use super::{BodyBudget, RequestInfo, Reservation};
 
 /// Where a body is between messages.
 #[derive(Default)]
@@ -64,56 +64,64 @@ impl Framing {
 }
 
 /// The body of a request.
-pub(crate) struct Received {
-    body: Drained,
-    call: Call,
-    share: Share,
+pub(crate) struct RequestBody {
+    body: DrainOnDrop,
+    call: RequestInfo,
+    reservation: Reservation,
     framing: Framing,
     /// What has come and has no room yet.
     next: Option<Frame<Bytes>>,
     /// What was read [ahead](Self::whole), to be handed out first, from the end.
     ahead: Vec<Result<Frame<Bytes>, Status>>,
-    turn: Turn,
+    overdraft: Overdraft,
     /// When the message must be complete; `None` between those of a stream, and after the end.
-    due: Option<Instant>,
-    timer: Timer,
+    deadline: Option<Instant>,
+    timer: LazyTimer,
 }
 
 /// The turn of a stream to go beyond the budget.
-enum Turn {
+enum Overdraft {
     /// It needs none.
-    No,
-    Waits {
-        turn: PollSemaphore,
-        _place: OwnedSemaphorePermit,
+    Unneeded,
+    Waiting {
+        overdraft: PollSemaphore,
+        _waiter: OwnedSemaphorePermit,
     },
     /// Until the message is complete.
-    Has {
-        _turn: OwnedSemaphorePermit,
+    Held {
+        _permit: OwnedSemaphorePermit,
     },
 }
 
-impl Received {
+impl RequestBody {
     /// The body of a request whose headers have just come.
-    pub(crate) fn new(body: Incoming, call: Call, budget: Arc<Budget>, from_peer: bool) -> Self {
-        let due = Some(Instant::now() + budget.patience.request);
-        let (share, framing) = (Share::new(budget), Framing::default());
+    pub(crate) fn new(
+        body: Incoming,
+        call: RequestInfo,
+        budget: Arc<BodyBudget>,
+        from_peer: bool,
+    ) -> Self {
+        let deadline = Some(Instant::now() + budget.timeouts.request);
+        let (reservation, framing) = (Reservation::new(budget), Framing::default());
         Self {
-            body: Drained::new(body, from_peer && !call.streams),
+            body: DrainOnDrop::new(body, from_peer && !call.streams),
             call,
-            share,
+            reservation,
             framing,
             next: None,
             ahead: Vec::new(),
-            turn: Turn::No,
-            due,
-            timer: Timer::default(),
+            overdraft: Overdraft::Unneeded,
+            deadline,
+            timer: LazyTimer::default(),
         }
     }
 
     /// What `take` makes of the whole body, if that comes as one frame. With `None` all of the body
     /// is still to be read.
-    pub(crate) async fn whole<T>(&mut self, take: impl FnOnce(&Bytes) -> Option<T>) -> Option<T> {
+    pub(crate) async fn decode_single_frame<T>(
+        &mut self,
+        take: impl FnOnce(&Bytes) -> Option<T>,
+    ) -> Option<T> {
         let first = self.frame().await?;
         let data = first.as_ref().ok().and_then(Frame::data_ref);
         let Some(data) = data.filter(|_| self.framing.is_between()) else {
@@ -141,10 +149,10 @@ impl Received {
     }
 
     /// Gives back what the messages of a stream held that have come whole: they are taken.
-    fn taken(&mut self) {
-        self.share.give_back(self.share.bytes - self.framing.begun() as u64);
+    fn release_complete(&mut self) {
+        self.reservation.give_back(self.reservation.bytes - self.framing.begun() as u64);
         if self.framing.ended {
-            self.turn = Turn::No;
+            self.overdraft = Overdraft::Unneeded;
         }
     }
 
@@ -155,74 +163,78 @@ impl Received {
         }
         if self.call.streams {
             if self.framing.ended {
-                self.due = None;
+                self.deadline = None;
             }
-            if !self.framing.is_between() && self.due.is_none() {
-                self.due = Some(Instant::now() + self.share.budget.patience.request);
+            if !self.framing.is_between() && self.deadline.is_none() {
+                self.deadline = Some(Instant::now() + self.reservation.budget.timeouts.request);
             }
         }
         self.next = Some(frame);
     }
 
     /// Waits for room for what has come.
-    fn poll_room(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+    fn poll_reserve(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
         let data = self.next.as_ref().and_then(Frame::data_ref);
         let Some(bytes) = data.map(Bytes::len).filter(|bytes| *bytes > 0) else {
             return Poll::Ready(Ok(()));
         };
         loop {
-            match &mut self.turn {
-                Turn::Has { .. } => {
-                    self.share.take_beyond(bytes);
+            match &mut self.overdraft {
+                Overdraft::Held { .. } => {
+                    self.reservation.force_take(bytes);
                     return Poll::Ready(Ok(()));
                 }
-                _ if self.share.take(self.framing.length, bytes) => {
-                    self.granted(Turn::No);
+                _ if self.reservation.take(self.framing.length, bytes) => {
+                    self.granted(Overdraft::Unneeded);
                     return Poll::Ready(Ok(()));
                 }
-                Turn::Waits { turn, .. } => match ready!(turn.poll_acquire(context)) {
-                    Some(_turn) => self.granted(Turn::Has { _turn }),
-                    // It is never closed.
-                    None => self.turn = Turn::No,
-                },
-                Turn::No => {
-                    let budget = &self.share.budget;
-                    let place = self.call.streams.then(|| budget.waiting.clone());
-                    let place = place.and_then(|places| places.try_acquire_owned().ok());
-                    let Some(_place) = place else {
-                        return Poll::Ready(Err(self.call.refusal(budget.refuse("this request"))));
+                Overdraft::Waiting { overdraft, .. } => {
+                    match ready!(overdraft.poll_acquire(context)) {
+                        Some(_permit) => self.granted(Overdraft::Held { _permit }),
+                        // It is never closed.
+                        None => self.overdraft = Overdraft::Unneeded,
+                    }
+                }
+                Overdraft::Unneeded => {
+                    let budget = &self.reservation.budget;
+                    let waiter = self.call.streams.then(|| budget.waiting.clone());
+                    let waiter = waiter.and_then(|waiters| waiters.try_acquire_owned().ok());
+                    let Some(_waiter) = waiter else {
+                        return Poll::Ready(Err(self
+                            .call
+                            .rejection(budget.refuse("this request"))));
                     };
-                    let turn = PollSemaphore::new(budget.turn.clone());
-                    self.turn = Turn::Waits { turn, _place };
+                    let overdraft = PollSemaphore::new(budget.overdraft.clone());
+                    self.overdraft = Overdraft::Waiting { overdraft, _waiter };
                 }
             }
         }
     }
 
     /// There is room. A client that had to wait for it has as much time as before for the rest.
-    fn granted(&mut self, turn: Turn) {
-        if matches!(std::mem::replace(&mut self.turn, turn), Turn::Waits { .. }) {
-            let due = Instant::now() + self.share.budget.patience.request;
-            self.due = self.due.map(|_| due);
+    fn granted(&mut self, overdraft: Overdraft) {
+        if matches!(std::mem::replace(&mut self.overdraft, overdraft), Overdraft::Waiting { .. }) {
+            let deadline = Instant::now() + self.reservation.budget.timeouts.request;
+            self.deadline = self.deadline.map(|_| deadline);
         }
     }
 
     /// Waits until the request is overdue.
     fn poll_overdue(&mut self, context: &mut Context<'_>) -> Poll<Status> {
-        let Some(due) = self.due else { return Poll::Pending };
-        ready!(self.timer.poll_until(due, context));
-        self.due = None;
-        let budget = &self.share.budget;
+        let Some(deadline) = self.deadline else { return Poll::Pending };
+        ready!(self.timer.poll_until(deadline, context));
+        self.deadline = None;
+        let budget = &self.reservation.budget;
         budget.metrics.requests_overdue.inc();
-        let sentence = format!(
+        let message = format!(
             "the request was not complete {:?} after its beginning: {} bytes of it had come",
-            budget.patience.request, self.share.bytes
+            budget.timeouts.request, self.reservation.bytes
         );
-        Poll::Ready(self.call.refusal(sentence))
+        Poll::Ready(self.call.rejection(message))
     }
 }
 
-impl HttpBody for Received {
+impl HttpBody for RequestBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -238,7 +250,7 @@ impl HttpBody for Received {
             match Pin::new(&mut me.body).poll_frame(context) {
                 Poll::Ready(Some(Ok(frame))) => me.received(frame),
                 Poll::Ready(None) => {
-                    me.due = None;
+                    me.deadline = None;
                     return Poll::Ready(None);
                 }
                 // Its stream was reset, or its connection is gone, so that an answer would reach no
@@ -250,10 +262,10 @@ impl HttpBody for Received {
                 }
             }
         }
-        match me.poll_room(context) {
+        match me.poll_reserve(context) {
             Poll::Ready(Ok(())) => {
                 if me.call.streams {
-                    me.taken();
+                    me.release_complete();
                 }
                 Poll::Ready(me.next.take().map(Ok))
             }

@@ -5,19 +5,20 @@ use super::*;
 const IDLE: Duration = Duration::from_secs(100);
 const AGE: Duration = Duration::from_secs(1000);
 
-fn places(clients: usize) -> (Arc<Places>, Arc<ListenerMetrics>) {
+fn limiter(clients: usize) -> (Arc<ConnectionLimiter>, Arc<ListenerMetrics>) {
     let metrics = ListenerMetrics::unregistered();
-    let limits = Limits { clients, idle: IDLE, age: AGE, patience: FIRST_REQUEST_TIMEOUT };
-    (Arc::new(Places::new(limits, metrics.clone())), metrics)
+    let limits =
+        ConnectionLimits { clients, idle: IDLE, age: AGE, first_request: FIRST_REQUEST_TIMEOUT };
+    (Arc::new(ConnectionLimiter::new(limits, metrics.clone())), metrics)
 }
 
 /// A connection after its first request.
-fn asked(places: &Arc<Places>, caller: Caller) -> Arc<Place> {
-    let place = places.enter();
-    let call = place.begin();
-    place.take(caller).unwrap();
+fn asked(limiter: &Arc<ConnectionLimiter>, caller: CallerKind) -> Arc<ConnectionSlot> {
+    let slot = limiter.register();
+    let call = slot.begin();
+    slot.take(caller).unwrap();
     drop(call);
-    place
+    slot
 }
 
 async fn pass(time: Duration) {
@@ -26,69 +27,72 @@ async fn pass(time: Duration) {
 
 #[tokio::test(start_paused = true)]
 async fn the_client_that_was_idle_for_longest_yields_and_one_with_a_call_in_flight_does_not() {
-    let (places, metrics) = places(3);
-    let busy = asked(&places, Caller::Client);
+    let (limiter, metrics) = limiter(3);
+    let busy = asked(&limiter, CallerKind::Client);
     let call = busy.begin();
     pass(Duration::from_secs(1)).await;
-    let first = asked(&places, Caller::Client);
+    let first = asked(&limiter, CallerKind::Client);
     pass(Duration::from_secs(1)).await;
-    let second = asked(&places, Caller::Client);
+    let second = asked(&limiter, CallerKind::Client);
     pass(Duration::from_secs(1)).await;
     // Now the second one was idle for longer.
     drop(first.begin());
-    let third = asked(&places, Caller::Client);
+    let third = asked(&limiter, CallerKind::Client);
     assert!(second.leaving().is_cancelled());
-    assert!([&busy, &first, &third].iter().all(|place| !place.leaving().is_cancelled()));
+    assert!([&busy, &first, &third].iter().all(|slot| !slot.leaving().is_cancelled()));
     assert_eq!(metrics.closed_yielded.get(), 1);
     assert_eq!(metrics.connections_refused.get(), 0);
 
     let calls = [first.begin(), third.begin()];
-    let refused = places.enter().take(Caller::Client).unwrap_err();
+    let refused = limiter.register().take(CallerKind::Client).unwrap_err();
     assert_eq!(
         refused,
         "this node already serves 3 client connections, and none is idle; the limit is \
          --max-connections"
     );
-    assert!(places.enter().take(Caller::Probe).is_ok() && asked(&places, Caller::Peer).id > 0);
+    assert!(
+        limiter.register().take(CallerKind::Probe).is_ok()
+            && asked(&limiter, CallerKind::Peer).id > 0
+    );
     drop((call, calls));
     // A free place is used before a client has to yield.
-    busy.leave();
-    asked(&places, Caller::Client);
+    busy.release();
+    asked(&limiter, CallerKind::Client);
     assert_eq!(metrics.closed_yielded.get(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn connections_that_have_yielded_and_do_not_close_are_few_and_closed_soon() {
-    let (places, metrics) = places(1);
-    let stubborn: Vec<_> = (0..=YIELDED_MAX).map(|_| asked(&places, Caller::Client)).collect();
-    assert_eq!(metrics.closed_yielded.get(), YIELDED_MAX);
-    assert!(places.enter().take(Caller::Client).is_err(), "no more may yield");
+    let (limiter, metrics) = limiter(1);
+    let stubborn: Vec<_> = (0..=EVICTED_MAX).map(|_| asked(&limiter, CallerKind::Client)).collect();
+    assert_eq!(metrics.closed_yielded.get(), EVICTED_MAX);
+    assert!(limiter.register().take(CallerKind::Client).is_err(), "no more may yield");
     let begun = Instant::now();
     stubborn[0].until_overdue().await;
-    assert_eq!(begun.elapsed(), YIELD_TIMEOUT);
-    stubborn[0].leave();
-    assert!(places.enter().take(Caller::Client).is_ok());
+    assert_eq!(begun.elapsed(), EVICT_TIMEOUT);
+    stubborn[0].release();
+    assert!(limiter.register().take(CallerKind::Client).is_ok());
 
     // A call that began before the client received the request to close may end.
     let _call = stubborn[1].begin();
     let begun = Instant::now();
     stubborn[1].until_overdue().await;
-    assert_eq!(begun.elapsed(), YIELD_TIMEOUT + LEAVE_TIMEOUT);
+    assert_eq!(begun.elapsed(), EVICT_TIMEOUT + SHUTDOWN_TIMEOUT);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_client_is_asked_to_close_and_a_call_keeps_it() {
-    let (places, metrics) = places(9);
-    let place = asked(&places, Caller::Client);
+    let (limiter, metrics) = limiter(9);
+    let slot = asked(&limiter, CallerKind::Client);
     let begun = Instant::now();
-    place.until_leaving().await;
+    slot.until_shutdown().await;
     let range = IDLE.mul_f64(1.0 - JITTER)..=IDLE.mul_f64(1.0 + JITTER) + Duration::from_millis(1);
     assert!(range.contains(&begun.elapsed()), "{:?}", begun.elapsed());
     assert_eq!(metrics.closed_idle.get(), 1);
 
-    let place = asked(&places, Caller::Client);
-    let call = place.begin();
-    let mut leaving = Box::pin(place.until_leaving());
+    let slot = asked(&limiter, CallerKind::Client);
+    let call = slot.begin();
+    let mut leaving = Box::pin(slot.until_shutdown());
     assert!(tokio::time::timeout(IDLE * 5, &mut leaving).await.is_err(), "a call is in flight");
     drop(call);
     let begun = Instant::now();
@@ -98,13 +102,13 @@ async fn an_idle_client_is_asked_to_close_and_a_call_keeps_it() {
 
 #[tokio::test(start_paused = true)]
 async fn an_old_client_is_asked_to_close_at_an_age_of_its_own() {
-    let (places, metrics) = places(99);
+    let (limiter, metrics) = limiter(99);
     let range = AGE.mul_f64(1.0 - JITTER)..=AGE.mul_f64(1.0 + JITTER) + Duration::from_millis(1);
     let begun = Instant::now();
-    let clients: Vec<_> = (0..20).map(|_| asked(&places, Caller::Client)).collect();
-    let _calls: Vec<_> = clients.iter().map(|place| place.begin()).collect();
-    let ages = clients.iter().map(|place| async {
-        place.until_leaving().await;
+    let clients: Vec<_> = (0..20).map(|_| asked(&limiter, CallerKind::Client)).collect();
+    let _calls: Vec<_> = clients.iter().map(|slot| slot.begin()).collect();
+    let ages = clients.iter().map(|slot| async {
+        slot.until_shutdown().await;
         begun.elapsed()
     });
     let mut ages = futures::future::join_all(ages).await;
@@ -117,15 +121,15 @@ async fn an_old_client_is_asked_to_close_at_an_age_of_its_own() {
 
 #[tokio::test(start_paused = true)]
 async fn peers_stay_and_ended_connections_are_not_waited_for() {
-    let (places, metrics) = places(9);
-    let peer = asked(&places, Caller::Peer);
-    let mut leaving = Box::pin(peer.until_leaving());
+    let (limiter, metrics) = limiter(9);
+    let peer = asked(&limiter, CallerKind::Peer);
+    let mut leaving = Box::pin(peer.until_shutdown());
     assert!(tokio::time::timeout(AGE * 5, &mut leaving).await.is_err());
-    peer.leave();
+    peer.release();
     leaving.await;
-    let client = asked(&places, Caller::Client);
-    client.leave();
-    client.until_leaving().await;
+    let client = asked(&limiter, CallerKind::Client);
+    client.release();
+    client.until_shutdown().await;
     let closed = [&metrics.closed_idle, &metrics.closed_aged, &metrics.closed_yielded];
     assert_eq!(closed.map(|counter| counter.get()), [0; 3]);
     assert_eq!(metrics.connections.get(), 0);

@@ -25,7 +25,7 @@ use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse};
 
 use super::*;
-use crate::bodies::Patience;
+use crate::bodies::BodyTimeouts;
 
 /// Implements a gRPC service with one handler for all its methods.
 macro_rules! service {
@@ -59,11 +59,11 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 const CALLS_MAX: u32 = 256;
 
 /// Long times, so that only the limit under test closes a connection.
-const LIMITS: Limits = Limits {
+const LIMITS: ConnectionLimits = ConnectionLimits {
     clients: 2,
     idle: Duration::from_secs(600),
     age: Duration::from_secs(600),
-    patience: TIMEOUT,
+    first_request: TIMEOUT,
 };
 
 /// How long a node is busy with something else.
@@ -161,18 +161,18 @@ async fn a_client_that_gives_up_all_its_calls_at_once_keeps_its_connection() {
     assert_eq!(call().await.unwrap().unwrap(), "4");
 }
 
-async fn serve(limits: Limits) -> (SocketAddr, Arc<ListenerMetrics>) {
+async fn serve(limits: ConnectionLimits) -> (SocketAddr, Arc<ListenerMetrics>) {
     let (address, metrics, _) = TestServer { limits, ..TestServer::new() }.start().await;
     (address, metrics)
 }
 
 /// Settings of a listener under test.
 struct TestServer {
-    limits: Limits,
+    limits: ConnectionLimits,
     calls_max: u32,
     budget: u64,
-    timeouts: Patience,
-    door: Door,
+    timeouts: BodyTimeouts,
+    acceptor: ConnectionAcceptor,
     routes: fn(KvService) -> Routes,
 }
 
@@ -182,29 +182,38 @@ impl TestServer {
             limits: LIMITS,
             calls_max: CALLS_MAX,
             budget: 64 << 20,
-            timeouts: Patience::DEFAULT,
-            door: Door::open(),
+            timeouts: BodyTimeouts::DEFAULT,
+            acceptor: ConnectionAcceptor::open(),
             routes: |_| {
-                Routes::new(of(Caller::Peer, tonic_health::server::health_reporter().1))
-                    .add_service(of(Caller::Client, reflection_v1()))
-                    .add_service(of(Caller::Client, Slow))
-                    .add_service(of(Caller::Client, bodies::Large))
-                    .add_service(of(Caller::Client, bodies::Streams))
+                Routes::new(limited_as(CallerKind::Peer, tonic_health::server::health_reporter().1))
+                    .add_service(limited_as(CallerKind::Client, reflection_v1()))
+                    .add_service(limited_as(CallerKind::Client, Slow))
+                    .add_service(limited_as(CallerKind::Client, bodies::Large))
+                    .add_service(limited_as(CallerKind::Client, bodies::Streams))
             },
         }
     }
 
-    async fn start(self) -> (SocketAddr, Arc<ListenerMetrics>, Arc<Budget>) {
-        let Self { limits, calls_max, budget, timeouts, door, routes } = self;
+    async fn start(self) -> (SocketAddr, Arc<ListenerMetrics>, Arc<BodyBudget>) {
+        let Self { limits, calls_max, budget, timeouts, acceptor, routes } = self;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, metrics) = (listener.local_addr().unwrap(), ListenerMetrics::unregistered());
         let calls = quorate_service::call::Calls::new(Default::default(), metrics.service.clone());
         let service = KvService::new(calls);
-        let served = Served { routes: routes(service.clone()), peers: None, direct: Some(service) };
-        let places = Arc::new(Places::new(limits, metrics.clone()));
-        let bodies = Arc::new(Budget::with(budget, timeouts, &metrics));
+        let table =
+            RouteTable { routes: routes(service.clone()), peers: None, direct: Some(service) };
+        let limiter = Arc::new(ConnectionLimiter::new(limits, metrics.clone()));
+        let bodies = Arc::new(BodyBudget::with(budget, timeouts, &metrics));
         let stop = CancellationToken::new();
-        tokio::spawn(super::serve(listener, door, calls_max, served, places, bodies.clone(), stop));
+        tokio::spawn(super::serve(
+            listener,
+            acceptor,
+            calls_max,
+            table,
+            limiter,
+            bodies.clone(),
+            stop,
+        ));
         (address, metrics, bodies)
     }
 }
@@ -336,7 +345,7 @@ async fn clients_beyond_the_limit_are_rejected_with_a_sentence_and_peers_are_not
 #[tokio::test]
 async fn an_idle_connection_is_closed_and_its_client_reconnects_without_an_error() {
     let idle = Duration::from_millis(50);
-    let (address, metrics) = serve(Limits { idle, ..LIMITS }).await;
+    let (address, metrics) = serve(ConnectionLimits { idle, ..LIMITS }).await;
     let peer = channel(address).await;
     as_peer(&peer).await.unwrap();
     let client = channel(address).await;
@@ -357,7 +366,7 @@ async fn an_idle_connection_is_closed_and_its_client_reconnects_without_an_error
 #[tokio::test]
 async fn an_old_connection_is_closed_when_its_calls_have_ended() {
     let age = Duration::from_millis(100);
-    let (address, metrics) = serve(Limits { age, ..LIMITS }).await;
+    let (address, metrics) = serve(ConnectionLimits { age, ..LIMITS }).await;
     let client = channel(address).await;
     let mut call = Busy::begin(&client).await;
     let aged = &metrics.closed_aged;
@@ -374,7 +383,7 @@ async fn an_old_connection_is_closed_when_its_calls_have_ended() {
 async fn silent_sockets_do_not_block_other_clients_and_are_closed() {
     let (address, metrics) = serve(LIMITS).await;
     let mut idle = Vec::new();
-    for _ in 0..limiter::NEW_MAX + 20 {
+    for _ in 0..limiter::PENDING_MAX + 20 {
         idle.push(TcpStream::connect(address).await.unwrap());
     }
     let mut waiting = Vec::new();

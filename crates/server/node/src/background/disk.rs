@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_controller::leadership::give_all_away;
+use quorate_controller::leadership::evict_leaders;
 use quorate_service::cluster::disk_status;
 use quorate_service::health::Health;
 use quorate_service::shared::Shared;
@@ -51,7 +51,7 @@ pub(crate) async fn run(
         }
         if before == DiskLevel::Ok && level > DiskLevel::Ok {
             // Once per crossing: if all nodes run short together, no node is a better leader.
-            give_all_away(&shared).await;
+            evict_leaders(&shared).await;
         }
         before = level;
         metrics.node.disk_used_bytes.set(used as i64);

@@ -12,7 +12,7 @@ use quorate_service::shared::Shared;
 use quorate_transport::{PeerService, Transport};
 
 use crate::metrics::{Metrics, NodeMetrics};
-use crate::peers::{ClockWatch, Finding};
+use crate::peers::{ClockEvent, ClockWatch};
 
 /// Interval of the updates.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ pub async fn run(
         interval.tick().await;
         groups(&shared, &metrics.node).await;
         peers(&metrics, &transport);
-        shared.map.get().iter().for_each(|map| shape(&metrics, map.proto()));
+        shared.map.get().iter().for_each(|map| placement(&metrics, map.proto()));
         if let Some(map) = shared.map.get().filter(|map| map.epoch() != assessed_epoch) {
             assessed_epoch = map.epoch();
             tolerance(&metrics.node, map.proto());
@@ -40,7 +40,7 @@ pub async fn run(
         unproven.inc_by(service.unproven().saturating_sub(unproven.get()));
         clock_offsets(&metrics, &shared.clocks);
         let ahead_ms = shared.clocks.recent_ms(shared.clock.moment());
-        watch.look(shared.node, ahead_ms).iter().for_each(Finding::log);
+        watch.check(shared.node, ahead_ms).iter().for_each(ClockEvent::log);
         let queue = metrics.queue("engine");
         queue.bytes.set(shared.engine.queued_bytes() as i64);
     }
@@ -73,7 +73,7 @@ async fn groups(shared: &Shared, metrics: &NodeMetrics) {
     metrics.replication_lag_entries.set(replication_lag as i64);
 }
 
-fn shape(metrics: &Metrics, map: &ClusterMap) {
+fn placement(metrics: &Metrics, map: &ClusterMap) {
     metrics.node.moves.set(map.moves.len() as i64);
     let counts = map.shards.iter().map(|shard| voters(&shard.replicas).count());
     let thin = counts.filter(|count| *count < map.replicas_wanted as usize).count();

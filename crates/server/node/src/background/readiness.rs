@@ -18,7 +18,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Waits until the node has caught up once with every shard that has a leader, then makes it ready.
 pub async fn become_ready(shared: Arc<Shared>, guard: Arc<Guard>) {
     let started = Instant::now();
-    let mut said = 0;
+    let mut reports = 0;
     while !matches!(shared.life.phase(), NodePhase::Draining | NodePhase::StorageFailed) {
         let waiting = match caught_up(&shared).await {
             None => "the cluster map is not known yet".to_owned(),
@@ -27,8 +27,8 @@ pub async fn become_ready(shared: Arc<Shared>, guard: Arc<Guard>) {
             }
             Some((have, all)) => {
                 // One shard without a quorum must not keep the node from serving the others.
-                let patient = started.elapsed() < CATCH_UP_TIMEOUT;
-                if (have == all || !patient)
+                let keep_waiting = started.elapsed() < CATCH_UP_TIMEOUT;
+                if (have == all || !keep_waiting)
                     && shared.life.advance(NodePhase::Starting, NodePhase::Ready, "")
                 {
                     info!("node: serving");
@@ -41,8 +41,8 @@ pub async fn become_ready(shared: Arc<Shared>, guard: Arc<Guard>) {
             }
         };
         shared.life.advance(NodePhase::Starting, NodePhase::Starting, waiting.as_str());
-        if started.elapsed().as_secs() / 2 > said {
-            said = started.elapsed().as_secs() / 2;
+        if started.elapsed().as_secs() / 2 > reports {
+            reports = started.elapsed().as_secs() / 2;
             info!(why = waiting, "node: waiting");
         }
         tokio::time::sleep(READY_POLL_INTERVAL).await;

@@ -5,41 +5,45 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use quorate_controller::ShapeService;
-use quorate_datadir::{Formed, Identity};
+use quorate_controller::ControllerService;
+use quorate_datadir::{ClusterIdentity, Identity};
 use quorate_multiraft::clock::Clock;
 use quorate_proto::ids::{ClusterId, Incarnation};
 use quorate_proto::raft::v1 as wire;
 use quorate_raft::NodeId;
 use quorate_transport::{Credentials, Greeter};
 
-use super::{Answer, Plan};
+use super::{BootstrapPlan, PeerState};
 
 /// Deadline of one peer, from resolving its name to its answer.
-const ASK_DEADLINE: Duration = Duration::from_secs(1);
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Answers of this node to peers that ask, before and after it has formed.
 #[derive(Clone)]
-pub struct AskAnswers {
-    shape: ShapeService,
+pub struct BootstrapResponder {
+    controller: ControllerService,
     identity: Arc<Identity>,
     plan_hash: u64,
     plan: String,
 }
 
-impl AskAnswers {
+impl BootstrapResponder {
     /// Answers for this identity, started with this plan.
-    pub fn new(identity: Arc<Identity>, plan: &Plan, shape: ShapeService) -> Self {
-        Self { shape, identity, plan_hash: plan.hash(), plan: plan.describe() }
+    pub fn new(
+        identity: Arc<Identity>,
+        plan: &BootstrapPlan,
+        controller: ControllerService,
+    ) -> Self {
+        Self { controller, identity, plan_hash: plan.hash(), plan: plan.describe() }
     }
 }
 
-impl Greeter for AskAnswers {
+impl Greeter for BootstrapResponder {
     fn node(&self) -> NodeId {
         self.identity.node_id()
     }
 
-    fn answer(&self, question: wire::AskRequest) -> BoxFuture<'_, wire::AskResponse> {
+    fn answer(&self, request: wire::AskRequest) -> BoxFuture<'_, wire::AskResponse> {
         Box::pin(async {
             wire::AskResponse {
                 node_id: self.identity.node_id().0,
@@ -49,7 +53,7 @@ impl Greeter for AskAnswers {
                 formed: self.identity.formed().map(|formed| formed_to_wire(&formed)),
                 joined: self.identity.joined_epoch() != 0,
                 clock_ms: Clock.unix_millis(),
-                ..self.shape.answer(question).await
+                ..self.controller.handle_ask(request).await
             }
         })
     }
@@ -58,16 +62,15 @@ impl Greeter for AskAnswers {
 /// Asks every peer of the plan, at the same time.
 pub(super) async fn ask_all(
     identity: &Identity,
-    plan: &Plan,
+    plan: &BootstrapPlan,
     key: &Credentials,
-) -> BTreeMap<NodeId, Answer> {
+) -> BTreeMap<NodeId, PeerState> {
     let peers = plan.initial_cluster.iter().filter(|(node, _)| **node != plan.me);
     join_all(peers.map(|(&node, address)| async move {
-        let answer = match tokio::time::timeout(ASK_DEADLINE, ask(identity, plan, node, key)).await
-        {
-            Ok(Ok(response)) => read_answer(node, address, &response),
-            Ok(Err(why)) => Answer::Silent(why),
-            Err(_) => Answer::Silent(format!("no response within {ASK_DEADLINE:?}")),
+        let answer = match tokio::time::timeout(ASK_TIMEOUT, ask(identity, plan, node, key)).await {
+            Ok(Ok(response)) => parse_response(node, address, &response),
+            Ok(Err(why)) => PeerState::Unreachable(why),
+            Err(_) => PeerState::Unreachable(format!("no response within {ASK_TIMEOUT:?}")),
         };
         (node, answer)
     }))
@@ -78,7 +81,7 @@ pub(super) async fn ask_all(
 
 async fn ask(
     identity: &Identity,
-    plan: &Plan,
+    plan: &BootstrapPlan,
     node: NodeId,
     key: &Credentials,
 ) -> Result<wire::AskResponse, String> {
@@ -95,15 +98,15 @@ async fn ask(
 
 /// The answer in a response. A response that contradicts itself, or is from another node, counts as
 /// silence.
-fn read_answer(node: NodeId, address: &str, response: &wire::AskResponse) -> Answer {
+fn parse_response(node: NodeId, address: &str, response: &wire::AskResponse) -> PeerState {
     if response.node_id != node.0 {
-        return Answer::Silent(format!("{address} is node {}", response.node_id));
+        return PeerState::Unreachable(format!("{address} is node {}", response.node_id));
     }
     let Some(incarnation) = Incarnation::from_bytes(&response.incarnation) else {
-        return Answer::Silent("its incarnation does not have 16 bytes".into());
+        return PeerState::Unreachable("its incarnation does not have 16 bytes".into());
     };
     match &response.formed {
-        None => Answer::Unformed {
+        None => PeerState::Unformed {
             incarnation,
             plan_hash: response.plan_hash,
             plan: response.plan.clone(),
@@ -113,15 +116,15 @@ fn read_answer(node: NodeId, address: &str, response: &wire::AskResponse) -> Ans
                 if !response.joined
                     && formed.members.get(&node).is_some_and(|known| *known != incarnation) =>
             {
-                Answer::Silent("it is not the incarnation in its own record".into())
+                PeerState::Unreachable("it is not the incarnation in its own record".into())
             }
-            Ok(formed) => Answer::Formed(formed),
-            Err(why) => Answer::Silent(why),
+            Ok(formed) => PeerState::Formed(formed),
+            Err(why) => PeerState::Unreachable(why),
         },
     }
 }
 
-fn formed_to_wire(formed: &Formed) -> wire::AskFormed {
+fn formed_to_wire(formed: &ClusterIdentity) -> wire::AskFormed {
     let member = |(node, incarnation): (&NodeId, &Incarnation)| wire::AskMember {
         node_id: node.0,
         incarnation: incarnation.to_bytes().to_vec().into(),
@@ -137,7 +140,7 @@ fn formed_to_wire(formed: &Formed) -> wire::AskFormed {
 
 /// The record in an answer. The cluster id is computed again, because the other fields determine
 /// it.
-pub(super) fn formed_from_wire(answer: &wire::AskFormed) -> Result<Formed, String> {
+pub(super) fn formed_from_wire(answer: &wire::AskFormed) -> Result<ClusterIdentity, String> {
     let mut members = BTreeMap::new();
     for member in &answer.members {
         let incarnation = Incarnation::from_bytes(&member.incarnation)
@@ -146,7 +149,8 @@ pub(super) fn formed_from_wire(answer: &wire::AskFormed) -> Result<Formed, Strin
             return Err(format!("it lists node {} twice", member.node_id));
         }
     }
-    let formed = Formed::new(&answer.cluster_name, members, answer.shards, answer.replicas);
+    let formed =
+        ClusterIdentity::new(&answer.cluster_name, members, answer.shards, answer.replicas);
     if ClusterId::from_bytes(&answer.cluster_id) != Some(formed.cluster_id) {
         return Err("its cluster id does not follow from its members".into());
     }

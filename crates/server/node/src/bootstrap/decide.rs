@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use quorate_datadir::Formed;
+use quorate_datadir::ClusterIdentity;
 use quorate_proto::ids::Incarnation;
 use quorate_raft::NodeId;
 
-use super::Plan;
+use super::BootstrapPlan;
 
 /// Answer of a listed peer, or the reason that there is none.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum PeerState {
     /// No usable answer; the reason in words.
-    Silent(String),
+    Unreachable(String),
     /// It has not formed.
     Unformed {
         /// The incarnation of its directory.
@@ -24,32 +24,32 @@ pub enum Answer {
         plan: String,
     },
     /// It belongs to a cluster.
-    Formed(Formed),
+    Formed(ClusterIdentity),
 }
 
 /// Next step of an unformed node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Decision {
+pub enum BootstrapDecision {
     /// Ask again later.
-    Wait(Vec<Waiting>),
+    Wait(Vec<AwaitedPeer>),
     /// All peers are new and have an equal plan: form this.
-    Form(Formed),
+    Form(ClusterIdentity),
     /// The cluster exists and knows this directory: copy its record.
-    Join(Formed),
+    Join(ClusterIdentity),
     /// The cluster exists and does not know this directory: end with this sentence.
     Refuse(String),
 }
 
 /// A peer that formation waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Waiting {
+pub struct AwaitedPeer {
     /// The peer.
     pub node: NodeId,
     /// The reason, in words.
     pub why: String,
 }
 
-impl fmt::Display for Waiting {
+impl fmt::Display for AwaitedPeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "node {}: {}", self.node.0, self.why)
     }
@@ -62,9 +62,9 @@ impl fmt::Display for Waiting {
 /// answered with an equal plan.
 pub fn decide(
     my_incarnation: Incarnation,
-    plan: &Plan,
-    answers: &BTreeMap<NodeId, Answer>,
-) -> Decision {
+    plan: &BootstrapPlan,
+    answers: &BTreeMap<NodeId, PeerState>,
+) -> BootstrapDecision {
     if let Some(settled) = decide_by_formed(my_incarnation, plan, answers) {
         return settled;
     }
@@ -72,37 +72,44 @@ pub fn decide(
     let mut waiting = Vec::new();
     for (&node, address) in plan.initial_cluster.iter().filter(|(node, _)| **node != plan.me) {
         let why = match answers.get(&node) {
-            Some(Answer::Unformed { incarnation, plan_hash, .. }) if *plan_hash == plan.hash() => {
+            Some(PeerState::Unformed { incarnation, plan_hash, .. })
+                if *plan_hash == plan.hash() =>
+            {
                 members.insert(node, *incarnation);
                 continue;
             }
-            Some(Answer::Unformed { plan: theirs, .. }) => format!(
+            Some(PeerState::Unformed { plan: theirs, .. }) => format!(
                 "it was started with other flags: it has {theirs}, this node has {}",
                 plan.describe()
             ),
-            Some(Answer::Silent(why)) => format!("no answer from {address} ({why})"),
-            Some(Answer::Formed(_)) | None => format!("no answer from {address}"),
+            Some(PeerState::Unreachable(why)) => format!("no answer from {address} ({why})"),
+            Some(PeerState::Formed(_)) | None => format!("no answer from {address}"),
         };
-        waiting.push(Waiting { node, why });
+        waiting.push(AwaitedPeer { node, why });
     }
     if waiting.is_empty() {
-        Decision::Form(Formed::new(&plan.cluster_name, members, plan.shards, plan.replicas))
+        BootstrapDecision::Form(ClusterIdentity::new(
+            &plan.cluster_name,
+            members,
+            plan.shards,
+            plan.replicas,
+        ))
     } else {
-        Decision::Wait(waiting)
+        BootstrapDecision::Wait(waiting)
     }
 }
 
 /// The decision that the formed peers imply; `None` when there are none.
 fn decide_by_formed(
     my_incarnation: Incarnation,
-    plan: &Plan,
-    answers: &BTreeMap<NodeId, Answer>,
-) -> Option<Decision> {
-    let mut join: Option<(NodeId, &Formed)> = None;
+    plan: &BootstrapPlan,
+    answers: &BTreeMap<NodeId, PeerState>,
+) -> Option<BootstrapDecision> {
+    let mut join: Option<(NodeId, &ClusterIdentity)> = None;
     for (&peer, answer) in answers {
-        let Answer::Formed(formed) = answer else { continue };
+        let PeerState::Formed(formed) = answer else { continue };
         if formed.cluster_name != plan.cluster_name {
-            return Some(Decision::Refuse(format!(
+            return Some(BootstrapDecision::Refuse(format!(
                 "node {} belongs to cluster {}, but this node was started with --cluster-name {}",
                 peer.0, formed.cluster_name, plan.cluster_name
             )));
@@ -110,7 +117,7 @@ fn decide_by_formed(
         match formed.members.get(&plan.me) {
             Some(incarnation) if *incarnation == my_incarnation => {}
             Some(_) => {
-                return Some(Decision::Refuse(format!(
+                return Some(BootstrapDecision::Refuse(format!(
                     "node {me} is already a member of cluster {name}, with another data directory: \
                      node {peer} has recorded incarnation {theirs}, and this directory is \
                      {my_incarnation}. A wiped or replaced directory has lost its votes, so it \
@@ -123,7 +130,7 @@ fn decide_by_formed(
                 )));
             }
             None => {
-                return Some(Decision::Refuse(format!(
+                return Some(BootstrapDecision::Refuse(format!(
                     "cluster {} already exists (node {} is a member) and node {} is not a member \
                      of it; a new node is started with --join in place of --initial-cluster",
                     formed.cluster_name, peer.0, plan.me.0
@@ -132,7 +139,7 @@ fn decide_by_formed(
         }
         match join {
             Some((first, other)) if other != formed => {
-                return Some(Decision::Refuse(format!(
+                return Some(BootstrapDecision::Refuse(format!(
                     "node {} is in cluster {} and node {} in cluster {}; this node cannot \
                      decide which one is right",
                     first.0, other.cluster_id, peer.0, formed.cluster_id
@@ -141,5 +148,5 @@ fn decide_by_formed(
             _ => join = Some((peer, formed)),
         }
     }
-    join.map(|(_, formed)| Decision::Join(formed.clone()))
+    join.map(|(_, formed)| BootstrapDecision::Join(formed.clone()))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_config::Config;
 use quorate_controller::check_fetched;
-use quorate_datadir::{Formed, Identity, as_announced};
+use quorate_datadir::{ClusterIdentity, Identity, local_map_node};
 use quorate_proto::raft::v1::{Applicant, AskRequest, AskResponse};
 use quorate_proto::v1::{ClusterMap, MapNode, MapNodeState};
 use quorate_proto::version::feature_level;
@@ -17,11 +17,11 @@ use quorate_transport::Credentials;
 use super::ask::formed_from_wire;
 
 /// How long a member may take to answer, its look at this node included.
-const KNOCK_DEADLINE: Duration = Duration::from_secs(3);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What came of asking once.
-pub(super) enum Verdict {
-    Member(Formed, Box<ClusterMap>),
+pub(super) enum JoinResult {
+    Member(ClusterIdentity, Box<ClusterMap>),
     Wait(String),
     Refused(String),
 }
@@ -32,12 +32,12 @@ pub(super) struct Joiner<'a> {
     key: &'a Credentials,
     me: MapNode,
     /// The cluster, with the newest of its maps so far.
-    known: Option<(Formed, ClusterMap)>,
+    known: Option<(ClusterIdentity, ClusterMap)>,
 }
 
 impl<'a> Joiner<'a> {
     pub(super) fn new(config: &'a Config, identity: &Identity, key: &'a Credentials) -> Self {
-        Self { config, key, me: as_announced(config, identity), known: None }
+        Self { config, key, me: local_map_node(config, identity), known: None }
     }
 
     /// Whether the cluster keeps the place of this node for an empty directory, or for this one.
@@ -53,7 +53,7 @@ impl<'a> Joiner<'a> {
     }
 
     /// Asks to be admitted; the first time only which cluster it is, so that two do not admit it.
-    pub(super) async fn knock(&mut self) -> Verdict {
+    pub(super) async fn try_join(&mut self) -> JoinResult {
         let space = Space::of(&self.config.data_dir);
         let applicant = self.known.is_some().then(|| Applicant {
             node: Some(self.me.clone()),
@@ -64,7 +64,7 @@ impl<'a> Joiner<'a> {
         let has_me =
             |map: &ClusterMap| map.nodes.iter().any(|it| it.incarnation == self.me.incarnation);
         match self.known.take_if(|(_, map)| has_me(map)) {
-            Some((formed, map)) => Verdict::Member(formed, Box::new(map)),
+            Some((formed, map)) => JoinResult::Member(formed, Box::new(map)),
             None => otherwise,
         }
     }
@@ -82,7 +82,7 @@ impl<'a> Joiner<'a> {
         });
         match verdict {
             _ if is_released => Ok(()),
-            Verdict::Wait(why) | Verdict::Refused(why) if self.known.is_none() => {
+            JoinResult::Wait(why) | JoinResult::Refused(why) if self.known.is_none() => {
                 Err(format!("no member is reached (--join): {why}"))
             }
             _ => {
@@ -103,37 +103,37 @@ impl<'a> Joiner<'a> {
     }
 
     /// Asks everyone once, and keeps the newest map. Returns what stands in the way.
-    async fn ask_all(&mut self, question: AskRequest) -> Verdict {
-        let question = AskRequest {
+    async fn ask_all(&mut self, request: AskRequest) -> JoinResult {
+        let request = AskRequest {
             from_node: self.me.id,
             from_incarnation: self.me.incarnation.clone(),
             cluster_name: self.config.cluster_name.clone(),
             map_newer_than: Some(self.known.as_ref().map_or(0, |(_, map)| map.epoch)),
-            ..question
+            ..request
         };
         let addresses = super::resolve::expand(self.addresses(), tokio::net::lookup_host).await;
         let asked = addresses.iter().map(|address| {
-            let asked = quorate_transport::ask(address, question.clone(), self.key);
-            tokio::time::timeout(KNOCK_DEADLINE, asked)
+            let asked = quorate_transport::ask(address, request.clone(), self.key);
+            tokio::time::timeout(JOIN_TIMEOUT, asked)
         });
         let (mut objection, mut others) = (None, Vec::new());
         for (address, answer) in addresses.iter().zip(join_all(asked).await) {
-            match answer.unwrap_or_else(|_| Err(format!("silent for {KNOCK_DEADLINE:?}"))) {
-                Ok(answer) if answer.refused => return Verdict::Refused(answer.objection),
+            match answer.unwrap_or_else(|_| Err(format!("silent for {JOIN_TIMEOUT:?}"))) {
+                Ok(answer) if answer.refused => return JoinResult::Refused(answer.objection),
                 Ok(answer) if !answer.objection.is_empty() => objection = Some(answer.objection),
                 Ok(answer) => match self.learn(answer) {
                     Ok(what) => others.push(format!("{address} {what}")),
-                    Err(why) => return Verdict::Refused(format!("{address} (--join): {why}")),
+                    Err(why) => return JoinResult::Refused(format!("{address} (--join): {why}")),
                 },
                 Err(why) => others.push(format!("no answer from {address} ({why})")),
             }
         }
         if addresses.is_empty() {
-            return Verdict::Refused(
+            return JoinResult::Refused(
                 "--join names only this node; give addresses of members".into(),
             );
         }
-        Verdict::Wait(objection.unwrap_or_else(|| others.join("; ")))
+        JoinResult::Wait(objection.unwrap_or_else(|| others.join("; ")))
     }
 
     /// Keeps the map of an answer if it is newer. Returns why its node does not admit this one.

@@ -23,13 +23,13 @@ fn key() -> Credentials {
     Credentials::of(&ClusterSecret::from_bytes([7; 32]))
 }
 
-fn plan(me: u64, addresses: &[SocketAddr]) -> Plan {
+fn plan(me: u64, addresses: &[SocketAddr]) -> BootstrapPlan {
     plan_with(me, addresses, "quorate", 8)
 }
 
-fn plan_with(me: u64, addresses: &[SocketAddr], name: &str, shards: u32) -> Plan {
+fn plan_with(me: u64, addresses: &[SocketAddr], name: &str, shards: u32) -> BootstrapPlan {
     let listed = (1..).zip(addresses).map(|(node, at)| (NodeId(node), at.to_string())).collect();
-    Plan::new(NodeId(me), name, listed, shards, 3).unwrap()
+    BootstrapPlan::new(NodeId(me), name, listed, shards, 3).unwrap()
 }
 
 fn fake_addresses(count: u16) -> Vec<SocketAddr> {
@@ -41,17 +41,17 @@ mod decision {
 
     const ME: Incarnation = Incarnation(1);
 
-    fn unformed(incarnation: u128, plan: &Plan) -> Answer {
+    fn unformed(incarnation: u128, plan: &BootstrapPlan) -> PeerState {
         let (plan_hash, plan) = (plan.hash(), plan.describe());
-        Answer::Unformed { incarnation: Incarnation(incarnation), plan_hash, plan }
+        PeerState::Unformed { incarnation: Incarnation(incarnation), plan_hash, plan }
     }
 
-    fn formed_of(members: [u128; 3]) -> Formed {
+    fn formed_of(members: [u128; 3]) -> ClusterIdentity {
         let members = (1..).map(NodeId).zip(members.map(Incarnation)).collect();
-        Formed::new("quorate", members, 8, 3)
+        ClusterIdentity::new("quorate", members, 8, 3)
     }
 
-    fn decided(answers: [Option<Answer>; 2]) -> Decision {
+    fn decided(answers: [Option<PeerState>; 2]) -> BootstrapDecision {
         let plan = plan(1, &fake_addresses(3));
         let answers = (2..)
             .map(NodeId)
@@ -61,16 +61,16 @@ mod decision {
         decide(ME, &plan, &answers)
     }
 
-    fn refused(decision: Decision) -> String {
+    fn refused(decision: BootstrapDecision) -> String {
         match decision {
-            Decision::Refuse(sentence) => sentence,
+            BootstrapDecision::Refuse(message) => message,
             other => panic!("not refused: {other:?}"),
         }
     }
 
-    fn waiting(decision: Decision) -> Vec<String> {
+    fn waiting(decision: BootstrapDecision) -> Vec<String> {
         match decision {
-            Decision::Wait(waiting) => waiting.iter().map(ToString::to_string).collect(),
+            BootstrapDecision::Wait(waiting) => waiting.iter().map(ToString::to_string).collect(),
             other => panic!("does not wait: {other:?}"),
         }
     }
@@ -79,14 +79,14 @@ mod decision {
     fn all_new_with_one_plan_form() {
         let plan = plan(2, &fake_addresses(3));
         let decision = decided([Some(unformed(2, &plan)), Some(unformed(3, &plan))]);
-        assert_eq!(decision, Decision::Form(formed_of([1, 2, 3])));
+        assert_eq!(decision, BootstrapDecision::Form(formed_of([1, 2, 3])));
     }
 
     #[test]
     fn a_silent_peer_is_waited_for_though_a_majority_is_there() {
         let plan = plan(2, &fake_addresses(3));
         let new = || Some(unformed(2, &plan));
-        let silent = Some(Answer::Silent("connection refused".into()));
+        let silent = Some(PeerState::Unreachable("connection refused".into()));
         assert_eq!(
             waiting(decided([new(), silent])),
             ["node 3: no answer from 127.0.0.1:7403 (connection refused)"]
@@ -118,9 +118,11 @@ mod decision {
     #[test]
     fn a_formed_peer_decides_regardless_of_the_others() {
         let plan = plan(3, &fake_addresses(3));
-        let formed = || Some(Answer::Formed(formed_of([1, 2, 3])));
-        let join = Decision::Join(formed_of([1, 2, 3]));
-        for other in [None, formed(), Some(Answer::Silent("x".into())), Some(unformed(3, &plan))] {
+        let formed = || Some(PeerState::Formed(formed_of([1, 2, 3])));
+        let join = BootstrapDecision::Join(formed_of([1, 2, 3]));
+        for other in
+            [None, formed(), Some(PeerState::Unreachable("x".into())), Some(unformed(3, &plan))]
+        {
             assert_eq!(decided([formed(), other.clone()]), join);
             assert_eq!(decided([other, formed()]), join);
         }
@@ -131,40 +133,40 @@ mod decision {
     #[test]
     fn a_wiped_directory_is_refused() {
         let plan = plan(3, &fake_addresses(3));
-        let formed = Some(Answer::Formed(formed_of([9, 2, 3])));
+        let formed = Some(PeerState::Formed(formed_of([9, 2, 3])));
         for other in [None, Some(unformed(3, &plan)), formed.clone()] {
-            let sentence = refused(decided([formed.clone(), other]));
-            assert!(sentence.contains("node 1 is already a member of cluster quorate"));
-            assert!(sentence.contains("wiped"), "{sentence}");
+            let message = refused(decided([formed.clone(), other]));
+            assert!(message.contains("node 1 is already a member of cluster quorate"));
+            assert!(message.contains("wiped"), "{message}");
         }
     }
 
     #[test]
     fn a_stranger_and_another_cluster_are_refused() {
         let members = BTreeMap::from([(NodeId(2), Incarnation(2))]);
-        let without_me = Formed::new("quorate", members, 8, 3);
-        let sentence = refused(decided([Some(Answer::Formed(without_me)), None]));
-        assert!(sentence.contains("node 1 is not a member of it"), "{sentence}");
+        let without_me = ClusterIdentity::new("quorate", members, 8, 3);
+        let message = refused(decided([Some(PeerState::Formed(without_me)), None]));
+        assert!(message.contains("node 1 is not a member of it"), "{message}");
 
         let mut other = formed_of([1, 2, 3]);
         other.cluster_name = "other".into();
-        let sentence = refused(decided([Some(Answer::Formed(other)), None]));
-        assert!(sentence.contains("belongs to cluster other"), "{sentence}");
+        let message = refused(decided([Some(PeerState::Formed(other)), None]));
+        assert!(message.contains("belongs to cluster other"), "{message}");
     }
 
     #[test]
     fn two_clusters_that_both_know_me_are_refused() {
-        let formed = |members| Some(Answer::Formed(formed_of(members)));
-        let sentence = refused(decided([formed([1, 2, 3]), formed([1, 5, 3])]));
-        assert!(sentence.contains("cannot decide which one is right"), "{sentence}");
+        let formed = |members| Some(PeerState::Formed(formed_of(members)));
+        let message = refused(decided([formed([1, 2, 3]), formed([1, 5, 3])]));
+        assert!(message.contains("cannot decide which one is right"), "{message}");
     }
 
     #[test]
     fn a_single_node_forms() {
         let plan = plan(1, &fake_addresses(1));
         let members = BTreeMap::from([(NodeId(1), ME)]);
-        let formed = Formed::new("quorate", members, 8, 3);
-        assert_eq!(decide(ME, &plan, &BTreeMap::new()), Decision::Form(formed));
+        let formed = ClusterIdentity::new("quorate", members, 8, 3);
+        assert_eq!(decide(ME, &plan, &BTreeMap::new()), BootstrapDecision::Form(formed));
     }
 
     #[test]
@@ -172,24 +174,24 @@ mod decision {
         let dir = TempDir::new().unwrap();
         let identity = Identity::open(DataDir::open(dir.path()).unwrap(), NodeId(1)).unwrap();
         let plan = plan(1, &fake_addresses(2));
-        let mut formation = Formation::new(Arc::new(identity), plan.clone(), key());
+        let mut formation = Bootstrapper::new(Arc::new(identity), plan.clone(), key());
         let answers = |incarnation| BTreeMap::from([(NodeId(2), unformed(incarnation, &plan))]);
-        assert!(matches!(formation.settle(&answers(2)), Step::Again));
+        assert!(matches!(formation.settle(&answers(2)), RoundResult::Again));
         // Wiped between the rounds: the count restarts.
-        assert!(matches!(formation.settle(&answers(3)), Step::Again));
-        assert!(matches!(formation.settle(&BTreeMap::new()), Step::Wait(_)));
-        assert!(matches!(formation.settle(&answers(3)), Step::Again));
-        assert!(matches!(formation.settle(&answers(3)), Step::Settled(_)));
+        assert!(matches!(formation.settle(&answers(3)), RoundResult::Again));
+        assert!(matches!(formation.settle(&BTreeMap::new()), RoundResult::Wait(_)));
+        assert!(matches!(formation.settle(&answers(3)), RoundResult::Again));
+        assert!(matches!(formation.settle(&answers(3)), RoundResult::Settled(_)));
     }
 }
 
 #[test]
 fn a_plan_names_this_node_and_every_address_once() {
     let one = BTreeMap::from([(NodeId(1), "a:1".to_owned())]);
-    let error = Plan::new(NodeId(2), "q", one, 1, 1).unwrap_err();
+    let error = BootstrapPlan::new(NodeId(2), "q", one, 1, 1).unwrap_err();
     assert!(error.contains("does not name node 2"), "{error}");
     let twice = BTreeMap::from([(NodeId(1), "a:1".to_owned()), (NodeId(2), "a:1".to_owned())]);
-    let error = Plan::new(NodeId(1), "q", twice, 1, 1).unwrap_err();
+    let error = BootstrapPlan::new(NodeId(1), "q", twice, 1, 1).unwrap_err();
     assert!(error.contains("gives a:1 to node 1 and to node 2"), "{error}");
 }
 
@@ -201,7 +203,7 @@ fn the_hash_of_a_plan_is_fixed_and_depends_on_all_of_it() {
     assert_eq!(mine.hash(), 7_117_318_383_373_542_113);
     assert_eq!(mine.hash(), plan(3, &addresses).hash(), "it does not depend on who computes it");
     let listed = || mine.initial_cluster.clone();
-    let replicas = Plan::new(NodeId(1), "quorate", listed(), 8, 5).unwrap();
+    let replicas = BootstrapPlan::new(NodeId(1), "quorate", listed(), 8, 5).unwrap();
     let other_name = plan_with(1, &addresses, "other", 8);
     let other_shards = plan_with(1, &addresses, "quorate", 9);
     for other in [replicas, other_name, other_shards, plan(1, &addresses[..2])] {
@@ -210,24 +212,24 @@ fn the_hash_of_a_plan_is_fixed_and_depends_on_all_of_it() {
 }
 
 /// Directory and address of a node, which outlive its processes.
-struct Site {
+struct ControllerContext {
     node: u64,
     dir: TempDir,
     address: SocketAddr,
 }
 
-fn sites(count: u64) -> (Vec<Site>, Vec<SocketAddr>) {
+fn sites(count: u64) -> (Vec<ControllerContext>, Vec<SocketAddr>) {
     let lease = |_| quorate_tests::ports::lease_for_good().parse().unwrap();
     let addresses: Vec<SocketAddr> = (0..count).map(lease).collect();
-    let site = |(node, &address)| Site { node, dir: TempDir::new().unwrap(), address };
-    ((1..).zip(&addresses).map(site).collect(), addresses)
+    let ctx = |(node, &address)| ControllerContext { node, dir: TempDir::new().unwrap(), address };
+    ((1..).zip(&addresses).map(ctx).collect(), addresses)
 }
 
 /// A process on a site.
 struct Process {
     identity: Arc<Identity>,
     said: Arc<Mutex<Vec<String>>>,
-    done: mpsc::Receiver<std::result::Result<Formed, BootstrapError>>,
+    done: mpsc::Receiver<std::result::Result<ClusterIdentity, BootstrapError>>,
     runtime: Runtime,
 }
 
@@ -250,12 +252,12 @@ const KILL_POINTS: [Until; 5] = [
     Until::Persisted,
 ];
 
-impl Site {
-    fn start(&self, plan: &Plan) -> Process {
+impl ControllerContext {
+    fn start(&self, plan: &BootstrapPlan) -> Process {
         self.start_until(plan, Until::Done)
     }
 
-    fn start_until(&self, plan: &Plan, until: Until) -> Process {
+    fn start_until(&self, plan: &BootstrapPlan, until: Until) -> Process {
         let dir = DataDir::open(self.dir.path()).unwrap();
         let identity = Arc::new(Identity::open(dir, NodeId(self.node)).unwrap());
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -264,7 +266,7 @@ impl Site {
             .build()
             .unwrap();
         let service = PeerService::new(
-            Arc::new(AskAnswers::new(Arc::clone(&identity), plan, Default::default())),
+            Arc::new(BootstrapResponder::new(Arc::clone(&identity), plan, Default::default())),
             key(),
         );
         let address = self.address;
@@ -280,7 +282,7 @@ impl Site {
         let (heard, mine, plan) = (Arc::clone(&said), Arc::clone(&identity), plan.clone());
         runtime.spawn(async move {
             let result = if until == Until::Done {
-                run(&mine, &plan, &key(), |sentence| heard.lock().push(sentence.to_owned())).await
+                run(&mine, &plan, &key(), |message| heard.lock().push(message.to_owned())).await
             } else {
                 run_until(&mine, &plan, until).await
             };
@@ -298,39 +300,39 @@ impl Site {
 /// The steps of [`run`], up to a point. The process then waits, and the test kills it.
 async fn run_until(
     identity: &Arc<Identity>,
-    plan: &Plan,
+    plan: &BootstrapPlan,
     until: Until,
-) -> std::result::Result<Formed, BootstrapError> {
-    let placeholder = || Formed::new("killed", BTreeMap::new(), 0, 0);
+) -> std::result::Result<ClusterIdentity, BootstrapError> {
+    let placeholder = || ClusterIdentity::new("killed", BTreeMap::new(), 0, 0);
     if until == Until::IdentityWritten {
         return Ok(placeholder());
     }
-    let mut formation = Formation::new(Arc::clone(identity), plan.clone(), key());
+    let mut formation = Bootstrapper::new(Arc::clone(identity), plan.clone(), key());
     loop {
         match formation.round().await {
-            Step::Again if until == Until::FirstRound => return Ok(placeholder()),
+            RoundResult::Again if until == Until::FirstRound => return Ok(placeholder()),
             // A peer had already formed, so this node dies before it writes.
-            Step::Settled(_) if matches!(until, Until::FirstRound | Until::SecondRound) => {
+            RoundResult::Settled(_) if matches!(until, Until::FirstRound | Until::SecondRound) => {
                 return Ok(placeholder());
             }
-            Step::Settled(_) if until == Until::TemporaryWritten => {
+            RoundResult::Settled(_) if until == Until::TemporaryWritten => {
                 let temporary = identity.dir().path().join("IDENTITY.tmp");
                 std::fs::write(temporary, "format=1\nnode_id=").unwrap();
                 return Ok(placeholder());
             }
-            Step::Settled(agreed) => {
+            RoundResult::Settled(agreed) => {
                 identity.set_formed(agreed)?;
                 return Ok(placeholder());
             }
-            Step::Again => {}
-            Step::Wait(_) => tokio::time::sleep(Duration::from_millis(10)).await,
-            Step::Refused(sentence) => return Err(BootstrapError::Refused(sentence)),
+            RoundResult::Again => {}
+            RoundResult::Wait(_) => tokio::time::sleep(Duration::from_millis(10)).await,
+            RoundResult::Refused(message) => return Err(BootstrapError::Refused(message)),
         }
     }
 }
 
 impl Process {
-    fn formed(&self) -> Formed {
+    fn formed(&self) -> ClusterIdentity {
         self.done.recv_timeout(TIMEOUT).expect("an end in time").expect("formed")
     }
 
@@ -346,8 +348,8 @@ impl Process {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let said = self.said.lock().clone();
-            if let Some(sentence) = said.iter().find(|sentence| sentence.contains(part)) {
-                return sentence.clone();
+            if let Some(message) = said.iter().find(|message| message.contains(part)) {
+                return message.clone();
             }
             assert!(Instant::now() < deadline, "waited in vain for {part:?}: {said:?}");
             std::thread::sleep(Duration::from_millis(10));
@@ -366,10 +368,10 @@ impl Process {
 fn nodes_that_start_together_form_one_cluster_and_keep_it() {
     let (sites, addresses) = sites(3);
     let start = || -> Vec<Process> {
-        sites.iter().map(|site| site.start(&plan(site.node, &addresses))).collect()
+        sites.iter().map(|ctx| ctx.start(&plan(ctx.node, &addresses))).collect()
     };
     let first = start();
-    let formed: Vec<Formed> = first.iter().map(Process::formed).collect();
+    let formed: Vec<ClusterIdentity> = first.iter().map(Process::formed).collect();
     assert!(formed.iter().all(|other| *other == formed[0]), "{formed:?}");
     assert_eq!(formed[0].members.len(), 3);
     for process in &first {
@@ -379,8 +381,8 @@ fn nodes_that_start_together_form_one_cluster_and_keep_it() {
     }
     first.into_iter().for_each(Process::kill);
     // After a restart each node knows its cluster without the others.
-    for site in &sites {
-        let again = site.start(&plan(site.node, &addresses));
+    for ctx in &sites {
+        let again = ctx.start(&plan(ctx.node, &addresses));
         assert_eq!(again.formed(), formed[0]);
         assert_eq!(again.identity.boot_counter(), 2);
         again.kill();
@@ -391,7 +393,7 @@ fn nodes_that_start_together_form_one_cluster_and_keep_it() {
 fn a_late_node_is_waited_for_by_name() {
     let (sites, addresses) = sites(3);
     let early: Vec<Process> =
-        sites[..2].iter().map(|site| site.start(&plan(site.node, &addresses))).collect();
+        sites[..2].iter().map(|ctx| ctx.start(&plan(ctx.node, &addresses))).collect();
     for process in &early {
         let said = process.wait_said("waiting to form the cluster: node 3: no answer from");
         assert!(said.contains(&addresses[2].to_string()), "{said}");
@@ -465,13 +467,13 @@ fn after_formation_flags_are_checked_and_peers_are_not_asked() {
 fn a_wiped_node_is_refused() {
     let (mut sites, addresses) = sites(3);
     let mut running: Vec<Process> =
-        sites.iter().map(|site| site.start(&plan(site.node, &addresses))).collect();
+        sites.iter().map(|ctx| ctx.start(&plan(ctx.node, &addresses))).collect();
     let formed = running[0].formed();
     running.remove(1).kill();
     sites[1].wipe();
     let wiped = sites[1].start(&plan(2, &addresses));
-    let sentence = wiped.refused();
-    assert!(sentence.contains("node 2 is already a member of cluster quorate"), "{sentence}");
+    let message = wiped.refused();
+    assert!(message.contains("node 2 is already a member of cluster quorate"), "{message}");
     assert_eq!(running[0].identity.formed(), Some(formed));
 }
 
@@ -479,13 +481,13 @@ fn a_wiped_node_is_refused() {
 fn two_of_three_wiped_never_form_a_second_cluster() {
     let (mut sites, addresses) = sites(3);
     let running: Vec<Process> =
-        sites.iter().map(|site| site.start(&plan(site.node, &addresses))).collect();
-    let formed: Vec<Formed> = running.iter().map(Process::formed).collect();
+        sites.iter().map(|ctx| ctx.start(&plan(ctx.node, &addresses))).collect();
+    let formed: Vec<ClusterIdentity> = running.iter().map(Process::formed).collect();
     running.into_iter().for_each(Process::kill);
     sites[0].wipe();
     sites[1].wipe();
     let wiped: Vec<Process> =
-        sites[..2].iter().map(|site| site.start(&plan(site.node, &addresses))).collect();
+        sites[..2].iter().map(|ctx| ctx.start(&plan(ctx.node, &addresses))).collect();
     for process in &wiped {
         // They reach each other, and still wait for the third, which may have formed.
         process.wait_said("waiting to form the cluster: node 3: no answer");
@@ -504,7 +506,8 @@ fn a_crash_between_any_two_steps_converges_to_one_cluster() {
     for first in KILL_POINTS {
         for second in [first, Until::Done] {
             let (sites, addresses) = sites(3);
-            let plans: Vec<Plan> = sites.iter().map(|s| plan(s.node, &addresses)).collect();
+            let plans: Vec<BootstrapPlan> =
+                sites.iter().map(|s| plan(s.node, &addresses)).collect();
             let processes = [
                 sites[0].start_until(&plans[0], first),
                 sites[1].start_until(&plans[1], second),

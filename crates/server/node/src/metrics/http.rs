@@ -56,7 +56,7 @@ pub const CONNECTIONS: usize = 64;
 /// Lifetime of a connection: longer than a scrape, and than the usual pause between two.
 const LIFETIME: Duration = Duration::from_secs(90);
 
-struct Shared {
+struct HttpState {
     metrics: Arc<Metrics>,
     health: Arc<dyn HealthSource>,
     /// Whether only this machine can connect. A request with the name of another host is then
@@ -86,13 +86,13 @@ pub async fn serve(
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
     let loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
-    let shared = Arc::new(Shared { metrics, health, loopback });
+    let state = Arc::new(HttpState { metrics, health, loopback });
     let router = Router::new()
         .route("/metrics", get(scrape))
         .route("/livez", get(live))
         .route("/readyz", get(ready))
-        .layer(middleware::from_fn_with_state(shared.clone(), refuse_foreign_host))
-        .with_state(shared);
+        .layer(middleware::from_fn_with_state(state.clone(), refuse_foreign_host))
+        .with_state(state);
     tokio::select! {
         () = stop => {}
         () = serve_bounded(listener, tls.for_pages(), router, CONNECTIONS, LIFETIME) => {}
@@ -128,7 +128,7 @@ async fn serve_bounded(
 }
 
 async fn scrape(
-    State(shared): State<Arc<Shared>>,
+    State(state): State<Arc<HttpState>>,
     Extension(caller): Extension<Standing>,
 ) -> Response {
     if !matches!(caller, Standing::Unasked | Standing::Certified(_)) {
@@ -137,24 +137,24 @@ async fn scrape(
     }
     const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     // Set here, because a node that does not start yet has nothing else that sets them.
-    let node = &shared.metrics.node;
-    node.ready.set(i64::from(shared.health.ready().is_ok()));
-    node.live.set(i64::from(shared.health.live().is_ok()));
-    match shared.metrics.encode() {
+    let node = &state.metrics.node;
+    node.ready.set(i64::from(state.health.ready().is_ok()));
+    node.live.set(i64::from(state.health.live().is_ok()));
+    match state.metrics.encode() {
         Ok(text) => ([(header::CONTENT_TYPE, TYPE)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
 }
 
-async fn live(State(shared): State<Arc<Shared>>) -> Response {
-    verdict(shared.health.live())
+async fn live(State(state): State<Arc<HttpState>>) -> Response {
+    probe_response(state.health.live())
 }
 
-async fn ready(State(shared): State<Arc<Shared>>) -> Response {
-    verdict(shared.health.ready())
+async fn ready(State(state): State<Arc<HttpState>>) -> Response {
+    probe_response(state.health.ready())
 }
 
-fn verdict(result: Result<(), String>) -> Response {
+fn probe_response(result: Result<(), String>) -> Response {
     match result {
         Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
         Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
@@ -163,18 +163,18 @@ fn verdict(result: Result<(), String>) -> Response {
 }
 
 async fn refuse_foreign_host(
-    State(shared): State<Arc<Shared>>,
+    State(state): State<Arc<HttpState>>,
     request: Request,
     next: Next,
 ) -> Response {
-    if shared.loopback && !names_this_machine(request.headers()) {
+    if state.loopback && !is_loopback_host(request.headers()) {
         return (StatusCode::FORBIDDEN, "this listener accepts only requests to its own machine\n")
             .into_response();
     }
     next.run(request).await
 }
 
-fn names_this_machine(headers: &HeaderMap) -> bool {
+fn is_loopback_host(headers: &HeaderMap) -> bool {
     let Some(host) = headers.get(header::HOST) else { return true };
     let Ok(host) = host.to_str() else { return false };
     let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_controller::{Pace, Peers, Sighting};
+use quorate_controller::{ConnectedPeers, CopyRateLimiter, MapSourceHint};
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::clock_offset::{self, ClockOffsets};
 use quorate_multiraft::{Engine, InstallError, MapCell, Outbox};
@@ -23,11 +23,11 @@ use tracing::{debug, error, info};
 /// The outbox of the engine. The transport is started after the engine and attached then; messages
 /// sent before that are lost, as on a network.
 #[derive(Default)]
-pub struct Outgoing {
+pub struct EngineOutbox {
     transport: OnceLock<Transport>,
 }
 
-impl Outgoing {
+impl EngineOutbox {
     /// Sends messages from now on.
     pub fn attach(&self, transport: Transport) {
         // Attached once, at the start of the node; a second call would pass the same transport.
@@ -35,7 +35,7 @@ impl Outgoing {
     }
 }
 
-impl Outbox for Outgoing {
+impl Outbox for EngineOutbox {
     fn send_all(&self, batch: &mut Vec<(NodeId, Envelope)>) {
         match self.transport.get() {
             Some(transport) if !batch.is_empty() => transport.send_all(batch.drain(..)),
@@ -45,9 +45,9 @@ impl Outbox for Outgoing {
 }
 
 /// The connections to the other nodes, for status.
-pub struct Connections(pub Transport);
+pub struct PeerStatusSource(pub Transport);
 
-impl PeerSource for Connections {
+impl PeerSource for PeerStatusSource {
     fn peers(&self) -> Vec<PeerStatus> {
         let views = self.0.peers().into_iter();
         let status = views.map(|peer| PeerStatus {
@@ -63,11 +63,11 @@ impl PeerSource for Connections {
 }
 
 /// The receiver of messages from the transport.
-pub struct Incoming {
+pub struct EngineInbound {
     /// The engine.
     pub engine: Arc<Engine>,
     /// The connected peers.
-    pub peers: Arc<Peers>,
+    pub peers: Arc<ConnectedPeers>,
     /// The level of the disk's reserve.
     pub disk: Arc<Disk>,
     /// The clock offsets of the peers.
@@ -77,12 +77,12 @@ pub struct Incoming {
     /// The newest map.
     pub map: MapCell,
     /// Where a newer one was seen.
-    pub sighting: Arc<Sighting>,
+    pub map_source: Arc<MapSourceHint>,
     /// The rate of the snapshots of new replicas.
-    pub pace: Arc<Pace>,
+    pub copy_limiter: Arc<CopyRateLimiter>,
 }
 
-impl Inbound for Incoming {
+impl Inbound for EngineInbound {
     fn log_sequence(&self) -> u64 {
         self.engine.log_progress().durable_sequence()
     }
@@ -134,7 +134,7 @@ impl Inbound for Incoming {
 
     fn map_seen(&self, epoch: u64, address: &str) {
         if epoch > self.map.epoch() {
-            self.sighting.note(address);
+            self.map_source.set(address);
             self.map.heard_of(epoch);
         }
     }
@@ -154,8 +154,8 @@ impl Inbound for Incoming {
         let installer = self.engine.begin_install(group, header.meta.clone());
         let waiting = Some(installer);
         shard.stats.received_bytes.store(0, Ordering::Relaxed);
-        let (engine, pace) = (self.engine.clone(), self.pace.clone());
-        Ok(Box::new(Receiving { engine, pace, header, waiting, installer: None }))
+        let (engine, copy_limiter) = (self.engine.clone(), self.copy_limiter.clone());
+        Ok(Box::new(SnapshotReceiver { engine, copy_limiter, header, waiting, installer: None }))
     }
 }
 
@@ -163,15 +163,15 @@ type WaitingInstaller = oneshot::Receiver<Result<Installer, InstallError>>;
 
 /// A snapshot in transfer: its rows go into a new generation, which is invisible until the core
 /// accepts it.
-struct Receiving {
+struct SnapshotReceiver {
     engine: Arc<Engine>,
-    pace: Arc<Pace>,
+    copy_limiter: Arc<CopyRateLimiter>,
     header: SnapshotHeader,
     waiting: Option<WaitingInstaller>,
     installer: Option<Installer>,
 }
 
-impl Receiving {
+impl SnapshotReceiver {
     fn installer(&mut self) -> Result<&mut Installer, String> {
         if let Some(waiting) = self.waiting.take() {
             // This runs on a thread for blocking work. The apply thread answers soon, or has ended.
@@ -182,7 +182,7 @@ impl Receiving {
     }
 }
 
-impl SnapshotSink for Receiving {
+impl SnapshotSink for SnapshotReceiver {
     fn write(&mut self, chunk: Bytes, gives_way: bool) -> Result<(), String> {
         let shard = self.engine.shards().get(self.header.group);
         let shard =
@@ -191,15 +191,15 @@ impl SnapshotSink for Receiving {
         // A voter that is behind is needed as soon as can be. A learner that needs a second
         // snapshot was outrun by the writes, and at the same pace would be again.
         let written = if shard.leadership().is_outside && shard.reader.applied().0 == 0 {
-            let pace = self.pace.clone();
-            let pause = |bytes| pace.after(bytes, gives_way, Instant::now());
+            let copy_limiter = self.copy_limiter.clone();
+            let pause = |bytes| copy_limiter.delay_after(bytes, gives_way, Instant::now());
             self.installer()?.write_paced(&chunk, pause)
         } else {
             self.installer()?.write(&chunk)
         };
         written.map_err(|error| {
             if error.is_fatal() {
-                quorate_process::end_for_storage(&error);
+                quorate_process::exit_on_storage_error(&error);
             }
             self.installer = None;
             error.to_string()
@@ -235,11 +235,11 @@ mod tests {
     use crate::background::gauges;
     use crate::metrics::Metrics;
 
-    fn incoming(node: &Node) -> Incoming {
-        Incoming {
+    fn incoming(node: &Node) -> EngineInbound {
+        EngineInbound {
             map: MapCell::default(),
-            sighting: Arc::default(),
-            pace: Arc::new(Pace::new(1 << 20, 1 << 20)),
+            map_source: Arc::default(),
+            copy_limiter: Arc::new(CopyRateLimiter::new(1 << 20, 1 << 20)),
             engine: node.engine.clone(),
             peers: Arc::default(),
             disk: Arc::default(),

@@ -10,12 +10,15 @@ use quorate_transport::{PeerTarget, PeerTargets, TransportConfig};
 
 /// The peers of a node without a map: the other founders, at the addresses of `--initial-cluster`.
 #[must_use]
-pub(crate) fn founders(config: &Config, members: &BTreeMap<NodeId, Incarnation>) -> PeerTargets {
-    let founders = members.iter().filter_map(|(node, incarnation)| {
+pub(crate) fn initial_targets(
+    config: &Config,
+    members: &BTreeMap<NodeId, Incarnation>,
+) -> PeerTargets {
+    let initial_targets = members.iter().filter_map(|(node, incarnation)| {
         let address = config.initial_cluster.get(node)?.to_string();
         Some((*node, PeerTarget { address, incarnation: *incarnation }))
     });
-    founders.collect()
+    initial_targets.collect()
 }
 
 /// The configuration of the transport in a cluster of `nodes` nodes.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_controller::{Load, META, Traffic, can_wait, is_ahead_of_log};
+use quorate_controller::{ClientLoad, LoadMonitor, META, is_ahead_of_log, may_throttle};
 use quorate_multiraft::{Shard, SnapshotOrder};
 use quorate_placement::moves;
 use quorate_proto::v1::ClusterMap;
@@ -20,48 +20,48 @@ use crate::metrics::Metrics;
 
 /// With this part of a receiver's room in the log, a snapshot that is to give way waits for a new
 /// checkpoint; at most for this time.
-const LOGGED_MAX: f64 = 0.125;
+const LOG_FRACTION_MAX: f64 = 0.125;
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(10);
 
 /// How long a snapshot waits at most for the move of the meta group to the same node.
 const META_WAIT: Duration = Duration::from_secs(2);
 
 /// What the transfers from this node share.
-struct Sender {
+struct SnapshotSender {
     shared: Arc<Shared>,
     transport: Transport,
-    traffic: Traffic,
+    load_monitor: LoadMonitor,
     /// Bytes of a group's log that are kept for the receiver of a snapshot.
-    log_room: u64,
+    retain_bytes: u64,
     /// Transfers to voters, which may be waiting for the turn that a move has.
     to_voters: AtomicUsize,
 }
 
-impl Sender {
+impl SnapshotSender {
     /// Whether a snapshot of this shard is to give way, as far as its log allows.
-    fn would_give_way(&self, shard: &Shard) -> bool {
-        let Self { shared, transport, traffic, to_voters, .. } = self;
+    fn should_throttle(&self, shard: &Shard) -> bool {
+        let Self { shared, transport, load_monitor, to_voters, .. } = self;
         let is_up = |node| {
             node == shared.node.0 || transport.peer(NodeId(node)).is_some_and(|it| it.connected)
         };
-        let is_wanted = match traffic.load(shared.engine.shards()) {
-            Load::Idle => false,
-            Load::Busy => {
-                shared.map.get().is_some_and(|map| can_wait(map.proto(), shard.group.0, is_up))
+        let is_wanted = match load_monitor.load(shared.engine.shards()) {
+            ClientLoad::Idle => false,
+            ClientLoad::Busy => {
+                shared.map.get().is_some_and(|map| may_throttle(map.proto(), shard.group.0, is_up))
             }
-            Load::Saturated => true,
+            ClientLoad::Saturated => true,
         };
         is_wanted && to_voters.load(Ordering::Relaxed) == 0 && shard.seal().is_none()
     }
 
     /// The part of the room for a receiver that the log of a shard takes.
-    fn logged(&self, shard: &Shard) -> f64 {
-        shard.log_bytes() as f64 / self.log_room as f64
+    fn log_fraction(&self, shard: &Shard) -> f64 {
+        shard.log_bytes() as f64 / self.retain_bytes as f64
     }
 
     /// A peer gets one snapshot at a time, and that of the meta group is small and must not wait
     /// for hours.
-    async fn let_meta_go_first(&self, group: GroupId, to: NodeId) {
+    async fn wait_for_meta_move(&self, group: GroupId, to: NodeId) {
         let is_its_turn = |map: &ClusterMap| {
             group == META || map.move_of(META.0).is_none_or(|one| moves::ends(map, one).1 != to.0)
         };
@@ -72,8 +72,8 @@ impl Sender {
     }
 
     /// Has a checkpoint written if the log since the last one leaves little time to give way.
-    async fn make_time(&self, shard: &Shard) {
-        if self.logged(shard) >= LOGGED_MAX && self.would_give_way(shard) {
+    async fn checkpoint_if_needed(&self, shard: &Shard) {
+        if self.log_fraction(shard) >= LOG_FRACTION_MAX && self.should_throttle(shard) {
             // The last one serves too.
             let _ = tokio::time::timeout(CHECKPOINT_WAIT, shard.checkpoint()).await;
         }
@@ -85,13 +85,14 @@ impl Sender {
 pub async fn send_snapshots(
     shared: Arc<Shared>,
     transport: Transport,
-    log_room: u64,
+    retain_bytes: u64,
     metrics: Arc<Metrics>,
-    mut orders: mpsc::Receiver<SnapshotOrder>,
+    mut requests: mpsc::Receiver<SnapshotOrder>,
 ) {
-    let (traffic, to_voters) = Default::default();
-    let sender = Arc::new(Sender { shared, transport, traffic, log_room, to_voters });
-    while let Some(SnapshotOrder { group, from, order }) = orders.recv().await {
+    let (load_monitor, to_voters) = Default::default();
+    let sender =
+        Arc::new(SnapshotSender { shared, transport, load_monitor, retain_bytes, to_voters });
+    while let Some(SnapshotOrder { group, from, order }) = requests.recv().await {
         let (sender, metrics) = (sender.clone(), metrics.clone());
         // One task per order, of which a core has at most one per follower; the turn of the peer
         // allows one transfer at a time.
@@ -115,16 +116,16 @@ pub async fn send_snapshots(
 }
 
 async fn send_snapshot(
-    sender: &Arc<Sender>,
+    sender: &Arc<SnapshotSender>,
     group: GroupId,
     from: quorate_raft::Replica,
     order: &quorate_raft::SnapshotSend,
 ) -> Result<u64, String> {
     let (engine, transport) = (&sender.shared.engine, &sender.transport);
-    sender.let_meta_go_first(group, order.to.node).await;
+    sender.wait_for_meta_move(group, order.to.node).await;
     let turn = transport.snapshot_turn(order.to.node).await.map_err(|error| error.to_string())?;
     let shard = engine.shards().get(group).ok_or("the replica has ended")?;
-    sender.make_time(&shard).await;
+    sender.checkpoint_if_needed(&shard).await;
     let source = engine.pin_snapshot(group).await.map_err(|error| error.to_string())?;
     let meta = source.meta();
     if meta.last.index < order.at_least {
@@ -144,7 +145,8 @@ async fn send_snapshot(
         session: order.session,
         meta,
     };
-    let chunks = Transfer { sender: sender.clone(), chunks: Chunks { source, shard }, sent: 0 };
+    let chunks =
+        SnapshotTransfer { sender: sender.clone(), chunks: Chunks { source, shard }, sent: 0 };
     turn.send(&header, chunks).await.map_err(|error| error.to_string())
 }
 
@@ -159,7 +161,7 @@ impl Chunks {
     fn read(&mut self) -> Result<Option<Bytes>, String> {
         self.source.next_chunk().map_err(|error| {
             if error.is_fatal() {
-                quorate_process::end_for_storage(&error);
+                quorate_process::exit_on_storage_error(&error);
             }
             if error.is_damage() {
                 self.shard.set_damaged(&error.to_string());
@@ -170,14 +172,14 @@ impl Chunks {
 }
 
 /// A snapshot under way.
-struct Transfer {
-    sender: Arc<Sender>,
+struct SnapshotTransfer {
+    sender: Arc<SnapshotSender>,
     chunks: Chunks,
     /// Bytes that were read.
     sent: u64,
 }
 
-impl SnapshotSource for Transfer {
+impl SnapshotSource for SnapshotTransfer {
     fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
         let chunk = self.chunks.read()?;
         self.sent += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
@@ -187,7 +189,7 @@ impl SnapshotSource for Transfer {
     fn gives_way(&self) -> bool {
         let Self { sender, chunks: Chunks { source, shard }, sent } = self;
         let sent = *sent as f64 / source.header().frontier.counts.bytes.max(1) as f64;
-        sender.would_give_way(shard) && is_ahead_of_log(sent, sender.logged(shard))
+        sender.should_throttle(shard) && is_ahead_of_log(sent, sender.log_fraction(shard))
     }
 }
 

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use quorate_datadir::{DirLock, Record, look};
+use quorate_datadir::{DirLock, IdentityRecord, open_offline};
 use quorate_process::{Fatal, log};
 use quorate_storage::{Space, SpaceProbe, StorageError};
 use tempfile::TempDir;
@@ -15,14 +15,14 @@ use super::report::{Problem, ProblemKind};
 /// What is copied: all that the storage consists of.
 const PARTS: [&str; 3] = ["MARK", "log", "sled"];
 /// How often a copy is removed at most, until it is gone.
-const REMOVALS: usize = 10;
+const REMOVE_ATTEMPTS: usize = 10;
 /// Bytes that reading writes beside the copy: the database begins a few segments of 8 MiB.
 const WORK_BYTES: u64 = 32 << 20;
 
 /// The data directory of a node that does not run, locked.
 pub struct Source {
     pub(super) path: PathBuf,
-    pub(super) identity: Record,
+    pub(super) identity: IdentityRecord,
     /// Released when the copy is made.
     lock: Option<DirLock>,
 }
@@ -34,7 +34,7 @@ impl Source {
     /// The reason why the directory cannot be read, as `kvnode start` has it: it is in use, is
     /// none, is of a newer format, or has a damaged identity.
     pub fn open(path: &Path) -> Result<Source, Fatal> {
-        let (identity, lock) = look(path)?;
+        let (identity, lock) = open_offline(path)?;
         Ok(Source { path: path.to_owned(), identity, lock })
     }
 
@@ -78,10 +78,10 @@ impl CopyPlace {
     }
 
     fn with_probe(data: &Path, under: &Path, probe: &SpaceProbe) -> Result<CopyPlace, Fatal> {
-        let knobs = "(--copy-dir or TMPDIR)";
+        let settings = "(--copy-dir or TMPDIR)";
         let refuse = |error: &dyn std::fmt::Display| {
             let (data, under) = (data.display(), under.display());
-            Fatal::Usage(format!("cannot copy {data} to {under}: {error} {knobs}"))
+            Fatal::Usage(format!("cannot copy {data} to {under}: {error} {settings}"))
         };
         let inside = under.canonicalize().map_err(|error| refuse(&error))?;
         if data.canonicalize().is_ok_and(|data| inside.starts_with(data)) {
@@ -109,7 +109,7 @@ impl CopyPlace {
         let path = self.0.keep();
         // A thread of the database that still ends may make a file meanwhile.
         let mut removed = fs::remove_dir_all(&path);
-        for _ in 1..REMOVALS {
+        for _ in 1..REMOVE_ATTEMPTS {
             if removed.is_ok() {
                 break;
             }

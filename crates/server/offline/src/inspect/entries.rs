@@ -81,7 +81,7 @@ impl EntryLine {
             if let (Some((session, sequence)), Some(state)) = (command.session, state)
                 && let Some(row) = state.get(&Remembered::row_of(&session, sequence))?
             {
-                line.end(Remembered::read(row)?, state.applied());
+                line.set_outcome(Remembered::read(row)?, state.applied());
             }
         }
         Ok(line)
@@ -109,7 +109,7 @@ impl EntryLine {
     }
 
     /// Sets the outcome from what is remembered of the sequence in a state at `applied`.
-    fn end(&mut self, remembered: Remembered, applied: Index) {
+    fn set_outcome(&mut self, remembered: Remembered, applied: Index) {
         let mut decided = |index: u64, outcome| match index.cmp(&self.index) {
             std::cmp::Ordering::Equal => self.outcome = Some(outcome),
             std::cmp::Ordering::Less => {
@@ -145,7 +145,7 @@ mod tests {
         let (index, term, payload) = (Index(5), Term(1), Bytes::new());
         let entry = Entry { index, term, kind: EntryKind::Noop, stamp: 0, payload };
         let mut line = EntryLine::of(GroupId(1), &entry, None).unwrap();
-        line.end(remembered, Index(applied));
+        line.set_outcome(remembered, Index(applied));
         (line.outcome, line.reason, line.decided_at)
     }
 

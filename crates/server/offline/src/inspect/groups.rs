@@ -11,13 +11,13 @@ use quorate_storage::{RecoveredGroup, ShardHeader, ShardReader, ShardStore, Stor
 use super::report::{Checkpoint, Group, GroupLog, Health, Problem, ProblemKind, Voter};
 
 /// A group that was read.
-pub(super) struct GroupParts {
+pub(super) struct InspectedGroup {
     pub(super) group: Group,
     /// Its entries that are known to be committed, by what is durable.
     pub(super) committed: Vec<Entry>,
     pub(super) state: Option<ShardReader>,
     pub(super) problems: Vec<Problem>,
-    pub(super) tip: Option<Tip>,
+    pub(super) tip: Option<LogTip>,
     /// The sessions of its state, until they become those of the tip.
     sessions: BTreeMap<SessionId, u64>,
     /// The epoch of the map in the state of group 0.
@@ -26,7 +26,7 @@ pub(super) struct GroupParts {
 
 /// Where the log of a replica ends.
 #[derive(Clone, Debug)]
-pub(crate) struct Tip {
+pub(crate) struct LogTip {
     pub last: LogId,
     /// The log time of that entry.
     pub stamp: u64,
@@ -36,7 +36,7 @@ pub(crate) struct Tip {
     pub sessions: BTreeMap<SessionId, u64>,
 }
 
-impl Tip {
+impl LogTip {
     fn of(
         Restored { entries, applied, stamp, membership, .. }: Restored,
         mut sessions: BTreeMap<SessionId, u64>,
@@ -56,21 +56,21 @@ impl Tip {
 }
 
 /// The parts of a group, as they were found.
-pub(super) struct Found {
+pub(super) struct RawGroup {
     pub(super) id: GroupId,
     /// Its state, or why it cannot be opened; `None` if there is none.
     pub(super) store: Option<Result<ShardStore, StorageError>>,
     /// Its part of the log.
     pub(super) recovered: Option<(ReplicaId, RecoveredGroup)>,
     /// Whether the log of the node was read whole.
-    pub(super) log_is_whole: bool,
+    pub(super) log_is_intact: bool,
 }
 
-impl Found {
+impl RawGroup {
     /// Reads all of it.
-    pub(super) fn read(self) -> GroupParts {
-        let Found { id, store, recovered, log_is_whole } = self;
-        let mut parts = GroupParts {
+    pub(super) fn read(self) -> InspectedGroup {
+        let RawGroup { id, store, recovered, log_is_intact } = self;
+        let mut parts = InspectedGroup {
             group: empty(id),
             committed: Vec::new(),
             state: None,
@@ -82,13 +82,13 @@ impl Found {
         let store = match store {
             Some(Ok(store)) => Some(store),
             Some(Err(error)) => {
-                parts.note("shards", &error, (&error).into());
+                parts.add_problem("shards", &error, (&error).into());
                 None
             }
             None => {
-                if log_is_whole {
+                if log_is_intact {
                     let what = "the log has entries of this shard, but there is no state of it";
-                    parts.note("shards", &what, ProblemKind::Damaged);
+                    parts.add_problem("shards", &what, ProblemKind::Damaged);
                 }
                 None
             }
@@ -100,8 +100,8 @@ impl Found {
         if let Some(store) = &store {
             parts.read_state(store);
         }
-        parts.take_log(header.as_ref(), recovered, log_is_whole);
-        parts.group.health = match (parts.problems.is_empty(), log_is_whole) {
+        parts.take_log(header.as_ref(), recovered, log_is_intact);
+        parts.group.health = match (parts.problems.is_empty(), log_is_intact) {
             (false, _) => Health::Damaged,
             (true, false) => Health::LogIncomplete,
             (true, true) => Health::Ok,
@@ -130,8 +130,8 @@ fn empty(id: GroupId) -> Group {
     }
 }
 
-impl GroupParts {
-    fn note(&mut self, tree: &str, what: &dyn std::fmt::Display, kind: ProblemKind) {
+impl InspectedGroup {
+    fn add_problem(&mut self, tree: &str, what: &dyn std::fmt::Display, kind: ProblemKind) {
         self.problems.push(Problem {
             kind,
             file: Some("sled".to_owned()),
@@ -176,11 +176,11 @@ impl GroupParts {
                          shard says {} rows with digest {:032x}",
                         counts.rows, header.frontier.counts.rows, header.frontier.digest
                     );
-                    self.note(&tree, &what, ProblemKind::Damaged);
+                    self.add_problem(&tree, &what, ProblemKind::Damaged);
                 }
             }
-            Ok(Err(error)) => self.note(&tree, &error, (&error).into()),
-            Err(panicked) => self.note(&tree, &panicked, ProblemKind::Damaged),
+            Ok(Err(error)) => self.add_problem(&tree, &error, (&error).into()),
+            Err(panicked) => self.add_problem(&tree, &panicked, ProblemKind::Damaged),
         }
         // What a recount has found is not said a second time.
         let is_known = !self.problems.is_empty();
@@ -191,8 +191,8 @@ impl GroupParts {
                 self.map_epoch = machine.map().map(|map| map.epoch);
             }
             _ if is_known => {}
-            Ok(Err(error)) => self.note(&tree, &error, (&error).into()),
-            Err(panicked) => self.note(&tree, &panicked, ProblemKind::Damaged),
+            Ok(Err(error)) => self.add_problem(&tree, &error, (&error).into()),
+            Err(panicked) => self.add_problem(&tree, &panicked, ProblemKind::Damaged),
         }
         self.state = Some(reader);
     }
@@ -201,7 +201,7 @@ impl GroupParts {
         &mut self,
         header: Option<&ShardHeader>,
         recovered: Option<(ReplicaId, RecoveredGroup)>,
-        log_is_whole: bool,
+        log_is_intact: bool,
     ) {
         let found = recovered.is_some();
         let (replica, mut recovered) = match recovered {
@@ -211,9 +211,9 @@ impl GroupParts {
         // Entries of another history are dropped even where the rest is not whole.
         if let Some(header) = header {
             match restored(header, &mut recovered) {
-                Ok(restored) => self.tip = Tip::of(restored, std::mem::take(&mut self.sessions)),
-                Err(error) if log_is_whole => {
-                    self.note(&header.tree_name(), &error, (&error).into());
+                Ok(restored) => self.tip = LogTip::of(restored, std::mem::take(&mut self.sessions)),
+                Err(error) if log_is_intact => {
+                    self.add_problem(&header.tree_name(), &error, (&error).into());
                 }
                 Err(_) => {}
             }
@@ -226,7 +226,7 @@ impl GroupParts {
             group.vote = recovered.hard_state.vote.map(|replica| replica.0);
         }
         let entries = recovered.entries;
-        let alone = header.is_some_and(|header| is_alone(header, &entries));
+        let alone = header.is_some_and(|header| is_sole_voter(header, &entries));
         let through = committed_through(recovered.hard_state.commit, applied, alone, &entries);
         // What a checkpoint has applied was committed, whether or not the log says so already.
         let commit = through.max(applied.index);
@@ -253,7 +253,7 @@ fn committed_through(commit: Index, applied: LogId, alone: bool, entries: &[Entr
 }
 
 /// Whether the replica is the only voter of its group, also by what its log holds beyond the state.
-fn is_alone(header: &ShardHeader, entries: &[Entry]) -> bool {
+fn is_sole_voter(header: &ShardHeader, entries: &[Entry]) -> bool {
     let changes =
         |entry: &Entry| entry.kind == EntryKind::Membership && entry.index > header.applied().index;
     header.membership.voters().all(|voter| voter.id == header.replica)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use prost::Message;
-use quorate_datadir::{MAP_RECORD, Record, peer_watermarks};
+use quorate_datadir::{IdentityRecord, MAP_RECORD, peer_watermarks};
 use quorate_multiraft::quarantine::{guarded, guarded_open};
 use quorate_multiraft::scrub::{self, LastRun};
 use quorate_process::Fatal;
@@ -17,7 +17,7 @@ use quorate_storage::{
 
 use super::copy::Source;
 use super::entries::EntryLine;
-use super::groups::{Found, GroupParts, Tip};
+use super::groups::{InspectedGroup, LogTip, RawGroup};
 use super::report::{Group, LogSummary, Member, Problem, ProblemKind, Report};
 
 /// Memory for what a shard has applied since its checkpoint; nothing is applied here.
@@ -33,7 +33,7 @@ pub struct Inspection {
     pub report: Report,
     /// The stored cluster map.
     pub(crate) map: Option<ClusterMap>,
-    groups: BTreeMap<u64, GroupParts>,
+    groups: BTreeMap<u64, InspectedGroup>,
 }
 
 impl Inspection {
@@ -90,7 +90,7 @@ impl Inspection {
     }
 
     /// Where the log of a shard's replica ends, if that can be read.
-    pub(crate) fn tip(&self, shard: u64) -> Option<Tip> {
+    pub(crate) fn tip(&self, shard: u64) -> Option<LogTip> {
         self.groups.get(&shard)?.tip.clone()
     }
 
@@ -107,15 +107,15 @@ impl Inspection {
 /// The copy cannot be made. What is wrong with the directory is in the report.
 pub fn read(mut source: Source, place: &Path) -> Result<Inspection, Fatal> {
     let problems = source.copy_to(place)?;
-    let mut reading = Reading {
+    let mut reading = Inspector {
         copy: place,
         data: &source.path,
         problems,
-        report: of_identity(&source),
+        report: identity_report(&source),
         groups: BTreeMap::new(),
     };
     let map = reading.read_all(&source.identity);
-    let Reading { mut report, groups, problems, .. } = reading;
+    let Inspector { mut report, groups, problems, .. } = reading;
     report.groups = groups.values().map(|parts| parts.group.clone()).collect::<Vec<Group>>();
     report.sound = problems.is_empty();
     report.problems = problems;
@@ -123,8 +123,8 @@ pub fn read(mut source: Source, place: &Path) -> Result<Inspection, Fatal> {
 }
 
 /// The report of a directory of which only the identity is known.
-fn of_identity(source: &Source) -> Report {
-    let Record { node_id, incarnation, boot_counter, formed, .. } = &source.identity;
+fn identity_report(source: &Source) -> Report {
+    let IdentityRecord { node_id, incarnation, boot_counter, formed, .. } = &source.identity;
     let members = formed.as_ref().map(|formed| {
         let member = |(node, incarnation): (&quorate_raft::NodeId, &_)| Member {
             node_id: node.0,
@@ -156,16 +156,16 @@ fn of_identity(source: &Source) -> Report {
 }
 
 /// A directory that is being read.
-struct Reading<'a> {
+struct Inspector<'a> {
     copy: &'a Path,
     data: &'a Path,
     report: Report,
     problems: Vec<Problem>,
-    groups: BTreeMap<u64, GroupParts>,
+    groups: BTreeMap<u64, InspectedGroup>,
 }
 
-impl Reading<'_> {
-    fn read_all(&mut self, identity: &Record) -> Option<ClusterMap> {
+impl Inspector<'_> {
+    fn read_all(&mut self, identity: &IdentityRecord) -> Option<ClusterMap> {
         let database = self.open_database(identity);
         let backend = self.backend();
         self.report.log_store = backend.map(LogBackend::name);
@@ -180,7 +180,7 @@ impl Reading<'_> {
         map
     }
 
-    fn note(&mut self, problem: Problem) {
+    fn add_problem(&mut self, problem: Problem) {
         // The copy is an image of the data directory, which is the one that people know.
         let (copy, data) = (self.copy.display().to_string(), self.data.display().to_string());
         let what = problem.what.replace(&copy, &data);
@@ -194,7 +194,7 @@ impl Reading<'_> {
         Problem { kind, file, tree: None, record: None, shard: None, what: what.to_string() }
     }
 
-    fn open_database(&mut self, identity: &Record) -> Option<Database> {
+    fn open_database(&mut self, identity: &IdentityRecord) -> Option<Database> {
         let dir = self.copy.join(SLED);
         if !dir.join("db").exists() {
             if identity.storage_created {
@@ -203,14 +203,18 @@ impl Reading<'_> {
                     dir.join("db").display()
                 );
                 let problem = self.problem(&dir.join("db"), ProblemKind::Damaged, &what);
-                self.note(problem);
+                self.add_problem(problem);
             }
             return None;
         }
         let problem = match guarded_open(|| Database::open(&dir, DatabaseOptions::default())) {
             Ok(Ok(database)) => {
                 if database.loss() == Some(Loss::Tail) {
-                    self.note(self.problem(&dir.join("db"), ProblemKind::Damaged, &LOST_TAIL));
+                    self.add_problem(self.problem(
+                        &dir.join("db"),
+                        ProblemKind::Damaged,
+                        &LOST_TAIL,
+                    ));
                 }
                 return Some(database);
             }
@@ -224,7 +228,7 @@ impl Reading<'_> {
             }
             Err(panicked) => self.problem(&dir, ProblemKind::Damaged, &panicked),
         };
-        self.note(problem);
+        self.add_problem(problem);
         None
     }
 
@@ -240,11 +244,11 @@ impl Reading<'_> {
         let files = std::fs::read_dir(self.copy.join("log"));
         let has_files = files.is_ok_and(|mut files| files.next().is_some());
         if let Some(problem) = why {
-            self.note(problem);
+            self.add_problem(problem);
         } else if has_files {
             let what = format!("{} is missing, but there is a log", mark.display());
             let problem = self.problem(&mark, ProblemKind::Damaged, &what);
-            self.note(problem);
+            self.add_problem(problem);
         } else if !self.copy.join(SLED).join("db").exists() {
             return None;
         }
@@ -272,19 +276,19 @@ impl Reading<'_> {
             Ok(Ok(read)) => read,
             Ok(Err(error)) => {
                 let problem = self.problem(&place, (&error).into(), &error);
-                self.note(Problem { tree, ..problem });
+                self.add_problem(Problem { tree, ..problem });
                 return None;
             }
             Err(panicked) => {
                 let problem = self.problem(&place, ProblemKind::Damaged, &panicked);
-                self.note(Problem { tree, ..problem });
+                self.add_problem(Problem { tree, ..problem });
                 return None;
             }
         };
         for found in &read.problems {
             let file = found.file.as_deref().unwrap_or(&place);
             let problem = self.problem(file, (&found.error).into(), &found.error);
-            self.note(Problem { tree: tree.clone(), record: found.record, ..problem });
+            self.add_problem(Problem { tree: tree.clone(), record: found.record, ..problem });
         }
         let any = read.last >= read.first;
         self.report.log = Some(LogSummary {
@@ -297,7 +301,11 @@ impl Reading<'_> {
     }
 
     /// Returns the stored map.
-    fn read_node_records(&mut self, database: &Database, identity: &Record) -> Option<ClusterMap> {
+    fn read_node_records(
+        &mut self,
+        database: &Database,
+        identity: &IdentityRecord,
+    ) -> Option<ClusterMap> {
         let tree = Some("node".to_owned());
         let sled = self.copy.join(SLED);
         let mut wrong: Vec<(ProblemKind, String)> = Vec::new();
@@ -341,7 +349,7 @@ impl Reading<'_> {
         }
         for (kind, what) in wrong {
             let problem = self.problem(&sled, kind, &what);
-            self.note(Problem { tree: tree.clone(), ..problem });
+            self.add_problem(Problem { tree: tree.clone(), ..problem });
         }
         map?.ok()
     }
@@ -352,7 +360,7 @@ impl Reading<'_> {
         log: Option<LogReading>,
         map: &ClusterMap,
     ) {
-        let log_is_whole = log.as_ref().is_some_and(|log| log.problems.is_empty());
+        let log_is_intact = log.as_ref().is_some_and(|log| log.problems.is_empty());
         let mut recovered = log.map(|log| log.groups).unwrap_or_default();
         // What is left of replicas that have ended is not missing anything.
         recovered.retain(|(group, replica), _| !map.has_buried(group.0, replica.0));
@@ -367,13 +375,13 @@ impl Reading<'_> {
                     Ok(Ok(_)) => unreachable!("it was matched above"),
                 };
                 let problem = self.problem(&self.copy.join(SLED), kind, &what);
-                self.note(Problem { tree: Some("shards".to_owned()), ..problem });
+                self.add_problem(Problem { tree: Some("shards".to_owned()), ..problem });
                 None
             }
         };
         // Without the states nothing can be said of logs that have none.
         let has_states = stores.is_some();
-        let mut found: BTreeMap<GroupId, Found> = BTreeMap::new();
+        let mut found: BTreeMap<GroupId, RawGroup> = BTreeMap::new();
         for (id, store) in stores.unwrap_or_default() {
             let replica = store.as_ref().ok().map(|store| store.header().replica);
             if replica.is_some_and(|replica| map.has_buried(id.0, replica.0)) {
@@ -384,24 +392,24 @@ impl Reading<'_> {
                 None => recovered.keys().find(|(group, _)| *group == id).copied(),
             };
             let own = key.and_then(|key| Some((key.1, recovered.remove(&key)?)));
-            found.insert(id, Found { id, store: Some(store), recovered: own, log_is_whole });
+            found.insert(id, RawGroup { id, store: Some(store), recovered: own, log_is_intact });
         }
         for ((id, replica), group) in recovered {
             if found.contains_key(&id) {
                 let what = format!("the log has entries of {replica}, but there is no state of it");
                 let problem = self.problem(&self.copy.join(SLED), ProblemKind::Damaged, &what);
                 let tree = Some("shards".to_owned());
-                self.note(Problem { tree, shard: Some(id.0), ..problem });
+                self.add_problem(Problem { tree, shard: Some(id.0), ..problem });
                 continue;
             }
-            let log_is_whole = log_is_whole && has_states;
+            let log_is_intact = log_is_intact && has_states;
             let recovered = Some((replica, group));
-            found.insert(id, Found { id, store: None, recovered, log_is_whole });
+            found.insert(id, RawGroup { id, store: None, recovered, log_is_intact });
         }
         for (id, group) in found {
             let mut parts = group.read();
             for problem in std::mem::take(&mut parts.problems) {
-                self.note(problem);
+                self.add_problem(problem);
             }
             if self.report.map_epoch.is_none() {
                 self.report.map_epoch = parts.map_epoch;

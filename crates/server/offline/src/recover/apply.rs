@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_datadir::{MAP_RECORD, look, superseded};
+use quorate_datadir::{MAP_RECORD, open_offline, superseded};
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::{replica_init, restored, settle_log};
 use quorate_placement::moves::{give_up, rebalance};
@@ -26,7 +26,7 @@ use crate::migrate::fatal;
 
 /// By how much epochs and replica ids jump. The lost nodes may have gone further than any survivor
 /// knows, and what they or their clients remember must be old.
-const LEAP: u64 = 1_000_000;
+const ID_JUMP: u64 = 1_000_000;
 
 /// Memory for the rows of the map.
 const BUDGET_BYTES: u64 = 64 << 20;
@@ -40,7 +40,7 @@ impl Recovery {
     pub fn apply(&self) -> Result<(), Fatal> {
         let mut locks = Vec::new();
         for (id, survivor) in &self.survivors {
-            let (record, lock) = look(&survivor.path)?;
+            let (record, lock) = open_offline(&survivor.path)?;
             if record.boot_counter != survivor.report.boot_counter {
                 return Err(Fatal::InUse(format!("node {id} has run since it was read")));
             }
@@ -60,7 +60,8 @@ impl Recovery {
         // A recovery that was interrupted has used ids that are in no map.
         let groups = self.survivors.values().flat_map(|survivor| &survivor.report.groups);
         let mut next_id =
-            groups.filter_map(|group| group.replica_id).fold(map.next_replica_id, u64::max) + LEAP;
+            groups.filter_map(|group| group.replica_id).fold(map.next_replica_id, u64::max)
+                + ID_JUMP;
         let first = self.survivors.keys().next().copied().unwrap_or_default();
         let alone = |replica_id, node_id| vec![MapReplica { replica_id, node_id, role: 0 }];
         let mut new = || {
@@ -78,7 +79,7 @@ impl Recovery {
         map.note(RECOVERED.to_owned());
         map.events.last_mut().into_iter().for_each(|event| event.clock_ms = Clock.unix_millis());
         ClusterMap {
-            epoch: map.epoch + LEAP,
+            epoch: map.epoch + ID_JUMP,
             history: rand::random::<[u8; 16]>().to_vec().into(),
             next_replica_id: next_id + 1,
             cluster_version: map.cluster_version.max(SHAPE_LEVEL),
@@ -89,7 +90,7 @@ impl Recovery {
     fn write(&self, node: NodeId, path: &Path, map: &ClusterMap) -> Result<(), StorageError> {
         let database = Database::open(&path.join("sled"), DatabaseOptions::default())?;
         let budget = Arc::new(DeltaBudget::new(BUDGET_BYTES));
-        self.make_only_voters(node, path, &database, &budget)?;
+        self.force_single_voters(node, path, &database, &budget)?;
         let create = |group, replicas: &[MapReplica], range, epoch| {
             let init = replica_init(GroupId(group), &voters_of(replicas), node, range, epoch);
             init.map(|init| {
@@ -124,7 +125,7 @@ impl Recovery {
     }
 
     /// Ends the log of each saved replica of a node with a membership of itself alone.
-    fn make_only_voters(
+    fn force_single_voters(
         &self,
         node: NodeId,
         path: &Path,

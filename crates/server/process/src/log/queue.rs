@@ -13,16 +13,16 @@ use prometheus_client::metrics::counter::Counter;
 
 /// Lines that wait to be written, up to a bound in bytes. Only the thread that writes waits
 /// for the reader of what is written.
-pub(super) struct Queue {
-    waiting: Mutex<Waiting>,
+pub(super) struct LineQueue {
+    waiting: Mutex<QueueState>,
     /// Notified when there is something to write.
-    more: Condvar,
+    available: Condvar,
     /// Notified when something was written.
     written: Condvar,
     lost: Counter,
 }
 
-struct Waiting {
+struct QueueState {
     /// Whole lines, one after the other.
     lines: Vec<u8>,
     /// Lines that found no room since the last report.
@@ -31,34 +31,34 @@ struct Waiting {
     accepted: u64,
     done: u64,
     /// The threads that are ending the process. Once there is one, no others are heard.
-    ending: Vec<ThreadId>,
+    exiting: Vec<ThreadId>,
 }
 
-impl Queue {
+impl LineQueue {
     /// An empty queue with room for `bytes` at first, which counts the lines it loses.
     pub(super) fn new(bytes: usize, lost: Counter) -> Self {
         let lines = Vec::with_capacity(bytes.min(8 << 10));
         Self {
-            waiting: Mutex::new(Waiting {
+            waiting: Mutex::new(QueueState {
                 lines,
                 lost: 0,
                 accepted: 0,
                 done: 0,
-                ending: Vec::new(),
+                exiting: Vec::new(),
             }),
-            more: Condvar::new(),
+            available: Condvar::new(),
             written: Condvar::new(),
             lost,
         }
     }
 
     /// Takes a line, unless more than `most` bytes would wait then: it is lost.
-    pub(super) fn push(&self, line: &[u8], most: usize) {
+    pub(super) fn push(&self, line: &[u8], limit: usize) {
         let mut waiting = self.waiting.lock();
-        if !waiting.ending.is_empty() && !waiting.ending.contains(&thread::current().id()) {
+        if !waiting.exiting.is_empty() && !waiting.exiting.contains(&thread::current().id()) {
             return;
         }
-        if waiting.lines.len() + line.len() > most {
+        if waiting.lines.len() + line.len() > limit {
             waiting.lost += 1;
             self.lost.inc();
             return;
@@ -66,13 +66,13 @@ impl Queue {
         waiting.lines.extend_from_slice(line);
         waiting.accepted += line.len() as u64;
         drop(waiting);
-        self.more.notify_one();
+        self.available.notify_one();
     }
 
     /// From now on takes only the lines of threads that have called this. Each of those may be the
     /// one whose exit code counts.
     pub(super) fn close_to_others(&self) {
-        self.waiting.lock().ending.push(thread::current().id());
+        self.waiting.lock().exiting.push(thread::current().id());
     }
 
     /// Writes lines for as long as the process lives. Before each write, and after each `interval`
@@ -100,7 +100,7 @@ impl Queue {
     fn take(&self, lines: &mut Vec<u8>, interval: Duration) -> u64 {
         let mut waiting = self.waiting.lock();
         if waiting.lines.is_empty() {
-            self.more.wait_for(&mut waiting, interval);
+            self.available.wait_for(&mut waiting, interval);
         }
         std::mem::swap(&mut waiting.lines, lines);
         std::mem::take(&mut waiting.lost)
@@ -120,7 +120,7 @@ impl Queue {
     }
 }
 
-impl fmt::Debug for Queue {
+impl fmt::Debug for LineQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Queue({} bytes)", self.waiting.lock().lines.len())
     }

@@ -14,24 +14,24 @@ const BURST: u32 = 50;
 /// Time after which it may log one more.
 const STEP: Duration = Duration::from_secs(1);
 /// A longer message of a line that was left out is cut here, in characters.
-const LIKE_CHARS: usize = 100;
+const SAMPLE_CHARS: usize = 100;
 
 /// The places that have logged. There are never more of them than the code has.
 #[derive(Debug, Default)]
-pub(super) struct Limiter {
-    places: Mutex<HashMap<Identifier, Place>>,
+pub(super) struct CallsiteLimiter {
+    callsites: Mutex<HashMap<Identifier, CallsiteState>>,
 }
 
 #[derive(Debug)]
-struct Place {
+struct CallsiteState {
     /// When the place has no debt: each line adds one step to it.
     free_at: Instant,
     /// Lines left out since the last report, and the message of the first of them.
-    left_out: u64,
+    suppressed: u64,
     like: String,
 }
 
-impl Place {
+impl CallsiteState {
     fn admits(&mut self, now: Instant) -> bool {
         let free_at = self.free_at.max(now) + STEP;
         let admitted = free_at <= now + STEP * BURST;
@@ -42,22 +42,22 @@ impl Place {
     }
 }
 
-impl Limiter {
+impl CallsiteLimiter {
     /// Whether this event is logged.
     pub(super) fn admits(&self, event: &Event<'_>) -> bool {
         self.admits_at(event.metadata().callsite(), Instant::now(), || message(event))
     }
 
-    fn admits_at(&self, place: Identifier, now: Instant, like: impl FnOnce() -> String) -> bool {
-        let mut places = self.places.lock();
-        let new = || Place { free_at: now, left_out: 0, like: String::new() };
-        let place = places.entry(place).or_insert_with(new);
-        let admitted = place.admits(now);
+    fn admits_at(&self, callsite: Identifier, now: Instant, like: impl FnOnce() -> String) -> bool {
+        let mut callsites = self.callsites.lock();
+        let new = || CallsiteState { free_at: now, suppressed: 0, like: String::new() };
+        let callsite = callsites.entry(callsite).or_insert_with(new);
+        let admitted = callsite.admits(now);
         if !admitted {
-            if place.left_out == 0 {
-                place.like = like();
+            if callsite.suppressed == 0 {
+                callsite.like = like();
             }
-            place.left_out += 1;
+            callsite.suppressed += 1;
         }
         admitted
     }
@@ -71,10 +71,12 @@ impl Limiter {
 
     fn take(&self) -> Vec<(u64, String)> {
         // A panic inside the lock is reported too, by the thread that holds it.
-        let Some(mut places) = self.places.try_lock() else { return Vec::new() };
-        let left_out = places.values_mut().filter(|place| place.left_out > 0);
-        left_out
-            .map(|place| (std::mem::take(&mut place.left_out), std::mem::take(&mut place.like)))
+        let Some(mut callsites) = self.callsites.try_lock() else { return Vec::new() };
+        let suppressed = callsites.values_mut().filter(|callsite| callsite.suppressed > 0);
+        suppressed
+            .map(|callsite| {
+                (std::mem::take(&mut callsite.suppressed), std::mem::take(&mut callsite.like))
+            })
             .collect()
     }
 }
@@ -84,7 +86,7 @@ fn message(event: &Event<'_>) -> String {
     impl Visit for Message {
         fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
             if field.name() == "message" {
-                self.0 = format!("{value:?}").chars().take(LIKE_CHARS).collect();
+                self.0 = format!("{value:?}").chars().take(SAMPLE_CHARS).collect();
             }
         }
     }
@@ -99,7 +101,7 @@ mod tests {
 
     use super::*;
 
-    fn place(number: usize) -> Identifier {
+    fn callsite(number: usize) -> Identifier {
         // A call site each.
         let sites: [&dyn Callsite; 2] = [
             tracing::callsite!(name: "one", kind: tracing::metadata::Kind::EVENT, fields: message),
@@ -110,13 +112,13 @@ mod tests {
 
     #[test]
     fn a_place_logs_a_burst_and_then_a_line_each_second_and_says_what_it_left_out() {
-        let limiter = Limiter::default();
+        let limiter = CallsiteLimiter::default();
         let began = Instant::now();
         let lines = |place_number: usize, seconds: u64, lines: usize| {
             let now = began + Duration::from_secs(seconds);
             (0..lines)
                 .filter(|number| {
-                    limiter.admits_at(place(place_number), now, || format!("line {number}"))
+                    limiter.admits_at(callsite(place_number), now, || format!("line {number}"))
                 })
                 .count()
         };

@@ -6,7 +6,7 @@ use quorate_service::shared::AnswerBudget;
 
 use super::*;
 
-const PATIENCE: Patience = Patience { request: TIMEOUT, answer: TIMEOUT };
+const TIMEOUTS: BodyTimeouts = BodyTimeouts { request: TIMEOUT, response: TIMEOUT };
 const BUDGET: u64 = 4 << 20;
 const ANSWER_BYTES: usize = 1 << 20;
 
@@ -16,8 +16,8 @@ pub(super) struct Large;
 
 service!(Large, "test.Large", |_| {
     Box::pin(async {
-        let answer = Sending { parts: vec![vec![0; ANSWER_BYTES]], ends: true };
-        Ok(Response::new(Body::new(answer)))
+        let response = Sending { parts: vec![vec![0; ANSWER_BYTES]], ends: true };
+        Ok(Response::new(Body::new(response)))
     })
 });
 
@@ -45,8 +45,8 @@ service!(Streams, "quorate.v1.Kv", |request| {
                 return Ok(Response::new(Body::new(Sending { parts: vec![], ends: false })));
             }
         }
-        let answer = Sending { parts: vec![vec![0; ANSWER_BYTES]], ends: true };
-        Ok(Response::builder().header("read", read).body(Body::new(answer)).unwrap())
+        let response = Sending { parts: vec![vec![0; ANSWER_BYTES]], ends: true };
+        Ok(Response::builder().header("read", read).body(Body::new(response)).unwrap())
     })
 });
 
@@ -96,22 +96,22 @@ const STANDS: &str = "quorate.v1.Kv/ServerReflectionInfo";
 /// The bytes of a message that comes in many pieces.
 const MESSAGE: u32 = 200_000;
 
-async fn limited(patience: Patience) -> (SocketAddr, Arc<ListenerMetrics>, Arc<Budget>) {
-    TestServer { budget: BUDGET, timeouts: patience, ..TestServer::new() }.start().await
+async fn limited(timeouts: BodyTimeouts) -> (SocketAddr, Arc<ListenerMetrics>, Arc<BodyBudget>) {
+    TestServer { budget: BUDGET, timeouts, ..TestServer::new() }.start().await
 }
 
 #[tokio::test]
 async fn a_request_that_is_not_completed_is_refused_in_time() {
-    let (address, metrics, bodies) = limited(PATIENCE).await;
+    let (address, metrics, bodies) = limited(TIMEOUTS).await;
     let sender = plain_connection(address).await;
-    let answer = post(&sender, CHECK, half(1_000, 10)).await.unwrap();
-    assert_eq!(answer.headers()["grpc-status"], "8");
-    let sentence = answer.headers()["grpc-message"].to_str().unwrap().replace("%20", " ");
+    let response = post(&sender, CHECK, half(1_000, 10)).await.unwrap();
+    assert_eq!(response.headers()["grpc-status"], "8");
+    let sentence = response.headers()["grpc-message"].to_str().unwrap().replace("%20", " ");
     assert_eq!(
         sentence,
         "the request was not complete 500ms after its beginning: 15 bytes of it had come"
     );
-    assert!(answer.headers().contains_key("grpc-status-details-bin"));
+    assert!(response.headers().contains_key("grpc-status-details-bin"));
     assert_eq!(metrics.requests_overdue.get(), 1);
     assert_eq!(bodies.used(), 0);
 }
@@ -119,7 +119,8 @@ async fn a_request_that_is_not_completed_is_refused_in_time() {
 /// More calls than the budget has room for, each with most of a large message.
 #[tokio::test]
 async fn half_sent_requests_stay_within_the_budget_and_small_ones_get_through() {
-    let (address, metrics, bodies) = limited(Patience { request: TIMEOUT * 120, ..PATIENCE }).await;
+    let (address, metrics, bodies) =
+        limited(BodyTimeouts { request: TIMEOUT * 120, ..TIMEOUTS }).await;
     let hoarder = plain_connection(address).await;
     let calls: Vec<_> = (0..16)
         .map(|_| {
@@ -140,7 +141,8 @@ async fn half_sent_requests_stay_within_the_budget_and_small_ones_get_through() 
 #[tokio::test]
 async fn beginnings_of_large_requests_leave_small_ones_their_part() {
     const SENT: usize = 16 << 10;
-    let (address, metrics, bodies) = limited(Patience { request: TIMEOUT * 120, ..PATIENCE }).await;
+    let (address, metrics, bodies) =
+        limited(BodyTimeouts { request: TIMEOUT * 120, ..TIMEOUTS }).await;
     let mut calls = Vec::new();
     for _ in 0..4 {
         let hoarder = plain_connection(address).await;
@@ -151,8 +153,8 @@ async fn beginnings_of_large_requests_leave_small_ones_their_part() {
     }
     let settled = || {
         let refused = usize::try_from(metrics.bodies_refused.get()).unwrap();
-        let held = usize::try_from(bodies.used()).unwrap() / SENT;
-        refused + held >= calls.len()
+        let guard = usize::try_from(bodies.used()).unwrap() / SENT;
+        refused + guard >= calls.len()
     };
     until("each is held or refused", settled).await;
     assert!(bodies.used() <= BUDGET / 4 * 3, "{} bytes are held", bodies.used());
@@ -164,7 +166,7 @@ async fn beginnings_of_large_requests_leave_small_ones_their_part() {
 
 #[tokio::test]
 async fn answers_that_are_not_read_stay_within_the_budget_and_are_reset_in_time() {
-    let (address, metrics, bodies) = limited(PATIENCE).await;
+    let (address, metrics, bodies) = limited(TIMEOUTS).await;
     let sender = plain_connection_of_small_windows(address).await;
     let mut unread = Vec::new();
     for _ in 0..8 {
@@ -175,17 +177,17 @@ async fn answers_that_are_not_read_stay_within_the_budget_and_are_reset_in_time(
     until("reset", || bodies.used() == 0).await;
     assert!(metrics.answers_unread.get() > 0);
     // And the connection still serves.
-    let answer = post(&sender, "test.Large/Call", Body::empty()).await.unwrap();
-    assert_eq!(read_slowly(answer.into_body()).await, ANSWER_BYTES);
+    let response = post(&sender, "test.Large/Call", Body::empty()).await.unwrap();
+    assert_eq!(read_slowly(response.into_body()).await, ANSWER_BYTES);
 }
 
 /// A reader that is slower than the limit as a whole, and never stands still for as long.
 #[tokio::test]
 async fn a_slow_reader_gets_its_answer() {
-    let (address, metrics, _) = limited(PATIENCE).await;
+    let (address, metrics, _) = limited(TIMEOUTS).await;
     let sender = plain_connection_of_small_windows(address).await;
-    let answer = post(&sender, "test.Large/Call", Body::empty()).await.unwrap();
-    assert_eq!(read_slowly(answer.into_body()).await, ANSWER_BYTES);
+    let response = post(&sender, "test.Large/Call", Body::empty()).await.unwrap();
+    assert_eq!(read_slowly(response.into_body()).await, ANSWER_BYTES);
     assert_eq!(metrics.answers_unread.get(), 0);
 }
 
@@ -218,7 +220,7 @@ async fn plain_connection_of_small_windows(address: SocketAddr) -> Sender {
 }
 
 /// Takes all that is left of the budget.
-fn fill(bodies: &Budget) {
+fn fill(bodies: &BodyBudget) {
     while AnswerBudget::take(bodies, 1 << 10) {}
 }
 
@@ -237,7 +239,8 @@ fn whole(length: u32) -> Body {
 
 #[tokio::test]
 async fn a_stream_waits_for_room_where_a_call_is_refused() {
-    let (address, metrics, bodies) = limited(Patience { request: TIMEOUT * 120, ..PATIENCE }).await;
+    let (address, metrics, bodies) =
+        limited(BodyTimeouts { request: TIMEOUT * 120, ..TIMEOUTS }).await;
     fill(&bodies);
     let sender = plain_connection(address).await;
     let refused = post(&sender, CHECK, whole(2_000)).await.unwrap();
@@ -257,10 +260,10 @@ async fn a_stream_waits_for_room_where_a_call_is_refused() {
     until("the second waits", || bodies.waiting() == 1).await;
     assert!(bodies.used() < BUDGET + 110_000, "{} bytes are held", bodies.used());
     first.abort();
-    let answer = second.await.unwrap().unwrap();
-    assert!(!answer.headers().contains_key("grpc-status"), "{answer:?}");
+    let response = second.await.unwrap().unwrap();
+    assert!(!response.headers().contains_key("grpc-status"), "{response:?}");
     // Its answer has no room here either, and had it before.
-    assert_eq!(read_slowly(answer.into_body()).await, ANSWER_BYTES);
+    assert_eq!(read_slowly(response.into_body()).await, ANSWER_BYTES);
     assert_eq!(metrics.bodies_refused.get(), refused, "no stream is refused");
     until("all is given back", || bodies.used() <= BUDGET).await;
 }
@@ -268,7 +271,7 @@ async fn a_stream_waits_for_room_where_a_call_is_refused() {
 /// Streams are answered after these, which take all the time that a message may have.
 #[tokio::test]
 async fn the_time_in_which_a_stream_waits_for_room_is_not_its_clients() {
-    let (address, metrics, bodies) = limited(PATIENCE).await;
+    let (address, metrics, bodies) = limited(TIMEOUTS).await;
     fill(&bodies);
     let sender = plain_connection(address).await;
     let send = |body| {
@@ -280,8 +283,8 @@ async fn the_time_in_which_a_stream_waits_for_room_is_not_its_clients() {
     until("one has the turn", || bodies.waiting() == 2).await;
     let quick = send(whole(MESSAGE));
     until("it waits too", || bodies.waiting() == 3).await;
-    let answer = quick.await.unwrap();
-    assert!(!answer.headers().contains_key("grpc-status"), "{answer:?}");
+    let response = quick.await.unwrap();
+    assert!(!response.headers().contains_key("grpc-status"), "{response:?}");
     for slow in slow {
         assert_eq!(slow.await.unwrap().headers()["grpc-status"], "8");
     }
@@ -291,14 +294,14 @@ async fn the_time_in_which_a_stream_waits_for_room_is_not_its_clients() {
 
 #[tokio::test]
 async fn a_message_that_was_taken_holds_up_no_other_stream() {
-    let (address, _, bodies) = limited(PATIENCE).await;
+    let (address, _, bodies) = limited(TIMEOUTS).await;
     fill(&bodies);
     let sender = plain_connection(address).await;
     let open = Body::new(Sending { ends: false, parts: vec![message(MESSAGE)] });
     let _open = post(&sender, STANDS, open).await.expect("it is answered when its message came");
-    let answer = timeout(TIMEOUT * 10, post(&sender, PIPELINE, whole(MESSAGE))).await;
-    let answer = answer.expect("its turn").unwrap();
-    assert!(!answer.headers().contains_key("grpc-status"), "{answer:?}");
+    let response = timeout(TIMEOUT * 10, post(&sender, PIPELINE, whole(MESSAGE))).await;
+    let response = response.expect("its turn").unwrap();
+    assert!(!response.headers().contains_key("grpc-status"), "{response:?}");
 }
 
 /// The library reads the requests of reflection in a task of its own.
@@ -306,7 +309,7 @@ async fn a_message_that_was_taken_holds_up_no_other_stream() {
 async fn a_stream_whose_client_is_gone_leaves_nothing_behind() {
     /// This test has the budget, and the listener.
     const IDLE: usize = 2;
-    let (address, _, bodies) = limited(PATIENCE).await;
+    let (address, _, bodies) = limited(TIMEOUTS).await;
     until("it serves", || Arc::strong_count(&bodies) == IDLE).await;
     let stream = std::net::TcpStream::connect(address).unwrap();
     stream.set_nonblocking(true).unwrap();
@@ -318,11 +321,11 @@ async fn a_stream_whose_client_is_gone_leaves_nothing_behind() {
     // Which services there are.
     let question = vec![0, 0, 0, 0, 2, 7 << 3 | 2, 0];
     let question = Body::new(Sending { ends: false, parts: vec![question] });
-    let answer = post(&sender, REFLECTION, question).await.unwrap();
+    let response = post(&sender, REFLECTION, question).await.unwrap();
     assert!(Arc::strong_count(&bodies) > IDLE + 3, "the stream and its connection");
     socket.shutdown(std::net::Shutdown::Both).unwrap();
     until("nothing is held", || Arc::strong_count(&bodies) == IDLE).await;
-    drop(answer);
+    drop(response);
 }
 
 /// Bytes that come in parts with a pause between them.
@@ -349,7 +352,7 @@ impl HttpBody for Paced {
 #[tokio::test]
 async fn a_stream_is_as_large_and_as_old_as_its_last_message() {
     const LENGTH: u32 = 500_000;
-    let (address, metrics, bodies) = limited(PATIENCE).await;
+    let (address, metrics, bodies) = limited(TIMEOUTS).await;
     let message = message(LENGTH);
     let all = message.repeat(12);
     let (first, rest) = all.split_at(LENGTH as usize / 2);
@@ -367,10 +370,10 @@ async fn a_stream_is_as_large_and_as_old_as_its_last_message() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert!(most <= 3 * u64::from(LENGTH), "{most} bytes were held");
-    let answer = call.await.unwrap().unwrap();
-    assert!(!answer.headers().contains_key("grpc-status"), "{answer:?}");
+    let response = call.await.unwrap().unwrap();
+    assert!(!response.headers().contains_key("grpc-status"), "{response:?}");
     assert_eq!(metrics.requests_overdue.get(), 0);
-    drop(answer);
+    drop(response);
     until("all is given back", || bodies.used() == 0).await;
 }
 
@@ -378,13 +381,13 @@ async fn a_stream_is_as_large_and_as_old_as_its_last_message() {
 #[tokio::test]
 async fn one_plain_message_goes_directly_and_all_else_to_the_routes_whole() {
     const GET: &[u8] = b"\0\0\0\0\x03\x0a\x01k";
-    let sender = plain_connection(limited(Patience::DEFAULT).await.0).await;
+    let sender = plain_connection(limited(BodyTimeouts::DEFAULT).await.0).await;
     let read_by_routes = async |parts: &[&[u8]]| {
         let parts = parts.iter().rev().map(|part| part.to_vec()).collect();
         let body = Body::new(Sending { parts, ends: true });
-        let answer = post(&sender, "quorate.v1.Kv/Get", body).await.unwrap();
-        let read = answer.headers().get("read");
-        assert!(read.is_some() || answer.headers()["grpc-status"] == "14", "{answer:?}");
+        let response = post(&sender, "quorate.v1.Kv/Get", body).await.unwrap();
+        let read = response.headers().get("read");
+        assert!(read.is_some() || response.headers()["grpc-status"] == "14", "{response:?}");
         read.map(|read| read.to_str().unwrap().parse().unwrap())
     };
     assert_eq!(read_by_routes(&[GET]).await, Some(GET.len()), "the connection has no place yet");

@@ -16,10 +16,10 @@ const LONG: Duration = Duration::from_secs(30);
 /// Serves Kv, health and reflection as a node does that is still starting.
 async fn starting_node() -> SocketAddr {
     let server = TestServer {
-        limits: Limits { patience: LONG, ..LIMITS },
-        door: Door::of_clients(Default::default(), Default::default()),
+        limits: ConnectionLimits { first_request: LONG, ..LIMITS },
+        acceptor: ConnectionAcceptor::for_clients(Default::default(), Default::default()),
         routes: |service| {
-            Routes::new(of(Caller::Client, kv(service)))
+            Routes::new(limited_as(CallerKind::Client, kv(service)))
                 .add_service(health::server(Default::default()))
                 .add_service(reflection_v1())
         },

@@ -42,7 +42,7 @@ fn streams() -> impl Iterator<Item = u32> {
 }
 
 async fn connect(calls_max: u32, budget: u64) -> TcpStream {
-    let limits = Limits { patience: LIMITS.idle, ..LIMITS };
+    let limits = ConnectionLimits { first_request: LIMITS.idle, ..LIMITS };
     let (address, ..) = TestServer { limits, calls_max, budget, ..TestServer::new() }.start().await;
     let mut socket = TcpStream::connect(address).await.unwrap();
     socket.set_nodelay(true).unwrap();
@@ -79,7 +79,9 @@ async fn calls_cancelled_while_a_peer_is_stalled_do_not_end_other_calls() {
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            started.send(serve(Limits { patience: LIMITS.idle, ..LIMITS }).await.0).unwrap();
+            started
+                .send(serve(ConnectionLimits { first_request: LIMITS.idle, ..LIMITS }).await.0)
+                .unwrap();
             while let Some(resumed) = stalls.recv().await {
                 resumed.recv().unwrap();
             }

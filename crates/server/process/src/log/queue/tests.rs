@@ -32,7 +32,7 @@ impl Write for Slow {
 }
 
 struct Bench {
-    queue: Arc<Queue>,
+    queue: Arc<LineQueue>,
     began: Receiver<()>,
     allow: Sender<()>,
     read: Arc<Mutex<Vec<u8>>>,
@@ -42,7 +42,7 @@ struct Bench {
 /// A queue of 20 bytes, whose thread writes `lost N` where lines were lost.
 fn bench() -> Bench {
     let lost = Counter::default();
-    let queue = Arc::new(Queue::new(20, lost.clone()));
+    let queue = Arc::new(LineQueue::new(20, lost.clone()));
     let (begins, began) = channel();
     let (allow, allowed) = channel();
     let read = Arc::new(Mutex::new(Vec::new()));
@@ -93,7 +93,7 @@ fn a_reader_that_is_gone_is_no_reason_to_end() {
             Ok(())
         }
     }
-    let queue = Arc::new(Queue::new(20, Counter::default()));
+    let queue = Arc::new(LineQueue::new(20, Counter::default()));
     let writes = queue.clone();
     std::thread::spawn(move || writes.write_to(&mut Gone, SOON, |_| {}));
     for _ in 0..2 {
