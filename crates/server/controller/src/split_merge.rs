@@ -18,6 +18,7 @@ use quorate_state_machine::{ApplyError, Seal, inherit_sessions};
 use quorate_storage::{
     Database, DiskLevel, HashRange, Offspring, Remains, ShardInit, StorageError,
 };
+use quorate_token_bucket::TokenBucket;
 use tracing::{info, warn};
 
 use crate::consistency_checker::verify_rows;
@@ -43,7 +44,7 @@ struct ChildCopy {
     /// The bytes of its parents at its beginning.
     initial_size: u64,
     /// The bytes that its rate has allowed so far, and until when.
-    allowed: (f64, Instant),
+    allowance: TokenBucket,
 }
 
 impl ChildBuilder {
@@ -144,17 +145,17 @@ impl ChildBuilder {
                 info!(shard = id, "copy: started");
                 let readers = parents.iter().map(|parent| parent.reader.clone()).collect();
                 let copy = Offspring::begin(&self.database, readers, missing, key_hash)?;
-                entry.insert_entry(ChildCopy {
-                    copy,
-                    initial_size: size,
-                    allowed: (0.0, Instant::now()),
-                })
+                let allowance = TokenBucket::empty(
+                    self.shared.config.move_rate.0 as f64,
+                    f64::INFINITY,
+                    Instant::now(),
+                );
+                entry.insert_entry(ChildCopy { copy, initial_size: size, allowance })
             }
         };
         let applied = |it: &Arc<Shard>| it.seal().filter(|seal| it.gate.applied() >= seal.at.index);
         let seals: Vec<Seal> = parents.iter().filter_map(applied).collect();
-        let (ChildCopy { copy, initial_size, allowed: (allowed, until) }, now) =
-            (entry.get_mut(), Instant::now());
+        let (ChildCopy { copy, initial_size, allowance }, now) = (entry.get_mut(), Instant::now());
         // What was written meanwhile is copied at the full rate, or it might never be caught up.
         let is_throttled = copy.bytes() < *initial_size
             && copy.outdated() < OUTDATED_MAX
@@ -162,10 +163,9 @@ impl ChildBuilder {
         let (rate, busy_rate) =
             (self.shared.config.move_rate.0, self.shared.config.move_rate_busy.0);
         let rate = if is_throttled { busy_rate.min(rate) } else { rate };
-        *allowed += (now + SLICE - *until).as_secs_f64() * rate as f64;
-        *until = now + SLICE;
+        allowance.set_rate(rate as f64);
         // Or a shard that grows faster than that would never be split.
-        let allowed = *allowed as u64 + size.saturating_sub(*initial_size);
+        let allowed = allowance.balance(now + SLICE) as u64 + size.saturating_sub(*initial_size);
         let mut bytes = copy.bytes();
         if bytes >= allowed && seals.is_empty() {
             return Ok(());

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use quorate_multiraft::Shards;
 use quorate_platform::machine_cpu_seconds;
 use quorate_proto::v1::{ClusterMap, MapReplica};
+use quorate_token_bucket::TokenBucket;
 
 use crate::context::META;
 
@@ -34,29 +35,28 @@ const CPU_SATURATED: f64 = 0.7;
 /// A bound of bytes per second, for all that share it.
 #[derive(Debug)]
 pub struct CopyRateLimiter {
-    rate: usize,
-    busy_rate: usize,
     /// When all that has passed so far is paid for, and when what gave way is: that must not
     /// slow the others down.
-    paid: Mutex<(Instant, Instant)>,
+    buckets: Mutex<[TokenBucket; 2]>,
 }
 
 impl CopyRateLimiter {
     /// With these bytes per second, which are not 0: of all, and of those that give way.
     #[must_use]
     pub fn new(rate: usize, busy_rate: usize) -> Self {
-        Self { rate, busy_rate, paid: Mutex::new((Instant::now(), Instant::now())) }
+        let bucket = |rate| TokenBucket::full(rate, rate * BURST.as_secs_f64(), Instant::now());
+        Self { buckets: Mutex::new([rate as f64, busy_rate as f64].map(bucket)) }
     }
 
     /// How long to wait after these bytes.
     pub fn delay_after(&self, bytes: usize, is_throttled: bool, now: Instant) -> Duration {
-        let pay = |paid: &mut Instant, rate: usize| {
-            *paid = now.max(*paid) + Duration::from_secs_f64(bytes as f64 / rate as f64);
-            paid.saturating_duration_since(now + BURST)
+        let charge = |bucket: &mut TokenBucket| {
+            bucket.take(bytes as f64, now);
+            bucket.time_until(0.0, now).unwrap_or_default()
         };
-        let (all, slow) = &mut *self.paid.lock();
-        let wait = pay(all, self.rate);
-        if is_throttled { wait.max(pay(slow, self.busy_rate)) } else { wait }
+        let [all, throttled] = &mut *self.buckets.lock();
+        let wait = charge(all);
+        if is_throttled { wait.max(charge(throttled)) } else { wait }
     }
 }
 

@@ -2,17 +2,18 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::Mutex;
+use quorate_token_bucket::TokenBucket;
 use tracing::Event;
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
 
 /// Lines that a place may log at once.
-const BURST: u32 = 50;
+const BURST: f64 = 50.0;
 /// Time after which it may log one more.
-const STEP: Duration = Duration::from_secs(1);
+const LINES_PER_SECOND: f64 = 1.0;
 /// A longer message of a line that was left out is cut here, in characters.
 const SAMPLE_CHARS: usize = 100;
 
@@ -25,21 +26,10 @@ pub(super) struct CallsiteLimiter {
 #[derive(Debug)]
 struct CallsiteState {
     /// When the place has no debt: each line adds one step to it.
-    free_at: Instant,
+    bucket: TokenBucket,
     /// Lines left out since the last report, and the message of the first of them.
     suppressed: u64,
     like: String,
-}
-
-impl CallsiteState {
-    fn admits(&mut self, now: Instant) -> bool {
-        let free_at = self.free_at.max(now) + STEP;
-        let admitted = free_at <= now + STEP * BURST;
-        if admitted {
-            self.free_at = free_at;
-        }
-        admitted
-    }
 }
 
 impl CallsiteLimiter {
@@ -50,9 +40,13 @@ impl CallsiteLimiter {
 
     fn admits_at(&self, callsite: Identifier, now: Instant, like: impl FnOnce() -> String) -> bool {
         let mut callsites = self.callsites.lock();
-        let new = || CallsiteState { free_at: now, suppressed: 0, like: String::new() };
+        let new = || CallsiteState {
+            bucket: TokenBucket::full(LINES_PER_SECOND, BURST, now),
+            suppressed: 0,
+            like: String::new(),
+        };
         let callsite = callsites.entry(callsite).or_insert_with(new);
-        let admitted = callsite.admits(now);
+        let admitted = callsite.bucket.try_take(now);
         if !admitted {
             if callsite.suppressed == 0 {
                 callsite.like = like();
@@ -97,6 +91,8 @@ fn message(event: &Event<'_>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use tracing::callsite::Callsite;
 
     use super::*;
