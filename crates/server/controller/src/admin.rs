@@ -1,4 +1,4 @@
-//! Orders of operators: from any node to the leader of the meta group, and into the map.
+//! Admin requests: forwards them to the meta leader, which applies them to the map.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,14 +22,14 @@ use tonic::Code;
 use crate::context::{ControllerContext, no_leader, outcome_unknown};
 use crate::{consistency_checker, reports, seals};
 
-/// The pause before the leader is looked for again.
+/// Delay between attempts to find the meta leader.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The least time over which the rate of a copy is measured. Bytes arrive in chunks, so a shorter
-/// one can show a multiple of the true rate.
+/// Minimum window for measuring a copy rate. Bytes arrive in chunks, so a shorter window can show a
+/// multiple of the true rate.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Has the leader of the meta group carry out an order.
+/// Finds the meta leader and executes an admin request there.
 pub(crate) async fn route(
     ctx: &ControllerContext,
     context: &Context,
@@ -62,8 +62,8 @@ fn response_lost(order: &Order) -> Failure {
 
 fn too_old(node: u64) -> Failure {
     let message = format!(
-        "n{node} is not known to run a program of feature level {SHAPE_LEVEL}, which changes of \
-         the cluster's shape need; upgrade it first"
+        "n{node} is not known to support feature level {SHAPE_LEVEL}, which membership and \
+         placement changes require; upgrade it first"
     );
     Failure::of(Reason::ChangeRefused, message)
 }
@@ -89,7 +89,7 @@ async fn execute_on(
     }
 }
 
-/// Carries out an order, if the meta group is led here.
+/// Executes an admin request. Fails unless this node is the meta leader.
 pub(crate) async fn execute(
     ctx: &ControllerContext,
     order: &Order,
@@ -113,7 +113,7 @@ pub(crate) async fn execute(
         sentence = ctx.update_map(|map| carry_out(map, &survey, order)).await?;
         map = ctx.shared.map()?.proto().clone();
     }
-    // A plan of thousands of moves takes long, and this may be the thread of the heartbeats.
+    // Planning thousands of moves is slow, and this thread may also handle heartbeats.
     let guard = ctx.planning.clone().lock_owned().await;
     let planned = spawn_blocking(move || {
         let _guard = guard;
@@ -123,8 +123,11 @@ pub(crate) async fn execute(
     Ok(ShapeReport { sentence, ..report(ctx, &map, &survey, schedule) })
 }
 
-/// The cluster version waits for every node, and a lost one never comes. So an order that gives up
-/// a node waits only for those that are connected; the others need the new program to come back.
+/// Checks that all nodes support admin requests.
+///
+/// The cluster version normally waits for every node, which a lost node would block forever.
+/// Removing or replacing a node therefore checks only connected nodes. The others must be upgraded
+/// before they return.
 fn check_version(
     ctx: &ControllerContext,
     map: &ClusterMap,
@@ -204,7 +207,7 @@ fn status(ctx: &ControllerContext, map: &ClusterMap, survey: &Survey, one: &MapM
     }
 }
 
-/// Bytes per second since a time at which some were copied already; 0 = not known yet.
+/// Returns bytes per second since an earlier sample, or 0 if that sample is too recent.
 fn rate((since, before): (std::time::Instant, u64), copied: u64) -> u64 {
     let span = since.elapsed();
     if span < RATE_WINDOW {

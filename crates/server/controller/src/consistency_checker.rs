@@ -1,7 +1,8 @@
-//! Replicas prove themselves: by their digests at each survey, and by reading their rows.
+//! Detects damaged and divergent replicas by comparing digests and verifying rows.
 //!
-//! The digests travel beside the logs. An entry would wake a shard that rests, and would carry the
-//! word of one leader where only a majority can say which replica is wrong.
+//! Digests are sent in node reports, not through the Raft log. A log entry would wake a quiesced
+//! shard and would carry only the leader's digest, whereas it takes a majority to identify the
+//! faulty replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,14 +22,14 @@ use tokio::time::{sleep, timeout};
 use crate::context::{ControllerContext, RPC_TIMEOUT};
 use crate::reports;
 
-/// The pause between two rounds of audits.
+/// Delay between rounds of background checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
-/// After an audit of all rows the node rests this many times as long as it took.
+/// After verifying all rows of a replica, pause for this multiple of the time taken.
 const PAUSE_FACTOR: u32 = 200;
-/// Larger replicas would push all else out of the cache: the daily scrub reads those.
+/// Larger replicas would flush the cache, so they are left to the daily scrub.
 const CHECKED_BYTES_MAX: u64 = 16 << 20;
 
-/// Stops the replicas whose digest is not that of their majority; as damaged ones they are rebuilt.
+/// Marks replicas whose digest differs from the majority's as damaged, so that they are rebuilt.
 pub(crate) async fn stop_diverged(ctx: &ControllerContext, map: &ClusterMap, survey: &Survey) {
     for (shard, all) in map.groups() {
         for replica in all.iter().filter(|it| survey.is_sound(shard, it)) {
@@ -37,27 +38,26 @@ pub(crate) async fn stop_diverged(ctx: &ControllerContext, map: &ClusterMap, sur
             if replica.node_id == ctx.node_id() {
                 mark_diverged(ctx, request);
             } else if let Some((mut client, request)) = ctx.peer_request(replica.node_id, request) {
-                // The next survey finds it again.
+                // On failure, the next round finds the replica again.
                 let _ = timeout(RPC_TIMEOUT, client.outvote(request)).await;
             }
         }
     }
 }
 
-/// Stops a replica of this node.
+/// Marks a local replica as damaged because its digest differs from the majority's.
 pub(crate) fn mark_diverged(
     ctx: &ControllerContext,
     OutvoteRequest { shard, replica_id, index }: OutvoteRequest,
 ) {
     let here = ctx.shared.engine.shards().get(GroupId(shard));
     if let Some(shard) = here.filter(|shard| shard.replica.id.0 == replica_id) {
-        shard.set_damaged(&format!(
-            "a majority of the replicas has another digest at index {index}"
-        ));
+        shard.set_damaged(&format!("the digest differs from the majority's at index {index}"));
     }
 }
 
-/// Has a replica of this node read its rows, unless another one does. Returns whether it has.
+/// Verifies the rows of a local replica, unless another verification is running. Returns whether it
+/// has finished for `run`.
 pub(crate) async fn check_replica(
     ctx: &ControllerContext,
     AuditRequest { shard: group, run }: AuditRequest,
@@ -74,13 +74,14 @@ pub(crate) async fn check_replica(
             }
             drop(guard);
         });
-        // A large one is asked for again.
+        // A large replica takes longer; the caller polls.
         let _ = timeout(RPC_TIMEOUT / 2, reading).await;
     }
     is_done()
 }
 
-/// Stops a replica whose rows do not have its digest. Returns whether they could be looked at.
+/// Marks a replica as damaged if its rows do not match its digest. Returns `false` if the check
+/// could not run.
 pub(crate) fn verify_rows(engine: &Engine, shard: &Shard) -> bool {
     match guarded(|| shard.reader.audit()) {
         Ok(Ok(())) => {}
@@ -92,8 +93,8 @@ pub(crate) fn verify_rows(engine: &Engine, shard: &Shard) -> bool {
     true
 }
 
-/// Audits the replicas that are in use, again and again, until the node ends: the deltas of all,
-/// which have a budget together, and all rows of small ones.
+/// Checks recently used replicas until the node exits. Covers every delta, as their total size is
+/// bounded, and all rows of small replicas.
 pub async fn run(ctx: Arc<ControllerContext>) {
     let deltas = check_periodically(&ctx.shared.engine, 0, |_, shard| {
         if let Err(error) = shard.reader.audit_delta() {
@@ -108,7 +109,7 @@ pub async fn run(ctx: Arc<ControllerContext>) {
     tokio::join!(deltas, rows);
 }
 
-/// After each audit it rests `rest` times as long as that took.
+/// Checks each recently used replica in turn, pausing for `pause_factor` times the time taken.
 async fn check_periodically(engine: &Arc<Engine>, pause_factor: u32, audit: fn(&Engine, &Shard)) {
     let mut checked = BTreeMap::new();
     loop {
@@ -120,10 +121,11 @@ async fn check_periodically(engine: &Arc<Engine>, pause_factor: u32, audit: fn(&
                 continue;
             };
             let used = (shard.reader.applied().0, shard.stats.reads.load(Ordering::Relaxed));
-            // What was applied before the first round may be from before the node started.
+            // Entries applied before the first round may predate this process, so they do not count
+            // as use.
             if checked.insert(group, used).unwrap_or((used.0, 0)) != used {
                 let (engine, begun) = (engine.clone(), Instant::now());
-                // It fails only when the node ends.
+                // This fails only during shutdown.
                 let _ = tokio::task::spawn_blocking(move || audit(&engine, &shard)).await;
                 sleep(begun.elapsed() * pause_factor).await;
             }
@@ -131,7 +133,7 @@ async fn check_periodically(engine: &Arc<Engine>, pause_factor: u32, audit: fn(&
     }
 }
 
-/// What can be said of the voters of a shard by now.
+/// Starts or polls the verification of a shard and returns the current verdict for each voter.
 pub(crate) async fn verify(
     ctx: &ControllerContext,
     map: &ClusterMap,

@@ -1,4 +1,4 @@
-//! This node, as changes of the cluster's shape see it, and how it changes the map.
+//! State shared by the controller's tasks, and the functions that change the cluster map.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,61 +27,62 @@ use tracing::info;
 /// The meta group.
 pub const META: GroupId = GroupId(0);
 
-/// How long another node may take to answer.
+/// Timeout of a request to another node.
 pub(crate) const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A move, a split or a merge is given up when it has lacked a replica that it needs this long: it
-/// keeps every other change from its shard.
+/// A move, split or merge is cancelled after lacking a required replica for this long, because it
+/// blocks all other changes to its shard.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the meta group may take to commit or to confirm its leader.
+/// Timeout for the meta group to commit an entry or confirm its leader.
 const META_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// This node.
+/// State shared by the controller's tasks on one node.
 pub struct ControllerContext {
     pub(crate) shared: Arc<Shared>,
     pub(crate) transport: Transport,
     pub(crate) incarnation: Incarnation,
     pub(crate) key: Credentials,
     pub(crate) observed: Arc<Mutex<ObservedState>>,
-    /// The leader of the meta group has named a newer map.
+    /// Notified when the meta leader reports a newer map epoch.
     pub(crate) map_outdated: Notify,
-    /// Held while a replica reads all its rows.
+    /// Held while a replica's rows are verified on request.
     pub(crate) checking: Arc<tokio::sync::Mutex<()>>,
-    /// Held while a whole plan is made, so that those who ask for one take one processor at most.
+    /// Held while a full plan is computed, so that planning uses at most one core.
     pub(crate) planning: Arc<tokio::sync::Mutex<()>>,
-    /// Held from reading the map until its change is applied, so that changes here do not collide.
+    /// Held from reading the map until the update is applied, to avoid local conflicts.
     updating: tokio::sync::Mutex<()>,
 }
 
-/// What this process has observed. It decides when things are done, never whether they are safe.
+/// In-memory observations. They affect when the controller acts, never whether an action is safe.
 #[derive(Default)]
 pub(crate) struct ObservedState {
-    /// Since when nodes have not been connected.
+    /// When each disconnected node was first seen disconnected.
     pub disconnected_since: BTreeMap<u64, Instant>,
-    /// Of each shard: when it had done how many operations, and how many a second before that.
+    /// Per shard: time of the last sample, its operation count, and operations per second before
+    /// it.
     pub load: BTreeMap<u64, (Instant, u64, u64)>,
-    /// Of each replica here: the last run for which it has read all its rows.
+    /// Per local replica: the last verification run that it completed.
     pub checked: BTreeMap<u64, u64>,
-    /// Since when something is in the way of splits and merges, by their first children.
+    /// When each split or merge became blocked, keyed by its first child.
     pub stalled: BTreeMap<u64, Instant>,
-    /// When the copy of each of them was first seen here, and its bytes by then.
+    /// When each of their copies was first seen, and the bytes copied by then.
     pub copies: BTreeMap<u64, (Instant, u64)>,
-    /// The moves, by their shards and epochs.
+    /// Running moves, keyed by shard and map epoch.
     pub moves: BTreeMap<(u64, u64), MoveProgress>,
 }
 
-/// How a move goes.
+/// The observed progress of a move.
 #[derive(Clone, Copy)]
 pub(crate) struct MoveProgress {
     pub stage: ReshapeStage,
-    /// When it was first seen here, and the bytes that were copied by then.
+    /// When the move was first seen, and the bytes copied by then.
     pub first: (Instant, u64),
-    /// When nothing was last in its way.
+    /// When the move was last able to make progress.
     pub last_unblocked: Instant,
 }
 
 impl ControllerContext {
-    /// The node with this data directory, which proves the cluster's secret with `key`.
+    /// Creates the context. `key` authenticates this node to its peers.
     #[must_use]
     pub fn new(
         shared: Arc<Shared>,
@@ -107,7 +108,7 @@ impl ControllerContext {
         self.shared.node.0
     }
 
-    /// The leader of the meta group, as the voter here knows it.
+    /// Returns the meta leader as known to the local meta voter, if there is one.
     pub(crate) fn meta_leader(&self) -> Option<u64> {
         let now = self.shared.engine.shards().get(META).filter(|meta| meta.serves())?.leadership();
         now.leader.filter(|_| !now.is_outside).map(|node| node.0)
@@ -117,7 +118,7 @@ impl ControllerContext {
         self.meta_leader() == Some(self.node_id())
     }
 
-    /// The map with every change that was committed before this call.
+    /// Reads the map linearizably.
     pub(crate) async fn confirmed_map(&self) -> Result<Arc<Map>, Failure> {
         match timeout(META_TIMEOUT, self.shared.engine.confirm_leader(META)).await {
             Ok(Some(_)) => self.shared.map(),
@@ -125,7 +126,7 @@ impl ControllerContext {
         }
     }
 
-    /// Edits the newest map, and commits that if it differs.
+    /// Applies `edit` to the latest map and commits the result if it changed.
     pub(crate) async fn update_map<T>(
         &self,
         edit: impl FnOnce(&mut ClusterMap) -> Result<T, Failure>,
@@ -143,7 +144,7 @@ impl ControllerContext {
         Ok(result)
     }
 
-    /// A call to another node, with its proof; `None` while that is not connected.
+    /// Returns a client for `node` and an authenticated request, or `None` if it is disconnected.
     pub(crate) fn peer_request<T>(
         &self,
         node: u64,
@@ -156,7 +157,7 @@ impl ControllerContext {
         Some((ShapeClient::new(channel), request))
     }
 
-    /// A question of this node to one that need not know it.
+    /// Returns an `AskRequest` from this node. Its receiver need not know this node.
     pub(crate) fn ask_request(&self) -> AskRequest {
         let from_incarnation = self.incarnation.to_bytes().to_vec().into();
         AskRequest { from_node: self.node_id(), from_incarnation, ..AskRequest::default() }
@@ -164,19 +165,20 @@ impl ControllerContext {
 }
 
 pub(crate) fn no_leader() -> Failure {
-    Failure::of(Reason::NoLeader, "the meta group has no leader that can change the map now")
+    Failure::of(Reason::NoLeader, "cannot change the map: the meta group has no leader")
 }
 
 pub(crate) fn outcome_unknown() -> Failure {
-    let message = "the change of the map may have been made; asking for it again is safe";
+    let message = "the map change may have been applied; it is safe to retry";
     Failure::of(Reason::OutcomeUnknown, message)
 }
 
-/// Commits `new` if the map is still `old`, as changes of parts where all nodes know those.
+/// Commits `new` if the current map is still `old`. Proposes only the differences if the cluster
+/// version allows it.
 ///
 /// # Errors
-/// NO_LEADER where it was not made, OUTCOME_UNKNOWN, or CHANGE_REFUSED with the rule that it
-/// breaks.
+/// `NO_LEADER` if the change was not made, `OUTCOME_UNKNOWN` if it may have been, and
+/// `CHANGE_REFUSED` if `new` is invalid.
 pub(crate) async fn propose(
     shared: &Shared,
     old: Option<&ClusterMap>,
@@ -194,7 +196,7 @@ pub(crate) async fn propose(
         _ => (map_rules::check_change(old, &new), encode_change_map(new.epoch - 1, new)),
     };
     checked.map_err(|rule| {
-        Failure::of(Reason::ChangeRefused, format!("the map would break a rule: {rule}"))
+        Failure::of(Reason::ChangeRefused, format!("invalid map change: {rule}"))
     })?;
     let (answer, response) = oneshot::channel();
     let proposal = Proposal { group: META, payload, write: None, answer, claim: Claim::default() };

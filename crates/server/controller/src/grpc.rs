@@ -1,4 +1,4 @@
-//! What others ask of this node about the cluster's shape.
+//! The controller's gRPC service (`Shape`), which other nodes call.
 
 use std::sync::{Arc, OnceLock};
 
@@ -16,25 +16,26 @@ use crate::{admin, consistency_checker, join, reports, scheduler, seals};
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
-/// The calls. They can be served before the node has opened its storage, and succeed after it.
+/// Handles controller requests. It can be served before storage is open, but requests succeed only
+/// after [`attach`](Self::attach).
 #[derive(Clone, Default)]
 pub struct ControllerService {
     ctx: Arc<OnceLock<Arc<ControllerContext>>>,
 }
 
 impl ControllerService {
-    /// Answers for this node from now on.
+    /// Connects the service to the running node.
     pub fn attach(&self, ctx: &Arc<ControllerContext>) {
         self.ctx.get_or_init(|| ctx.clone());
     }
 
-    /// The gRPC service for other nodes; their listener checks their proofs.
+    /// Returns the gRPC server. The peer listener authenticates its callers.
     #[must_use]
     pub fn into_server(self) -> ShapeServer<Self> {
         ShapeServer::new(self)
     }
 
-    /// What carries out the orders of clients.
+    /// Returns the handler for admin requests from clients.
     #[must_use]
     pub fn admin_handler(&self) -> Orders {
         let ctx = self.ctx.clone();
@@ -44,7 +45,7 @@ impl ControllerService {
         })
     }
 
-    /// Answers a node that has proved the secret, and asks for the map or to become a member.
+    /// Handles an authenticated node's request to fetch the map or join the cluster.
     pub async fn handle_ask(&self, request: AskRequest) -> AskResponse {
         match self.ctx.get() {
             Some(ctx) => join::handle_ask(ctx, request).await,
@@ -89,7 +90,8 @@ impl Shape for ControllerService {
 
     async fn order(&self, request: Request<OrderRequest>) -> RpcResult<OrderResponse> {
         let order = request.into_inner().order;
-        let order = order.ok_or_else(|| Status::unimplemented("the order is not known here"))?;
+        let order = order
+            .ok_or_else(|| Status::unimplemented("this node does not support the admin request"))?;
         let done = match self.ctx.get() {
             Some(ctx) => admin::execute(ctx, &order).await,
             None => Err(no_leader()),

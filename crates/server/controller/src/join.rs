@@ -1,4 +1,4 @@
-//! The door: the leader of the meta group looks at a node that asks to become a member.
+//! Admission of new nodes, which the meta leader checks before adding them to the map.
 
 use std::time::{Duration, Instant};
 
@@ -12,12 +12,12 @@ use tokio::time::timeout;
 use crate::context::{ControllerContext, RPC_TIMEOUT};
 use crate::reports;
 
-/// The greatest difference of an applicant's clock to that of the cluster.
+/// Maximum offset of a joining node's clock from the cluster's median.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(1);
 
-/// Why an applicant is not a member, in a sentence for its operator.
+/// Why a node was not admitted, as a message for its operator.
 enum JoinError {
-    /// It may pass.
+    /// The condition may be temporary.
     Retry(String),
     Rejected(String),
 }
@@ -28,7 +28,7 @@ impl From<Failure> for JoinError {
     }
 }
 
-/// The part of the answer to a question that needs the map.
+/// Returns the fields of an `AskResponse` that depend on the map.
 pub(crate) async fn handle_ask(ctx: &ControllerContext, request: AskRequest) -> AskResponse {
     let mut response = AskResponse::default();
     if request.storage_failed && ctx.is_meta_leader() {
@@ -48,8 +48,8 @@ pub(crate) async fn handle_ask(ctx: &ControllerContext, request: AskRequest) -> 
     AskResponse { map: wanted.map(|map| map.proto().clone()), ..response }
 }
 
-/// Gives up a directory whose storage has failed for as long as a repair waits, if the others can
-/// do without it, and none of them is being rebuilt.
+/// Replaces a node whose storage has been failed for `--repair-after`, provided that the cluster
+/// can spare it and no replica is being moved or rebuilt.
 async fn replace_failed_node(ctx: &ControllerContext, request: &AskRequest) -> Result<(), Failure> {
     let (node_id, survey) =
         (request.from_node, reports::collect(ctx, ctx.shared.map()?.proto()).await);
@@ -78,7 +78,7 @@ async fn admit(ctx: &ControllerContext, name: &str, applicant: Applicant) -> Res
     if let Some(failed_check) = failed_check.filter(|_| !is_expected) {
         let id = node.id;
         return Err(JoinError::Retry(format!(
-            "{failed_check}; `kvctl node admit {id}` lets it in anyway"
+            "{failed_check}; `kvctl node admit {id}` admits it anyway"
         )));
     }
     let refused = |message| Failure::of(Reason::ChangeRefused, message);
@@ -99,28 +99,29 @@ fn check_cluster(
     }
     if level < version {
         return Err(JoinError::Rejected(format!(
-            "this program has feature level {level}, and the cluster has version {version}; start \
-             this node with the program of the others"
+            "this binary has feature level {level}, but the cluster has version {version}; \
+             upgrade this node"
         )));
     }
     if version < SHAPE_LEVEL {
         return Err(JoinError::Retry(format!(
-            "the cluster has version {version}, and takes new nodes from version {SHAPE_LEVEL} on; \
+            "the cluster has version {version}, but adding nodes requires version {SHAPE_LEVEL}; \
              upgrade and start all its nodes"
         )));
     }
     let is_alone = map.nodes.iter().filter(|node| !node.is_gone()).count() == 1;
     if is_alone && config.initial_cluster.len() == 1 && config.join.is_empty() {
         return Err(JoinError::Retry(format!(
-            "node {} is started as a cluster by itself, and would found a second one if it lost \
-             its disk; restart it with --join and the peer addresses of the new nodes",
+            "node {} was started as a single-node cluster and would bootstrap a second one if it \
+             lost its disk; restart it with --join and the peer addresses of the new nodes",
             ctx.node_id()
         )));
     }
     Ok(())
 }
 
-/// Calls the applicant where it says it is. Returns what speaks against it.
+/// Connects to a joining node at its advertised address and checks latency, clock and disk space.
+/// Returns a description of the first check that fails.
 async fn probe(
     ctx: &ControllerContext,
     node: &MapNode,
@@ -130,15 +131,15 @@ async fn probe(
     let asked = timeout(RPC_TIMEOUT, quorate_transport::ask(address, ctx.ask_request(), &ctx.key));
     let response = match asked.await {
         Ok(Ok(other)) if other.incarnation != node.incarnation => {
-            Err(format!("node {} is there", other.node_id))
+            Err(format!("the address belongs to node {}", other.node_id))
         }
         Ok(response) => response,
-        Err(_) => Err(format!("it does not answer within {RPC_TIMEOUT:?}")),
+        Err(_) => Err(format!("no response within {RPC_TIMEOUT:?}")),
     };
     let me = ctx.node_id();
     let response = response.map_err(|why| {
         JoinError::Retry(format!(
-            "node {me} does not reach this node at {address} (--advertise): {why}"
+            "node {me} cannot reach this node at {address} (--advertise): {why}"
         ))
     })?;
     let (took, limit) = (begun.elapsed(), shared.config.election_min);
@@ -153,6 +154,6 @@ async fn probe(
             "the clock of this node is off by {offset:.1?}, more than {CLOCK_OFFSET_MAX:?}"
         ))
     } else {
-        (free_bytes == 0).then(|| "the disk of this node is full up to its reserve".to_owned())
+        (free_bytes == 0).then(|| "this node has no free disk space above its reserve".to_owned())
     })
 }

@@ -1,5 +1,5 @@
-//! Placement of leaders: on the preferred nodes, away from slow disks and from replicas that do not
-//! serve, and on other nodes when this one shuts down.
+//! Leader placement: transfers leaderships to preferred nodes, and away from slow disks,
+//! non-serving replicas and draining nodes.
 
 mod slow_disk;
 
@@ -18,26 +18,26 @@ use tracing::{debug, info, warn};
 use self::slow_disk::SlowDiskDetector;
 use crate::peers::ConnectedPeers;
 
-/// Interval of the checks for a slow disk and for replicas that do not serve.
+/// Interval of the checks for a slow disk and non-serving replicas.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval of the checks for preferred leaders.
 const PREFER_INTERVAL: Duration = Duration::from_secs(1);
-/// A preferred leader must have been connected for at least this long before it gets a leadership.
+/// How long a preferred node must have been connected before it receives a leadership.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
-/// Cap of the back-off, in checks (2, 4, 8, …), before a leadership that came back is offered to
-/// the preferred node again; reset when that node reconnects. Its replica may not serve, and the
-/// shard is unavailable during each transfer.
+/// Maximum exponential backoff, in checks, before a leadership that came back is offered to the
+/// preferred node again. Its replica may not be serving, and each transfer briefly makes the shard
+/// unavailable. The backoff is reset when that node reconnects.
 const OFFER_BACKOFF_POLLS_MAX: u32 = 64;
-/// Shortest interval between two transfers of the same leadership by a replica that does not serve:
-/// possibly none of the replicas does.
+/// Minimum interval between transfers away from a non-serving replica, since the other replicas may
+/// not be serving either.
 const NON_SERVING_INTERVAL: Duration = Duration::from_secs(5);
-/// A drain continues after this time even if it still has leaderships.
+/// How long a draining node tries to transfer its leaderships.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Shortest interval between two transfers of all leaderships because of a slow disk: the next
-/// leader needs some writes to begin.
+/// Minimum interval between evictions for a slow disk. A new leader needs a few writes to take
+/// over.
 const EVICT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Transfers leaderships to their preferred nodes, and away from this one while its disk is slow.
+/// Runs leader placement until the node exits.
 pub async fn run(shared: Arc<Shared>, peers: Arc<ConnectedPeers>) {
     let slow_disk = shared.config.election_max;
     let mut last_check = Instant::now();
@@ -48,7 +48,7 @@ pub async fn run(shared: Arc<Shared>, peers: Arc<ConnectedPeers>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if shared.life.phase() == NodePhase::Draining {
-            // Only the drain decides now: a preference could undo its transfers.
+            // A transfer to a preferred node could undo those of the drain.
             continue;
         }
         let busy = shared.engine.disk_busy_for();
@@ -72,9 +72,9 @@ pub async fn run(shared: Arc<Shared>, peers: Arc<ConnectedPeers>) {
     }
 }
 
-/// Transfers the leaderships of replicas that do not serve, because they are damaged or not yet
-/// scrubbed: their proposals commit, but they cannot answer the clients. The targets are the other
-/// replicas in turn, because it is unknown here which of those serve, but none of `departing`.
+/// Transfers leadership away from replicas that are damaged or not yet scrubbed, which can commit
+/// proposals but cannot respond to clients. Rotates through the eligible targets, because it is
+/// unknown which of them are serving.
 async fn evict_non_serving(
     engine: &Engine,
     ineligible: impl Fn() -> BTreeSet<ReplicaId>,
@@ -109,7 +109,7 @@ async fn evict_non_serving(
     }
 }
 
-/// Transfers leaderships to their preferred nodes, but for those that a client has placed here.
+/// Transfers leaderships to their preferred nodes, except those pinned here by an operator.
 async fn transfer_to_preferred(
     shared: &Shared,
     peers: &ConnectedPeers,
@@ -136,7 +136,7 @@ async fn transfer_to_preferred(
         {
             continue;
         }
-        // A new leader would begin the snapshot of a move anew.
+        // A new leader would restart the move's snapshot.
         if map.proto().move_of(group.0).is_some() {
             continue;
         }
@@ -146,27 +146,27 @@ async fn transfer_to_preferred(
         if settled(node).is_some_and(|since| history.may_offer(group, since)) {
             history.record(group);
             debug!(shard = group.0, to = node.0, "leader: transferring to the preferred node");
-            // The answer shows only whether the transfer began; the next check sees its result.
+            // The result shows only whether the transfer started. The next check sees its outcome.
             drop(shared.engine.transfer(group, replica));
         }
     }
 }
 
-/// The terms of the leaderships at the last check. A client that has one placed says so to the new
-/// leader only when it leads: what has just come is not given away yet.
+/// The term of each leadership at the previous check. An operator's pin reaches a node only after
+/// it has become leader, so a new leadership is kept for one check.
 #[derive(Default)]
 struct ObservedTerms {
     terms: BTreeMap<GroupId, Term>,
 }
 
 impl ObservedTerms {
-    /// Whether the leadership was here in this term at the check before.
+    /// Records `term` and returns whether the previous check saw the same one.
     fn is_unchanged(&mut self, group: GroupId, term: Term) -> bool {
         self.terms.insert(group, term) == Some(term)
     }
 }
 
-/// Whether this replica leads, and the other one lacks at most entries in flight.
+/// Returns whether this node leads and `replica` has every committed entry.
 fn caught_up(status: &Status, replica: ReplicaId) -> bool {
     status.progress.iter().any(|other| {
         other.replica == replica
@@ -176,7 +176,8 @@ fn caught_up(status: &Status, replica: ReplicaId) -> bool {
     })
 }
 
-/// The other replica with the highest match index, for each group led here; none of `without`.
+/// Returns the active follower with the highest match index for each group that this node leads,
+/// excluding `without`.
 fn best_targets(
     status: &[(GroupId, Status)],
     without: &BTreeSet<ReplicaId>,
@@ -190,19 +191,19 @@ fn best_targets(
     status.iter().filter_map(of_group).collect()
 }
 
-/// Transfers every leadership of this node to the most advanced other replica, if there is one.
+/// Transfers each of this node's leaderships to its most up-to-date follower, if any.
 pub async fn evict_leaders(shared: &Shared) {
     for (group, replica) in best_targets(&shared.engine.status().await, &ineligible(shared)) {
         drop(shared.engine.transfer(group, replica));
     }
 }
 
-/// Transfers all leaderships before the node shuts down, to nodes that do not. What no such node
-/// can lead stays here, and ends with the process.
+/// Transfers all leaderships before shutdown, to nodes that are not draining. A leadership without
+/// such a target stays until the process exits.
 pub async fn drain_leaders(shared: &Shared, transport: &Transport) {
     let started = Instant::now();
     transport.depart(Departure::Begun);
-    // Nodes that are stopped together learn of each other before one hands a leadership to another.
+    // Let nodes that stop together learn of each other before they choose targets.
     transport.report().await;
     while started.elapsed() < DRAIN_TIMEOUT {
         let targets = best_targets(&shared.engine.status().await, &ineligible(shared));
@@ -217,7 +218,7 @@ pub async fn drain_leaders(shared: &Shared, transport: &Transport) {
     info!(took = ?started.elapsed(), "drain: leaderships transferred");
 }
 
-/// The replicas that cannot take a leadership: without a vote, or on nodes that shut down too.
+/// Returns the replicas that must not become leaders: non-voters and those on draining nodes.
 fn ineligible(shared: &Shared) -> BTreeSet<ReplicaId> {
     let Some(map) = shared.map.get() else { return BTreeSet::new() };
     let of_shards = map.shards().iter().flat_map(|shard| &shard.replicas);
@@ -227,8 +228,8 @@ fn ineligible(shared: &Shared) -> BTreeSet<ReplicaId> {
     ineligible.map(|replica| ReplicaId(replica.replica_id)).collect()
 }
 
-/// Waits, after the last call here, for the nodes that shut down together with this one: their last
-/// calls may need its votes, or reads of what it leads.
+/// Waits for other draining nodes to finish their requests, which may need this node for a quorum
+/// or as a leader. Call this after the last local request.
 pub async fn wait_for_draining_peers(transport: &Transport, until: Instant) {
     transport.depart(Departure::Finished);
     let serves = |peer: &PeerView| peer.connected && peer.departure == Departure::Begun;
@@ -237,7 +238,7 @@ pub async fn wait_for_draining_peers(transport: &Transport, until: Instant) {
     }
 }
 
-/// Time of the last transfer, and number of transfers, of each leadership from here.
+/// Time of the last transfer and number of transfers, for each group.
 #[derive(Default)]
 struct TransferHistory {
     by_group: BTreeMap<GroupId, (Instant, usize)>,
@@ -249,7 +250,7 @@ impl TransferHistory {
         self.by_group.insert(group, (Instant::now(), count));
     }
 
-    /// Whether to offer the group to a node that has been connected since `since`.
+    /// Returns whether the backoff allows offering `group` to a node that connected at `since`.
     fn may_offer(&mut self, group: GroupId, since: Instant) -> bool {
         match self.last(group) {
             None => true,

@@ -1,19 +1,22 @@
-//! How a cluster changes its nodes and moves its replicas. The map says what shall be, and each
-//! party makes its part so:
+//! The cluster controller: node joins, replica moves, splits, merges and leader placement.
 //!
-//! ```text
-//!  operator ── order ─┐    leader of the meta group          leader of a shard
-//!  new node ── door ──┴──▶ map ◀── mover ── Reshape ───────▶ learner, then joint change
-//!                           │        └───── Survey ────────▶ every node
-//!                           └─ log, or Fetcher ─▶ every node: Holdings create and delete replicas
-//! ```
+//! The cluster map holds the desired placement. Each node reconciles its replicas with it.
 //!
-//! Nothing of a move is remembered outside the map and the members of its group, so it continues
-//! after any crash of anyone. So does a split or a merge: the mover has the parents sealed, and
-//! each node makes the children of its own rows.
+//! | Module | Runs on | Purpose |
+//! |---|---|---|
+//! | `admin`, `join` | meta leader | Turn admin and join requests into map changes |
+//! | `scheduler`, `seals` | meta leader | Drive moves, splits and merges |
+//! | `reports` | meta leader | Collect the state of all replicas |
+//! | `map_fetcher`, `map_updater` | every node | Obtain, persist and install the latest map |
+//! | `reconciler`, `split_merge` | every node | Create and delete local replicas |
+//! | `leadership` | every node | Transfer leaderships |
+//! | `consistency_checker` | every node | Detect damaged and divergent replicas |
 //!
-//! **Boundary.** What is to be done is decided by the pure functions of `quorate-placement`, and
-//! whether a map may follow another by the state machine. This crate asks, proposes and waits.
+//! The state of a move, split or merge is held only in the map and the affected groups, so it
+//! resumes after any crash.
+//!
+//! The pure functions of `quorate-placement` plan changes, and the state machine validates them.
+//! This crate gathers their input, proposes their output and waits for the result.
 
 mod admin;
 pub mod consistency_checker;

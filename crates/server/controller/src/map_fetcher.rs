@@ -1,4 +1,4 @@
-//! Fetching the map, at a node to which the log of the meta group does not bring it.
+//! Fetches the cluster map on nodes that do not receive it through the meta group's log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,33 +20,34 @@ use tracing::warn;
 
 use crate::context::{ControllerContext, RPC_TIMEOUT};
 
-/// Interval of the questions while there is reason to think that the map is old.
+/// Fetch interval while the local map is suspected to be outdated.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Interval of the questions without such a reason.
+/// Fetch interval at other times.
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The last node that called with a newer map. All that this node knows of may be gone by now.
+/// The address of the last node seen with a newer map. It is needed when all nodes in the local map
+/// have left the cluster.
 #[derive(Debug, Default)]
 pub struct MapSourceHint(Mutex<Option<String>>);
 
 impl MapSourceHint {
-    /// Notes its peer address.
+    /// Records the peer address of such a node.
     pub fn set(&self, address: &str) {
         *self.0.lock() = Some(address.to_owned());
     }
 }
 
-/// Fetches newer maps.
+/// The task that fetches newer maps.
 pub struct MapFetcher {
-    /// This node.
+    /// The controller's shared state.
     pub ctx: Arc<ControllerContext>,
-    /// Where one was seen.
+    /// An additional address to fetch from.
     pub map_source: Arc<MapSourceHint>,
 }
 
 impl MapFetcher {
-    /// Runs until the node ends.
+    /// Runs until the node exits.
     pub async fn run(self) {
         let (ctx, cell) = (&self.ctx, &self.ctx.shared.map);
         let (mut asked, mut heard, mut refused) = (Instant::now(), false, BTreeMap::new());
@@ -58,14 +59,14 @@ impl MapFetcher {
             };
             let peers = ctx.transport.peers();
             if ctx.meta_leader().is_some() {
-                // A node that is not connected may have been recovered without this one.
+                // A disconnected peer may belong to a cluster that was recovered without this node.
                 if peers.iter().any(|peer| !peer.connected) && is_due(false, asked.elapsed()) {
                     self.fetch(&mut refused).await;
                     asked = Instant::now();
                 }
                 continue;
             }
-            // One that no peer talks to may have been removed.
+            // A node without any connected peer may have been removed.
             let is_alone = peers.iter().all(|peer| !peer.connected);
             if map_outdated || is_due(heard || is_alone || cell.epoch() == 0, asked.elapsed()) {
                 self.fetch(&mut refused).await;
@@ -74,8 +75,9 @@ impl MapFetcher {
         }
     }
 
-    /// Asks until one has a newer map. While all voters of the meta group are connected, other
-    /// connected nodes are left out. `refused` has why the last map of an address was rejected.
+    /// Queries nodes concurrently until one returns a newer map. While all meta voters are
+    /// connected, other connected nodes are skipped. `refused` holds each address's last rejection,
+    /// so that it is logged once.
     async fn fetch(&self, refused: &mut BTreeMap<String, String>) {
         let (shared, mut peers) = (&self.ctx.shared, self.ctx.transport.peers());
         let mut others = BTreeSet::from_iter(self.map_source.0.lock().take());
@@ -132,17 +134,17 @@ impl MapFetcher {
     }
 }
 
-/// Whether it is time to ask for a newer map, this long after the last time: soon if a caller has
-/// `heard` of one. It may be wrong, and then costs the others a question in each interval.
+/// Returns whether to fetch again, given the time `since` the last fetch. `heard` means that a
+/// newer map probably exists. A false hint costs each peer one request per interval.
 fn is_due(heard: bool, since: Duration) -> bool {
     since >= if heard { POLL_INTERVAL } else { ASK_INTERVAL }
 }
 
-/// Checks a map that was fetched from an address. Only the address identifies the sender, and a
-/// node of another cluster may have that address by now.
+/// Validates a fetched map. The sender is known only by its address, which a node of another
+/// cluster may have taken over.
 ///
 /// # Errors
-/// The reason to reject it, as a sentence.
+/// The map is invalid or belongs to another cluster.
 pub fn check_fetched(map: &ClusterMap, cluster_id: &[u8]) -> Result<(), String> {
     if map.cluster_id != cluster_id {
         return Err(format!("it belongs to another cluster, {}", hex::encode(&map.cluster_id)));

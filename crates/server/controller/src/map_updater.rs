@@ -1,9 +1,9 @@
-//! The keeper of the cluster map: proposes changes of the map, and makes this node follow it.
+//! Installs each new cluster map on this node and keeps the map's node entries current.
 //!
-//! The leader of group 0 proposes the first map, and a change when a node announces another address
-//! or when all nodes have a newer feature level. Every node creates the replicas that the map
-//! assigns to it, gives the transport its peers, and stores the newest map, so that it can serve
-//! its shards without group 0.
+//! Every node passes the map to the transport, persists it so that it can serve its shards without
+//! the meta group, and reconciles its replicas. The meta leader also proposes the initial map, and
+//! an update whenever a node announces new addresses or labels or all nodes reach a higher feature
+//! level.
 
 mod version;
 
@@ -35,36 +35,36 @@ use crate::context::{META, propose};
 use crate::peers::{ConnectedPeers, peer_targets};
 use crate::reconciler::ReplicaReconciler;
 
-/// Interval of the keeper without a change that wakes it.
+/// Poll interval when idle.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Its interval while rows are being deleted or copied.
+/// Poll interval while rows are being deleted or copied.
 const WORK_INTERVAL: Duration = Duration::from_millis(40);
 
-/// How long the first map waits for founders that have not announced their addresses; then it uses
-/// the addresses of `--initial-cluster`.
+/// How long the initial map waits for members to announce their addresses before it falls back to
+/// `--initial-cluster`.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The keeper, with everything that it reads and changes.
+/// The task that installs and updates the cluster map.
 pub struct MapUpdater {
     /// The settings, the engine and the newest map.
     pub shared: Arc<Shared>,
     /// The identity of this node.
     pub identity: Arc<Identity>,
-    /// The agreement of the founders.
+    /// The identity of the cluster.
     pub formed: ClusterIdentity,
     /// The transport.
     pub transport: Transport,
     /// The connected peers.
     pub peers: Arc<ConnectedPeers>,
-    /// The store of the map.
+    /// Where the map is persisted.
     pub records: Arc<NodeRecords>,
     /// Cancelled when the cluster has removed this node.
     pub removed: CancellationToken,
-    /// The history that the data of this node belongs to; `None` before its first map.
+    /// The history id of this node's data, or `None` before its first map.
     pub history: Option<Bytes>,
 }
 
-/// Runs work that waits for the disk; `None` = the node is stopping. The work handles damage of a
-/// replica's tree itself, so an error concerns the whole node.
+/// Runs disk I/O on the blocking pool. Returns `None` during shutdown. `work` handles damage to a
+/// single replica itself, so any error is fatal.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Option<T> {
@@ -72,7 +72,7 @@ async fn run_blocking<T: Send + 'static>(
 }
 
 impl MapUpdater {
-    /// Runs until the node ends, or is removed.
+    /// Runs until the node exits or is removed.
     pub async fn run(mut self, mut reconciler: ReplicaReconciler) -> Option<()> {
         let mut map_changed = self.shared.map.watch();
         let mut peers_changed = self.peers.watch();
@@ -80,7 +80,7 @@ impl MapUpdater {
         let started = Instant::now();
         loop {
             let newest = map_changed.borrow_and_update().clone();
-            // An earlier map has the replicas of the directory that this one has replaced.
+            // Maps from before this directory joined list the replicas of its predecessor.
             if let Some(map) = newest.filter(|map| map.epoch() >= self.identity.joined_epoch()) {
                 if map.epoch() > stored_epoch {
                     self.install(&map).await?;
@@ -101,10 +101,10 @@ impl MapUpdater {
         }
     }
 
-    /// Gives a new map to the transport and stores it; `None` = the node ends.
+    /// Passes a new map to the transport and persists it. Returns `None` if the node is stopping.
     async fn install(&mut self, map: &Map) -> Option<()> {
-        // A recovery writes its map into the survivors' directories. Any other directory would lose
-        // all its replicas to that map, whether or not the map knows its node.
+        // A recovery writes its map into the survivors' directories. Installing that map in any
+        // other directory would delete all its replicas, whether or not the map lists the node.
         let history = &map.proto().history;
         if self.history.get_or_insert_with(|| history.clone()) != history {
             superseded::mark(self.identity.dir().path()).end_process();
@@ -137,8 +137,8 @@ impl MapUpdater {
             Some(map) => self.with_announcements(map),
         };
         let Some(next) = next else { return };
-        // After any other failure the keeper checks the map again; because of the expected epoch,
-        // no change is made twice.
+        // Other failures are retried on the next poll. The expected epoch prevents a change from
+        // being applied twice.
         if let Err(failure) = propose(&self.shared, old.as_deref().map(Map::proto), next).await
             && failure.reason() == Reason::ChangeRefused
         {
@@ -146,7 +146,7 @@ impl MapUpdater {
         }
     }
 
-    /// The input of the first map, once every founder has announced its addresses.
+    /// Returns the input for the initial map, or `None` while waiting for members' addresses.
     fn initial_layout(&self, started: Instant) -> Option<Founding> {
         let connected = self.peers.connected();
         let keep_waiting = started.elapsed() < ANNOUNCE_TIMEOUT;
@@ -182,15 +182,15 @@ impl MapUpdater {
             cluster_name: self.formed.cluster_name.clone(),
             shards: u64::from(self.formed.shards),
             replicas: self.formed.replicas,
-            // A founder that is silent may have the first level.
+            // An unreachable member may support only level 1.
             cluster_version: min_feature_level(&nodes, self.shared.config.node_id, &connected)
                 .max(1),
             nodes,
         })
     }
 
-    /// The map with the addresses and labels that nodes of the right incarnation announce, and the
-    /// cluster version that all nodes have; `None` = no change.
+    /// Returns `map` updated with announced addresses, labels and feature levels, or `None` if
+    /// nothing changed. Ignores announcements from another incarnation.
     fn with_announcements(&self, map: &Map) -> Option<ClusterMap> {
         let mut next = map.proto().clone();
         let connected = self.peers.connected();

@@ -1,5 +1,5 @@
-//! The replicas of this node follow the map: it creates those that the map gives to it, and deletes
-//! those that the map has buried.
+//! Reconciles local replicas with the cluster map: creates those assigned to this node and deletes
+//! those that are tombstoned.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,26 +17,26 @@ use tracing::{error, info};
 
 use crate::split_merge::ChildBuilder;
 
-/// How long rows are deleted before the map is looked at again: a tenth of the time, and half of
-/// it while the disk is short of room.
+/// How long to delete rows before checking the map again. Deletion takes a tenth of the time, or
+/// half when disk space is low.
 const DELETE_SLICE: Duration = Duration::from_millis(4);
 
-/// The replicas of this node.
+/// Creates and deletes this node's replicas.
 pub struct ReplicaReconciler {
     shared: Arc<Shared>,
     database: Database,
     child_builder: ChildBuilder,
-    /// The replicas of each shard in the first map, and the first replica id after those.
+    /// Replicas per shard in the initial map, and the first replica id that it did not use.
     initial: (usize, u64),
-    /// Replicas that have ended, and whose state may still be read.
+    /// Stopped replicas whose state may still have readers.
     stopping: BTreeMap<GroupId, Users>,
-    /// The tree that is being deleted, and the key that this has come to.
+    /// The tree being deleted, and the key to resume from.
     deleting: Option<(Remains, Vec<u8>)>,
 }
 
 impl ReplicaReconciler {
-    /// Those of a cluster whose first map gave each shard `replicas` replicas, all with ids below
-    /// `next_replica_id`.
+    /// Creates a reconciler for a cluster whose initial map gave each shard `replicas` replicas,
+    /// all with ids below `next_replica_id`.
     #[must_use]
     pub fn new(
         shared: Arc<Shared>,
@@ -55,11 +55,13 @@ impl ReplicaReconciler {
         }
     }
 
-    /// Follows a map that is durable here: it is the tombstone of what is deleted. Waits for the
-    /// disk. Returns whether all is done; otherwise it is to be called again soon.
+    /// Runs one step, blocking on disk I/O. Returns `false` if work remains and the caller should
+    /// call again soon.
+    ///
+    /// `map` must be durable on this node, because it is the tombstone of the deleted replicas.
     ///
     /// # Errors
-    /// A failure of the storage.
+    /// A storage operation failed.
     pub fn reconcile(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
         // The engine is about to stop.
         if self.shared.life.phase() == NodePhase::Draining {
@@ -68,13 +70,14 @@ impl ReplicaReconciler {
         crash_point(Step::MapStored);
         self.child_builder.advance(map)?;
         let Shared { budget, engine, node, .. } = &*self.shared;
-        // Before the parents of a shard end: they show that it never was here.
+        // Create children before removing parents: a local parent proves that its child never
+        // existed on this node.
         create_replicas(&self.database, budget, engine, *node, self.missing(map))?;
         let has_ended = self.gc_replicas(map)?;
         Ok(self.delete_orphan_trees(map)? && !has_ended && map.reshardings.is_empty())
     }
 
-    /// Returns whether there was any.
+    /// Stops tombstoned replicas and detaches their trees. Returns whether there were any.
     fn gc_replicas(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
         let (engine, bugs) = (&self.shared.engine, self.shared.config.bugs);
         let mut here: Vec<_> = engine
@@ -110,7 +113,7 @@ impl ReplicaReconciler {
     }
 
     fn missing(&self, map: &ClusterMap) -> Vec<ShardInit> {
-        // How the replicas of a shard in an unknown state begin is not known either.
+        // Skip shards in an unknown state, whose replicas this version cannot initialize.
         let shards =
             map.shards.iter().filter(|shard| shard.is_settled() && !is_initializing(map, shard.id));
         let shards = shards.map(|it| {
@@ -138,8 +141,8 @@ impl ReplicaReconciler {
             .collect()
     }
 
-    /// The members with which a replica begins; `None` if it may not. Only those of the first map
-    /// begin with any: all later members are in the log.
+    /// Returns the membership of a new replica, or `None` if it must not be created. Only replicas
+    /// of the initial map start with members; the others learn them through Raft.
     fn initial_membership(
         &self,
         map: &ClusterMap,
@@ -156,11 +159,11 @@ impl ReplicaReconciler {
                 || self.shared.damaged.lock().contains_key(&id)
         };
         if line.is_some_and(|line| is_here(GroupId(line.parent))) {
-            // This node has missed the split or merge, and gets a snapshot.
+            // This node missed the split or merge and will receive a snapshot.
             return Some(Membership::default());
         }
         if group.0 == 0 || local.replica_id >= next_id {
-            // It was here before it got its vote, and what it has promised is gone with it.
+            // The replica existed here before it was promoted, so its Raft state has been lost.
             error!(shard = group.0, replica = local.replica_id, "replica: missing, damaged");
             self.shared.damaged.lock().insert(group, ReplicaId(local.replica_id));
             return None;
@@ -170,8 +173,8 @@ impl ReplicaReconciler {
         Some(if is_first { Membership::of_voters(voters_of(all)) } else { Membership::default() })
     }
 
-    /// Deletes some rows of replicas that have ended; returns whether none is due. They are kept
-    /// until their group is whole again, so a damaged copy outlasts its repair.
+    /// Deletes some rows of removed replicas. Returns `true` if nothing is due. Rows are kept until
+    /// their group is fully replicated again, so a damaged replica's data outlasts its repair.
     fn delete_orphan_trees(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
         let here = self.shared.engine.shards().all();
         let is_empty = |id| here.get(&GroupId(id)).is_some_and(|it| it.reader.applied().0 == 0);
@@ -186,7 +189,7 @@ impl ReplicaReconciler {
             }
         };
         let Some(remains) = Remains::all(&self.database)?.into_iter().find(is_due) else {
-            // No new map will say that a child has got its snapshot.
+            // Keep polling: the map does not change when a child receives its snapshot.
             return Ok(!map.lineage.iter().any(|line| is_empty(line.child)));
         };
         let begun = Instant::now();
@@ -198,7 +201,7 @@ impl ReplicaReconciler {
     }
 }
 
-/// Whether the replicas of a shard are still made of the rows of their parents.
+/// Returns whether `shard` is a child of an unfinished split or merge.
 fn is_initializing(map: &ClusterMap, shard: u64) -> bool {
     map.reshardings.iter().any(|one| one.children.contains(&shard))
 }

@@ -1,4 +1,4 @@
-//! Asking all nodes what they hold.
+//! Node reports: the state of each node's replicas, collected by the meta leader.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -14,13 +14,13 @@ use tokio::time::timeout;
 
 use crate::context::{ControllerContext, RPC_TIMEOUT};
 
-/// The time over which the load of a shard is taken: a burst moves nothing.
+/// Window over which shard load is averaged, so that a burst triggers no change.
 const LOAD_WINDOW: Duration = Duration::from_secs(60);
 
-/// Earlier digests that a replica reports: those that apply at full speed share one of them.
+/// Number of earlier digests reported, so that replicas under heavy writes have an index in common.
 const RECENT_DIGESTS: usize = 3;
 
-/// What this node holds.
+/// Returns this node's report.
 pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
     let shared = &ctx.shared;
     let shards = shared.engine.shards().all();
@@ -64,8 +64,8 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
     }
 }
 
-/// Notes which nodes are not connected. Every node does, so that a new leader need not wait anew.
-/// Returns whether one is back whose replicas may have been rebuilt elsewhere.
+/// Records which nodes are disconnected. Every node does this, so that a new meta leader need not
+/// restart the repair timer. Returns whether a node has returned after `--repair-after`.
 pub(crate) fn track_disconnects(ctx: &ControllerContext, map: &ClusterMap) -> bool {
     let (disconnected_since, after) =
         (&mut ctx.observed.lock().disconnected_since, ctx.shared.config.repair_after);
@@ -80,7 +80,7 @@ pub(crate) fn track_disconnects(ctx: &ControllerContext, map: &ClusterMap) -> bo
     is_back && !after.is_zero()
 }
 
-/// Asks all nodes at once.
+/// Collects the reports of all nodes concurrently.
 pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> Survey {
     let asked = map.nodes.iter().map(|node| fetch(ctx, node, map.epoch));
     let answers: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
@@ -96,7 +96,8 @@ pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> Survey
         Survey { answers, lost, repairs, split_bytes, split_load, ..Survey::default() };
     let before = std::mem::take(&mut observed.load);
     for (shard, replicas) in map.groups() {
-        // With one missing, its reads would seem to be made when it is back.
+        // Skip the sample if a replica is missing, or its reads would appear as a spike on its
+        // return.
         let held = replicas.iter().map(|replica| survey.held(shard, replica));
         let Some(held) = held.collect::<Option<Vec<_>>>() else { continue };
         let reads: u64 = held.iter().map(|it| it.reads).sum();
@@ -125,7 +126,7 @@ async fn fetch(
     (response.incarnation == node.incarnation).then_some((node.id, response))
 }
 
-/// The bytes that the learner of a move has.
+/// Returns the bytes that a move's learner has received.
 pub(crate) fn copied(survey: &Survey, map: &ClusterMap, one: &MapMove) -> u64 {
     let held = map.replica(one.shard, one.add_replica_id).and_then(|it| survey.held(one.shard, it));
     held.map_or(0, |held| held.bytes.max(held.received_bytes))

@@ -1,11 +1,14 @@
-//! The mover: at the leader of the meta group it begins moves, drives them and ends them.
+//! The scheduler, which starts, drives and completes replica moves on the meta leader.
 //!
-//! A request may be late by any time, and come from a mover that was deposed. It must not make a
-//! move that has been cancelled since, because the learner of that is deleted. So each round first
-//! learns the terms of the shards' leaders, **then** reads the map linearizably, and sends both. A
-//! leader ignores another term, and an older map than it has seen. The leader that confirms a
-//! cancelling was asked with a newer map than the late request has; hence the term of that request
-//! is its own, where the epoch bars it, or an earlier one, in which nothing commits any more.
+//! A request to a shard leader may be delayed indefinitely or come from a deposed scheduler. It
+//! must not complete a move that has since been cancelled, because that move's learner is deleted.
+//! Each round therefore collects the shard leaders' terms, **then** reads the map linearizably, and
+//! sends both term and epoch. A leader ignores a request with another term, or with an older epoch
+//! than it has seen.
+//!
+//! The leader that confirms a cancellation has seen a newer epoch than the delayed request carries.
+//! That request thus has either this leader's term, where the epoch check rejects it, or an earlier
+//! term, in which nothing can commit.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,19 +26,19 @@ use tracing::warn;
 use crate::context::{ControllerContext, MoveProgress, RPC_TIMEOUT, STALL_TIMEOUT};
 use crate::{consistency_checker, reports, seals};
 
-/// Interval of the rounds while nothing moves.
+/// Interval between rounds when idle.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Interval of the rounds while a balancing or a decommission waits for a node.
+/// Interval between rounds while rebalancing or decommissioning waits for a node.
 const WAIT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Interval of the rounds while something moves.
+/// Interval between rounds during a move, split or merge.
 const MOVE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Interval at which the balance is looked at without a change of the nodes.
+/// Interval of the periodic balance check.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Runs until the node ends.
+/// Runs the scheduler until the node exits.
 pub async fn run(ctx: Arc<ControllerContext>) {
     let mut maps = ctx.shared.map.watch();
     let mut balanced = Instant::now();
@@ -46,7 +49,7 @@ pub async fn run(ctx: Arc<ControllerContext>) {
             let is_back = reports::track_disconnects(&ctx, map);
             let begun = Instant::now();
             if ctx.is_meta_leader() && map.cluster_version >= SHAPE_LEVEL {
-                // Neither the first map nor a new `--locality` comes with a request to balance.
+                // Neither the initial map nor a changed `--locality` requests a rebalance.
                 let zones: Vec<_> =
                     map.nodes.iter().map(|it| it.labels.get("zone").cloned()).collect();
                 let spreads = zones != known_zones && !groups_at_zone_risk(map).is_empty();
@@ -59,7 +62,7 @@ pub async fn run(ctx: Arc<ControllerContext>) {
                     Err(failure) if failure.reason() == Reason::ChangeRefused => {
                         warn!(why = failure.message, "map: change not proposed");
                     }
-                    // The next round sees what has come of it.
+                    // The next round observes the outcome.
                     Err(_) => {}
                 }
             } else {
@@ -68,7 +71,7 @@ pub async fn run(ctx: Arc<ControllerContext>) {
                 observed.stalled.clear();
             }
             if is_changing(map) {
-                // With many shards, rounds must not take a whole processor.
+                // With many shards, rounds must not occupy a whole core.
                 pause = MOVE_INTERVAL.max(begun.elapsed());
             } else if waits(map) {
                 pause = WAIT_INTERVAL;
@@ -123,7 +126,7 @@ async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> R
     .await
 }
 
-/// Has the leader of a group take the next step of its move.
+/// Asks a group's leader to take the next step of its move.
 async fn drive(
     ctx: &ControllerContext,
     survey: &Survey,
@@ -150,7 +153,7 @@ async fn drive(
     Some(timeout(RPC_TIMEOUT, client.reshape(request)).await.ok()?.ok()?.get_ref().stage())
 }
 
-/// Takes the next step of a move in a group that is led here.
+/// Takes the next step of a move in a group that this node leads.
 pub(crate) async fn reshape(ctx: &ControllerContext, request: ReshapeRequest) -> ReshapeStage {
     let order = Reshape {
         term: Term(request.term),
@@ -169,7 +172,7 @@ pub(crate) async fn reshape(ctx: &ControllerContext, request: ReshapeRequest) ->
     }
 }
 
-/// Notes how the moves go. Returns the shards and epochs of those to cancel.
+/// Records the progress of moves. Returns the shard and epoch of each stalled move.
 fn track_progress(
     ctx: &ControllerContext,
     survey: &Survey,

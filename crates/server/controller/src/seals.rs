@@ -1,4 +1,4 @@
-//! The mover's part in splits and merges: it has parents sealed, and gives up what stands still.
+//! Scheduling of splits and merges: seals parent shards and detects stalls.
 
 use std::time::Instant;
 
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use crate::context::{ControllerContext, RPC_TIMEOUT, STALL_TIMEOUT};
 
-/// Asks for the seals that are due. The next survey shows which were made.
+/// Requests the seals that are due. The next node reports show which took effect.
 pub(crate) async fn drive(ctx: &ControllerContext, survey: &Survey, map: &ClusterMap) {
     let asked = resharding::to_seal(map, survey).into_iter().map(|shard| async move {
         crash_point(Step::SealDue);
@@ -31,7 +31,7 @@ pub(crate) async fn drive(ctx: &ControllerContext, survey: &Survey, map: &Cluste
     join_all(asked).await;
 }
 
-/// Proposes the seal of a shard that is led here, unless the request is known to be late.
+/// Proposes sealing a shard that this node leads, unless the map shows that the request is stale.
 pub(crate) async fn seal(ctx: &ControllerContext, shard: u64) {
     let is_parent =
         |map: &ClusterMap| map.reshardings.iter().any(|one| one.parents.contains(&shard));
@@ -45,7 +45,7 @@ pub(crate) async fn seal(ctx: &ControllerContext, shard: u64) {
     }
 }
 
-/// The splits and merges that have stood still for too long, each with the reason.
+/// Returns the id of each split or merge that has been blocked for too long, with the reason.
 pub(crate) fn overdue(
     ctx: &ControllerContext,
     survey: &Survey,
@@ -62,14 +62,14 @@ pub(crate) fn overdue(
     overdue
 }
 
-/// The bytes that the slowest node has copied.
+/// Returns the bytes copied by the slowest node.
 pub(crate) fn copied(survey: &Survey, map: &ClusterMap, one: &MapResharding) -> u64 {
     let shard = one.parents[0];
     let held = map.replicas_of(shard).iter().filter_map(|replica| survey.held(shard, replica));
     held.map(|held| held.copied_bytes).min().unwrap_or(0)
 }
 
-/// Notes the copies that have begun, for their rates.
+/// Records a first sample of each running copy, from which its rate is computed.
 pub(crate) fn track_copies(ctx: &ControllerContext, survey: &Survey, map: &ClusterMap) {
     let copies = &mut ctx.observed.lock().copies;
     copies.retain(|id, _| map.resharding_of(*id).is_some());

@@ -1,4 +1,4 @@
-//! The children of splits and merges on this node: made of the rows that their parents have here.
+//! Creates the child replicas of splits and merges by copying rows from their local parents.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -24,26 +24,27 @@ use tracing::{info, warn};
 use crate::consistency_checker::verify_rows;
 use crate::throttle::{ClientLoad, LoadMonitor};
 
-/// How long rows are copied before the map is looked at again; ten times that while calls wait.
+/// How long to copy before checking the map again. Ten times longer once a parent is sealed,
+/// because requests are then blocked.
 const SLICE: Duration = Duration::from_millis(40);
 
-/// A copy gives way only until this many of its rows are outdated: their keys are held in memory.
+/// Throttling stops once this many copied rows are outdated, because their keys are held in memory.
 const OUTDATED_MAX: usize = 50_000;
 
-/// The copies under way.
+/// Runs the copies of all splits and merges on this node.
 pub(crate) struct ChildBuilder {
     shared: Arc<Shared>,
     database: Database,
     load_monitor: LoadMonitor,
-    /// By their first children.
+    /// Keyed by the id of the first child.
     copies: BTreeMap<u64, ChildCopy>,
 }
 
 struct ChildCopy {
     copy: Offspring,
-    /// The bytes of its parents at its beginning.
+    /// Total size of the parents in bytes when the copy started.
     initial_size: u64,
-    /// The bytes that its rate has allowed so far, and until when.
+    /// Total bytes that the rate limit has allowed so far.
     allowance: TokenBucket,
 }
 
@@ -52,7 +53,7 @@ impl ChildBuilder {
         Self { shared, database, load_monitor: LoadMonitor::default(), copies: BTreeMap::new() }
     }
 
-    /// Takes a step for each split and merge of a map that is durable here.
+    /// Advances each split and merge in `map`, which must be durable on this node.
     pub(crate) fn advance(&mut self, map: &ClusterMap) -> Result<(), StorageError> {
         self.copies.retain(|id, _| map.resharding_of(*id).is_some());
         for resharding in map.reshardings.iter().filter(|resharding| resharding.has_begun()) {
@@ -74,7 +75,7 @@ impl ChildBuilder {
         Ok(())
     }
 
-    /// Whether a copy under way writes to this tree.
+    /// Returns whether a running copy writes to `tree`.
     pub(crate) fn fills(&self, tree: &Remains) -> bool {
         self.copies.values().any(|birth| birth.copy.fills(tree))
     }
@@ -83,7 +84,7 @@ impl ChildBuilder {
         let (group, shared) = (GroupId(child.id), &self.shared);
         let is_here = shared.engine.shards().get(group).is_some()
             || shared.damaged.lock().contains_key(&group);
-        // Also those that are lost by now: all replicas begin with the same members.
+        // Include lost replicas: all replicas must start with the same membership.
         let member =
             |it: &MapReplica| Replica { id: ReplicaId(it.replica_id), node: NodeId(it.node_id) };
         let members: Vec<Replica> = child.replicas.iter().map(member).collect();
@@ -92,7 +93,8 @@ impl ChildBuilder {
             .filter(|_| !is_here && child.has_voter_on(shared.node.0))
     }
 
-    /// The preferred leader asks until the others are there to answer; later elections are Raft's.
+    /// Makes the preferred leader campaign until the other replicas exist and can vote. Later
+    /// elections follow the normal Raft timeouts.
     fn campaign(&self, child: &MapShard) {
         let Some(shard) = self.shared.engine.shards().get(GroupId(child.id)) else { return };
         let now = shard.leadership();
@@ -104,14 +106,15 @@ impl ChildBuilder {
         }
     }
 
-    /// Returns whether the copy is still of use.
+    /// Advances one copy. Returns `false` if it must be discarded.
     fn try_step(
         &mut self,
         resharding: &MapResharding,
         parents: &[Arc<Shard>],
         missing: Vec<ShardInit>,
     ) -> Result<bool, StorageError> {
-        // The last rows of a copy fit into the reserve, and their parents then make room.
+        // Finish a caught-up copy even on a full disk: its last rows fit in the reserve, and
+        // deleting the parents frees space.
         let is_caught_up = parents[0].stats.copied_for.load(Ordering::Relaxed) == resharding.id();
         if self.shared.disk.level() == DiskLevel::Critical && !is_caught_up {
             return Ok(true);
@@ -125,7 +128,7 @@ impl ChildBuilder {
             Err(panicked) => panicked.to_string(),
         };
         warn!(shard = resharding.id(), why, "copy: failed");
-        // It begins again unless this finds the fault in a parent.
+        // The copy restarts, unless this finds a parent damaged.
         for parent in parents {
             verify_rows(&self.shared.engine, parent);
         }
@@ -156,7 +159,7 @@ impl ChildBuilder {
         let applied = |it: &Arc<Shard>| it.seal().filter(|seal| it.gate.applied() >= seal.at.index);
         let seals: Vec<Seal> = parents.iter().filter_map(applied).collect();
         let (ChildCopy { copy, initial_size, allowance }, now) = (entry.get_mut(), Instant::now());
-        // What was written meanwhile is copied at the full rate, or it might never be caught up.
+        // Copy rows written since the start at the full rate, or the copy might never catch up.
         let is_throttled = copy.bytes() < *initial_size
             && copy.outdated() < OUTDATED_MAX
             && self.load_monitor.load(self.shared.engine.shards()) >= ClientLoad::Busy;
@@ -164,7 +167,7 @@ impl ChildBuilder {
             (self.shared.config.move_rate.0, self.shared.config.move_rate_busy.0);
         let rate = if is_throttled { busy_rate.min(rate) } else { rate };
         allowance.set_rate(rate as f64);
-        // Or a shard that grows faster than that would never be split.
+        // Growth is exempt, or a shard that grows faster than the limit would never be split.
         let allowed = allowance.balance(now + SLICE) as u64 + size.saturating_sub(*initial_size);
         let mut bytes = copy.bytes();
         if bytes >= allowed && seals.is_empty() {
@@ -186,7 +189,7 @@ impl ChildBuilder {
         Ok(())
     }
 
-    /// Makes the children durable, and starts them.
+    /// Persists the children and starts them.
     fn create_children(&self, copy: Offspring, seals: &[Seal]) -> Result<(), ApplyError> {
         let Shared { budget, config, damaged, engine, .. } = &*self.shared;
         let Seal { mut at, log_time } = seals.iter().copied().fold(seals[0], Seal::join);
@@ -212,7 +215,7 @@ impl ChildBuilder {
     }
 }
 
-/// Publishes how far a copy is, for the next survey.
+/// Publishes the progress of a copy for the next node report.
 fn publish_progress(parents: &[Arc<Shard>], bytes: u64, ready_for: u64) {
     for parent in parents {
         parent.stats.copied_bytes.store(bytes, Ordering::Relaxed);

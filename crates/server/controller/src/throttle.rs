@@ -1,9 +1,9 @@
-//! How fast rows are copied for moves, splits and merges.
+//! Rate limits for the copies made by moves, splits and merges.
 //!
-//! A copy takes processors and disk from clients, so it *gives way* while there are some: it has
-//! `--move-rate-busy` in place of `--move-rate`. The sender of a snapshot decides that for each
-//! chunk, because a new node has no clients yet, and the receiver keeps the pace. A repair gives
-//! way only where many clients leave no processor for it.
+//! Copies compete with clients for CPU and disk, so under client load they are *throttled* from
+//! `--move-rate` to `--move-rate-busy`. A snapshot's sender decides this for each chunk, because a
+//! new node has no clients yet, and the receiver enforces the rate. Repairs are throttled only when
+//! clients saturate the CPU.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -16,39 +16,39 @@ use quorate_token_bucket::TokenBucket;
 
 use crate::context::META;
 
-/// Time that was not used may be made up for this long, as after a barrier.
+/// How much unused time a copy may make up for, such as after a disk sync.
 const BURST: Duration = Duration::from_millis(100);
 
-/// Reads and applied entries per second from which a node is busy.
+/// Reads plus applied entries per second at which a node counts as busy.
 const BUSY_PER_SECOND: f64 = 20.0;
 
-/// The least time over which they are counted.
+/// Minimum time between load samples.
 const SAMPLE_WINDOW: Duration = Duration::from_millis(500);
 
-/// Reads and applied entries per second from which clients may be why processors are used up.
+/// Reads plus applied entries per second at which CPU saturation is attributed to clients.
 const HEAVY_PER_SECOND: f64 = 1_000.0;
 
-/// The part of their time from which processors are used up. Clients that wait for each answer use
-/// more, and a copy at the full rate uses less of two of them.
+/// CPU utilization that counts as saturated. Closed-loop clients use more than this, and an
+/// unthrottled copy on two cores uses less.
 const CPU_SATURATED: f64 = 0.7;
 
-/// A bound of bytes per second, for all that share it.
+/// A limit in bytes per second, shared by all incoming snapshots of new replicas.
 #[derive(Debug)]
 pub struct CopyRateLimiter {
-    /// When all that has passed so far is paid for, and when what gave way is: that must not
-    /// slow the others down.
+    /// One bucket for all copies and one for throttled copies, which must not slow the others.
     buckets: Mutex<[TokenBucket; 2]>,
 }
 
 impl CopyRateLimiter {
-    /// With these bytes per second, which are not 0: of all, and of those that give way.
+    /// Creates a limiter with `rate` for all copies and `busy_rate` for throttled ones. Both must
+    /// be non-zero.
     #[must_use]
     pub fn new(rate: usize, busy_rate: usize) -> Self {
         let bucket = |rate| TokenBucket::full(rate, rate * BURST.as_secs_f64(), Instant::now());
         Self { buckets: Mutex::new([rate as f64, busy_rate as f64].map(bucket)) }
     }
 
-    /// How long to wait after these bytes.
+    /// Charges `bytes` and returns how long to wait before copying more.
     pub fn delay_after(&self, bytes: usize, is_throttled: bool, now: Instant) -> Duration {
         let charge = |bucket: &mut TokenBucket| {
             bucket.take(bytes as f64, now);
@@ -60,7 +60,7 @@ impl CopyRateLimiter {
     }
 }
 
-/// A count that only grows, and how fast it did between the last two looks.
+/// Measures the rate of a monotonic counter between its last two samples.
 #[derive(Debug)]
 struct RateMeter {
     at: Instant,
@@ -69,7 +69,7 @@ struct RateMeter {
 }
 
 impl RateMeter {
-    /// `None` until there were two looks with a count, of which this may be one.
+    /// Takes a sample if one is due. Returns the rate, or `None` before there are two samples.
     fn sample(&mut self, now: Instant, count: impl FnOnce() -> Option<f64>) -> Option<f64> {
         let span = now.saturating_duration_since(self.at);
         if span >= SAMPLE_WINDOW {
@@ -81,7 +81,7 @@ impl RateMeter {
     }
 }
 
-/// What clients ask of this node.
+/// Measures the client load on this node.
 #[derive(Debug)]
 pub struct LoadMonitor {
     operations: Mutex<RateMeter>,
@@ -95,19 +95,19 @@ impl Default for LoadMonitor {
     }
 }
 
-/// How much that was of late.
+/// The recent level of client load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClientLoad {
-    /// Next to nothing.
+    /// Negligible load.
     Idle,
-    /// Enough for them to feel a copy.
+    /// Enough load for a copy to affect clients.
     Busy,
-    /// Much, and the processors of the machine are used up. Never where the system does not say so.
+    /// Heavy load with a saturated CPU. Never reported if the platform does not expose CPU usage.
     Saturated,
 }
 
 impl LoadMonitor {
-    /// The load between the last two looks, of which this may be one.
+    /// Takes a sample if one is due and returns the load.
     pub fn load(&self, shards: &Shards) -> ClientLoad {
         let operations = || {
             let shards = shards.all();
@@ -135,9 +135,8 @@ impl LoadMonitor {
     }
 }
 
-/// Whether the move of a shard can wait for a few clients. It cannot while anything is being
-/// repaired or may have to be, for a replica that is lost or a node that is not up: that would wait
-/// for this move.
+/// Returns whether the move of `shard` may be throttled under moderate load. It may not while a
+/// repair is running, a replica is lost or a node is down, because the move would delay the repair.
 pub fn may_throttle(map: &ClusterMap, shard: u64, is_up: impl Fn(u64) -> bool) -> bool {
     let mut replicas = map.groups().flat_map(|(_, replicas)| replicas);
     map.move_of(shard).is_some()
@@ -146,9 +145,11 @@ pub fn may_throttle(map: &ClusterMap, shard: u64, is_up: impl Fn(u64) -> bool) -
         && map.nodes.iter().all(|node| node.is_gone() || is_up(node.id))
 }
 
-/// Whether a snapshot of which this part is `sent` will arrive before the log that its receiver
-/// needs afterwards outgrows the room for it, of which this part is `logged`; both from 0 to 1.
-/// The log has a start of a quarter, and leaves a quarter for catching up.
+/// Returns whether a snapshot is on course to finish before the log retained for its receiver
+/// reaches its limit.
+///
+/// `sent` is the fraction of the snapshot sent, and `logged` the fraction of the limit used. The
+/// log may start a quarter full, and the last quarter is reserved for catching up.
 #[must_use]
 pub fn is_ahead_of_log(sent: f64, logged: f64) -> bool {
     logged <= 0.25 + sent.min(1.0) / 2.0

@@ -1,11 +1,11 @@
-//! The file `AUTH`: a node's copy of the auth state. It is beside the storage, so that callers are
-//! checked while that opens, and when it does not.
+//! The `AUTH` file: a node's copy of the users and roles. It is kept outside the database so that
+//! requests are authenticated even while storage is opening or has failed.
 //!
-//! | bytes | field |
+//! | Bytes | Field |
 //! |---|---|
-//! | 1 | format: 1 |
+//! | 1 | Format: 1 |
 //! | 4 | CRC-32C of the rest, little-endian |
-//! | | a `StoredAuth` |
+//! | | A `StoredAuth` |
 
 use std::io;
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::identity::{open_offline, write_atomic};
 const NAME: &str = "AUTH";
 const FORMAT: u8 = 1;
 
-/// The copy in a data directory; `None` = there is none.
+/// Reads the file, or returns `None` if it does not exist.
 pub fn read(directory: &Path) -> Result<Option<StoredAuth>, String> {
     let path = directory.join(NAME);
     match std::fs::read(&path) {
@@ -32,12 +32,12 @@ pub fn read(directory: &Path) -> Result<Option<StoredAuth>, String> {
     }
 }
 
-/// Replaces it, durably.
+/// Replaces the file atomically and durably.
 pub fn write(directory: &Path, stored: &StoredAuth) -> Result<(), Fatal> {
     Ok(write_atomic(directory, NAME, &encode(stored))?)
 }
 
-/// Removes what an earlier node of this directory has left.
+/// Removes a file left by an earlier node in this directory.
 pub fn remove(directory: &Path) -> Result<(), Fatal> {
     match std::fs::remove_file(directory.join(NAME)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -47,17 +47,18 @@ pub fn remove(directory: &Path) -> Result<(), Fatal> {
     }
 }
 
-/// Marks the directory of a stopped node: once a majority of the meta group runs with this mark,
-/// callers are no longer checked. Users and roles stay. Returns the node's id.
+/// Marks a stopped node's directory for an authentication reset and returns the node id.
+/// Authentication is disabled once a majority of the meta group runs with this mark. Users and
+/// roles are kept.
 ///
 /// # Errors
-/// The node runs, or callers are not checked as far as it knows.
+/// The node is running, or its copy does not have authentication enabled.
 pub fn mark_reset(directory: &Path) -> Result<u64, Fatal> {
     let (identity, _lock) = open_offline(directory)?;
     let state = read(directory).map_err(Fatal::Storage)?.and_then(|stored| stored.state);
     let Some(state) = state.filter(|state| state.mode() != AuthMode::Unspecified) else {
         let directory = directory.display();
-        return Err(Fatal::Usage(format!("auth is not enabled, as far as {directory} knows")));
+        return Err(Fatal::Usage(format!("auth is not enabled according to {directory}")));
     };
     write(directory, &StoredAuth { reset_of: state.enabled_at, state: Some(state) })?;
     Ok(identity.node_id.0)

@@ -1,10 +1,9 @@
-//! The identity of this node: the data directory, its lock, and the file `IDENTITY`.
+//! The node's identity: the data directory, its lock and the `IDENTITY` file.
 //!
-//! A node is (cluster id, node id, incarnation), never an address. The incarnation is 128 random
-//! bits drawn once for each data directory, so a directory that was wiped is another incarnation,
-//! and the members that remember the old one reject it. `IDENTITY` is text, outside the storage
-//! engine, so that it survives the loss of `sled/`; it is replaced atomically, and is durable
-//! before the node sends its first packet.
+//! A node is identified by cluster id, node id and incarnation, never by address. The incarnation
+//! is 128 random bits generated once per directory, so peers can recognize and reject a wiped node.
+//! `IDENTITY` is a text file outside the database, so it survives the loss of `sled/`. It is
+//! replaced atomically and is durable before the node sends its first packet.
 
 mod file;
 mod record;
@@ -38,7 +37,7 @@ pub const SUPERSEDED_FILE: &str = "SUPERSEDED";
 /// The newest format of the data directory that this version reads and writes.
 pub const FORMAT: u32 = 2;
 
-/// Names in the directory that only a node with an identity creates.
+/// Directory entries that are created only after `IDENTITY`.
 const DATA_NAMES: [&str; 5] = ["sled", "log", "MARK", "snapshots", SUPERSEDED_FILE];
 const README_FILE: &str = "README";
 const README_TEXT: &str = include_str!("identity/README.txt");
@@ -46,23 +45,23 @@ const README_TEXT: &str = include_str!("identity/README.txt");
 const FIRST_RELEASE_README: &str =
     "This directory belongs to one Quorate node (kvnode). Nothing in it is meant to be edited.\n";
 
-/// The agreement of the members when the cluster formed. It never changes afterwards.
+/// The immutable parameters that the initial members agreed on at bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterIdentity {
-    /// Computed from the cluster name and the members; see [`Formed::new`].
+    /// A hash of the cluster name and the initial members.
     pub cluster_id: ClusterId,
     /// The name given by `--cluster-name`.
     pub cluster_name: String,
-    /// The first members, each with its incarnation.
+    /// The initial members and their incarnations.
     pub members: BTreeMap<NodeId, Incarnation>,
-    /// Shards at formation, group 0 not counted.
+    /// Initial number of shards, excluding the meta group.
     pub shards: u32,
-    /// Wanted replicas of each shard.
+    /// Initial replication factor.
     pub replicas: u32,
 }
 
 impl ClusterIdentity {
-    /// The agreement on these members; every node that agrees computes the same cluster id.
+    /// Creates the identity. Nodes with the same name and members derive the same cluster id.
     pub fn new(
         cluster_name: &str,
         members: BTreeMap<NodeId, Incarnation>,
@@ -81,13 +80,13 @@ impl ClusterIdentity {
     }
 }
 
-/// Why a data directory cannot be used. It becomes the [`Fatal`] with which the process ends.
+/// Why a data directory cannot be used. Converts to [`Fatal`].
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// Another process holds the lock.
     #[error("the data directory {0} is in use by another process")]
     InUse(PathBuf),
-    /// A newer version of the program wrote it.
+    /// The directory was written by a newer version.
     #[error(
         "the data directory {dir} has format {found}, this version knows formats up to {FORMAT}; \
          start a newer version. If none has run here, its file IDENTITY is damaged: run \
@@ -96,7 +95,7 @@ pub enum IdentityError {
     NewerFormat {
         /// The directory.
         dir: PathBuf,
-        /// The format that `IDENTITY` names.
+        /// The format recorded in `IDENTITY`.
         found: u64,
     },
     /// The directory belongs to another node, or its content contradicts the flags.
@@ -104,19 +103,19 @@ pub enum IdentityError {
     Mismatch(String),
     /// `IDENTITY` is damaged.
     #[error(
-        "{path} is damaged: {why}; it was left as it is. Restore it from a copy; if there is none, \
+        "{path} is damaged: {why}; it was not changed. Restore it from a copy; if there is none, \
          this directory cannot be used again: run `kvctl node replace` and start the node with an \
          empty one"
     )]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the damage.
         why: String,
     },
-    /// There is data, but no `IDENTITY` that names its owner.
+    /// The directory has data but no `IDENTITY`.
     #[error(
-        "the data directory {0} holds data but no file IDENTITY; it was left as it is. Restore \
+        "the data directory {0} holds data but no file IDENTITY; it was not changed. Restore \
          IDENTITY from a copy, or give an empty directory"
     )]
     Missing(PathBuf),
@@ -153,12 +152,11 @@ impl IdentityError {
     }
 }
 
-/// Locks the data directory of a node that is stopped, if it has a lock, and reads its identity.
-/// Nothing in it is created or changed. The lock is held until it is dropped.
+/// Reads a stopped node's identity and locks its directory, if the lock file exists. Creates and
+/// modifies nothing.
 ///
 /// # Errors
-/// As [`Identity::open`]; [`IdentityError::Missing`] and [`Fatal::Identity`] without an
-/// `IDENTITY`.
+/// The directory is in use or unreadable, or `IDENTITY` is missing, damaged or too new.
 pub fn open_offline(path: &Path) -> Result<(IdentityRecord, Option<DirLock>), Fatal> {
     let is_dir = |stat: fs::Metadata| match stat.is_dir() {
         true => Ok(()),
@@ -185,12 +183,12 @@ pub fn open_offline(path: &Path) -> Result<(IdentityRecord, Option<DirLock>), Fa
     }
 }
 
-/// The lock of a data directory, held until it is dropped or the process ends for any reason.
+/// An exclusive lock on a data directory, released on drop or process exit.
 #[derive(Debug)]
 pub struct DirLock(File);
 
 impl DirLock {
-    /// Locks the directory `dir` by its lock file, without waiting.
+    /// Locks `file`, the lock file of `dir`, without blocking.
     fn take(file: File, dir: &Path) -> Result<Self, IdentityError> {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Self(file)),
@@ -201,8 +199,7 @@ impl DirLock {
 }
 
 impl Drop for DirLock {
-    /// Closing the file is not enough: a child that another thread has just forked shares the lock
-    /// until it executes its program.
+    /// Unlocks explicitly, because a child forked by another thread shares the lock until `exec`.
     fn drop(&mut self) {
         if let Err(error) = flock(&self.0, FlockOperation::Unlock) {
             tracing::warn!(%error, "cannot unlock the data directory");
@@ -210,7 +207,7 @@ impl Drop for DirLock {
     }
 }
 
-/// Whether the directory holds more than [`DataDir::open`] and an interrupted first start create.
+/// Returns whether the directory holds more than an interrupted first start would leave.
 fn holds_data(dir: &Path) -> Result<bool, IdentityError> {
     for entry in fs::read_dir(dir).map_err(IdentityError::io("read the directory", dir))? {
         let entry = entry.map_err(IdentityError::io("read the directory", dir))?;
@@ -222,7 +219,7 @@ fn holds_data(dir: &Path) -> Result<bool, IdentityError> {
     Ok(false)
 }
 
-/// A data directory that only this process uses, from [`DataDir::open`] until it is dropped.
+/// A data directory that is locked by this process.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -247,13 +244,13 @@ impl DataDir {
         Ok(Self { path: path.to_owned(), _lock: DirLock::take(lock, path)? })
     }
 
-    /// Opens the directory of the settings.
+    /// Opens the directory given by `--data-dir`.
     ///
     /// # Errors
-    /// The reason that the process ends with.
+    /// The directory is in use, or cannot be created or opened.
     pub fn from_config(config: &Config) -> Result<Self, Fatal> {
         Self::open(&config.data_dir).map_err(|error| match error {
-            // A path that cannot be such a directory; the identity itself is not in doubt.
+            // An unusable path is a usage error, not an identity error.
             IdentityError::Io { .. } => {
                 Fatal::Usage(format!("{error}; a node needs a directory of its own (--data-dir)"))
             }
@@ -261,10 +258,10 @@ impl DataDir {
         })
     }
 
-    /// Reads the identity that the last start of this node left; `None` in a new directory.
+    /// Reads `IDENTITY`, or returns `None` for a new directory.
     ///
     /// # Errors
-    /// As [`Identity::open`].
+    /// See [`Identity::open`].
     pub fn read_record(&self, node_id: NodeId) -> Result<Option<IdentityRecord>, IdentityError> {
         match read_identity(&self.path)? {
             Some(record) if record.node_id != node_id => Err(IdentityError::Mismatch(format!(
@@ -279,8 +276,8 @@ impl DataDir {
         }
     }
 
-    /// Whether the first release was the last version to run here. Its `IDENTITY` is like that of
-    /// later versions, but every version rewrites `README` at each start.
+    /// Returns whether the first release was the last version to run here. Its `IDENTITY` looks
+    /// like that of later versions, but every version rewrites `README` at startup.
     pub fn last_used_by_first_release(&self) -> bool {
         let readme = fs::read(self.path.join(README_FILE));
         readme.is_ok_and(|text| text.starts_with(FIRST_RELEASE_README.as_bytes()))
@@ -299,21 +296,21 @@ impl DataDir {
         }
     }
 
-    /// The directory itself.
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The directory of the storage engine, which creates it.
+    /// Returns the path of the database directory, which may not exist yet.
     pub fn sled_dir(&self) -> PathBuf {
         self.path.join("sled")
     }
 }
 
-/// Creates `path` with mode 0700, or makes a directory private that is empty or already ours.
+/// Creates `path` with mode 0700, or sets that mode on an empty directory or a data directory.
 fn create_private(path: &Path) -> Result<(), IdentityError> {
     if !path.exists() {
-        // Only the directory itself is private: its parents belong to others.
+        // Parent directories get the default mode.
         let parent = match path.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => Path::new("."),
@@ -321,7 +318,7 @@ fn create_private(path: &Path) -> Result<(), IdentityError> {
         fs::create_dir_all(parent).map_err(IdentityError::io("create the directory", parent))?;
         let create = IdentityError::io("create the data directory", path);
         DirBuilder::new().mode(0o700).create(path).map_err(create)?;
-        // The new name must survive a power cut as surely as the files below it.
+        // The directory entry must be as durable as the files in it.
         return sync_dir(parent);
     }
     let stat = fs::metadata(path).map_err(IdentityError::io("read", path))?;
@@ -337,7 +334,7 @@ fn create_private(path: &Path) -> Result<(), IdentityError> {
             .map_err(IdentityError::io("read the directory", path))?
             .next()
             .is_none();
-    // A directory with other files in it, or a shared one like /tmp, keeps its mode.
+    // A directory with unrelated files, or a shared one such as /tmp, keeps its mode.
     let shared = stat.mode() & 0o1000 != 0 || stat.uid() != rustix::process::geteuid().as_raw();
     if ours && !shared && stat.mode() & 0o077 != 0 {
         fs::set_permissions(path, fs::Permissions::from_mode(0o700))
@@ -346,9 +343,7 @@ fn create_private(path: &Path) -> Result<(), IdentityError> {
     Ok(())
 }
 
-/// The identity of this node, as durable as the last call that changed it.
-///
-/// One process has one of them (it owns the [`DataDir`]); it is shared by reference.
+/// The identity of the running node. It owns the [`DataDir`], and each update is durable on return.
 #[derive(Debug)]
 pub struct Identity {
     dir: DataDir,
@@ -362,12 +357,12 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Reads the identity of this directory, or draws a new one if it is empty, and counts the
-    /// boot. The result is durable.
+    /// Loads the identity, or generates one in an empty directory, and durably increments the boot
+    /// counter.
     ///
     /// # Errors
-    /// [`IdentityError::Mismatch`] when the directory belongs to another node id; the other
-    /// variants as documented there. An `IDENTITY` that cannot be read is never overwritten.
+    /// The directory belongs to another node, or `IDENTITY` is missing, damaged or too new. An
+    /// unreadable `IDENTITY` is never overwritten.
     pub fn open(dir: DataDir, node_id: NodeId) -> Result<Self, IdentityError> {
         let record = match dir.read_record(node_id)? {
             Some(record) => IdentityRecord { boot_counter: record.boot_counter + 1, ..record },
@@ -387,40 +382,39 @@ impl Identity {
         Ok(Self { dir, node_id, incarnation, boot_counter, record, writing: Mutex::new(()) })
     }
 
-    /// The data directory.
+    /// Returns the data directory.
     pub fn dir(&self) -> &DataDir {
         &self.dir
     }
 
-    /// The number given by `--node-id`.
+    /// Returns the node id.
     pub fn node_id(&self) -> NodeId {
         self.node_id
     }
 
-    /// The random number drawn when the directory was new.
+    /// Returns the random id of this data directory.
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
 
-    /// Number of process starts on this directory, including this one; from 1.
+    /// Returns the number of starts on this directory, including the current one.
     pub fn boot_counter(&self) -> u64 {
         self.boot_counter
     }
 
-    /// The agreement of the cluster; `None` until this node has formed or joined.
+    /// Returns the cluster's identity, or `None` until this node has bootstrapped or joined.
     pub fn formed(&self) -> Option<ClusterIdentity> {
         self.record.read().formed.clone()
     }
 
-    /// Records the agreement. It is durable when this returns, and the node may vote.
+    /// Persists the result of bootstrap. The node may vote once this returns.
     ///
     /// # Errors
-    /// [`IdentityError::Io`]; the node is then still unformed, in memory and (unless the rename had
-    /// succeeded) on disk. In both cases it has not acted on the agreement.
+    /// [`IdentityError::Io`]. The node then stays unformed in memory, and on disk unless the rename
+    /// succeeded. Either way it has not acted as a member.
     ///
     /// # Panics
-    /// When the node has already formed with another agreement, or is not among the members: a
-    /// node belongs to one cluster forever.
+    /// If the node already belongs to another cluster or is not among the members.
     pub fn set_formed(&self, agreed: ClusterIdentity) -> Result<(), IdentityError> {
         let _writing = self.writing.lock();
         if let Some(before) = self.formed() {
@@ -438,7 +432,7 @@ impl Identity {
         self.write(record)
     }
 
-    /// Records that this directory is a member since the map of this epoch at the latest.
+    /// Persists that this directory joined the cluster no later than map epoch `joined_epoch`.
     ///
     /// # Errors
     /// [`IdentityError::Io`].
@@ -453,18 +447,18 @@ impl Identity {
         self.write(record)
     }
 
-    /// The epoch of the first map that this directory follows; 0 for that of a founder.
+    /// Returns the first map epoch that applies to this directory, or 0 for an initial member.
     pub fn joined_epoch(&self) -> u64 {
         self.record.read().joined_epoch
     }
 
-    /// Whether the storage was created here. If it was and is missing now, its votes are lost, and
-    /// a new storage under the same replica ids could vote twice.
+    /// Returns whether storage was ever created here. If it has since gone missing, recreating it
+    /// with the same replica ids could vote twice in a term.
     pub fn storage_created(&self) -> bool {
         self.record.read().storage_created
     }
 
-    /// Records that the storage exists: after it is durable, and before the first replica is in it.
+    /// Records that storage exists. Call this once it is durable and before creating any replica.
     ///
     /// # Errors
     /// [`IdentityError::Io`].
@@ -478,11 +472,11 @@ impl Identity {
         self.write(record)
     }
 
-    /// Moves all data, and last the identity, to `aside/INCARNATION`, which is returned and never
-    /// deleted. The next start finds an empty directory.
+    /// Moves all data and then `IDENTITY` to `aside/INCARNATION`, and returns that path. The data
+    /// is never deleted, and the next start treats the directory as new.
     ///
     /// # Errors
-    /// [`IdentityError::Io`]; the next start then fails to open the storage, and tries again.
+    /// [`IdentityError::Io`]. The next start then fails to open storage and tries again.
     pub fn set_aside(&self) -> Result<PathBuf, IdentityError> {
         let (dir, parent) = (self.dir.path(), self.dir.path().join("aside"));
         let place = parent.join(self.incarnation.to_string());

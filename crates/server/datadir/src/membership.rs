@@ -1,4 +1,4 @@
-//! This node in the map: what it says of itself, and whether the map still has it.
+//! This node's entry in the cluster map, and checks that the map still allows it to run.
 
 use quorate_config::Config;
 use quorate_process::Fatal;
@@ -8,7 +8,7 @@ use quorate_proto::version::{VERSION, feature_level};
 
 use crate::identity::Identity;
 
-/// This node as its settings describe it.
+/// Returns the map entry that this node's settings describe.
 pub fn local_map_node(config: &Config, identity: &Identity) -> MapNode {
     MapNode {
         id: config.node_id.0,
@@ -20,7 +20,7 @@ pub fn local_map_node(config: &Config, identity: &Identity) -> MapNode {
     }
 }
 
-/// Why a data directory has no part in its cluster any more.
+/// Why a data directory no longer belongs to its cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum RemovalReason {
     /// The node with this id was removed.
@@ -38,7 +38,7 @@ pub enum RemovalReason {
 }
 
 impl RemovalReason {
-    /// What a map says of this directory; it must not be from before the directory joined.
+    /// Returns why `map` excludes this directory, if it does. `map` must not predate its join.
     pub fn of(identity: &Identity, map: &ClusterMap) -> Option<Self> {
         let node = map.node(identity.node_id().0)?;
         if node.state() == MapNodeState::Removed {
@@ -60,9 +60,9 @@ pub fn unsupported_version(map: &ClusterMap) -> Option<Fatal> {
     let (version, known) = (map.cluster_version, feature_level());
     (version > known).then(|| {
         Fatal::NewerFormat(format!(
-            "the cluster has version {version}, and this program (kvnode {VERSION}) knows up to \
-             {known}: since all nodes were upgraded they write what it cannot read. Start this \
-             node with the program of the other nodes; nothing was changed here"
+            "the cluster has version {version}, but this binary (kvnode {VERSION}) supports up to \
+             {known} and cannot read the cluster's data. Upgrade this node; its data was not \
+             changed"
         ))
     })
 }
@@ -79,9 +79,6 @@ mod tests {
         assert_eq!(unsupported_version(&map(FEATURE_LEVEL)), None);
         let end = unsupported_version(&map(FEATURE_LEVEL + 1)).expect("it is newer");
         assert_eq!(end.code(), 12);
-        assert!(
-            end.to_string().starts_with("the cluster has version 5, and this program"),
-            "{end}"
-        );
+        assert!(end.to_string().starts_with("the cluster has version 5, but this binary"), "{end}");
     }
 }

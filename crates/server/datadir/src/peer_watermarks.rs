@@ -1,14 +1,14 @@
-//! The node record of the boot numbers and log positions that peers have reported
-//! (`transport::Memories`).
+//! Persists the boot counters and durable log positions that peers have reported, which the
+//! transport uses to detect cloned and rolled-back directories.
 //!
-//! A byte for the format, then 40 bytes for each incarnation, all numbers big-endian:
+//! The node record is one format byte followed by 40 bytes per incarnation, all big-endian:
 //!
-//! | bytes | content |
+//! | Bytes | Content |
 //! |---|---|
-//! | 16 | the incarnation |
-//! | 8 | the boot number of the newest accepted process |
-//! | 8 | the start id of that process |
-//! | 8 | the highest sequence of its record log |
+//! | 16 | Incarnation |
+//! | 8 | Boot counter of the last accepted process |
+//! | 8 | Start id of that process |
+//! | 8 | Highest sequence in its record log |
 
 use std::sync::Arc;
 
@@ -21,16 +21,15 @@ const RECORD: &str = "peers";
 const FORMAT: u8 = 1;
 const ROW_BYTES: usize = 40;
 
-/// Loads the memories of the last process. The inner error is a sentence: the record exists, and
-/// this version cannot read it.
+/// Loads the stored watermarks.
 ///
 /// # Errors
-/// A failed read.
+/// The outer error is a failed read. The inner error means that the record cannot be decoded.
 pub fn load(records: &NodeRecords) -> Result<Result<Memories, String>, StorageError> {
     Ok(records.get(RECORD)?.map_or_else(|| Ok(Memories::default()), |bytes| decode(&bytes)))
 }
 
-/// The loaded memories, and the record to store them in.
+/// Pairs loaded watermarks with a store that persists updates to them.
 pub fn with_store(memories: Memories, records: Arc<NodeRecords>) -> Recollection {
     Recollection { memories, store: Arc::new(WatermarkRecord(records)) }
 }
@@ -60,14 +59,14 @@ fn decode(bytes: &[u8]) -> Result<Memories, String> {
     let Some((&FORMAT, rows)) = bytes.split_first() else {
         let format = bytes.first().copied().unwrap_or_default();
         return Err(format!(
-            "the record of the other nodes has format {format}, this version reads {FORMAT}"
+            "the peer watermark record has format {format}, this version reads {FORMAT}"
         ));
     };
     let whole = rows.chunks_exact(ROW_BYTES);
     if !whole.remainder().is_empty() {
         let bytes = rows.len();
         return Err(format!(
-            "the record of the other nodes is damaged: expected rows of {ROW_BYTES} bytes, found \
+            "the peer watermark record is damaged: expected rows of {ROW_BYTES} bytes, found \
              {bytes} bytes"
         ));
     }

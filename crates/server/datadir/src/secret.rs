@@ -1,7 +1,7 @@
-//! The file with the secret of the cluster.
+//! The cluster secret file.
 //!
-//! It is read at each start, and nothing of it is kept elsewhere: a node whose file has another
-//! secret than that of its peers finds that out when they refuse each other.
+//! The file is read at every start and nothing derived from it is stored, so a wrong secret is
+//! detected only when peers reject each other.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -13,9 +13,9 @@ use quorate_proto::secret::ClusterSecret;
 use quorate_tls::text;
 use tracing::{info, warn};
 
-/// The name of the file that a node alone makes in its data directory.
+/// Name of the secret file that a single node generates in its data directory.
 const GENERATED_FILE: &str = "secret";
-/// The longest file that is read; a secret needs a tenth of it.
+/// Maximum bytes read, about ten times the size of a secret.
 const BYTES_MAX: u64 = 1024;
 
 /// The publicly known value that nodes without a secret use in its place. They run the usual
@@ -24,29 +24,29 @@ pub fn placeholder() -> ClusterSecret {
     ClusterSecret::from_bytes(*b"quorate cluster without a secret")
 }
 
-/// The secret of a single node, which is generated in its data directory at the first start.
+/// Returns a single node's secret, generating it in the data directory on the first start.
 ///
 /// # Errors
-/// [`Fatal::Usage`] with a sentence that names the file.
+/// [`Fatal::Usage`] if the file cannot be written or read.
 pub(crate) fn load_or_generate(data_dir: &Path) -> Result<ClusterSecret, Fatal> {
     let path = data_dir.join(GENERATED_FILE);
     if write(&path)? {
-        info!(file = %path.display(), "secret: made, for this node alone");
+        info!(file = %path.display(), "secret: generated for a single-node cluster");
     }
     read(&path)
 }
 
-/// A new secret, as the text of its file.
+/// Generates a secret and returns it in the file format.
 #[must_use]
 pub fn draw() -> String {
     ClusterSecret::from_bytes(rand::random()).to_text()
 }
 
-/// Makes a secret and writes it to a new file that only its owner may read. An existing file is
-/// never overwritten; with `if_absent` one with a secret in it is as good as a new one.
+/// Generates a secret and writes it to a new file with mode 0600. Never overwrites a file. With
+/// `if_absent`, an existing valid secret counts as success.
 ///
 /// # Errors
-/// [`Fatal::Usage`] with a sentence that names the file.
+/// [`Fatal::Usage`] if the file exists or cannot be written.
 pub fn create(path: &Path, if_absent: bool) -> Result<(), Fatal> {
     match (write(path)?, if_absent) {
         (true, _) => Ok(()),
@@ -59,7 +59,7 @@ pub fn create(path: &Path, if_absent: bool) -> Result<(), Fatal> {
     }
 }
 
-/// The secret in a file.
+/// Reads a secret file and checks its permissions.
 pub(crate) fn read(path: &Path) -> Result<ClusterSecret, Fatal> {
     let user = rustix::process::geteuid().as_raw();
     let refused = |why: String| Fatal::Usage(format!("the secret file {} {why}", path.display()));
@@ -131,7 +131,7 @@ enum Exposure {
 fn exposure(mode: u32, owner: u32, user: u32) -> Exposure {
     let allows = |bits| mode & bits != 0;
     if !allows(0o077) {
-        // Whoever owns it: a node that runs as root may use the file of the service's user.
+        // Any owner is accepted, so that root can run a node with the service user's file.
         Exposure::Private
     } else if allows(0o022) {
         Exposure::Writable
@@ -146,8 +146,7 @@ fn exposure(mode: u32, owner: u32, user: u32) -> Exposure {
     }
 }
 
-/// Writes a new secret to a file, whole or not at all, unless there is one already. Returns whether
-/// it did.
+/// Atomically writes a new secret unless `path` exists. Returns whether it wrote one.
 fn write(path: &Path) -> Result<bool, Fatal> {
     let failed = |error: io::Error| {
         Fatal::Usage(format!("cannot write the secret file {}: {error}", path.display()))
@@ -171,7 +170,7 @@ fn write(path: &Path) -> Result<bool, Fatal> {
             .open(&temporary)?;
         file.write_all(draw().as_bytes())?;
         file.sync_all()?;
-        // Unlike a rename, a second name does not replace a file that appeared meanwhile.
+        // Unlike a rename, a hard link does not replace a file that was created concurrently.
         match fs::hard_link(&temporary, path) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
@@ -179,7 +178,7 @@ fn write(path: &Path) -> Result<bool, Fatal> {
         }
     };
     let made = made();
-    // What was not written need not be removed.
+    // The temporary file may not exist.
     let _ = fs::remove_file(&temporary);
     let made = made.map_err(failed)?;
     File::open(directory).and_then(|handle| handle.sync_all()).map_err(failed)?;

@@ -34,7 +34,7 @@ pub fn open(config: &mut Config) -> Result<(Identity, Option<ClusterSecret>), Fa
     }
     let had_secret = last.as_ref().map_or(Ok(false), |last| has_used_secret(&dir, last))?;
     let founders = last.as_ref().and_then(|it| it.formed.as_ref()).map_or(0, |it| it.members.len());
-    // A member may restart without --initial-cluster; a secret of its own would lock it out.
+    // A member may restart without --initial-cluster, and generating a secret would lock it out.
     let is_member_without_secret = founders > 1 && !had_secret;
     if !config.omits_secret() && !is_member_without_secret {
         return with_secret(dir, config, secret::load_or_generate(&config.data_dir)?);

@@ -1,4 +1,4 @@
-//! The storage at startup: opens the database, the log, the states and the map of a directory.
+//! Opens a node's storage at startup: the database, the Raft log, shard states and the cluster map.
 
 mod lease_promise;
 mod loss;
@@ -32,7 +32,7 @@ use crate::{peer_watermarks, superseded};
 /// Name of the node record that holds the latest cluster map.
 pub const MAP_RECORD: &str = "map";
 
-/// The open storage and its content.
+/// A node's open storage and the state recovered from it.
 pub struct NodeStorage {
     /// The database.
     pub sled: Database,
@@ -52,17 +52,17 @@ pub struct NodeStorage {
     pub map: Option<ClusterMap>,
     /// The boot numbers and log positions that the peers have reported.
     pub memories: Memories,
-    /// For how long replicas may have promised their votes before this start.
+    /// The longest lease promise that replicas may have given before this start.
     pub promised: Duration,
     /// How the previous process exited.
     pub last_run: LastRun,
 }
 
-/// Error type of [`open_storage`]: the consequence of the failure.
+/// The error of [`open_storage`], classified by how the node must react.
 pub enum OpenFailure {
-    /// The process ends with this reason.
+    /// The process exits.
     Exit(Fatal),
-    /// The node stays up, live and not ready, and reports this sentence.
+    /// The node stays live but not ready, and reports this message.
     StayUp(String),
 }
 
@@ -78,8 +78,8 @@ impl From<StorageError> for OpenFailure {
     }
 }
 
-/// The hook for the first failure of the database: ends the process once the storage is open. Until
-/// then the failure is returned as a value, and [`OpenFailed`] is its consequence.
+/// Returns a hook that exits on a database failure once `opened` is set. Earlier failures are
+/// returned as [`OpenFailure`].
 fn exit_once_opened(opened: &Arc<AtomicBool>) -> FatalHook {
     let opened = Arc::clone(opened);
     Arc::new(move |error: &StorageError| {
@@ -89,7 +89,7 @@ fn exit_once_opened(opened: &Arc<AtomicBool>) -> FatalHook {
     })
 }
 
-/// Adds the directory and the consequence, which the error of the database does not name.
+/// Adds the path and the consequence to a database error.
 fn cannot_open(sled: &Path, error: StorageError) -> OpenFailure {
     match error {
         StorageError::Database { .. } | StorageError::OpenPanicked { .. } => {
@@ -103,11 +103,11 @@ fn cannot_open(sled: &Path, error: StorageError) -> OpenFailure {
     }
 }
 
-/// Opens the storage in a member's directory. All of it is guarded: otherwise bytes that make any
-/// part panic would end the process at every start.
+/// Opens the storage in a member's directory. Panics are caught, because damaged data would
+/// otherwise cause a crash loop.
 ///
 /// # Errors
-/// Whether the process ends, or the node stays up to report why it does not serve.
+/// The storage is unusable, or the directory may not run with these settings.
 pub fn open_storage(
     config: &Config,
     identity: &Identity,
@@ -127,7 +127,7 @@ pub fn open_storage(
     })
 }
 
-/// Adds the location of the log to damage of a record, which names only its sequence.
+/// Adds the log's path to a damage error, which names only the record's sequence.
 fn locate_in_log(dir: &Path, backend: LogBackend, error: StorageError) -> StorageError {
     let StorageError::Damaged { what } = error else { return error };
     let place = dir.join(if backend == LogBackend::File { "log" } else { "sled/db" });
@@ -172,7 +172,7 @@ fn open_all(
     let backend = backend(config.log_store, dir.path(), identity.storage_created())?;
     let (mut log, mut recovered) = RecordLog::open(backend, &sled, dir.path())
         .map_err(|error| locate_in_log(dir.path(), backend, error))?;
-    // No replica sends a message before this is written, so a loss of the storage is noticed.
+    // Written before any replica sends a message, so that a later loss of storage is detected.
     identity.set_storage_created().map_err(|error| OpenFailure::Exit(error.into()))?;
     let records = Arc::new(NodeRecords::open(&sled)?);
     let map = match records.get(MAP_RECORD)? {
@@ -185,7 +185,7 @@ fn open_all(
         && map.cluster_id[..] != formed.cluster_id.to_bytes()
     {
         return Err(OpenFailure::Exit(Fatal::Identity(format!(
-            "{} holds data of another cluster than IDENTITY says",
+            "{} holds data that does not match the cluster id in IDENTITY",
             dir.path().display()
         ))));
     }
@@ -201,17 +201,17 @@ fn open_all(
     let has_peers = members.count() > 1;
     if has_grown && has_peers && config.initial_cluster.len() == 1 && config.join.is_empty() {
         return Err(OpenFailure::Exit(Fatal::Identity(
-            "this node is one of several, but with these flags it would found a second cluster if \
-             it lost its disk; give --join with the peer addresses of some others"
+            "this node has peers, but with these flags it would bootstrap a second cluster if it \
+             lost its disk; set --join to the peer addresses of other members"
                 .to_owned(),
         )));
     }
-    // Only a node that has generated its own secret has neither, and its peers would reject it.
+    // Both are unset only if the node generated its own secret, which its peers would reject.
     if has_peers && config.secret_file.is_none() && config.peer_listen.is_none() {
         let cause = "belongs to a cluster of several nodes with a secret";
         return Err(OpenFailure::Exit(secret_required(config, cause)));
     }
-    // What is left of a replica that has ended must not run again: its log may lack its vote.
+    // A tombstoned replica must not run again, because its log may no longer hold its vote.
     let is_tombstoned =
         |(group, id): ReplicaKey| map.as_ref().is_some_and(|map| map.has_buried(group.0, id.0));
     for ((group, replica), _) in recovered.extract_if(.., |key, _| is_tombstoned(*key)) {
@@ -259,7 +259,7 @@ fn open_all(
     })
 }
 
-/// The store as the storage knows it.
+/// Converts the `--log-store` setting to a storage backend.
 pub fn backend_of(store: LogStore) -> LogBackend {
     match store {
         LogStore::Sled => LogBackend::Sled,
@@ -267,7 +267,7 @@ pub fn backend_of(store: LogStore) -> LogBackend {
     }
 }
 
-/// The store of the log: the one that was asked for, that of the directory, or files.
+/// Selects the log backend: the requested one, else the directory's current one, else files.
 fn backend(
     requested: Option<LogStore>,
     dir: &Path,
@@ -278,7 +278,7 @@ fn backend(
     }
     match log_backend(dir)? {
         Some(recorded) => Ok(recorded),
-        // Nothing may be begun beside a log that was here.
+        // Never create a second log next to an existing one.
         None if storage_created => {
             let what = format!("{} had a log, but its file MARK is missing", dir.display());
             Err(StorageError::Damaged { what })

@@ -1,8 +1,8 @@
-//! The file `SUPERSEDED`: this node has met a cluster that was recovered without its directory.
+//! The `SUPERSEDED` file, which records that the cluster was recovered without this directory.
 //!
-//! The directory may hold the only copies of the writes that the recovery lost, so its data and its
-//! map stay as they are. The file keeps a supervisor from restarting such nodes, which could form a
-//! majority and acknowledge writes beside the recovered cluster.
+//! The directory may hold the only copies of writes lost in the recovery, so its data and map are
+//! left intact. The file stops a supervisor from restarting such nodes, which could form a majority
+//! and acknowledge writes alongside the recovered cluster.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,7 +23,7 @@ fn refusal(dir: &Path) -> Fatal {
     ))
 }
 
-/// Creates the file, and returns the reason with which the process ends.
+/// Creates the file and returns the error to exit with.
 pub fn mark(dir: &Path) -> Fatal {
     let refusal = refusal(dir);
     if let Err(error) = write_atomic(dir, SUPERSEDED_FILE, format!("{refusal}\n").as_bytes()) {

@@ -1,5 +1,5 @@
-//! The door of a listener: the handshake of each connection, and the refusal of calls by their
-//! headers, before a body is read or a place is taken.
+//! TLS handshakes, and header checks that reject a request before it uses a slot or its body is
+//! read.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-/// Who is let through to the services of a listener.
+/// Decides which connections and requests reach a listener's services.
 #[derive(Clone)]
 pub struct ConnectionAcceptor {
     tls: Acceptor,
@@ -30,28 +30,29 @@ enum Audience {
     Peers(PeerService),
     /// Clients and peers of a node without a secret.
     Shared(SharedCell),
-    /// For services that have no rules.
+    /// No checks, for test services without access rules.
     #[cfg(test)]
     Open,
 }
 
 impl ConnectionAcceptor {
-    /// That of clients, whose calls the guard of this cell checks.
+    /// Creates an acceptor for clients, which are checked by the guard in `cell`.
     pub fn for_clients(tls: Acceptor, cell: SharedCell) -> Self {
         Self { tls, audience: Audience::Clients(cell) }
     }
 
-    /// That of nodes, which then prove the secret to this service.
+    /// Creates an acceptor for peers, which `service` then authenticates with the cluster secret.
     pub fn for_peers(tls: Acceptor, service: PeerService) -> Self {
         Self { tls, audience: Audience::Peers(service) }
     }
 
-    /// That of clients and peers on one port. Only for a node without a secret, which has no TLS.
+    /// Creates an acceptor for clients and peers on one port. Only for a node without a secret,
+    /// which has no TLS.
     pub fn shared(cell: SharedCell) -> Self {
         Self { tls: Acceptor::default(), audience: Audience::Shared(cell) }
     }
 
-    /// Whether it admits both clients and peers.
+    /// Returns whether both clients and peers are accepted.
     pub(crate) fn is_shared(&self) -> bool {
         matches!(self.audience, Audience::Shared(_))
     }
@@ -61,12 +62,12 @@ impl ConnectionAcceptor {
         Self { tls: Acceptor::default(), audience: Audience::Open }
     }
 
-    /// Whether it is that of nodes.
+    /// Returns whether only peers are accepted.
     pub(crate) fn is_for_peers(&self) -> bool {
         matches!(self.audience, Audience::Peers(_))
     }
 
-    /// The connection after its handshake, and what that has shown of the caller.
+    /// Completes the handshake and returns the stream and the caller's identity.
     pub(crate) async fn accept(
         &self,
         stream: TcpStream,
@@ -76,8 +77,8 @@ impl ConnectionAcceptor {
         Ok((stream, Arc::new(Caller { address: Some(address), standing, token: None })))
     }
 
-    /// Whether a call that is let through earns its connection a place. One that is open to
-    /// everyone does not by itself, or strangers could keep all places.
+    /// Returns whether an accepted request entitles its connection to a slot. Unauthenticated
+    /// requests to public methods do not, or anyone could occupy all slots.
     pub(crate) fn grants_slot(&self, path: &str, caller: &Caller) -> bool {
         let Audience::Clients(cell) = &self.audience else { return true };
         let access = Rule::of_path(path).map(|rule| rule.access);
@@ -85,8 +86,8 @@ impl ConnectionAcceptor {
             || !cell.guard.is_stranger(caller)
     }
 
-    /// The caller of a call on a connection. A method without a rule is not served, whatever the
-    /// listener has.
+    /// Checks a request's headers and returns its caller. A method without an access rule is always
+    /// rejected.
     pub(crate) fn screen(
         &self,
         request: &Parts,
@@ -113,7 +114,7 @@ impl ConnectionAcceptor {
     }
 }
 
-/// Whether a call on a shared listener is for the peer services, which then check its proof.
+/// Returns whether a request on a shared listener is for the peer services, which authenticate it.
 pub(crate) fn is_peer_call(request: &Parts) -> bool {
     request.headers.contains_key(CALL_PROOF)
         || Rule::of_path(request.uri.path()).is_some_and(|rule| rule.access == Access::Nodes)
@@ -129,7 +130,7 @@ fn screen_client(
     let caller = text(AUTHORIZATION).map_or_else(
         || connection.clone(),
         |given| {
-            // What is not a bearer token is a wrong one, and never means the certificate.
+            // Any other scheme counts as an invalid token, and never falls back to the certificate.
             let bearer = given.split_once(' ').filter(|it| it.0.eq_ignore_ascii_case("bearer"));
             let token = Some(bearer.unwrap_or_default().1.trim().to_owned());
             Arc::new(Caller { token, ..Caller::clone(connection) })

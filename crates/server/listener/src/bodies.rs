@@ -1,21 +1,20 @@
-//! The bodies of requests and answers: how many bytes of them a node holds, and for how long.
+//! Memory and time limits for request and response bodies.
 //!
-//! All listeners of a node share one [`Budget`]. A request counts while it is received, an answer
-//! until the transport has taken it. What does not fit is refused as OVERLOADED. Bodies of more
-//! than [`quorate_raft::SMALL_BYTES`] may use three quarters of the budget, so that small requests
-//! and answers still have room beside large ones that stand still. A request is as large as its
-//! message says in its first bytes: many beginnings of large ones are no small requests.
+//! All listeners share one [`BodyBudget`]. A request is charged while it is being received, and a
+//! response until HTTP/2 has taken it. A body that does not fit is rejected as `OVERLOADED`. Bodies
+//! above [`quorate_raft::SMALL_BYTES`] may use only three quarters of the budget, so that stalled
+//! large bodies cannot starve small ones. A request is classified by its length prefix, not by the
+//! bytes received so far.
 //!
-//! A stream would lose more than what does not fit, so it waits instead: the next message of a
-//! client until it is its turn to go beyond the budget, which one has at a time. The answers of a
-//! Pipeline had room before they came here.
+//! Rejecting a streamed message would fail the whole stream, so the stream waits for the
+//! *overdraft* instead: a permit that lets one message at a time exceed the budget. Pipeline
+//! responses are admitted before they reach this module.
 //!
-//! A request must be complete within [`Patience::request`]; the messages of a stream of requests
-//! each, from their first byte. An answer of which nothing was taken for [`Patience::answer`] is
-//! reset: its task is dropped, and HTTP/2 then drops the bytes that it has queued for it.
+//! Requests and responses are subject to [`BodyTimeouts`]. A timed-out response is reset by
+//! dropping its task, which makes HTTP/2 discard its queued bytes.
 //!
-//! Connections of nodes are exempt where they carry Raft: the transport has queues, acknowledgments
-//! and limits of silence of its own.
+//! The `quorate.raft` services are exempt, because the transport has its own queues,
+//! acknowledgements and timeouts.
 
 mod drained;
 mod request;
@@ -41,46 +40,45 @@ pub(crate) use self::request::RequestBody;
 pub(crate) use self::response::{ResponseBody, with_response_timeout};
 use crate::metrics::ListenerMetrics;
 
-/// What a stream that waits leaves unread in its window at most. All that wait together leave no
-/// more than the budget.
+/// The most that a waiting stream leaves unread in its flow-control window. Waiters are limited so
+/// that these bytes together stay within the size of the budget.
 const STREAM_WINDOW: u64 = 1 << 20;
 
-/// How long a body may stand still.
+/// Timeouts for stalled bodies.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BodyTimeouts {
-    /// From the headers of a request to its end, and from the first byte of a streamed message to
-    /// its last.
+    /// From a request's headers to its end, or from the first to the last byte of a streamed
+    /// message.
     pub(crate) request: Duration,
-    /// Between two pieces of an answer.
+    /// Between two chunks of a response.
     pub(crate) response: Duration,
 }
 
 impl BodyTimeouts {
-    /// The times of a node.
     pub(crate) const DEFAULT: Self =
         Self { request: Duration::from_secs(10), response: Duration::from_secs(30) };
 }
 
-/// The bytes of bodies that a node holds.
+/// A node-wide limit on the bytes of buffered request and response bodies.
 pub struct BodyBudget {
     limit: u64,
     used: AtomicU64,
-    /// Streams that may wait for their turn.
+    /// Limits the number of streams that wait for the overdraft.
     waiting: Arc<Semaphore>,
-    /// The turn to go beyond the budget with a message of a stream.
+    /// The single permit to exceed the budget with a streamed message.
     overdraft: Arc<Semaphore>,
     timeouts: BodyTimeouts,
     metrics: Arc<ListenerMetrics>,
 }
 
 impl BodyBudget {
-    /// A budget of `limit` bytes.
+    /// Creates a budget of `limit` bytes.
     #[must_use]
     pub fn new(limit: u64, metrics: &Arc<ListenerMetrics>) -> Self {
         Self::with(limit, BodyTimeouts::DEFAULT, metrics)
     }
 
-    /// A budget with other times.
+    /// Creates a budget with custom timeouts.
     pub(crate) fn with(limit: u64, timeouts: BodyTimeouts, metrics: &Arc<ListenerMetrics>) -> Self {
         Self {
             limit,
@@ -92,26 +90,24 @@ impl BodyBudget {
         }
     }
 
-    /// The bytes that are held now.
     #[cfg(test)]
     pub(crate) fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// The streams that wait for their turn.
+    /// Returns the number of streams waiting for the overdraft.
     #[cfg(test)]
     pub(crate) fn waiting(&self) -> usize {
         (self.limit / STREAM_WINDOW) as usize - self.waiting.available_permits()
     }
 
-    /// A window for the requests of one connection, in bytes: what the client may have sent that
-    /// no call has taken yet.
+    /// Returns the HTTP/2 connection window: the bytes that a client may send before any are read.
     pub(crate) fn connection_window(&self) -> u32 {
         let window = (self.limit / 4).clamp(1 << 20, 8 << 20);
         u32::try_from(window).unwrap_or(u32::MAX)
     }
 
-    /// Takes `bytes` for a body of `size`; whether they fit.
+    /// Reserves `bytes` for a body whose total length is `size`. Returns whether they fit.
     fn take(&self, size: u64, bytes: u64) -> bool {
         let limit = room_for(size, self.limit);
         let fits = |used: u64| used.checked_add(bytes).filter(|after| *after <= limit);
@@ -122,7 +118,7 @@ impl BodyBudget {
         taken
     }
 
-    /// Takes `bytes` whether they fit or not.
+    /// Reserves `bytes` even if that exceeds the limit.
     fn force_take(&self, bytes: u64) {
         self.used.fetch_add(bytes, Ordering::Relaxed);
         self.metrics.body_bytes.inc_by(i64::try_from(bytes).unwrap_or(i64::MAX));
@@ -134,18 +130,18 @@ impl BodyBudget {
         self.metrics.body_bytes.dec_by(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 
-    /// Counts a refusal; its sentence.
+    /// Counts a rejection and returns its error message.
     fn refuse(&self, what: &str) -> String {
         self.metrics.bodies_refused.inc();
         format!(
-            "this node holds too many bytes of unfinished requests and unread answers for {what}; \
+            "cannot buffer {what}: too many bytes of unfinished requests and unread responses; \
              the limit is {} bytes, a share of --memory; retry later",
             self.limit
         )
     }
 }
 
-/// The answers of operations, before they are the body of a stream.
+/// Charges Pipeline responses before they become part of the response body.
 impl AnswerBudget for BodyBudget {
     fn take(&self, bytes: u64) -> bool {
         Self::take(self, bytes, bytes)
@@ -160,7 +156,7 @@ impl AnswerBudget for BodyBudget {
     }
 }
 
-/// What one body holds of the budget.
+/// The bytes reserved for one body, released on drop.
 struct Reservation {
     budget: Arc<BodyBudget>,
     bytes: u64,
@@ -171,7 +167,7 @@ impl Reservation {
         Self { budget, bytes: 0 }
     }
 
-    /// Takes `bytes` for a body that will have `announced` in all, as far as is known.
+    /// Reserves `bytes` more for a body with an expected total length of `announced`.
     fn take(&mut self, announced: usize, bytes: usize) -> bool {
         let (announced, bytes) = (announced as u64, bytes as u64);
         let fits = self.budget.take(announced.max(self.bytes + bytes), bytes);
@@ -200,19 +196,19 @@ impl Drop for Reservation {
     }
 }
 
-/// What a refusal needs to know of its call.
+/// The properties of a request that are needed to limit or reject it.
 #[derive(Clone)]
 pub(crate) struct RequestInfo {
     request_id: Option<HeaderValue>,
-    /// It is a stream of requests, which may be idle between two messages.
+    /// Whether the client streams messages, and so may be idle between them.
     streams: bool,
-    /// It is a Pipeline, whose answers had room before they came here.
+    /// Whether responses were already admitted by the budget, as a Pipeline's are.
     prepaid: bool,
     subject: Subject,
 }
 
 impl RequestInfo {
-    /// The call of this request; `None` if its bodies are not limited here.
+    /// Classifies `request`. Returns `None` if it is exempt from body limits.
     pub(crate) fn of<B>(request: &Request<B>) -> Option<Self> {
         let path = request.uri().path();
         if path.starts_with("/quorate.raft.") {
@@ -236,14 +232,13 @@ impl RequestInfo {
         CallContext::of(&MetadataMap::from_headers(headers)).status(failure)
     }
 
-    /// The refusal of a request that was not received whole, so nothing of it is done.
+    /// Returns the status for a request that was not fully received and therefore had no effect.
     fn rejection(&self, message: String) -> Status {
         self.status(&self.subject.report(Failure::of(Reason::Overloaded, message)))
     }
 
-    /// The answer to a request that cannot be read, in place of the library's, which has these
-    /// headers; `None` if they say something else. Before a handler has a call, the library alone
-    /// answers INTERNAL or OUT_OF_RANGE, and means this.
+    /// Translates tonic's decoding error in the response `headers`, if there is one. Call this only
+    /// if no handler ran: `INTERNAL` and `OUT_OF_RANGE` can then only come from tonic.
     pub(crate) fn unreadable(&self, headers: &HeaderMap) -> Option<Status> {
         let status = Status::from_header_map(headers)?;
         let failure = match status.code() {
@@ -257,7 +252,7 @@ impl RequestInfo {
         Some(self.status(&self.subject.report(failure)))
     }
 
-    /// The end of a call whose answer is not sent. A write may be applied.
+    /// Returns the status for a response that cannot be sent. A write may have been applied.
     fn response_dropped(&self, message: String) -> Status {
         let reason = match self.subject {
             Subject::Read => Reason::Overloaded,

@@ -1,7 +1,7 @@
-//! One write to a socket for all that a connection has to send at a time.
+//! Coalesces a connection's pending output into one socket write.
 //!
-//! The HTTP/2 library writes each frame of 256 bytes or more by itself: a system call, a segment
-//! and a wake-up of the client for each answer.
+//! h2 writes each frame of 256 bytes or more separately, which costs a system call, a TCP segment
+//! and a client wake-up per response.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -13,10 +13,10 @@ use bytes::{Buf, BytesMut};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// With this many bytes held, a write waits until the socket has taken them.
+/// Writes wait for the socket once this many bytes are buffered.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 
-/// A stream that holds back what is written until its user [waits](Self::serve).
+/// A stream that buffers writes until the future that uses it yields. See [`Self::serve`].
 pub(crate) struct Corked<S>(Arc<Mutex<CorkBuffer<S>>>);
 
 struct CorkBuffer<S> {
@@ -37,11 +37,11 @@ impl<S: AsyncWrite + Unpin> CorkBuffer<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Corked<S> {
-    /// Runs the user of a stream, and sends what it has written whenever it waits. What the socket
-    /// does not take at its end is lost, unless it has shut the stream down.
+    /// Runs `user` and flushes its writes whenever it yields. Bytes still buffered when it finishes
+    /// are lost, unless it shuts the stream down first.
     ///
     /// # Errors
-    /// A write has failed.
+    /// `user` or a write failed.
     pub(crate) async fn serve<F: Future<Output = io::Result<()>>>(
         stream: S,
         user: impl FnOnce(Self) -> F,

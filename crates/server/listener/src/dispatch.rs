@@ -1,4 +1,4 @@
-//! Calls in flight: each call of a connection is counted until the last byte of its answer is sent.
+//! Dispatches requests to services and tracks each one until its response has been sent.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -27,10 +27,10 @@ use crate::bodies::{BodyBudget, RequestBody, RequestInfo, ResponseBody};
 use crate::limiter::{ConnectionSlot, RequestGuard};
 use crate::protocol::NotGrpc;
 
-/// The path of streams of operations.
+/// The path of the Pipeline method.
 const PIPELINE: &str = "/quorate.v1.Kv/Pipeline";
 
-/// The connection as the services see it.
+/// Exposes a connection's slot to the services.
 struct SlotHandle(Arc<ConnectionSlot>);
 
 impl Connection for SlotHandle {
@@ -47,17 +47,17 @@ impl Connection for SlotHandle {
     }
 }
 
-/// What a listener serves.
+/// The services of one listener.
 #[derive(Clone)]
 pub(crate) struct RouteTable {
     pub(crate) routes: Routes,
-    /// The routes of peers, if they share the listener with clients.
+    /// Peer routes, if peers share the listener with clients.
     pub(crate) peers: Option<Routes>,
-    /// The service of those routes that clients with a place reach [directly](direct).
+    /// The service for the fast path, which lets admitted clients bypass `routes`.
     pub(crate) direct: Option<KvService>,
 }
 
-/// The service of one connection: the routes, and its place for counting.
+/// Dispatches the requests of one connection.
 pub(crate) struct Dispatcher {
     table: RouteTable,
     slot: Arc<ConnectionSlot>,
@@ -68,7 +68,6 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// The routes, for the connection of this place, whose caller has come through this door.
     pub(crate) fn new(
         table: RouteTable,
         slot: Arc<ConnectionSlot>,
@@ -80,13 +79,13 @@ impl Dispatcher {
         Self { table, slot, acceptor, caller, connection, bodies }
     }
 
-    /// Answers a call.
+    /// Handles one request.
     pub(crate) fn dispatch(
         self: Arc<Self>,
         request: Request<Incoming>,
     ) -> impl Future<Output = Result<Response<TrackedBody>, Infallible>> {
         let path = request.uri().path();
-        // At once: a call is counted even if it is given up before it is first polled.
+        // Count the request now, in case it is cancelled before its first poll.
         let arrival = Arrival::of(path, self.slot.metrics());
         let limited = RequestInfo::of(&request);
         let (mut head, body) = request.into_parts();
@@ -98,7 +97,7 @@ impl Dispatcher {
         if let (Err(status), Some(arrival)) = (&caller, &arrival) {
             arrival.answered(status.code() as i32);
         }
-        // A stream of operations counts its operations itself.
+        // A Pipeline tracks its operations individually.
         let call = (caller.is_ok() && head.uri.path() != PIPELINE).then(|| self.slot.begin());
         async move {
             let response = match (caller, &limited) {
@@ -127,7 +126,7 @@ impl Dispatcher {
         }
     }
 
-    /// Answers a call without the routes, or gives its body back for them.
+    /// Handles a request on the fast path, or returns its body for normal routing.
     async fn try_direct(
         &self,
         head: &mut Parts,
@@ -135,7 +134,7 @@ impl Dispatcher {
         caller: &Arc<Caller>,
         arrival: Option<&Arrival>,
     ) -> Result<Response<Payload>, Body> {
-        // The routes give a connection its place, and refuse what is compressed.
+        // Only the normal routes assign slots and reject compressed requests.
         let is_usual = self.slot.is_client() && !head.headers.contains_key("grpc-encoding");
         let service = self.table.direct.as_ref().filter(|_| is_usual);
         let Some((service, begin)) = service.zip(direct::of_path(head.uri.path())) else {
@@ -153,7 +152,7 @@ impl Dispatcher {
         Err(Body::new(body))
     }
 
-    /// Has the routes answer a call. Boxed, so that other calls need no room for it.
+    /// Handles a request through tonic's router. Boxed to keep the fast path's future small.
     fn route<'a>(
         &self,
         mut head: Parts,
@@ -162,7 +161,7 @@ impl Dispatcher {
         arrival: Option<&'a Arc<Arrival>>,
         limited: Option<&'a RequestInfo>,
     ) -> BoxFuture<'a, Response<Payload>> {
-        // Where the interceptor of each service finds it.
+        // The service's interceptor takes the slot from the extensions.
         if self.acceptor.grants_slot(head.uri.path(), &caller) {
             head.extensions.insert(self.slot.clone());
         }
@@ -197,20 +196,20 @@ fn unary_response(response: tonic::Response<Bytes>) -> Response<Payload> {
     response
 }
 
-/// The status of an answer without a message; UNKNOWN if there is none.
+/// Returns the gRPC status code in `headers`, or `UNKNOWN` if there is none.
 fn status(headers: &HeaderMap) -> i32 {
     let status = headers.get("grpc-status").and_then(|status| status.to_str().ok());
     status.and_then(|status| status.parse().ok()).unwrap_or(Code::Unknown as i32)
 }
 
-/// What is left to send of an answer.
+/// The unsent part of a response.
 #[derive(Default)]
 enum Payload {
-    /// Whatever this has.
+    /// A body produced by tonic.
     Stream(Body),
-    /// This message, and the status OK.
+    /// One message, followed by an `OK` status.
     Message(Bytes),
-    /// That status.
+    /// Only the `OK` status.
     Status,
     #[default]
     Nothing,
@@ -246,11 +245,11 @@ impl HttpBody for Payload {
     }
 }
 
-/// The body of an answer. It is dropped after it was sent whole, or when the call is cancelled.
+/// A response body that keeps its request counted as in flight until it is sent or cancelled.
 pub(crate) struct TrackedBody {
     body: ResponseBody<Payload>,
     _call: Option<RequestGuard>,
-    /// With what a drain waits for.
+    /// A draining node waits for this to be dropped.
     _arrival: Option<Arc<Arrival>>,
 }
 

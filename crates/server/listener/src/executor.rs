@@ -1,8 +1,9 @@
-//! A connection and its calls as one task, which writes all answers that are ready at once.
+//! Runs a connection and all its requests on one task, so that ready responses are written
+//! together.
 //!
-//! With a task for each call, threads would take turns at the lock of the connection, free each
-//! other's memory, and wake each other for every answer. The price is that the short calls of one
-//! connection use one processor at a time, as the operations of a Pipeline do.
+//! With a task per request, threads would contend for the connection's lock, free each other's
+//! memory and wake each other for every response. The cost is that one connection's short requests
+//! use one core at a time, as a Pipeline's operations do.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::bodies::{BodyBudget, with_response_timeout};
 
 type Task = BoxFuture<'static, ()>;
 
-/// What a connection gives its calls to. HTTP/2 bounds their number.
+/// The executor for one connection's requests. HTTP/2 bounds their number.
 #[derive(Clone)]
 pub(crate) struct ConnectionExecutor {
     spawned: Arc<Mutex<Vec<Task>>>,
@@ -41,19 +42,19 @@ impl ConnectionExecutor {
         Self { spawned: Arc::default(), round: Arc::default(), bodies }
     }
 
-    /// The number of the current round. A round polls the connection, then the calls that it began.
+    /// Returns the current round. A round polls the connection, then the requests that it spawned.
     pub(crate) fn round(&self) -> u64 {
         self.round.load(Ordering::Relaxed)
     }
 
-    /// Runs a connection and the calls that it begins, which end with it.
+    /// Runs `connection` and its requests. Unfinished requests are dropped when it closes.
     pub(crate) async fn run<F: Future>(self, connection: F) -> F::Output {
         let (mut connection, mut tasks) = (pin!(connection), FuturesUnordered::new());
         let bell = Arc::<Bell>::default();
         let waker = Waker::from(bell.clone());
         loop {
             advance(&mut tasks, &waker);
-            // Their answers have rung it for what comes next.
+            // The poll below handles the wake-ups caused by these responses.
             bell.reset();
             if let Poll::Ready(end) = connection.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return end;
@@ -66,7 +67,7 @@ impl ConnectionExecutor {
     }
 }
 
-/// Polls the calls that were woken. The runtime's budget is made for one of them, not for all.
+/// Polls the woken requests. Bypasses tokio's cooperative budget, which is sized for one request.
 fn advance(tasks: &mut FuturesUnordered<Task>, waker: &Waker) {
     let context = &mut Context::from_waker(waker);
     while Pin::new(&mut unconstrained(tasks.next())).poll(context) == Poll::Ready(Some(())) {}

@@ -1,15 +1,13 @@
-//! Admission of connections to a listener, and their lifetimes: a connection is new until its first
-//! request shows that the caller is a client, or its proof that it is a peer; then it gets a place
-//! of that kind.
+//! Limits on the number and lifetime of connections.
 //!
-//! Clients and peers have separate places, so that neither can block the other, and none is given
-//! for what a caller says of itself. New connections have a few places for a short time: one that
-//! is still new at its deadline is closed, and when all places are used the oldest is closed, so
-//! that silent sockets and strangers do not block others.
+//! A connection is *pending* until its first request admits it as a client or it authenticates as a
+//! peer. Clients and peers have separate pools of slots, so neither can starve the other. A pending
+//! connection is closed at its deadline, or oldest first when there are too many, so that silent
+//! and unauthenticated connections cannot block others.
 //!
-//! A client keeps its place while it uses it: a connection without a call in flight is closed after
-//! its idle time, an old one is closed when its calls have ended, and if no place is free the
-//! client that was idle for longest yields its place. Peers keep theirs.
+//! A client connection is closed gracefully when it reaches the idle timeout or the maximum age. If
+//! no slot is free, the client that has been idle longest is evicted. Peer connections never
+//! expire.
 
 #[cfg(test)]
 mod tests;
@@ -37,42 +35,41 @@ use tracing::{debug, warn};
 
 use crate::metrics::ListenerMetrics;
 
-/// Connections of peers: three of each other node (control, bulk, snapshot), one with the calls and
-/// one with the streams of operations that it passes on, and twice as many while old ones end.
+/// Maximum peer connections. Each peer uses five (control, bulk, snapshot, forwarded requests and
+/// forwarded pipelines), and twice as many while reconnecting.
 pub const PEERS_MAX: usize = 192;
-/// Connections whose callers have no place so far. `limits.rs` counts their files.
+/// Maximum connections per listener that have not yet been admitted.
 pub const PENDING_MAX: usize = 256;
-/// Connections that have yielded their places and are not closed yet. `limits.rs` counts their
-/// files.
+/// Maximum evicted connections that have not yet closed.
 pub const EVICTED_MAX: u64 = 64;
-/// A connection that is still new gets a GOAWAY after this time.
+/// A connection that is still pending after this time is sent a GOAWAY.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long it may then take to close. It counts as new meanwhile, and a call that crosses the
-/// GOAWAY is still served.
+/// Grace period after that GOAWAY. The connection remains pending, and a request that races with
+/// the GOAWAY is still served.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a connection may take to close after it was asked to: the longest call, and a margin.
+/// Timeout of a graceful shutdown: the longest request plus a margin.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(TIMEOUT_MAX.as_secs() + 5);
-/// The same for a connection without a call in flight that has yielded its place.
+/// Timeout of a graceful shutdown for an evicted connection without requests in flight.
 const EVICT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Fraction of the setting by which idle times and ages differ between connections, so that clients
-/// that connected together do not all reconnect together.
+/// Relative jitter of the idle timeout and maximum age, so that clients that connected together do
+/// not reconnect together.
 const JITTER: f64 = 0.1;
 
 /// The limits of a listener.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionLimits {
-    /// Places of clients.
+    /// Number of client slots.
     pub(crate) clients: usize,
-    /// A client is asked to close after this time without a call in flight.
+    /// Idle timeout of a client connection.
     pub(crate) idle: Duration,
-    /// A client is asked to close its connection at this age.
+    /// Maximum age of a client connection.
     pub(crate) age: Duration,
-    /// A connection without a request is asked to close after this time.
+    /// How long a connection may stay pending.
     pub(crate) first_request: Duration,
 }
 
 impl ConnectionLimits {
-    /// The limits of a listener for clients.
+    /// Returns the configured limits of the client listener.
     pub(crate) fn of(config: &Config) -> Self {
         Self {
             clients: config.max_connections,
@@ -83,20 +80,19 @@ impl ConnectionLimits {
     }
 }
 
-/// The places of one listener.
+/// The connection slots of one listener.
 pub(crate) struct ConnectionLimiter {
     limits: ConnectionLimits,
-    /// Clients that have a place.
+    /// Admitted clients, by slot id.
     clients: Mutex<HashMap<u64, Arc<ConnectionSlot>>>,
     peers: Arc<Semaphore>,
-    /// The id of the next place.
+    /// The next slot id.
     next: AtomicU64,
     evicted: AtomicU64,
     metrics: Arc<ListenerMetrics>,
 }
 
 impl ConnectionLimiter {
-    /// Places for the clients of `limits`, and for peers.
     pub(crate) fn new(limits: ConnectionLimits, metrics: Arc<ListenerMetrics>) -> Self {
         Self {
             limits,
@@ -108,7 +104,7 @@ impl ConnectionLimiter {
         }
     }
 
-    /// The place of a connection that was just accepted.
+    /// Registers a newly accepted connection as pending.
     pub(crate) fn register(self: &Arc<Self>) -> Arc<ConnectionSlot> {
         self.metrics.connections.inc();
         let now = Instant::now();
@@ -134,8 +130,8 @@ impl ConnectionLimiter {
         warn!(why = message, "connection: rejected");
     }
 
-    /// The failure of a call without a place. It reports to clients that other nodes may have one;
-    /// a node that forwards a call has no other way to this node.
+    /// Returns the failure for a request without a slot. Clients are told to try another node; a
+    /// forwarding peer has no alternative.
     fn refusal(&self, caller: CallerKind, message: String) -> Failure {
         let refused = Failure::of(Reason::Overloaded, message);
         match caller {
@@ -149,7 +145,7 @@ impl ConnectionLimiter {
         }
     }
 
-    /// The sentence for a caller beyond the limit.
+    /// Returns the error message for a full pool.
     fn full(&self, caller: CallerKind) -> String {
         match caller {
             CallerKind::Client | CallerKind::Probe => format!(
@@ -159,13 +155,13 @@ impl ConnectionLimiter {
                 Key::MaxConnections
             ),
             CallerKind::Peer => {
-                format!("this node already serves {PEERS_MAX} connections of nodes")
+                format!("this node already serves {PEERS_MAX} peer connections")
             }
         }
     }
 
-    /// Makes room for a client: the client that was idle for longest yields its place, unless
-    /// [`YIELDED_MAX`] such connections are not closed yet. Returns whether there is room now.
+    /// Evicts the longest-idle client if no slot is free, unless [`EVICTED_MAX`] evictions are
+    /// outstanding. Returns whether a slot is now free.
     fn ensure_capacity(&self, clients: &mut HashMap<u64, Arc<ConnectionSlot>>) -> bool {
         if clients.len() < self.limits.clients {
             return true;
@@ -186,14 +182,14 @@ impl ConnectionLimiter {
 pub(crate) enum CallerKind {
     /// A client.
     Client,
-    /// A client that asks for the health of the node: it is answered even if no place is free,
-    /// otherwise a busy node would look like a dead one.
+    /// A health check. It is served even without a free slot, so that a busy node does not look
+    /// dead.
     Probe,
     /// Another node.
     Peer,
 }
 
-/// The place of one connection. It ends with the connection, though calls may keep it longer.
+/// The limiter's state for one connection. Requests may hold it after the connection has closed.
 pub(crate) struct ConnectionSlot {
     id: u64,
     limiter: Arc<ConnectionLimiter>,
@@ -201,26 +197,24 @@ pub(crate) struct ConnectionSlot {
     /// How long the connection may be idle.
     idle: Duration,
     ages_at: Instant,
-    /// Locked after the clients of the listener if both are locked.
+    /// Lock order: after `ConnectionLimiter::clients`.
     state: Mutex<SlotState>,
-    /// Locked last.
+    /// Lock order: last.
     activity: Mutex<Activity>,
-    /// Notified when the connection gets a place among the clients.
+    /// Notified when the connection is admitted as a client.
     admitted: Notify,
     leaving: CancellationToken,
     closed: CancellationToken,
-    /// The proof of the first call that a node has passed on here. Such a node sends the same with
-    /// every call, so that it is compared and not computed again.
+    /// The first verified proof of a forwarded request. A peer sends the same proof every time, so
+    /// later requests need only a comparison.
     verified_proof: OnceLock<MetadataValue<Ascii>>,
 }
 
 enum SlotState {
     Pending,
-    /// Among the clients.
     Client,
-    /// It was among the clients, and another one has its place now.
+    /// A former client whose slot was given to another.
     Evicted,
-    /// Among the peers.
     Peer {
         _permit: OwnedSemaphorePermit,
     },
@@ -228,13 +222,13 @@ enum SlotState {
 }
 
 struct Activity {
-    /// Calls in flight.
+    /// Requests in flight.
     calls: usize,
-    /// The end of the last call, or the beginning of the connection.
+    /// When the last request finished, or else when the connection was accepted.
     idle_since: Instant,
 }
 
-/// A call in flight, until it is dropped.
+/// Counts a request as in flight until dropped.
 pub(crate) struct RequestGuard(Arc<ConnectionSlot>);
 
 impl Drop for RequestGuard {
@@ -246,54 +240,54 @@ impl Drop for RequestGuard {
 }
 
 impl ConnectionSlot {
-    /// When the connection is closed by force if it is still new.
+    /// Returns when the connection is forcibly closed if it is still pending.
     pub(crate) fn deadline(&self) -> Instant {
         self.first_request_by + GOAWAY_TIMEOUT
     }
 
-    /// Whether the connection is open and has no place among clients or peers.
+    /// Returns whether the connection is open and not yet admitted.
     pub(crate) fn is_pending(&self) -> bool {
         matches!(*self.state.lock(), SlotState::Pending)
     }
 
-    /// Whether the connection has a place of clients.
+    /// Returns whether the connection holds a client slot.
     pub(crate) fn is_client(&self) -> bool {
         matches!(*self.state.lock(), SlotState::Client)
     }
 
-    /// Whether the connection has a place of peers.
+    /// Returns whether the connection holds a peer slot.
     pub(crate) fn is_peer(&self) -> bool {
         matches!(*self.state.lock(), SlotState::Peer { .. })
     }
 
-    /// Cancelled when the connection is to be closed regardless of calls in flight.
+    /// Returns a token that is cancelled to close the connection forcibly.
     pub(crate) fn closed(&self) -> &CancellationToken {
         &self.closed
     }
 
-    /// Cancelled when the connection is to be closed in order, and when it has ended.
+    /// Returns a token that is cancelled on graceful shutdown or when the connection closes.
     pub(crate) fn leaving(&self) -> &CancellationToken {
         &self.leaving
     }
 
-    /// Where the calls of the connection are counted.
+    /// Returns the request metrics.
     pub(crate) fn metrics(&self) -> &Arc<ServiceMetrics> {
         &self.limiter.metrics.service
     }
 
-    /// Counts a call.
+    /// Counts a request as in flight.
     pub(crate) fn begin(self: &Arc<Self>) -> RequestGuard {
         self.activity.lock().calls += 1;
         RequestGuard(self.clone())
     }
 
-    /// The end of the last call; `None` while a call is in flight.
+    /// Returns when the connection became idle, or `None` while a request is in flight.
     fn idle_since(&self) -> Option<Instant> {
         let activity = self.activity.lock();
         (activity.calls == 0).then_some(activity.idle_since)
     }
 
-    /// Waits until the connection is to be closed in order, or has ended.
+    /// Waits until the connection should shut down gracefully or has closed.
     pub(crate) async fn until_shutdown(&self) {
         while !self.leaving.is_cancelled() {
             let check_at = self.check_expiry(Instant::now());
@@ -305,7 +299,7 @@ impl ConnectionSlot {
         }
     }
 
-    /// Asks an unused, idle or old connection to close. Returns the time of the next check.
+    /// Starts the shutdown of an unused, idle or aged connection. Returns when to check again.
     fn check_expiry(&self, now: Instant) -> Instant {
         if self.is_pending() {
             if now < self.first_request_by {
@@ -327,12 +321,12 @@ impl ConnectionSlot {
         now + self.idle
     }
 
-    /// Waits for the longest time that a connection may take to close in order.
+    /// Waits until a graceful shutdown has timed out.
     pub(crate) async fn until_overdue(&self) {
         let is_evicted = matches!(*self.state.lock(), SlotState::Evicted);
         if is_evicted {
             sleep(EVICT_TIMEOUT).await;
-            // A call may have begun before the client received the request to close.
+            // A request may have started before the client received the GOAWAY.
             if self.idle_since().is_some() {
                 return;
             }
@@ -340,13 +334,13 @@ impl ConnectionSlot {
         sleep(SHUTDOWN_TIMEOUT).await;
     }
 
-    /// Closes the connection regardless of calls in flight.
+    /// Closes the connection, aborting any requests in flight.
     pub(crate) fn close(&self) {
         debug!("connection: closed by force, the client did not close it in time");
         self.closed.cancel();
     }
 
-    /// Closes the connection if it is still new at its deadline.
+    /// Closes the connection if it is still pending. Called at its deadline.
     pub(crate) fn close_overdue(&self) {
         if self.is_pending() {
             self.expire_unused();
@@ -354,22 +348,23 @@ impl ConnectionSlot {
         }
     }
 
-    /// Asks a connection that has sent no request in time to close, and counts it once.
+    /// Starts the shutdown of a connection that sent no request in time, and counts it once.
     fn expire_unused(&self) {
         if !self.leaving.is_cancelled() {
-            debug!(after = ?self.limiter.limits.first_request, "connection: closed, it sent no request");
+            let timeout = self.limiter.limits.first_request;
+            debug!(after = ?timeout, "connection: closed, it sent no request");
             self.limiter.metrics.connections_refused.inc();
             self.leaving.cancel();
         }
     }
 
-    /// Closes the connection, which is new, because newer ones need its place.
+    /// Closes this pending connection because there are too many.
     pub(crate) fn evict_pending(&self) {
         self.limiter.refused("too many connections without a request");
         self.closed.cancel();
     }
 
-    /// Frees the place: the connection has ended.
+    /// Releases the slot after the connection has closed.
     pub(crate) fn release(&self) {
         let before = std::mem::replace(&mut *self.state.lock(), SlotState::Ended);
         match before {
@@ -382,7 +377,7 @@ impl ConnectionSlot {
         self.leaving.cancel();
     }
 
-    /// Yields the place to another connection.
+    /// Gives up the client slot and starts a graceful shutdown.
     fn evict(&self) {
         let mut state = self.state.lock();
         if matches!(*state, SlotState::Client) {
@@ -394,7 +389,7 @@ impl ConnectionSlot {
         }
     }
 
-    /// Gets a place for the caller, unless the connection has one.
+    /// Acquires a slot if the connection is pending.
     fn take(self: &Arc<Self>, caller: CallerKind) -> Result<(), String> {
         if !self.is_pending() {
             return Ok(());
@@ -410,15 +405,15 @@ impl ConnectionSlot {
         }
     }
 
-    /// Gets a place for the caller of this request, unless the connection has one.
+    /// Acquires a slot on behalf of `request` if the connection is pending.
     ///
     /// # Errors
-    /// The status for the caller when no place is free.
+    /// `OVERLOADED` if no slot is free.
     fn admit(self: &Arc<Self>, caller: CallerKind, request: &Request<()>) -> Result<(), Status> {
         self.take(caller).map_err(|message| {
             self.limiter.refused(&message);
-            // Only its message shows whether the call is a write with a session, and it is not
-            // read here: the reported outcome is true of every write.
+            // Only the unread body shows whether this is a write with a session, so report an
+            // outcome that holds for any write.
             let failure = Subject::Attempt.report(self.limiter.refusal(caller, message));
             Context::of(request.metadata()).status(&failure)
         })
@@ -426,7 +421,7 @@ impl ConnectionSlot {
 
     fn take_client_slot(self: &Arc<Self>) -> bool {
         let mut clients = self.limiter.clients.lock();
-        // Another request of the connection may have been first, or the connection has ended.
+        // Another request may have acquired the slot, or the connection may have closed.
         if !self.is_pending() {
             return true;
         }
@@ -452,7 +447,7 @@ impl ConnectionSlot {
     }
 }
 
-/// The interceptor of a service: a request of a new connection gets a place for it, or is rejected.
+/// Returns an interceptor that acquires a slot for a pending connection or rejects the request.
 pub(crate) fn admit(
     caller: CallerKind,
 ) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone + Send + Sync + 'static {
@@ -465,7 +460,7 @@ pub(crate) fn admit(
     }
 }
 
-/// The node that the certificate of a call's connection names.
+/// Returns the node id in the connection's certificate, if any.
 fn certified(request: &Request<()>) -> Option<u64> {
     match request.extensions().get::<Arc<quorate_auth::Caller>>()?.standing {
         quorate_tls::Standing::Certified(quorate_tls::Name::Node(node)) => Some(node),
@@ -473,9 +468,8 @@ fn certified(request: &Request<()>) -> Option<u64> {
     }
 }
 
-/// The interceptor of the service for streams of nodes: a connection gets a place among those of
-/// nodes once its caller has proved the secret. Until then it is a new one, which has little time
-/// and yields to newer ones: strangers keep no place from a node.
+/// Returns the interceptor for peer streams. The connection stays pending until the handshake has
+/// authenticated it, so unauthenticated callers cannot occupy peer slots.
 pub(crate) fn admit_peer_stream()
 -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone + Send + Sync + 'static {
     move |mut request| {
@@ -491,8 +485,8 @@ pub(crate) fn admit_peer_stream()
     }
 }
 
-/// The interceptor of a service whose calls come from nodes, which pass them on: each has to prove
-/// the secret of the cluster to `gate` before it gets a place, or anything else.
+/// Returns the interceptor for forwarded and other unary peer requests. `gate` authenticates each
+/// request before it takes a slot.
 pub(crate) fn admit_forwarded(
     gate: PeerService,
 ) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone + Send + Sync + 'static {

@@ -40,7 +40,8 @@ enum State {
 }
 
 impl ResetPacer {
-    /// A pacer for a connection that `batches` runs, and that tolerates `calls_max` pending resets.
+    /// Creates a pacer for a connection that runs on `executor` and tolerates `calls_max` pending
+    /// resets.
     pub(crate) fn new(calls_max: u32, executor: ConnectionExecutor) -> Self {
         let burst = calls_max.min(BURST_MAX);
         let scanner = Scanner::new(burst);

@@ -1,4 +1,4 @@
-//! The listeners: one for clients, and one for peers, which no client needs to reach. A node
+//! The accept loop and HTTP/2 server. Clients and peers have separate listeners, except that a node
 //! without a secret may serve both on one.
 
 #[cfg(test)]
@@ -47,22 +47,22 @@ use crate::metrics::ListenerMetrics;
 use crate::reflection::{reflection_v1, reflection_v1alpha};
 use crate::resets::ResetPacer;
 
-/// Interval of pings to a client without traffic.
+/// Ping interval on idle connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// A client may give up all its calls at once, and begin and give up as many more, before the
-/// server has looked at them. One with more resets than this many times its calls is disconnected:
-/// it makes the server work for nothing. Peers stay below the limit through [`ResetPacer`].
+/// Limit on streams reset before they were accepted, as a multiple of the stream limit. A client
+/// may legitimately cancel all its requests twice in that time; beyond that it is disconnected.
+/// [`ResetPacer`] keeps peers below the limit.
 const PENDING_RESETS_PER_CALL: usize = 2;
-/// The bytes of one answer that wait for the socket although its reader has left room for them.
+/// Send buffer per stream, used when the client's window is open but the socket is full.
 const SEND_BUFFER_BYTES: usize = 32 << 10;
-/// The largest HTTP/2 frame of a node, which writes each by itself. A connection holds one while it
-/// comes, so clients, which are many, keep the default of 16 KiB.
+/// Maximum HTTP/2 frame size for peers, which write each frame separately. A connection buffers a
+/// whole frame, so the far more numerous clients keep the default of 16 KiB.
 const PEER_FRAME_BYTES: u32 = 128 << 10;
 
-/// The largest request about users. Callers that are not known may send one.
+/// Maximum size of an `Auth` request, which unauthenticated callers may send.
 const AUTH_REQUEST_BYTES_MAX: usize = 64 << 10;
-/// The headers of a call. HTTP/2 rejects more without an explanation, so this leaves room for an
-/// oversized token to reach the check that gives one.
+/// Maximum size of request headers. HTTP/2 rejects more without explanation, so this lets an
+/// oversized token reach the check that gives one.
 const HEADER_BYTES_MAX: u32 = 2 * BEARER_TOKEN_BYTES_MAX as u32;
 
 /// The services of a listener.
@@ -74,18 +74,18 @@ pub struct Services {
     pub cluster: ClusterService,
     /// Users and roles.
     pub auth: AuthService,
-    /// What other nodes ask about these.
+    /// Auth state requests from peers.
     pub records: AuthCopy,
-    /// Messages of other nodes.
+    /// Raft messages from peers.
     pub peer: PeerService,
-    /// Their questions about the cluster's shape.
+    /// Controller requests from peers.
     pub controller: quorate_controller::ControllerService,
     /// The state of the gRPC health service.
     pub health: tonic_health::server::HealthReporter,
 }
 
-/// Serves the client API until `stop`; then finishes the calls in flight. Peers are served too if
-/// the door is [shared](Door::shared).
+/// Serves the client API until `stop`, then finishes the requests in flight. Also serves peers if
+/// the acceptor is [shared](ConnectionAcceptor::shared).
 pub async fn serve_clients(
     listener: TcpListener,
     acceptor: ConnectionAcceptor,
@@ -112,8 +112,7 @@ pub async fn serve_clients(
     serve(listener, acceptor, config.max_calls_per_connection, table, limiter, bodies, stop).await;
 }
 
-/// Serves peers, and calls that they pass on with a proof of the secret, until `stop`; then
-/// finishes the calls in flight.
+/// Serves peers and the requests that they forward until `stop`, then finishes those in flight.
 pub async fn serve_peers(
     listener: TcpListener,
     acceptor: ConnectionAcceptor,
@@ -145,7 +144,7 @@ fn peer_routes(services: Services) -> Routes {
     routes.routes().prepare()
 }
 
-/// A service whose callers take places of this kind.
+/// Wraps `service` so that its callers take slots of the given kind.
 fn limited_as<S>(
     caller: CallerKind,
     service: S,
@@ -167,9 +166,9 @@ fn cluster(service: ClusterService) -> ClusterServer<ClusterService> {
     ClusterServer::new(service).max_decoding_message_size(DECODE_BYTES_MAX)
 }
 
-/// The HTTP/2 server of a connection. Not tonic's: that one ends each call at the time-out that its
-/// caller named, as CANCELLED, while a call here ends by its own deadline and says what is known of
-/// its outcome.
+/// Builds the HTTP/2 server for a connection. tonic's server is not used because it ends a request
+/// with `CANCELLED` at the client's timeout, whereas our handlers report what is known of the
+/// outcome.
 fn server(calls_max: u32, window: u32, executor: ConnectionExecutor) -> Server {
     let mut server = Server::new(executor);
     server
@@ -188,11 +187,10 @@ fn server(calls_max: u32, window: u32, executor: ConnectionExecutor) -> Server {
 
 type Server = http2::Builder<ConnectionExecutor>;
 
-/// The names of the health service, as initial entries of the reporter.
+/// The service names to register with the health reporter.
 pub const HEALTH_SERVICES: [&str; 2] = [READY_SERVICE, LIVE_SERVICE];
 
-/// Accepts connections and serves each separately, so that each can be closed by itself. A
-/// connection is new at first; see [`places`].
+/// Accepts connections and serves each on its own task, subject to `limiter`.
 async fn serve(
     listener: TcpListener,
     acceptor: ConnectionAcceptor,
@@ -204,7 +202,7 @@ async fn serve(
 ) {
     let acceptor = Arc::new(acceptor);
     let mut connections = JoinSet::new();
-    // In the order of their deadlines; some are no longer new.
+    // Ordered by deadline. May include connections that have since been admitted.
     let mut pending: VecDeque<Arc<ConnectionSlot>> = VecDeque::new();
     loop {
         let due = pending.front().map(|slot| slot.deadline());
@@ -233,7 +231,7 @@ async fn serve(
         let (table, acceptor, bodies) = (table.clone(), acceptor.clone(), bodies.clone());
         let (stop, guard) = (stop.clone(), SlotGuard(slot.clone()));
         connections.spawn(async move {
-            // It is a new connection meanwhile, with the time and the room of those.
+            // The limits on pending connections also cover the handshake.
             let accepted = tokio::select! {
                 accepted = acceptor.accept(stream, address) => accepted,
                 () = slot.closed().cancelled() => return,
@@ -263,8 +261,7 @@ async fn serve(
     while connections.join_next().await.is_some() {}
 }
 
-/// Waits for a connection, and gives its caller's address too; `None` if it failed before it was
-/// served.
+/// Accepts a connection and returns it with the remote address, or `None` on failure.
 async fn accept(listener: &TcpListener) -> Option<(TcpStream, IpAddr)> {
     match listener.accept().await {
         Ok((stream, caller)) => match stream.set_nodelay(true) {
@@ -275,7 +272,7 @@ async fn accept(listener: &TcpListener) -> Option<(TcpStream, IpAddr)> {
             }
         },
         Err(error) => {
-            // Out of descriptors, or the peer has disconnected; neither ends the listener.
+            // Out of file descriptors, or the client disconnected. Neither is fatal.
             warn!(%error, "connection: not accepted");
             tokio::time::sleep(Duration::from_millis(10)).await;
             None
@@ -283,8 +280,8 @@ async fn accept(listener: &TcpListener) -> Option<(TcpStream, IpAddr)> {
     }
 }
 
-/// Serves one connection until it ends. To close it in order, its client gets a GOAWAY, and the
-/// calls in flight end first.
+/// Serves one connection until it closes. A graceful shutdown sends GOAWAY and lets requests in
+/// flight finish.
 async fn serve_connection(
     server: Server,
     calls: Dispatcher,
@@ -306,7 +303,7 @@ async fn serve_connection(
         slot.leaving().cancelled().await;
         slot.until_overdue().await;
     };
-    // With bells, or they would be polled for each call.
+    // Give these their own wakers, or they would be polled for every request.
     let (mut shutdown, mut overdue) = (pin!(with_bell(shutdown)), pin!(with_bell(overdue)));
     let (mut left, mut closed) = (false, false);
     loop {
@@ -324,10 +321,10 @@ async fn serve_connection(
     }
 }
 
-/// A place, which is freed when this is dropped.
+/// Releases a slot on drop.
 struct SlotGuard(Arc<ConnectionSlot>);
 
-/// A connection that frees its place when it ends, and ends when its place is closed.
+/// A stream that releases its slot on drop and fails when the slot is closed.
 struct SlotStream {
     stream: Stream,
     slot: SlotGuard,
@@ -354,7 +351,7 @@ impl AsyncRead for SlotStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<std::io::Result<()>> {
-        // The server always waits for bytes of a new connection, so it is woken here.
+        // The server always has a read outstanding on a pending connection, so this wakes it.
         if self.closed.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(std::io::ErrorKind::ConnectionAborted.into()));
         }

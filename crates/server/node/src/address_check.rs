@@ -1,10 +1,9 @@
-//! Address check: the addresses in the flags of a node against those in the cluster map.
+//! Compares the addresses in a node's settings with those in the cluster map.
 
 use quorate_config::Config;
 use quorate_proto::v1::ClusterMap;
 
-/// The notice that the flags of a member name other addresses than the map. `None` when they agree,
-/// or when the map does not know the node.
+/// Describes the differences. Returns `None` if there are none or the map does not list this node.
 #[must_use]
 pub fn mismatch_warning(config: &Config, map: &ClusterMap) -> Option<String> {
     let me = map.nodes.iter().find(|node| node.id == config.node_id.0)?;
@@ -13,7 +12,7 @@ pub fn mismatch_warning(config: &Config, map: &ClusterMap) -> Option<String> {
         ("--advertise", config.advertise.to_string(), &me.peer_address),
         ("--advertise-client", config.advertise_client.to_string(), &me.client_address),
     ];
-    // One listener for both has one address: a difference is named once.
+    // A shared listener has one address, so report it once.
     own.dedup_by(|second, first| (&second.1, second.2) == (&first.1, first.2));
     for (flag, here, known) in own.iter().filter(|(_, here, known)| here != *known) {
         parts.push(format!(

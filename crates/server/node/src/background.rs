@@ -1,5 +1,4 @@
-//! Background work of the node: the watch over the disk, the gauges, and the check at startup
-//! whether the node is ready. `lib.rs` has the table of all background work.
+//! Background tasks: disk monitoring, gauge updates and the readiness check.
 
 pub(crate) mod disk;
 pub(crate) mod gauges;

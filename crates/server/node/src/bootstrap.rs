@@ -1,24 +1,22 @@
-//! Cluster formation: it happens once, and a node that starts later detects that it has happened.
+//! Bootstraps a new cluster or joins an existing one.
 //!
-//! A node that has not formed only asks: it asks every peer of `--initial-cluster` whether that
-//! peer has formed, and forms only when **all** of them answered that they have not, with a plan
-//! equal to its own, twice in a row with the same incarnations. A majority would not be enough: it
-//! cannot tell a node that is new from one that was wiped. The second round covers the case that a
-//! peer forms, is wiped and answers again while the answers of the others are still in flight.
+//! A new node polls every peer in `--initial-cluster` and acts on their responses:
 //!
-//! Two clusters cannot both form: a node persists one member list per data directory, and takes
-//! part only in the cluster of that list. A quorum of one list and a quorum of another list over
-//! the same node ids share a node id; its two directories are two incarnations, the second younger
-//! than the first cluster, and every member of the first cluster rejects the second incarnation as
-//! unknown.
+//! | Responses | Action |
+//! |---|---|
+//! | All are new with the same plan, in two rounds with equal incarnations | Persist and start |
+//! | A peer is unreachable or has another plan | Retry |
+//! | A member has recorded this incarnation | Persist its member list and start |
+//! | A member has not | Join if the node id is vacant, otherwise exit with code 10 |
 //!
-//! ```text
-//!  IDENTITY written ──▶ ask all ──▶ all unformed, same plan ──▶ ask all again ──▶ same ──▶ persist
-//!                        │  ▲                                                               │
-//!                        │  └── a peer is silent or has another plan: log it every 2 s      ▼
-//!                        ├── a formed peer recorded my incarnation ──▶ persist its list ─▶ start
-//!                        └── a formed peer did not ──▶ join if the place is vacant, else exit 10
-//! ```
+//! **All** peers must respond, because a majority could not tell a new node from a wiped one. The
+//! second round covers a peer that bootstraps, is wiped and responds again while other responses
+//! are still in flight.
+//!
+//! Two clusters cannot both form. Each data directory persists one member list and takes part only
+//! in that cluster. Quorums of two lists over the same node ids share a node id, which must then
+//! have two incarnations. The second is younger than the first cluster, whose members all reject
+//! it.
 
 mod ask;
 mod decide;
@@ -43,15 +41,15 @@ use tokio::time::Instant;
 pub use ask::BootstrapResponder;
 pub use decide::{AwaitedPeer, BootstrapDecision, PeerState, decide};
 
-/// Interval at which a waiting node logs the peers that it waits for.
+/// Interval at which a waiting node logs what it is waiting for.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which a node reports that its storage did not open.
 const FAILED_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Pause between two rounds of questions; up to half of it is added at random.
+/// Delay between polling rounds. Bootstrap adds up to 50% jitter.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Formation plan of the flags. Nodes form a cluster only when their plans are equal.
+/// The bootstrap settings, which must be equal on all initial members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootstrapPlan {
     me: NodeId,
@@ -59,15 +57,15 @@ pub struct BootstrapPlan {
     initial_cluster: BTreeMap<NodeId, String>,
     shards: u32,
     replicas: u32,
-    /// Whether shards and replicas were given as flags; a default that differs is not reported.
+    /// Whether `shards` and `replicas` were set explicitly. A differing default causes no warning.
     given: (bool, bool),
 }
 
 impl BootstrapPlan {
-    /// The plan of node `me`.
+    /// Creates the plan of node `me`.
     ///
     /// # Errors
-    /// A sentence when `me` is not among the initial nodes, or two of them have the same address.
+    /// `me` is not an initial member, or two members have the same address.
     pub fn new(
         me: NodeId,
         cluster_name: &str,
@@ -77,7 +75,7 @@ impl BootstrapPlan {
     ) -> Result<Self, String> {
         if !initial_cluster.contains_key(&me) {
             return Err(format!(
-                "--initial-cluster does not name node {}; it must list every first node, \
+                "--initial-cluster does not name node {}; it must list every initial member, \
                  including this one",
                 me.0
             ));
@@ -95,10 +93,10 @@ impl BootstrapPlan {
         Ok(Self { me, cluster_name, initial_cluster, shards, replicas, given: (true, true) })
     }
 
-    /// The plan of the settings.
+    /// Creates the plan from the node's settings.
     ///
     /// # Errors
-    /// [`Fatal::Usage`] with the sentence of [`Plan::new`].
+    /// [`Fatal::Usage`] if [`Self::new`] fails.
     pub fn from_config(config: &Config) -> Result<Self, Fatal> {
         let initial = config.initial_cluster.iter().map(|(node, at)| (*node, at.to_string()));
         let (initial, name) = (initial.collect(), &config.cluster_name);
@@ -107,14 +105,14 @@ impl BootstrapPlan {
             .map_err(Fatal::Usage)
     }
 
-    /// Sets which of shards and replicas were given as flags and are not defaults.
+    /// Records whether `shards` and `replicas` were set explicitly.
     #[must_use]
     pub fn with_given(self, shards: bool, replicas: bool) -> Self {
         Self { given: (shards, replicas), ..self }
     }
 
-    /// The number that two nodes compare: equal exactly when cluster name, initial cluster, shards
-    /// and replicas are equal.
+    /// Returns the hash that nodes compare. It covers the cluster name, initial members, shard
+    /// count and replica count.
     pub fn hash(&self) -> u64 {
         let mut text = Vec::from(&b"quorate plan 1\0"[..]);
         let mut put = |bytes: &[u8]| {
@@ -131,7 +129,7 @@ impl BootstrapPlan {
         xxhash_rust::xxh3::xxh3_64(&text)
     }
 
-    /// The plan in the spelling of the flags.
+    /// Formats the plan as command-line flags.
     pub fn describe(&self) -> String {
         let nodes: Vec<String> =
             self.initial_cluster.iter().map(|(node, at)| format!("{}={at}", node.0)).collect();
@@ -144,10 +142,10 @@ impl BootstrapPlan {
         )
     }
 
-    /// Checks the flags of a node that has formed. Returns warnings, one sentence each.
+    /// Compares the plan with an existing cluster. Returns a warning for each ignored flag.
     ///
     /// # Errors
-    /// [`IdentityError::Mismatch`] for another cluster name.
+    /// [`IdentityError::Mismatch`] if the cluster name differs.
     fn check_formed(&self, formed: &ClusterIdentity) -> Result<Vec<String>, IdentityError> {
         if self.cluster_name != formed.cluster_name {
             return Err(IdentityError::Mismatch(format!(
@@ -171,13 +169,13 @@ impl BootstrapPlan {
     }
 }
 
-/// Error type of formation. It becomes the [`Fatal`] that the process ends with.
+/// A permanent failure to bootstrap or join. Converts to [`Fatal`].
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
     /// The flags or the peers contradict this directory.
     #[error("{0}")]
     Refused(String),
-    /// The agreement could not be written, or the directory belongs to another cluster.
+    /// `IDENTITY` could not be written or belongs to another cluster.
     #[error(transparent)]
     Identity(#[from] IdentityError),
 }
@@ -191,11 +189,8 @@ impl From<BootstrapError> for Fatal {
     }
 }
 
-/// Becomes a member, by founding the cluster ([`run`]) or by joining it. Returns the agreement of
-/// the founders, and the map of a node that has just joined.
-///
-/// # Errors
-/// [`BootstrapError`]; a retry does not help.
+/// Makes this node a member by bootstrapping or joining. Returns the cluster's identity and, if the
+/// node has just joined, the map.
 pub async fn form_or_join(
     config: &Config,
     identity: &Arc<Identity>,
@@ -230,8 +225,8 @@ pub async fn form_or_join(
     }
 }
 
-/// Waits, after the storage did not open, until the cluster needs nothing of this directory. That
-/// takes a majority of every group without it, so nodes that all fail keep all that they have.
+/// After storage failed to open, waits until the cluster no longer needs this directory. That
+/// requires a majority of every group elsewhere, so if all nodes fail, all keep their data.
 pub async fn wait_until_replaced(config: &Config, identity: &Identity, key: &Credentials) {
     let mut joiner = join::Joiner::new(config, identity, key);
     let mut said = String::new();
@@ -244,15 +239,11 @@ pub async fn wait_until_replaced(config: &Config, identity: &Identity, key: &Cre
     }
 }
 
-/// Becomes a founder: immediately when this directory already is one, otherwise as soon as the
-/// peers allow it. The caller serves [`AskAnswers`] on the peer address before it calls this,
-/// otherwise the peers wait for this node forever. `say` receives sentences for the log: the peers
-/// that the node waits for, and warnings.
+/// Bootstraps the cluster, or returns at once if this directory is already a member. `report`
+/// receives progress messages and warnings.
 ///
-/// Dropping the future stops the questions; it leaves no intermediate state.
-///
-/// # Errors
-/// [`BootstrapError`]; a retry does not help.
+/// The caller must already be serving [`BootstrapResponder`], or the peers wait forever. The future
+/// is cancel-safe.
 pub async fn run(
     identity: &Arc<Identity>,
     plan: &BootstrapPlan,
@@ -277,8 +268,8 @@ pub async fn run(
             RoundResult::Again => continue,
             RoundResult::Refused(message) => return Err(BootstrapError::Refused(message)),
             RoundResult::Wait(waiting) => {
-                // Nothing is logged in the first second: nodes that start together do not start at
-                // exactly the same time.
+                // Stay quiet for the first second, since nodes never start at exactly the same
+                // time.
                 let due =
                     reported_at.map_or(started + Duration::from_secs(1), |at| at + REPORT_INTERVAL);
                 if Instant::now() >= due {
@@ -292,23 +283,23 @@ pub async fn run(
     }
 }
 
-/// Result of one round of questions.
+/// The result of one polling round.
 #[derive(Debug)]
 enum RoundResult {
     /// Persist this and start.
     Settled(ClusterIdentity),
-    /// The first of two equal rounds; ask again immediately.
+    /// The result needs a confirming round; poll again immediately.
     Again,
     Wait(Vec<AwaitedPeer>),
     Refused(String),
 }
 
-/// The questions of one unformed node.
+/// The polling state of a node that is not yet a member.
 struct Bootstrapper {
     identity: Arc<Identity>,
     plan: BootstrapPlan,
     key: Credentials,
-    /// The agreement that the last round would have formed.
+    /// The unconfirmed result of the previous round.
     seen: Option<ClusterIdentity>,
 }
 
@@ -317,7 +308,7 @@ impl Bootstrapper {
         Self { identity, plan, key, seen: None }
     }
 
-    /// Asks every peer once.
+    /// Polls every peer once.
     async fn round(&mut self) -> RoundResult {
         let answers = ask::ask_all(&self.identity, &self.plan, &self.key).await;
         self.settle(&answers)

@@ -1,60 +1,56 @@
-//! The Quorate server as a library: the parts that the binary `kvnode` runs.
+//! The Quorate server as a library. [`run`] assembles the other server crates into a node; the
+//! offline tools and log output that `kvnode` needs are re-exported.
 //!
 //! # Threads
 //!
-//! | thread | owns | blocks on |
+//! | Thread | Work | Blocks on |
 //! |---|---|---|
-//! | `clients`, one for each processor | the listener of clients, services, keeper | nothing |
-//! | `peers`, half as many | the listener of nodes, transport | nothing |
-//! | `engine-N` | the Raft cores of its groups, with threads that bring it inputs | its inbox |
-//! | `log-writer` | the record log | the disk |
-//! | `apply-N` | the states of its groups | reads of old rows, the barrier of an installed header |
-//! | `checkpointer` | nothing; writes frozen deltas | the disk |
-//! | `peer-memory` | the positions that peers have reported | the disk |
-//! | `watchdog` | nothing; checks for barriers that hang | nothing |
-//! | `audit` | the files of the audit log, if there is one | the disk |
-//! | `log` | nothing; writes the lines of the log | the reader of standard error |
-//! | blocking pools | nothing; 16 tree reads, 8 scans, snapshots, names, a plan | the disk, DNS |
+//! | `clients`, one per core | Client listener, services, controller | Nothing |
+//! | `peers`, half as many | Peer listener, transport | Nothing |
+//! | `engine-N` | Raft cores; a thread that enqueues input may also run them | Its inbox |
+//! | `log-writer` | The Raft log | Disk |
+//! | `apply-N` | State machines | Reading old rows, syncing an installed header |
+//! | `checkpointer` | Writing frozen deltas | Disk |
+//! | `peer-memory` | Persisting peers' log positions | Disk |
+//! | `watchdog` | Detecting hung disk syncs | Nothing |
+//! | `audit` | The audit log, if enabled | Disk |
+//! | `log` | Log output | Standard error |
+//! | Blocking pools | 16 reads, 8 scans, snapshots, DNS lookups, planning | Disk, DNS |
 //!
 //! # Queues
 //!
-//! Every queue has a bound. Completions are counters in the form of messages: there are never more
-//! of them than outstanding tokens, so they are never rejected, and a ring of full queues cannot
-//! block itself. *Rejected* means with OVERLOADED.
+//! Every queue is bounded. Completions never outnumber outstanding tokens, so they are never
+//! rejected and a cycle of full queues cannot deadlock. *Rejected* means `OVERLOADED`.
 //!
-//! Of every bound in bytes between a client and the delta, and of the places of writes, large ones
-//! (more than [`quorate_raft::SMALL_BYTES`]) may take three quarters: the rest is for small ones.
+//! Requests above [`quorate_raft::SMALL_BYTES`] may use three quarters of the write slots and of
+//! each byte limit between a client and the delta. The rest is reserved for small requests.
 //!
-//! | queue | unit | bound | full |
-//! |---|---|---|---|
-//! | writes, and reads of single keys, under way | calls | 256 to 4,096 each, by delay | rejected |
-//! | requests of writes under way | bytes | half of the share `request queues` | rejected |
-//! | engine inbox, offers | bytes | the other half | rejected; from a peer: dropped |
-//! | engine inbox, completions | tokens | outstanding tokens | – |
-//! | log writer | entries of the core | `max_uncommitted_bytes` per group | – |
-//! | apply pool | entries of the core | `max_committed_bytes` per group | they wait in the log |
-//! | delta | bytes | the share `delta` | writes are rejected; at twice that, apply pauses |
-//! | control lane, per peer | messages | one per group, replica, kind | the latest wins |
-//! | bulk lane, per peer | bytes | share `transport queues` / peers | dropped; the core probes |
-//! | snapshot orders | orders | 4,096 | the core asks again later |
-//! | snapshot chunks | chunks | 2 per transfer | the sender waits |
-//! | transfers that a leader prepares | calls | 16 | they wait, until their deadlines |
-//! | scan answers | messages | 2 per scan | it waits; ends at its time or if `delta` is half full |
-//! | disk work of reads | reads | 16 threads | the read waits, until its deadline |
-//! | disk work of scans | scans | 8 threads | the scan waits, then is rejected |
-//! | clients, per listener | connections | `--max-connections` | rejected |
-//! | peers, per listener | connections | 192 | rejected |
-//! | new connections, per listener | connections | 256, each for 10 s | the oldest is closed |
-//! | lines of the audit log | bytes | 16 MiB, half of it for refusals | as `--audit-full` says |
-//! | passwords to be hashed | calls | one runs, in 19 MiB; 64 wait | rejected |
-//! | log lines | bytes | 1 MiB, and 64 KiB for errors | lost, counted and reported |
-//! | bodies of calls | bytes | the share `bodies`, 10 s and 30 s | rejected; a stream waits |
-//! | bytes to send, per connection | bytes | 64 KiB and a frame | the connection waits |
-//! | calls, per connection | streams | `--max-calls-per-connection` | the client waits |
-//!
-//! # Background work
-//!
-//! Each periodic task has a constant `*_INTERVAL` in its module.
+//! | Queue | Bound | When full |
+//! |---|---|---|
+//! | Writes and point reads in flight | 256 to 4,096 each, adapted to latency | Rejected |
+//! | Bytes of writes in flight | Half the `request queues` share | Rejected |
+//! | Engine inbox: requests and messages | The other half | Rejected; dropped if from a peer |
+//! | Engine inbox: completions | Outstanding tokens | – |
+//! | Log writer | `max_uncommitted_bytes` per group | – |
+//! | Apply pool | `max_committed_bytes` per group | Entries wait in the log |
+//! | Delta | The `delta` share | Writes are rejected; apply pauses at twice the bound |
+//! | Control lane, per peer | One message per group, replica and kind | The latest wins |
+//! | Bulk lane, per peer | The `transport queues` share / peers | Dropped; the leader probes |
+//! | Snapshot requests | 4,096 | The leader retries |
+//! | Snapshot chunks | 2 per transfer | The sender waits |
+//! | Leadership transfers being prepared | 16 | Waits until its deadline |
+//! | Scan responses | 2 per scan | Waits; ends on timeout or if `delta` is half full |
+//! | Disk reads | 16 threads | Waits until its deadline |
+//! | Disk scans | 8 threads | Waits, then is rejected |
+//! | Client connections | `--max-connections` | Rejected |
+//! | Peer connections, per listener | 192 | Rejected |
+//! | Pending connections, per listener | 256, for 10 s each | The oldest is closed |
+//! | Audit log | 16 MiB, half of it for denials | Set by `--audit-full` |
+//! | Password hashing | One running, using 19 MiB; 64 waiting | Rejected |
+//! | Log output | 1 MiB, plus 64 KiB for errors | Dropped, counted and reported |
+//! | Request and response bodies | The `bodies` share; 10 s and 30 s | Rejected; a stream waits |
+//! | Send buffer, per connection | 64 KiB plus one frame | The connection waits |
+//! | Streams, per connection | `--max-calls-per-connection` | The client waits |
 
 mod address_check;
 mod background;

@@ -1,4 +1,4 @@
-//! Limits of the operating system, checked before the node starts.
+//! Operating system resource limits, set at startup.
 
 use quorate_config::{Config, Key, LogStore};
 use quorate_listener::{EVICTED_MAX, PEERS_MAX, PENDING_MAX};
@@ -7,18 +7,17 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::metrics::http;
 
-/// Connections to each other node: three lanes, forwarded calls, forwarded operations, and one
-/// while it is asked for something or an old one ends.
+/// Outgoing connections per peer: three lanes, forwarded requests, forwarded pipelines, and one for
+/// an `Ask` request or a reconnect.
 const FILES_PER_PEER: u64 = 6;
-/// Files of the storage: sled's, with a value too large for a page in a file of its own while it is
-/// read or written, and snapshots.
+/// Files for sled, including blobs being read or written, and for snapshots.
 const STORAGE_FILES: u64 = 96;
-/// Bytes of the log for one file of it: half a segment, because segments also hold what is dead.
+/// Live log bytes per file: half a segment, because segments also hold obsolete records.
 const BYTES_PER_LOG_FILE: u64 = 8 << 20;
-/// What each process has open: standard streams, listeners, timers, the lock.
+/// Standard streams, listeners, timers and the directory lock.
 const PROCESS_FILES: u64 = 32;
 
-/// The number of files that a node may have open at the same time.
+/// Returns the maximum number of files that the node may have open.
 fn needed(config: &Config) -> u64 {
     let peers = config.peer_listen.map_or(0, |_| PENDING_MAX + PEERS_MAX);
     let metrics = config.metrics_listen.map_or(0, |_| http::CONNECTIONS);
@@ -32,10 +31,10 @@ fn needed(config: &Config) -> u64 {
     inbound as u64 + EVICTED_MAX + others * FILES_PER_PEER + own
 }
 
-/// Raises the limit of open files to the number that the configured connections need.
+/// Raises the open file limit to what the configuration needs.
 ///
 /// # Errors
-/// The system does not allow as many: otherwise accepting connections would fail later, under load.
+/// The hard limit is too low. Failing now avoids failing to accept connections under load.
 pub fn raise_open_files(config: &Config) -> Result<(), Fatal> {
     let needed = needed(config);
     let mut limit = getrlimit(Resource::Nofile);
@@ -57,15 +56,15 @@ pub fn raise_open_files(config: &Config) -> Result<(), Fatal> {
         .map_err(|error| Fatal::Usage(format!("cannot raise the limit of open files: {error}")))
 }
 
-/// Forbids core dumps, unless the settings allow them: one would hold the secret, the private keys
-/// and the data.
+/// Disables core dumps unless `--core-dumps` is set, because they would expose the secret, private
+/// keys and data.
 ///
 /// # Errors
-/// The system refuses to lower the limit.
+/// The limit cannot be lowered.
 pub fn forbid_core_dumps(config: &Config) -> Result<(), Fatal> {
     if config.core_dumps {
         return Ok(());
     }
     setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })
-        .map_err(|error| Fatal::Usage(format!("cannot forbid core dumps: {error} (--core-dumps)")))
+        .map_err(|error| Fatal::Usage(format!("cannot disable core dumps: {error} (--core-dumps)")))
 }

@@ -1,4 +1,4 @@
-//! Metrics of the node, in one registry with those of the engine and the services.
+//! The node's metrics registry, and the metrics that no lower crate registers.
 
 pub(crate) mod http;
 
@@ -21,31 +21,31 @@ use quorate_process::log;
 use quorate_proto::version::VERSION;
 use quorate_service::metrics::ServiceMetrics;
 
-/// A gauge of a real number.
+/// A floating-point gauge.
 pub type RealGauge = Gauge<f64, AtomicU64>;
 
 metrics! {
     /// Metrics that the node itself sets.
     pub struct NodeMetrics {
-        /// 1 if the node takes requests, otherwise 0, as `/readyz` says.
+        /// 1 if the node accepts requests, otherwise 0. Same as `/readyz`.
         ready: gauge,
-        /// 1 if the engine's loops and the disk move, otherwise 0, as `/livez` says.
+        /// 1 if the event loops and the disk make progress, otherwise 0. Same as `/livez`.
         live: gauge,
         /// Groups led by this node.
         leaders: gauge,
         /// Groups with a replica on this node.
         groups: gauge,
-        /// Groups of this node that know no leader.
+        /// Groups on this node without a known leader.
         groups_without_leader: gauge,
-        /// Replicas of this node that are damaged and serve nothing.
+        /// Replicas on this node that are damaged and not serving.
         replicas_damaged: gauge,
-        /// Moves under way in the cluster, by the map of this node.
+        /// Replica moves in progress in the cluster, according to this node's map.
         moves: gauge,
-        /// Shards with fewer voters than they should have, by the map of this node.
+        /// Shards with fewer voters than desired, according to this node's map.
         shards_under_replicated: gauge,
-        /// Node failures that every group is placed to survive, by the map of this node.
+        /// Node failures that every group can survive, according to this node's map.
         node_failures_tolerated: gauge,
-        /// Groups that lose their quorum with one of several zones, by the map of this node.
+        /// Groups that would lose quorum if one of several zones failed, per this node's map.
         groups_at_zone_risk: gauge,
         /// Largest apply lag on this node, in entries.
         apply_lag_entries: gauge,
@@ -53,27 +53,27 @@ metrics! {
         replication_lag_entries: gauge,
         /// Sessions stored by the replicas of this node.
         sessions: gauge,
-        /// Snapshots sent whole to a follower.
+        /// Snapshots successfully sent to followers.
         snapshots_sent: counter,
-        /// Open connections of clients.
+        /// Open inbound gRPC connections.
         connections: gauge,
-        /// Requests rejected at the limit of connections, and connections closed without a request.
+        /// Requests rejected at the connection limit, and connections closed without a request.
         connections_refused: counter,
-        /// Streams and calls on the peer listener whose caller did not prove to be a node.
+        /// Streams and requests on the peer listener that failed authentication.
         peer_calls_unproven: counter,
-        /// Requests and answers refused because the bytes of all bodies had no room for them.
+        /// Requests and responses rejected because the memory budget for bodies was exhausted.
         bodies_refused: counter,
-        /// Requests refused because they were not complete in time.
+        /// Requests rejected because they did not arrive in full before the timeout.
         requests_overdue: counter,
-        /// Answers reset because their readers took nothing of them.
+        /// Responses reset because the client stopped reading.
         answers_unread: counter,
         /// Bytes used by the data directory.
         disk_used_bytes: gauge,
         /// Bytes free on the file system of the data directory.
         disk_free_bytes: gauge,
-        /// What the disk still takes: 0 all writes, 1 deletes only, 2 nothing.
+        /// Writes allowed by the free disk space: 0 all, 1 deletes only, 2 none.
         disk_level: gauge,
-        /// Bytes of the log's records on disk, the dead ones not yet removed included.
+        /// Bytes of Raft log on disk, including obsolete records not yet removed.
         log_bytes: gauge,
         /// Bytes of applied state that is not yet checkpointed.
         delta_bytes: gauge,
@@ -117,14 +117,14 @@ struct PeerLabel {
     peer: u64,
 }
 
-/// Handles of one bounded queue.
+/// Metrics of one bounded queue.
 #[derive(Debug, Clone)]
 pub struct QueueMetrics {
-    /// The bytes that wait in it.
+    /// Bytes in the queue.
     pub bytes: Gauge,
 }
 
-/// Handles of one other node.
+/// Metrics of one peer.
 #[derive(Debug, Clone)]
 pub struct PeerMetrics {
     /// 1 while the control connection to it is up, otherwise 0.
@@ -143,20 +143,18 @@ struct PeerFamilies {
 }
 
 impl Metrics {
-    /// All metrics, at zero.
+    /// Creates and registers all metrics.
     #[must_use]
     pub fn new() -> Self {
         let mut root = Registry::default();
         process::register(&mut root);
         let r = root.sub_registry_with_prefix("quorate");
         let build = Info::new([("version", VERSION)]);
-        r.register("build", "The version of the running program", build);
-        let closed =
-            "Connections of clients asked to close: idle, aged, or yielded to another client";
-        let dropped = "Lines of the log that did not reach standard error: repeated, or unread";
+        r.register("build", "The version of the running binary", build);
+        let closed = "Client connections closed gracefully: idle, aged, or yielded (evicted)";
+        let dropped = "Log lines dropped: repeated (rate limit) or unread (queue full)";
         registered(r, "log_lines_dropped", dropped, log::dropped());
-        let expiry =
-            "Unix time at which the certificate in a file expires; of authorities, the last";
+        let expiry = "Unix time at which the certificate in a file expires; for CAs, the latest";
         Self {
             engine: Arc::new(EngineMetrics::register(r)),
             service: Arc::new(ServiceMetrics::register(r)),
@@ -175,7 +173,7 @@ impl Metrics {
         }
     }
 
-    /// The counter of connections that were asked to close for this reason. Keep the handle.
+    /// Returns the counter of connections closed for `reason`. Cache it to avoid the lookup.
     #[must_use]
     pub fn connections_closed(&self, reason: &'static str) -> Counter {
         self.connections_closed.get_or_create_owned(&ReasonLabel { reason })
@@ -204,14 +202,14 @@ impl Metrics {
         self.expiries.get_or_create(&FileLabel { file }).set(seconds.cast_signed());
     }
 
-    /// The handles of a queue, by the name it has in the table of queues; keep them.
+    /// Returns the metrics of the named queue. Cache them to avoid the lookup.
     #[must_use]
     pub fn queue(&self, queue: &'static str) -> QueueMetrics {
         let label = QueueLabel { queue };
         QueueMetrics { bytes: self.queue_bytes.get_or_create_owned(&label) }
     }
 
-    /// The handles of another node, by its id; keep them.
+    /// Returns the metrics of a peer. Cache them to avoid the lookup.
     #[must_use]
     pub fn peer(&self, peer: u64) -> PeerMetrics {
         let label = PeerLabel { peer };
@@ -222,7 +220,7 @@ impl Metrics {
         }
     }
 
-    /// Ends the series of a node that has left the cluster.
+    /// Removes the series of a node that has left the cluster.
     pub fn forget_peer(&self, peer: u64) {
         let label = PeerLabel { peer };
         self.peers.connected.remove(&label);
@@ -230,8 +228,8 @@ impl Metrics {
         self.peers.dropped.remove(&label);
     }
 
-    /// Sets the difference of the wall clock of another node to ours, in seconds. `None` = not
-    /// known: the series is then removed, so that it does not keep an old value.
+    /// Sets a peer's wall clock offset in seconds. `None` removes the series, so that it does not
+    /// go stale.
     pub fn set_clock_offset(&self, peer: u64, seconds: Option<f64>) {
         let label = PeerLabel { peer };
         match seconds {
@@ -244,10 +242,10 @@ impl Metrics {
         }
     }
 
-    /// All metrics in the Prometheus (OpenMetrics) text format.
+    /// Encodes all metrics in the OpenMetrics text format.
     ///
     /// # Errors
-    /// Never in practice: writing to a string does not fail.
+    /// None in practice, since writing to a string cannot fail.
     pub fn encode(&self) -> Result<String, fmt::Error> {
         let mut text = String::new();
         text::encode(&mut text, &self.registry)?;

@@ -1,4 +1,4 @@
-//! The node that `kvnode start` runs, from the lock on its directory to the clean end.
+//! The lifecycle of a node: startup, wiring of its components, and graceful shutdown.
 
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -65,21 +65,20 @@ use crate::{address_check, limits, replicas};
 const READ_THREADS: usize = 16;
 /// Threads that may wait for the disk on behalf of scans.
 const SCAN_THREADS: usize = 8;
-/// All threads for work that may block: those above, snapshots, scrubs, and names that a DNS server
-/// does not resolve, of which each connection to another node may hold one.
+/// Size of the blocking pool, which runs reads, scans, snapshots, scrubs and DNS lookups. Each peer
+/// connection may have one lookup hanging.
 const BLOCKING_THREADS: usize = 512;
-/// Bound of ordered snapshots that have not begun.
+/// Maximum queued requests to send a snapshot.
 const SNAPSHOT_QUEUE_MAX: usize = 4096;
-/// Longest wait of a drain for calls in flight.
+/// How long a draining node waits for requests in flight.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
-/// Longest wait of a drain, after that, for the connections of clients to close: their last answers
-/// may be on the way.
+/// How long it then waits for client connections to deliver their last responses and close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs a node until a signal asks it to stop. `Ok` is a clean stop (exit code 0).
+/// Runs a node until it receives SIGTERM or SIGINT or is removed from the cluster.
 ///
 /// # Errors
-/// The reason that the process ends with, and its exit code.
+/// The node failed. [`Fatal::code`] gives the exit code.
 pub fn run(config: Config) -> Result<(), Fatal> {
     limits::forbid_core_dumps(&config)?;
     limits::raise_open_files(&config)?;
@@ -90,36 +89,36 @@ pub fn run(config: Config) -> Result<(), Fatal> {
     };
     let cannot = |error| Fatal::Bug(format!("cannot start the runtime: {error}"));
     let clients = runtime("clients").build().map_err(cannot)?;
-    // What nodes say to each other never waits behind what clients ask for: a node with more of
-    // that than it can do would lose its peers, and with them every leader.
+    // Peer traffic has its own runtime. Otherwise client overload would delay heartbeats and cost
+    // the node its peers and leaders.
     let processors = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
     let peers = runtime("peers").worker_threads(processors.div_ceil(2)).build().map_err(cannot)?;
     let ended = clients.block_on(Node::run(config, peers.handle().clone()));
     peers.shutdown_background();
-    // Open streams of clients must not keep the process alive.
+    // Open client streams must not keep the process alive.
     clients.shutdown_timeout(Duration::from_secs(1));
     ended
 }
 
-/// A node, from its listeners on.
+/// The components that exist before storage is opened.
 struct Node {
     config: Arc<Config>,
     identity: Arc<Identity>,
     cell: SharedCell,
     health: Health,
     metrics: Arc<Metrics>,
-    /// The secret of the cluster, or the placeholder unless `has_secret`.
+    /// The cluster secret, or the placeholder if `has_secret` is false.
     secret: ClusterSecret,
     has_secret: bool,
     tls: NodeTls,
-    /// How it proves to its peers that it is one of them.
+    /// Authenticates this node to its peers.
     credentials: Credentials,
     auth: AuthCopy,
     peer_service: PeerService,
     controller: ControllerService,
-    /// What all listeners hold of requests and answers.
+    /// Memory budget for the request and response bodies of all listeners.
     bodies: Arc<BodyBudget>,
-    /// The runtime for all that nodes say to each other.
+    /// The runtime for peer traffic.
     peers: Handle,
     stop: CancellationToken,
     /// Cancelled when the cluster has removed this node.
@@ -133,7 +132,7 @@ impl Node {
         let hangup = handle_signal(SignalKind::hangup())?;
         let tls = NodeTls::from_config(&config)?;
         let (identity, secret) = secret_policy::open(&mut config)?;
-        // Again, because the directory may have shown that the node has peers to serve.
+        // Repeated, because opening the directory may have enabled the peer listener.
         limits::raise_open_files(&config)?;
         let (config, identity) = (Arc::new(config), Arc::new(identity));
         let plan = BootstrapPlan::from_config(&config)?;
@@ -192,8 +191,8 @@ impl Node {
         }
     }
 
-    /// Opens the listeners, on which the node answers with STARTING until it is ready. Returns the
-    /// task of the one for clients, which ends after the last of them was served.
+    /// Starts the listeners, which respond with `STARTING` until the node is ready. Returns the
+    /// client listener's task, which finishes after its last connection.
     async fn listen(&self, hangup: Signal) -> Result<JoinHandle<()>, Fatal> {
         let config = &self.config;
         let clients = bind(config.listen, "--listen").await?;
@@ -264,8 +263,8 @@ impl Node {
         Ok(clients)
     }
 
-    /// Forms or joins the cluster, opens the storage, starts all parts. `None` = the storage did
-    /// not open, and the node stays up to report that.
+    /// Bootstraps or joins the cluster, opens storage and starts all components. Returns `None` if
+    /// storage failed to open and the node stays up to report that.
     async fn start(&self, plan: &BootstrapPlan) -> Result<Option<RunningNode>, Fatal> {
         let life = self.cell.life.clone();
         let report = |message: &str| {
@@ -301,13 +300,13 @@ impl Node {
         self.serve(formed, storage).await.map(Some)
     }
 
-    /// Once the cluster has let go of a storage that did not open, sets it aside and runs this
-    /// program again in this process, which then joins. Returns only why that failed.
+    /// Waits until the cluster no longer needs the failed storage, moves it aside and re-executes
+    /// the binary to rejoin with an empty directory. Returns only on failure.
     async fn rejoin_empty(&self) -> Fatal {
         bootstrap::wait_until_replaced(&self.config, &self.identity, &self.credentials).await;
         match self.identity.set_aside() {
             Ok(place) => {
-                warn!(place = %place.display(), "storage: set aside; the node begins anew");
+                warn!(place = %place.display(), "storage: set aside; rejoining empty");
             }
             Err(error) => return error.into(),
         }
@@ -498,13 +497,12 @@ impl Node {
         })
     }
 
-    /// Drains the node: stops being ready, transfers leaderships, rejects new calls, finishes the
-    /// calls in flight, checkpoints everything.
+    /// Drains the node: stops reporting ready, transfers leaderships, rejects new requests,
+    /// finishes those in flight and checkpoints all replicas.
     async fn drain(&self, serving: RunningNode, clients: JoinHandle<()>) -> Result<(), Fatal> {
         let RunningNode { shared, transport, records, database } = serving;
         shared.life.enter(NodePhase::Draining, "the node is going down");
-        // Calls are still accepted and forwarded while leaderships move, so none is rejected for
-        // it.
+        // Keep accepting and forwarding requests while leaderships move, so that none fails.
         leadership::drain_leaders(&shared, &transport).await;
         shared.life.refuse();
         let started = Instant::now();
@@ -514,14 +512,15 @@ impl Node {
         leadership::wait_for_draining_peers(&transport, started + FINISH_TIMEOUT).await;
         self.stop.cancel();
         let engine = shared.engine.clone();
-        // Late, because a quorum may need a replica here. On a thread of its own, because all
-        // threads of the blocking pool may be waiting for the disk.
+        // Stop the engine late, because a quorum may need a local replica. Use a dedicated thread,
+        // because the whole blocking pool may be waiting for the disk.
         let (end, ended) = oneshot::channel();
         let memory = transport.clone();
         let stop = move || {
             engine.stop();
             memory.close_memory();
-            // After a clean stop, the next start would take an unverified loss for a certain one.
+            // If a clean stop were recorded, the next start would treat an unverified loss as
+            // certain.
             let ended = if database.loss().is_some() { Ok(()) } else { scrub::end_run(&records) };
             // The receiver is below.
             let _ = end.send(ended);
@@ -529,7 +528,7 @@ impl Node {
         std::thread::Builder::new()
             .name("engine-stop".to_owned())
             .spawn(stop)
-            .map_err(|error| Fatal::Bug(format!("cannot start a thread to stop: {error}")))?;
+            .map_err(|error| Fatal::Bug(format!("cannot start the shutdown thread: {error}")))?;
         let ended = ended.await;
         transport.finish().await;
         if timeout(CLOSE_TIMEOUT, clients).await.is_err() {
@@ -550,7 +549,7 @@ impl Node {
     }
 }
 
-/// The parts of a running node that its end needs.
+/// The components needed to shut down a running node.
 struct RunningNode {
     shared: Arc<Shared>,
     transport: Transport,
@@ -568,7 +567,7 @@ fn handle_signal(kind: SignalKind) -> Result<Signal, Fatal> {
     signal(kind).map_err(|error| Fatal::Bug(format!("cannot handle signals: {error}")))
 }
 
-/// Resolves with the name of the signal that asks the node to end.
+/// Returns a future that resolves to the name of the first shutdown signal.
 fn wait_for_signal() -> Result<impl Future<Output = &'static str>, Fatal> {
     let mut terminate = handle_signal(SignalKind::terminate())?;
     let mut interrupt = handle_signal(SignalKind::interrupt())?;

@@ -1,12 +1,12 @@
-//! What the service manager that started this process is notified of, by systemd's protocol
-//! `sd_notify`: that the start is over, how the node stands, and that it ends.
+//! Reports startup, status and shutdown to systemd with the `sd_notify` protocol.
 //!
-//! `READY=1` is sent once, when the start is over, after which `systemctl start` returns. That is
-//! when the node takes requests; or when it has begun to wait for the other founders of a new
-//! cluster, because machines that are set up one after the other would otherwise wait for each
-//! other without end; or when its storage did not open and it stays up to report that. `/readyz`
-//! and the metric `quorate_ready` say whether it takes requests. `STATUS=` has the phase, and what
-//! the node waits for or failed at.
+//! `READY=1` is sent once and lets `systemctl start` return. It is sent when the node accepts
+//! requests, when its storage has failed, or when it starts waiting for the other initial members,
+//! since machines provisioned in sequence would otherwise deadlock. Use `/readyz` or
+//! `quorate_ready` for actual readiness. `STATUS=` gives the phase and its details.
+//!
+//! The `sd-notify` crate is not used because its sends can block and it does not support abstract
+//! socket addresses.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -19,9 +19,9 @@ use quorate_proto::v1::NodePhase;
 use quorate_service::shared::Lifecycle;
 use tracing::warn;
 
-/// The variable with the address of the service manager's socket.
+/// The environment variable that holds the service manager's socket address.
 const VARIABLE: &str = "NOTIFY_SOCKET";
-/// How often a change of the phase is looked for.
+/// Interval at which the node's phase is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The service manager of this process.
@@ -32,8 +32,7 @@ pub(crate) struct ServiceManager {
 }
 
 impl ServiceManager {
-    /// The one that the environment names. `None` without one, and, after a warning, for one that
-    /// cannot be used: a node serves without it.
+    /// Reads `NOTIFY_SOCKET`. Returns `None` if it is unset or, after a warning, if it is unusable.
     pub(crate) fn from_env() -> Option<Self> {
         let name = std::env::var_os(VARIABLE).filter(|name| !name.is_empty())?;
         Self::at(name.as_bytes())
@@ -44,7 +43,7 @@ impl ServiceManager {
             .ok()
     }
 
-    /// The one that listens at this path or, after an `@`, abstract name.
+    /// Creates a client for an absolute path or an abstract name that starts with `@`.
     fn at(name: &[u8]) -> io::Result<Self> {
         let address = match name {
             [b'/', ..] => SocketAddr::from_pathname(std::ffi::OsStr::from_bytes(name))?,
@@ -55,19 +54,19 @@ impl ServiceManager {
             }
         };
         let socket = UnixDatagram::unbound()?;
-        // A manager that does not read must not hold up the node.
+        // A stalled service manager must not block the node.
         socket.set_nonblocking(true)?;
         Ok(Self { socket, address })
     }
 
-    /// Notifies it that the node begins to end.
+    /// Reports that the node is shutting down.
     pub(crate) fn stopping(&self) {
         if let Err(error) = self.send("STOPPING=1\nSTATUS=draining") {
             warn!(%error, "service manager: not notified");
         }
     }
 
-    /// Notifies it of each change, until the node drains. A failed send is retried.
+    /// Reports each status change until the node drains. Failed sends are retried.
     pub(crate) async fn report(self: Arc<Self>, life: Arc<Lifecycle>) {
         let mut reported = Reported::default();
         let mut is_failing = false;
@@ -96,7 +95,7 @@ impl ServiceManager {
     }
 }
 
-/// What was reported last.
+/// The last reported state.
 #[derive(Clone, Debug, Default)]
 struct Reported {
     has_started: bool,
@@ -104,18 +103,18 @@ struct Reported {
 }
 
 impl Reported {
-    /// The message for the node as it is now; `None` if it is as reported.
+    /// Records the state and returns the message to send, or `None` if nothing changed.
     fn update(&mut self, phase: NodePhase, detail: &str) -> Option<String> {
         let has_started = match phase {
             NodePhase::Ready | NodePhase::StorageFailed => true,
-            // It has a detail from the first second of waiting on.
+            // The detail is set after one second of waiting.
             NodePhase::Forming => !detail.is_empty(),
             _ => false,
         };
         let name = phase.as_str_name().trim_start_matches("NODE_PHASE_").to_lowercase();
         let mut status = name.replace('_', " ");
         if !detail.is_empty() {
-            // A line ends an assignment.
+            // A newline would end the assignment.
             status.push_str(": ");
             status.push_str(&detail.replace('\n', " "));
         }

@@ -1,5 +1,4 @@
-//! The other nodes: messages between the transport and the engine, the log positions that they have
-//! reported, and their clocks.
+//! Connects the Raft engine to the transport: messages, snapshots and clock offsets.
 
 mod bridge;
 mod clock_watch;

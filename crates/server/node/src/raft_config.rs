@@ -1,16 +1,15 @@
-//! The configuration of the Raft cores: timings from the settings, limits from the shares of
-//! memory.
+//! Derives the Raft configuration from the node's timing settings and memory shares.
 
 use std::time::Duration;
 
 use quorate_config::Config;
 use quorate_raft::Config as RaftConfig;
 
-/// By how much two clocks may differ in rate under `--lease-reads`, in thousandths.
+/// Maximum clock rate difference assumed by `--lease-reads`, in thousandths.
 const LEASE_DRIFT: u64 = 10;
 
-/// The configuration of every core of a node in a cluster of `shards` shards and `nodes` nodes.
-/// `promised` is the longest promise that an earlier start may have given.
+/// Returns the configuration for all of this node's groups. `promised` is the longest lease promise
+/// that an earlier run may have given.
 pub(crate) fn raft_config(
     config: &Config,
     shards: u32,

@@ -1,5 +1,4 @@
-//! The replicas at startup: gives the stored replicas to the engine, and creates group 0 on a
-//! founder's first start.
+//! Starts the stored replicas, and creates the meta group when a cluster is bootstrapped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,12 +15,11 @@ use quorate_state_machine::voters_of;
 use quorate_storage::{Database, HashRange, RecoveredGroup, ReplicaKey, ShardStore};
 use tracing::error;
 
-/// Opens the stored replicas, and creates group 0 on a founder's first start. Returns the replicas
-/// that wait for a scrub, and notes the unusable ones with those of `damaged`. `founded` is `None`
-/// for a directory that joined later.
+/// Adds the stored replicas to the engine and records unusable ones as damaged. Returns those that
+/// must be scrubbed before serving. `bootstrapped` is `None` unless this is an initial member.
 ///
 /// # Errors
-/// A failed write.
+/// Creating the meta replica failed.
 pub(crate) fn open_replicas(
     shared: &Shared,
     sled: &Database,
@@ -46,7 +44,7 @@ pub(crate) fn open_replicas(
             }
         }
     }
-    // The state of a replica is created before its first log record.
+    // State is created before a replica's first log record, so a log without state is damage.
     for (group, _) in recovered.into_keys() {
         if damaged.insert(group) {
             error!(shard = group.0, "replica: not opened, log entries but no state");
@@ -57,7 +55,7 @@ pub(crate) fn open_replicas(
     let with_id = |group: GroupId| {
         let mut all = map.iter().flat_map(|map| map.proto().replicas_of(group.0));
         let mine = all.find(|replica| replica.node_id == shared.node.0 && !replica.is_lost());
-        // One that the map does not have counts as buried by it.
+        // A replica missing from the map gets id 0, which counts as tombstoned.
         (group, ReplicaId(mine.map_or(0, |replica| replica.replica_id)))
     };
     *shared.damaged.lock() = damaged.into_iter().map(with_id).collect();
@@ -65,7 +63,7 @@ pub(crate) fn open_replicas(
         bootstrapped.iter().flat_map(|formed| formed.members.keys()).map(|node| node.0);
     let replicas = voters_of(&meta_replicas(initial_members));
     let wanted = replica_init(META, &replicas, shared.node, HashRange::ALL, 1);
-    // A map shows that this is not the first start: group 0 is then not created again.
+    // A stored map shows that this is not the first start, so the meta group is not recreated.
     if let (false, None, Some(meta)) = (has_meta, shared.map.get(), wanted) {
         create_replicas(sled, &shared.budget, &shared.engine, shared.node, vec![meta])
             .map_err(|error| Fatal::from(&error))?;
@@ -73,7 +71,7 @@ pub(crate) fn open_replicas(
     Ok(waiting)
 }
 
-/// What creates and deletes replicas from then on.
+/// Returns the reconciler that creates and deletes replicas after startup.
 pub(crate) fn reconciler(
     shared: &Arc<Shared>,
     sled: &Database,

@@ -1,4 +1,4 @@
-//! The certificates and the guard of a node, made of its settings, and kept up with their files.
+//! Sets up TLS and authentication from the settings, and reloads their files.
 
 #[cfg(test)]
 mod tests;
@@ -24,13 +24,13 @@ use tracing::{info, warn};
 
 use crate::metrics::Metrics;
 
-/// How often the files of certificates, revocation lists and JWT keys are read again.
+/// Reload interval for certificates, revocation lists and JWT keys.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 3_600);
-/// The status of a node warns of a certificate this long before its end.
+/// How long before a certificate expires the node's status warns about it.
 const EXPIRY_WARNING: Duration = Duration::from_secs(14 * DAY.as_secs());
 
-/// The certificates of a node; `None` for a side without TLS.
+/// A node's certificates. A listener without TLS has `None`.
 #[derive(Clone)]
 pub struct NodeTls {
     node: u64,
@@ -44,7 +44,7 @@ fn path(file: Option<&FilePath>) -> Option<PathBuf> {
 }
 
 impl NodeTls {
-    /// Reads the files, and checks that the other nodes will take this one for what it is.
+    /// Loads the certificates and checks that peers will accept this node's.
     pub fn from_config(config: &Config) -> Result<Self, Fatal> {
         let read = |cert: &Option<_>, key: &Option<_>, authorities: &Option<_>, flags: &str| {
             let identity = path(cert.as_ref()).zip(path(key.as_ref()));
@@ -97,7 +97,7 @@ impl NodeTls {
         self.peers.clone().map_or_else(Dialer::default, |it| Dialer::of_node(it, self.plain_until))
     }
 
-    /// Reads the files again; returns what the operator should see to.
+    /// Reloads the files and returns warnings for the operator.
     fn reload(&self, metrics: &Metrics, now: SystemTime) -> BTreeSet<String> {
         let mut warnings = BTreeSet::new();
         let mut report = |certificates: &Certificates, result| match result {
@@ -139,9 +139,10 @@ impl NodeTls {
     }
 }
 
-/// The cell of a node with its guard, and its copy of the auth state. A founder without a file
-/// knows that callers are not checked: enabling has waited for it. One that has joined must ask
-/// first.
+/// Creates the guard and the local copy of the auth state.
+///
+/// An initial member without an `AUTH` file knows that authentication is disabled, because enabling
+/// it waits for every member. A node that joined later must fetch the state first.
 pub fn open(
     config: &Config,
     identity: &Identity,
@@ -197,7 +198,7 @@ pub fn open(
     Ok((cell.clone(), AuthCopy::new(cell, reset_of, Box::new(persist))))
 }
 
-/// Reloads the files and updates the warnings of the status, periodically and on SIGHUP.
+/// Reloads the files and updates the status warnings, periodically and on SIGHUP.
 pub async fn watch(
     tls: NodeTls,
     guard: Arc<Guard>,
@@ -210,7 +211,7 @@ pub async fn watch(
         match guard.reload_jwks() {
             Ok(true) => info!("keys of JWTs: read again"),
             Ok(false) => {}
-            Err(why) => _ = warnings.insert(format!("keeps its old keys of JWTs: {why}")),
+            Err(why) => _ = warnings.insert(format!("keeps its old JWT keys: {why}")),
         }
         if !guard.is_confirmed() && health.check_ready().is_ok() {
             warnings.insert("serves no client: the meta group does not confirm its users".into());

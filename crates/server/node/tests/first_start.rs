@@ -1,9 +1,8 @@
-//! The first start of a cluster, with kills behind each durable write from the empty directories to
-//! the first answers: it forms once all the same, and serves.
+//! Crash tests of bootstrap: a cluster forms exactly once and serves, even if a node is killed
+//! after any durable write of its first start.
 //!
-//! A node is this test binary, started again with a variable in its environment that makes it run
-//! as a node and kill itself with SIGKILL at its n-th crash point. What it had reached by then is
-//! read from its directory.
+//! Each node is this test binary, run with an environment variable that makes it start a node and
+//! send itself SIGKILL at the n-th crash point. The test then inspects its directory.
 
 #![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 

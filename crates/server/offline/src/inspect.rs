@@ -1,8 +1,8 @@
-//! Reading the data directory of a node that is stopped, for people and their tools.
+//! Read-only inspection of a stopped node's data directory.
 //!
-//! The database writes merely by being opened, so a copy is opened, and the directory itself stays
-//! as it is, byte for byte. Damage of one part hides no other: each part is read as far as it can
-//! be, and what is wrong with it is one [`Problem`] in the [`Report`].
+//! Opening the database writes to it, so inspection works on a copy. Each part is read as far as
+//! possible, so that one fault does not hide another. Each fault becomes a [`Problem`] in the
+//! [`Report`].
 
 mod copy;
 mod entries;

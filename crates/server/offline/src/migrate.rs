@@ -1,4 +1,4 @@
-//! Moving the Raft log of a node that is stopped to another store.
+//! Migrates a stopped node's Raft log to another log store.
 
 use std::path::Path;
 
@@ -7,13 +7,13 @@ use quorate_datadir::{OpenFailure, backend_of, open_offline};
 use quorate_process::Fatal;
 use quorate_storage::{Database, DatabaseOptions, Migrated, StorageError, log_backend};
 
-/// Moves the Raft log in the data directory `path`; `None` if it is in that store already. After an
-/// interruption the node starts as before, or as after.
+/// Migrates the Raft log in the data directory `path`. Returns `None` if it already uses that
+/// store. An interruption leaves either the old or the new log in effect.
 ///
 /// # Errors
-/// The directory is in use, is none, has no log, or is damaged; a failure of the disk.
+/// The directory is in use, invalid, damaged or has no log, or disk I/O fails.
 pub fn migrate_log(path: &Path, to: LogStore) -> Result<Option<Migrated>, Fatal> {
-    // The lock is held until the move is done.
+    // Hold the lock until the migration is complete.
     let (_, _lock) = open_offline(path)?;
     if log_backend(path).map_err(fatal)?.is_none() {
         let path = path.display();

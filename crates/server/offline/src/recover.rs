@@ -1,8 +1,8 @@
-//! Recovery from the loss of a majority, over the data directories of the stopped survivors.
+//! Operator-initiated recovery from a lost majority, using the stopped survivors' data directories.
 //!
-//! Of each shard the replica with the newest log becomes the only voter. A new meta group gets a
-//! map with a new history, which buries all other replicas and gives up the other nodes. The
-//! cluster then rebuilds what it lacks as after any loss. Nothing calls this but an operator.
+//! In each shard, the replica with the most up-to-date log becomes the only voter. A new meta group
+//! gets a map with a new history id, which tombstones all other replicas and marks the lost nodes
+//! as vacant. Normal repair then restores replication.
 
 mod apply;
 
@@ -19,42 +19,42 @@ use quorate_state_machine::{LogTime, SessionId};
 
 use crate::inspect::{self, CopyPlace, Health, LOST_TAIL, LogTip, Report, Source};
 
-/// The event by which a map shows that it was made here.
+/// The map event that marks a recovery. Later recoveries match on this text.
 const RECOVERED: &str = "the cluster was recovered from its survivors, with a new history";
 
-/// What can be saved.
+/// A recovery plan.
 pub struct Recovery {
-    /// The shards in order of their ranges, each with what is left of it.
+    /// The shards in range order, each with its best surviving replica, if any.
     pub shards: Vec<(u64, Option<Saved>)>,
-    /// The users and roles that are kept; `None` = no survivor has any.
+    /// The users and roles to keep, or `None` if no survivor has any.
     pub auth: Option<AuthState>,
     survivors: BTreeMap<u64, Survivor>,
-    /// The newest map that one of them has.
+    /// The newest map among the survivors.
     map: ClusterMap,
 }
 
-/// The best sound replica of a shard.
+/// The most up-to-date healthy replica of a shard.
 pub struct Saved {
     /// Its node.
     pub node: u64,
-    /// How many of the shard's voters are sound survivors, and how many it has.
+    /// Number of healthy surviving voters, and of all voters.
     pub voters: (usize, usize),
-    /// Every majority had a survivor in it, so no acknowledged write is missing.
+    /// Whether every quorum includes a survivor, so that no acknowledged write is missing.
     pub is_complete: bool,
     /// The last index that is kept.
     pub through: u64,
-    /// The log time there, in Unix milliseconds. Sessions forget their writes after it.
+    /// Log time at `through`, in Unix milliseconds. Sessions have no record of later writes.
     pub time_ms: u64,
-    /// Entries up to there that no survivor knows to be committed; they will be.
+    /// Number of kept entries that no survivor knows to be committed. Recovery commits them.
     pub undecided: u64,
-    /// Entries after it that a damaged survivor knows to be committed: certainly lost.
+    /// Number of later entries that a damaged survivor knows to be committed. These are lost.
     pub gap: u64,
     replica: ReplicaId,
     tip: LogTip,
 }
 
 impl Saved {
-    /// The sessions that it knows, each with the highest sequence that has reached it.
+    /// Returns the highest sequence that the replica has received from each session.
     #[must_use]
     pub fn sessions(&self) -> &BTreeMap<SessionId, u64> {
         &self.tip.sessions
@@ -68,10 +68,10 @@ struct Survivor {
 }
 
 impl Recovery {
-    /// Reads copies of these directories, made one after the other under `copy_dir`.
+    /// Plans a recovery by inspecting each directory in turn, using `copy_dir` for the copies.
     ///
     /// # Errors
-    /// One is in use, cannot be read, or is not that of a member of the same cluster.
+    /// A directory is in use, is unreadable or does not belong to a member of the same cluster.
     pub fn plan(directories: &[PathBuf], copy_dir: Option<&Path>) -> Result<Self, Fatal> {
         let (mut survivors, mut map) = (BTreeMap::new(), ClusterMap::default());
         for path in directories {
@@ -87,8 +87,9 @@ impl Recovery {
             let known = map.node(*id).and_then(|node| Incarnation::from_bytes(&node.incarnation));
             if known.is_none_or(|known| known.to_string() != report.incarnation) {
                 return Err(Fatal::Identity(format!(
-                    "{} is of another cluster than the newest map, or was given up; leave it out. \
-                     To undo a recovery, give only directories that were not part of it",
+                    "{} belongs to a different cluster than the newest map, or was replaced; \
+                     leave it out. To undo a recovery, give only directories that were not part of \
+                     it",
                     path.display()
                 )));
             }
@@ -107,7 +108,7 @@ impl Recovery {
         Ok(Self { shards, auth, survivors, map })
     }
 
-    /// The members that are not among the survivors: their directories are given up.
+    /// Returns the members that are not survivors. Their directories cannot rejoin the cluster.
     #[must_use]
     pub fn lost_nodes(&self) -> Vec<u64> {
         let members = self.map.nodes.iter().filter(|node| !node.is_gone()).map(|node| node.id);
@@ -119,15 +120,15 @@ impl Recovery {
 fn auth_to_keep(copies: impl Iterator<Item = AuthState>) -> Option<AuthState> {
     let mut auth = copies.max_by_key(|copy| copy.revision)?;
     if auth.mode() == AuthMode::Enabling {
-        // The lost nodes may have taken the second step.
+        // The lost nodes may have finished enabling authentication.
         auth.set_mode(AuthMode::Enabled);
         auth.revision += 1;
     }
     Some(auth)
 }
 
-/// Keeps the children of each split and merge if all have survived or no parent has. Returns the
-/// parents: where they are kept, their children may have taken writes.
+/// Resolves unfinished splits and merges. Keeps the children if all survived, or if some did and no
+/// parent did. Returns the parents, which may lack writes that their children accepted.
 fn end_reshardings(survivors: &BTreeMap<u64, Survivor>, map: &mut ClusterMap) -> Vec<u64> {
     let mut parents = Vec::new();
     for one in map.reshardings.clone() {
@@ -190,7 +191,7 @@ fn best_replica(
         (voters.iter().filter(|id| remembers(id)).count(), voters.len())
     };
     let (voters, outgoing) = (left(tip.members.incoming()), left(tip.members.outgoing()));
-    // An earlier recovery, complete or not, has made it the only voter; that proves nothing.
+    // A sole voter created by an earlier, possibly interrupted recovery may still lack writes.
     let is_forced = voters.1 == 1
         && (map.replicas_of(shard).len() > 1
             || map.events.iter().any(|it| it.sentence == RECOVERED));

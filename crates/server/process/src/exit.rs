@@ -1,11 +1,10 @@
-//! End of the process: one exit code per reason, and the panic hook.
+//! Exit codes and the panic hook.
 //!
-//! A panic means that an invariant does not hold, and later results of the process cannot be
-//! trusted: a panic of any thread therefore ends the whole process immediately with code 70, and
-//! the other replicas continue. Exempt are operations on bytes that may be damaged, whose result
-//! can be discarded as a whole: opening the storage, from the engine to the last replica, and the
-//! quarantined apply of one shard, which run inside [`quorate_multiraft::quarantine::guarded`]; and
-//! each call of the storage engine, which turns a panic into an error itself.
+//! A panic means that an invariant is broken, so a panic on any thread exits the process at once
+//! with code 70 and the other replicas take over. The exceptions are operations on possibly damaged
+//! data whose results can be discarded. Opening storage and applying one shard's entries run inside
+//! [`quorate_multiraft::quarantine::guarded`], and the database wrapper converts panics to errors
+//! itself.
 
 use std::panic::PanicHookInfo;
 
@@ -14,8 +13,8 @@ use quorate_storage::StorageError;
 
 use crate::log;
 
-/// Reasons for which the process ends without a request. Each has one exit code, which never
-/// changes; the text is a sentence for the operator.
+/// An error that terminates the process. Each variant has a stable exit code and holds a message
+/// for the operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Fatal {
     /// The command line, the environment or the configuration file cannot be used (exit 2).
@@ -28,7 +27,7 @@ pub enum Fatal {
     /// Another process uses the data directory (exit 11).
     #[error("{0}")]
     InUse(String),
-    /// The data directory was written in a format newer than this program knows (exit 12).
+    /// The data directory has a newer format than this binary supports (exit 12).
     #[error("{0}")]
     NewerFormat(String),
     /// An address to listen on is in use, or cannot be bound for another reason (exit 13).
@@ -37,7 +36,7 @@ pub enum Fatal {
     /// The storage failed while the node was running (exit 20).
     #[error("{0}")]
     Storage(String),
-    /// A barrier failed: it is unknown which of its writes are durable (exit 21).
+    /// A disk sync failed, so it is unknown which writes are durable (exit 21).
     #[error("{0}")]
     Fsync(String),
     /// A panic, or an internal inconsistency found without one (exit 70).
@@ -46,7 +45,7 @@ pub enum Fatal {
 }
 
 impl Fatal {
-    /// The exit code of this reason.
+    /// Returns the exit code.
     #[must_use]
     pub const fn code(&self) -> u8 {
         match self {
@@ -61,15 +60,15 @@ impl Fatal {
         }
     }
 
-    /// Logs the reason and ends the process, from any thread: no destructor runs, nothing but the
-    /// log is flushed. Data that must survive is already durable.
+    /// Logs the error and exits. Can be called from any thread. No destructors run and only log
+    /// output is flushed, since all required data is already durable.
     pub fn end_process(&self) -> ! {
         self.report();
         std::process::exit(i32::from(self.code()))
     }
 
-    /// Reports the reason once: in the log if it accepts errors, otherwise as text on stderr. Waits
-    /// at most a second for its reader. The log ends with it.
+    /// Writes the error as the last log line, or as plain text to standard error if errors are not
+    /// logged. Waits up to a second for the output to be written.
     pub fn report(&self) {
         log::finish_with(|| {
             if tracing::dispatcher::has_been_set() && tracing::enabled!(tracing::Level::ERROR) {
@@ -82,12 +81,12 @@ impl Fatal {
 }
 
 impl From<&StorageError> for Fatal {
-    /// The exit reason of a storage failure in a running node.
+    /// Classifies a storage failure in a running node.
     fn from(error: &StorageError) -> Self {
         if error.is_barrier_failure() {
             Self::Fsync(error.to_string())
         } else if error.is_damage() {
-            // A start reads all that the replicas share, so it finds this damage again.
+            // Startup reads all data shared between replicas, so it detects this damage again.
             Self::Storage(format!("{error}; restart the node, and it is rebuilt from the others"))
         } else {
             Self::Storage(error.to_string())
@@ -95,12 +94,12 @@ impl From<&StorageError> for Fatal {
     }
 }
 
-/// Ends the process for a storage failure: it is unknown which writes are durable.
+/// Exits the process after a storage failure, which leaves it unknown which writes are durable.
 pub fn exit_on_storage_error(error: &StorageError) -> ! {
     Fatal::from(error).end_process()
 }
 
-/// Makes every panic outside a guarded section end the process with code 70.
+/// Makes any panic outside a guarded section exit the process with code 70.
 pub fn install_panic_hook() {
     std::panic::set_hook(Box::new(|info| {
         let fatal = Fatal::Bug(panic_message(info));

@@ -1,13 +1,11 @@
-//! The log on its way to standard error: nothing in the process ever waits for its reader, and what
-//! a stranger can cause does not fill it.
+//! Non-blocking, rate-limited log output to standard error.
 //!
-//! Lines are put into a bounded queue, which a thread of its own writes. Lines that do not fit
-//! are lost, counted, and reported in the log once writing continues. Of lines that come from one
-//! place of the code, more than a burst are left out, counted, and reported within a
-//! second.
+//! Lines pass through a bounded queue to a writer thread, so a slow reader never blocks the node.
+//! Lines that do not fit are dropped, and their count is logged once writing resumes. Each call
+//! site is also rate-limited, so that remote callers cannot flood the log.
 //!
-//! `tracing-appender` is not used: its bound is a number of lines of any length, and its end waits
-//! without a limit for a reader that stands still.
+//! `tracing-appender` is not used because it bounds its queue in lines instead of bytes, reserves
+//! no space for errors, and can be flushed only by shutting it down.
 
 mod queue;
 mod rate_limit;
@@ -24,16 +22,16 @@ use tracing::{Event, Level, Metadata};
 use queue::LineQueue;
 use rate_limit::CallsiteLimiter;
 
-/// Bytes of lines that wait for standard error.
+/// Capacity of the queue.
 const QUEUE_BYTES: usize = 1 << 20;
-/// Of the same, for errors alone, so that the reason of an end finds room.
+/// Extra capacity for errors, so that the reason for an exit is not dropped.
 const ERROR_BYTES: usize = 64 << 10;
-/// Longest wait for the last lines at the end of the process.
+/// How long to wait for queued lines at exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval at which lines that were left out are reported.
+/// Interval at which suppressed lines are reported.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why lines did not reach standard error.
+/// The metric label that says why lines were dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct DroppedLabel {
     reason: &'static str,
@@ -41,7 +39,7 @@ pub struct DroppedLabel {
 
 static DROPPED: LazyLock<Family<DroppedLabel, Counter>> = LazyLock::new(Family::default);
 static LIMITER: LazyLock<CallsiteLimiter> = LazyLock::new(CallsiteLimiter::default);
-/// The queue and its thread. Without a thread, lines are written by those that log.
+/// The queue, or `None` if its thread could not be spawned. Lines are then written synchronously.
 static QUEUE: LazyLock<Option<Arc<LineQueue>>> = LazyLock::new(|| {
     let queue = Arc::new(LineQueue::new(QUEUE_BYTES, count("unread")));
     let writes = queue.clone();
@@ -64,19 +62,19 @@ fn count(reason: &'static str) -> Counter {
     DROPPED.get_or_create_owned(&DroppedLabel { reason })
 }
 
-/// The counters of lines that did not reach standard error, by reason.
+/// Returns the counters of dropped lines, by reason.
 pub fn dropped() -> Family<DroppedLabel, Counter> {
     DROPPED.clone()
 }
 
-/// Puts formatted log lines, one each call of `write`, on their way to standard error.
+/// Queues formatted lines for standard error. Each call to `write` must pass one line.
 #[derive(Debug)]
 pub struct Writer {
     limit: usize,
 }
 
 impl Writer {
-    /// A writer for lines of this level.
+    /// Returns a writer for lines of `level`.
     #[must_use]
     pub fn of(level: Level) -> Self {
         let more = if level == Level::ERROR { ERROR_BYTES } else { 0 };
@@ -98,14 +96,14 @@ impl io::Write for Writer {
     }
 }
 
-/// Writes a line that is not of the log to standard error, in order with those of the log.
+/// Writes a plain line to standard error, in order with the log.
 pub fn line(text: &str) {
-    // A writer does not fail.
+    // There is nowhere to report a failure.
     let _ = io::Write::write_all(&mut Writer::of(Level::ERROR), format!("{text}\n").as_bytes());
 }
 
-/// Waits until everything logged so far is written, at most a second: a reader that stands still
-/// does not keep a process alive.
+/// Waits until all queued lines are written, but at most a second, so that a stalled reader cannot
+/// keep the process alive.
 pub fn flush() {
     LIMITER.report();
     if let Some(queue) = &*QUEUE {
@@ -113,8 +111,8 @@ pub fn flush() {
     }
 }
 
-/// Makes what `say` logs the end of the log, where people look for the reason of an exit, and waits
-/// as [`flush`] does. Other threads run on until the exit, but their lines are left out.
+/// Ends the log with the output of `log_last` and flushes it. Later lines from other threads are
+/// discarded, so that the reason for an exit comes last.
 pub(crate) fn finish_with(log_last: impl FnOnce()) {
     LIMITER.report();
     let Some(queue) = &*QUEUE else { return log_last() };
@@ -123,8 +121,8 @@ pub(crate) fn finish_with(log_last: impl FnOnce()) {
     queue.flush(FLUSH_TIMEOUT);
 }
 
-/// Whether an event is logged: not if too many came from its place in the code. Errors that end the
-/// process and what an operator asked for by a lower level always are.
+/// Returns whether `event` is within the rate limit of its call site. Fatal errors and debug and
+/// trace events are exempt.
 #[must_use]
 pub fn admits(event: &Event<'_>) -> bool {
     if is_exempt(event.metadata()) || LIMITER.admits(event) {

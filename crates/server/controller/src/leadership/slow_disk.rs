@@ -1,30 +1,31 @@
-//! Whether the disks of others are faster than this node's.
+//! Detects that this node's disk is slower than those of its peers.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use quorate_raft::{GroupId, Index, RoleKind, Status};
 
-/// How this node's disk compares with those of others: an entry that is committed and not durable
-/// here shows that a majority is faster. If all disks are slow, as under overload, a transfer would
-/// have a cost and no benefit.
+/// Compares the local disk with the quorum's. An entry that is committed but not locally durable
+/// shows that a majority is faster. The comparison is relative because transferring leadership does
+/// not help when all disks are slow, as under overload.
 #[derive(Default)]
 pub(super) struct SlowDiskDetector {
-    /// For each group that is led here, an entry that was not durable here at the last look.
+    /// For each group that this node leads, an entry that was not locally durable at the last
+    /// check.
     entries: BTreeMap<GroupId, PendingEntry>,
 }
 
-/// An entry on its way to the disks.
+/// An entry that is not yet locally durable.
 #[derive(Clone, Copy)]
 struct PendingEntry {
     index: Index,
     /// When it was first seen.
     seen: Instant,
-    /// How long after that it was committed; `None` = it is not.
+    /// Time from `seen` until it was committed, or `None` while it is uncommitted.
     committed: Option<Duration>,
 }
 
-/// How far the logs of a group are that this node leads.
+/// Log positions of a group that this node leads.
 struct LeaderProgress {
     group: GroupId,
     last: Index,
@@ -33,8 +34,8 @@ struct LeaderProgress {
 }
 
 impl SlowDiskDetector {
-    /// Whether this node takes longer for an entry than thrice the time of a majority and `grace`,
-    /// by the status of its groups now.
+    /// Returns whether persisting some entry is taking longer than three times the quorum's time
+    /// plus `grace`.
     pub(super) fn is_slow(&mut self, groups: &[(GroupId, Status)], grace: Duration) -> bool {
         let led = groups.iter().filter(|(_, status)| status.role == RoleKind::Leader);
         let led = led.map(|(group, status)| LeaderProgress {

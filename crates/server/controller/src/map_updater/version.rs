@@ -1,8 +1,8 @@
-//! The cluster version: the feature level that every node has. It stands in the map and only rises.
+//! Computes the cluster version: the highest feature level that every node supports.
 //!
-//! New formats wait for it, so while one node is old it reads all that the others write, and the
-//! others can go back to its program. Once it has risen there is no way back: peers refuse an older
-//! node, and one that finds the version in its own map ends.
+//! The version is stored in the map and never decreases. New formats are gated on it, so an upgrade
+//! can be rolled back while any node is still old. Once it has risen, peers reject an older binary,
+//! and that binary exits if it finds the version in its own map.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -13,8 +13,8 @@ use quorate_proto::version::feature_level;
 use quorate_raft::NodeId;
 use quorate_transport::PeerHello;
 
-/// The lowest feature level among these nodes. 0 while one of them is not connected: it may come
-/// back with an older program than it had.
+/// Returns the lowest feature level among `nodes`, or 0 if one is disconnected, because it may
+/// return with an older binary.
 pub(super) fn min_feature_level(
     nodes: &[MapNode],
     own: NodeId,

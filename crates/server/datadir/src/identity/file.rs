@@ -1,5 +1,4 @@
-//! Small files: reading them, and replacing them so that a crash leaves the old one or the new one
-//! whole.
+//! Reading and atomically replacing small files.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -11,10 +10,10 @@ use quorate_storage::crash;
 use super::record::{IdentityRecord, RecordError};
 use super::{IDENTITY_FILE, IdentityError};
 
-/// The longest `IDENTITY` that is read; a cluster of 1,000 members needs far less.
+/// Maximum size of `IDENTITY`, far more than 1,000 members need.
 const IDENTITY_BYTES_MAX: u64 = 1 << 20;
 
-/// The identity in this directory; `None` when there is none.
+/// Reads `IDENTITY`, or returns `None` if it does not exist.
 pub(super) fn read_identity(dir: &Path) -> Result<Option<IdentityRecord>, IdentityError> {
     let path = dir.join(IDENTITY_FILE);
     let bytes = match fs::metadata(&path) {
@@ -35,8 +34,7 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<IdentityRecord>, Identi
     }
 }
 
-/// Writes `bytes` to `dir/name`: temporary file, fsync, rename, fsync of the directory. Overwrites
-/// a temporary file that an earlier crash left.
+/// Replaces `dir/name` atomically and durably. Overwrites any temporary file left by a crash.
 pub(crate) fn write_atomic(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), IdentityError> {
     let temporary = dir.join(format!("{name}.tmp"));
     let write = || -> io::Result<()> {
@@ -58,7 +56,7 @@ pub(crate) fn write_atomic(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), I
     Ok(())
 }
 
-/// Makes the names in this directory durable.
+/// Makes the entries of `dir` durable.
 pub(super) fn sync_dir(dir: &Path) -> Result<(), IdentityError> {
     File::open(dir)
         .and_then(|handle| handle.sync_all())

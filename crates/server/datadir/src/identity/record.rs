@@ -1,5 +1,5 @@
-//! The text of `IDENTITY`: lines `key=value` in a fixed order, the last one a CRC32C of all lines
-//! before it.
+//! The format of `IDENTITY`: `key=value` lines in a fixed order, ending with a CRC-32C of the
+//! preceding lines.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -8,24 +8,24 @@ use quorate_raft::NodeId;
 
 use super::{ClusterId, ClusterIdentity, FORMAT, Incarnation};
 
-/// The content of the file.
+/// The contents of `IDENTITY`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdentityRecord {
     /// The number given by `--node-id`.
     pub node_id: NodeId,
-    /// The random number drawn when the directory was new.
+    /// The random id of this data directory.
     pub incarnation: Incarnation,
     /// Number of process starts on this directory.
     pub boot_counter: u64,
     /// Whether the storage was created here.
     pub storage_created: bool,
-    /// The agreement of the cluster; `None` before it.
+    /// The cluster's identity, or `None` before bootstrap or joining.
     pub formed: Option<ClusterIdentity>,
-    /// The epoch of the map with which it joined; 0 = it is a founder, or not a member yet.
+    /// The map epoch at which the node joined, or 0 for an initial member or a non-member.
     pub joined_epoch: u64,
 }
 
-/// Error type: the text is not a record of this version.
+/// Why `IDENTITY` could not be parsed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RecordError {
     NewerFormat(u64),
@@ -37,7 +37,8 @@ fn damaged(why: impl Into<String>) -> RecordError {
 }
 
 impl IdentityRecord {
-    /// The oldest format that holds it: a founder can go back to the first version.
+    /// Returns the oldest format that can represent this record, so that an initial member can be
+    /// downgraded to the first release.
     pub fn format(&self) -> u32 {
         if self.joined_epoch == 0 { 1 } else { FORMAT }
     }
@@ -114,7 +115,7 @@ impl IdentityRecord {
     }
 }
 
-/// The text above the checksum line, if the checksum matches.
+/// Verifies the checksum and returns the text before it.
 fn checked_body(text: &str) -> Result<&str, RecordError> {
     let without_newline =
         text.strip_suffix('\n').ok_or_else(|| damaged("its last line is cut off"))?;
@@ -122,14 +123,14 @@ fn checked_body(text: &str) -> Result<&str, RecordError> {
     let (body, last) = without_newline.split_at(start);
     let crc =
         last.strip_prefix("crc32c=").ok_or_else(|| damaged("its checksum line is missing"))?;
-    // The exact spelling is compared, so that every byte of the file is checked.
+    // Compare as text, so that every byte of the file is checked.
     if crc != format!("{:08x}", crc32c::crc32c(body.as_bytes())) {
         return Err(damaged("its checksum does not match"));
     }
     Ok(body)
 }
 
-/// The fields that are not yet read.
+/// The fields that have not been consumed yet.
 struct Fields(BTreeMap<String, String>);
 
 impl Fields {
@@ -199,7 +200,7 @@ fn parse_members(text: &str) -> Result<BTreeMap<NodeId, Incarnation>, RecordErro
     Ok(members)
 }
 
-/// Keeps a value on its line: writes control characters and `%` as `%` and two hex digits.
+/// Percent-encodes control characters and `%`, so that a value stays on one line.
 fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {

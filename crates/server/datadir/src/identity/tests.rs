@@ -1,3 +1,5 @@
+//! Tests of the data directory, its lock and the `IDENTITY` format.
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

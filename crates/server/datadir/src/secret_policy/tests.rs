@@ -1,3 +1,5 @@
+//! Tests of when a node may start without a secret.
+
 use std::collections::BTreeMap;
 use std::path::Path;
 

@@ -1,23 +1,23 @@
-//! The node record of the promises that make leases: for how long replicas of this node may have
-//! promised their votes to their leaders. A start that comes sooner than that must keep them, also
-//! if it gives none itself.
+//! Persists the longest lease promise: how long this node's replicas may have promised their
+//! leaders not to vote for another. A restarted node must honour it even if leases are now
+//! disabled.
 
 use std::time::Duration;
 
 use quorate_storage::{NodeRecords, StorageError};
 
-/// Holds milliseconds, as 8 bytes, little-endian.
+/// The record holds milliseconds as a little-endian `u64`.
 const RECORD: &str = "promises";
 
-/// The longest promise of any start until now. `own` is that of this one, which is recorded before
-/// it is given; zero = it gives none.
+/// Returns the longest promise of this or any earlier run, persisting it first. `own` is this run's
+/// promise, or zero without leases.
 ///
 /// # Errors
-/// A failed read or write, or a damaged record.
+/// A read or write failed, or the record is damaged.
 pub(super) fn longest(own: Duration, records: &NodeRecords) -> Result<Duration, StorageError> {
     let before = records.get(RECORD)?.map_or(Ok(0), |bytes| {
         let number = <[u8; 8]>::try_from(bytes.as_slice()).map(u64::from_le_bytes);
-        let what = || format!("the record of promises has {} bytes, not 8", bytes.len());
+        let what = || format!("the lease promise record has {} bytes, not 8", bytes.len());
         number.map_err(|_| StorageError::Damaged { what: what() })
     })?;
     let own = own.as_millis() as u64;

@@ -1,4 +1,4 @@
-//! What a node does when its database has lost writes.
+//! The startup check for a database that has lost writes.
 
 use quorate_multiraft::scrub::{self, LastRun};
 use quorate_proto::map::voters;

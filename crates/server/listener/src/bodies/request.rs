@@ -1,4 +1,4 @@
-//! The body of a request: complete in time, and with room in the budget for all that has come.
+//! Request bodies with a timeout and memory accounting.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -17,15 +17,15 @@ use super::drained::DrainOnDrop;
 use super::timer::LazyTimer;
 use super::{BodyBudget, RequestInfo, Reservation};
 
-/// Where a body is between messages.
+/// Tracks gRPC message boundaries in a body.
 #[derive(Default)]
 struct Framing {
     prefix: BytesMut,
-    /// The length of the last message that has begun.
+    /// Length of the latest message.
     length: usize,
-    /// What of it has not come.
+    /// Bytes of that message still to arrive.
     left: usize,
-    /// Whether a message ended in the last bytes.
+    /// Whether the last frame completed a message.
     ended: bool,
 }
 
@@ -34,7 +34,7 @@ impl Framing {
         self.begun() == 0
     }
 
-    /// The bytes that have come of a message that is not complete.
+    /// Returns the bytes received of the current incomplete message.
     fn begun(&self) -> usize {
         match self.left {
             0 => self.prefix.len(),
@@ -63,38 +63,38 @@ impl Framing {
     }
 }
 
-/// The body of a request.
+/// A request body that is charged to the budget as it arrives.
 pub(crate) struct RequestBody {
     body: DrainOnDrop,
     call: RequestInfo,
     reservation: Reservation,
     framing: Framing,
-    /// What has come and has no room yet.
+    /// A received frame that is waiting for budget.
     next: Option<Frame<Bytes>>,
-    /// What was read [ahead](Self::whole), to be handed out first, from the end.
+    /// Frames read ahead by [`Self::decode_single_frame`], in reverse order. They are returned
+    /// first.
     ahead: Vec<Result<Frame<Bytes>, Status>>,
     overdraft: Overdraft,
-    /// When the message must be complete; `None` between those of a stream, and after the end.
+    /// Deadline of the current message. `None` between streamed messages and after the end.
     deadline: Option<Instant>,
     timer: LazyTimer,
 }
 
-/// The turn of a stream to go beyond the budget.
+/// A stream's hold on the permit to exceed the budget.
 enum Overdraft {
-    /// It needs none.
     Unneeded,
     Waiting {
         overdraft: PollSemaphore,
         _waiter: OwnedSemaphorePermit,
     },
-    /// Until the message is complete.
+    /// Held until the message is complete.
     Held {
         _permit: OwnedSemaphorePermit,
     },
 }
 
 impl RequestBody {
-    /// The body of a request whose headers have just come.
+    /// Wraps the body of a request whose headers have just arrived.
     pub(crate) fn new(
         body: Incoming,
         call: RequestInfo,
@@ -116,8 +116,8 @@ impl RequestBody {
         }
     }
 
-    /// What `take` makes of the whole body, if that comes as one frame. With `None` all of the body
-    /// is still to be read.
+    /// Passes the body to `take` if it arrives in a single frame. If the result is `None`, the
+    /// whole body can still be read.
     pub(crate) async fn decode_single_frame<T>(
         &mut self,
         take: impl FnOnce(&Bytes) -> Option<T>,
@@ -128,7 +128,7 @@ impl RequestBody {
             self.ahead.push(first);
             return None;
         };
-        // A copy, or a short request would keep the whole buffer of its connection while it waits.
+        // Copy, or a small request would pin the connection's whole read buffer while it waits.
         let data = Bytes::copy_from_slice(data);
         drop(first);
         // Many clients end their request with an empty frame.
@@ -148,7 +148,7 @@ impl RequestBody {
         poll_fn(|context| Pin::new(&mut *self).poll_frame(context))
     }
 
-    /// Gives back what the messages of a stream held that have come whole: they are taken.
+    /// Releases the budget held by a stream's complete messages.
     fn release_complete(&mut self) {
         self.reservation.give_back(self.reservation.bytes - self.framing.begun() as u64);
         if self.framing.ended {
@@ -156,7 +156,7 @@ impl RequestBody {
         }
     }
 
-    /// Notes what has come.
+    /// Stores a received frame and updates the framing and the deadline.
     fn received(&mut self, frame: Frame<Bytes>) {
         if let Some(data) = frame.data_ref() {
             self.framing.advance(data);
@@ -172,7 +172,7 @@ impl RequestBody {
         self.next = Some(frame);
     }
 
-    /// Waits for room for what has come.
+    /// Reserves budget for the stored frame. A stream may wait; other requests are rejected.
     fn poll_reserve(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
         let data = self.next.as_ref().and_then(Frame::data_ref);
         let Some(bytes) = data.map(Bytes::len).filter(|bytes| *bytes > 0) else {
@@ -191,7 +191,7 @@ impl RequestBody {
                 Overdraft::Waiting { overdraft, .. } => {
                     match ready!(overdraft.poll_acquire(context)) {
                         Some(_permit) => self.granted(Overdraft::Held { _permit }),
-                        // It is never closed.
+                        // The semaphore is never closed.
                         None => self.overdraft = Overdraft::Unneeded,
                     }
                 }
@@ -211,7 +211,7 @@ impl RequestBody {
         }
     }
 
-    /// There is room. A client that had to wait for it has as much time as before for the rest.
+    /// Records a successful reservation. Restarts the timeout if the client had to wait for it.
     fn granted(&mut self, overdraft: Overdraft) {
         if matches!(std::mem::replace(&mut self.overdraft, overdraft), Overdraft::Waiting { .. }) {
             let deadline = Instant::now() + self.reservation.budget.timeouts.request;
@@ -219,7 +219,7 @@ impl RequestBody {
         }
     }
 
-    /// Waits until the request is overdue.
+    /// Resolves with an error status when the deadline passes.
     fn poll_overdue(&mut self, context: &mut Context<'_>) -> Poll<Status> {
         let Some(deadline) = self.deadline else { return Poll::Pending };
         ready!(self.timer.poll_until(deadline, context));
@@ -227,7 +227,7 @@ impl RequestBody {
         let budget = &self.reservation.budget;
         budget.metrics.requests_overdue.inc();
         let message = format!(
-            "the request was not complete {:?} after its beginning: {} bytes of it had come",
+            "the request was incomplete after {:?}: received {} bytes",
             budget.timeouts.request, self.reservation.bytes
         );
         Poll::Ready(self.call.rejection(message))
@@ -253,10 +253,10 @@ impl HttpBody for RequestBody {
                     me.deadline = None;
                     return Poll::Ready(None);
                 }
-                // Its stream was reset, or its connection is gone, so that an answer would reach no
-                // client. Who reads a stream in a task of its own hears only this end.
+                // The stream was reset or the connection closed. End the body, because that is the
+                // only signal for a handler that reads it on a separate task.
                 Poll::Ready(Some(Err(_))) if me.call.streams => return Poll::Ready(None),
-                // The library drops the call.
+                // After an error, hyper drops the request.
                 Poll::Ready(Some(Err(_))) | Poll::Pending => {
                     return me.poll_overdue(context).map(|status| Some(Err(status)));
                 }
@@ -270,7 +270,7 @@ impl HttpBody for RequestBody {
                 Poll::Ready(me.next.take().map(Ok))
             }
             Poll::Ready(Err(status)) => Poll::Ready(Some(Err(status))),
-            // It is this node that lets the client wait.
+            // No timeout applies while the server makes the client wait.
             Poll::Pending => Poll::Pending,
         }
     }

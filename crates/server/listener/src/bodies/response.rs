@@ -1,4 +1,4 @@
-//! The body of an answer: handed over in pieces, and reset when its reader takes none.
+//! Response bodies that are sent in chunks and reset if the client stops reading.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -15,28 +15,27 @@ use tonic::Status;
 use super::timer::LazyTimer;
 use super::{BodyBudget, RequestInfo, Reservation};
 
-/// The bytes of an answer that are handed to the transport at once. It holds them in memory when
-/// the reader has left no room for them.
+/// Bytes passed to HTTP/2 at a time. It buffers them if the client's window is full.
 const CHUNK_BYTES: usize = 16 << 10;
-/// The last bytes of a message are handed over last and copied, so that a reader who stands still
-/// at the end of an answer does not keep all of it in memory: after this piece nothing watches.
+/// Maximum size of a message's last chunk. No timeout applies after that chunk, so it is copied to
+/// keep a stalled client from pinning the whole message in memory.
 const TAIL_BYTES: usize = 1 << 10;
 
-/// The body of an answer, in pieces.
+/// A response body that is charged to the budget until it has been sent.
 pub(crate) struct ResponseBody<B> {
     body: B,
-    /// `None` = its bodies are not limited.
+    /// `None` if the request is exempt from body limits.
     call: Option<RequestInfo>,
     reservation: Reservation,
-    /// What the transport has not asked for yet.
+    /// The part of the current frame not yet passed to HTTP/2.
     rest: Bytes,
-    /// The bytes that it asked for last.
+    /// Budget held for the previous chunk.
     given: u64,
     ended: bool,
 }
 
 impl<B> ResponseBody<B> {
-    /// An answer to the call, which is to be polled [`while_read`].
+    /// Wraps a response body. It must be polled inside [`with_response_timeout`].
     pub(crate) fn new(body: B, call: Option<RequestInfo>, budget: Arc<BodyBudget>) -> Self {
         let (reservation, rest) = (Reservation::new(budget), Bytes::new());
         Self { body, call, reservation, rest, given: 0, ended: false }
@@ -48,7 +47,7 @@ impl<B> ResponseBody<B> {
             long => (long - TAIL_BYTES).min(CHUNK_BYTES),
         };
         let chunk = self.rest.split_to(length);
-        // A tiny answer holds nothing of the budget.
+        // A tiny response has no reservation.
         self.given = (length as u64).min(self.reservation.bytes);
         waits_since(Some(Instant::now()));
         Frame::data(if self.rest.is_empty() { Bytes::copy_from_slice(&chunk) } else { chunk })
@@ -65,7 +64,7 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let me = &mut *self;
         let Some(call) = &me.call else { return Pin::new(&mut me.body).poll_frame(context) };
-        // It asks for more when there was room for what it had.
+        // HTTP/2 polls again only once it had capacity for the previous chunk.
         waits_since(None);
         me.reservation.give_back(std::mem::take(&mut me.given));
         if !me.rest.is_empty() {
@@ -82,7 +81,7 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
             },
             other => return Poll::Ready(other),
         };
-        // A tiny answer is not counted: calls bound their number, and it may be of a write.
+        // Tiny responses are exempt: the stream limit bounds them, and they may acknowledge writes.
         let fits = data.len() <= TAIL_BYTES || me.reservation.take(data.len(), data.len());
         if !fits && call.prepaid {
             me.reservation.force_take(data.len());
@@ -93,7 +92,7 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
         }
         me.ended = true;
         let mut trailers = HeaderMap::new();
-        let status = call.response_dropped(me.reservation.budget.refuse("this answer"));
+        let status = call.response_dropped(me.reservation.budget.refuse("this response"));
         Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
     }
 
@@ -107,7 +106,7 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
 }
 
 tokio::task_local! {
-    /// Since when the reader of the call that is polled has not taken the last piece.
+    /// When the current request started waiting for its client to accept a chunk.
     static WAITS_SINCE: Cell<Option<Instant>>;
 }
 
@@ -115,8 +114,8 @@ fn waits_since(since: Option<Instant>) {
     WAITS_SINCE.with(|known| known.set(since));
 }
 
-/// Runs a call, and ends it when its answer stays unread. It needs no timer until its reader lets
-/// it wait.
+/// Runs a request and cancels it if its response stays unread. Starts a timer only if the client
+/// makes it wait.
 pub(crate) fn with_response_timeout(
     mut call: impl Future<Output = ()> + Unpin,
     budget: Arc<BodyBudget>,

@@ -1,4 +1,4 @@
-//! Which connections stay, yield or are asked to close, in virtual time and without sockets.
+//! Tests of connection eviction and expiry, in virtual time and without sockets.
 
 use super::*;
 

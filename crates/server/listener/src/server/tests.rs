@@ -1,5 +1,5 @@
-//! Which connections stay and which are closed, on a listener of two services: health represents
-//! the calls of peers, reflection those of clients.
+//! Tests of connection limits over real sockets. The health service stands in for peer requests,
+//! and reflection for client requests.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! The watch over the disk: measures the used and free space, and acts at the reserve.
+//! Monitors disk usage and transfers leaderships away when space runs low.
 
 use std::fs::{self, DirEntry};
 use std::path::Path;
@@ -17,8 +17,8 @@ use crate::metrics::Metrics;
 /// Interval of the measurements.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Publishes the used space, and transfers all leaderships when the reserve is reached. The level
-/// itself is updated at each barrier, by the thread that runs it.
+/// Publishes disk usage and evicts all leaders when free space falls to the reserve. The disk level
+/// itself is updated on every sync.
 pub(crate) async fn run(
     shared: Arc<Shared>,
     metrics: Arc<Metrics>,
@@ -50,7 +50,8 @@ pub(crate) async fn run(
             warn!(free, room, reserve, level, before, "disk: level changed");
         }
         if before == DiskLevel::Ok && level > DiskLevel::Ok {
-            // Once per crossing: if all nodes run short together, no node is a better leader.
+            // Only on crossing the threshold: if all nodes are low on space, none is a better
+            // leader.
             evict_leaders(&shared).await;
         }
         before = level;

@@ -1,4 +1,4 @@
-//! The gauges, which are set once a second, and the check of the clocks at the same time.
+//! Updates gauges and checks for clock skew once a second.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::peers::{ClockEvent, ClockWatch};
 /// Interval of the updates.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Sets the gauges until the node ends.
+/// Runs until the node exits.
 pub async fn run(
     shared: Arc<Shared>,
     metrics: Arc<Metrics>,
@@ -91,7 +91,7 @@ fn peers(metrics: &Metrics, transport: &Transport) {
     for view in transport.peers() {
         let peer = metrics.peer(view.node.0);
         peer.connected.set(i64::from(view.connected));
-        // The views count from the start of the process; the counters follow them.
+        // The transport reports totals, so add the difference.
         peer.sent.inc_by(view.messages_sent.saturating_sub(peer.sent.get()));
         peer.dropped.inc_by(view.bulk_dropped.saturating_sub(peer.dropped.get()));
     }

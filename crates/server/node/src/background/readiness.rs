@@ -1,4 +1,4 @@
-//! Readiness of a node that has started.
+//! Decides when a starting node becomes ready.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,9 +49,8 @@ pub async fn become_ready(shared: Arc<Shared>, guard: Arc<Guard>) {
     }
 }
 
-/// Number of this node's replicas that know a leader and have applied all entries known to be
-/// committed, and number of those that it makes by the map, without group 0; both may be 0. `None`
-/// before there is a map.
+/// Returns how many assigned shards know a leader and have applied their commit index, and how many
+/// are assigned. Excludes the meta group. Returns `None` if there is no map yet.
 async fn caught_up(shared: &Shared) -> Option<(usize, usize)> {
     let map = shared.map.get()?;
     let here = shared.engine.shards().all();

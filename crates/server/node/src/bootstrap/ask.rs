@@ -1,4 +1,4 @@
-//! Questions of formation: asking the listed peers, and answering them.
+//! The client and server sides of the `Ask` RPC during bootstrap.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use quorate_transport::{Credentials, Greeter};
 
 use super::{BootstrapPlan, PeerState};
 
-/// Deadline of one peer, from resolving its name to its answer.
+/// Timeout for one peer, including name resolution.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Answers of this node to peers that ask, before and after it has formed.
+/// Responds to `Ask` requests, both before and after bootstrap.
 #[derive(Clone)]
 pub struct BootstrapResponder {
     controller: ControllerService,
@@ -28,7 +28,6 @@ pub struct BootstrapResponder {
 }
 
 impl BootstrapResponder {
-    /// Answers for this identity, started with this plan.
     pub fn new(
         identity: Arc<Identity>,
         plan: &BootstrapPlan,
@@ -59,7 +58,7 @@ impl Greeter for BootstrapResponder {
     }
 }
 
-/// Asks every peer of the plan, at the same time.
+/// Polls all peers in the plan concurrently.
 pub(super) async fn ask_all(
     identity: &Identity,
     plan: &BootstrapPlan,
@@ -96,8 +95,7 @@ async fn ask(
     quorate_transport::ask(&plan.initial_cluster[&node], request, key).await
 }
 
-/// The answer in a response. A response that contradicts itself, or is from another node, counts as
-/// silence.
+/// Parses a response. If it is inconsistent or from the wrong node, the peer counts as unreachable.
 fn parse_response(node: NodeId, address: &str, response: &wire::AskResponse) -> PeerState {
     if response.node_id != node.0 {
         return PeerState::Unreachable(format!("{address} is node {}", response.node_id));
@@ -116,7 +114,9 @@ fn parse_response(node: NodeId, address: &str, response: &wire::AskResponse) -> 
                 if !response.joined
                     && formed.members.get(&node).is_some_and(|known| *known != incarnation) =>
             {
-                PeerState::Unreachable("it is not the incarnation in its own record".into())
+                PeerState::Unreachable(
+                    "its incarnation differs from the one in its member list".into(),
+                )
             }
             Ok(formed) => PeerState::Formed(formed),
             Err(why) => PeerState::Unreachable(why),
@@ -138,8 +138,7 @@ fn formed_to_wire(formed: &ClusterIdentity) -> wire::AskFormed {
     }
 }
 
-/// The record in an answer. The cluster id is computed again, because the other fields determine
-/// it.
+/// Parses a cluster identity and verifies its id by recomputing it.
 pub(super) fn formed_from_wire(answer: &wire::AskFormed) -> Result<ClusterIdentity, String> {
     let mut members = BTreeMap::new();
     for member in &answer.members {
@@ -152,7 +151,7 @@ pub(super) fn formed_from_wire(answer: &wire::AskFormed) -> Result<ClusterIdenti
     let formed =
         ClusterIdentity::new(&answer.cluster_name, members, answer.shards, answer.replicas);
     if ClusterId::from_bytes(&answer.cluster_id) != Some(formed.cluster_id) {
-        return Err("its cluster id does not follow from its members".into());
+        return Err("its cluster id does not match its members".into());
     }
     Ok(formed)
 }

@@ -1,4 +1,4 @@
-//! The formation decision: a pure function of the answers of one round.
+//! The bootstrap decision, a pure function of one round's responses.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,43 +9,43 @@ use quorate_raft::NodeId;
 
 use super::BootstrapPlan;
 
-/// Answer of a listed peer, or the reason that there is none.
+/// The bootstrap state of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerState {
-    /// No usable answer; the reason in words.
+    /// There was no valid response, for the given reason.
     Unreachable(String),
-    /// It has not formed.
+    /// The peer is not yet a member of a cluster.
     Unformed {
         /// The incarnation of its directory.
         incarnation: Incarnation,
-        /// [`Plan::hash`] of its plan.
+        /// See [`BootstrapPlan::hash`].
         plan_hash: u64,
-        /// [`Plan::describe`] of its plan.
+        /// See [`BootstrapPlan::describe`].
         plan: String,
     },
-    /// It belongs to a cluster.
+    /// The peer is a member of this cluster.
     Formed(ClusterIdentity),
 }
 
-/// Next step of an unformed node.
+/// The next step of a node that is not yet a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapDecision {
     /// Ask again later.
     Wait(Vec<AwaitedPeer>),
-    /// All peers are new and have an equal plan: form this.
+    /// All peers are new and have the same plan: form this cluster.
     Form(ClusterIdentity),
-    /// The cluster exists and knows this directory: copy its record.
+    /// The cluster exists and lists this directory: adopt its identity.
     Join(ClusterIdentity),
-    /// The cluster exists and does not know this directory: end with this sentence.
+    /// The cluster exists and does not list this directory: fail with this message.
     Refuse(String),
 }
 
-/// A peer that formation waits for.
+/// A peer that bootstrap is waiting for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AwaitedPeer {
     /// The peer.
     pub node: NodeId,
-    /// The reason, in words.
+    /// A human-readable reason.
     pub why: String,
 }
 
@@ -55,11 +55,11 @@ impl fmt::Display for AwaitedPeer {
     }
 }
 
-/// Decides on the answers of one round. A listed peer without an answer counts as silent.
+/// Decides the next step. A peer missing from `answers` counts as unreachable.
 ///
-/// A formed peer decides, regardless of the others: this node joins if that peer recorded this
-/// incarnation, and otherwise ends. The node forms only if no peer has formed and every listed peer
-/// answered with an equal plan.
+/// A peer that is already a member takes precedence: this node joins if that peer recorded its
+/// incarnation, and fails otherwise. A new cluster forms only if every peer is new and has the same
+/// plan.
 pub fn decide(
     my_incarnation: Incarnation,
     plan: &BootstrapPlan,
@@ -99,7 +99,7 @@ pub fn decide(
     }
 }
 
-/// The decision that the formed peers imply; `None` when there are none.
+/// Returns the decision implied by peers that are already members, if there are any.
 fn decide_by_formed(
     my_incarnation: Incarnation,
     plan: &BootstrapPlan,

@@ -1,5 +1,5 @@
-//! Joining a cluster that runs. Any member shows its map, and the leader of the meta group, which
-//! that leads to, decides.
+//! Joins a running cluster. Any member supplies the map, which locates the meta leader, which
+//! admits the node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,22 +16,22 @@ use quorate_transport::Credentials;
 
 use super::ask::formed_from_wire;
 
-/// How long a member may take to answer, its look at this node included.
+/// Timeout of a join request, including the leader's probe of this node.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What came of asking once.
+/// The result of one join attempt.
 pub(super) enum JoinResult {
     Member(ClusterIdentity, Box<ClusterMap>),
     Wait(String),
     Refused(String),
 }
 
-/// A node without a storage, and so without a map of its own.
+/// Contacts the cluster on behalf of a node that has no storage and therefore no map.
 pub(super) struct Joiner<'a> {
     config: &'a Config,
     key: &'a Credentials,
     me: MapNode,
-    /// The cluster, with the newest of its maps so far.
+    /// The discovered cluster and its newest known map.
     known: Option<(ClusterIdentity, ClusterMap)>,
 }
 
@@ -40,9 +40,9 @@ impl<'a> Joiner<'a> {
         Self { config, key, me: local_map_node(config, identity), known: None }
     }
 
-    /// Whether the cluster keeps the place of this node for an empty directory, or for this one.
+    /// Returns whether the map lists this node id as vacant or with this incarnation.
     pub(super) async fn is_expected(&mut self) -> bool {
-        // The second time the meta group is asked, which has the newest map.
+        // The second round reaches the meta group, which has the newest map.
         for _ in 0..2 {
             self.ask_all(AskRequest::default()).await;
         }
@@ -52,7 +52,8 @@ impl<'a> Joiner<'a> {
         })
     }
 
-    /// Asks to be admitted; the first time only which cluster it is, so that two do not admit it.
+    /// Requests admission. The first attempt only discovers the cluster, so that two clusters
+    /// cannot both admit the node.
     pub(super) async fn try_join(&mut self) -> JoinResult {
         let space = Space::of(&self.config.data_dir);
         let applicant = self.known.is_some().then(|| Applicant {
@@ -69,8 +70,8 @@ impl<'a> Joiner<'a> {
         }
     }
 
-    /// Reports that the storage of this member has failed. Succeeds once its directory is given
-    /// up, and each group has committed members without it; until then says what it waits for.
+    /// Reports that this member's storage has failed. Succeeds once the node is vacant and has been
+    /// removed from every group. Until then, the error says what is outstanding.
     pub(super) async fn report_failure(&mut self, identity: &Identity) -> Result<(), String> {
         let verdict =
             self.ask_all(AskRequest { storage_failed: true, ..AskRequest::default() }).await;
@@ -83,11 +84,12 @@ impl<'a> Joiner<'a> {
         match verdict {
             _ if is_released => Ok(()),
             JoinResult::Wait(why) | JoinResult::Refused(why) if self.known.is_none() => {
-                Err(format!("no member is reached (--join): {why}"))
+                Err(format!("no member is reachable (--join): {why}"))
             }
-            _ => {
-                Err("it takes --repair-after, and a sound majority of each shard elsewhere".into())
-            }
+            _ => Err(
+                "waiting for --repair-after and a healthy majority of each shard on other nodes"
+                    .into(),
+            ),
         }
     }
 
@@ -102,7 +104,8 @@ impl<'a> Joiner<'a> {
         all
     }
 
-    /// Asks everyone once, and keeps the newest map. Returns what stands in the way.
+    /// Sends `request` to all known addresses and keeps the newest map. Returns what blocks
+    /// joining.
     async fn ask_all(&mut self, request: AskRequest) -> JoinResult {
         let request = AskRequest {
             from_node: self.me.id,
@@ -118,7 +121,7 @@ impl<'a> Joiner<'a> {
         });
         let (mut objection, mut others) = (None, Vec::new());
         for (address, answer) in addresses.iter().zip(join_all(asked).await) {
-            match answer.unwrap_or_else(|_| Err(format!("silent for {JOIN_TIMEOUT:?}"))) {
+            match answer.unwrap_or_else(|_| Err(format!("timed out after {JOIN_TIMEOUT:?}"))) {
                 Ok(answer) if answer.refused => return JoinResult::Refused(answer.objection),
                 Ok(answer) if !answer.objection.is_empty() => objection = Some(answer.objection),
                 Ok(answer) => match self.learn(answer) {
@@ -136,7 +139,8 @@ impl<'a> Joiner<'a> {
         JoinResult::Wait(objection.unwrap_or_else(|| others.join("; ")))
     }
 
-    /// Keeps the map of an answer if it is newer. Returns why its node does not admit this one.
+    /// Stores the map in a response if it is newer. Returns why the responder did not admit this
+    /// node.
     fn learn(&mut self, answer: AskResponse) -> Result<&'static str, String> {
         let Some(formed) = &answer.formed else { return Ok("is not a member of a cluster") };
         let formed = formed_from_wire(formed)?;
@@ -151,7 +155,7 @@ impl<'a> Joiner<'a> {
         }
         Ok(match self.known {
             Some(_) => "does not lead the meta group",
-            None => "is starting, or runs an older program",
+            None => "is starting, or runs an older version",
         })
     }
 }

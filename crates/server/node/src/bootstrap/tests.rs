@@ -1,3 +1,5 @@
+//! Tests of the bootstrap decision and of bootstrap over real connections.
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;

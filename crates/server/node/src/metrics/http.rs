@@ -1,4 +1,4 @@
-//! The HTTP listener of `/metrics`, `/livez` and `/readyz`.
+//! The HTTP server for `/metrics`, `/livez` and `/readyz`.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -25,19 +25,19 @@ use tokio::time::timeout;
 
 use crate::metrics::Metrics;
 
-/// Source of the verdicts of `/livez` and `/readyz`.
+/// The checks behind `/livez` and `/readyz`.
 pub trait HealthSource: Send + Sync + 'static {
-    /// Whether the engine loops and the log writer make progress. Never depends on other nodes.
+    /// Checks that the event loops and the log writer make progress. Never depends on other nodes.
     ///
     /// # Errors
-    /// The part that is stuck, as a sentence.
+    /// A message that names the stuck component.
     fn live(&self) -> Result<(), String>;
 
-    /// Whether the node accepts requests: storage open, caught up once, not draining. Never depends
-    /// on the quorum of one shard.
+    /// Checks that storage is open and the node has caught up once and is not draining. Never
+    /// depends on a single shard's quorum.
     ///
     /// # Errors
-    /// The reason, as a sentence.
+    /// The reason why the node is not ready.
     fn ready(&self) -> Result<(), String>;
 }
 
@@ -51,16 +51,16 @@ impl HealthSource for Health {
     }
 }
 
-/// Cap of connections: more than scrapers and probes need at the same time.
+/// Maximum concurrent connections, more than scrapers and probes need.
 pub const CONNECTIONS: usize = 64;
-/// Lifetime of a connection: longer than a scrape, and than the usual pause between two.
+/// Maximum connection age, longer than a scrape and the usual scrape interval.
 const LIFETIME: Duration = Duration::from_secs(90);
 
 struct HttpState {
     metrics: Arc<Metrics>,
     health: Arc<dyn HealthSource>,
-    /// Whether only this machine can connect. A request with the name of another host is then
-    /// rejected: it comes from a web page in a local browser that used DNS rebinding.
+    /// Whether the listener is bound to loopback. Other host names are then rejected, to prevent
+    /// DNS rebinding through a local browser.
     loopback: bool,
 }
 
@@ -76,8 +76,8 @@ pub async fn bind(address: SocketAddr) -> Result<TcpListener, Fatal> {
     })
 }
 
-/// Serves until `stop` is done. The metrics need what a client needs: TLS, and a certificate where
-/// one is asked for. The verdicts are for everyone.
+/// Serves `/metrics`, `/livez` and `/readyz` until `stop` resolves. Metrics have the same TLS and
+/// certificate requirements as the client API. The probes are open to everyone.
 pub async fn serve(
     listener: TcpListener,
     tls: Acceptor,
@@ -99,9 +99,8 @@ pub async fn serve(
     }
 }
 
-/// Caps the number of connections and the lifetime of each, so that a slow or silent client costs
-/// little; the oldest yields to a new one. A scraper opens a new connection when its old one was
-/// closed between two scrapes.
+/// Serves with a limit on the number and age of connections, evicting the oldest, so that slow
+/// clients cost little. Scrapers reconnect as needed.
 async fn serve_bounded(
     mut listener: TcpListener,
     tls: Acceptor,
@@ -114,7 +113,7 @@ async fn serve_bounded(
         let (stream, _) = Listener::accept(&mut listener).await;
         open.retain(|connection| !connection.is_finished());
         open.drain(..(open.len() + 1).saturating_sub(connections)).for_each(|old| old.abort());
-        // Their files are closed when they have ended.
+        // Wait for aborted tasks to close their sockets.
         while served.len() > open.len() {
             served.join_next().await;
         }
@@ -136,7 +135,7 @@ async fn scrape(
         return (StatusCode::FORBIDDEN, why).into_response();
     }
     const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    // Set here, because a node that does not start yet has nothing else that sets them.
+    // Set on scrape, because the gauge task does not run until the node has started.
     let node = &state.metrics.node;
     node.ready.set(i64::from(state.health.ready().is_ok()));
     node.live.set(i64::from(state.health.live().is_ok()));
@@ -168,7 +167,7 @@ async fn refuse_foreign_host(
     next: Next,
 ) -> Response {
     if state.loopback && !is_loopback_host(request.headers()) {
-        return (StatusCode::FORBIDDEN, "this listener accepts only requests to its own machine\n")
+        return (StatusCode::FORBIDDEN, "this listener accepts only requests for localhost\n")
             .into_response();
     }
     next.run(request).await

@@ -1,5 +1,4 @@
-//! The bridge between transport and engine: received messages go to the event loops, sent ones to
-//! the peers.
+//! Passes Raft messages and incoming snapshots between the transport and the engine.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -20,17 +19,17 @@ use quorate_transport::{Inbound, Lane, PeerHello, SnapshotHeader, SnapshotSink, 
 use tokio::sync::oneshot;
 use tracing::{debug, error, info};
 
-/// The outbox of the engine. The transport is started after the engine and attached then; messages
-/// sent before that are lost, as on a network.
+/// The engine's outbox. The transport starts after the engine, and messages sent before it is
+/// attached are dropped, which Raft tolerates.
 #[derive(Default)]
 pub struct EngineOutbox {
     transport: OnceLock<Transport>,
 }
 
 impl EngineOutbox {
-    /// Sends messages from now on.
+    /// Starts sending through `transport`.
     pub fn attach(&self, transport: Transport) {
-        // Attached once, at the start of the node; a second call would pass the same transport.
+        // Called only once, at startup.
         let _ = self.transport.set(transport);
     }
 }
@@ -44,7 +43,7 @@ impl Outbox for EngineOutbox {
     }
 }
 
-/// The connections to the other nodes, for status.
+/// Reports peer connections in the node's status.
 pub struct PeerStatusSource(pub Transport);
 
 impl PeerSource for PeerStatusSource {
@@ -68,7 +67,7 @@ pub struct EngineInbound {
     pub engine: Arc<Engine>,
     /// The connected peers.
     pub peers: Arc<ConnectedPeers>,
-    /// The level of the disk's reserve.
+    /// The disk space level.
     pub disk: Arc<Disk>,
     /// The clock offsets of the peers.
     pub clocks: Arc<ClockOffsets>,
@@ -76,9 +75,9 @@ pub struct EngineInbound {
     pub life: Arc<Lifecycle>,
     /// The newest map.
     pub map: MapCell,
-    /// Where a newer one was seen.
+    /// The last peer seen with a newer map.
     pub map_source: Arc<MapSourceHint>,
-    /// The rate of the snapshots of new replicas.
+    /// Limits the snapshot rate of new replicas.
     pub copy_limiter: Arc<CopyRateLimiter>,
 }
 
@@ -93,15 +92,16 @@ impl Inbound for EngineInbound {
     }
 
     fn deliver(&self, from: NodeId, _lane: Lane, mut messages: Vec<Envelope>) {
-        // Here and not in an event loop, because a message ages while it waits for one.
+        // Sample the clock here, because queueing for an event loop would skew the offset.
         if let Some(clock) = clock_offset::reported(&messages) {
             self.clocks.note(from, clock, Clock.moment());
         }
-        // Only the end of its transfer announces a snapshot: an announcement without the bytes has
-        // nothing to install.
+        // Only a completed transfer may produce `InstallSnapshot`; otherwise there is no data to
+        // install.
         messages.retain(|envelope| match &envelope.message {
             Message::InstallSnapshot { .. } => false,
-            // Below a quarter of the reserve appends stop: the leader continues with the others.
+            // Drop appends below a quarter of the disk reserve. The leader continues with the other
+            // followers.
             Message::Append { entries, .. } if !entries.is_empty() => {
                 self.disk.level() < DiskLevel::Critical
             }
@@ -161,8 +161,7 @@ impl Inbound for EngineInbound {
 
 type WaitingInstaller = oneshot::Receiver<Result<Installer, InstallError>>;
 
-/// A snapshot in transfer: its rows go into a new generation, which is invisible until the core
-/// accepts it.
+/// Receives a snapshot into a new tree, which stays invisible until the Raft core accepts it.
 struct SnapshotReceiver {
     engine: Arc<Engine>,
     copy_limiter: Arc<CopyRateLimiter>,
@@ -174,7 +173,8 @@ struct SnapshotReceiver {
 impl SnapshotReceiver {
     fn installer(&mut self) -> Result<&mut Installer, String> {
         if let Some(waiting) = self.waiting.take() {
-            // This runs on a thread for blocking work. The apply thread answers soon, or has ended.
+            // This runs on the blocking pool. The apply thread responds promptly unless it has
+            // stopped.
             let begun = waiting.blocking_recv().map_err(|_| "the node is stopping")?;
             self.installer = Some(begun.map_err(|error| error.to_string())?);
         }
@@ -186,10 +186,10 @@ impl SnapshotSink for SnapshotReceiver {
     fn write(&mut self, chunk: Bytes, gives_way: bool) -> Result<(), String> {
         let shard = self.engine.shards().get(self.header.group);
         let shard =
-            shard.filter(|it| it.replica == self.header.to).ok_or("the replica has ended")?;
+            shard.filter(|it| it.replica == self.header.to).ok_or("the replica was removed")?;
         shard.stats.received_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
-        // A voter that is behind is needed as soon as can be. A learner that needs a second
-        // snapshot was outrun by the writes, and at the same pace would be again.
+        // Limit only a learner's first snapshot. A lagging voter is needed urgently, and a learner
+        // that needs a second snapshot would fall behind again at the same rate.
         let written = if shard.leadership().is_outside && shard.reader.applied().0 == 0 {
             let copy_limiter = self.copy_limiter.clone();
             let pause = |bytes| copy_limiter.delay_after(bytes, gives_way, Instant::now());

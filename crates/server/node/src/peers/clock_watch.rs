@@ -1,4 +1,4 @@
-//! The clock watch: logs which wall clocks of the nodes are off.
+//! Detects and logs wall clock skew between nodes.
 
 use std::collections::BTreeMap;
 
@@ -6,28 +6,27 @@ use quorate_raft::NodeId;
 use quorate_state_machine::{FROM_MEDIAN_MAX_MS, median};
 use tracing::{info, warn};
 
-/// Checks in a row, one per second, after which a clock counts as off: a delayed message briefly
-/// makes any clock look slow.
+/// Consecutive checks, one per second, before skew is reported. A delayed message briefly makes any
+/// clock look slow.
 const CHECKS: u32 = 3;
 
-/// Checks after which a clock that is still off is logged again: every five minutes.
+/// Checks between repeated warnings: five minutes.
 const CHECKS_AGAIN: u32 = 300;
 
-/// Finding of a check that is logged.
+/// An event to log.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ClockEvent {
-    /// The clock of a node, the milliseconds that it is ahead of the median, and the number of
-    /// clocks in that median.
+    /// The node, its offset from the median in milliseconds, and the number of clocks compared.
     Skewed(NodeId, i64, usize),
-    /// The clock of a node was off and is no longer.
+    /// The node's clock is no longer skewed.
     Corrected(NodeId),
 }
 
 impl ClockEvent {
-    /// Writes the line.
+    /// Logs the event.
     pub fn log(&self) {
         match self {
-            // Of two clocks it is unknown which one is wrong.
+            // With two clocks, either may be the wrong one.
             ClockEvent::Skewed(node, ahead_ms, 2) => warn!(
                 node = node.0,
                 ahead_ms,
@@ -46,33 +45,33 @@ impl ClockEvent {
     }
 }
 
-/// The state between the checks, of which there is one per second.
+/// Tracks skewed clocks across checks.
 #[derive(Debug, Default)]
 pub struct ClockWatch {
     off: BTreeMap<NodeId, Skewed>,
 }
 
-/// A clock that is off.
+/// The state of a skewed clock.
 #[derive(Debug, Default)]
 struct Skewed {
-    /// Milliseconds ahead of the median when `checks` began to count.
+    /// Milliseconds ahead of the median at the first of `checks`.
     ahead_ms: i64,
-    /// Checks in a row that have found it near that.
+    /// Consecutive checks with a similar offset.
     checks: u32,
     /// Whether it was logged.
     logged: bool,
 }
 
 impl Skewed {
-    /// Whether the offset has changed: the clock was set, and is wrong again.
+    /// Returns whether the offset changed by more than half, as when the clock is set wrongly
+    /// again.
     fn has_moved(&self, ahead_ms: i64) -> bool {
         ahead_ms.abs_diff(self.ahead_ms) > self.ahead_ms.unsigned_abs() / 2
     }
 }
 
 impl ClockWatch {
-    /// Checks the clocks. `ahead_ms`: for each other node that reported lately, the milliseconds
-    /// that its clock is ahead of the clock of `me`.
+    /// Checks for skew. `ahead_ms` holds each recently heard peer's offset from the clock of `me`.
     pub fn check(&mut self, me: NodeId, mut ahead_ms: BTreeMap<NodeId, i64>) -> Vec<ClockEvent> {
         ahead_ms.insert(me, 0);
         let mut all: Vec<i64> = ahead_ms.values().copied().collect();

@@ -1,5 +1,4 @@
-//! The input of the transport: the peers that it dials (the nodes of the newest map, otherwise the
-//! founders), the description of this node, and the bounds of its queues.
+//! Derives the transport's configuration and initial peers from the node's settings.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +7,7 @@ use quorate_proto::ids::Incarnation;
 use quorate_raft::NodeId;
 use quorate_transport::{PeerTarget, PeerTargets, TransportConfig};
 
-/// The peers of a node without a map: the other founders, at the addresses of `--initial-cluster`.
+/// Returns the peers to dial before there is a map: those in `--initial-cluster`.
 #[must_use]
 pub(crate) fn initial_targets(
     config: &Config,
@@ -21,13 +20,13 @@ pub(crate) fn initial_targets(
     initial_targets.collect()
 }
 
-/// The configuration of the transport in a cluster of `nodes` nodes.
+/// Returns the transport configuration for a cluster of `nodes` nodes.
 pub(crate) fn transport_config(config: &Config, nodes: usize) -> TransportConfig {
     let peers = nodes.saturating_sub(1).max(1);
     let own =
         TransportConfig::new(config.advertise.to_string(), config.advertise_client.to_string());
     TransportConfig {
-        // The share of the transport, divided by the peers.
+        // Divide the transport's memory share among the peers.
         bulk_queue_bytes: (config.memory.transport_queue as usize / peers).clamp(2 << 20, 8 << 20),
         labels: config.locality.clone(),
         seeds: config.initial_cluster.iter().map(|(node, at)| (*node, at.to_string())).collect(),

@@ -1,4 +1,4 @@
-//! The snapshots that the leaders of this node send.
+//! Sends snapshots for the groups that this node leads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,27 +18,27 @@ use tracing::{info, warn};
 
 use crate::metrics::Metrics;
 
-/// With this part of a receiver's room in the log, a snapshot that is to give way waits for a new
-/// checkpoint; at most for this time.
+/// A throttled snapshot first waits up to `CHECKPOINT_WAIT` for a new checkpoint if the log already
+/// fills this fraction of `retain_bytes`.
 const LOG_FRACTION_MAX: f64 = 0.125;
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(10);
 
-/// How long a snapshot waits at most for the move of the meta group to the same node.
+/// How long a snapshot waits for the meta group's move to the same node.
 const META_WAIT: Duration = Duration::from_secs(2);
 
-/// What the transfers from this node share.
+/// State shared by all outgoing snapshots.
 struct SnapshotSender {
     shared: Arc<Shared>,
     transport: Transport,
     load_monitor: LoadMonitor,
-    /// Bytes of a group's log that are kept for the receiver of a snapshot.
+    /// Bytes of log that a group retains for a snapshot's receiver.
     retain_bytes: u64,
-    /// Transfers to voters, which may be waiting for the turn that a move has.
+    /// Number of transfers to voters, which may be queued behind a move.
     to_voters: AtomicUsize,
 }
 
 impl SnapshotSender {
-    /// Whether a snapshot of this shard is to give way, as far as its log allows.
+    /// Returns whether a snapshot of `shard` should be throttled, disregarding log growth.
     fn should_throttle(&self, shard: &Shard) -> bool {
         let Self { shared, transport, load_monitor, to_voters, .. } = self;
         let is_up = |node| {
@@ -54,34 +54,34 @@ impl SnapshotSender {
         is_wanted && to_voters.load(Ordering::Relaxed) == 0 && shard.seal().is_none()
     }
 
-    /// The part of the room for a receiver that the log of a shard takes.
+    /// Returns the size of the shard's log as a fraction of `retain_bytes`.
     fn log_fraction(&self, shard: &Shard) -> f64 {
         shard.log_bytes() as f64 / self.retain_bytes as f64
     }
 
-    /// A peer gets one snapshot at a time, and that of the meta group is small and must not wait
-    /// for hours.
+    /// Lets the meta group's small snapshot go first. A peer receives one snapshot at a time, and a
+    /// shard's can take hours.
     async fn wait_for_meta_move(&self, group: GroupId, to: NodeId) {
         let is_its_turn = |map: &ClusterMap| {
             group == META || map.move_of(META.0).is_none_or(|one| moves::ends(map, one).1 != to.0)
         };
         let mut maps = self.shared.map.watch();
         let turn = maps.wait_for(|map| map.as_ref().is_none_or(|map| is_its_turn(map.proto())));
-        // That move may be in trouble of its own.
+        // The meta group's move may itself be stuck.
         let _ = tokio::time::timeout(META_WAIT, turn).await;
     }
 
-    /// Has a checkpoint written if the log since the last one leaves little time to give way.
+    /// Takes a checkpoint if the log is too long to leave time for throttling.
     async fn checkpoint_if_needed(&self, shard: &Shard) {
         if self.log_fraction(shard) >= LOG_FRACTION_MAX && self.should_throttle(shard) {
-            // The last one serves too.
+            // On timeout, the previous checkpoint is used.
             let _ = tokio::time::timeout(CHECKPOINT_WAIT, shard.checkpoint()).await;
         }
     }
 }
 
-/// Sends the snapshots that the leaders of this node order, until the engine ends. They keep
-/// `log_room` bytes of log for a receiver.
+/// Sends the requested snapshots until the engine stops. `retain_bytes` is the amount of log that a
+/// leader retains for a receiver.
 pub async fn send_snapshots(
     shared: Arc<Shared>,
     transport: Transport,
@@ -94,8 +94,8 @@ pub async fn send_snapshots(
         Arc::new(SnapshotSender { shared, transport, load_monitor, retain_bytes, to_voters });
     while let Some(SnapshotOrder { group, from, order }) = requests.recv().await {
         let (sender, metrics) = (sender.clone(), metrics.clone());
-        // One task per order, of which a core has at most one per follower; the turn of the peer
-        // allows one transfer at a time.
+        // A group has at most one request per follower, which bounds these tasks. The transport
+        // runs one transfer per peer at a time.
         tokio::spawn(async move {
             let to = order.to;
             let shard = sender.shared.engine.shards().get(group);
@@ -124,7 +124,7 @@ async fn send_snapshot(
     let (engine, transport) = (&sender.shared.engine, &sender.transport);
     sender.wait_for_meta_move(group, order.to.node).await;
     let turn = transport.snapshot_turn(order.to.node).await.map_err(|error| error.to_string())?;
-    let shard = engine.shards().get(group).ok_or("the replica has ended")?;
+    let shard = engine.shards().get(group).ok_or("the replica was removed")?;
     sender.checkpoint_if_needed(&shard).await;
     let source = engine.pin_snapshot(group).await.map_err(|error| error.to_string())?;
     let meta = source.meta();
@@ -135,7 +135,7 @@ async fn send_snapshot(
         ));
     }
     if !engine.snapshot_begins(group, order.to.id, order.session, meta.last.index).await {
-        return Err(format!("its receiver needs no checkpoint that ends at {}", meta.last));
+        return Err(format!("the receiver no longer needs the checkpoint at {}", meta.last));
     }
     let header = SnapshotHeader {
         group,
@@ -150,10 +150,10 @@ async fn send_snapshot(
     turn.send(&header, chunks).await.map_err(|error| error.to_string())
 }
 
-/// The chunks of a checkpoint, read while they are sent.
+/// Reads a checkpoint in chunks.
 struct Chunks {
     source: StoredSnapshot,
-    /// The owner of the checkpoint: damage found in it is damage of that replica.
+    /// The replica to mark as damaged if the checkpoint is.
     shard: Arc<Shard>,
 }
 
@@ -171,11 +171,11 @@ impl Chunks {
     }
 }
 
-/// A snapshot under way.
+/// An outgoing snapshot.
 struct SnapshotTransfer {
     sender: Arc<SnapshotSender>,
     chunks: Chunks,
-    /// Bytes that were read.
+    /// Bytes read so far.
     sent: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The copy of a data directory that is read in its place.
+//! Makes the temporary copy of a data directory that inspection reads.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -12,36 +12,37 @@ use tempfile::TempDir;
 
 use super::report::{Problem, ProblemKind};
 
-/// What is copied: all that the storage consists of.
+/// The files and directories that make up the storage.
 const PARTS: [&str; 3] = ["MARK", "log", "sled"];
-/// How often a copy is removed at most, until it is gone.
+/// Maximum attempts to remove the copy.
 const REMOVE_ATTEMPTS: usize = 10;
-/// Bytes that reading writes beside the copy: the database begins a few segments of 8 MiB.
+/// Extra space needed to open the copy: the database allocates a few 8 MiB segments.
 const WORK_BYTES: u64 = 32 << 20;
 
-/// The data directory of a node that does not run, locked.
+/// The locked data directory of a stopped node.
 pub struct Source {
     pub(super) path: PathBuf,
     pub(super) identity: IdentityRecord,
-    /// Released when the copy is made.
+    /// Released once the copy is complete.
     lock: Option<DirLock>,
 }
 
 impl Source {
-    /// Locks the directory and reads its identity; nothing in it is changed.
+    /// Locks the directory and reads its identity without modifying it.
     ///
     /// # Errors
-    /// The reason why the directory cannot be read, as `kvnode start` has it: it is in use, is
-    /// none, is of a newer format, or has a damaged identity.
+    /// The directory is in use, is not a data directory, has a newer format or has a damaged
+    /// identity.
     pub fn open(path: &Path) -> Result<Source, Fatal> {
         let (identity, lock) = open_offline(path)?;
         Ok(Source { path: path.to_owned(), identity, lock })
     }
 
-    /// Makes the copy and releases the lock. What cannot be copied is a problem of the report.
+    /// Copies the storage to `place` and releases the lock. Returns a problem for each unreadable
+    /// file.
     ///
     /// # Errors
-    /// The file system of the copy is full.
+    /// The copy cannot be written.
     pub(super) fn copy_to(&mut self, place: &Path) -> Result<Vec<Problem>, Fatal> {
         let mut problems = Vec::new();
         for part in PARTS {
@@ -52,16 +53,16 @@ impl Source {
     }
 }
 
-/// The directory of a copy, which is removed when this is dropped.
+/// A temporary directory for the copy, removed on drop.
 #[derive(Debug)]
 pub struct CopyPlace(TempDir);
 
 impl CopyPlace {
-    /// Makes an empty directory for the copy of `source`, in `under`; else in the directory that
-    /// `TMPDIR` names; else beside the data directory.
+    /// Creates an empty directory for a copy of `source`. Its parent is `under`, else `TMPDIR`,
+    /// else the parent of the data directory.
     ///
     /// # Errors
-    /// It cannot be made there, or there is too little space; the sentence names the setting.
+    /// The directory cannot be created or has too little free space.
     pub fn new(source: &Source, under: Option<&Path>) -> Result<CopyPlace, Fatal> {
         let of_environment = std::env::var_os("TMPDIR").filter(|value| !value.is_empty());
         let under = match (under, of_environment) {
@@ -85,9 +86,7 @@ impl CopyPlace {
         };
         let inside = under.canonicalize().map_err(|error| refuse(&error))?;
         if data.canonicalize().is_ok_and(|data| inside.starts_with(data)) {
-            return Err(refuse(
-                &"the copy must not lie in the data directory, which stays as it is",
-            ));
+            return Err(refuse(&"the copy must be outside the data directory"));
         }
         let need = PARTS.iter().map(|part| size_of(&data.join(part))).sum::<u64>() + WORK_BYTES;
         let free = probe(under).map_err(|error| refuse(&error))?.free;
@@ -98,16 +97,16 @@ impl CopyPlace {
         made.map(CopyPlace).map_err(|error| refuse(&error))
     }
 
-    /// The directory.
+    /// Returns the path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.0.path()
     }
 
-    /// Removes the copy. What cannot be removed stays, and is reported on standard error.
+    /// Removes the copy, reporting a failure on standard error.
     pub fn remove(self) {
         let path = self.0.keep();
-        // A thread of the database that still ends may make a file meanwhile.
+        // A database thread that is still shutting down may create a file concurrently.
         let mut removed = fs::remove_dir_all(&path);
         for _ in 1..REMOVE_ATTEMPTS {
             if removed.is_ok() {
@@ -121,7 +120,7 @@ impl CopyPlace {
     }
 }
 
-/// Bytes of the files at and below `path`, as far as they can be read.
+/// Returns the total size of the readable files at or below `path`.
 fn size_of(path: &Path) -> u64 {
     let Ok(stat) = fs::metadata(path) else { return 0 };
     if !stat.is_dir() {
@@ -131,7 +130,7 @@ fn size_of(path: &Path) -> u64 {
     entries.flatten().map(|entry| size_of(&entry.path())).sum()
 }
 
-/// Copies the file or folder `part` of `from`, if it is there.
+/// Recursively copies `from/part` to `to/part`, if it exists.
 fn copy(from: &Path, part: &Path, to: &Path, problems: &mut Vec<Problem>) -> Result<(), Fatal> {
     let (source, target) = (from.join(part), to.join(part));
     let mut unreadable = |error: &io::Error| {
@@ -240,6 +239,6 @@ mod tests {
         let inside = home.path().join("data/sled");
         let refused = CopyPlace::with_probe(&home.path().join("data"), &inside, &probe);
         let sentence = refused.unwrap_err().to_string();
-        assert!(sentence.contains("must not lie in the data directory"), "{sentence}");
+        assert!(sentence.contains("must be outside the data directory"), "{sentence}");
     }
 }

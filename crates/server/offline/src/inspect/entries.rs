@@ -1,11 +1,11 @@
-//! Committed entries in brief: what was asked and how it ended, never keys or values.
+//! Summaries of committed entries: operation and outcome, without keys or values.
 
 use quorate_raft::{Entry, EntryKind, GroupId, Index};
 use quorate_state_machine::{ActionBrief, ApplyError, CommandBrief, LogTime, Remembered};
 use quorate_storage::ShardReader;
 use serde::Serialize;
 
-/// A committed entry. The names of the fields are those of the JSON form, and never change.
+/// A committed entry. Field names are part of the stable JSON output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct EntryLine {
     /// The shard; 0 is the meta group.
@@ -20,34 +20,33 @@ pub struct EntryLine {
     pub log_time_ms: u64,
     /// The counter within the millisecond.
     pub log_time_logical: u16,
-    /// The session of a command: 48 hexadecimal digits; `None` without one, as the next.
+    /// The command's session id as 48 hexadecimal digits, if it has one.
     pub session: Option<String>,
-    /// The sequence of the command in its session.
+    /// The command's sequence number in that session.
     pub sequence: Option<u64>,
-    /// What a command asks for: `put`, `delete`, `increment`, `check`, `get`, `batch` (of several
-    /// of these), `cancel` or `change_map`.
+    /// The operation: `put`, `delete`, `increment`, `check`, `get`, `batch`, `cancel`, `seal` or
+    /// `change_map`.
     pub operation: Option<&'static str>,
     /// The number of operations on keys; 0 if there are none.
     pub operations: u64,
-    /// Whether one of them has a condition.
+    /// Whether any operation has a condition.
     pub conditional: bool,
-    /// The hash of each key, as it decides the shard: 16 hexadecimal digits.
+    /// The routing hash of each key, as 16 hexadecimal digits.
     pub key_hashes: Vec<String>,
-    /// How it ended, if its session still has the answer at the checkpoint: `applied`,
-    /// `condition_false`, `refused`, `barred` (by a cancel), or `repeated` (another entry had
-    /// decided the sequence, and this one changed nothing).
+    /// The outcome, if the checkpoint still has the cached response: `applied`, `condition_false`,
+    /// `refused`, `barred` (cancelled) or `repeated` (a duplicate without effect).
     pub outcome: Option<&'static str>,
-    /// The reason of `refused`, as the API has it.
+    /// For `refused`, the API error reason.
     pub reason: Option<&'static str>,
-    /// The index of the entry that had decided the sequence, if `repeated`.
+    /// For `repeated`, the index of the original entry.
     pub decided_at: Option<u64>,
 }
 
 impl EntryLine {
-    /// Describes an entry, with the answer in `state` if that has it.
+    /// Summarizes an entry, taking its outcome from `state` if available.
     ///
     /// # Errors
-    /// The command or the answer does not decode, or cannot be read.
+    /// The command or its cached response cannot be read or decoded.
     pub(super) fn of(
         group: GroupId,
         entry: &Entry,
@@ -108,20 +107,20 @@ impl EntryLine {
         });
     }
 
-    /// Sets the outcome from what is remembered of the sequence in a state at `applied`.
+    /// Sets the outcome from a cached response in the state at index `applied`.
     fn set_outcome(&mut self, remembered: Remembered, applied: Index) {
         let mut decided = |index: u64, outcome| match index.cmp(&self.index) {
             std::cmp::Ordering::Equal => self.outcome = Some(outcome),
             std::cmp::Ordering::Less => {
                 (self.outcome, self.decided_at) = (Some("repeated"), Some(index));
             }
-            // This one was refused before that one was decided; why is not remembered.
+            // This entry was rejected and a retry decided the sequence. The reason is not stored.
             std::cmp::Ordering::Greater => {}
         };
         match remembered {
             Remembered::Applied { index } => decided(index, "applied"),
             Remembered::ConditionFalse { index } => decided(index, "condition_false"),
-            // These two do not say which entry decided: one after the state has not been applied.
+            // The remaining outcomes carry no index, and cannot belong to an unapplied entry.
             _ if self.index > applied.0 => {}
             Remembered::NotANumber => {
                 (self.outcome, self.reason) = (Some("refused"), Some("NOT_A_NUMBER"));

@@ -1,4 +1,4 @@
-//! One group of a data directory: its part of the log and its state, read as far as they can be.
+//! Inspects the log and state of one Raft group.
 
 use std::collections::BTreeMap;
 
@@ -10,29 +10,29 @@ use quorate_storage::{RecoveredGroup, ShardHeader, ShardReader, ShardStore, Stor
 
 use super::report::{Checkpoint, Group, GroupLog, Health, Problem, ProblemKind, Voter};
 
-/// A group that was read.
+/// The result of inspecting a group.
 pub(super) struct InspectedGroup {
     pub(super) group: Group,
-    /// Its entries that are known to be committed, by what is durable.
+    /// The entries that local durable state proves to be committed.
     pub(super) committed: Vec<Entry>,
     pub(super) state: Option<ShardReader>,
     pub(super) problems: Vec<Problem>,
     pub(super) tip: Option<LogTip>,
-    /// The sessions of its state, until they become those of the tip.
+    /// Sessions at the checkpoint. They are later moved into `tip`.
     sessions: BTreeMap<SessionId, u64>,
-    /// The epoch of the map in the state of group 0.
+    /// For the meta group, the epoch of the map in its state.
     pub(super) map_epoch: Option<u64>,
 }
 
-/// Where the log of a replica ends.
+/// The state of a replica at the end of its log.
 #[derive(Clone, Debug)]
 pub(crate) struct LogTip {
     pub last: LogId,
-    /// The log time of that entry.
+    /// Log time of the last entry.
     pub stamp: u64,
-    /// The members in force there.
+    /// Membership as of the last entry.
     pub members: Membership,
-    /// The sessions of the state and of the entries after it, each with its highest sequence.
+    /// Highest sequence of each session in the checkpoint or in later entries.
     pub sessions: BTreeMap<SessionId, u64>,
 }
 
@@ -55,19 +55,19 @@ impl LogTip {
     }
 }
 
-/// The parts of a group, as they were found.
+/// The stored parts of a group, before inspection.
 pub(super) struct RawGroup {
     pub(super) id: GroupId,
-    /// Its state, or why it cannot be opened; `None` if there is none.
+    /// The result of opening its state, or `None` if it has none.
     pub(super) store: Option<Result<ShardStore, StorageError>>,
     /// Its part of the log.
     pub(super) recovered: Option<(ReplicaId, RecoveredGroup)>,
-    /// Whether the log of the node was read whole.
+    /// Whether the node's log was read without problems.
     pub(super) log_is_intact: bool,
 }
 
 impl RawGroup {
-    /// Reads all of it.
+    /// Inspects the group.
     pub(super) fn read(self) -> InspectedGroup {
         let RawGroup { id, store, recovered, log_is_intact } = self;
         let mut parts = InspectedGroup {
@@ -87,7 +87,7 @@ impl RawGroup {
             }
             None => {
                 if log_is_intact {
-                    let what = "the log has entries of this shard, but there is no state of it";
+                    let what = "the log has entries of this shard, but its state is missing";
                     parts.add_problem("shards", &what, ProblemKind::Damaged);
                 }
                 None
@@ -163,7 +163,7 @@ impl InspectedGroup {
         group.digest = Some(format!("{:032x}", frontier.digest));
     }
 
-    /// Reads every row: their digest, and the sessions or the map among them.
+    /// Reads every row to verify the digest and load the sessions or the map.
     fn read_state(&mut self, store: &ShardStore) {
         let tree = store.header().tree_name();
         let reader = store.reader();
@@ -182,7 +182,7 @@ impl InspectedGroup {
             Ok(Err(error)) => self.add_problem(&tree, &error, (&error).into()),
             Err(panicked) => self.add_problem(&tree, &panicked, ProblemKind::Damaged),
         }
-        // What a recount has found is not said a second time.
+        // Do not report the same damage twice.
         let is_known = !self.problems.is_empty();
         match guarded(|| load_machine(store)) {
             Ok(Ok(machine)) => {
@@ -208,7 +208,7 @@ impl InspectedGroup {
             Some((replica, recovered)) => (Some(replica), recovered),
             None => (None, RecoveredGroup::default()),
         };
-        // Entries of another history are dropped even where the rest is not whole.
+        // Drop entries that conflict with the checkpoint even if the log is damaged.
         if let Some(header) = header {
             match restored(header, &mut recovered) {
                 Ok(restored) => self.tip = LogTip::of(restored, std::mem::take(&mut self.sessions)),
@@ -228,7 +228,7 @@ impl InspectedGroup {
         let entries = recovered.entries;
         let alone = header.is_some_and(|header| is_sole_voter(header, &entries));
         let through = committed_through(recovered.hard_state.commit, applied, alone, &entries);
-        // What a checkpoint has applied was committed, whether or not the log says so already.
+        // Checkpointed entries are committed even if the stored commit index lags.
         let commit = through.max(applied.index);
         group.commit = (found || header.is_some()).then_some(commit.0);
         group.log = GroupLog {
@@ -240,9 +240,9 @@ impl InspectedGroup {
     }
 }
 
-/// The index up to which these entries, which may be what damage has left, are certainly the
-/// committed ones: as far as the log says; up to the last applied entry, if that is among them (Log
-/// Matching, Raft paper §5.3); and all entries of a group's only voter, which is its majority.
+/// Returns the index up to which `entries`, possibly from a damaged log, are certainly committed.
+/// This is the highest of the stored commit index, the applied index if that entry is present (Log
+/// Matching, Raft paper §5.3), and the last index of a sole voter.
 fn committed_through(commit: Index, applied: LogId, alone: bool, entries: &[Entry]) -> Index {
     let last = entries.last().map_or(Index(0), |entry| entry.index);
     if alone {
@@ -252,7 +252,7 @@ fn committed_through(commit: Index, applied: LogId, alone: bool, entries: &[Entr
     if is_there { commit.max(applied.index) } else { commit }
 }
 
-/// Whether the replica is the only voter of its group, also by what its log holds beyond the state.
+/// Returns whether the replica is the only voter and has no unapplied membership change.
 fn is_sole_voter(header: &ShardHeader, entries: &[Entry]) -> bool {
     let changes =
         |entry: &Entry| entry.kind == EntryKind::Membership && entry.index > header.applied().index;

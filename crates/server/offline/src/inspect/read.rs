@@ -1,4 +1,4 @@
-//! Reading a whole data directory from its copy.
+//! Reads the copy of a data directory and builds the report.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,16 +20,16 @@ use super::entries::EntryLine;
 use super::groups::{InspectedGroup, LogTip, RawGroup};
 use super::report::{Group, LogSummary, Member, Problem, ProblemKind, Report};
 
-/// Memory for what a shard has applied since its checkpoint; nothing is applied here.
+/// A minimal delta budget, since inspection applies no entries.
 const BUDGET_BYTES: u64 = 1 << 20;
 /// The name of the database in a data directory.
 const SLED: &str = "sled";
-/// The problem of a database that is consistent, but older than it was.
+/// The problem reported for a database that is consistent but has rolled back.
 pub(crate) const LOST_TAIL: &str = "the database has lost its newest writes";
 
-/// A data directory that was read.
+/// The result of inspecting a data directory.
 pub struct Inspection {
-    /// What was found.
+    /// The findings.
     pub report: Report,
     /// The stored cluster map.
     pub(crate) map: Option<ClusterMap>,
@@ -37,8 +37,8 @@ pub struct Inspection {
 }
 
 impl Inspection {
-    /// The exit code that says how the directory is: 0 if nothing is wrong, 12 if all that is wrong
-    /// is that a newer version wrote some of it, else 1.
+    /// Returns the exit code: 0 without problems, 12 if all problems are newer formats, otherwise
+    /// 1.
     #[must_use]
     pub fn code(&self) -> u8 {
         let newer = |problem: &Problem| problem.kind == ProblemKind::NewerFormat;
@@ -49,11 +49,11 @@ impl Inspection {
         }
     }
 
-    /// The committed entries that the log holds, by shard and index; of all shards, or of one. A
-    /// command that cannot be read is a problem that is added to the report, and ends its shard.
+    /// Visits the committed entries of one or all shards, ordered by shard and index. An unreadable
+    /// command is added to the report, and the rest of its shard is skipped.
     ///
     /// # Errors
-    /// `visit` has failed.
+    /// The first error returned by `visit`.
     pub fn entries<E>(
         &mut self,
         shard: Option<u64>,
@@ -89,22 +89,22 @@ impl Inspection {
         Ok(())
     }
 
-    /// Where the log of a shard's replica ends, if that can be read.
+    /// Returns the end of a shard's log, if it is readable.
     pub(crate) fn tip(&self, shard: u64) -> Option<LogTip> {
         self.groups.get(&shard)?.tip.clone()
     }
 
-    /// The shards of which there is a replica, or something of one.
+    /// Returns the shards with a complete or partial replica in the directory.
     pub fn shards(&self) -> impl Iterator<Item = u64> + '_ {
         self.groups.keys().copied()
     }
 }
 
-/// Copies the data directory to `place`, which is a [`CopyPlace`](super::CopyPlace), and reads the
-/// copy.
+/// Copies the data directory to `place`, the path of a [`CopyPlace`](super::CopyPlace), and
+/// inspects the copy.
 ///
 /// # Errors
-/// The copy cannot be made. What is wrong with the directory is in the report.
+/// The copy cannot be made. Problems with the directory itself go into the report.
 pub fn read(mut source: Source, place: &Path) -> Result<Inspection, Fatal> {
     let problems = source.copy_to(place)?;
     let mut reading = Inspector {
@@ -122,7 +122,7 @@ pub fn read(mut source: Source, place: &Path) -> Result<Inspection, Fatal> {
     Ok(Inspection { report, map, groups })
 }
 
-/// The report of a directory of which only the identity is known.
+/// Returns a report with only the identity fields filled in.
 fn identity_report(source: &Source) -> Report {
     let IdentityRecord { node_id, incarnation, boot_counter, formed, .. } = &source.identity;
     let members = formed.as_ref().map(|formed| {
@@ -155,7 +155,7 @@ fn identity_report(source: &Source) -> Report {
     }
 }
 
-/// A directory that is being read.
+/// An inspection in progress.
 struct Inspector<'a> {
     copy: &'a Path,
     data: &'a Path,
@@ -181,13 +181,13 @@ impl Inspector<'_> {
     }
 
     fn add_problem(&mut self, problem: Problem) {
-        // The copy is an image of the data directory, which is the one that people know.
+        // Report paths in the original directory, not in the copy.
         let (copy, data) = (self.copy.display().to_string(), self.data.display().to_string());
         let what = problem.what.replace(&copy, &data);
         self.problems.push(Problem { what, ..problem });
     }
 
-    /// A problem of a file or folder of the directory, and perhaps of a tree or record in it.
+    /// Builds a problem for a file or subdirectory.
     fn problem(&self, file: &Path, kind: ProblemKind, what: &dyn std::fmt::Display) -> Problem {
         let file = file.strip_prefix(self.copy).unwrap_or(file).display().to_string();
         let file = Some(file);
@@ -219,7 +219,7 @@ impl Inspector<'_> {
                 return Some(database);
             }
             Ok(Err(error)) => {
-                // What the database refuses to open is damaged, whatever it calls it.
+                // Any database error on opening counts as damage.
                 let kind = match &error {
                     StorageError::Database { .. } => ProblemKind::Damaged,
                     error => error.into(),
@@ -232,7 +232,7 @@ impl Inspector<'_> {
         None
     }
 
-    /// The back end of the log: as `MARK` names it, or else the one of which there is something.
+    /// Returns the log backend recorded in `MARK`, or infers it from the files present.
     fn backend(&mut self) -> Option<LogBackend> {
         let mark = self.copy.join("MARK");
         let why = match log_backend(self.copy) {
@@ -240,7 +240,7 @@ impl Inspector<'_> {
             Ok(None) => None,
             Err(error) => Some(self.problem(&mark, (&error).into(), &error)),
         };
-        // A node that died in its first start may have left the empty directory.
+        // A crash during the first start may leave an empty log directory.
         let files = std::fs::read_dir(self.copy.join("log"));
         let has_files = files.is_ok_and(|mut files| files.next().is_some());
         if let Some(problem) = why {
@@ -260,7 +260,7 @@ impl Inspector<'_> {
         let database = match (database, backend) {
             (Some(database), _) => database,
             (None, LogBackend::Sled) => return None,
-            // The files need a database to report failures to, and nothing else of it.
+            // The file backend needs a database only to report failures to.
             (None, LogBackend::File) => {
                 let dir = self.copy.join("scratch");
                 scratch = Database::open(&dir, DatabaseOptions::default()).ok()?;
@@ -300,7 +300,7 @@ impl Inspector<'_> {
         Some(read)
     }
 
-    /// Returns the stored map.
+    /// Checks the node records and returns the stored map.
     fn read_node_records(
         &mut self,
         database: &Database,
@@ -338,7 +338,7 @@ impl Inspector<'_> {
                 self.report.map_epoch = Some(map.epoch);
                 let cluster = identity.formed.as_ref().map(|formed| formed.cluster_id.to_bytes());
                 if cluster.is_some_and(|cluster| map.cluster_id[..] != cluster) {
-                    let what = "the stored cluster map is of another cluster than IDENTITY says";
+                    let what = "the stored cluster map does not match the cluster id in IDENTITY";
                     wrong.push((ProblemKind::Damaged, what.to_owned()));
                 }
             }
@@ -362,7 +362,7 @@ impl Inspector<'_> {
     ) {
         let log_is_intact = log.as_ref().is_some_and(|log| log.problems.is_empty());
         let mut recovered = log.map(|log| log.groups).unwrap_or_default();
-        // What is left of replicas that have ended is not missing anything.
+        // Leftovers of tombstoned replicas are not damage.
         recovered.retain(|(group, replica), _| !map.has_buried(group.0, replica.0));
         let budget = std::sync::Arc::new(DeltaBudget::with_cache(BUDGET_BYTES, BUDGET_BYTES));
         let stores = match database.map(|all| guarded(|| ShardStore::open_all(all, &budget))) {
@@ -379,7 +379,7 @@ impl Inspector<'_> {
                 None
             }
         };
-        // Without the states nothing can be said of logs that have none.
+        // If the states are unreadable, a log without a state is not a separate problem.
         let has_states = stores.is_some();
         let mut found: BTreeMap<GroupId, RawGroup> = BTreeMap::new();
         for (id, store) in stores.unwrap_or_default() {
@@ -396,7 +396,7 @@ impl Inspector<'_> {
         }
         for ((id, replica), group) in recovered {
             if found.contains_key(&id) {
-                let what = format!("the log has entries of {replica}, but there is no state of it");
+                let what = format!("the log has entries of {replica}, but its state is missing");
                 let problem = self.problem(&self.copy.join(SLED), ProblemKind::Damaged, &what);
                 let tree = Some("shards".to_owned());
                 self.add_problem(Problem { tree, shard: Some(id.0), ..problem });

@@ -1,5 +1,4 @@
-//! What is reported of a data directory. The names of the fields are those of the JSON form, and
-//! never change.
+//! The inspection report. Field names are part of the stable JSON output.
 
 use std::collections::BTreeMap;
 
@@ -8,30 +7,30 @@ use quorate_state_machine::ApplyError;
 use quorate_storage::StorageError;
 use serde::Serialize;
 
-/// A data directory.
+/// The report on a data directory.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// The directory, as it was given.
+    /// The path, as given by the caller.
     pub data_dir: String,
     /// The node that it belongs to.
     pub node_id: u64,
-    /// The number drawn when the directory was new: 32 hexadecimal digits.
+    /// The directory's random id, as 32 hexadecimal digits.
     pub incarnation: String,
-    /// Starts of a process on this directory.
+    /// Number of starts on this directory.
     pub boot_counter: u64,
     /// Whether the node belongs to a cluster.
     pub formed: bool,
-    /// The cluster: 32 hexadecimal digits; `None` before it has formed, as the next four.
+    /// The cluster id, as 32 hexadecimal digits. This and the next four fields require `formed`.
     pub cluster_id: Option<String>,
     /// The name of the cluster.
     pub cluster_name: Option<String>,
-    /// The first members of the cluster, in the order of their node ids.
+    /// The initial members, ordered by node id.
     pub members: Option<Vec<Member>>,
-    /// Shards when the cluster formed, group 0 not counted.
+    /// Initial number of shards, excluding the meta group.
     pub shards: Option<u32>,
-    /// Wanted replicas of each shard.
+    /// Initial replication factor.
     pub replicas: Option<u32>,
-    /// The format numbers of what was read, by name.
+    /// Format version of each part, by name.
     pub formats: BTreeMap<&'static str, u32>,
     /// The back end of the log, `sled` or `file`; `None` while there is no log.
     pub log_store: Option<&'static str>,
@@ -39,18 +38,18 @@ pub struct Report {
     pub log: Option<LogSummary>,
     /// The epoch of the newest cluster map that the node knew; `None` if there is none.
     pub map_epoch: Option<u64>,
-    /// How the last run ended: `clean`, `killed`, or `may_have_lost` (killed, and the machine has
-    /// been started again since); `None` if there was none or it is not known.
+    /// How the last run ended, if known: `clean`, `killed` or `may_have_lost` (killed, and the
+    /// machine has since rebooted).
     pub last_run: Option<&'static str>,
-    /// The groups, in the order of their shards; 0 is the meta group.
+    /// The groups, ordered by shard id. Shard 0 is the meta group.
     pub groups: Vec<Group>,
-    /// What is wrong.
+    /// The problems found.
     pub problems: Vec<Problem>,
-    /// Whether nothing is wrong.
+    /// Whether `problems` is empty.
     pub sound: bool,
 }
 
-/// A member of the cluster when it formed.
+/// An initial member of the cluster.
 #[derive(Clone, Debug, Serialize)]
 pub struct Member {
     /// The node.
@@ -66,10 +65,9 @@ pub struct LogSummary {
     pub first_record: Option<u64>,
     /// The last record that could be read.
     pub last_record: Option<u64>,
-    /// Bytes of the log in its back end, dead records included.
+    /// Stored size of the log, including obsolete records.
     pub bytes: u64,
-    /// Whether the remains of a record follow that was never durable: the process was killed while
-    /// it wrote it. That is not damage.
+    /// Whether the log ends in a partial record from an interrupted write. This is not damage.
     pub unfinished_record: bool,
 }
 
@@ -80,31 +78,31 @@ pub struct Group {
     pub shard: u64,
     /// The replica of this node; `None` if neither its log nor its state could be read.
     pub replica_id: Option<u64>,
-    /// Its term; `None` without a log that can be read, as the next two.
+    /// The current term, or `None` if the log is unreadable.
     pub term: Option<u64>,
-    /// The replica that it voted for in this term; `None` also if it has not voted.
+    /// The replica voted for in this term, if any and if the log is readable.
     pub vote: Option<u64>,
-    /// The index up to which entries are known to be committed, by what is durable here: what the
-    /// log says, what the checkpoint has applied, and all of the log if this is the only voter. The
-    /// group may have committed more.
+    /// A lower bound on the commit index: the highest of the stored commit index, the checkpoint's
+    /// index and, for a sole voter, the last index.
     pub commit: Option<u64>,
     /// Its part of the log.
     pub log: GroupLog,
-    /// Its last checkpoint; `None` if the state cannot be opened, as what follows.
+    /// The last checkpoint. This and the optional fields below are `None` if the state is
+    /// unreadable.
     pub checkpoint: Option<Checkpoint>,
     /// The voters of the group as of the checkpoint.
     pub voters: Option<Vec<Voter>>,
-    /// Live rows of all kinds, as of the checkpoint, like what follows.
+    /// Live rows of all kinds. Like the fields below, this is as of the checkpoint.
     pub rows: Option<u64>,
-    /// Live keys of users.
+    /// Live user keys.
     pub keys: Option<u64>,
     /// Bytes of these keys and their records.
     pub bytes: Option<u64>,
-    /// Client sessions that it remembers; `None` also if their rows cannot be read.
+    /// Number of client sessions, or `None` if their rows are unreadable.
     pub sessions: Option<u64>,
-    /// The digest of all live rows by the header: 32 hexadecimal digits.
+    /// The digest of all live rows as recorded in the header, as 32 hexadecimal digits.
     pub digest: Option<String>,
-    /// The digest computed from the rows that are there; `None` if they cannot all be read.
+    /// The digest recomputed from the rows, or `None` if any is unreadable.
     pub digest_computed: Option<String>,
     /// Whether it can be trusted.
     pub health: Health,
@@ -117,14 +115,14 @@ pub struct GroupLog {
     pub first: Option<u64>,
     /// The index of the last entry.
     pub last: Option<u64>,
-    /// Bytes of these entries, as the core counts them.
+    /// Size of these entries, as counted by the Raft core.
     pub bytes: u64,
 }
 
 /// A checkpoint of a group's state.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Checkpoint {
-    /// Its number; each is one more than the last.
+    /// The checkpoint's sequential number.
     pub number: u64,
     /// The index of the last entry applied in it; 0 if there is none.
     pub index: u64,
@@ -154,12 +152,12 @@ pub enum Health {
     /// The log of the node is damaged: term, vote, commit and entries are those of the last record
     /// that could be read.
     LogIncomplete,
-    /// Something of this replica is damaged.
+    /// The replica is damaged.
     Damaged,
 }
 
 impl Health {
-    /// Its name in the JSON form.
+    /// Returns the name used in JSON.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -170,15 +168,15 @@ impl Health {
     }
 }
 
-/// What is wrong with a part.
+/// The category of a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemKind {
-    /// Its bytes are not those that were written.
+    /// The data is corrupt or missing.
     Damaged,
-    /// A newer version wrote it.
+    /// The data was written by a newer version.
     NewerFormat,
-    /// The operating system or the database did not give it.
+    /// The operating system or the database returned an error.
     Unreadable,
 }
 
@@ -208,19 +206,19 @@ impl From<&OpenReplicaError> for ProblemKind {
     }
 }
 
-/// One thing that is wrong.
+/// A problem found in the directory.
 #[derive(Clone, Debug, Serialize)]
 pub struct Problem {
-    /// What sort of thing.
+    /// The category.
     pub kind: ProblemKind,
-    /// The file or folder, from the data directory on.
+    /// The affected path, relative to the data directory.
     pub file: Option<String>,
-    /// The tree of the database.
+    /// The affected database tree.
     pub tree: Option<String>,
-    /// The record of the log.
+    /// The affected log record.
     pub record: Option<u64>,
     /// The shard; `None` if it concerns the whole node or is not known.
     pub shard: Option<u64>,
-    /// A sentence for people.
+    /// A human-readable description.
     pub what: String,
 }

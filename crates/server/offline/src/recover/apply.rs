@@ -1,4 +1,4 @@
-//! Writing a recovery into the directories of the survivors.
+//! Writes a recovery plan to the survivors' directories.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,19 +24,18 @@ use quorate_storage::{
 use super::{RECOVERED, Recovery};
 use crate::migrate::fatal;
 
-/// By how much epochs and replica ids jump. The lost nodes may have gone further than any survivor
-/// knows, and what they or their clients remember must be old.
+/// Added to the map epoch and the next replica id. Lost nodes may have advanced further than any
+/// survivor knows, and the values that they and their clients hold must compare as older.
 const ID_JUMP: u64 = 1_000_000;
 
 /// Memory for the rows of the map.
 const BUDGET_BYTES: u64 = 64 << 20;
 
 impl Recovery {
-    /// Makes the survivors the cluster. After an interruption it is to be planned and applied again
-    /// before any of them starts.
+    /// Applies the plan. If this is interrupted, plan and apply again before starting any survivor.
     ///
     /// # Errors
-    /// A node has run since the plan, or a disk fails.
+    /// A node has run since the plan was made, or disk I/O fails.
     pub fn apply(&self) -> Result<(), Fatal> {
         let mut locks = Vec::new();
         for (id, survivor) in &self.survivors {
@@ -57,7 +56,7 @@ impl Recovery {
     fn new_map(&self) -> ClusterMap {
         let mut map = self.map.clone();
         self.lost_nodes().into_iter().for_each(|id| give_up(&mut map, id, MapNodeState::Vacant));
-        // A recovery that was interrupted has used ids that are in no map.
+        // An interrupted recovery may have used ids that are not in any map.
         let groups = self.survivors.values().flat_map(|survivor| &survivor.report.groups);
         let mut next_id =
             groups.filter_map(|group| group.replica_id).fold(map.next_replica_id, u64::max)
@@ -124,7 +123,7 @@ impl Recovery {
         NodeRecords::open(&database)?.put(MAP_RECORD, &map.encode_to_vec())
     }
 
-    /// Ends the log of each saved replica of a node with a membership of itself alone.
+    /// Appends a membership entry to each chosen replica on `node` that makes it the only voter.
     fn force_single_voters(
         &self,
         node: NodeId,
@@ -132,8 +131,9 @@ impl Recovery {
         database: &Database,
         budget: &Arc<DeltaBudget>,
     ) -> Result<(), StorageError> {
-        let changed =
-            || StorageError::Damaged { what: format!("{} is not as it was read", path.display()) };
+        let changed = || StorageError::Damaged {
+            what: format!("{} has changed since it was read", path.display()),
+        };
         let (mut log, mut logs) =
             RecordLog::open(log_backend(path)?.ok_or_else(changed)?, database, path)?;
         let mut stores = ShardStore::open_all(database, budget)?;

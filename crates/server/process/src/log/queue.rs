@@ -1,4 +1,4 @@
-//! The lines that wait for standard error.
+//! The queue between logging threads and standard error.
 
 #[cfg(test)]
 mod tests;
@@ -11,31 +11,30 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use prometheus_client::metrics::counter::Counter;
 
-/// Lines that wait to be written, up to a bound in bytes. Only the thread that writes waits
-/// for the reader of what is written.
+/// A queue of lines, bounded in bytes. Only the writer thread blocks on the output.
 pub(super) struct LineQueue {
     waiting: Mutex<QueueState>,
-    /// Notified when there is something to write.
+    /// Notified when lines are queued.
     available: Condvar,
-    /// Notified when something was written.
+    /// Notified when lines have been written.
     written: Condvar,
     lost: Counter,
 }
 
 struct QueueState {
-    /// Whole lines, one after the other.
+    /// Concatenated complete lines.
     lines: Vec<u8>,
-    /// Lines that found no room since the last report.
+    /// Lines dropped since the last report.
     lost: u64,
-    /// Bytes accepted, and bytes handed to the reader or given up, since the beginning.
+    /// Total bytes queued. `done` counts those whose write has finished or failed.
     accepted: u64,
     done: u64,
-    /// The threads that are ending the process. Once there is one, no others are heard.
+    /// Threads that are exiting the process. If there are any, only their lines are accepted.
     exiting: Vec<ThreadId>,
 }
 
 impl LineQueue {
-    /// An empty queue with room for `bytes` at first, which counts the lines it loses.
+    /// Creates an empty queue. `bytes` is a capacity hint, and `lost` counts dropped lines.
     pub(super) fn new(bytes: usize, lost: Counter) -> Self {
         let lines = Vec::with_capacity(bytes.min(8 << 10));
         Self {
@@ -52,7 +51,7 @@ impl LineQueue {
         }
     }
 
-    /// Takes a line, unless more than `most` bytes would wait then: it is lost.
+    /// Queues a line, or drops it if the queue would exceed `limit` bytes.
     pub(super) fn push(&self, line: &[u8], limit: usize) {
         let mut waiting = self.waiting.lock();
         if !waiting.exiting.is_empty() && !waiting.exiting.contains(&thread::current().id()) {
@@ -69,15 +68,15 @@ impl LineQueue {
         self.available.notify_one();
     }
 
-    /// From now on takes only the lines of threads that have called this. Each of those may be the
-    /// one whose exit code counts.
+    /// Accepts further lines only from threads that have called this. Any of them may be the one
+    /// that sets the exit code.
     pub(super) fn close_to_others(&self) {
         self.waiting.lock().exiting.push(thread::current().id());
     }
 
-    /// Writes lines for as long as the process lives. Before each write, and after each `interval`
-    /// without one, `report` gets the number of lines lost since the last time; what it logs comes
-    /// where the lost lines would have been.
+    /// Writes lines forever. Calls `report` with the number of newly dropped lines before each
+    /// write and at least once per `interval` when idle. Its output appears in place of those
+    /// lines.
     pub(super) fn write_to(
         &self,
         out: &mut dyn Write,
@@ -88,7 +87,7 @@ impl LineQueue {
         loop {
             let lost = self.take(&mut lines, interval);
             report(lost);
-            // A reader that is gone misses nothing.
+            // Ignore errors: the reader may have gone.
             let _ = out.write_all(&lines);
             self.waiting.lock().done += lines.len() as u64;
             self.written.notify_all();
@@ -96,7 +95,8 @@ impl LineQueue {
         }
     }
 
-    /// Swaps the lines that wait with an empty buffer, at the latest after `interval`.
+    /// Waits up to `interval` for lines and swaps them into the empty `lines`. Returns the number
+    /// dropped.
     fn take(&self, lines: &mut Vec<u8>, interval: Duration) -> u64 {
         let mut waiting = self.waiting.lock();
         if waiting.lines.is_empty() {
@@ -106,7 +106,7 @@ impl LineQueue {
         std::mem::take(&mut waiting.lost)
     }
 
-    /// Waits until what was accepted so far is written, at most `timeout`. Returns whether it is.
+    /// Waits up to `timeout` for all queued lines to be written. Returns whether they were.
     pub(super) fn flush(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         let mut waiting = self.waiting.lock();

@@ -1,4 +1,4 @@
-//! The limit of lines from one place of the code: a burst, and then one each second.
+//! Rate limiting of log lines per call site.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -10,14 +10,13 @@ use tracing::Event;
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
 
-/// Lines that a place may log at once.
+/// Lines that a call site may log in a burst.
 const BURST: f64 = 50.0;
-/// Time after which it may log one more.
 const LINES_PER_SECOND: f64 = 1.0;
-/// A longer message of a line that was left out is cut here, in characters.
+/// Maximum characters quoted from a suppressed message.
 const SAMPLE_CHARS: usize = 100;
 
-/// The places that have logged. There are never more of them than the code has.
+/// Tracks each call site that has logged, so its size is bounded by the code.
 #[derive(Debug, Default)]
 pub(super) struct CallsiteLimiter {
     callsites: Mutex<HashMap<Identifier, CallsiteState>>,
@@ -25,15 +24,14 @@ pub(super) struct CallsiteLimiter {
 
 #[derive(Debug)]
 struct CallsiteState {
-    /// When the place has no debt: each line adds one step to it.
     bucket: TokenBucket,
-    /// Lines left out since the last report, and the message of the first of them.
+    /// Lines suppressed since the last report. `like` is the message of the first.
     suppressed: u64,
     like: String,
 }
 
 impl CallsiteLimiter {
-    /// Whether this event is logged.
+    /// Returns whether `event` should be logged.
     pub(super) fn admits(&self, event: &Event<'_>) -> bool {
         self.admits_at(event.metadata().callsite(), Instant::now(), || message(event))
     }
@@ -56,7 +54,7 @@ impl CallsiteLimiter {
         admitted
     }
 
-    /// Logs how many lines were left out since the last time.
+    /// Logs how many lines were suppressed since the last report.
     pub(super) fn report(&self) {
         for (count, like) in self.take() {
             tracing::warn!(count, like, "log: lines left out, they repeat");
@@ -64,7 +62,7 @@ impl CallsiteLimiter {
     }
 
     fn take(&self) -> Vec<(u64, String)> {
-        // A panic inside the lock is reported too, by the thread that holds it.
+        // Do not block: a thread that panics while holding the lock also gets here.
         let Some(mut callsites) = self.callsites.try_lock() else { return Vec::new() };
         let suppressed = callsites.values_mut().filter(|callsite| callsite.suppressed > 0);
         suppressed

@@ -1,4 +1,4 @@
-//! Requests that are sent in part and answers that are not read, with a plain HTTP/2 client.
+//! Tests of partial requests and unread responses, using a plain HTTP/2 client.
 
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming};
@@ -107,10 +107,7 @@ async fn a_request_that_is_not_completed_is_refused_in_time() {
     let response = post(&sender, CHECK, half(1_000, 10)).await.unwrap();
     assert_eq!(response.headers()["grpc-status"], "8");
     let sentence = response.headers()["grpc-message"].to_str().unwrap().replace("%20", " ");
-    assert_eq!(
-        sentence,
-        "the request was not complete 500ms after its beginning: 15 bytes of it had come"
-    );
+    assert_eq!(sentence, "the request was incomplete after 500ms: received 15 bytes");
     assert!(response.headers().contains_key("grpc-status-details-bin"));
     assert_eq!(metrics.requests_overdue.get(), 1);
     assert_eq!(bodies.used(), 0);

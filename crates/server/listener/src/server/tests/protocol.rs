@@ -1,4 +1,4 @@
-//! What the gRPC and HTTP/2 specifications require at the edges of the client listener.
+//! Tests of the client listener's conformance to gRPC and HTTP/2.
 
 use prost::Message;
 use prost_types::FileDescriptorProto;

@@ -1,3 +1,5 @@
+//! Tests of the log queue.
+
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
