@@ -7,7 +7,6 @@
 
 mod version;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -152,29 +151,25 @@ impl MapUpdater {
         let keep_waiting = started.elapsed() < ANNOUNCE_TIMEOUT;
         let mut nodes = Vec::new();
         for (&node, &incarnation) in &self.formed.members {
+            let base = MapNode {
+                id: node.0,
+                incarnation: incarnation.to_bytes().to_vec().into(),
+                ..MapNode::default()
+            };
             nodes.push(if node == self.shared.config.node_id {
                 local_map_node(&self.shared.config, &self.identity)
             } else if let Some((hello, _)) = connected.get(&node) {
                 MapNode {
-                    id: node.0,
                     peer_address: hello.peer_address.clone(),
                     client_address: hello.client_address.clone(),
                     labels: hello.labels.clone(),
-                    incarnation: incarnation.to_bytes().to_vec().into(),
-                    ..MapNode::default()
+                    ..base
                 }
             } else if keep_waiting {
                 return None;
             } else {
                 let address = self.shared.config.initial_cluster.get(&node)?.to_string();
-                MapNode {
-                    id: node.0,
-                    peer_address: address.clone(),
-                    client_address: address,
-                    labels: BTreeMap::new(),
-                    incarnation: incarnation.to_bytes().to_vec().into(),
-                    ..MapNode::default()
-                }
+                MapNode { peer_address: address.clone(), client_address: address, ..base }
             });
         }
         Some(Founding {

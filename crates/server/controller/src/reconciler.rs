@@ -45,14 +45,8 @@ impl ReplicaReconciler {
         next_replica_id: u64,
     ) -> Self {
         let child_builder = ChildBuilder::new(shared.clone(), database.clone());
-        Self {
-            shared,
-            database,
-            child_builder,
-            initial: (replicas, next_replica_id),
-            stopping: BTreeMap::new(),
-            deleting: None,
-        }
+        let initial = (replicas, next_replica_id);
+        Self { shared, database, child_builder, initial, stopping: BTreeMap::new(), deleting: None }
     }
 
     /// Runs one step, blocking on disk I/O. Returns `false` if work remains and the caller should

@@ -30,6 +30,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::{Ascii, MetadataValue};
+use tonic::service::Interceptor;
 use tonic::{Request, Status};
 use tracing::{debug, warn};
 
@@ -448,10 +449,8 @@ impl ConnectionSlot {
 }
 
 /// Returns an interceptor that acquires a slot for a pending connection or rejects the request.
-pub(crate) fn admit(
-    caller: CallerKind,
-) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone + Send + Sync + 'static {
-    move |request| {
+pub(crate) fn admit(caller: CallerKind) -> impl Interceptor + Clone {
+    move |request: Request<()>| {
         let Some(slot) = request.extensions().get::<Arc<ConnectionSlot>>() else {
             return Ok(request);
         };
@@ -470,9 +469,8 @@ fn certified(request: &Request<()>) -> Option<u64> {
 
 /// Returns the interceptor for peer streams. The connection stays pending until the handshake has
 /// authenticated it, so unauthenticated callers cannot occupy peer slots.
-pub(crate) fn admit_peer_stream()
--> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone + Send + Sync + 'static {
-    move |mut request| {
+pub(crate) fn admit_peer_stream() -> impl Interceptor + Clone {
+    move |mut request: Request<()>| {
         if let Some(slot) = request.extensions().get::<Arc<ConnectionSlot>>().cloned() {
             let enter = move || {
                 let taken = slot.take(CallerKind::Peer);
@@ -487,10 +485,8 @@ pub(crate) fn admit_peer_stream()
 
 /// Returns the interceptor for forwarded and other unary peer requests. `gate` authenticates each
 /// request before it takes a slot.
-pub(crate) fn admit_forwarded(
-    gate: PeerService,
-) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone + Send + Sync + 'static {
-    move |request| {
+pub(crate) fn admit_forwarded(gate: PeerService) -> impl Interceptor + Clone {
+    move |request: Request<()>| {
         let slot = request.extensions().get::<Arc<ConnectionSlot>>();
         let given = request.metadata().get(CALL_PROOF);
         let known = slot.and_then(|slot| slot.verified_proof.get());

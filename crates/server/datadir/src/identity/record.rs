@@ -85,7 +85,7 @@ impl IdentityRecord {
         }
         let body = checked_body(text)?;
         let mut fields = Fields::parse(body)?;
-        let joined_epoch = match fields.number("format")? {
+        let joined_epoch = match fields.number::<u64>("format")? {
             1 => 0,
             2 => fields.number("joined_epoch")?,
             _ => return Err(damaged("its format is unknown")),
@@ -100,8 +100,8 @@ impl IdentityRecord {
                 cluster_id: ClusterId(fields.id("cluster_id")?),
                 cluster_name: unescape(&fields.take("cluster_name")?)?,
                 members: parse_members(&fields.take("members")?)?,
-                shards: fields.number_u32("shards")?,
-                replicas: fields.number_u32("replicas")?,
+                shards: fields.number("shards")?,
+                replicas: fields.number("replicas")?,
             }),
         };
         fields.finish()?;
@@ -151,12 +151,7 @@ impl Fields {
         self.0.remove(key).ok_or_else(|| damaged(format!("{key} is missing")))
     }
 
-    fn number(&mut self, key: &str) -> Result<u64, RecordError> {
-        let value = self.take(key)?;
-        value.parse().map_err(|_| damaged(format!("{key} is {value:?}; expected a number")))
-    }
-
-    fn number_u32(&mut self, key: &str) -> Result<u32, RecordError> {
+    fn number<T: std::str::FromStr>(&mut self, key: &str) -> Result<T, RecordError> {
         let value = self.take(key)?;
         value.parse().map_err(|_| damaged(format!("{key} is {value:?}; expected a number")))
     }

@@ -107,13 +107,8 @@ impl CopyPlace {
     pub fn remove(self) {
         let path = self.0.keep();
         // A database thread that is still shutting down may create a file concurrently.
-        let mut removed = fs::remove_dir_all(&path);
-        for _ in 1..REMOVE_ATTEMPTS {
-            if removed.is_ok() {
-                break;
-            }
-            removed = fs::remove_dir_all(&path);
-        }
+        let remove = || fs::remove_dir_all(&path);
+        let removed = (1..REMOVE_ATTEMPTS).fold(remove(), |last, _| last.or_else(|_| remove()));
         if let Err(error) = removed {
             log::line(&format!("kvnode: cannot remove the copy {}: {error}", path.display()));
         }
@@ -147,38 +142,22 @@ fn copy(from: &Path, part: &Path, to: &Path, problems: &mut Vec<Problem>) -> Res
         let error = StorageError::io("write the copy", &target, error);
         Fatal::Usage(format!("{error} (--copy-dir or TMPDIR)"))
     };
-    let stat = match fs::metadata(&source) {
-        Ok(stat) => stat,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => {
-            unreadable(&error);
-            return Ok(());
+    let Ok(stat) = fs::metadata(&source).inspect_err(|error| {
+        if error.kind() != io::ErrorKind::NotFound {
+            unreadable(error);
         }
+    }) else {
+        return Ok(());
     };
     if stat.is_dir() {
         DirBuilder::new().mode(0o700).create(&target).map_err(failed)?;
-        let names = fs::read_dir(&source).and_then(|entries| {
-            entries
-                .map(|entry| entry.map(|entry| entry.file_name()))
-                .collect::<io::Result<Vec<_>>>()
-        });
-        match names {
-            Ok(names) => {
-                for name in names {
-                    copy(from, &part.join(name), to, problems)?;
-                }
-            }
-            Err(error) => unreadable(&error),
+        let entries = fs::read_dir(&source).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        for entry in entries.inspect_err(unreadable).unwrap_or_default() {
+            copy(from, &part.join(entry.file_name()), to, problems)?;
         }
         return Ok(());
     }
-    let mut reader = match File::open(&source) {
-        Ok(reader) => reader,
-        Err(error) => {
-            unreadable(&error);
-            return Ok(());
-        }
-    };
+    let Ok(mut reader) = File::open(&source).inspect_err(&mut unreadable) else { return Ok(()) };
     let mut writer = File::create(&target).map_err(failed)?;
     match io::copy(&mut reader, &mut writer) {
         Ok(_) => {}

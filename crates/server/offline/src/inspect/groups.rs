@@ -1,6 +1,7 @@
 //! Inspects the log and state of one Raft group.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use quorate_multiraft::quarantine::guarded;
 use quorate_multiraft::{load_machine, restored};
@@ -9,6 +10,17 @@ use quorate_state_machine::{CommandBrief, LogTime, SessionId};
 use quorate_storage::{RecoveredGroup, ShardHeader, ShardReader, ShardStore, StorageError};
 
 use super::report::{Checkpoint, Group, GroupLog, Health, Problem, ProblemKind, Voter};
+
+/// Runs `read` on possibly damaged data and classifies any error or panic.
+pub(super) fn attempt<T, E: Display>(
+    read: impl FnOnce() -> Result<T, E>,
+) -> Result<T, (ProblemKind, String)>
+where
+    ProblemKind: for<'e> From<&'e E>,
+{
+    let result = guarded(read).map_err(|panic| (ProblemKind::Damaged, panic.to_string()))?;
+    result.map_err(|error| (ProblemKind::from(&error), error.to_string()))
+}
 
 /// The result of inspecting a group.
 pub(super) struct InspectedGroup {
@@ -131,7 +143,7 @@ fn empty(id: GroupId) -> Group {
 }
 
 impl InspectedGroup {
-    fn add_problem(&mut self, tree: &str, what: &dyn std::fmt::Display, kind: ProblemKind) {
+    fn add_problem(&mut self, tree: &str, what: &dyn Display, kind: ProblemKind) {
         self.problems.push(Problem {
             kind,
             file: Some("sled".to_owned()),
@@ -167,8 +179,8 @@ impl InspectedGroup {
     fn read_state(&mut self, store: &ShardStore) {
         let tree = store.header().tree_name();
         let reader = store.reader();
-        match guarded(|| reader.recount(|_| {})) {
-            Ok(Ok((header, counts, digest))) => {
+        match attempt(|| reader.recount(|_| {})) {
+            Ok((header, counts, digest)) => {
                 self.group.digest_computed = Some(format!("{digest:032x}"));
                 if counts != header.frontier.counts || digest != header.frontier.digest {
                     let what = format!(
@@ -179,20 +191,18 @@ impl InspectedGroup {
                     self.add_problem(&tree, &what, ProblemKind::Damaged);
                 }
             }
-            Ok(Err(error)) => self.add_problem(&tree, &error, (&error).into()),
-            Err(panicked) => self.add_problem(&tree, &panicked, ProblemKind::Damaged),
+            Err((kind, what)) => self.add_problem(&tree, &what, kind),
         }
         // Do not report the same damage twice.
         let is_known = !self.problems.is_empty();
-        match guarded(|| load_machine(store)) {
-            Ok(Ok(machine)) => {
+        match attempt(|| load_machine(store)) {
+            Ok(machine) => {
                 self.group.sessions = Some(machine.sessions().map_or(0, |all| all.len() as u64));
                 self.sessions.extend(machine.sessions().into_iter().flat_map(|all| all.highest()));
                 self.map_epoch = machine.map().map(|map| map.epoch);
             }
             _ if is_known => {}
-            Ok(Err(error)) => self.add_problem(&tree, &error, (&error).into()),
-            Err(panicked) => self.add_problem(&tree, &panicked, ProblemKind::Damaged),
+            Err((kind, what)) => self.add_problem(&tree, &what, kind),
         }
         self.state = Some(reader);
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use prost::Message;
 use quorate_datadir::{IdentityRecord, MAP_RECORD, peer_watermarks};
-use quorate_multiraft::quarantine::{guarded, guarded_open};
+use quorate_multiraft::quarantine::guarded_open;
 use quorate_multiraft::scrub::{self, LastRun};
 use quorate_process::Fatal;
 use quorate_proto::v1::ClusterMap;
@@ -17,7 +17,7 @@ use quorate_storage::{
 
 use super::copy::Source;
 use super::entries::EntryLine;
-use super::groups::{InspectedGroup, LogTip, RawGroup};
+use super::groups::{InspectedGroup, LogTip, RawGroup, attempt};
 use super::report::{Group, LogSummary, Member, Problem, ProblemKind, Report};
 
 /// A minimal delta budget, since inspection applies no entries.
@@ -64,14 +64,13 @@ impl Inspection {
                 continue;
             }
             for entry in &parts.committed {
-                let line = guarded(|| EntryLine::of(GroupId(*id), entry, parts.state.as_ref()));
+                let line = attempt(|| EntryLine::of(GroupId(*id), entry, parts.state.as_ref()));
                 let (kind, what) = match line {
-                    Ok(Ok(line)) => {
+                    Ok(line) => {
                         visit(&line)?;
                         continue;
                     }
-                    Ok(Err(error)) => ((&error).into(), error.to_string()),
-                    Err(panicked) => (ProblemKind::Damaged, panicked.to_string()),
+                    Err(failure) => failure,
                 };
                 let what = format!("entry {} of shard {id}: {what}", entry.index.0);
                 self.report.problems.push(Problem {
@@ -202,8 +201,7 @@ impl Inspector<'_> {
                     "{} is missing, and with it votes and entries that this node has acknowledged",
                     dir.join("db").display()
                 );
-                let problem = self.problem(&dir.join("db"), ProblemKind::Damaged, &what);
-                self.add_problem(problem);
+                self.add_problem(self.problem(&dir.join("db"), ProblemKind::Damaged, &what));
             }
             return None;
         }
@@ -247,8 +245,7 @@ impl Inspector<'_> {
             self.add_problem(problem);
         } else if has_files {
             let what = format!("{} is missing, but there is a log", mark.display());
-            let problem = self.problem(&mark, ProblemKind::Damaged, &what);
-            self.add_problem(problem);
+            self.add_problem(self.problem(&mark, ProblemKind::Damaged, &what));
         } else if !self.copy.join(SLED).join("db").exists() {
             return None;
         }
@@ -272,15 +269,10 @@ impl Inspector<'_> {
             LogBackend::File => self.copy.join("log"),
         };
         let tree = (backend == LogBackend::Sled).then(|| "log".to_owned());
-        let read = match guarded(|| read_log(backend, database, self.copy)) {
-            Ok(Ok(read)) => read,
-            Ok(Err(error)) => {
-                let problem = self.problem(&place, (&error).into(), &error);
-                self.add_problem(Problem { tree, ..problem });
-                return None;
-            }
-            Err(panicked) => {
-                let problem = self.problem(&place, ProblemKind::Damaged, &panicked);
+        let read = match attempt(|| read_log(backend, database, self.copy)) {
+            Ok(read) => read,
+            Err((kind, what)) => {
+                let problem = self.problem(&place, kind, &what);
                 self.add_problem(Problem { tree, ..problem });
                 return None;
             }
@@ -309,7 +301,7 @@ impl Inspector<'_> {
         let tree = Some("node".to_owned());
         let sled = self.copy.join(SLED);
         let mut wrong: Vec<(ProblemKind, String)> = Vec::new();
-        let read = guarded(|| -> Result<_, StorageError> {
+        let read = attempt(|| -> Result<_, StorageError> {
             let records = NodeRecords::open(database)?;
             let last_run = scrub::last_run(&records)?;
             if let Err(sentence) = peer_watermarks::load(&records)? {
@@ -318,16 +310,12 @@ impl Inspector<'_> {
             Ok((last_run, records.get(MAP_RECORD)?))
         });
         let map = match read {
-            Ok(Ok((last_run, map))) => {
+            Ok((last_run, map)) => {
                 self.report.last_run = last_run.map(LastRun::name);
                 map
             }
-            Ok(Err(error)) => {
-                wrong.push(((&error).into(), error.to_string()));
-                None
-            }
-            Err(panicked) => {
-                wrong.push((ProblemKind::Damaged, panicked.to_string()));
+            Err(failure) => {
+                wrong.push(failure);
                 None
             }
         };
@@ -365,15 +353,10 @@ impl Inspector<'_> {
         // Leftovers of tombstoned replicas are not damage.
         recovered.retain(|(group, replica), _| !map.has_buried(group.0, replica.0));
         let budget = std::sync::Arc::new(DeltaBudget::with_cache(BUDGET_BYTES, BUDGET_BYTES));
-        let stores = match database.map(|all| guarded(|| ShardStore::open_all(all, &budget))) {
+        let stores = match database.map(|all| attempt(|| ShardStore::open_all(all, &budget))) {
             None => None,
-            Some(Ok(Ok(stores))) => Some(stores),
-            Some(failed) => {
-                let (kind, what) = match failed {
-                    Ok(Err(error)) => ((&error).into(), error.to_string()),
-                    Err(panicked) => (ProblemKind::Damaged, panicked.to_string()),
-                    Ok(Ok(_)) => unreachable!("it was matched above"),
-                };
+            Some(Ok(stores)) => Some(stores),
+            Some(Err((kind, what))) => {
                 let problem = self.problem(&self.copy.join(SLED), kind, &what);
                 self.add_problem(Problem { tree: Some("shards".to_owned()), ..problem });
                 None

@@ -3,7 +3,6 @@
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
 use std::io::Write;
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
@@ -21,6 +20,7 @@ pub(super) struct LineQueue {
     lost: Counter,
 }
 
+#[derive(Default)]
 struct QueueState {
     /// Concatenated complete lines.
     lines: Vec<u8>,
@@ -37,18 +37,8 @@ impl LineQueue {
     /// Creates an empty queue. `bytes` is a capacity hint, and `lost` counts dropped lines.
     pub(super) fn new(bytes: usize, lost: Counter) -> Self {
         let lines = Vec::with_capacity(bytes.min(8 << 10));
-        Self {
-            waiting: Mutex::new(QueueState {
-                lines,
-                lost: 0,
-                accepted: 0,
-                done: 0,
-                exiting: Vec::new(),
-            }),
-            available: Condvar::new(),
-            written: Condvar::new(),
-            lost,
-        }
+        let waiting = Mutex::new(QueueState { lines, ..QueueState::default() });
+        Self { waiting, available: Condvar::new(), written: Condvar::new(), lost }
     }
 
     /// Queues a line, or drops it if the queue would exceed `limit` bytes.
@@ -117,11 +107,5 @@ impl LineQueue {
             }
         }
         true
-    }
-}
-
-impl fmt::Debug for LineQueue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Queue({} bytes)", self.waiting.lock().lines.len())
     }
 }
