@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, Hash, RandomState};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crate::quota::Bucket;
+use quorate_token_bucket::TokenBucket;
 
 /// Wrong passwords that may come at once, and in each second after that.
 const BURST: f64 = 10.0;
@@ -16,7 +16,7 @@ const BUCKETS: usize = 1 << 14;
 /// once gain nothing.
 pub(crate) struct Attempts {
     hasher: RandomState,
-    buckets: Vec<Bucket>,
+    buckets: Vec<TokenBucket>,
     /// Hashes of a user with an address that it has logged in from. There its own bucket does not
     /// count, or anyone could lock it out by guessing.
     familiar: Vec<u64>,
@@ -31,7 +31,7 @@ pub(crate) struct Attempt {
 
 impl Attempts {
     pub fn new(now: Instant) -> Self {
-        let buckets = vec![Bucket::full(PER_SECOND, BURST, now); BUCKETS];
+        let buckets = vec![TokenBucket::full(PER_SECOND, BURST, now); BUCKETS];
         Self { hasher: RandomState::new(), buckets, familiar: vec![0; BUCKETS] }
     }
 
@@ -52,7 +52,8 @@ impl Attempts {
         if self.familiar[pair as usize % BUCKETS] != pair {
             buckets.push(self.place(user));
         }
-        if let Some(wait) = buckets.iter().filter_map(|at| self.buckets[*at].wait(now)).max() {
+        let waits = buckets.iter().filter_map(|at| self.buckets[*at].time_until(1.0, now));
+        if let Some(wait) = waits.max() {
             return Err(wait);
         }
         buckets.iter().for_each(|at| self.buckets[*at].take(1.0, now));

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use quorate_proto::code::name_of_number;
 use quorate_proto::escape;
 use quorate_proto::v1::{AuditAnchor, Failure, Reason};
+use quorate_token_bucket::TokenBucket;
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::{info, warn};
@@ -27,7 +28,6 @@ use crate::ask::Ask;
 use crate::metrics::AuthMetrics;
 use crate::needs::Need;
 use crate::policy::Principal;
-use crate::quota::Bucket;
 use crate::rules::{Access, Rule};
 use crate::token::digest;
 pub use chain::{Verified, verify};
@@ -91,7 +91,7 @@ struct Shared {
     is_failing: AtomicBool,
     /// Lines that were left out, and that no line has counted yet.
     dropped: AtomicU64,
-    refusals: Mutex<Bucket>,
+    refusals: Mutex<TokenBucket>,
     durable: Mutex<AuditAnchor>,
     metrics: AuthMetrics,
 }
@@ -134,7 +134,8 @@ impl Audit {
         let files = Files::open(&settings.directory, settings.bytes_max).map_err(failed)?;
         let (waiting, is_failing, dropped) = Default::default();
         let (room, durable) = (Arc::new(Semaphore::new(ROOM_BYTES)), Mutex::new(files.anchor()));
-        let refusals = Bucket::full(REFUSALS_PER_SECOND, REFUSALS_AT_ONCE, Instant::now()).into();
+        let refusals =
+            TokenBucket::full(REFUSALS_PER_SECOND, REFUSALS_AT_ONCE, Instant::now()).into();
         let log =
             Shared { settings, room, waiting, is_failing, dropped, refusals, durable, metrics };
         let log = Arc::new(log);
@@ -283,12 +284,10 @@ impl Entry {
         if self.log.level(self.rule) != Level::All && !is_denied {
             return;
         }
-        if is_denied || (self.rule.access == Access::Password && reason != Reason::Unspecified) {
-            let (mut refusals, now) = (self.log.refusals.lock(), Instant::now());
-            if refusals.wait(now).is_some() {
-                return self.log.miss();
-            }
-            refusals.take(1.0, now);
+        let is_refusal =
+            is_denied || (self.rule.access == Access::Password && reason != Reason::Unspecified);
+        if is_refusal && !self.log.refusals.lock().try_take(Instant::now()) {
+            return self.log.miss();
         }
         self.line.outcome = match reason {
             Reason::Unspecified => name_of_number(code),

@@ -7,38 +7,10 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_proto::escape;
 use quorate_proto::v1::{Failure, PrincipalLimits, Reason};
+use quorate_token_bucket::TokenBucket;
 
 /// The wait that is suggested where no rate says how long it takes.
 const IN_FLIGHT_WAIT: Duration = Duration::from_millis(10);
-
-/// A token bucket, which may be in debt.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Bucket {
-    /// Tokens a second, and how many it holds at most.
-    rate: f64,
-    depth: f64,
-    tokens: f64,
-    filled: Instant,
-}
-
-impl Bucket {
-    pub fn full(rate: f64, depth: f64, now: Instant) -> Self {
-        Self { rate, depth, tokens: depth, filled: now }
-    }
-
-    /// How long it takes until there is a token; `None` = there is one.
-    pub fn wait(&mut self, now: Instant) -> Option<Duration> {
-        self.take(0.0, now);
-        (self.tokens < 1.0).then(|| Duration::from_secs_f64((1.0 - self.tokens) / self.rate))
-    }
-
-    /// Takes tokens, also those that it does not have; less than none are given back.
-    pub fn take(&mut self, tokens: f64, now: Instant) {
-        let gained = now.saturating_duration_since(self.filled).as_secs_f64() * self.rate;
-        self.tokens = (self.tokens + gained).min(self.depth) - tokens;
-        self.filled = self.filled.max(now);
-    }
-}
 
 /// What a principal has used of its limits.
 #[derive(Debug)]
@@ -49,8 +21,8 @@ pub(crate) struct Quota {
 
 #[derive(Debug)]
 struct Used {
-    requests: Option<Bucket>,
-    bytes: Option<Bucket>,
+    requests: Option<TokenBucket>,
+    bytes: Option<TokenBucket>,
     in_flight: u64,
 }
 
@@ -63,7 +35,7 @@ impl Quota {
     pub fn take(self: &Arc<Self>, who: &str, now: Instant) -> Result<Share, Failure> {
         let mut used = self.used.lock();
         let PrincipalLimits { requests_per_second, bytes_per_second, in_flight } = self.limits;
-        let wait = |bucket: &mut Option<Bucket>| bucket.as_mut()?.wait(now);
+        let wait = |bucket: &mut Option<TokenBucket>| bucket.as_mut()?.time_until(1.0, now);
         let is_full = in_flight > 0 && used.in_flight >= in_flight;
         let waits = [
             (wait(&mut used.requests), requests_per_second, "requests a second"),
@@ -113,7 +85,7 @@ impl Quotas {
             all.retain(|_, quota| Arc::strong_count(quota) > 1);
         }
         let bucket =
-            |rate| (rate > 0).then(|| Bucket::full(rate as f64, rate as f64, Instant::now()));
+            |rate| (rate > 0).then(|| TokenBucket::full(rate as f64, rate as f64, Instant::now()));
         let (requests, bytes) =
             (bucket(limits.requests_per_second), bucket(limits.bytes_per_second));
         let used = Mutex::new(Used { requests, bytes, in_flight: 0 });
