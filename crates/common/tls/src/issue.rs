@@ -53,9 +53,8 @@ impl Authority {
         made.map_err(in_file(directory))?;
         let key = KeyPair::generate().map_err(in_file(&key_file))?;
         // Two authorities that are trusted together need two names.
-        let mark: String =
-            key.public_key_raw()[1..5].iter().map(|it| format!("{it:02x}")).collect();
-        let mut params = params(&format!("Quorate CA {mark}"), Vec::new(), end)?;
+        let suffix = hex::encode(&key.public_key_raw()[1..5]);
+        let mut params = params(&format!("Quorate CA {suffix}"), Vec::new(), end)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key).map_err(in_file(&file))?;
@@ -191,7 +190,7 @@ impl Authority {
     /// Durably stores a certificate of `file` under its serial number, as OpenSSL prints it.
     fn archive(&self, file: &Path, der: &[u8]) -> Result<(), String> {
         let serial = name::parse(der).map_err(in_file(file))?.serial.to_bytes_be();
-        let serial: String = serial.iter().map(|byte| format!("{byte:02X}")).collect();
+        let serial = hex::encode_upper(serial);
         let archive = self.archive_of(file);
         let copy = archive.join(format!("{serial}.crt"));
         if copy.exists() {
