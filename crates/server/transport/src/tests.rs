@@ -2,6 +2,7 @@
 
 mod caller;
 mod corpus;
+mod fake_peer;
 mod links;
 mod moves;
 mod partitions;

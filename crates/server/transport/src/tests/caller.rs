@@ -104,6 +104,14 @@ pub fn lone_node(ground: &Ground, peer_address: &str) -> Node {
     ground.start(0, listener, &targets, &|config| config.cluster_version = 1)
 }
 
+/// Starts only node 1 of a cluster of `size` nodes, and a caller for it.
+pub fn node_and_caller(size: u64) -> (Ground, Node, Caller) {
+    let ground = Ground::new(size).form("test");
+    let node = lone_node(&ground, "127.0.0.1:1");
+    let caller = Caller::new(&node);
+    (ground, node, caller)
+}
+
 pub fn frame(number: u64, messages: Vec<wire::Envelope>) -> wire::LinkRequest {
     request(Content::Frame(wire::Frame { number, messages, ..wire::Frame::default() }))
 }

@@ -4,9 +4,8 @@ use std::time::{Duration, Instant};
 
 use quorate_proto::raft::v1 as wire;
 use quorate_raft::{GroupId, Message, NodeId, ReplicaId, Term};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
 
+use super::fake_peer::*;
 use super::support::*;
 use crate::*;
 
@@ -30,9 +29,7 @@ fn epochs_travel_in_the_hello_of_later_connections() {
     nodes[0].transport.set_map(5, 1);
     nodes[1].kill();
     nodes[0].recorder.wait_disconnected(NodeId(2));
-    let targets = ground.targets(&[nodes[0].address, nodes[1].address]);
-    let address = nodes[1].address;
-    let again = ground.start(1, listen_again(address), &targets, &|_| {});
+    let again = ground.restart(&nodes, 1);
     let hello = again.recorder.wait_connected(NodeId(1));
     assert_eq!(hello.map_epoch, 5);
 }
@@ -135,7 +132,6 @@ fn an_append_to_whom_nobody_is_connected_is_reported() {
 #[test]
 fn a_killed_peer_is_noticed_as_refused_and_found_again_on_its_port() {
     let (ground, mut nodes) = cluster(2);
-    let address = nodes[1].address;
     nodes[0].wait_stable(2);
     nodes[1].kill();
     nodes[0].recorder.wait_disconnected(NodeId(2));
@@ -146,8 +142,7 @@ fn a_killed_peer_is_noticed_as_refused_and_found_again_on_its_port() {
     let refusals = before.iter().filter(|heard| matches!(heard, Heard::Refused(_))).count();
     assert_eq!(refusals, 1, "one death is reported once");
     nodes[0].recorder.clear();
-    let targets = ground.targets(&[nodes[0].address, address]);
-    let again = ground.start(1, listen_again(address), &targets, &|_| {});
+    let again = ground.restart(&nodes, 1);
     nodes[0].recorder.wait_connected(NodeId(2));
     again.recorder.wait_connected(NodeId(1));
     wait_bulk(&nodes[0], &again);
@@ -157,7 +152,6 @@ fn a_killed_peer_is_noticed_as_refused_and_found_again_on_its_port() {
 #[test]
 fn a_peer_says_that_it_goes_down_until_its_next_process_is_there() {
     let (ground, mut nodes) = cluster(2);
-    let address = nodes[1].address;
     let departs = |node: &Node, wanted: bool| {
         node.wait_view(2, "its departure", |view| {
             (view.departure != wire::Departure::Unspecified) == wanted
@@ -170,8 +164,7 @@ fn a_peer_says_that_it_goes_down_until_its_next_process_is_there() {
     nodes[1].kill();
     nodes[0].recorder.wait_disconnected(NodeId(2));
     assert!(nodes[0].transport.departs(NodeId(2)), "it is gone");
-    let targets = ground.targets(&[nodes[0].address, address]);
-    let _again = ground.start(1, listen_again(address), &targets, &|_| {});
+    let _again = ground.restart(&nodes, 1);
     departs(&nodes[0], false);
 }
 
@@ -190,64 +183,15 @@ fn a_removed_peer_is_let_go() {
     assert!(nodes[0].view(3).connected);
 }
 
-/// Answers every Hello as it should and then reads nothing.
-struct Deaf {
-    hello: wire::Hello,
-    held: parking_lot::Mutex<Vec<Streaming<wire::LinkRequest>>>,
-}
-
-#[tonic::async_trait]
-impl wire::peer_server::Peer for Deaf {
-    type AskStream = ReceiverStream<Result<wire::AskResponse, Status>>;
-    type LinkStream = ReceiverStream<Result<wire::LinkResponse, Status>>;
-    type SnapshotStream = ReceiverStream<Result<wire::SnapshotResponse, Status>>;
-
-    async fn ask(
-        &self,
-        _: Request<Streaming<wire::AskRequest>>,
-    ) -> Result<Response<Self::AskStream>, Status> {
-        Err(Status::unimplemented("deaf"))
-    }
-
-    async fn link(
-        &self,
-        request: Request<Streaming<wire::LinkRequest>>,
-    ) -> Result<Response<Self::LinkStream>, Status> {
-        let mut incoming = request.into_inner();
-        let (answers, stream) = tokio::sync::mpsc::channel(2);
-        answers.send(Ok(challenge(&mut incoming).await)).await.unwrap();
-        self.held.lock().push(incoming);
-        let content = Some(wire::link_response::Content::Hello(self.hello.clone()));
-        answers.send(Ok(wire::LinkResponse { content })).await.unwrap();
-        tokio::spawn(async move { answers.closed().await });
-        Ok(Response::new(ReceiverStream::new(stream)))
-    }
-
-    async fn snapshot(
-        &self,
-        _: Request<Streaming<wire::SnapshotRequest>>,
-    ) -> Result<Response<Self::SnapshotStream>, Status> {
-        Err(Status::unimplemented("deaf"))
-    }
-}
-
 /// A peer that takes the connection and does not read costs its outbox and what HTTP/2 lets out,
 /// and is cut off in the end.
 #[test]
 fn a_peer_that_does_not_read_is_bounded_and_cut_off() {
     let ground = Ground::new(2).form("test");
-    let (mine, theirs) = (listener(), listener());
-    let addresses = [mine.local_addr().unwrap(), theirs.local_addr().unwrap()];
-    let targets = ground.targets(&addresses);
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let deaf = Deaf { hello: hello(&ground, wire::Lane::Bulk), held: Default::default() };
-    runtime.spawn(async move {
-        theirs.set_nonblocking(true).unwrap();
-        let theirs = tokio::net::TcpListener::from_std(theirs).unwrap();
-        let server = wire::peer_server::PeerServer::new(deaf);
-        let incoming = tokio_stream::wrappers::TcpListenerStream::new(theirs);
-        dial::peer_server().add_service(server).serve_with_incoming(incoming).await.unwrap();
-    });
+    let (_runtime, theirs) =
+        serve_fake(FakePeer { hello: hello(&ground, wire::Lane::Bulk), reads: false });
+    let mine = listener();
+    let targets = ground.targets(&[mine.local_addr().unwrap(), theirs]);
     let queue_bytes = 2 * 1024 * 1024;
     let node = ground.start(0, mine, &targets, &|config| {
         config.bulk_queue_bytes = queue_bytes;

@@ -51,12 +51,10 @@ fn the_original_is_taken_after_a_restart_though_its_copy_knocks_too() {
         });
     copy.wait_view(1, "a refusal", |view| view.detail.contains("another process"));
     for _ in 0..5 {
-        let address = nodes[0].address;
         nodes[1].recorder.clear();
         nodes[0].kill();
         nodes[1].recorder.wait_disconnected(NodeId(1));
-        let targets = ground.targets(&[address, nodes[1].address]);
-        nodes[0] = ground.start(0, listen_again(address), &targets, &|_| {});
+        nodes[0] = ground.restart(&nodes, 0);
         nodes[0].recorder.wait_connected(NodeId(2));
         nodes[1].recorder.wait_connected(NodeId(1));
         wait_bulk(&nodes[0], &nodes[1]);
@@ -124,9 +122,7 @@ fn until_accepted(
 
 #[test]
 fn a_half_open_connection_gives_way_to_a_node_that_moved() {
-    let ground = Ground::new(2).form("test");
-    let node = lone_node(&ground, "127.0.0.1:1");
-    let caller = Caller::new(&node);
+    let (ground, _node, caller) = node_and_caller(2);
     let began = Instant::now();
     // It is kept open, and nothing comes on it any more.
     let (_sender, mut older) =
@@ -144,9 +140,7 @@ fn a_half_open_connection_gives_way_to_a_node_that_moved() {
 
 #[test]
 fn a_process_that_says_less_than_was_said_before_is_refused_and_told_so() {
-    let ground = Ground::new(2).form("test");
-    let mut node = lone_node(&ground, "127.0.0.1:1");
-    let caller = Caller::new(&node);
+    let (ground, mut node, caller) = node_and_caller(2);
     let (sender, answers) =
         until_accepted(&caller, &process(&ground, 5, 1, 100), &[RefusalReason::Undecided]);
     let told = wire::Frame { number: 1, log_sequence: 150, ..wire::Frame::default() };

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::raft::v1 as wire;
 use quorate_raft::{Message, NodeId, Term};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::Code;
 use wire::link_request::Content;
 
 use super::caller::*;
+use super::fake_peer::*;
 use super::support::*;
 use crate::*;
 
@@ -51,9 +51,7 @@ fn wrong_hellos(ground: &Ground, lane: wire::Lane) -> Vec<(wire::Hello, &'static
 
 #[test]
 fn a_wrong_hello_is_refused_by_the_called_node() {
-    let ground = Ground::new(2).form("test");
-    let node = lone_node(&ground, "127.0.0.1:1");
-    let caller = Caller::new(&node);
+    let (ground, _node, caller) = node_and_caller(2);
     for lane in [wire::Lane::Control, wire::Lane::Bulk] {
         for (hello, part) in wrong_hellos(&ground, lane) {
             let (_sender, mut answers) = caller.link(vec![request(Content::Hello(hello))]).unwrap();
@@ -87,46 +85,6 @@ fn a_wrong_hello_is_refused_by_the_called_node() {
     }
 }
 
-/// Answers each Hello with one that the test chose.
-struct Impostor(parking_lot::Mutex<wire::Hello>);
-
-#[tonic::async_trait]
-impl wire::peer_server::Peer for Impostor {
-    type AskStream = ReceiverStream<Result<wire::AskResponse, Status>>;
-    type LinkStream = ReceiverStream<Result<wire::LinkResponse, Status>>;
-    type SnapshotStream = ReceiverStream<Result<wire::SnapshotResponse, Status>>;
-
-    async fn ask(
-        &self,
-        _: Request<Streaming<wire::AskRequest>>,
-    ) -> Result<Response<Self::AskStream>, Status> {
-        Err(Status::unimplemented("an impostor"))
-    }
-
-    async fn link(
-        &self,
-        request: Request<Streaming<wire::LinkRequest>>,
-    ) -> Result<Response<Self::LinkStream>, Status> {
-        let mut incoming = request.into_inner();
-        let (answers, stream) = tokio::sync::mpsc::channel(2);
-        answers.send(Ok(challenge(&mut incoming).await)).await.unwrap();
-        let content = Some(wire::link_response::Content::Hello(self.0.lock().clone()));
-        answers.send(Ok(wire::LinkResponse { content })).await.unwrap();
-        tokio::spawn(async move {
-            while let Ok(Some(_)) = incoming.message().await {}
-            drop(answers);
-        });
-        Ok(Response::new(ReceiverStream::new(stream)))
-    }
-
-    async fn snapshot(
-        &self,
-        _: Request<Streaming<wire::SnapshotRequest>>,
-    ) -> Result<Response<Self::SnapshotStream>, Status> {
-        Err(Status::unimplemented("an impostor"))
-    }
-}
-
 #[test]
 fn a_wrong_hello_is_refused_by_the_calling_node() {
     let ground = Ground::new(2).form("test");
@@ -134,16 +92,7 @@ fn a_wrong_hello_is_refused_by_the_calling_node() {
     let third = wire::Hello { from_node: 3, ..hello(&ground, wire::Lane::Control) };
     wrong.push((third, "is node 3, not node 2"));
     for (hello, part) in wrong {
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let theirs = listener();
-        let address = theirs.local_addr().unwrap();
-        runtime.spawn(async move {
-            theirs.set_nonblocking(true).unwrap();
-            let theirs = tokio::net::TcpListener::from_std(theirs).unwrap();
-            let server = wire::peer_server::PeerServer::new(Impostor(hello.into()));
-            let incoming = tokio_stream::wrappers::TcpListenerStream::new(theirs);
-            dial::peer_server().add_service(server).serve_with_incoming(incoming).await.unwrap();
-        });
+        let (_runtime, address) = serve_fake(FakePeer { hello, reads: true });
         let node = lone_node(&ground, &address.to_string());
         let view = node.wait_view(2, part, |view| view.detail.starts_with("refused: "));
         assert!(view.detail.contains(part), "{part}: {view:?}");
@@ -188,9 +137,7 @@ fn a_node_that_is_not_ready_is_tried_again_soon() {
 
 #[test]
 fn a_peer_that_breaks_the_rules_is_dropped_with_a_sentence() {
-    let ground = Ground::new(3).form("test");
-    let node = lone_node(&ground, "127.0.0.1:1");
-    let caller = Caller::new(&node);
+    let (ground, node, caller) = node_and_caller(3);
     let honest = |from: u64, to: u64| {
         let message = Message::VoteReply { asked: Term(1), granted: true };
         convert::to_wire(envelope(1, NodeId(from), NodeId(to), message))
@@ -239,18 +186,14 @@ fn a_peer_that_breaks_the_rules_is_dropped_with_a_sentence() {
 
 #[test]
 fn a_link_without_a_hello_is_not_kept() {
-    let ground = Ground::new(2).form("test");
-    let node = lone_node(&ground, "127.0.0.1:1");
-    let caller = Caller::new(&node);
+    let (_ground, _node, caller) = node_and_caller(2);
     let status = caller.link(vec![]).map(|_| ()).unwrap_err();
     assert_eq!((status.code(), status.message()), (Code::DeadlineExceeded, "no Hello came"));
 }
 
 #[test]
 fn frames_are_acknowledged_and_a_newer_link_ends_the_older() {
-    let ground = Ground::new(2).form("test");
-    let node = lone_node(&ground, "127.0.0.1:1");
-    let caller = Caller::new(&node);
+    let (ground, _node, caller) = node_and_caller(2);
     let hello = || request(Content::Hello(hello(&ground, wire::Lane::Control)));
     let (_sender, mut older) = caller.link(vec![hello(), frame(1, vec![])]).unwrap();
     let next = |answers: &mut Answers| caller.next(answers).unwrap().and_then(|a| a.content);

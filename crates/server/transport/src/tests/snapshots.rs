@@ -139,8 +139,7 @@ fn a_receiver_that_dies_in_the_middle_fails_the_sender() {
     *gate.lock() = true;
     let ended = nodes[0].runtime().block_on(sending).unwrap();
     assert!(matches!(ended, Err(SnapshotError::Broke(_))), "{ended:?}");
-    let targets = ground.targets(&[nodes[0].address, nodes[1].address]);
-    let again = ground.start(1, listen_again(nodes[1].address), &targets, &|_| {});
+    let again = ground.restart(&nodes, 1);
     assert_next_succeeds(&nodes[0], &again);
 }
 

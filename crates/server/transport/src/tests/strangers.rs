@@ -15,6 +15,7 @@ use wire::link_response;
 use wire::peer_client::PeerClient;
 
 use super::caller::*;
+use super::fake_peer::*;
 use super::support::*;
 use crate::proof::Claim;
 use crate::*;
@@ -118,9 +119,7 @@ fn a_stranger_displaces_nothing_and_is_not_remembered() {
 /// All that the true node 2 has ever sent, sent again.
 #[test]
 fn a_recorded_stream_says_nothing_when_it_is_played_again() {
-    let ground = Ground::new(2).form("test");
-    let node = lone_node(&ground, "127.0.0.1:1");
-    let caller = Caller::new(&node);
+    let (ground, node, caller) = node_and_caller(2);
     let honest = hello(&ground, wire::Lane::Control);
     let deadline = Instant::now() + TIMEOUT;
     // The true one, whose proof is recorded.
@@ -177,9 +176,7 @@ fn ask_unproven(caller: &Caller, request: wire::AskRequest) -> (Vec<wire::AskRes
 
 #[test]
 fn a_question_is_answered_to_who_knows_the_secret_alone() {
-    let ground = Ground::new(2).form("test");
-    let node = lone_node(&ground, "127.0.0.1:1");
-    let caller = Caller::new(&node);
+    let (_ground, _node, caller) = node_and_caller(2);
     let question = || wire::AskRequest { from_node: 2, to_node: 1, ..Default::default() };
     let ask = |key: &Credentials| caller.runtime.block_on(ask(caller.address(), question(), key));
     assert_eq!(ask(&key()).map(|answer| answer.node_id), Ok(1));
@@ -230,12 +227,11 @@ fn a_call_that_is_passed_on_is_taken_by_the_process_that_it_is_for() {
     assert!(nodes.iter().map(|node| node.service.unproven()).eq([4, 2, 4]));
     assert_eq!(passed_on(&nodes[0], 2).unwrap().get(CALL_PROOF), call.get(CALL_PROOF));
     // To the next process of node 2 it says nothing; the node that called learns of that one.
-    let (own, address) = (passed_on(&nodes[1], 3).unwrap(), nodes[1].address);
+    let own = passed_on(&nodes[1], 3).unwrap();
     nodes[0].recorder.clear();
     nodes[1].kill();
     nodes[0].recorder.wait_disconnected(NodeId(2));
-    let targets = ground.targets(&[nodes[0].address, address, nodes[2].address]);
-    nodes[1] = ground.start(1, listen_again(address), &targets, &|_| {});
+    nodes[1] = ground.restart(&nodes, 1);
     nodes[0].recorder.wait_connected(NodeId(2));
     assert_eq!(answers(&call, &nodes), [refused; 3]);
     let call = passed_on(&nodes[0], 2).unwrap();
@@ -323,16 +319,8 @@ fn a_stranger_in_the_place_of_a_peer_is_not_believed() {
         }
     }
 
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let theirs = listener();
-    let address = theirs.local_addr().unwrap().to_string();
-    runtime.spawn(async move {
-        theirs.set_nonblocking(true).unwrap();
-        let theirs = tokio::net::TcpListener::from_std(theirs).unwrap();
-        let incoming = tokio_stream::wrappers::TcpListenerStream::new(theirs);
-        let server = wire::peer_server::PeerServer::new(Stranger);
-        dial::peer_server().add_service(server).serve_with_incoming(incoming).await.unwrap();
-    });
+    let (runtime, address) = serve_fake(Stranger);
+    let address = address.to_string();
     let ground = Ground::new(2).form("test");
     let node = lone_node(&ground, &address);
     node.wait_view(2, "the words", |view| view.detail.contains("went back in time"));

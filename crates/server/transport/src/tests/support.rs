@@ -439,6 +439,12 @@ impl Ground {
         self.start_on(self.next(index), 0, listener, targets, tune)
     }
 
+    /// Restarts the killed node `nodes[index]` at its old address.
+    pub fn restart(&self, nodes: &[Node], index: usize) -> Node {
+        let addresses: Vec<_> = nodes.iter().map(|node| node.address).collect();
+        self.start(index, listen_again(addresses[index]), &self.targets(&addresses), &|_| {})
+    }
+
     /// Starts a process on this directory, with a log that is durable so far.
     pub fn start_on(
         &self,
@@ -626,13 +632,4 @@ pub fn hello(ground: &Ground, lane: wire::Lane) -> wire::Hello {
         nonce: proof::nonce(),
         ..wire::Hello::default()
     }
-}
-
-/// The challenge of a called node that knows the secret, to the Hello that comes here.
-pub async fn challenge(incoming: &mut tonic::Streaming<wire::LinkRequest>) -> wire::LinkResponse {
-    let first = incoming.message().await.unwrap().and_then(|first| first.content);
-    let Some(wire::link_request::Content::Hello(hello)) = first else { panic!("{first:?}") };
-    let (challenge, _) = proof::Claim::of_hello(&hello).challenge(&key());
-    let content = Some(wire::link_response::Content::Challenge(challenge));
-    wire::LinkResponse { content }
 }
