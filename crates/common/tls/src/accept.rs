@@ -1,4 +1,4 @@
-//! The called side of a connection.
+//! The server side of a connection.
 
 use std::io;
 use std::sync::Arc;
@@ -13,27 +13,26 @@ use crate::explain;
 use crate::name::Name;
 use crate::stream::{Stream, Term};
 
-/// The first byte of a TLS handshake. No request of HTTP begins with it.
+/// The first byte of a TLS handshake. No HTTP request starts with it.
 const HANDSHAKE: u8 = 0x16;
 
-/// What a connection has shown of its caller.
+/// The result of authenticating a client at the TLS layer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Standing {
-    /// Nothing, and the listener asks for nothing: it has no TLS or no authorities, or still
-    /// accepts connections without TLS.
+    /// No certificate is required: the listener has no TLS or no CAs, or still allows plaintext.
     #[default]
     Unasked,
-    /// It has no TLS, and needs it.
+    /// The client used plaintext, but TLS is required.
     Plain,
-    /// It has TLS, and none of the certificates that the listener asks for.
+    /// The client used TLS, but did not present the requested certificate.
     Uncertified,
-    /// Its certificate is not accepted, for this reason.
+    /// The client's certificate was rejected for this reason.
     Rejected(String),
-    /// Its certificate is valid, and has this name.
+    /// The client's certificate is valid and has this identity.
     Certified(Name),
 }
 
-/// Begins the connections of a listener. The default one has no TLS.
+/// Performs the TLS handshakes of a listener. The default has no TLS.
 #[derive(Clone, Debug, Default)]
 pub struct Acceptor {
     certificates: Option<Arc<Certificates>>,
@@ -43,20 +42,20 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    /// For gRPC with these certificates, and until `plain_until` without TLS too.
+    /// Creates an acceptor for gRPC, which also allows plaintext until `plain_until`.
     #[must_use]
     pub fn new(certificates: Option<Arc<Certificates>>, plain_until: Option<SystemTime>) -> Self {
         Self { certificates, plain_until, protocol: "h2" }
     }
 
-    /// The same for HTTP/1.1.
+    /// Offers HTTP/1.1 instead of HTTP/2.
     #[must_use]
     pub fn for_pages(self) -> Self {
         Self { protocol: "http/1.1", ..self }
     }
 
-    /// Makes the handshake, if the caller begins one. It takes as long as the caller likes. A
-    /// connection is returned whatever its standing, so that its calls can be refused in words.
+    /// Performs the handshake, if the client starts one. There is no timeout. The connection is
+    /// returned even if authentication fails, so that requests can be rejected with an explanation.
     ///
     /// # Errors
     /// The connection or the handshake failed.

@@ -1,4 +1,4 @@
-//! The files of one side, and what was last read of them.
+//! Loads and reloads an endpoint's certificate, key, CAs and revocation lists.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,14 +20,14 @@ use crate::pem_file::PemFile;
 use crate::verify::{Chain, Possession, Trust};
 use crate::{identity, revocation};
 
-/// The PEM files of one side.
+/// The paths of an endpoint's PEM files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Files {
-    /// Its certificate, followed by those that lead to its authority; and its private key.
+    /// The certificate chain, leaf first, and the private key.
     pub identity: Option<(PathBuf, PathBuf)>,
-    /// The authorities whose certificates it accepts: two while one replaces the other.
+    /// The trusted CA certificates. During a rotation, the file holds the old and the new one.
     pub authorities: Option<PathBuf>,
-    /// Revocation lists of these authorities.
+    /// The revocation lists of these CAs.
     pub revoked: Option<PathBuf>,
 }
 
@@ -39,22 +39,22 @@ struct Contents {
     revoked: Option<PemFile>,
 }
 
-/// The certificates of one side, as they were last read.
+/// An endpoint's reloadable TLS configuration.
 pub struct Certificates {
     files: Files,
     loaded: ArcSwap<Loaded>,
-    /// Counts the changes of `loaded`, so that a connection sees one by a look at a number.
+    /// Incremented when `loaded` changes, so that connections can detect a reload cheaply.
     generation: AtomicU64,
-    /// The bytes that `loaded` was made of.
+    /// The file contents that `loaded` was built from.
     read: Mutex<Contents>,
 }
 
 pub(crate) struct Loaded {
     /// `None` without an identity.
     pub server: Option<Arc<ServerConfig>>,
-    /// Verifies the called host as any client does; `None` without authorities.
+    /// Verifies the server's chain and host name. `None` without CAs.
     pub to_host: Option<Arc<ClientConfig>>,
-    /// Leaves the verdict on the called node to `trust`.
+    /// Defers verification of the server to `trust`, after the handshake.
     pub to_node: Arc<ClientConfig>,
     trust: Option<Arc<Trust>>,
     own: Chain,
@@ -62,10 +62,10 @@ pub(crate) struct Loaded {
 }
 
 impl Certificates {
-    /// Reads the files.
+    /// Loads the files.
     ///
     /// # Errors
-    /// A sentence that names the file which cannot be used.
+    /// A file is unreadable or invalid. The message names it.
     pub fn read(files: Files) -> Result<Arc<Self>, String> {
         let contents = files.contents()?;
         let loaded = ArcSwap::from_pointee(Loaded::of(&contents, None)?);
@@ -73,11 +73,11 @@ impl Certificates {
         Ok(Arc::new(Self { files, loaded, generation: AtomicU64::new(0), read }))
     }
 
-    /// Reads the files again; whether they have changed. Connections that are open stay so.
+    /// Reloads the files, and returns whether they have changed. Open connections are kept.
     ///
     /// # Errors
-    /// As [`Self::read`], as when only one of a certificate and its key is replaced so far. What
-    /// was read before stays in use.
+    /// As [`Self::read`], for example if a certificate was replaced but its key not yet. The
+    /// previous configuration stays in use.
     pub fn reload(&self) -> Result<bool, String> {
         self.reload_checked(|_| Ok(()))
     }
@@ -141,21 +141,21 @@ impl Certificates {
         revocation::warnings(&lists, now)
     }
 
-    /// When the certificates expire.
+    /// Returns the earliest expiry in each certificate file.
     #[must_use]
     pub fn expiries(&self) -> Vec<Expiry> {
         self.loaded.load().expiries.clone()
     }
 
-    /// Whom the own certificate names, if the own authorities accept it.
+    /// Verifies this endpoint's certificate against its own CAs, and returns its identity.
     ///
     /// # Errors
-    /// Why they do not.
+    /// The certificate is rejected.
     pub fn own_name(&self) -> Result<Name, String> {
         self.loaded.load().own_name()
     }
 
-    /// Whether there are authorities, so that the other end is asked for a certificate.
+    /// Returns whether CAs are configured, in which case clients are asked for a certificate.
     #[must_use]
     pub fn has_authorities(&self) -> bool {
         self.files.authorities.is_some()
@@ -227,7 +227,7 @@ impl Loaded {
         if let Some(file) = &files.authorities {
             let loaded = Trust::load(file, files.revoked.as_ref(), previous, provider.clone())?;
             if let (Some(own), Some(_)) = (&identity, &files.revoked) {
-                // Matches the intermediates of the own chain with their revocation lists.
+                // Matches the local chain's intermediates with their revocation lists.
                 let _ = loaded.verify(&own.cert);
             }
             expiries.extend(Expiry::earliest(&file.path, &file.certificates()?));
@@ -256,7 +256,7 @@ impl Loaded {
     }
 }
 
-/// Sessions are not resumed: connections are long, and each shows its certificate.
+/// Disables session resumption: connections are long-lived, and each must present its certificate.
 fn server_config(
     builder: ConfigBuilder<ServerConfig, rustls::server::WantsServerCert>,
     own: Arc<CertifiedKey>,

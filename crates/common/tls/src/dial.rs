@@ -1,4 +1,4 @@
-//! The calling side of a connection.
+//! The client side of a connection.
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::explain;
 use crate::name::Name;
 use crate::stream::{Stream, Term};
 
-/// Opens connections. The default one has no TLS.
+/// Opens connections. The default has no TLS.
 #[derive(Clone, Debug, Default)]
 pub struct Dialer(Option<Connector>);
 
@@ -27,18 +27,18 @@ struct Connector {
     called: Called,
 }
 
-/// Whose certificate the other end must have.
+/// The identity that the server's certificate must have.
 #[derive(Clone, Debug)]
 enum Called {
-    /// That of the host in the address, or of this name instead.
+    /// The given name, or else the host in the address.
     Host(Option<ServerName<'static>>),
-    /// That of a node, or of this one. Until that time a node without TLS is called without.
+    /// The given node, or else any node. Falls back to plaintext until `plain_until`.
     Node { id: Option<u64>, plain_until: Option<SystemTime> },
 }
 
 impl Dialer {
-    /// For a client. It checks the called host, or `server_name` instead, and reads its files again
-    /// for each connection.
+    /// Creates a client's dialer. It verifies `server_name`, or else the dialled host, and reloads
+    /// its files for each connection.
     ///
     /// # Errors
     /// `server_name` is neither a DNS name nor an IP address.
@@ -50,13 +50,14 @@ impl Dialer {
         Ok(Self(Some(Connector { certificates, called })))
     }
 
-    /// For a node, which calls nodes alone; until `plain_until` also those without TLS.
+    /// Creates a node's dialer, which accepts only node certificates, and falls back to plaintext
+    /// until `plain_until`.
     #[must_use]
     pub fn of_node(certificates: Arc<Certificates>, plain_until: Option<SystemTime>) -> Self {
         Self(Some(Connector { certificates, called: Called::Node { id: None, plain_until } }))
     }
 
-    /// The dialer of a node for calls to this node alone.
+    /// Returns a node dialer that accepts only the certificate of `node`.
     #[must_use]
     pub fn to_node(&self, node: u64) -> Self {
         let mut dialer = self.clone();
@@ -66,7 +67,7 @@ impl Dialer {
         dialer
     }
 
-    /// The dialer of a client for the IP addresses of `host`: certificates are checked against
+    /// Returns a client dialer for the IP addresses of `host`. It verifies certificates against
     /// `host`, unless a server name was given.
     ///
     /// # Errors
@@ -79,16 +80,16 @@ impl Dialer {
         Ok(dialer)
     }
 
-    /// Whether it uses TLS.
+    /// Returns whether the dialer uses TLS.
     #[must_use]
     pub fn has_tls(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Connects to an endpoint, whose scheme is `http` with TLS too.
+    /// Connects to an endpoint, whose scheme must be `http` even with TLS.
     ///
     /// # Errors
-    /// The connection or the handshake failed; the innermost cause is a sentence.
+    /// The connection or the handshake failed. The root cause has a readable message.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
         match &self.0 {
             Some(connector) => endpoint.connect_with_connector(connector.clone()).await,
@@ -96,7 +97,7 @@ impl Dialer {
         }
     }
 
-    /// The same at the first call.
+    /// Returns a channel that connects on first use.
     #[must_use]
     pub fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
         match &self.0 {
@@ -118,7 +119,7 @@ impl Connector {
             Called::Node { id, plain_until } => (*id, *plain_until),
         };
         let tls = TlsConnector::from(self.certificates.loaded().to_node.clone());
-        // The name is only said to the called side.
+        // The name is sent as SNI, but not verified.
         let name = server("quorate.internal").map_err(io::Error::other)?;
         let stream = match (tls.connect(name, dial().await?).await, plain_until) {
             (Ok(stream), _) => stream,
@@ -143,7 +144,7 @@ impl Connector {
         name: Option<&ServerName<'static>>,
         host: &str,
     ) -> io::Result<Stream> {
-        // Files that are being replaced are read next time.
+        // If the files are being replaced, the next connection picks them up.
         let _ = self.certificates.reload();
         let config = self.certificates.loaded().to_host.clone();
         let config = config.ok_or_else(|| rejected("no authority is trusted here"))?;

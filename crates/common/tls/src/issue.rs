@@ -1,5 +1,5 @@
-//! Making certificates: an authority, those of nodes and clients, and revocation lists. All keys
-//! are ECDSA on P-256.
+//! A minimal CA that issues node and client certificates and revocation lists. All generated keys
+//! are ECDSA P-256.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -22,16 +22,17 @@ use crate::explain::{self, KEY_TYPES};
 use crate::name;
 use crate::pem_file::{PemFile, in_file};
 
-/// A certificate is valid this long before it is made, for clocks that are behind.
+/// How far the start of validity is backdated, to tolerate clock skew.
 const BACKDATED: Duration = Duration::from_secs(3_600);
 
-/// The names of a node's own machine, which its certificate always has.
+/// The loopback names included in every node certificate.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// The certificate authority in a directory: `ca.crt` and `ca.key`. What it issues is written
-/// beside them, as `NAME.crt` and `NAME.key`, in place of what was there; keys are for their owner
-/// alone. Every certificate is also kept as `issued/NAME/SERIAL.crt`, so that it can be revoked
-/// after it was replaced. Every error is a sentence.
+/// A CA stored in a directory as `ca.crt` and `ca.key`.
+///
+/// Issuing overwrites `NAME.crt` and `NAME.key` in that directory; keys get mode 0600. Each
+/// certificate is also archived as `issued/NAME/SERIAL.crt`, so that it can be revoked after it was
+/// replaced.
 pub struct Authority {
     directory: PathBuf,
     certificate: CertificateDer<'static>,
@@ -39,10 +40,10 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Makes one that is valid until `end`, and its directory.
+    /// Creates a CA that is valid until `end`, and its directory.
     ///
     /// # Errors
-    /// There is one already, or the files cannot be written.
+    /// A CA already exists there, or the files cannot be written.
     pub fn create(directory: &Path, end: SystemTime) -> Result<Self, String> {
         let (file, key_file) = pair(directory, "ca");
         if key_file.exists() || file.exists() {
@@ -52,7 +53,7 @@ impl Authority {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(directory);
         made.map_err(in_file(directory))?;
         let key = KeyPair::generate().map_err(in_file(&key_file))?;
-        // Two authorities that are trusted together need two names.
+        // CAs that are trusted together need distinct names.
         let suffix = hex::encode(&key.public_key_raw()[1..5]);
         let mut params = params(&format!("Quorate CA {suffix}"), Vec::new(), end)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -63,10 +64,10 @@ impl Authority {
         Self::open(directory)
     }
 
-    /// The one that was made in a directory.
+    /// Opens an existing CA.
     ///
     /// # Errors
-    /// Its files cannot be used.
+    /// Its files are unreadable or invalid.
     pub fn open(directory: &Path) -> Result<Self, String> {
         let (file, key_file) = pair(directory, "ca");
         let certificate = PemFile::read(&file)?.certificates()?.swap_remove(0);
@@ -84,7 +85,7 @@ impl Authority {
         Ok(Self { directory: directory.to_owned(), certificate, issuer })
     }
 
-    /// Issues `node-ID`: for peers, and for clients that call it at one of `hosts` or on loopback.
+    /// Issues `node-ID`, valid for peers and for clients that connect to `hosts` or loopback.
     ///
     /// # Errors
     /// A host is not ASCII, or the files cannot be written.
@@ -96,10 +97,10 @@ impl Authority {
         self.issue(&stem, params)
     }
 
-    /// Issues `client-USER`, whose common name is the user.
+    /// Issues `client-USER`, with the user as its common name.
     ///
     /// # Errors
-    /// The name is not that of a file, or the files cannot be written.
+    /// The name is not a valid file name, or the files cannot be written.
     pub fn client(&self, user: &str, end: SystemTime) -> Result<Files, String> {
         if user.is_empty() || user.contains('/') {
             return Err(format!("{user:?} is not the name of a user"));
@@ -107,11 +108,10 @@ impl Authority {
         self.issue(&format!("client-{user}"), params(user, Vec::new(), end)?)
     }
 
-    /// Adds the certificates in these files to `ca.crl`, which is made if there is none, and
-    /// returns its path.
+    /// Adds the certificates in `files` to `ca.crl`, creating it if needed, and returns its path.
     ///
     /// # Errors
-    /// A file cannot be used, or has a certificate of another authority.
+    /// A file is unusable, or its certificate was issued by another CA.
     pub fn revoke(&self, files: &[PathBuf]) -> Result<PathBuf, String> {
         let (list, own) = (self.directory.join("ca.crl"), name::parse(&self.certificate)?);
         let (mut serials, mut number, mut foreign) =
@@ -241,11 +241,11 @@ fn pair(directory: &Path, stem: &str) -> (PathBuf, PathBuf) {
     (directory.join(format!("{stem}.crt")), directory.join(format!("{stem}.key")))
 }
 
-/// Writes a file beside its place and renames it, so that a node never reads half of it.
+/// Replaces a file atomically, so that a node never reads a partial one.
 fn replace(file: &Path, text: &str, mode: u32) -> Result<(), String> {
     let beside = file.with_added_extension("new");
     let write = || -> io::Result<()> {
-        // One that was left may have another mode.
+        // A leftover temporary file may have a different mode.
         let _ = fs::remove_file(&beside);
         let mut new = OpenOptions::new().create_new(true).write(true).mode(mode).open(&beside)?;
         new.write_all(text.as_bytes())?;

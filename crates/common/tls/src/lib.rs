@@ -1,20 +1,19 @@
-//! TLS for nodes and clients: certificates that are read again when their files change, whom they
-//! name, and how they are made.
+//! TLS for nodes and clients, with reloadable certificates and a minimal CA.
 //!
-//! | part | what it is |
+//! | item | purpose |
 //! |---|---|
-//! | [`Certificates`] | the files of one side, as they were last read |
-//! | [`Acceptor`] | the called side of a connection, and the [`Standing`] of its caller |
-//! | [`Dialer`] | the calling side, for tonic |
-//! | [`Stream`] | a connection, which ends when the certificate of its other end does |
-//! | [`issue`] | certificate authorities, certificates and revocation lists |
-//! | [`text`] | decoding of other credential files: secrets, tokens, passwords |
+//! | [`Certificates`] | an endpoint's reloadable configuration |
+//! | [`Acceptor`] | the server side, which yields each client's [`Standing`] |
+//! | [`Dialer`] | the client side, for tonic |
+//! | [`Stream`] | a connection that fails once the remote certificate becomes invalid |
+//! | [`issue`] | creates CAs, certificates and revocation lists |
+//! | [`text`] | decodes other credential files: secrets, tokens, passwords |
 //!
-//! **A caller's certificate is judged after the handshake**, which only proves that the caller has
-//! its key. TLS itself could refuse with no more than a closed connection; so each call is refused
-//! instead, in words, before its body is read.
+//! **Client certificates are verified after the handshake**, which only proves possession of the
+//! key. A failed handshake would give the client no explanation, so each request is instead
+//! rejected with an error message before its body is read.
 //!
-//! **Boundary.** This crate says who is at the other end. What they may do is decided elsewhere.
+//! This crate only authenticates. It makes no authorization decisions.
 
 mod accept;
 mod certificates;

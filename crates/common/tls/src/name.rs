@@ -1,4 +1,4 @@
-//! Whom a certificate names.
+//! Extracts identities and validity times from certificates.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -7,14 +7,14 @@ use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate, X509
 
 use crate::explain::MALFORMED;
 
-/// What follows `node-3` in the DNS name of a node. The domain `internal` is never delegated, so no
-/// public authority signs such a name.
+/// The suffix of a node's DNS name. The domain `internal` is never delegated, so no public CA signs
+/// such a name.
 const NODE_SUFFIX: &str = ".quorate.internal";
 
-/// Whom a certificate names.
+/// The identity in a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Name {
-    /// A node: among the alternative names is `node-3.quorate.internal`, or the SPIFFE id
+    /// A node, with a subject alternative name such as `node-3.quorate.internal` or the SPIFFE id
     /// `spiffe://DOMAIN/quorate/node-3`.
     Node(u64),
     /// A client, by its common name; empty if it has none.
@@ -22,7 +22,7 @@ pub enum Name {
 }
 
 impl Name {
-    /// The name in a certificate, in DER, which this does not verify.
+    /// Extracts the identity from a DER certificate, without verifying it.
     pub(crate) fn of(certificate: &[u8]) -> Result<Self, String> {
         let certificate = parse(certificate)?;
         let others = certificate.subject_alternative_name().map_err(|_| MALFORMED)?;
@@ -69,7 +69,7 @@ pub(crate) fn parse(certificate: &[u8]) -> Result<X509Certificate<'_>, String> {
     parsed.map(|(_, it)| it).map_err(|_| MALFORMED.to_owned())
 }
 
-/// When a certificate expires.
+/// Returns when a certificate expires.
 pub(crate) fn end_of(certificate: &[u8]) -> Result<SystemTime, String> {
     Ok(time(parse(certificate)?.validity().not_after))
 }

@@ -1,4 +1,4 @@
-//! A connection, with or without TLS, that lasts no longer than the reason to trust it.
+//! A TLS or plaintext connection that checks on each read and write whether it is still trusted.
 
 use std::io;
 use std::pin::Pin;
@@ -15,8 +15,8 @@ use crate::explain;
 use crate::name::Name;
 use crate::verify::Chain;
 
-/// A connection. Once the certificate of its other end has expired, is revoked or has lost its
-/// authority, it fails before another byte is read or written.
+/// A connection. Once the remote certificate expires, is revoked or loses its trusted CA, the
+/// connection fails before another byte is read or written.
 #[derive(Debug)]
 pub struct Stream {
     wire: Wire,
@@ -35,7 +35,7 @@ pub(crate) enum Term {
     Unlimited,
     /// Until the end of a migration to TLS.
     Migration(SystemTime),
-    /// While this chain is valid: it was by this generation of the certificates, until then.
+    /// While `chain` is valid. It is verified again at `until`, or when `generation` is outdated.
     Certified {
         by: Arc<Certificates>,
         chain: Chain,
@@ -45,7 +45,7 @@ pub(crate) enum Term {
 }
 
 impl Term {
-    /// Whom the chain of the other end names, and the term of its connection.
+    /// Verifies the remote chain, and returns its identity and the connection's validity.
     pub fn of_chain(by: &Arc<Certificates>, chain: Chain) -> Result<(Name, Self), String> {
         let generation = by.generation();
         let (name, until) = by.verify(&chain)?;
@@ -86,7 +86,7 @@ impl Stream {
     }
 }
 
-/// Calls a method of either kind of wire.
+/// Delegates a method to the underlying socket.
 macro_rules! on_wire {
     ($stream:ident.$method:ident($($argument:expr),*)) => {
         match &mut $stream.wire {

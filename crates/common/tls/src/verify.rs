@@ -1,4 +1,4 @@
-//! The verdict on the certificate of the other end.
+//! Verification of the remote certificate chain.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -19,17 +19,17 @@ use crate::name::{self, Name};
 use crate::pem_file::{PemFile, in_file};
 use crate::revocation::Revocations;
 
-/// A certificate, followed by those that lead to its authority.
+/// A leaf certificate, followed by its intermediates.
 pub(crate) type Chain = Vec<CertificateDer<'static>>;
 
-/// What a certificate is verified as.
+/// The key usage for which a certificate is verified.
 #[derive(Clone, Copy)]
 enum Role {
     Client,
     Server,
 }
 
-/// The authorities that are trusted, and what they have revoked.
+/// The trusted CAs and their revocation lists.
 #[derive(Debug)]
 pub(crate) struct Trust {
     store: RootCertStore,
@@ -56,8 +56,8 @@ impl Trust {
         Ok(Self { store, roots, revocations, provider })
     }
 
-    /// Whom a chain names, and until when. It is checked as that of a TLS client, which a node is
-    /// too; host names do not count, because nodes know each other by their ids.
+    /// Verifies a chain for client authentication, which node certificates also allow, and returns
+    /// its identity and expiry. Host names are ignored, because nodes are identified by id.
     pub fn verify(&self, chain: &Chain) -> Result<(Name, SystemTime), String> {
         let (own, others) = chain.split_first().ok_or("there is none")?;
         let end = self.verify_chain(own, others, Role::Client, UnixTime::now());
@@ -121,14 +121,14 @@ fn explain_chain(error: &webpki::Error, leaf: &[u8]) -> String {
     }
 }
 
-/// Lets the handshake prove that the other end has the key of its certificate, and nothing else.
-/// Every connection that is made with it goes through [`Trust::verify`] before it is used.
+/// A verifier that checks only that the remote side holds its certificate's key. Every such
+/// connection must pass [`Trust::verify`] before it is used.
 #[derive(Debug)]
 pub(crate) struct Possession {
     pub provider: Arc<CryptoProvider>,
 }
 
-/// What all verifiers do with signatures.
+/// The handshake signature checks that all verifiers share.
 macro_rules! signatures {
     () => {
         fn verify_tls12_signature(

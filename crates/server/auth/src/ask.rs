@@ -1,4 +1,4 @@
-//! A call before it is checked.
+//! The input to authorization: a request and its caller's credentials.
 
 use std::net::IpAddr;
 
@@ -7,35 +7,35 @@ use quorate_tls::Standing;
 use crate::needs::Needs;
 use crate::rules::Rule;
 
-/// What a call shows of its caller.
+/// A caller's address and credentials.
 #[derive(Clone, Default)]
 pub struct Caller {
-    /// Where it comes from.
+    /// The remote address.
     pub address: Option<IpAddr>,
-    /// What its connection has proved.
+    /// The result of TLS authentication.
     pub standing: Standing,
-    /// Its bearer token.
+    /// The bearer token.
     pub token: Option<String>,
 }
 
-/// Without the token.
+/// Omits the token.
 impl std::fmt::Debug for Caller {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Caller").field(&self.address).field(&self.standing).finish()
     }
 }
 
-/// A call that asks to be let in.
+/// A request to be authorized.
 #[derive(Clone, Copy)]
 pub struct Ask<'a> {
-    /// Who asks.
+    /// The caller.
     pub caller: &'a Caller,
-    /// The rule of its method.
+    /// The method's access rule.
     pub rule: &'static Rule,
-    /// Its request.
+    /// The request body.
     pub request: &'a dyn Needs,
     /// The id of the request.
     pub request_id: &'a str,
-    /// The epoch of the node's map; 0 = it has none.
+    /// The epoch of the node's cluster map, or 0 if it has none.
     pub map_epoch: u64,
 }

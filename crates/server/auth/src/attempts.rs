@@ -1,4 +1,4 @@
-//! Slows down the guessing of passwords, by user and by address, in a fixed amount of memory.
+//! Throttles password guessing per user and per address, in a fixed amount of memory.
 
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::net::IpAddr;
@@ -6,23 +6,23 @@ use std::time::{Duration, Instant};
 
 use quorate_token_bucket::TokenBucket;
 
-/// Wrong passwords that may come at once, and in each second after that.
+/// The burst of failed attempts allowed before the rate applies.
 const BURST: f64 = 10.0;
 const PER_SECOND: f64 = 1.0;
-/// Users and addresses share this number of buckets, by a hash that callers cannot foresee.
+/// Users and addresses are mapped to this many buckets by a randomly keyed hash.
 const BUCKETS: usize = 1 << 14;
 
-/// The attempts of all callers. Each counts as wrong until it is known to be right, so that many at
-/// once gain nothing.
+/// Limits login attempts. Each counts as failed until it succeeds, so that concurrent guesses gain
+/// nothing.
 pub(crate) struct Attempts {
     hasher: RandomState,
     buckets: Vec<TokenBucket>,
-    /// Hashes of a user with an address that it has logged in from. There its own bucket does not
-    /// count, or anyone could lock it out by guessing.
+    /// Hashes of the (user, address) pairs that have logged in. They bypass the user's bucket, so
+    /// that an attacker cannot lock the user out.
     familiar: Vec<u64>,
 }
 
-/// An attempt under way.
+/// An attempt in progress.
 #[derive(Debug)]
 pub(crate) struct Attempt {
     buckets: Vec<usize>,
@@ -35,14 +35,14 @@ impl Attempts {
         Self { hasher: RandomState::new(), buckets, familiar: vec![0; BUCKETS] }
     }
 
-    /// Begins an attempt, or says how long it has to wait.
+    /// Starts an attempt, or returns how long the caller must wait.
     pub fn begin(
         &mut self,
         user: &str,
         address: Option<IpAddr>,
         now: Instant,
     ) -> Result<Attempt, Duration> {
-        // One caller easily has all addresses of an IPv6 network of 64 bits.
+        // One caller often controls a whole IPv6 /64.
         let network = address.map(|address| match address.to_canonical() {
             IpAddr::V4(address) => u128::from(address.to_bits()),
             IpAddr::V6(address) => address.to_bits() >> 64 << 64,
@@ -60,7 +60,7 @@ impl Attempts {
         Ok(Attempt { buckets, pair })
     }
 
-    /// The password was right.
+    /// Refunds a successful attempt, and remembers its address.
     pub fn succeeded(&mut self, attempt: &Attempt, now: Instant) {
         attempt.buckets.iter().for_each(|at| self.buckets[*at].take(-1.0, now));
         self.familiar[attempt.pair as usize % BUCKETS] = attempt.pair;

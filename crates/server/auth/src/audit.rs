@@ -1,8 +1,8 @@
-//! The audit log of a node: a line of JSON for each call, each with the hash of the one before.
+//! A node's audit log: one JSON line per request, chained by hash.
 //!
-//! A call takes the room of its line before it is carried out, and the line is written when it has
-//! ended, by a thread of its own. The meta group keeps the number and hash of a recent line, the
-//! *anchor*, so that [`verify`] also sees a log that was cut off or written anew.
+//! A request reserves buffer space for its line before it executes, and a background thread writes
+//! the line after it completes. The meta group stores the number and hash of a recent line, the
+//! *anchor*, so that [`verify`] also detects a truncated or rewritten log.
 
 mod chain;
 mod files;
@@ -33,70 +33,70 @@ use crate::token::digest;
 pub use chain::{Verified, verify};
 use files::Files;
 
-/// The pause between two writes, each with one sync. A crash loses the lines of this time.
+/// The interval between synced writes. A crash loses the lines since the last one.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
-/// Bytes of lines that are not written yet. Refusals, which anyone can cause, get half.
+/// The buffer for unwritten lines. Rejections, which anyone can cause, may use only half of it.
 const ROOM_BYTES: usize = 16 << 20;
-/// What a line has beside its keys and texts.
+/// The estimated size of a line, without its keys and description.
 const LINE_BYTES: usize = 400;
-/// Characters that are kept of what a request is about.
+/// The maximum length of a request's description, in characters.
 const ABOUT_MAX: usize = 1_024;
-/// Bytes of a key that are written; the hash of all of it follows them.
+/// Longer keys are truncated, and followed by their hash.
 const KEY_BYTES_MAX: usize = 128;
-/// The text of the keys of a call that is let in, and of one that is not. More are only counted.
+/// The limits on key text per admitted and per rejected request. Further keys are only counted.
 const KEYS_BYTES_MAX: usize = 256 << 10;
 const REFUSED_KEYS_BYTES_MAX: usize = 1 << 10;
-/// Lines of refusals in a second, and at once. More are only counted, or anyone could push the
-/// other lines out of the log.
+/// The rate limit on logged rejections. The excess is only counted, so that an attacker cannot
+/// rotate other lines out of the log.
 const REFUSALS_PER_SECOND: f64 = 20.0;
 const REFUSALS_AT_ONCE: f64 = 1_000.0;
 
-/// Which calls of a kind are written.
+/// Which requests of one kind are logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
-    /// None.
+    /// No requests.
     None,
-    /// Those that were refused for who made them.
+    /// Requests that fail authentication or authorization.
     Denied,
-    /// All.
+    /// All requests.
     All,
 }
 
-/// How an audit log is kept.
+/// Audit log settings.
 #[derive(Clone, Debug)]
 pub struct AuditSettings {
     /// The directory of its files.
     pub directory: PathBuf,
-    /// The node.
+    /// The local node id.
     pub node: u64,
-    /// The level of each [`Verb`](crate::Verb), in their order.
+    /// The level for each [`Verb`](crate::Verb), in declaration order.
     pub levels: [Level; 4],
     /// Whether a key is written as the first 16 bytes of its SHA-256.
     pub hashes_keys: bool,
-    /// Whether calls are refused while their lines cannot be written, instead of left out.
+    /// Whether to reject requests that cannot be logged, instead of serving them unlogged.
     pub blocks: bool,
-    /// The bytes of all files; beyond them the oldest is deleted.
+    /// The total file size above which the oldest file is deleted.
     pub bytes_max: u64,
 }
 
-/// An audit log. Its thread ends after it is dropped.
+/// A handle to an audit log. The writer thread exits after the last one is dropped.
 #[derive(Clone)]
 pub struct Audit(Arc<Shared>);
 
 struct Shared {
     settings: AuditSettings,
     room: Arc<Semaphore>,
-    /// Lines without their place in the chain.
+    /// Completed lines that are not yet numbered or chained.
     waiting: Mutex<Vec<(String, OwnedSemaphorePermit)>>,
     is_failing: AtomicBool,
-    /// Lines that were left out, and that no line has counted yet.
+    /// Dropped lines that no `missed` line has reported yet.
     dropped: AtomicU64,
     refusals: Mutex<TokenBucket>,
     durable: Mutex<AuditAnchor>,
     metrics: AuthMetrics,
 }
 
-/// The line of a call that is under way.
+/// The line of a request in flight.
 pub(crate) struct Entry {
     log: Arc<Shared>,
     line: Line,
@@ -124,10 +124,10 @@ struct Line {
 }
 
 impl Audit {
-    /// Continues the log in its directory, or begins one.
+    /// Opens or creates the log.
     ///
     /// # Errors
-    /// A sentence that names the directory.
+    /// The log cannot be read or written. The message names the directory.
     pub fn open(settings: AuditSettings, metrics: AuthMetrics) -> Result<Self, String> {
         let directory = settings.directory.display().to_string();
         let failed = |error| format!("the audit log in {directory} cannot be opened: {error}");
@@ -145,36 +145,37 @@ impl Audit {
         Ok(Self(log))
     }
 
-    /// Its directory.
+    /// Returns the log's directory.
     #[must_use]
     pub fn directory(&self) -> &Path {
         &self.0.settings.directory
     }
 
-    /// The last line that is durable.
+    /// Returns the anchor of the last durable line.
     #[must_use]
     pub fn durable(&self) -> AuditAnchor {
         self.0.durable.lock().clone()
     }
 
-    /// Waits until no call and no line is left, which is never while the log cannot be written.
+    /// Waits until all audited requests have completed and their lines are durable. Does not return
+    /// while the log is unwritable.
     pub async fn written(&self) {
-        // It is never closed.
+        // The semaphore is never closed.
         let _ = self.0.room.acquire_many(ROOM_BYTES as u32).await;
-        // The line that counts missed calls takes no room.
+        // The `missed` line holds no permits.
         while self.0.dropped.load(Ordering::Acquire) > 0 {
             tokio::time::sleep(WRITE_INTERVAL).await;
         }
     }
 
-    /// The line of a call that is let in; `None` if it gets none.
+    /// Reserves the line of an admitted request. Returns `None` if it is not logged.
     pub(crate) fn begin(
         &self,
         ask: Ask<'_>,
         principal: Option<&Principal>,
         revision: u64,
     ) -> Result<Option<Box<Entry>>, Failure> {
-        // After it is let in, a call is refused for who made it only by its password.
+        // After admission, a request can be denied only for a wrong password.
         let (level, has_password) = (self.0.level(ask.rule), ask.rule.access == Access::Password);
         if level == Level::None || (level == Level::Denied && !has_password) {
             return Ok(None);
@@ -189,7 +190,7 @@ impl Audit {
         Ok(entry.map(Box::new))
     }
 
-    /// Writes the line of a call that is not let in.
+    /// Logs a rejected request.
     pub(crate) fn refusal(
         &self,
         ask: Ask<'_>,
@@ -271,7 +272,7 @@ impl Shared {
         }
     }
 
-    /// Counts a call without a line.
+    /// Counts a request that could not be logged.
     fn miss(&self) {
         self.metrics.audit_missed.inc();
         self.dropped.fetch_add(1, Ordering::Relaxed);
@@ -293,7 +294,7 @@ impl Entry {
             Reason::Unspecified => name_of_number(code),
             reason => reason.name(),
         };
-        // Strings and numbers are always written.
+        // Serializing strings and numbers cannot fail.
         let text = escape::controls(serde_json::to_string(&self.line).unwrap_or_default());
         self.log.waiting.lock().push((text, self.room));
     }
@@ -303,7 +304,7 @@ fn now() -> String {
     humantime::format_rfc3339_micros(SystemTime::now()).to_string()
 }
 
-/// Lines that cannot be written are kept, and tried again.
+/// The writer thread. It keeps and retries lines that cannot be written.
 fn keep_writing(log: &Weak<Shared>, mut files: Files) {
     let mut lines = Vec::new();
     while let Some(log) = log.upgrade() {

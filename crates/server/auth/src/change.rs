@@ -1,5 +1,7 @@
-//! Changes of the auth state. Each edits a copy; [`seal`] then checks the whole and gives it its
-//! revision. After an error the copy is to be dropped.
+//! Edits to the auth state.
+//!
+//! Each function edits a copy, which must be discarded after an error. [`seal`] then validates the
+//! result and assigns its revision.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,8 +21,8 @@ use crate::rights::Rights;
 use crate::token;
 
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(3_653 * 24 * 3_600);
-/// The age at which a signing key gets a successor. It then lasts as long again, which is longer
-/// than any login.
+/// The age at which a signing key is rotated. The old key is kept for another such period, which
+/// outlasts any login token.
 const KEY_AGE: Duration = Duration::from_secs(24 * 3_600);
 
 /// The syntax of one kind of name.
@@ -36,8 +38,8 @@ const TOKEN_NAME: NameRule = NameRule { kind: "token", ..USER_NAME };
 /// Identity providers choose role names, such as `system:serviceaccount:NS:NAME` or `/team/dev`.
 const ROLE_NAME: NameRule = NameRule { kind: "role", bytes_max: 512, symbols: "- _ . @ : / |" };
 
-/// Carries out a change, with the hash of the password in it. Enabling only begins here. Returns
-/// the token that was made, or nothing.
+/// Applies a change. `password` is the hash of its password, if it has one. Enabling authentication
+/// only enters the `Enabling` mode. Returns the created token, or an empty string.
 ///
 /// # Errors
 /// BAD_REQUEST for a name that is malformed, taken or unknown; TOO_LARGE if the state is full.
@@ -96,11 +98,11 @@ pub fn apply(
     Ok(token)
 }
 
-/// Gives a role rights, or takes them. `caller` is `None` while authentication is disabled.
+/// Grants or revokes a role's permissions. `caller` is `None` while authentication is disabled.
 ///
 /// # Errors
-/// BAD_REQUEST for a role that is unknown or built in, and for a malformed grant; TOO_LARGE if the
-/// state, or the caller's share of it, is full.
+/// BAD_REQUEST for an unknown or built-in role, or a malformed grant; TOO_LARGE if the state, or
+/// the caller's share of it, is full.
 pub fn grant(
     state: &mut AuthState,
     request: &ChangeGrantRequest,
@@ -126,17 +128,17 @@ pub fn grant(
     budget.check(state, before)
 }
 
-/// Whether the signing key is to be replaced, which [`seal`] does.
+/// Returns whether the signing key is due for rotation, which [`seal`] performs.
 #[must_use]
 pub fn is_key_due(state: &AuthState, now: SystemTime) -> bool {
     let made = state.keys.last().and_then(|key| SystemTime::try_from(key.made?).ok());
     made.is_none_or(|made| made + KEY_AGE <= now)
 }
 
-/// Makes an edited state the next revision.
+/// Finalizes an edited state as the next revision.
 ///
 /// # Errors
-/// CHANGE_REFUSED when no user could administer it any more.
+/// CHANGE_REFUSED if no user would be left to administer it.
 pub fn seal(state: &mut AuthState, now: SystemTime) -> Result<(), Failure> {
     state.revision += 1;
     state.users.sort_by(|one, other| one.name.cmp(&other.name));
@@ -156,7 +158,7 @@ pub fn seal(state: &mut AuthState, now: SystemTime) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The state as clients see it.
+/// Removes keys, salts and hashes, so that the state can be returned to clients.
 #[must_use]
 pub fn without_secrets(mut state: AuthState) -> AuthState {
     state.keys.iter_mut().for_each(|key| key.secret.clear());

@@ -1,8 +1,8 @@
-//! The check of a call.
+//! Authenticates and authorizes requests.
 //!
-//! While callers are checked a node serves on a lease: from the time at which it began to ask the
-//! meta group for the auth state, for `--auth-lease`. So a change holds everywhere after that time,
-//! also on a node that is cut off.
+//! While authentication is enabled, a node serves under a lease. The lease lasts for `--auth-lease`
+//! from the moment the node asked the meta group for the auth state. Every change therefore takes
+//! effect within that time, even on a partitioned node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,51 +25,51 @@ use crate::policy::{Policy, Principal};
 use crate::quota::{Quotas, Share};
 use crate::rules::Access;
 
-/// A call that was let in. It counts for its principal until it is dropped.
+/// The permit of an admitted request. It counts against the principal's quota until dropped.
 #[derive(Default)]
 pub struct Pass {
-    /// Its principal; `None` while callers are not checked.
+    /// The principal, or `None` if the request needed no authentication.
     pub principal: Option<Arc<Principal>>,
     share: Option<Share>,
     entry: Option<Box<Entry>>,
 }
 
 impl Pass {
-    /// Counts a request or an answer, of which `bytes` gives the length if that is needed.
+    /// Charges a request or response to the quota. `bytes` is called only if there is a quota.
     pub fn charge(&self, bytes: impl FnOnce() -> usize) {
         if let Some(share) = &self.share {
             share.charge(bytes() as u64, Instant::now());
         }
     }
 
-    /// Ends the call with this gRPC code, and the reason of its failure.
+    /// Completes the request, and audits its gRPC code and failure reason.
     pub fn end(self, code: i32, reason: Reason) {
         self.entry.into_iter().for_each(|entry| entry.end(code, reason));
     }
 }
 
-/// What a guard is made of.
+/// The configuration of a [`Guard`].
 pub struct GuardParts {
-    /// The auth state that the node has kept; `None` = it has joined, and has none yet.
+    /// The stored auth state, or `None` if the node has joined but not yet fetched it.
     pub state: Option<AuthState>,
-    /// How long the node serves after it began to confirm that state.
+    /// The duration of the lease on that state.
     pub lease: Duration,
-    /// Whether other machines are refused while callers are not checked.
+    /// Whether to reject non-loopback clients while authentication is disabled.
     pub is_local_until_enabled: bool,
     /// The verifier of JWTs, if they are accepted.
     pub jwt: Option<Jwt>,
     /// The audit log, if there is one.
     pub audit: Option<Audit>,
-    /// Where refusals are counted.
+    /// The metrics to update.
     pub metrics: AuthMetrics,
 }
 
-/// Checks the calls of a node.
+/// Authenticates and authorizes a node's client requests.
 pub struct Guard {
     policy: ArcSwap<Policy>,
     is_known: AtomicBool,
     lease: Duration,
-    /// The end of the lease, in milliseconds after `born`.
+    /// The lease's expiry, in milliseconds after `created_at`.
     confirmed_until: AtomicU64,
     born: Instant,
     is_local_until_enabled: bool,
@@ -82,14 +82,14 @@ pub struct Guard {
     metrics: AuthMetrics,
 }
 
-/// That of a node without users, JWTs and audit log.
+/// No users, JWTs or audit log.
 impl Default for Guard {
     fn default() -> Self {
         Self::new(GuardParts::default())
     }
 }
 
-/// Those of such a node, whose metrics are not exported.
+/// No users, JWTs or audit log, and metrics that are not exported.
 impl Default for GuardParts {
     fn default() -> Self {
         let (state, lease) = (Some(AuthState::default()), Duration::from_secs(10));
@@ -99,7 +99,7 @@ impl Default for GuardParts {
 }
 
 impl Guard {
-    /// A guard without a lease so far.
+    /// Creates a guard that holds no lease yet.
     #[must_use]
     pub fn new(parts: GuardParts) -> Self {
         let GuardParts { state, lease, is_local_until_enabled, jwt, audit, metrics } = parts;
@@ -122,19 +122,19 @@ impl Guard {
         }
     }
 
-    /// The state that calls are checked by; `None` = the node has none yet.
+    /// Returns the current auth state, if the node has one.
     #[must_use]
     pub fn state(&self) -> Option<Arc<AuthState>> {
         self.is_known.load(Ordering::Acquire).then(|| self.policy.load().state.clone())
     }
 
-    /// The node has just joined a cluster, so its empty state says nothing of that: no call is let
-    /// in until one is adopted.
+    /// Rejects requests until a state is installed. A node calls this after joining, because its
+    /// empty state does not reflect the cluster's.
     pub fn await_state(&self) {
         self.is_known.store(false, Ordering::Release);
     }
 
-    /// Checks calls by this state from now on.
+    /// Installs a new auth state.
     pub fn adopt(&self, state: AuthState) {
         self.metrics.auth_revision.set(state.revision.cast_signed());
         let quotas = self.quotas.lock();
@@ -142,13 +142,13 @@ impl Guard {
         self.is_known.store(true, Ordering::Release);
     }
 
-    /// Renews the lease: the state has every change that was committed before `asked`.
+    /// Renews the lease. The state must include every change committed before `asked`.
     pub fn confirm(&self, asked: Instant) {
         let until = (asked + self.lease).saturating_duration_since(self.born);
         self.confirmed_until.fetch_max(until.as_millis() as u64, Ordering::Release);
     }
 
-    /// Whether the node may serve by its state.
+    /// Returns whether the node has an auth state, and a valid lease if it needs one.
     #[must_use]
     pub fn is_confirmed(&self) -> bool {
         self.is_known.load(Ordering::Acquire)
@@ -165,14 +165,14 @@ impl Guard {
         self.audit.as_ref()
     }
 
-    /// Reads the keys of JWTs again; whether they have changed.
+    /// Reloads the JWKS file, and returns whether it has changed.
     ///
     /// # Errors
-    /// A sentence that names the file; the old keys stay.
+    /// The file is unreadable or invalid. The old keys stay in use.
     pub fn reload_jwks(&self) -> Result<bool, String> {
         let has_changed = self.jwt.as_ref().map_or(Ok(false), Jwt::reload)?;
         if has_changed {
-            // What an old key has signed is verified again.
+            // Clear the cache of tokens verified with the old keys.
             let quotas = self.quotas.lock();
             let state = self.policy.load().state.clone();
             self.policy.store(Arc::new(Policy::new(state, quotas.clone())));
@@ -180,8 +180,8 @@ impl Guard {
         Ok(has_changed)
     }
 
-    /// Refuses early, before the body of a call is read, what [`Self::admit`] would refuse whatever
-    /// the body is.
+    /// Runs the checks of [`Self::admit`] that do not need the body, so that a request can be
+    /// rejected before its body is read.
     ///
     /// # Errors
     /// As [`Self::admit`].
@@ -191,11 +191,11 @@ impl Guard {
         decided.inspect_err(|failure| self.refused(&policy, ask, principal.as_deref(), failure))
     }
 
-    /// Lets a call in.
+    /// Authenticates and authorizes a request, and reserves its quota and audit line.
     ///
     /// # Errors
-    /// UNAUTHENTICATED, PERMISSION_DENIED with the right that is missing, AUTH_UNCONFIRMED,
-    /// STARTING, or OVERLOADED at a limit of the principal or of the audit log.
+    /// UNAUTHENTICATED, PERMISSION_DENIED with the missing permission, AUTH_UNCONFIRMED, STARTING,
+    /// or OVERLOADED if the principal or the audit log is at a limit.
     pub fn admit(&self, ask: Ask<'_>) -> Result<Pass, Failure> {
         let (policy, mut pass) = (self.policy.load(), Pass::default());
         match self.decide(&policy, ask, &mut pass) {
@@ -210,7 +210,7 @@ impl Guard {
     fn decide(&self, policy: &Policy, ask: Ask<'_>, pass: &mut Pass) -> Result<(), Failure> {
         self.identify_for(policy, ask, &mut pass.principal)?;
         if let Some(principal) = &pass.principal {
-            // First, so that what is refused counts too.
+            // Charge first, so that denied requests count too.
             if let Some(quota) = &principal.quota {
                 let share = quota.take(&principal.name, Instant::now());
                 pass.share = Some(share.inspect_err(|_| _ = self.metrics.auth_limited.inc())?);
@@ -223,7 +223,7 @@ impl Guard {
         Ok(())
     }
 
-    /// All that depends on the caller and the method alone.
+    /// Runs the checks that depend only on the caller and the method.
     fn identify_for(
         &self,
         policy: &Policy,
@@ -237,7 +237,7 @@ impl Guard {
             access => matches!(access, Access::Facts(_)),
         };
         self.check_standing(caller, mode)?;
-        // A node that has no map has nothing to show but how far it has come.
+        // A node without a map can reveal only its startup progress.
         if !self.is_known.load(Ordering::Acquire) && (!is_fact || map_epoch > 0) {
             let message = "the node is starting: it waits for the users of its cluster";
             return Err(Failure::of(Reason::Starting, message));
@@ -272,7 +272,7 @@ impl Guard {
         }
         Err(unknown(match &caller.standing {
             Standing::Unasked | Standing::Certified(Name::User(_)) => return Ok(()),
-            // It may have a token.
+            // The caller may have a token instead.
             Standing::Uncertified if mode == AuthMode::Enabled => return Ok(()),
             Standing::Uncertified => "this node needs a client certificate (--cert, --key)".into(),
             Standing::Plain => "this node needs TLS; name its authority with --cacert".into(),
@@ -283,7 +283,7 @@ impl Guard {
         }))
     }
 
-    /// Whether a caller gets no further than the calls that are open to everyone.
+    /// Returns whether a caller lacks valid credentials, and so can use only the public methods.
     #[must_use]
     pub fn is_stranger(&self, caller: &Caller) -> bool {
         let policy = self.policy.load();
@@ -292,9 +292,9 @@ impl Guard {
             || (mode == AuthMode::Enabled && self.identify_by(&policy, caller).is_err())
     }
 
-    /// Checks a change of the auth state again, by the state that it is made to: its caller may
-    /// have lost `right`, or what the request needs, since it was let in. Returns the caller, or
-    /// `None` while authentication is disabled.
+    /// Authorizes a change again, against the state that it modifies, because the caller may have
+    /// lost permissions since admission. Returns the principal, or `None` while authentication is
+    /// disabled.
     ///
     /// # Errors
     /// UNAUTHENTICATED, PERMISSION_DENIED.
@@ -314,7 +314,7 @@ impl Guard {
         Ok(Some(principal))
     }
 
-    /// Who a caller is, whether callers are checked or not.
+    /// Authenticates a caller, even if authentication is disabled.
     ///
     /// # Errors
     /// UNAUTHENTICATED.
@@ -354,26 +354,27 @@ impl Guard {
         }
     }
 
-    /// What is kept of a new password.
+    /// Hashes a new password.
     ///
     /// # Errors
-    /// BAD_REQUEST for one of a wrong length, OVERLOADED while too many wait.
+    /// BAD_REQUEST for an invalid length, OVERLOADED if the hashing queue is full.
     pub async fn hash(&self, password: &str) -> Result<PasswordHash, Failure> {
         self.passwords.hash(password).await
     }
 
-    /// The user, if this is its password.
+    /// Verifies a password, and returns its user.
     ///
     /// # Errors
-    /// UNAUTHENTICATED, alike for a user that does not exist; OVERLOADED after many of these.
+    /// UNAUTHENTICATED for both a wrong password and an unknown user; OVERLOADED after many
+    /// failures.
     pub async fn verify(&self, caller: &Caller, user: &str, given: &str) -> Result<User, Failure> {
         let (user, attempt) = self.attempt(caller, user, given).await?;
         self.attempts.lock().iter_mut().for_each(|all| all.succeeded(&attempt, Instant::now()));
         Ok(user)
     }
 
-    /// The same before a change of the password. That is work for every node, so it is as slow as
-    /// guessing also with the right one.
+    /// Verifies a password before it is changed. A change creates work for every node, so
+    /// successful attempts are throttled too.
     ///
     /// # Errors
     /// As [`Self::verify`].
@@ -413,7 +414,7 @@ impl Guard {
         Ok((found.clone(), attempt))
     }
 
-    /// The token of a user that [`Self::verify`] has returned.
+    /// Issues a login token for a user returned by [`Self::verify`].
     ///
     /// # Errors
     /// INTERNAL if the state has no signing key.
@@ -433,7 +434,7 @@ fn require_all(principal: &Principal, right: Right, request: &dyn Needs) -> Resu
     allowed.and_then(|()| require(principal, &Need::Range(Grant::of(right))))
 }
 
-/// The sentence depends on the request and on the rights alone, never on what is stored.
+/// Checks one permission. The error never depends on stored data, so it cannot leak any.
 fn require(principal: &Principal, need: &Need<'_>) -> Result<(), Failure> {
     if principal.rights.allow(need) {
         return Ok(());

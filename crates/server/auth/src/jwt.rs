@@ -1,4 +1,4 @@
-//! Tokens that an identity provider has signed (RFC 7519), with its keys in a file (RFC 7517).
+//! Verifies an identity provider's JWTs (RFC 7519) against a JWKS file (RFC 7517).
 
 mod claims;
 mod keys;
@@ -20,11 +20,11 @@ const ALGORITHMS: &str = "RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384
 /// Which tokens are accepted, and what their claims mean.
 #[derive(Clone, Debug)]
 pub struct JwtSettings {
-    /// The file with the public keys of the provider.
+    /// The JWKS file with the provider's public keys.
     pub keys: PathBuf,
-    /// What the claim `iss` must be.
+    /// The required value of `iss`.
     pub issuer: String,
-    /// What the claim `aud` must have.
+    /// The value that `aud` must contain.
     pub audience: String,
     /// The claim with the name of the user. Dots select a nested claim.
     pub user_claim: String,
@@ -32,13 +32,13 @@ pub struct JwtSettings {
     pub roles_claim: String,
 }
 
-/// The verifier of such tokens.
+/// A JWT verifier.
 pub struct Jwt {
     settings: JwtSettings,
     keys: RwLock<JwkSet>,
 }
 
-/// What a valid token says.
+/// The claims of a verified token.
 pub(crate) struct Claims {
     pub user: String,
     pub roles: Vec<String>,
@@ -46,18 +46,18 @@ pub(crate) struct Claims {
 }
 
 impl Jwt {
-    /// Reads the keys.
+    /// Loads the keys.
     ///
     /// # Errors
-    /// A sentence that names the file.
+    /// The file is unreadable or invalid.
     pub fn read(settings: JwtSettings) -> Result<Self, String> {
-        // It is there already if this is called twice.
+        // Fails only if the provider is already installed.
         let _ = PROVIDER.install_default();
         let jwt = Self { settings, keys: RwLock::new(JwkSet { keys: Vec::new() }) };
         jwt.reload().map(|_| jwt)
     }
 
-    /// Reads the keys again; whether they have changed. After an error the old ones stay.
+    /// Reloads the keys, and returns whether they have changed. An error keeps the old keys.
     pub(crate) fn reload(&self) -> Result<bool, String> {
         let file = &self.settings.keys;
         let text = quorate_tls::text::read(file).map(Vec::from).map_err(|it| it.to_string());
@@ -67,7 +67,7 @@ impl Jwt {
         Ok(std::mem::replace(&mut *self.keys.write(), keys.clone()) != keys)
     }
 
-    /// The claims of a token, or what is wrong with it, to follow "the token".
+    /// Returns a token's claims, or an error message that follows "the token".
     pub(crate) fn verify(&self, token: &str) -> Result<Claims, String> {
         let header = jsonwebtoken::decode_header(token)
             .map_err(|_| format!("cannot be read as a JWT signed with {ALGORITHMS}"))?;
@@ -99,8 +99,8 @@ fn sentence(error: &Error) -> String {
     }
 }
 
-/// Signatures are checked by ring, which TLS has already. There is no HMAC here: with it a public
-/// key could be taken for a shared secret.
+/// Verifies signatures with ring, which TLS already uses. HMAC is excluded, so that a public key
+/// cannot be used as a shared secret (algorithm confusion).
 static PROVIDER: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::InvalidAlgorithm.into()),
     verifier_factory: |algorithm, key| match algorithm.family() == key.family()

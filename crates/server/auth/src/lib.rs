@@ -1,27 +1,22 @@
-//! Who calls a node, what they may do, and the record of what they did.
+//! Authentication, authorization, quotas and audit logging for client requests.
 //!
-//! ```text
-//!  Caller ──────────▶ Principal ────────▶ Rule and Needs ──────▶ quota ──▶ Pass ──▶ audit log
-//!  certificate,       by the Policy,      of the method and      of the    ends with
-//!  token or JWT       a node's copy       of the request         principal the call
-//! ```
+//! [`Guard::admit`] checks each request, on the node that received it from the client. It resolves
+//! the [`Caller`]'s certificate, token or JWT to a [`Principal`], and checks the method's access
+//! rule, the principal's quota and its permissions on the keys. The returned [`Pass`] writes the
+//! audit line when the request completes. Methods without a rule are rejected.
 //!
-//! [`Guard::admit`] is the one place where a call is checked, at the node that the client called.
-//! What it does not find a rule for is refused.
-//!
-//! | module | what it is |
+//! | module | purpose |
 //! |---|---|
-//! | `ask`, `guard` | a call, its check, and the lease on the auth state |
-//! | `rules`, `needs` | what each method needs, and each request of its keys |
-//! | `rights` | sets of rights over ranges of keys |
-//! | `policy` | the auth state as the check uses it |
-//! | [`change`] | changes of that state: pure functions |
-//! | `capacity` | size limits of that state |
-//! | `token`, `jwt`, `password`, `attempts` | how callers prove who they are |
-//! | `quota` | what one principal may ask of a node |
-//! | [`audit`] | the log of calls, a chain of hashes |
+//! | `request`, `guard` | a request, its checks, and the lease on the auth state |
+//! | `rules`, `needs` | the permissions that methods and requests require |
+//! | `rights` | sets of permissions over key ranges |
+//! | `policy` | the auth state, indexed for lookups |
+//! | [`change`], `capacity` | edits to that state, and its size limits |
+//! | `token`, `jwt`, `password`, `attempts` | credentials, and login throttling |
+//! | `quota` | per-principal limits |
+//! | [`audit`] | the hash-chained audit log |
 //!
-//! **Boundary.** Nothing here calls another node: the state is handed in.
+//! This crate never contacts other nodes; the caller supplies the auth state.
 
 mod ask;
 mod attempts;

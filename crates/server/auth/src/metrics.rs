@@ -1,4 +1,4 @@
-//! What is counted.
+//! Metrics of authentication and the audit log.
 
 use quorate_metrics::metrics;
 

@@ -1,4 +1,4 @@
-//! Passwords: Argon2id (RFC 9106), on a few threads, so that its memory is bounded.
+//! Password hashing with Argon2id (RFC 9106). Concurrency is limited to bound its memory use.
 
 use std::sync::Arc;
 
@@ -7,15 +7,15 @@ use quorate_proto::secret;
 use quorate_proto::v1::{Failure, PasswordHash, Reason};
 use tokio::sync::Semaphore;
 
-/// The least that OWASP recommends for two passes, in KiB: some 30 ms.
+/// OWASP's recommended minimum for two passes, in KiB. A hash takes about 30 ms.
 pub(crate) const MEMORY_KIB: u32 = 19 << 10;
 const PASSES: u32 = 2;
-/// Hashes that are computed at the same time, and that may wait for it.
+/// The limits on running and on queued hashes.
 const AT_ONCE: usize = 1;
 const WAITING_MAX: usize = 64;
 const LENGTHS: std::ops::RangeInclusive<usize> = 8..=1_024;
 
-/// The pool in which hashes are computed.
+/// Computes hashes on blocking threads.
 pub(crate) struct Passwords {
     memory_kib: u32,
     running: Arc<Semaphore>,
@@ -28,7 +28,7 @@ impl Passwords {
         Self { memory_kib, running, waiting: Semaphore::new(WAITING_MAX) }
     }
 
-    /// What is kept of a new password.
+    /// Hashes a new password with a fresh salt.
     pub async fn hash(&self, password: &str) -> Result<PasswordHash, Failure> {
         if !LENGTHS.contains(&password.len()) {
             let message = format!("a password has {} to {} bytes", LENGTHS.start(), LENGTHS.end());
@@ -39,12 +39,12 @@ impl Passwords {
         Ok(PasswordHash { hash, ..unfilled })
     }
 
-    /// Whether a password is the one that is kept. It takes as long where none is.
+    /// Returns whether a password matches the stored hash. It takes equally long if there is none.
     pub async fn verify(&self, kept: Option<&PasswordHash>, given: &str) -> Result<bool, Failure> {
         let none = self.unfilled();
         let kept = kept.unwrap_or(&none);
         let hash = self.compute(kept, given).await?;
-        // Compared as MACs, in a time that does not depend on where they differ.
+        // Compare MACs, so that the time does not reveal where the hashes differ.
         let blind = rand::random();
         Ok(secret::verify(&blind, &[&hash], &secret::mac(&blind, &[&kept.hash])))
     }
@@ -60,7 +60,7 @@ impl Passwords {
             let retry_after = std::time::Duration::from_secs(1).try_into().ok();
             return Err(Failure { retry_after, ..Failure::of(Reason::Overloaded, message) });
         };
-        // It ends with the work, which may outlast its call.
+        // The task holds the permit, because it may outlive a cancelled request.
         let running = self.running.clone().acquire_owned().await;
         let (like, password) = (like.clone(), password.to_owned());
         let work = tokio::task::spawn_blocking(move || {
@@ -84,7 +84,7 @@ mod tests {
 
     use super::*;
 
-    /// With `QUORATE_FULL_COST=1` at the cost that nodes have, which takes half a minute.
+    /// `QUORATE_FULL_COST=1` selects the production cost, which takes half a minute.
     #[tokio::test]
     #[ignore = "full tier"]
     async fn the_time_of_an_answer_does_not_show_whether_the_user_exists() {

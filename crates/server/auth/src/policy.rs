@@ -1,4 +1,4 @@
-//! The auth state as the check of calls uses it: principals by name and by token.
+//! The auth state, indexed for looking up principals by name and by token.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,39 +15,39 @@ use crate::quota::{Quota, Quotas};
 use crate::rights::Rights;
 use crate::token::{self, Login};
 
-/// Tokens that are remembered as verified; one more, and all are forgotten.
+/// The capacity of the cache of verified tokens, which is cleared when full.
 const VERIFIED_MAX: usize = 4_096;
-/// A new key signs after this time, when every node that serves has it.
+/// A new key is used for signing only after this delay, by which time every serving node has it.
 const KEY_SPREADS: Duration = Duration::from_secs(120);
-/// It does not say whether a user exists.
+/// Does not reveal whether the user exists.
 const NOT_VALID: &str = "is not valid here: it is revoked, or of another cluster";
 
-/// A caller that is known.
+/// An authenticated caller.
 #[derive(Debug)]
 pub struct Principal {
     /// The user, or `jwt:` and the user of a JWT, which must be escaped for display.
     pub name: String,
-    /// What its sessions belong to.
+    /// Identifies the principal as the owner of its sessions.
     pub tag: [u8; PRINCIPAL_TAG_BYTES],
     pub(crate) rights: Rights,
     pub(crate) quota: Option<Arc<Quota>>,
 }
 
 impl Principal {
-    /// Its rights, with those that they include.
+    /// Returns its permissions, including implied ones.
     #[must_use]
     pub fn grants(&self) -> &[Grant] {
         self.rights.grants()
     }
 
-    /// Whether it has a right for the whole cluster.
+    /// Returns whether it has `right` for the whole cluster.
     #[must_use]
     pub fn has(&self, right: Right) -> bool {
         self.rights.allow(&Need::Range(Grant::of(right)))
     }
 }
 
-/// Whom a token names, and until when.
+/// A token's principal and expiry.
 type Bearer = (Arc<Principal>, SystemTime);
 
 /// One revision of the auth state.
@@ -60,7 +60,7 @@ pub(crate) struct Policy {
     verified: Mutex<HashMap<String, Bearer>>,
 }
 
-/// The rights of these roles; one that does not exist has none.
+/// Returns the combined permissions of these roles, ignoring unknown ones.
 pub(crate) fn rights_of(state: &AuthState, roles: &[String]) -> Rights {
     let named = state.roles.iter().filter(|role| roles.contains(&role.name));
     let built_in = roles.iter().filter(|role| *role == ROOT).flat_map(|_| root_grants());
@@ -105,7 +105,7 @@ impl Policy {
         self.users.get(name).cloned()
     }
 
-    /// Whom a token names, or what is wrong with it, to follow "the token".
+    /// Returns a token's principal, or an error message that follows "the token".
     pub fn of_token(
         &self,
         token: &str,
@@ -130,7 +130,7 @@ impl Policy {
 
     fn verify(&self, token: &str, jwt: Option<&Jwt>) -> Result<Bearer, String> {
         if let Some(login) = Login::read(token) {
-            // A user that does not exist takes as long.
+            // Take equally long for an unknown user.
             let none = User::default();
             let is_signed = login.is_of(self.user(login.user).unwrap_or(&none), &self.state.keys);
             let principal = self.of_name(login.user).filter(|_| is_signed).ok_or(NOT_VALID)?;
@@ -146,7 +146,7 @@ impl Policy {
         Ok((self.principal(name, &tag, &claims.roles, None), claims.end))
     }
 
-    /// The token of a user that has just given its password.
+    /// Issues a login token for a user whose password was just verified.
     pub fn sign(&self, user: &User, now: SystemTime, ttl: Duration) -> Option<String> {
         let keys = &self.state.keys;
         let has_spread = |made: SystemTime| made + KEY_SPREADS <= now;

@@ -1,4 +1,4 @@
-//! What one principal may ask of a node: token buckets, and a count of what is under way.
+//! Per-principal limits on one node: requests per second, bytes per second and requests in flight.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use quorate_proto::escape;
 use quorate_proto::v1::{Failure, PrincipalLimits, Reason};
 use quorate_token_bucket::TokenBucket;
 
-/// The wait that is suggested where no rate says how long it takes.
+/// The retry delay suggested at the in-flight limit.
 const IN_FLIGHT_WAIT: Duration = Duration::from_millis(10);
 
-/// What a principal has used of its limits.
+/// A principal's limits and current usage.
 #[derive(Debug)]
 pub(crate) struct Quota {
     limits: PrincipalLimits,
@@ -26,12 +26,12 @@ struct Used {
     in_flight: u64,
 }
 
-/// A call under way, until it is dropped.
+/// Counts a request as in flight until dropped.
 #[derive(Debug)]
 pub(crate) struct Share(Arc<Quota>);
 
 impl Quota {
-    /// Takes a call.
+    /// Admits a request, or fails with OVERLOADED and a retry delay.
     pub fn take(self: &Arc<Self>, who: &str, now: Instant) -> Result<Share, Failure> {
         let mut used = self.used.lock();
         let PrincipalLimits { requests_per_second, bytes_per_second, in_flight } = self.limits;
@@ -57,7 +57,7 @@ impl Quota {
 }
 
 impl Share {
-    /// Counts bytes of the call. What they exceed the limit by, later calls wait for.
+    /// Charges bytes to the quota. Any excess becomes a debt that delays later requests.
     pub fn charge(&self, bytes: u64, now: Instant) {
         self.0.used.lock().bytes.iter_mut().for_each(|bucket| bucket.take(bytes as f64, now));
     }
@@ -69,12 +69,13 @@ impl Drop for Share {
     }
 }
 
-/// The quotas of all principals, by name: they outlast tokens and changes of the auth state.
+/// The quotas of all principals. They are keyed by name, so that neither a new token nor a change
+/// to the auth state resets them.
 #[derive(Debug, Default)]
 pub(crate) struct Quotas(Mutex<HashMap<String, Arc<Quota>>>);
 
 impl Quotas {
-    /// The quota of a principal; `None` = it has no limit.
+    /// Returns a principal's quota, or `None` if it is unlimited.
     pub fn of(&self, who: &str, limits: Option<PrincipalLimits>) -> Option<Arc<Quota>> {
         let limits = limits.filter(|limits| *limits != PrincipalLimits::default())?;
         let mut all = self.0.lock();

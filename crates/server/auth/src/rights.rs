@@ -1,11 +1,11 @@
-//! Sets of rights over ranges of keys.
+//! Sets of permissions over key ranges.
 
 use quorate_proto::v1::{Grant, Right};
 
 use crate::needs::Need;
 
-/// Grants in order of right and start. Those of one right neither overlap nor touch, so a range is
-/// covered only if one of them covers it.
+/// Grants sorted by right and start key. Ranges of the same right neither overlap nor touch, so a
+/// range is covered only if a single grant covers it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Rights(Vec<Grant>);
 
@@ -35,7 +35,7 @@ impl Rights {
         Self(all)
     }
 
-    /// The union of these grants and of those that they include.
+    /// The union of these grants and the grants that they imply.
     pub fn with_included(grants: impl IntoIterator<Item = Grant>) -> Self {
         Self::of(grants.into_iter().flat_map(|grant| {
             let included = match grant.right() {
@@ -84,7 +84,7 @@ impl Rights {
         }
     }
 
-    /// The last grant of a right that begins at `key` or before.
+    /// Returns the last grant of `right` that starts at or before `key`.
     fn last_from(&self, right: Right, key: &[u8]) -> Option<&Grant> {
         let after = self.0.partition_point(|it| (it.right, &it.start[..]) <= (right.into(), key));
         self.0[..after].last().filter(|it| it.right() == right)

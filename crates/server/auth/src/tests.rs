@@ -1,4 +1,4 @@
-//! The guard with users of every kind.
+//! Authentication and authorization with each kind of credential.
 
 mod capacity;
 mod corpus;

@@ -1,10 +1,8 @@
-//! The tokens that a cluster gives. Clients take them as opaque.
+//! The bearer tokens that a cluster issues. They are opaque to clients.
 //!
-//! | token | what makes it valid |
-//! |---|---|
-//! | `quorate-login.END.MAC.USER` | HMAC-SHA256 of the end (Unix seconds), the salt of the user's |
-//! | | password and its name, with a signing key of the cluster |
-//! | `quorate-token.RANDOM` | its SHA-256 is among the static tokens of a user |
+//! - A login token is `quorate-login.END.MAC.USER`. `MAC` is the HMAC-SHA256 of the expiry `END`
+//!   (Unix seconds), the user's password salt and the user name, under a cluster signing key.
+//! - A static token is `quorate-token.RANDOM`. Its SHA-256 is stored with its user.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,7 +12,7 @@ use quorate_proto::v1::{SigningKey, User};
 const LOGIN: &str = "quorate-login.";
 pub(crate) const STATIC: &str = "quorate-token.";
 
-/// The token of a login, read but not verified.
+/// A parsed but unverified login token.
 pub(crate) struct Login<'a> {
     pub user: &'a str,
     end: u32,
@@ -22,7 +20,7 @@ pub(crate) struct Login<'a> {
 }
 
 impl<'a> Login<'a> {
-    /// The token of a user; `None` if it has no password, or the key is damaged.
+    /// Issues a token. Returns `None` if the user has no password or the key is malformed.
     pub fn sign(user: &User, key: &SigningKey, end: SystemTime) -> Option<String> {
         let end = u32::try_from(end.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs()).ok()?;
         let mac = secret::mac(key.secret[..].try_into().ok()?, &[&signed(user, end)?]);
@@ -39,7 +37,7 @@ impl<'a> Login<'a> {
         SystemTime::UNIX_EPOCH + Duration::from_secs(self.end.into())
     }
 
-    /// Whether one of the keys has signed it for this user with the password that it has now.
+    /// Returns whether one of `keys` signed the token for this user and its current password.
     pub fn is_of(&self, user: &User, keys: &[SigningKey]) -> bool {
         let signed = signed(user, self.end);
         let mut keys = keys.iter().filter_map(|key| key.secret[..].try_into().ok());
@@ -52,7 +50,7 @@ fn signed(user: &User, end: u32) -> Option<Vec<u8>> {
     Some([&end.to_be_bytes(), &user.password.as_ref()?.salt[..], user.name.as_bytes()].concat())
 }
 
-/// A new static token.
+/// Generates a static token.
 pub(crate) fn draw() -> String {
     format!("{STATIC}{}", hex::encode(rand::random::<[u8; 32]>()))
 }

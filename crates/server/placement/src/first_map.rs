@@ -1,4 +1,4 @@
-//! The first map of a cluster, which the first leader of the meta group proposes.
+//! The initial cluster map, which the meta group's first leader proposes.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,7 @@ use quorate_proto::v1::{ClusterMap, MapNode, MapReplica, MapShard};
 
 use crate::ring::{Candidate, place};
 
-/// The largest number of voters of the meta group; they are on the initial nodes with the lowest
-/// ids.
+/// The most voters that the meta group has. At bootstrap they are the nodes with the lowest ids.
 pub const META_VOTERS_MAX: usize = 5;
 
 /// The parameters of a new cluster that its initial nodes agreed on.
@@ -28,16 +27,15 @@ pub struct Founding {
     pub nodes: Vec<MapNode>,
 }
 
-/// The replicas of the meta group. They depend only on the list of members, so that group 0 can
-/// elect a leader before there is a map. Their ids are the first ones, in node order.
+/// Returns the meta group's initial replicas, numbered from 1 in node order. They depend only on
+/// the member list, so that the group can elect a leader before there is a map.
 #[must_use]
 pub fn meta_replicas(node_ids: impl IntoIterator<Item = u64>) -> Vec<MapReplica> {
     let mut nodes: Vec<u64> = node_ids.into_iter().collect();
     nodes.sort_unstable();
     nodes.dedup();
     nodes.truncate(META_VOTERS_MAX);
-    // An even number of voters tolerates no more failures than one fewer, so the number is made
-    // odd.
+    // An even number of voters tolerates no more failures than one fewer.
     if nodes.len().is_multiple_of(2) && nodes.len() > 2 {
         nodes.pop();
     }
@@ -48,7 +46,7 @@ fn voter(replica_id: u64, node_id: u64) -> MapReplica {
     MapReplica { replica_id, node_id, ..MapReplica::default() }
 }
 
-/// The map with epoch 1: shards 1…N in range order on the nodes that [`place`] chooses.
+/// Builds the map of epoch 1: shards 1…N in range order, on the nodes that [`place`] chooses.
 #[must_use]
 pub fn first_map(founding: &Founding) -> ClusterMap {
     let mut nodes = founding.nodes.clone();
@@ -64,8 +62,8 @@ pub fn first_map(founding: &Founding) -> ClusterMap {
     ClusterMap {
         cluster_id: founding.cluster_id.to_vec().into(),
         cluster_name: founding.cluster_name.clone(),
-        // A new cluster's history is as random as its id: the id was made from the founders'
-        // incarnations, 128 random bits each.
+        // The cluster id is random enough to be the history id: it is derived from the initial
+        // members' incarnations, of 128 random bits each.
         history: founding.cluster_id.to_vec().into(),
         epoch: 1,
         nodes,

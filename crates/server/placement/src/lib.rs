@@ -1,16 +1,19 @@
-//! Placement: what the cluster map should be, as pure functions of the known nodes.
+//! Replica placement: pure functions that compute changes to the cluster map.
 //!
-//! [`place`] chooses the nodes of each shard's replicas; [`first_map`] makes the map of a new
-//! cluster from them. [`plan`] says what should change in a cluster that runs. Nothing here reads a
-//! clock, a file or the network, and equal arguments give equal answers on every platform: founders
-//! compute the same map.
+//! | item | purpose |
+//! |---|---|
+//! | [`place`], [`first_map()`] | the placement and map of a new cluster |
+//! | [`admin`] | applies operators' requests and joins to the map |
+//! | [`Survey`] | the replicas that the nodes report |
+//! | [`plan`], [`outlook()`] | chooses repairs and rebalancing steps |
+//! | [`moves`], [`resharding`] | tracks moves, splits and merges in the map |
+//! | [`Tolerance`] | the failures that the cluster survives |
 //!
-//! In a cluster that runs, [`orders`] of operators and joining nodes say what shall be, a
-//! [`Survey`] says what is, the [`outlook()`] what is to be done about it, and [`moves`] do it.
-//! Shards are split and merged by [`resharding`]. [`Tolerance`] says which failures it survives.
+//! Nothing here reads a clock or does I/O. Results are the same on every platform, so all initial
+//! members compute the same map.
 //!
-//! **Boundary.** This crate only proposes: the rules of the replicated state machine decide whether
-//! a change of the map is legal, and the node drives the change.
+//! This crate only proposes changes. The state machine validates them, and the controller executes
+//! them.
 
 mod first_map;
 pub mod moves;

@@ -1,9 +1,9 @@
-//! Moves in the map: how they begin, are cancelled and end.
+//! Starts, cancels and completes replica moves in the cluster map.
 //!
-//! A move lists its new replica as a learner, which makes that node create it. The group then adds
-//! the learner, waits until it has caught up, and exchanges the voters through a joint
-//! configuration (Raft paper §6). Only when that is committed does the move end, and with it the
-//! old replica leaves the map, which makes its node delete it.
+//! A move lists its new replica as a learner, which makes the target node create it. The group adds
+//! the learner, waits for it to catch up, and swaps the voters by joint consensus (Raft paper §6).
+//! Once that commits, the move ends and the old replica leaves the map, which makes its node delete
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +13,12 @@ use crate::outlook::outlook_within;
 use crate::planner::{Change, Step, Why};
 use crate::survey::{Survey, named};
 
-/// Moves in which one node takes part at a time, as the receiver or as the leader that sends.
+/// The limit on concurrent moves per node, as the receiver or as the sending leader.
 pub const MOVES_PER_NODE: usize = 2;
 
-/// Begins what can begin, and ends the decommissions and the balancing that are complete.
+/// Starts the moves that can start, and ends completed decommissions and balancing rounds.
 pub fn advance(map: &mut ClusterMap, survey: &Survey) {
-    // Not all of them: that is three thousand searches when a node joins three with 4,096 shards.
+    // A full plan takes 3,000 searches when a node joins three others with 4,096 shards.
     let ahead = outlook_within(map, survey, 8 * MOVES_PER_NODE);
     let parties = |map: &ClusterMap, shard, to| {
         let leader = survey.leader(map, shard).map_or(0, |(_, node)| node);
@@ -54,7 +54,7 @@ pub fn advance(map: &mut ClusterMap, survey: &Survey) {
     }
 }
 
-/// Makes the cluster balance itself, unless that is turned off.
+/// Starts a balancing round, unless balancing is off.
 pub fn rebalance(map: &mut ClusterMap) {
     let policy = map.policy.get_or_insert_default();
     policy.balancing |= !policy.balance_off;
@@ -98,14 +98,14 @@ fn begin(map: &mut ClusterMap, step: &Step) {
     }
 }
 
-/// The node that a move takes a replica from and the one that it gives one to; 0 = none.
+/// Returns the source and target nodes of a move, with 0 for none.
 #[must_use]
 pub fn ends(map: &ClusterMap, one: &MapMove) -> (u64, u64) {
     let node = |id| map.replica(one.shard, id).map_or(0, |replica| replica.node_id);
     (node(one.remove_replica_id), node(one.add_replica_id))
 }
 
-/// Has the moves taken back that `which` chooses, given their [`ends`].
+/// Cancels the moves that `which` selects, given each move and its [`ends`].
 pub fn cancel(map: &mut ClusterMap, which: impl Fn(&MapMove, (u64, u64)) -> bool) {
     for at in 0..map.moves.len() {
         let is_chosen = which(&map.moves[at], ends(map, &map.moves[at]));
@@ -113,8 +113,8 @@ pub fn cancel(map: &mut ClusterMap, which: impl Fn(&MapMove, (u64, u64)) -> bool
     }
 }
 
-/// Ends a move whose group has committed the new voters (`is_made`), or the old ones without the
-/// learner. Nothing happens if it has ended already.
+/// Removes a move from the map, once its group has committed either the new voters (`succeeded`) or
+/// the removal of the learner. Does nothing if the move has already ended.
 pub fn end(map: &mut ClusterMap, one: &MapMove, is_made: bool) {
     if map.move_of(one.shard).is_none_or(|now| now.map_epoch != one.map_epoch) {
         return;
@@ -127,7 +127,7 @@ pub fn end(map: &mut ClusterMap, one: &MapMove, is_made: bool) {
         if !replicas[new].is_lost() {
             replicas[new].set_role(MapReplicaRole::Unspecified);
         }
-        // On the same node it has the same preference.
+        // A replica rebuilt on the same node keeps its leader preference.
         old.filter(|_| from == to).into_iter().for_each(|old| replicas.swap(new, old));
     }
     let goes = if is_made { one.remove_replica_id } else { one.add_replica_id };
@@ -142,13 +142,13 @@ pub fn end(map: &mut ClusterMap, one: &MapMove, is_made: bool) {
     map.note(format!("{}: {what} ({})", named(&[one.shard]), one.why));
 }
 
-/// The groups with a replica on a node.
+/// Returns the groups that have a replica on `node`.
 pub(crate) fn groups_on(map: &ClusterMap, node: u64) -> Vec<u64> {
     let there = map.groups().filter(|(_, of)| of.iter().any(|replica| replica.node_id == node));
     there.map(|(group, _)| group).collect()
 }
 
-/// Gives up the data directory of a node, with all replicas in it.
+/// Marks a node's data directory and all its replicas as lost, and sets the node's state.
 pub fn give_up(map: &mut ClusterMap, id: u64, state: MapNodeState) {
     cancel(map, |_, (_, to)| to == id);
     let standby = map.reshardings.iter_mut().flat_map(|one| &mut one.standby);

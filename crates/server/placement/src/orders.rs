@@ -1,4 +1,4 @@
-//! What operators and joining nodes ask for, as changes of the map. Each may be asked for again.
+//! Applies admin requests and node joins to the cluster map. All of them are safe to retry.
 
 mod shards;
 
@@ -15,10 +15,10 @@ use crate::survey::{Survey, holds_replicas, named, node_names};
 use crate::tolerance::{eligible, start_nodes};
 use crate::zones::is_in;
 
-/// The most labels that a node is given, and the longest name or value of one, in bytes.
+/// The limit on labels per node, and on the bytes of a label's name or value.
 const LABELS_MAX: usize = 64;
 
-/// What was done, in a sentence, or why not.
+/// A message for the operator, or the reason for rejecting the request.
 type Said = Result<String, Failure>;
 
 fn refused<T>(sentence: String) -> Result<T, Failure> {
@@ -29,11 +29,11 @@ fn bad<T>(field: &str, sentence: String) -> Result<T, Failure> {
     Err(Failure { field: field.to_owned(), ..Failure::of(Reason::BadRequest, sentence) })
 }
 
-/// Changes the map as an operator asks. Returns what that means, in a sentence.
+/// Applies an admin request to the map, and returns a description of its effect.
 ///
 /// # Errors
-/// BAD_REQUEST for what names nothing, CHANGE_REFUSED for what the cluster could not bear. The map
-/// may then be changed in part, and is to be dropped.
+/// BAD_REQUEST for an invalid argument, CHANGE_REFUSED for an unsafe change. The map may be partly
+/// modified, and must be discarded.
 pub fn carry_out(map: &mut ClusterMap, survey: &Survey, order: &Order) -> Result<String, Failure> {
     let before = map.clone();
     let sentence = match order {
@@ -60,10 +60,10 @@ pub fn carry_out(map: &mut ClusterMap, survey: &Survey, order: &Order) -> Result
     Ok(sentence)
 }
 
-/// Makes a node with an empty data directory a member.
+/// Adds a node with an empty data directory as a member.
 ///
 /// # Errors
-/// A sentence for its operator, if its id or an address is taken.
+/// Its id or peer address is already in use.
 pub fn join(map: &mut ClusterMap, mut node: MapNode) -> Result<(), String> {
     let id = node.id;
     match map.node(id) {
@@ -124,7 +124,7 @@ fn able(map: &ClusterMap, survey: &Survey) -> (usize, BTreeSet<u64>) {
     (able.len(), absent)
 }
 
-/// What is missing if fewer nodes may hold replicas than each shard should have.
+/// Describes the shortfall if there are fewer eligible nodes than replicas per shard.
 fn shortage(map: &ClusterMap, survey: &Survey) -> Option<String> {
     let ((able, absent), wanted) = (able(map, survey), map.replicas_wanted as usize);
     let cause = start_nodes(&absent).map(|cause| format!(", as {cause}")).unwrap_or_default();
@@ -140,8 +140,8 @@ fn check_enough(map: &ClusterMap, survey: &Survey) -> Result<(), Failure> {
     ))
 }
 
-/// A group that loses its majority for good can never change again. During a move either set of
-/// voters may be in force.
+/// Checks that every group keeps a majority without node `id`, since a group that permanently loses
+/// it can never be reconfigured. During a move, both voter sets are checked.
 fn check_majorities(map: &ClusterMap, survey: &Survey, id: u64) -> Result<(), Failure> {
     let needs_it = |&(group, replicas): &(u64, &[MapReplica])| {
         let ids = map.move_of(group).map_or([0, 0], |it| [it.add_replica_id, it.remove_replica_id]);
@@ -357,7 +357,7 @@ fn cancel_move(map: &mut ClusterMap, survey: &Survey, shard: u64) -> Said {
         return Ok(format!("{name} has no move"));
     }
     cancel(map, |one, _| one.shard == shard);
-    // Else the same move would be the next one.
+    // Otherwise the same move would be planned again immediately.
     map.policy.get_or_insert_default().balancing = false;
     Ok(format!("the move of {name} is taken back; it is planned again while its reason lasts"))
 }

@@ -1,4 +1,5 @@
-//! What is to be done in a cluster: the planner, asked about a map and a survey.
+//! Computes the placement actions that are due, by running the planner on the cluster map and the
+//! nodes' reports.
 
 mod meta;
 mod obstacles;
@@ -13,22 +14,22 @@ use crate::survey::Survey;
 use crate::tolerance::groups_at_zone_risk;
 use crate::zones::is_in;
 
-/// What is to be done.
+/// The placement actions that are due, and what blocks others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outlook {
-    /// The steps that can begin: the meta group's, then the most urgent.
+    /// The steps that can start: the meta group's first, then by urgency.
     pub steps: Vec<Step>,
-    /// What keeps the cluster from its shape, in sentences.
+    /// Messages that explain why the desired placement cannot be reached.
     pub obstacles: Vec<String>,
 }
 
-/// Plans for a cluster. No step needs or leaves a group without a majority of sound replicas.
+/// Computes the schedule. Each step's group has a healthy majority before and after the step.
 #[must_use]
 pub fn outlook(map: &ClusterMap, survey: &Survey) -> Outlook {
     outlook_within(map, survey, usize::MAX)
 }
 
-/// As [`outlook`], with at most `of_node` moves for the balance of each node.
+/// Like [`outlook`], with at most `moves_per_node` balancing moves for each node.
 pub(crate) fn outlook_within(map: &ClusterMap, survey: &Survey, of_node: usize) -> Outlook {
     let policy = map.policy.clone().unwrap_or_default();
     let nodes = map.nodes.iter().map(|node| place(node, survey, &policy.replica_zones)).collect();
@@ -80,7 +81,8 @@ impl Scene<'_> {
         self.nodes.iter().any(|node| node.id == id && node.state == NodeState::Serves)
     }
 
-    /// Balancing waits while a node is silent: it would plan without that one.
+    /// Returns whether to balance now. Balancing waits for unreachable nodes, which the plan would
+    /// otherwise leave out.
     fn balances(&self) -> bool {
         let mut nodes = self.map.nodes.iter().zip(&self.nodes);
         self.policy.balancing
@@ -130,8 +132,8 @@ impl Scene<'_> {
         (steps, stuck)
     }
 
-    /// The step for a replica that is gone or damaged while its node answers. A node holds one
-    /// replica of a group, so a damaged one leaves the group before the new one is added.
+    /// Returns the step that rebuilds a lost or damaged replica on a reachable node. A node holds
+    /// only one replica per group, so a damaged one is removed before its replacement is added.
     fn mend(&self, shard: u64) -> Option<Step> {
         self.groups[&shard].iter().find_map(|replica| {
             let node = replica.node_id;
@@ -145,8 +147,8 @@ impl Scene<'_> {
         })
     }
 
-    /// The replica of a node that is removed, or has been vacant for as long as a repair waits,
-    /// goes also where nothing can take its place.
+    /// Returns a step that drops a replica without replacing it, if its node was removed or has
+    /// been vacant for `--repair-after`.
     fn without_removed(&self, shard: u64) -> Option<Step> {
         let mut nodes = self.groups[&shard].iter().filter_map(|it| self.map.node(it.node_id));
         let node = nodes.find(|node| {
@@ -160,7 +162,8 @@ impl Scene<'_> {
         self.map.node(node).is_some_and(|node| is_in(node, &self.policy.leader_zones))
     }
 
-    /// Brings preferred leaders into their zones, each to the node that leads least.
+    /// Moves preferred leaders into the leader zones, each to the node that leads the fewest
+    /// groups.
     fn pin_leaders(&self, steps: &mut Vec<Step>) {
         let moving = self.map.moves.iter().map(|one| one.shard);
         let busy: BTreeSet<u64> = steps.iter().map(|step| step.shard).chain(moving).collect();
@@ -187,7 +190,7 @@ impl Scene<'_> {
         match step.change {
             _ if !majority_without(0) => Err(Stuck::NoMajority),
             Change::Remove(node) if !majority_without(node) => Err(Stuck::NoMajority),
-            // Two voters stop when either fails: worse than one, but as a step to three.
+            // Two voters are less available than one, so add a second only if a third can follow.
             Change::Add(_) if replicas.len() == 1 && self.count(NodeState::Serves) < 3 => {
                 Err(Stuck::NoThirdNode)
             }

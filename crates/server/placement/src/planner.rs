@@ -1,15 +1,15 @@
-//! What should change in a cluster that runs: replicas that begin, end or move, and other leaders.
+//! The planner, which chooses replicas to add, remove or move, and leaders to transfer.
 //!
-//! A plan has at most one step for each shard, the most urgent first, and its steps may be carried
-//! out in any order, or only some of them: the next plan is made from what is there by then. A
-//! cluster that is balanced gets an empty plan.
+//! A plan has at most one step per shard, most urgent first. Any subset may be executed in any
+//! order, because each plan is computed from the current state. A balanced cluster gets an empty
+//! plan.
 
 mod draft;
 mod scale;
 
 use draft::Draft;
 
-/// The part of its disk, in hundredths, up to which a node gets replicas.
+/// The percentage of a disk that replicas may fill.
 pub(crate) const FULL: u64 = 85;
 
 /// Returns how many bytes of a disk replicas may fill.
@@ -17,7 +17,7 @@ pub(crate) fn usable_bytes(capacity: u64) -> u64 {
     capacity / 100 * FULL
 }
 
-/// What a plan is made from.
+/// The planner's input.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
     /// The nodes, in any order, each id once.
@@ -28,7 +28,7 @@ pub struct Cluster {
     pub replicas: usize,
 }
 
-/// A node, as a place for replicas.
+/// A node, as the planner sees it.
 #[derive(Clone, Debug)]
 pub struct Node {
     /// The node id.
@@ -37,12 +37,12 @@ pub struct Node {
     pub zone: Option<String>,
     /// Whether it may have replicas.
     pub state: NodeState,
-    /// Bytes that its disk can hold.
+    /// Its disk capacity, in bytes.
     pub capacity: u64,
 }
 
 impl Node {
-    /// Bytes up to which it gets replicas.
+    /// Returns how many bytes replicas may fill.
     fn room(&self) -> u64 {
         usable_bytes(self.capacity)
     }
@@ -53,15 +53,15 @@ impl Node {
 pub enum NodeState {
     /// It keeps its replicas and may get more.
     Serves,
-    /// It does not answer now: it keeps its replicas and gets no more.
+    /// It is temporarily down. It keeps its replicas but gets no more.
     Silent,
-    /// It serves, and its replicas are to move to other nodes.
+    /// It is up, and its replicas must move to other nodes.
     Leaves,
-    /// It does not answer, and its replicas are to be made anew elsewhere.
+    /// It is down, and its replicas must be rebuilt elsewhere.
     Lost,
 }
 
-/// A shard, with what each of its replicas takes.
+/// A shard, as the planner sees it.
 #[derive(Clone, Debug)]
 pub struct Shard {
     /// The shard id.
@@ -72,20 +72,20 @@ pub struct Shard {
     pub bytes: u64,
     /// Operations per second.
     pub load: u64,
-    /// A change of it is under way, with which `on` is as it will be; no other is planned.
+    /// Whether a change is in progress. If so, `voters` is its outcome, and no step is planned.
     pub changes: bool,
 }
 
-/// What should change.
+/// The planner's output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// The steps, the most urgent first, at most one for each shard.
     pub steps: Vec<Step>,
-    /// Shards that lack replicas and cannot be helped, with the reason.
+    /// Under-replicated shards that cannot be repaired, with the reason.
     pub stuck: Vec<(u64, Stuck)>,
 }
 
-/// One change of one shard.
+/// One change to one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
     /// The shard id.
@@ -96,20 +96,20 @@ pub struct Step {
     pub why: Why,
 }
 
-/// What changes; all numbers are node ids.
+/// A change to a shard's replicas. All numbers are node ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A replica more.
+    /// Adds a replica.
     Add(u64),
-    /// A replica less.
+    /// Removes a replica.
     Remove(u64),
-    /// A replica at the second node in place of that at the first.
+    /// Moves a replica from the first node to the second.
     Replace(u64, u64),
     /// This node, which has a replica, becomes the preferred leader.
     Lead(u64),
 }
 
-/// Why something should change, the most urgent first.
+/// The reason for a step, in order of decreasing urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Why {
     /// The node of the replica is lost.
@@ -124,14 +124,14 @@ pub enum Why {
     TooMany,
     /// The shard is to be merged with one on other nodes.
     Merge,
-    /// Two replicas share a zone, and another zone has room.
+    /// Two replicas share a zone, and another zone has capacity.
     Zones,
     /// A node has more or less than its share.
     Balance,
 }
 
 impl Why {
-    /// The reason for people.
+    /// Returns the text that is stored in the map and shown to operators.
     #[must_use]
     pub fn words(self) -> &'static str {
         match self {
@@ -148,7 +148,7 @@ impl Why {
 }
 
 impl Change {
-    /// The node that loses something and the one that gets something; 0 = none.
+    /// Returns the source and target nodes, with 0 for none.
     #[must_use]
     pub fn ends(self) -> (u64, u64) {
         match self {
@@ -159,22 +159,22 @@ impl Change {
     }
 }
 
-/// Why a shard that lacks replicas is left as it is.
+/// Why an under-replicated shard cannot be repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stuck {
-    /// No majority of its replicas is left, so that its members cannot change.
+    /// It has lost its majority, so its membership cannot change.
     NoMajority,
-    /// No node without a replica of it has room.
+    /// No other node has space for a replica.
     NoRoom,
     /// It has one replica, and gets a second only when a third can follow.
     NoThirdNode,
 }
 
-/// Makes the plan for a cluster: at most `steps_max` steps.
+/// Computes a plan of at most `steps_max` steps.
 ///
-/// Lost replicas come first, of those shards before others that are closest to losing their
-/// majority. Then nodes that hold much more or less than their share of replicas, bytes or load are
-/// brought back to it with few moves, and at last the leaderships.
+/// Repairs come first, starting with the shards closest to losing their majority. Then replicas are
+/// spread across zones, nodes far from their share of replicas, bytes or load are rebalanced with
+/// few moves, and finally leaders are balanced.
 ///
 /// # Panics
 /// If a shard names a node that is not in the cluster.
@@ -183,7 +183,7 @@ pub fn plan(cluster: &Cluster, steps_max: usize) -> Plan {
     plan_within(cluster, steps_max, usize::MAX)
 }
 
-/// As [`plan`], with at most `of_node` moves for the balance of each node: each takes a search.
+/// Like [`plan`], with at most `moves_per_node` balancing moves per node, as each costs a search.
 pub(crate) fn plan_within(cluster: &Cluster, steps_max: usize, of_node: usize) -> Plan {
     let mut draft = Draft::new(cluster, steps_max);
     draft.repair();

@@ -1,14 +1,15 @@
-//! Splits and merges in the map. Both replace parents by new shards on the same nodes:
+//! Tracks splits and merges in the cluster map. Both replace parent shards with children on the
+//! same nodes:
 //!
-//! 1. The parents' moves end, and those of a merge come to the same nodes.
-//! 2. The children get replicas, and each node copies its rows into them while writes continue.
-//! 3. When all have, one entry seals each parent. Each node copies the last rows and starts the
-//!    children, whose logs continue after the seals.
-//! 4. When the children have leaders the map switches to them. Only from 3 to here do calls wait.
-//! 5. When every node has its children, or was waited for long enough, the parents are deleted.
+//! 1. The parents' moves finish, and the parents of a merge are moved to the same nodes.
+//! 2. The children get replicas, and each node copies rows into them while writes continue.
+//! 3. When all copies are ready, a log entry seals each parent. Each node copies the last rows and
+//!    starts the children, whose logs continue from the seals.
+//! 4. When the children have leaders, the map switches to them. Requests wait only from 3 to here.
+//! 5. When every node has its children, or after a timeout, the parents are deleted.
 //!
-//! Nothing is routed to a child before the switch, so until then all can be given up, even after a
-//! seal: a sealed shard that is in no split or merge is renewed, by one child of the same range.
+//! Nothing is routed to a child before the switch, so the operation can be aborted until then. A
+//! shard left sealed by an abort is *renewed*: replaced by one child with the same range.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,8 @@ use quorate_proto::v1::{
 use crate::planner::Change;
 use crate::survey::{Survey, named};
 
-/// Adds a split or a merge of these neighbours. `at` is the first hash of a second child.
+/// Adds a split or merge of adjacent `parents`, and describes it. For a split, `at` is the first
+/// hash of the second child.
 pub(crate) fn add(map: &mut ClusterMap, parents: &[MapShard], at: Option<u64>) -> String {
     let (first, last) = (parents[0].first, parents[parents.len() - 1].last);
     let ranges = at.map_or(vec![(first, last)], |at| vec![(first, at - 1), (at, last)]);
@@ -37,7 +39,7 @@ pub(crate) fn add(map: &mut ClusterMap, parents: &[MapShard], at: Option<u64>) -
     sentence
 }
 
-/// `split`, `merge` or `renewal`.
+/// Returns `split`, `merge` or `renewal`.
 #[must_use]
 pub fn kind(one: &MapResharding) -> &'static str {
     match (one.parents.len(), one.children.len()) {
@@ -57,18 +59,18 @@ pub(crate) fn describe(one: &MapResharding, is_done: bool) -> String {
     }
 }
 
-/// The hash at which a shard is halved.
+/// Returns the hash that divides a shard's range in half.
 pub(crate) fn middle(shard: &MapShard) -> u64 {
     shard.first + (shard.last - shard.first).div_ceil(2)
 }
 
-/// Whether one more split keeps to the limit of shards.
+/// Returns whether another split stays within the shard limit.
 pub(crate) fn may_grow(map: &ClusterMap) -> bool {
     let splits = map.reshardings.iter().filter(|one| one.children.len() > 1 && !one.has_switched());
     ((map.shards.len() + splits.count()) as u64) < SHARDS_MAX
 }
 
-/// What keeps these shards from being copied on each of their nodes, in words.
+/// Describes what prevents any of the parents' nodes from copying them.
 pub(crate) fn hindrance(map: &ClusterMap, survey: &Survey, parents: &[u64]) -> Option<String> {
     let bytes: u64 = parents.iter().map(|id| survey.bytes(*id, map.replicas_of(*id))).sum();
     replicas(map, parents).filter(|(_, it)| it.is_voter() || it.is_lost()).find_map(
@@ -99,19 +101,19 @@ fn nodes(map: &ClusterMap, shard: u64) -> BTreeSet<u64> {
     map.replicas_of(shard).iter().map(|replica| replica.node_id).collect()
 }
 
-/// Whether a parent is known to take no more writes.
+/// Returns whether any parent is reported as sealed.
 #[must_use]
 pub fn is_sealed(map: &ClusterMap, survey: &Survey, one: &MapResharding) -> bool {
     one.parents.iter().any(|id| survey.seal(*id, map.replicas_of(*id)).is_some())
 }
 
-/// The parents that are to be sealed now.
+/// Returns the parents that are ready to be sealed.
 #[must_use]
 pub fn to_seal(map: &ClusterMap, survey: &Survey) -> Vec<u64> {
     let is_due = |one: &&MapResharding| {
         let is_copied =
             |(id, it)| survey.held(id, it).is_some_and(|held| held.copied_for == one.id());
-        // Neither of two is to wait sealed for an election in the other.
+        // Do not leave one parent sealed while the other holds an election.
         let are_led = one.parents.iter().all(|id| survey.leader(map, *id).is_some());
         one.has_begun()
             && are_led
@@ -121,8 +123,8 @@ pub fn to_seal(map: &ClusterMap, survey: &Survey) -> Vec<u64> {
     parents.filter(|id| survey.seal(*id, map.replicas_of(*id)).is_none()).collect()
 }
 
-/// What it waits for that may never come, in words. After a while it is to be [`end`]ed, because
-/// it keeps repairs from its shards.
+/// Describes what stalls a split or merge, possibly forever. The caller should [`end`] it after a
+/// timeout, because it blocks repairs of its shards.
 #[must_use]
 pub fn obstacle(map: &ClusterMap, survey: &Survey, one: &MapResharding) -> Option<String> {
     let is_damaged = |(id, it)| survey.held(id, it).is_some_and(|held| held.damaged);
@@ -132,14 +134,14 @@ pub fn obstacle(map: &ClusterMap, survey: &Survey, one: &MapResharding) -> Optio
     if one.has_switched() || !is_sealed(map, survey, one) {
         return hindrance(map, survey, &one.parents);
     }
-    // Calls wait, so a majority is enough.
+    // Requests are waiting, so a majority is enough.
     let all = nodes(map, one.parents[0]);
     let unsound = replicas(map, &one.parents).filter(|(id, it)| !survey.is_sound(*id, it));
     let unable: BTreeSet<u64> = unsound.map(|(_, replica)| replica.node_id).collect();
     (unable.len() * 2 >= all.len()).then(|| "no majority of sound replicas answers".to_owned())
 }
 
-/// The next move that brings the second parent of a merge to the nodes of the first.
+/// Returns the next change to `shard` that brings the parents of a merge onto the same nodes.
 pub(crate) fn alignment(map: &ClusterMap, one: &MapResharding, shard: u64) -> Option<Change> {
     let [first, second] = one.parents[..] else { return None };
     if one.has_begun() || map.move_of(first).or(map.move_of(second)).is_some() {
@@ -148,14 +150,14 @@ pub(crate) fn alignment(map: &ClusterMap, one: &MapResharding, shard: u64) -> Op
     let (wanted, has) = (nodes(map, first), nodes(map, second));
     let (of, change) = match (has.difference(&wanted).next(), wanted.difference(&has).next()) {
         (Some(from), Some(to)) => (second, Change::Replace(*from, *to)),
-        // Neither is left with fewer replicas than it had.
+        // Neither parent loses a replica.
         (Some(to), None) => (first, Change::Add(*to)),
         (None, to) => (second, Change::Add(*to?)),
     };
     (of == shard).then_some(change)
 }
 
-/// Takes the next step of each split and merge, and adds those that are due.
+/// Advances each split and merge by one step, and adds those that are due.
 pub fn advance(map: &mut ClusterMap, survey: &Survey) {
     add_due(map, survey);
     for one in map.reshardings.clone() {
@@ -175,7 +177,7 @@ pub fn advance(map: &mut ClusterMap, survey: &Survey) {
     }
 }
 
-/// Renews what is sealed without children, and splits one shard that is too large or too busy.
+/// Renews sealed shards that have no children, and splits one shard that is too large or too busy.
 fn add_due(map: &mut ClusterMap, survey: &Survey) {
     let is_orphan = |it: &&MapShard| {
         survey.seal(it.id, &it.replicas).is_some()
@@ -199,8 +201,8 @@ fn add_due(map: &mut ClusterMap, survey: &Survey) {
     }
 }
 
-/// Whether a shard is over a limit, and halving it may help. It did not the last time if the other
-/// half got almost nothing, as when all is in one key or one hash tag.
+/// Returns whether a shard exceeds a split threshold and splitting may help. It does not if the
+/// last split left the sibling almost empty, as when one key or hash tag dominates.
 pub(crate) fn is_over(map: &ClusterMap, survey: &Survey, shard: &MapShard) -> bool {
     let over = |limit: u64, of: &dyn Fn(&MapShard) -> u64| {
         limit > 0 && of(shard) > limit && {
@@ -214,7 +216,8 @@ pub(crate) fn is_over(map: &ClusterMap, survey: &Survey, shard: &MapShard) -> bo
             || over(survey.split_load, &|it| survey.load.get(&it.id).copied().unwrap_or(0)))
 }
 
-/// Gives the children their replicas, once the parents are in place and their nodes copy nothing.
+/// Creates the children's replicas, once the parents are colocated and their nodes have no other
+/// copy in progress.
 fn begin(map: &mut ClusterMap, survey: &Survey, one: &MapResharding) {
     let here = nodes(map, one.parents[0]);
     let is_in_place = |id: &u64| map.move_of(*id).is_none() && nodes(map, *id) == here;
@@ -262,7 +265,7 @@ fn switch(map: &mut ClusterMap, one: &MapResharding, seals: &[u64]) {
     map.note(describe(one, true));
 }
 
-/// Exchanges the shards of a split or merge that own its range with those that stand by.
+/// Swaps the active and standby shards of a split or merge.
 pub fn exchange(map: &mut ClusterMap, id: u64) {
     for one in map.reshardings.iter_mut().filter(|one| one.id() == id) {
         let owners = map.shards.extract_if(.., |it| one.shards().any(|id| id == it.id)).collect();
@@ -272,8 +275,8 @@ pub fn exchange(map: &mut ClusterMap, id: u64) {
     map.shards.sort_by_key(|shard| shard.first);
 }
 
-/// Ends a split or a merge, which buries the shards that stand by. Before the switch that gives it
-/// up, and `why` is noted.
+/// Ends a split or merge, which tombstones its standby shards. Before the switch this aborts it,
+/// and `why` is recorded in the map.
 pub fn end(map: &mut ClusterMap, id: u64, why: &str) {
     let Some(one) = map.reshardings.extract_if(.., |one| one.id() == id).next() else { return };
     if !one.has_switched() {

@@ -58,12 +58,11 @@ fn point_bytes(kind: u8, id: u64, number: u32) -> [u8; 13] {
     bytes
 }
 
-/// For each of the shards 1…`shards`, the nodes of its replicas; the first is the preferred leader.
+/// Places shards 1…`shards`, and returns each one's nodes with the preferred leader first.
 ///
-/// Each shard gets `min(replicas, nodes)` distinct nodes. No node gets more than its even share of
-/// replicas (rounded up), nor more than its even share of preferred leaderships, and no two
-/// replicas of a shard share a zone while a node of another zone has room. The result depends only
-/// on the arguments, not on the order of `nodes`.
+/// Each shard gets `min(replicas, nodes)` distinct nodes. No node gets more than its even share
+/// (rounded up) of replicas or preferred leaders, and no two replicas of a shard share a zone while
+/// another zone has capacity. The result does not depend on the order of `nodes`.
 #[must_use]
 pub fn place(nodes: &[Candidate], shards: u64, replicas: usize) -> BTreeMap<u64, Vec<u64>> {
     let zones = zones(nodes);
@@ -82,8 +81,7 @@ pub fn place(nodes: &[Candidate], shards: u64, replicas: usize) -> BTreeMap<u64,
     let mut all = (1..=shards)
         .map(|shard| {
             let mut walk = walk(&ring, shard);
-            // A node comes first if it can only be filled by a replica of every shard from here on:
-            // left to the end, it would have more room than there are shards to use it.
+            // Prefer nodes that need a replica of every remaining shard to reach their share.
             walk.sort_by_key(|&node| load.room(node) < shards - shard + 1);
             let placed = place_shard(&walk, &zones, &load, wanted);
             load.take(&placed);
@@ -94,9 +92,8 @@ pub fn place(nodes: &[Candidate], shards: u64, replicas: usize) -> BTreeMap<u64,
     all
 }
 
-/// Moves one preferred leadership from a node with more than its share, which the last shards may
-/// leave, to a node with less, along a chain of nodes in which each two share a shard. Returns
-/// false when no node has too many or no such chain exists.
+/// Moves one preferred leadership from a node above its share to one below it, along a chain of
+/// nodes that share shards. Returns `false` if no node is above its share or no chain exists.
 fn move_one_leadership(all: &mut BTreeMap<u64, Vec<u64>>, load: &mut Load) -> bool {
     let over = load.leaders.iter().find(|(_, led)| **led > load.leaders_max);
     let Some((&over, _)) = over else { return false };
@@ -134,7 +131,7 @@ fn zones(nodes: &[Candidate]) -> BTreeMap<u64, String> {
     nodes
         .iter()
         .map(|candidate| {
-            // The prefix keeps a node without a zone apart from a zone that is named like it.
+            // The prefix keeps an unlabelled node distinct from a zone of the same name.
             let zone = match &candidate.zone {
                 Some(zone) => format!("zone {zone}"),
                 None => format!("node {}", candidate.node),
@@ -201,8 +198,7 @@ fn place_shard(
 ) -> Vec<u64> {
     let mut chosen: Vec<u64> = Vec::with_capacity(wanted);
     let mut used_zones: BTreeSet<&str> = BTreeSet::new();
-    // Three walks, each with one rule fewer: the number of replicas matters more than zones, and
-    // zones matter more than an even load.
+    // Relax the zone rule and then the load rule, until the shard has enough replicas.
     for (zone_rule, load_rule) in [(true, true), (false, true), (false, false)] {
         for &node in walk {
             if chosen.len() == wanted {

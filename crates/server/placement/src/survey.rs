@@ -1,29 +1,29 @@
-//! What the nodes hold, as they say themselves.
+//! The nodes' reports about their replicas, and helpers that name groups and nodes in messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::raft::v1::{HeldReplica, SurveyResponse};
 use quorate_proto::v1::{ClusterMap, MapReplica};
 
-/// What is known of the nodes at one time.
+/// The reports of all reachable nodes at one time, with the settings for acting on them.
 #[derive(Clone, Debug, Default)]
 pub struct Survey {
-    /// The answers, by node.
+    /// The reports, by node id.
     pub answers: BTreeMap<u64, SurveyResponse>,
-    /// The nodes that have been silent for `--repair-after`: their replicas are rebuilt.
+    /// The nodes that have been unreachable for `--repair-after`, whose replicas are rebuilt.
     pub lost: BTreeSet<u64>,
     /// Whether damaged replicas are rebuilt.
     pub repairs: bool,
     /// Reads and writes per second, by shard.
     pub load: BTreeMap<u64, u64>,
-    /// A shard with more bytes is split; 0 = none is.
+    /// The size above which a shard is split, or 0 for no limit.
     pub split_bytes: u64,
-    /// A shard with more load is split; 0 = none is.
+    /// The load above which a shard is split, or 0 for no limit.
     pub split_load: u64,
 }
 
 impl Survey {
-    /// A replica of a group, if its node has reported it.
+    /// Returns a replica's report, if its node sent one.
     #[must_use]
     pub fn held(&self, group: u64, replica: &MapReplica) -> Option<&HeldReplica> {
         let held = &self.answers.get(&replica.node_id)?.replicas;
@@ -31,13 +31,13 @@ impl Survey {
         Some(&held[at]).filter(|held| held.replica_id == replica.replica_id)
     }
 
-    /// Whether a replica can be counted on now.
+    /// Returns whether a replica is reported, and is neither lost nor damaged.
     #[must_use]
     pub fn is_sound(&self, group: u64, replica: &MapReplica) -> bool {
         !replica.is_lost() && self.held(group, replica).is_some_and(|held| !held.damaged)
     }
 
-    /// Whether a replica is sound but has applied nothing, so that nothing can be rebuilt from it.
+    /// Returns whether a replica is healthy but has applied nothing, so it cannot seed a repair.
     pub(crate) fn is_empty(&self, group: u64, replica: &MapReplica) -> bool {
         self.is_sound(group, replica) && self.held(group, replica).is_some_and(|it| it.applied == 0)
     }
@@ -47,7 +47,7 @@ impl Survey {
         self.lost.contains(&node) && !self.answers.contains_key(&node)
     }
 
-    /// Whether more than half of these replicas are sound and hold the group's state.
+    /// Returns whether more than half of these replicas are healthy and hold the group's state.
     pub(crate) fn has_majority<'a>(
         &self,
         group: u64,
@@ -57,8 +57,8 @@ impl Survey {
         replicas.map(|it| if counts(it) { 1 } else { -1 }).sum::<i32>() > 0
     }
 
-    /// Compares a replica with `all` of its group: the newest index at which a majority of them has
-    /// one digest and this one has any, and whether it is the same.
+    /// Compares a replica's digest with the one that a majority of `all` agrees on. Returns the
+    /// newest index at which both exist, and whether they are equal.
     #[must_use]
     pub fn compare(
         &self,
@@ -76,14 +76,14 @@ impl Survey {
         })
     }
 
-    /// The newest term of a group that has a leader, and the node of that.
+    /// Returns the term and node of the group's newest reported leader.
     #[must_use]
     pub fn leader(&self, map: &ClusterMap, group: u64) -> Option<(u64, u64)> {
         let led = |it: &MapReplica| Some((self.held(group, it)?.leads_in, it.node_id));
         map.replicas_of(group).iter().filter_map(led).max().filter(|(term, _)| *term > 0)
     }
 
-    /// The index of the seal of a shard, if one of these replicas has applied it.
+    /// Returns the index of the shard's seal, if any of these replicas has applied it.
     #[must_use]
     pub fn seal(&self, shard: u64, replicas: &[MapReplica]) -> Option<u64> {
         replicas
@@ -93,14 +93,14 @@ impl Survey {
             .find(|at| *at > 0)
     }
 
-    /// The bytes of the largest of these replicas.
+    /// Returns the size of the largest of these replicas.
     #[must_use]
     pub fn bytes(&self, group: u64, replicas: &[MapReplica]) -> u64 {
         replicas.iter().filter_map(|it| self.held(group, it)).map(|it| it.bytes).max().unwrap_or(0)
     }
 }
 
-/// Groups for people: `shard 3`, `the meta group and 7 more shards`.
+/// Formats groups as `shard 3` or `the meta group and 7 more shards`.
 pub(crate) fn named(groups: &[u64]) -> String {
     match groups {
         [] => "no shard".to_owned(),

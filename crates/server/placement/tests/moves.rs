@@ -1,4 +1,4 @@
-//! Orders and moves, on maps alone: groups do at once what their moves say.
+//! Admin requests and moves on a simulated cluster, whose groups complete each move immediately.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! What the planner is held to: few steps, none that harms, and an end.
+//! The planner takes few steps, never worsens a placement, and converges.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

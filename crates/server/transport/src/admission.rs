@@ -1,5 +1,5 @@
-//! Admission of a peer's process: it waits for the one before it, is looked for in its place, or is
-//! refused.
+//! Admission of a peer's connections: acts on the decisions of `fence` by accepting, waiting,
+//! probing or rejecting.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,12 +16,11 @@ use super::peer::Peer;
 use super::presence::{Presence, Refused, SILENCE, Verdict};
 use super::reports::{Process, Report, Since};
 
-/// How long a new process waits for the connections of the one before it to end: a killed process's
-/// do at once, but a busy machine may notice the new one first.
+/// How long a new process waits for its predecessor's connections to close. Those of a killed
+/// process close immediately, but a busy machine may notice the new process first.
 const GIVE_WAY: Duration = Duration::from_secs(1);
 
-/// One connection of the process that is accepted as the peer. While there is one, no other process
-/// is.
+/// A guard for one connection of the accepted process. It keeps other processes out.
 pub(super) struct Connection {
     peer: Arc<Peer>,
     memory: Arc<Memory>,
@@ -30,26 +29,26 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// The process has reported, on this connection, how far its log is durable.
+    /// Records the durable log position that the process reported on this connection.
     pub fn told(&self, log_sequence: u64) {
         self.memory.told(self.incarnation, self.start, log_sequence);
     }
 
-    /// Why the process is not accepted any more; `None` while it is.
+    /// Returns the rejection if the process has been evicted.
     pub fn dropped(&self) -> Option<Refused> {
         let presence = self.peer.presence.borrow();
         let report = presence.dropped(self.start)?;
         Some(elsewhere_refusal(self.peer.node, self.start, &report.process, report.by))
     }
 
-    /// Waits until the process is not accepted any more; why.
+    /// Waits until the process is evicted, and returns the rejection.
     pub async fn until_dropped(&self) -> Refused {
         let mut changes = self.peer.presence.subscribe();
         loop {
             if let Some(refused) = self.dropped() {
                 return refused;
             }
-            // The sender is in the peer, which this connection holds.
+            // Cannot fail: `self.peer` owns the sender.
             if changes.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -63,18 +62,18 @@ impl Drop for Connection {
         self.peer.presence.send_modify(|presence| last = presence.ended());
         if last {
             self.peer.announce.notify_one();
-            // Whatever happens to its directory now, what it has reported is held against it.
+            // Persist the watermark before the peer's directory can be replaced.
             self.memory.save_soon();
         }
     }
 }
 
 impl Peer {
-    /// Takes a process for this peer, as far as it may be. `in_place`: this node has found it where
-    /// the peer should be. What has to be remembered of it is durable when this returns.
+    /// Admits a process as this peer, and waits until that is persisted. `at_known_address` is true
+    /// if this node reached it by dialling the peer's last known address.
     ///
     /// # Errors
-    /// Why it may not.
+    /// The process is a duplicate, is rolled back or must await a probe, or this node is stopping.
     pub async fn take(
         self: &Arc<Self>,
         hello: &PeerHello,
@@ -82,7 +81,7 @@ impl Peer {
         memory: &Arc<Memory>,
     ) -> Result<Connection, Refused> {
         let patience = tokio::time::Instant::now() + GIVE_WAY;
-        // It keeps running while it waits here.
+        // The uptime keeps growing during the wait.
         let running = Since::of(hello.uptime, Instant::now());
         let mut changes = self.presence.subscribe();
         loop {
@@ -102,7 +101,7 @@ impl Peer {
                     break;
                 }
                 Verdict::WentBack(remembered) => {
-                    // The refusal must hold after a restart of this node too.
+                    // The rejection must survive a restart of this node.
                     memory.all_saved().await;
                     return Err(went_back_refusal(hello, &remembered));
                 }
@@ -119,7 +118,8 @@ impl Peer {
                     };
                 }
                 Verdict::Elsewhere(first, by) => {
-                    // The process may have ended just now, and its peer be about to say so.
+                    // The other process may have just exited, and the report be about to be
+                    // withdrawn.
                     let Ok(Ok(())) = timeout_at(patience, changes.changed()).await else {
                         return Err(elsewhere_refusal(hello.node, hello.start, &first, by));
                     };
@@ -139,16 +139,15 @@ impl Peer {
         }
     }
 
-    /// This node looked for the peer's process where it should be, and did not reach it. `ended`:
-    /// its host says that there is none; else it is gone when it has been silent for long enough.
+    /// Records a failed probe of the last known address. The process counts as gone if its host
+    /// refused the connection (`ended`), or after [`INACTIVITY_TIMEOUT`].
     pub fn not_found(&self, ended: bool) {
         if ended || self.silent_for() >= SILENCE {
             self.presence.send_if_modified(Presence::not_found);
         }
     }
 
-    /// A process with this start id answers where the peer should be, though it takes no
-    /// connection.
+    /// Records that the process `start` responded to a probe, although it rejected the connection.
     pub fn answered(&self, start: StartId) {
         let mut same = false;
         self.presence.send_if_modified(|presence| {
@@ -163,8 +162,8 @@ impl Peer {
 }
 
 impl Peer {
-    /// Stores what node `by` reports about this peer, and ends the connections of a process that
-    /// was accepted later than the reported one.
+    /// Stores the report of node `by` about this peer, and evicts the connected process if the
+    /// reported one was accepted earlier.
     pub fn reported(&self, by: NodeId, report: Option<Report>) {
         let (mut is_news, mut ended) = (false, None);
         self.presence.send_if_modified(|presence| {

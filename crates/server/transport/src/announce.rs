@@ -1,5 +1,5 @@
-//! Reports to the peers besides messages: how far this node's log is durable, and which processes
-//! are alive.
+//! Periodic announcements to peers: this node's durable log position, its shutdown stage, and the
+//! processes that it is connected to.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,14 +15,14 @@ use super::memory::{Remembered, StartId};
 use super::peer::Peer;
 use super::reports::{Process, REPORT_LIFETIME, Report, Since};
 
-/// Interval at which this node checks whether its log has grown, to report it to the peers.
+/// How often the durable log position is checked for changes.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
-/// Longest time between two reports, a fraction of [`REPORT_LIFETIME`].
+/// The longest time between announcements. Must be well below [`REPORT_LIFETIME`].
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Shared {
-    /// Reports to every peer even if no message does: immediately when a peer is connected or
-    /// disconnected, within [`ANNOUNCE_INTERVAL`] when the log has grown, and else once in
+    /// Sends announcements even when there are no messages: immediately when a peer connects or
+    /// disconnects, within [`ANNOUNCE_INTERVAL`] when the log grows, and otherwise every
     /// [`IDLE_INTERVAL`].
     pub(super) async fn announce_to_peers(self: Arc<Self>) {
         let mut announced = self.inbound.log_sequence();
@@ -41,8 +41,7 @@ impl Shared {
         }
     }
 
-    /// The processes of peers that are connected and were heard lately, and whether this node goes
-    /// down.
+    /// Lists the connected, recently active peer processes, with this node's shutdown stage.
     pub(super) fn live_processes(&self) -> wire::LiveProcesses {
         let peers = self.peers.load();
         let processes = peers.values().filter_map(|peer| self.live_process(peer)).collect();
@@ -67,13 +66,13 @@ impl Shared {
         })
     }
 
-    /// Stores the list of processes that are alive at node `by`, in place of its last list.
+    /// Replaces the list of live processes reported by node `by`.
     pub(super) fn reported(&self, by: NodeId, live: &wire::LiveProcesses) {
         let by_node: BTreeMap<u64, &wire::LiveProcess> =
             live.processes.iter().map(|process| (process.node_id, process)).collect();
         for peer in self.peers.load().values() {
             if peer.node == by {
-                // A stage that only later versions know is one of going down.
+                // An unknown stage from a newer version still means that the peer is shutting down.
                 let departure = wire::Departure::try_from(live.departure);
                 peer.state.lock().departure = departure.unwrap_or(wire::Departure::Finished);
                 continue;
@@ -84,7 +83,7 @@ impl Shared {
     }
 }
 
-/// `None` where it names no process.
+/// Decodes a report. Returns `None` if it identifies no process.
 fn report(by: NodeId, live: &wire::LiveProcess) -> Option<Report> {
     let incarnation = Incarnation::from_bytes(&live.incarnation)?;
     let (start, came) = (StartId(live.start_id), Instant::now());

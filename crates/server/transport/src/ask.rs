@@ -1,4 +1,4 @@
-//! Questions of formation and joining, between nodes that prove the secret to each other first.
+//! The `Ask` RPC, an authenticated request and response that nodes use to bootstrap and join.
 
 use quorate_proto::raft::v1 as wire;
 use tokio::sync::mpsc;
@@ -9,14 +9,13 @@ use super::gate::{Entrance, Gate};
 use super::proof::{Claim, Credentials, nonce};
 use super::{Greeter, PEER_MESSAGE_BYTES_MAX, dial};
 
-/// Messages of a question in either direction: the claim and the proof, the challenge and the
-/// answer.
+/// Messages in each direction: the request and the proof, or the challenge and the response.
 pub(super) const MESSAGES: usize = 2;
 
-/// Asks the node at `address` (`host:port`), which must know the secret; its nonce is set here.
+/// Sends an `Ask` request, with a fresh nonce, to the node at `address` (`host:port`).
 ///
 /// # Errors
-/// Why there is no answer, in a sentence.
+/// The node is unreachable, does not know the cluster secret, or rejects the request.
 pub async fn ask(
     address: &str,
     request: wire::AskRequest,
@@ -28,7 +27,7 @@ pub async fn ask(
     let mut client = wire::peer_client::PeerClient::new(channel)
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
     let (questions, stream) = mpsc::channel(MESSAGES);
-    // The channel has room for both.
+    // The channel has capacity for both messages.
     let _ = questions.try_send(request);
     let status = |status: Status| dial::status_sentence(&status);
     let mut answers = client.ask(ReceiverStream::new(stream)).await.map_err(status)?.into_inner();
@@ -39,7 +38,7 @@ pub async fn ask(
     answers.message().await.map_err(status)?.ok_or_else(|| "it did not answer".to_owned())
 }
 
-/// Answers a question, once the asker has proved the secret.
+/// Authenticates an `Ask` request and responds to it.
 pub(super) async fn answer(
     request: Request<Streaming<wire::AskRequest>>,
     answers: &mpsc::Sender<Result<wire::AskResponse, Status>>,
@@ -59,7 +58,7 @@ pub(super) async fn answer(
     }
     let (challenge, pending) = claim.challenge(gate.key());
     let challenge = Some(challenge);
-    // The channel has room for both.
+    // The channel has capacity for both messages.
     let _ = answers.try_send(Ok(wire::AskResponse { challenge, ..Default::default() }));
     let proof = questions.message().await.ok().flatten().and_then(|second| second.proof);
     gate.prove(node, &pending, proof).map_err(Status::unauthenticated)?;

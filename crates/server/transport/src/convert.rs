@@ -1,9 +1,7 @@
-//! Between the core's messages and their wire form.
+//! Lossless conversion between the Raft core's messages and protobuf.
 //!
-//! Every field of every message is mapped, in both directions, without loss. Payloads are shared,
-//! not copied: an entry's `Bytes` goes into the frame as it is, and on the other side it is a slice
-//! of the frame that was received. A message that lacks something is an error in words; the
-//! connection it came on is dropped, because a peer that sends it does not speak this protocol.
+//! Payloads are shared, not copied: an entry's `Bytes` moves into the frame, and on the receiver it
+//! is a slice of the frame. A missing field is a protocol violation, which closes the connection.
 
 #[cfg(test)]
 mod tests;
@@ -18,7 +16,7 @@ use quorate_raft::{
     SnapshotResult, Term, Ticks, Timing,
 };
 
-/// What is wrong with a message of a peer: a part of a sentence.
+/// Describes what is wrong with a peer's message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Malformed(pub(super) String);
 
@@ -36,7 +34,7 @@ fn need<T>(value: Option<T>, kind: &str, field: &str) -> Result<T> {
     value.ok_or_else(|| Malformed(format!("{kind} has no {field}")))
 }
 
-/// The wire form.
+/// Converts an envelope to protobuf.
 pub fn to_wire(envelope: Envelope) -> wire::Envelope {
     let Envelope { group, from, to, term, message } = envelope;
     wire::Envelope {
@@ -48,10 +46,10 @@ pub fn to_wire(envelope: Envelope) -> wire::Envelope {
     }
 }
 
-/// The core's form.
+/// Converts an envelope from protobuf.
 ///
 /// # Errors
-/// [`Malformed`] says what is missing or out of range.
+/// A field is missing or out of range.
 pub fn from_wire(envelope: wire::Envelope) -> Result<Envelope> {
     Ok(Envelope {
         group: GroupId(envelope.group),
@@ -66,8 +64,7 @@ pub fn from_wire(envelope: wire::Envelope) -> Result<Envelope> {
     })
 }
 
-/// A bound of the encoded size of an envelope, cheap to compute: frames and queues are counted with
-/// it.
+/// Returns a cheap upper bound on an envelope's encoded size, for sizing frames and queues.
 pub fn size_bound(envelope: &Envelope) -> usize {
     /// Everything but entries and memberships, with every number at its longest.
     const FIXED: usize = 320;

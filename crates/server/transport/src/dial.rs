@@ -1,4 +1,4 @@
-//! Opening a connection to a peer, and saying in words why it could not be opened.
+//! Opens HTTP/2 connections to peers, and describes connection errors.
 
 use std::error::Error;
 use std::io;
@@ -8,29 +8,29 @@ use quorate_proto::code::code_name;
 use quorate_tls::Dialer;
 use tonic::transport::{Channel, Endpoint, Server};
 
-/// How long a connection may take, from resolving the name to the end of the HTTP/2 handshake.
+/// The timeout for connecting, from name resolution to the end of the HTTP/2 handshake.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
-/// A peer that answers no ping for interval and timeout together is gone.
+/// A connection is closed after this interval plus the timeout without a response to a ping.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// What a receiver lets a sender have under way before it has read any of it: enough for two of the
-/// largest frames, little enough that a receiver which stops reading stops the sender.
+/// The HTTP/2 flow-control window. It fits two full frames, yet soon stops the sender when the
+/// receiver stops reading.
 const WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
 /// Why a connection could not be opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DialError {
-    /// For people.
+    /// The error message.
     pub sentence: String,
-    /// The host is there and nothing listens: the process has ended.
+    /// Whether the host refused the connection, which means that the process has exited.
     pub refused: bool,
 }
 
-/// Opens one HTTP/2 connection to `address` (`host:port`). The name is resolved anew at each call.
-/// The connection closes when the channel and its streams are dropped.
+/// Opens one HTTP/2 connection to `address` (`host:port`), resolving the name each time. The
+/// connection closes when the channel and its streams are dropped.
 ///
 /// # Errors
-/// [`DialError`], within two seconds.
+/// The connection fails or takes more than two seconds.
 pub async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, DialError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| DialError { sentence: error_sentence(&error), refused: false })?
@@ -53,7 +53,7 @@ pub async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, DialErro
     }
 }
 
-/// A server with the settings that links between nodes need: no delay, raised windows, pings.
+/// Returns a server builder for peer links, with `TCP_NODELAY`, larger windows and keepalives.
 pub fn peer_server() -> Server {
     Server::builder()
         .tcp_nodelay(true)
@@ -63,7 +63,7 @@ pub fn peer_server() -> Server {
         .initial_connection_window_size(WINDOW_BYTES)
 }
 
-/// What a peer's status says, with the cause where the transport hides it.
+/// Describes a gRPC status, using its root cause if it has one.
 pub fn status_sentence(status: &tonic::Status) -> String {
     match status.source() {
         Some(source) => error_sentence(source),
@@ -72,7 +72,7 @@ pub fn status_sentence(status: &tonic::Status) -> String {
     }
 }
 
-/// The innermost cause: the outer ones say no more than "transport error".
+/// Describes the root cause. The outer errors say only "transport error".
 fn error_sentence(error: &(dyn Error + 'static)) -> String {
     causes(error).last().map_or_else(String::new, ToString::to_string)
 }

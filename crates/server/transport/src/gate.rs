@@ -1,5 +1,4 @@
-//! The gate of the incoming side: who says Hello proves the secret of the cluster, and is then
-//! admitted or refused.
+//! The server side of the handshake: authenticates a connecting peer, then admits or rejects it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +16,8 @@ use super::presence::Refused;
 use super::proof::{Claim, Credentials, Pending, Strangers, unproven};
 use super::{PeerHello, Shared, passed};
 
-/// What a listener does for the connection of a stream whose caller has proved the secret: it gives
-/// it a place among those of nodes. In the extensions of the request; without it nothing is done.
+/// A listener's callback for authenticated streams, which moves their connection to a slot reserved
+/// for peers. It is optional, and is passed in the request's extensions.
 #[derive(Clone, Default)]
 pub struct Entrance {
     certified: Option<u64>,
@@ -26,8 +25,8 @@ pub struct Entrance {
 }
 
 impl Entrance {
-    /// `certified` is the node that the certificate of the connection names, if it has one. `enter`
-    /// gets the place, or says why there is none; it is called for each stream.
+    /// `certified` is the node id in the connection's certificate, if any. `enter` acquires the
+    /// slot or explains why it cannot, and is called for each stream.
     pub fn new(
         certified: Option<u64>,
         enter: impl Fn() -> Result<(), String> + Send + Sync + 'static,
@@ -35,17 +34,17 @@ impl Entrance {
         Self { certified, enter: Some(Arc::new(enter)) }
     }
 
-    /// The one that came with a request.
+    /// Returns the callback attached to a request.
     pub(super) fn of<T>(request: &Request<T>) -> Self {
         request.extensions().get::<Self>().cloned().unwrap_or_default()
     }
 
-    /// Whether the caller may say that it is this node.
+    /// Checks that the certificate, if any, belongs to `node`.
     pub(super) fn check(&self, node: u64) -> Result<(), String> {
         check_certified(self.certified, node)
     }
 
-    /// Gets the place for a caller that says it is this node, or says why it gets none.
+    /// Checks the certificate against `node`, and acquires the connection slot.
     pub(super) fn enter(&self, node: u64) -> Result<(), String> {
         self.check(node)?;
         self.enter.as_ref().map_or(Ok(()), |enter| enter())
@@ -61,13 +60,13 @@ fn check_certified(certified: Option<u64>, node: u64) -> Result<(), String> {
     }
 }
 
-/// Refused node ids whose sentences are remembered, so that each is logged once per change.
+/// How many nodes' last rejections are kept, so that each is logged only when it changes.
 const REFUSALS_MAX: usize = 64;
 
-/// The gate of a node.
+/// Authenticates and admits incoming streams and forwarded requests.
 pub(super) struct Gate {
     key: Credentials,
-    /// The last sentences to nodes that have proved the secret.
+    /// The last rejection message for each authenticated node.
     refusals: Mutex<BTreeMap<u64, String>>,
     strangers: Strangers,
 }
@@ -77,25 +76,24 @@ impl Gate {
         Self { key, refusals: Mutex::default(), strangers: Strangers::default() }
     }
 
-    /// Callers since the start that were refused because they did not prove the secret.
+    /// Returns the number of authentication failures since startup.
     pub fn unproven(&self) -> u64 {
         self.strangers.count()
     }
 
-    /// Counts a caller that has not proved the secret; why is for the log.
+    /// Counts and logs an authentication failure.
     pub fn stranger(&self, sentence: &str) {
         self.strangers.note(sentence);
     }
 
-    /// What the called side proves with.
     pub fn key(&self) -> &Credentials {
         &self.key
     }
 
-    /// Whether a call that this process is to take from another node has proved the secret.
+    /// Authenticates a forwarded request.
     ///
     /// # Errors
-    /// A sentence, when it has not.
+    /// Its proof is missing or invalid, or does not match the certificate.
     pub fn check_call(
         &self,
         shared: &Shared,
@@ -107,10 +105,10 @@ impl Gate {
         checked.inspect_err(|sentence| self.strangers.note(sentence))
     }
 
-    /// The challenge to a Hello, which has no effect yet.
+    /// Creates the challenge for a Hello, which has no other effect yet.
     ///
     /// # Errors
-    /// A sentence, when its sender does not know this way of proving.
+    /// The Hello has an unsupported wire version or no nonce.
     pub fn challenge(
         &self,
         shared: &Shared,
@@ -130,10 +128,10 @@ impl Gate {
         }
     }
 
-    /// Whether the caller, which says that it is this node, has proved the secret.
+    /// Verifies the proof of a client that claims to be `node`.
     ///
     /// # Errors
-    /// A sentence, when it has not.
+    /// The proof is missing or invalid.
     pub fn prove(
         &self,
         node: u64,
@@ -148,7 +146,7 @@ impl Gate {
         Err(sentence)
     }
 
-    /// The peer that says this, and has proved that it knows the secret; or why it is refused.
+    /// Admits or rejects the sender of an authenticated Hello.
     pub async fn admit(
         &self,
         shared: &Shared,
@@ -158,7 +156,7 @@ impl Gate {
         let mut refusals = self.refusals.lock();
         match &admitted {
             Ok(_) => drop(refusals.remove(&hello.from_node)),
-            // It comes again in a moment, and then there is something to say.
+            // The peer retries shortly, and the final outcome is logged then.
             Err(refused) if refused.reason == wire::RefusalReason::Undecided => {}
             Err(Refused { sentence, .. }) => {
                 if refusals.get(&hello.from_node) != Some(sentence) {
@@ -186,7 +184,7 @@ impl Gate {
         let peer = shared.peer(NodeId(hello.from_node));
         let target = peer.as_ref().map(|peer| peer.target());
         let theirs = shared.check_hello(hello, target.as_ref())?;
-        // check_hello refuses what has no target.
+        // `check_hello` has already rejected unknown nodes.
         let unknown = || format!("node {} is not known here", hello.from_node);
         let peer = peer.ok_or_else(unknown)?;
         let connection = peer.take(&theirs, false, &shared.memory).await?;

@@ -1,4 +1,4 @@
-//! Handshake: the Hello that opens each stream, and the checks on it.
+//! Builds and validates the Hello that opens each stream.
 
 use quorate_proto::ids::{ClusterId, Incarnation};
 use quorate_proto::raft::v1 as wire;
@@ -12,41 +12,41 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long the called node may take to answer the Hello.
+/// The timeout for a handshake.
 pub(crate) const HELLO_DEADLINE: Duration = Duration::from_secs(2);
-/// The oldest version of the peer messages that this program understands.
+/// The oldest supported version of the peer protocol.
 pub const WIRE_VERSION_MIN: u32 = 2;
-/// The newest version of the peer messages that this program understands.
+/// The newest supported version of the peer protocol.
 pub const WIRE_VERSION_MAX: u32 = 2;
 
-/// What a peer says of itself.
+/// A peer's validated Hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerHello {
     /// The peer.
     pub node: NodeId,
     /// The incarnation of its data directory.
     pub incarnation: Incarnation,
-    /// Starts of a process on its directory.
+    /// How many processes have started on that directory.
     pub boot_counter: u64,
-    /// Drawn by its process.
+    /// The id of its process.
     pub start: StartId,
-    /// The last record of its log that is behind a completed barrier; 0 = none.
+    /// The sequence number of its last synced log record, or 0.
     pub log_sequence: u64,
-    /// How long its process has run; zero = it does not say.
+    /// The uptime of its process, or zero if not reported.
     pub uptime: Duration,
-    /// The epoch of the cluster map it holds; 0 = none.
+    /// The epoch of its cluster map, or 0 if it has none.
     pub map_epoch: u64,
-    /// The oldest and newest version of the peer messages it understands.
+    /// The oldest and newest protocol versions that it supports.
     pub wire_versions: (u32, u32),
-    /// The feature level of its program.
+    /// The feature level of its binary.
     pub feature_version: u32,
-    /// Its program's version and build, for people.
+    /// The version and build of its binary, for display.
     pub build: String,
-    /// Where it wants peers to reach it.
+    /// Its advertised address for peers.
     pub peer_address: String,
-    /// Where it wants clients to reach it.
+    /// Its advertised address for clients.
     pub client_address: String,
-    /// The labels of the place where it stands.
+    /// Its locality labels.
     pub labels: BTreeMap<String, String>,
 }
 
@@ -58,7 +58,7 @@ pub(super) fn lane_to_wire(lane: Lane) -> wire::Lane {
 }
 
 impl Shared {
-    /// What this node says to `to`.
+    /// Builds this node's Hello for `to`.
     pub(super) fn hello(
         &self,
         to: NodeId,
@@ -89,11 +89,10 @@ impl Shared {
         }
     }
 
-    /// Checks whether the wire versions of a Hello have one in common with this node's. Nothing
-    /// else of a Hello is looked at before its sender has proved the secret.
+    /// Checks the wire versions of a Hello. Unlike the other checks, this precedes authentication.
     ///
     /// # Errors
-    /// A sentence that both sides can log.
+    /// The two nodes have no version in common.
     pub(super) fn check_versions(&self, hello: &wire::Hello) -> Result<(), String> {
         let (least, most) = (hello.wire_version_min, hello.wire_version_max);
         if least > WIRE_VERSION_MAX || most < WIRE_VERSION_MIN {
@@ -106,10 +105,10 @@ impl Shared {
         Ok(())
     }
 
-    /// Checks the Hello of a peer; `target` is what this node knows of that node id.
+    /// Validates a peer's Hello. `target` is this node's record of the sender, if it has one.
     ///
     /// # Errors
-    /// A sentence that both sides can log.
+    /// A description of the mismatch, worded so that either side can log it.
     pub(super) fn check_hello(
         &self,
         hello: &wire::Hello,

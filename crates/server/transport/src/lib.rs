@@ -1,33 +1,32 @@
-//! Messages between nodes: three connections to each peer, opened by the sender.
+//! The peer transport: carries Raft messages and snapshots between nodes.
 //!
-//! | lane | carries | full or cut off |
+//! A node opens up to three connections (*lanes*) to each peer, so bulk data cannot delay a vote:
+//!
+//! | lane | carries | under backpressure |
 //! |---|---|---|
-//! | control | heartbeats, votes, reads, all answers | latest wins, per group, replicas and kind |
-//! | bulk | appends, in order | bounded in bytes; a dropped one is reported, and the core probes |
-//! | snapshot | one transfer at a time | paced by the receiver; cut, it is nothing, at both ends |
+//! | control | heartbeats, votes, reads, all replies | keeps the latest per group, replicas, kind |
+//! | bulk | appends, in order | bounded in bytes; drops are reported, and the Raft core probes |
+//! | snapshot | one transfer at a time | paced by the receiver; a partial transfer is discarded |
 //!
-//! **Sending costs no task and no wait.** [`Transport::send_all`] puts messages into the peer's
-//! outbox and wakes its connection once. The connection *pulls*: when HTTP/2 has room it takes
-//! everything that is ready as one frame, encoded once. A peer that does not read is therefore not
-//! pulled for, and costs no more than its outbox and one frame.
+//! **Sending** never blocks or spawns a task. [`Transport::send_all`] queues messages in the peer's
+//! outbox and wakes its connection once. When HTTP/2 has capacity, the connection takes the queued
+//! messages as one frame. A peer that stops reading therefore costs only its outbox and one frame.
 //!
-//! **Handshake.** Each stream opens with a Hello, checked on both sides: cluster, node id,
-//! incarnation, wire versions. Before the Hello counts, both sides prove that they know the secret
-//! of the cluster: see `proof`, and for calls that one node passes on to another `passed`. A
-//! refusal is a sentence, on both sides; the peer is then tried again slowly, and the sentence is
-//! logged when it changes.
+//! **Handshake.** Each stream opens with a Hello. Both sides prove that they know the cluster
+//! secret (`peer_auth`), and check the cluster id, node id, incarnation and wire versions. A
+//! rejection is logged on both sides whenever its message changes, and the connection is retried
+//! slowly. Forwarded requests are authenticated separately (`forward_auth`).
 //!
-//! One process at a time is accepted as a peer, and none that has said more of its disk before than
-//! it says now: see `presence` and `memory`. Each node reports to its peers which processes it is
-//! connected to, so that a copy is not accepted during a partition: see `reports`.
+//! **Fencing.** Only one process is accepted per peer (`fence`), and none whose data directory was
+//! rolled back (`watermarks`). Nodes tell each other which processes they are connected to, so that
+//! a clone is also rejected during a partition (`liveness`).
 //!
-//! **Boundary.** Who this node is, what it answers to those that ask, what it remembers of its
-//! peers and what becomes of a message is handed in; nothing here reads a file or knows the cluster
-//! map.
+//! **Failure detection.** Receivers acknowledge frames a few times per second. A peer that
+//! acknowledges none for five seconds is disconnected and redialled; HTTP/2 pings detect dead
+//! connections. Possible losses on the bulk lane are reported through [`Inbound::bulk_dropped`].
 //!
-//! **Silence.** Receivers acknowledge frames a few times a second. A peer that takes frames and
-//! acknowledges none for five seconds is cut off and dialled anew; HTTP/2 pings find the dead ones
-//! sooner. What a cut may have lost of the bulk lane is reported with [`Inbound::bulk_dropped`].
+//! The caller supplies the node's identity, storage and message handlers. This crate reads no files
+//! and does not know the cluster map.
 
 mod admission;
 mod announce;
@@ -81,18 +80,18 @@ pub use snapshot::{
 use memory::Memory;
 use peer::Peer;
 
-/// The largest message that is decoded, in bytes; also the bound of one entry with its frame.
+/// The largest message that is decoded, in bytes. It also limits one entry plus its framing.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// How long the peers may take to read a report that this node waits for.
+/// How long [`Transport::report`] waits for the peers' acknowledgements.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Which connection a message came on.
+/// The connection that carries a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Small messages, in no order.
+    /// Small messages, unordered.
     Control,
-    /// Appends and announcements of snapshots, in the order sent.
+    /// Appends and snapshot announcements, in the order sent.
     Bulk,
 }
 
@@ -111,44 +110,44 @@ impl Lane {
 /// runtime's threads, and [`Inbound::bulk_dropped`] also on the thread that calls
 /// [`Transport::send`]. The transport holds no lock during a call.
 pub trait Inbound: Send + Sync + 'static {
-    /// The last record of this node's log that is behind a completed barrier; 0 = none. Reported to
-    /// the peers, which hold it against the next process of this node.
+    /// Returns the sequence number of this node's last synced log record, or 0 if there is none.
+    /// Peers store it to detect a rollback of this node's data directory.
     fn log_sequence(&self) -> u64;
 
-    /// A peer remembers more of this node than its disk holds: votes and acknowledgements are
-    /// forgotten. The transport has ended, and takes nothing any more; called once.
+    /// Called once if a peer shows that this node's data directory was rolled back, so that votes
+    /// and acknowledgements may be lost. The transport has already stopped.
     fn went_back(&self, why: &str);
 
-    /// The messages of one frame, from a peer whose Hello was accepted.
+    /// Delivers the messages of one frame from an accepted peer.
     fn deliver(&self, from: NodeId, lane: Lane, messages: Vec<Envelope>);
 
-    /// Awaited before the next bulk frame is read, where it is `Some`: a node whose inbox is full
-    /// thereby slows its peers down to its own pace; frames are acknowledged meanwhile. Never asked
-    /// for the control lane.
+    /// Returns a future to await before the next bulk frame is read, if the node's inbox is full.
+    /// This applies backpressure to peers, while frames are still acknowledged. The control lane
+    /// never waits.
     fn bulk_room(&self) -> Option<BoxFuture<'static, ()>>;
 
-    /// Messages of the bulk lane to this replica were dropped or may be lost. Called once for each
-    /// cause, not for each message.
+    /// Called when bulk messages to this replica were dropped or may be lost: once per cause, not
+    /// once per message.
     fn bulk_dropped(&self, group: GroupId, to: ReplicaId);
 
-    /// The control connection to `node` stands.
+    /// Called when the control connection to `node` is established.
     fn peer_connected(&self, node: NodeId, hello: PeerHello);
 
-    /// The control connection to `node` stood and broke; `why` is for people.
+    /// Called when an established control connection to `node` fails. `why` is for display.
     fn peer_disconnected(&self, _node: NodeId, _why: &str) {}
 
-    /// The control connection to `node` broke, and connecting again is refused by its host: the
-    /// process has ended. Called once for each time the connection stood.
+    /// Called when the host of `node` refuses a reconnect, which means that the process has exited.
+    /// Called at most once per established control connection.
     fn peer_refused(&self, node: NodeId);
 
-    /// A node of this cluster that has proved the secret holds the map of this epoch, and is at
-    /// this address. It may be one that this node does not know yet.
+    /// Called with the map epoch and address of an authenticated node of this cluster, which may
+    /// not be a known peer yet.
     fn map_seen(&self, _epoch: u64, _address: &str) {}
 
-    /// A snapshot begins. `Ok` takes it; a sentence refuses it.
+    /// Starts receiving a snapshot.
     ///
     /// # Errors
-    /// Why not, in a sentence; the sender receives it.
+    /// The reason for rejecting it, which is returned to the sender.
     fn begin_snapshot(
         &self,
         from: NodeId,
@@ -156,37 +155,36 @@ pub trait Inbound: Send + Sync + 'static {
     ) -> Result<Box<dyn SnapshotSink>, String>;
 }
 
-/// What can be set. The defaults are meant for every cluster.
+/// Transport settings. The defaults are meant to suit every cluster.
 #[derive(Clone, Debug)]
 pub struct TransportConfig {
-    /// Where this node wants peers to reach it, `host:port`; sent in each Hello.
+    /// The `host:port` advertised to peers in each Hello.
     pub peer_address: String,
-    /// Where this node wants clients to reach it, `host:port`; sent in each Hello.
+    /// The `host:port` for clients, advertised in each Hello.
     pub client_address: String,
-    /// The labels of the place where this node stands; sent in each Hello.
+    /// This node's locality labels, sent in each Hello.
     pub labels: BTreeMap<String, String>,
-    /// The cluster version that this node knows at its start: no peer of a lower feature level is
-    /// accepted. Default 0: it knows none.
+    /// The cluster version known at startup, or 0 (the default). Peers with a lower feature level
+    /// are rejected.
     pub cluster_version: u32,
-    /// Where the settings of this node say that its peers are, `host:port`: tried when a peer is
-    /// not found where it was last.
+    /// The configured `host:port` of each peer, tried when its last known address fails.
     pub seeds: BTreeMap<NodeId, String>,
-    /// The bound of the bulk outbox of each peer, in bytes. Default 8 MiB: eight full appends.
+    /// The capacity of each peer's bulk outbox, in bytes. Default 8 MiB: eight full appends.
     pub bulk_queue_bytes: usize,
-    /// The bound of one frame, in bytes; one message may be larger. Default 1 MiB.
+    /// The maximum frame size, in bytes. A single message may exceed it. Default 1 MiB.
     pub frame_bytes_max: usize,
     /// Disconnect a peer that reads frames but acknowledges none for this long. Default 5 s.
     pub silence_max: Duration,
-    /// How long a snapshot transfer may stand still. Default 15 s.
+    /// How long a snapshot transfer may make no progress. Default 15 s.
     pub snapshot_stall_max: Duration,
-    /// The pause before a peer is tried again that refused the Hello. Default 5 s.
+    /// The delay before redialling after a rejected Hello. Default 5 s.
     pub refused_pause: Duration,
-    /// The reconnect pause doubles from the first to the second, with jitter. Default 50 ms to 1 s.
+    /// The minimum and maximum of the jittered exponential reconnect delay. Default 50 ms to 1 s.
     pub backoff: (Duration, Duration),
 }
 
 impl TransportConfig {
-    /// The defaults, for a node with these advertised addresses.
+    /// Returns the default settings for a node with these advertised addresses.
     pub fn new(peer_address: impl Into<String>, client_address: impl Into<String>) -> Self {
         Self {
             peer_address: peer_address.into(),
@@ -204,32 +202,32 @@ impl TransportConfig {
     }
 }
 
-/// Where a peer is and which directory it must have.
+/// A peer's address and expected data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerTarget {
-    /// `host:port`; the name is resolved at each connect.
+    /// `host:port`. The name is resolved for each connection.
     pub address: String,
     /// The incarnation of its data directory.
     pub incarnation: Incarnation,
 }
 
-/// The peers of a node; itself may be among them and is skipped.
+/// The peers of a node. An entry for the node itself is ignored.
 pub type PeerTargets = BTreeMap<NodeId, PeerTarget>;
 
-/// How a peer stands, as this node sees it.
+/// The state of this node's connections to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerView {
     /// The peer.
     pub node: NodeId,
-    /// Whether the control connection to it stands.
+    /// Whether the control connection is established.
     pub connected: bool,
-    /// Where it was reached or tried.
+    /// The address that is dialled.
     pub address: String,
-    /// Why it is not connected, in words; empty while it is.
+    /// Why the peer is not connected. Empty while it is.
     pub detail: String,
-    /// Since anything was heard from it; `None` = never.
+    /// The time since anything was received from the peer, if anything ever was.
     pub silent_for: Option<Duration>,
-    /// Whether it goes down, as it has reported.
+    /// The shutdown stage that the peer has reported.
     pub departure: Departure,
     /// Bytes in its bulk outbox.
     pub bulk_queue_bytes: usize,
@@ -242,41 +240,40 @@ pub struct PeerView {
     pub bulk_dropped: u64,
 }
 
-/// Who this node is to its peers.
+/// The identity that this node presents to its peers.
 #[derive(Clone, Debug)]
 pub struct LocalNode {
-    /// Its number.
+    /// The node id.
     pub node: NodeId,
     /// The incarnation of its data directory.
     pub incarnation: Incarnation,
-    /// Starts of a process on that directory, this one included.
+    /// How many processes have started on that directory, including this one.
     pub boot_counter: u64,
-    /// The cluster that it is a member of.
+    /// The id of its cluster.
     pub cluster_id: ClusterId,
-    /// That cluster's name, for people.
+    /// The cluster's name, for display.
     pub cluster_name: String,
-    /// The feature level of its program.
+    /// The feature level of its binary.
     pub feature_level: u32,
-    /// How it proves to its peers that it knows the cluster's secret.
+    /// The credentials with which it authenticates to peers.
     pub key: Credentials,
 }
 
-/// What a node answers to those that ask who it is, before and after it has formed.
+/// Handles `Ask` requests for a node's identity, before and after bootstrap.
 pub trait Greeter: Send + Sync + 'static {
-    /// The node that answers.
+    /// Returns the local node id.
     fn node(&self) -> NodeId;
 
-    /// The answer as things stand now.
+    /// Responds with the node's current state.
     fn answer(&self, question: AskRequest) -> BoxFuture<'_, AskResponse>;
 }
 
-/// What all connections of a node share.
+/// State shared by all of a node's connections.
 struct Shared {
     config: TransportConfig,
     local: LocalNode,
-    /// This process, among all that ever run on the directory.
+    /// Identifies this process among all that ever run on the data directory.
     start: StartId,
-    /// When it began.
     born: Instant,
     inbound: Arc<dyn Inbound>,
     peers: ArcSwap<BTreeMap<NodeId, Arc<Peer>>>,
@@ -288,9 +285,9 @@ struct Shared {
     /// The [`Departure`] of this node.
     departure: AtomicI32,
     memory: Arc<Memory>,
-    /// Lets this node report to its peers immediately.
+    /// Triggers an immediate announcement to all peers.
     announce: Arc<Notify>,
-    /// Why this node takes no part any more.
+    /// Why this node is fenced, if it is.
     fenced: OnceLock<String>,
     stop: CancellationToken,
     runtime: Handle,
@@ -301,7 +298,7 @@ impl Shared {
         self.peers.load().get(&node).cloned()
     }
 
-    /// Ends everything: a peer has shown that this node has forgotten what it promised.
+    /// Stops the transport because a peer has shown that this node's data was rolled back.
     fn fence(&self, why: &str) {
         if self.fenced.set(why.to_owned()).is_ok() {
             error!(why, "transport: ended");
@@ -317,7 +314,7 @@ impl Drop for Shared {
     }
 }
 
-/// The connections of one node. Cheap to clone; [`Transport::stop`] ends them all.
+/// The connections of one node. Cheap to clone; [`Transport::stop`] closes them all.
 #[derive(Clone)]
 pub struct Transport {
     shared: Arc<Shared>,
@@ -330,11 +327,11 @@ impl std::fmt::Debug for Transport {
 }
 
 impl Transport {
-    /// Starts dialling `peers`, on the current tokio runtime. Incoming streams are served once the
+    /// Starts dialling `peers` on the current tokio runtime. Incoming streams are served once the
     /// transport is passed to [`PeerService::attach`].
     ///
     /// # Errors
-    /// A sentence when the system refuses a thread.
+    /// A thread cannot be spawned.
     ///
     /// # Panics
     /// Outside a tokio runtime.
@@ -372,9 +369,8 @@ impl Transport {
         Ok(transport)
     }
 
-    /// Replaces the set of peers: new ones are dialled, missing ones dropped, and a peer with a new
-    /// address is dialled there when its connections end or fail. Another incarnation is a new
-    /// peer.
+    /// Replaces the set of peers, dialling new ones and dropping missing ones. A changed address
+    /// takes effect at the next reconnect. A changed incarnation counts as a new peer.
     pub fn set_peers(&self, targets: &PeerTargets) {
         let shared = &self.shared;
         let changing = shared.changing.lock();
@@ -410,32 +406,32 @@ impl Transport {
         }
     }
 
-    /// Sets the epoch of the cluster map that the Hello of every later stream reports, and the
-    /// cluster version: no peer of a lower feature level is accepted from now on.
+    /// Sets the map epoch to report in later Hellos, and the cluster version, which is the lowest
+    /// feature level accepted from peers.
     pub fn set_map(&self, map_epoch: u64, cluster_version: u32) {
         self.shared.map_epoch.store(map_epoch, Ordering::Relaxed);
         self.shared.cluster_version.store(cluster_version, Ordering::Relaxed);
     }
 
-    /// Reports to all peers at once that this node goes down, and how far it is.
+    /// Announces this node's shutdown stage to all peers immediately.
     pub fn depart(&self, departure: Departure) {
         self.shared.departure.store(departure.into(), Ordering::Relaxed);
         self.shared.announce.notify_one();
     }
 
-    /// Whether a peer has reported that it goes down, and no later process of it is connected.
+    /// Returns whether a peer has announced its shutdown and has not restarted since.
     pub fn departs(&self, node: NodeId) -> bool {
         let peer = self.shared.peer(node);
         peer.is_some_and(|peer| peer.state.lock().departure != Departure::Unspecified)
     }
 
-    /// Sends one message to a node. Never blocks; a message to an unknown node is dropped (and
-    /// reported, when it is a bulk one).
+    /// Sends one message without blocking. A message to an unknown node is dropped, and reported if
+    /// it is a bulk message.
     pub fn send(&self, to: NodeId, envelope: Envelope) {
         self.send_all([(to, envelope)]);
     }
 
-    /// Sends the messages of one turn, waking each peer's connections once.
+    /// Sends a batch of messages, waking each peer's connections once.
     pub fn send_all(&self, messages: impl IntoIterator<Item = (NodeId, Envelope)>) {
         let peers = self.shared.peers.load();
         let mut dropped: Vec<(GroupId, ReplicaId)> = Vec::new();
@@ -460,18 +456,17 @@ impl Transport {
         }
     }
 
-    /// Waits for the turn to send a snapshot to a peer: one transfer at a time for each. The
-    /// caller pins state for a transfer after this.
+    /// Waits for the permit to send a snapshot to a peer, of which each peer has one. Pin the state
+    /// to transfer only after this returns.
     ///
     /// # Errors
-    /// [`SnapshotError`] when the node is not a peer.
+    /// The node is not a peer.
     pub async fn snapshot_turn(&self, to: NodeId) -> Result<SnapshotTurn, SnapshotError> {
         snapshot::turn(&self.shared, to).await
     }
 
-    /// Puts into the metadata of a call to `node` the proof that a node of the cluster passes it
-    /// on. `false` = there is none: this node has never been connected to `node`, and its listener
-    /// would refuse the call.
+    /// Adds the authentication header to a request that is forwarded to `node`. Returns `false` if
+    /// this node has never been connected to `node`, which would then reject the request.
     pub fn prove_call(&self, node: NodeId, metadata: &mut MetadataMap) -> bool {
         let shared = &self.shared;
         let proof = shared.peer(node).and_then(|peer| peer.call_proof(&shared.local));
@@ -481,40 +476,40 @@ impl Transport {
         })
     }
 
-    /// How one peer stands.
+    /// Returns the connection state of one peer.
     pub fn peer(&self, node: NodeId) -> Option<PeerView> {
         self.shared.peer(node).map(|peer| peer.view())
     }
 
-    /// How each peer stands.
+    /// Returns the connection state of every peer.
     pub fn peers(&self) -> Vec<PeerView> {
         self.shared.peers.load().values().map(|peer| peer.view()).collect()
     }
 
-    /// Makes durable what is remembered of the peers, and writes nothing any more. From now on no
-    /// connection is accepted. Waits for the disk.
+    /// Persists the peers' watermarks for the last time, blocking on the disk. No connection is
+    /// accepted afterwards.
     pub fn close_memory(&self) {
         self.shared.memory.close();
     }
 
-    /// Reports to each connected peer how far the log is durable, which no longer grows, and ends
-    /// all connections when the peers have read it, a second later at the latest.
+    /// Reports the final durable log position to the connected peers, waits up to a second for
+    /// their acknowledgements, and closes all connections.
     pub async fn finish(&self) {
         self.report().await;
         self.stop();
     }
 
-    /// Reports to each connected peer what there is besides messages, and waits until they have
-    /// read it, for a second at most.
+    /// Sends an announcement to each connected peer, and waits up to a second for the
+    /// acknowledgements.
     pub async fn report(&self) {
         let peers = self.shared.peers.load_full();
         peers.values().for_each(|peer| peer.nudge());
         let read = futures::future::join_all(peers.values().map(|peer| peer.control.read()));
-        // A peer that does not read it is like one that was not connected.
+        // A peer that does not acknowledge is treated as disconnected.
         let _ = tokio::time::timeout(REPORT_TIMEOUT, read).await;
     }
 
-    /// Ends all connections. Messages not yet sent are gone.
+    /// Closes all connections and drops unsent messages.
     pub fn stop(&self) {
         self.shared.stop.cancel();
     }

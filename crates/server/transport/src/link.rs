@@ -1,4 +1,4 @@
-//! The outgoing side: for each peer and lane one task that dials, says Hello, and watches.
+//! Outgoing links: one task per peer and lane, which connects, monitors and reconnects.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,15 +17,15 @@ use super::presence::Refused;
 use super::proof::{Claim, STRANGE_WORDS_MAX};
 use super::{Lane, PeerHello, PeerTarget, Shared, dial, hello};
 
-/// The largest answer on a link: a Hello.
+/// The size limit of a response. The largest is a Hello.
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
-/// What opens a link: the Hello and the proof.
+/// The client's handshake messages: the Hello and the proof.
 const OPENING_MESSAGES: usize = 2;
 /// Warn of an unreachable peer only after this long: it may still be starting.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// A connection that was up for at least this long is dialled again without a pause when it breaks.
+/// A connection that lasted this long is redialled without delay when it fails.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
-/// A refused reconnect within this time of a break means that the process has ended.
+/// A reconnect that is refused within this time of a failure means that the process has exited.
 const REFUSED_AFTER_BREAK: Duration = Duration::from_secs(1);
 
 /// Starts the two links to a new peer.
@@ -36,15 +36,15 @@ pub(super) fn spawn(shared: &Arc<Shared>, peer: &Arc<Peer>) {
     shared.runtime.spawn(bulk.run());
 }
 
-/// How an attempt to have a connection ended.
+/// How a connection attempt ended.
 enum End {
-    /// It could not be made.
+    /// No connection was established.
     Unreachable(dial::DialError),
-    /// What answered is not known to be the peer: another node, a stranger, or too old a program.
+    /// The server is not verifiably the peer: it is another node, unauthenticated, or too old.
     Stranger(Refused),
     /// One side refused the other's Hello.
     Refused(Refused),
-    /// It stood since then, and broke.
+    /// The connection was established at the given time, and later failed.
     Broke(Instant, String),
 }
 
@@ -106,7 +106,7 @@ impl<Q: Queue> Link<Q> {
                         self.shared.inbound.peer_refused(self.peer.node);
                     }
                     let sentence = format!("cannot reach {}: {}", target.address, error.sentence);
-                    // Nodes that start together do not find each other at once.
+                    // Nodes that start together take a moment to become reachable.
                     self.say(&sentence, self.peer.born.elapsed() >= START_TIMEOUT);
                 }
                 End::Stranger(refused) | End::Refused(refused) => {
@@ -115,7 +115,7 @@ impl<Q: Queue> Link<Q> {
                     self.say(&format!("refused: {sentence}"), true);
                     let refused_pause = self.shared.config.refused_pause;
                     let refused_pause = match reason {
-                        // That process may have ended already: a node that restarts is not to wait.
+                        // The other process may have exited already, so do not delay a restart.
                         wire::RefusalReason::AnotherProcess => refused_pause.min(pause_max),
                         _ => refused_pause,
                     };
@@ -128,21 +128,22 @@ impl<Q: Queue> Link<Q> {
         }
     }
 
-    /// Waits before the next attempt. Only the least pause if the peer says that it is elsewhere,
-    /// or somebody waits for what comes of the attempt.
+    /// Sleeps before the next attempt. A changed target or a probe request shortens the delay to
+    /// the minimum.
     async fn pause(&self, pause: Duration, moves: &mut watch::Receiver<PeerTarget>) {
         let (least, _) = self.shared.config.backoff;
         tokio::time::sleep(jittered(least)).await;
         tokio::select! {
             () = tokio::time::sleep(jittered(pause.saturating_sub(least))) => {}
-            // The sender is in the peer, which this link holds.
+            // Cannot fail: `self.peer` owns the sender.
             _ = moves.changed() => {}
             () = self.peer.look.notified(), if self.is_control() => {}
         }
     }
 
-    /// One connection, where the peer was last; if it is not there and was not heard lately, at its
-    /// seed, for all nodes may have moved together. Without any, what came of the first attempt.
+    /// Runs one connection to the last known address. If the peer is not there and was not active
+    /// recently, tries its seed address, because all nodes may have moved at once. If both fail,
+    /// returns the outcome of the first attempt.
     async fn connection(&self, target: &PeerTarget) -> End {
         let mut end = self.connection_to(target, true).await;
         let (ended, sentence) = match &mut end {
@@ -168,7 +169,7 @@ impl<Q: Queue> Link<Q> {
         }
     }
 
-    /// One connection, from dialling to its end. `in_place`: that is where the peer was last.
+    /// Runs one connection, from dialling until it closes.
     async fn connection_to(&self, target: &PeerTarget, in_place: bool) -> End {
         let dialer = self.shared.local.key.dialer().to_node(self.peer.node.0);
         let channel = match dial::connect(&dialer, &target.address).await {
@@ -180,7 +181,7 @@ impl<Q: Queue> Link<Q> {
         let mine = self.shared.hello(self.peer.node, target.incarnation, lane);
         let claim = Claim::of_hello(&mine);
         let (says, opening) = mpsc::channel(OPENING_MESSAGES);
-        // The channel has room for all that opens the link.
+        // The channel has capacity for the whole handshake.
         let _ = says.try_send(wire::link_request::Content::Hello(mine));
         let outbox = Arc::clone(&self.outbox);
         let frames = FrameStream::new(outbox, generation, opening, Arc::clone(&self.shared));
@@ -230,8 +231,8 @@ impl<Q: Queue> Link<Q> {
         End::Broke(since, self.watch(answers, connection).await)
     }
 
-    /// The called node has answered with something other than a challenge. Whatever it says is
-    /// only shown: it may be anyone.
+    /// Handles a first response that is not a challenge. The server is unauthenticated, so its
+    /// message is displayed but never acted on.
     fn unproven(&self, target: &PeerTarget, first: Option<Content>) -> End {
         let sentence = match first {
             Some(Content::Refusal(refusal)) => {
@@ -248,7 +249,7 @@ impl<Q: Queue> Link<Q> {
         End::Stranger(sentence.into())
     }
 
-    /// A node that has proved the secret refuses this one.
+    /// Handles a rejection by an authenticated server.
     fn refused(&self, refusal: wire::Refusal) -> End {
         if refusal.from_node == self.peer.node.0 {
             self.peer.answered(StartId(refusal.start_id));
@@ -258,7 +259,7 @@ impl<Q: Queue> Link<Q> {
             wire::RefusalReason::Undecided => return unreachable(refusal.sentence),
             wire::RefusalReason::WentBack => self.shared.fence(&refusal.sentence),
             wire::RefusalReason::AnotherProcess => {}
-            // It does not know this node: it may be one of another cluster.
+            // The server does not know this node, and may belong to another cluster.
             wire::RefusalReason::Unspecified => return End::Stranger(refusal.sentence.into()),
         }
         End::Refused(Refused { reason, sentence: refusal.sentence })
@@ -275,7 +276,7 @@ impl<Q: Queue> Link<Q> {
         self.shared.check_hello(theirs, Some(target))
     }
 
-    /// Takes acknowledgements until the connection breaks or the peer is silent; returns why.
+    /// Processes acknowledgements until the connection fails or stalls, and returns the reason.
     async fn watch(
         &self,
         mut answers: tonic::Streaming<wire::LinkResponse>,
@@ -318,7 +319,7 @@ impl<Q: Queue> Link<Q> {
         }
         {
             let mut state = self.peer.state.lock();
-            // A later process says soon that it does not go down.
+            // A restarted peer clears this with its first announcement.
             let departure = state.departure;
             *state = State { connected: true, departure, ..State::default() };
         }
@@ -343,16 +344,16 @@ impl<Q: Queue> Link<Q> {
         self.shared.inbound.peer_disconnected(self.peer.node, sentence);
     }
 
-    /// Drops what waits and reports what is lost. A control message that waited while the peer
-    /// could not be reached goes too: it was meant for a moment that has passed.
+    /// Clears the outbox and reports lost bulk messages. Control messages queued while the peer was
+    /// unreachable are stale, and are dropped too.
     fn cut(&self) {
         for (group, replica) in self.outbox.cut() {
             self.shared.inbound.bulk_dropped(group, replica);
         }
     }
 
-    /// Says the sentence when it is news, and again as a warning when it has become one. Both lanes
-    /// share it, so that it is said once.
+    /// Logs a connection error when it changes, and again when it becomes a warning. The lanes
+    /// share this state to avoid duplicates.
     fn say(&self, sentence: &str, warning: bool) {
         let news = self.peer.note(sentence);
         let quietly = {
@@ -373,8 +374,7 @@ impl<Q: Queue> Link<Q> {
     }
 }
 
-/// Half to one and a half times the pause, so that nodes which lost each other together do not come
-/// back in step.
+/// Scales a delay by 0.5 to 1.5, so that nodes do not reconnect in lockstep.
 fn jittered(pause: Duration) -> Duration {
     pause.mul_f64(0.5 + rand::random::<f64>())
 }

@@ -1,31 +1,29 @@
-//! Memory of the peers' processes: what a peer has reported of its disk may not be less at its next
-//! start.
+//! Persistent watermarks of peers, which detect a data directory restored from an older copy.
 //!
-//! A data directory that was put back from an older copy has forgotten votes and acknowledgements
-//! that others count on. Two numbers show it. The boot number grows with each start of a process,
-//! and no two processes have the same one. The sequence of the record log grows with each promise:
-//! a copy that was accepted during boot 6 starts as boot 7, which is new, but its log ends before
-//! what boot 6 went on to promise. Both are durable where they come from before they are reported,
-//! so that the end of a process or of a machine loses neither, and the highest of both may be held
-//! against the next process.
+//! Such a directory has lost votes and acknowledgements that other nodes rely on. A watermark holds
+//! two numbers that reveal this. The boot counter grows with each process start. The log sequence
+//! grows with each vote or append: a copy taken during boot 6 starts as boot 7, which looks new,
+//! but its log is shorter than boot 6 later reported. A node syncs both before reporting them, so
+//! no crash can put its next process behind the watermark.
 //!
-//! **When it is durable here.** The number and start id of a new process before its first message
-//! counts, and everything before a refusal is said: a refusal holds over this node's own end. The
-//! sequence while a process runs within [`SAVE_INTERVAL`], and at once when the last connection of
-//! it ends, which is before its directory can be replaced. What is left is the end of this node
-//! within a second of a peer's promise, and that peer put back to a copy from within the same
-//! second.
+//! # Durability
 //!
-//! **What the two numbers show, and what they do not.** Every connected peer hears of every end:
-//! with the next frame, within a quarter of a second without one, and at a clean stop before the
-//! connections end. Each of them refuses an older copy and takes the newest directory. A peer that
-//! was not connected (or had its node killed within that quarter) takes the copy at its word, and
-//! then the numbers do not show that another directory is newer. Copy and newest directory start
-//! with the same boot number, and both write records after the point where they part; a sequence
-//! says how much was promised, not what. The copy may have voted here, and the newest directory
-//! does not hold that vote. So this peer refuses the newest directory as one that went back, until
-//! its boot number is above that of the copy. From then on the peer takes it, and does not notice
-//! that what the copy promised is missing.
+//! A new process's boot counter and start id are persisted before its first message is delivered.
+//! Everything is persisted before a rollback is reported, so the rejection survives a restart of
+//! this node. A higher sequence is persisted within [`SAVE_INTERVAL`], and immediately when the
+//! peer's last connection closes, which precedes any replacement of its directory. One gap remains:
+//! this node crashes within a second of a peer's write, and that peer is restored from a copy taken
+//! in the same second.
+//!
+//! # Limitations
+//!
+//! A node reports its sequence with each frame, within 250 ms if there is none, and at a clean
+//! shutdown. Every peer that received it rejects an older copy and accepts the newest directory. A
+//! peer that missed it accepts the copy, and can then no longer tell which directory is newer: both
+//! start with the same boot counter and append after they diverge, and a sequence does not identify
+//! contents. The copy may have cast a vote that the newest directory lacks, so that peer rejects
+//! the newest directory until its boot counter exceeds the copy's. After that it accepts the
+//! directory, without noticing that the copy's promises are lost.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -38,15 +36,15 @@ use tokio::sync::watch;
 
 use quorate_proto::ids::Incarnation;
 
-/// How long a higher sequence may wait before it is made durable.
+/// The longest delay before a higher sequence is persisted.
 pub const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Drawn at random by each process, and never 0.
+/// The random, nonzero id of a process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StartId(pub u64);
 
 impl StartId {
-    /// A new one.
+    /// Generates a new id.
     #[must_use]
     pub fn draw() -> Self {
         Self(rand::random::<u64>().max(1))
@@ -59,40 +57,39 @@ impl fmt::Display for StartId {
     }
 }
 
-/// What is remembered of the processes of one incarnation.
+/// The watermark of one incarnation: the most that its processes have reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Remembered {
-    /// The number of the newest process that was accepted.
+    /// The boot counter of the last accepted process.
     pub boot_counter: u64,
     /// The start id of that process.
     pub start: StartId,
-    /// The highest sequence of its record log that any of them has reported.
+    /// The highest log sequence that any of the processes has reported.
     pub log_sequence: u64,
 }
 
-/// What is remembered, by incarnation. As many as there were ever members.
+/// The watermarks of all past and present peers, by incarnation.
 pub type Memories = BTreeMap<Incarnation, Remembered>;
 
-/// Where memories outlive the process.
+/// Durable storage for watermarks.
 pub trait MemoryStore: Send + Sync + 'static {
-    /// Replaces what is kept; it is durable when this returns. A failure ends the process. Called
-    /// on a thread that may wait for the disk.
+    /// Durably replaces the stored watermarks. May block, and must exit the process on failure.
     fn keep(&self, memories: &Memories);
 }
 
-/// What was kept, and where to keep it.
+/// The watermarks loaded at startup, and their storage.
 pub struct Recollection {
-    /// What the last process remembered.
+    /// The watermarks that the previous process stored.
     pub memories: Memories,
-    /// Keeps it for the next one.
+    /// Persists later changes.
     pub store: Arc<dyn MemoryStore>,
 }
 
-/// The memories of this process, and the thread that keeps them durable.
+/// The current watermarks, and the thread that persists them.
 pub(super) struct Memory {
     inner: Mutex<Inner>,
     changed: Condvar,
-    /// The last version that is durable; [`CLOSED`] at the end.
+    /// The last durable version, or [`CLOSED`] after shutdown.
     saved: watch::Sender<u64>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -103,13 +100,13 @@ const CLOSED: u64 = u64::MAX;
 #[derive(Default)]
 struct Inner {
     memories: Memories,
-    /// Grows with each change.
+    /// Incremented by each change.
     version: u64,
-    /// The version at the last change of a process.
+    /// The version at which an accepted process last changed.
     process_version: u64,
-    /// Somebody waits for this version, or has reason to hurry.
+    /// The version to persist without waiting for [`SAVE_INTERVAL`].
     wanted: u64,
-    /// Since when there is something that is not durable.
+    /// The time of the oldest unsaved change.
     dirty_since: Option<Instant>,
     closing: bool,
 }
@@ -122,10 +119,10 @@ impl Inner {
 }
 
 impl Memory {
-    /// Starts the thread.
+    /// Starts the writer thread.
     ///
     /// # Errors
-    /// The system refused a thread.
+    /// The thread cannot be spawned.
     pub fn start(recollection: Recollection) -> Result<Arc<Self>, String> {
         let Recollection { memories, store } = recollection;
         let memory = Arc::new(Self {
@@ -143,13 +140,12 @@ impl Memory {
         Ok(memory)
     }
 
-    /// What is remembered of an incarnation.
+    /// Returns the watermark of an incarnation.
     pub fn of(&self, incarnation: Incarnation) -> Option<Remembered> {
         self.inner.lock().memories.get(&incarnation).copied()
     }
 
-    /// A process of this incarnation is accepted. What it says of itself is not less than what is
-    /// remembered, or it is the process that is remembered.
+    /// Records an accepted process, which is either the recorded one or not behind the watermark.
     pub fn accepted(&self, incarnation: Incarnation, said: Remembered) {
         let mut inner = self.inner.lock();
         let remembered = inner.memories.entry(incarnation).or_default();
@@ -167,8 +163,7 @@ impl Memory {
         }
     }
 
-    /// The process that was accepted last ran on a copy: its numbers do not count, and those
-    /// of the original take their place.
+    /// Replaces the watermark of a clone with that of the original, even if that lowers it.
     pub fn corrected(&self, incarnation: Incarnation, original: Remembered) {
         let mut inner = self.inner.lock();
         inner.memories.insert(incarnation, original);
@@ -178,7 +173,7 @@ impl Memory {
         self.changed.notify_one();
     }
 
-    /// Stores a sequence that the process which was accepted last has reported.
+    /// Raises the log sequence, if `start` is the last accepted process.
     pub fn told(&self, incarnation: Incarnation, start: StartId, log_sequence: u64) {
         let mut inner = self.inner.lock();
         match inner.memories.get_mut(&incarnation) {
@@ -194,20 +189,20 @@ impl Memory {
         }
     }
 
-    /// Makes everything durable without waiting for it.
+    /// Starts persisting all changes, without waiting.
     pub fn save_soon(&self) {
         let mut inner = self.inner.lock();
         inner.wanted = inner.version;
         self.changed.notify_one();
     }
 
-    /// Waits until the processes that were accepted are durable; `false` when that will never be.
+    /// Waits until all accepted processes are persisted. Returns `false` after shutdown.
     pub async fn processes_saved(&self) -> bool {
         let version = self.inner.lock().process_version;
         self.saved(version).await
     }
 
-    /// Waits until everything is durable; `false` when that will never be.
+    /// Waits until all changes are persisted. Returns `false` after shutdown.
     pub async fn all_saved(&self) -> bool {
         let version = self.inner.lock().version;
         self.saved(version).await
@@ -224,16 +219,16 @@ impl Memory {
         reached.is_ok_and(|saved| *saved != CLOSED)
     }
 
-    /// Makes everything durable, and nothing any more afterwards. Waits for the disk.
+    /// Persists all changes and stops the writer thread, blocking on the disk.
     pub fn close(&self) {
         self.end();
         if let Some(thread) = self.thread.lock().take() {
-            // It panics only where the process ends with it.
+            // A panic of the thread exits the process.
             let _ = thread.join();
         }
     }
 
-    /// As [`Memory::close`], without waiting.
+    /// Like [`Self::close`], but does not block.
     pub fn end(&self) {
         self.inner.lock().closing = true;
         self.changed.notify_one();
@@ -253,8 +248,8 @@ impl Memory {
         }
     }
 
-    /// Waits until there is something to save; what it is, if there is anything, and whether that
-    /// is the end.
+    /// Blocks until a save is due. Returns the version, the watermarks if they have changed, and
+    /// whether to stop afterwards.
     fn next(&self) -> (u64, Option<Memories>, bool) {
         let mut inner = self.inner.lock();
         let due = |inner: &Inner| match inner.dirty_since {
@@ -280,7 +275,7 @@ mod tests {
 
     const PEER: Incarnation = Incarnation(7);
 
-    /// Counts what it is given.
+    /// Records every save.
     #[derive(Default)]
     struct Kept(Mutex<Vec<Memories>>);
 
@@ -323,7 +318,7 @@ mod tests {
         for sequence in (51..5_000).chain([60]) {
             memory.told(PEER, StartId(1), sequence);
         }
-        // Of a process that is not the one that was accepted last, nothing is learned.
+        // Reports from other processes are ignored.
         memory.told(PEER, StartId(2), 9_999);
         memory.told(Incarnation(8), StartId(1), 9_999);
         assert_eq!(memory.of(PEER), Some(said(3, 1, 4_999)));

@@ -1,4 +1,4 @@
-//! What waits to be sent to one peer on one lane, and the stream that a connection pulls it from.
+//! The send queue of one peer and lane, and the stream through which a connection drains it.
 
 #[cfg(test)]
 mod tests;
@@ -17,35 +17,35 @@ use tokio::sync::{Notify, mpsc};
 
 use super::{Shared, convert};
 
-/// A bound of the slots of one peer, far above kinds × groups: a peer that asks for replicas which
-/// do not exist must not grow the table of answers.
+/// The limit on queued control messages per peer, far above kinds × groups. It bounds the replies
+/// to a peer that addresses nonexistent replicas.
 const SLOTS_MAX: usize = 65_536;
 
 /// A replica whose messages were lost.
 pub(super) type Lost = (GroupId, ReplicaId);
 
-/// How messages of a lane wait.
+/// The queueing policy of a lane.
 pub(super) trait Queue: Default + Send + 'static {
-    /// Takes a message; `false` drops it. `open`: a connection stands.
+    /// Queues a message, or drops it and returns `false`. `open` is true while connected.
     fn put(&mut self, envelope: Envelope, open: bool, bytes_max: usize) -> bool;
     /// Removes the next frame: up to `bytes_max` (by [`convert::size_bound`]) or one message.
     fn take(&mut self, frame: u64, bytes_max: usize) -> Vec<Envelope>;
-    /// The peer has read all frames through this one.
+    /// Records that the peer has read all frames up to and including `frame`.
     fn acknowledged(&mut self, frame: u64);
-    /// The connection is gone. Returns whose messages are or may be lost, each once.
+    /// Clears the queue after a disconnect. Returns each replica whose messages may be lost, once.
     fn cut(&mut self) -> Vec<Lost>;
-    /// Whether frames of this lane also report what no message does.
+    /// Returns whether this lane carries announcements.
     fn announces(&self) -> bool;
     fn is_empty(&self) -> bool;
     fn bytes(&self) -> usize;
 }
 
-/// The control lane: of each kind, between the same replicas, only the latest message waits.
+/// The control queue, which keeps only the latest message of each kind between two replicas.
 #[derive(Default)]
 pub(super) struct LatestQueue {
     slots: BTreeMap<Slot, Envelope>,
-    /// The last slot taken. The next frame continues after it, so that no slot waits forever behind
-    /// busier ones.
+    /// The last slot sent. The next frame resumes after it, so that busy slots cannot starve
+    /// others.
     taken: Option<Slot>,
 }
 
@@ -110,14 +110,13 @@ impl Queue for LatestQueue {
     }
 }
 
-/// The bulk lane: in order, bounded in bytes. Large messages leave a quarter of it to small ones:
-/// what is dropped here is probed for and sent again, which costs a group of small entries as much
-/// as one of large ones.
+/// The bulk queue, which is ordered and bounded in bytes. A quarter is reserved for small messages,
+/// because a drop costs a probe and a resend whatever its size.
 #[derive(Default)]
 pub(super) struct FifoQueue {
     queue: VecDeque<(Envelope, usize)>,
     bytes: usize,
-    /// For whom frames are under way, and the last of those frames. As many as there are replicas.
+    /// The last in-flight frame for each destination replica.
     unacknowledged: BTreeMap<Lost, u64>,
 }
 
@@ -125,7 +124,7 @@ impl Queue for FifoQueue {
     fn put(&mut self, envelope: Envelope, open: bool, bytes_max: usize) -> bool {
         let bytes = convert::size_bound(&envelope);
         let room = room_for(bytes as u64, bytes_max as u64) as usize;
-        // A message above the bound passes alone, else it would never pass.
+        // An oversized message is admitted to an empty queue, so that it cannot starve.
         if !open || (self.bytes + bytes > room && !self.queue.is_empty()) {
             return false;
         }
@@ -176,10 +175,10 @@ impl Queue for FifoQueue {
     }
 }
 
-/// A queue and the connection that pulls from it, if there is one.
+/// A queue, and the state of the connection that drains it.
 pub(super) struct Outbox<Q> {
     inner: Mutex<Inner<Q>>,
-    /// The peer has read more, or the connection is gone.
+    /// Notified by each acknowledgement and disconnect.
     progress: Notify,
     queue_bytes_max: usize,
     frame_bytes_max: usize,
@@ -188,23 +187,23 @@ pub(super) struct Outbox<Q> {
 #[derive(Default)]
 struct Inner<Q> {
     queue: Q,
-    /// Counts connections; the stream of an older one ends.
+    /// Identifies the current connection. Streams of older generations end.
     generation: u64,
-    /// The Hello of this generation was accepted.
+    /// Whether the current connection has completed its handshake.
     open: bool,
-    /// The connection that found nothing to send.
+    /// Wakes the connection when it is idle.
     waker: Option<Waker>,
-    /// A frame is to go out although no message waits, and is to report which processes are alive.
+    /// Whether to send an announcement, even if no message is queued.
     nudged: bool,
-    /// Frames taken by this generation.
+    /// Frames sent on the current connection.
     frames: u64,
     acknowledged: u64,
-    /// Since when a frame waits for an acknowledgement, or for the next one.
+    /// When the wait for the next acknowledgement began.
     waiting_since: Option<Instant>,
     counts: Counts,
 }
 
-/// Since the start of the process.
+/// Totals since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Counts {
     pub messages: u64,
@@ -224,7 +223,7 @@ impl<Q: Queue> Outbox<Q> {
         Self { inner, progress, queue_bytes_max, frame_bytes_max }
     }
 
-    /// Takes a message without waking anybody; `false`: dropped.
+    /// Queues a message without waking the connection. Returns `false` if it was dropped.
     pub fn put(&self, envelope: Envelope) -> bool {
         let mut inner = self.inner.lock();
         let open = inner.open;
@@ -233,7 +232,7 @@ impl<Q: Queue> Outbox<Q> {
         taken
     }
 
-    /// Wakes the connection when there is something for it.
+    /// Wakes the connection if there is something to send.
     pub fn wake(&self) {
         let waker = {
             let mut inner = self.inner.lock();
@@ -244,17 +243,17 @@ impl<Q: Queue> Outbox<Q> {
         }
     }
 
-    /// Lets a frame go out even if no message waits, for what it reports besides.
+    /// Sends an announcement, even if no message is queued.
     pub fn nudge(&self) {
         {
             let mut inner = self.inner.lock();
-            // A new connection begins with one.
+            // A new connection starts with an announcement anyway.
             inner.nudged = inner.open;
         }
         self.wake();
     }
 
-    /// A new connection: the number of its generation. Frames flow when it is opened.
+    /// Registers a new connection and returns its generation. Frames wait for [`Self::open`].
     pub fn begin(&self) -> u64 {
         let mut inner = self.inner.lock();
         inner.generation += 1;
@@ -266,7 +265,7 @@ impl<Q: Queue> Outbox<Q> {
         inner.generation
     }
 
-    /// The Hello of the newest generation was accepted.
+    /// Starts sending frames, after a successful handshake.
     pub fn open(&self) {
         {
             let mut inner = self.inner.lock();
@@ -276,7 +275,7 @@ impl<Q: Queue> Outbox<Q> {
         self.wake();
     }
 
-    /// The connection is gone, or could not be made.
+    /// Clears the queue after a disconnect or a failed attempt, and returns the affected replicas.
     pub fn cut(&self) -> Vec<Lost> {
         let (waker, lost) = {
             let mut inner = self.inner.lock();
@@ -286,17 +285,17 @@ impl<Q: Queue> Outbox<Q> {
             (inner.waker.take(), inner.queue.cut())
         };
         self.progress.notify_waiters();
-        // The old stream learns that it has ended.
+        // Wake the old stream, so that it ends.
         if let Some(waker) = waker {
             waker.wake();
         }
         lost
     }
 
-    /// The peer has read the frames of this connection through `frame`.
+    /// Records that the peer has read this connection's frames up to and including `frame`.
     ///
     /// # Errors
-    /// A sentence when it acknowledges what was never sent.
+    /// That frame was never sent.
     pub fn acknowledge(&self, frame: u64) -> Result<(), String> {
         let mut inner = self.inner.lock();
         if frame > inner.frames {
@@ -311,7 +310,8 @@ impl<Q: Queue> Outbox<Q> {
         Ok(())
     }
 
-    /// Waits until the peer has read what there is now, a nudge included, or the connection ends.
+    /// Waits until the frames sent so far and the next pending one are acknowledged, or the
+    /// connection closes.
     pub async fn read(&self) {
         let (generation, last) = {
             let inner = self.inner.lock();
@@ -320,7 +320,7 @@ impl<Q: Queue> Outbox<Q> {
         loop {
             let progress = self.progress.notified();
             tokio::pin!(progress);
-            // From here on no progress is missed.
+            // Register before checking, so that no notification is missed.
             progress.as_mut().enable();
             {
                 let inner = self.inner.lock();
@@ -333,7 +333,7 @@ impl<Q: Queue> Outbox<Q> {
         }
     }
 
-    /// How long the peer has acknowledged nothing though there was something.
+    /// Returns how long the next acknowledgement has been outstanding.
     pub fn silent_for(&self) -> Option<Duration> {
         self.inner.lock().waiting_since.map(|since| since.elapsed())
     }
@@ -346,7 +346,7 @@ impl<Q: Queue> Outbox<Q> {
         self.inner.lock().queue.bytes()
     }
 
-    /// The next frame for the connection of this generation.
+    /// Polls for the next frame of the given connection generation.
     fn poll_frame(&self, generation: u64, cx: &Context<'_>) -> Poll<Option<Ready>> {
         let mut inner = self.inner.lock();
         if inner.generation != generation {
@@ -374,16 +374,16 @@ impl<Q: Queue> Outbox<Q> {
 struct Ready {
     number: u64,
     messages: Vec<Envelope>,
-    /// It reports which processes are alive.
+    /// Whether the frame includes the list of live processes.
     announces: bool,
 }
 
-/// What a connection sends: what opens it, then frames as the outbox has them. Polled only when
-/// HTTP/2 has room, so what is not read stays in the outbox, where it is bounded or replaced.
+/// A link's request stream: the handshake, then frames from the outbox. It is polled only when
+/// HTTP/2 has capacity, so any backlog stays in the bounded outbox.
 pub(super) struct FrameStream<Q> {
     outbox: Arc<Outbox<Q>>,
     generation: u64,
-    /// The Hello and the proof; frames follow when its sender is gone.
+    /// Yields the Hello and the proof. Frames follow once its sender is dropped.
     opening: Option<mpsc::Receiver<wire::link_request::Content>>,
     shared: Arc<Shared>,
 }
@@ -414,10 +414,10 @@ impl<Q: Queue> Stream for FrameStream<Q> {
         }
         self.outbox.poll_frame(self.generation, cx).map(|frame| {
             frame.map(|Ready { number, messages, announces }| {
-                // Read after the messages were taken: each of them was put here after its barrier.
+                // Read after taking the messages, so that it covers the syncs that they depend on.
                 let log_sequence = self.shared.inbound.log_sequence();
                 let live = announces.then(|| self.shared.live_processes());
-                // Converted outside the lock: a sender must not wait for an encoding.
+                // Convert outside the lock, so that senders do not wait for it.
                 let messages = messages.into_iter().map(convert::to_wire).collect();
                 request(Content::Frame(wire::Frame { number, messages, log_sequence, live }))
             })

@@ -1,21 +1,15 @@
-//! The proof in a call that one node passes on to another: the caller knows the secret of the
-//! cluster.
+//! Authentication of requests that one node forwards to another.
 //!
-//! Such a call is one request on a connection that reconnects by itself, so that it has no room for
-//! a challenge. Its proof is a MAC over the sending node, the called node and the start id that the
-//! called process has drawn. The caller knows that id from streams on which both sides have proved
-//! the secret. It is the same for every call between two processes: it is computed once, and
-//! compared after that.
+//! A forwarded request is a single RPC on a channel that reconnects automatically, so it cannot
+//! include a challenge. Instead it carries a MAC over the sender's id, the receiver's id and the
+//! receiver's start id, which the sender learns from authenticated streams. The MAC is the same for
+//! all requests between two processes, so the sender computes it once.
 //!
-//! **It holds against** everyone who can reach the listener and does not know the secret: nothing
-//! that such a caller learns elsewhere makes a proof. A proof for one node is of no use at another,
-//! nor at the next process of the same node: recorded traffic is worthless when the process that it
-//! was sent to has ended.
+//! This keeps out anyone who can reach the listener but lacks the secret. A recorded proof is
+//! useless at another node, and after the receiver restarts.
 //!
-//! **It does not hold against** a reader of the traffic between two nodes: the proof is in it, and
-//! can be sent again from anywhere until the called process ends. Nor does it cover the content of
-//! the call, nor show the caller who answers: any process at the address of a node gets the call.
-//! Against all of that only TLS helps.
+//! Until that restart, an eavesdropper can replay the proof. It also neither covers the request
+//! body nor authenticates the receiver. Only TLS closes these gaps.
 
 use quorate_proto::secret;
 use quorate_raft::NodeId;
@@ -24,18 +18,18 @@ use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use super::memory::StartId;
 use super::proof::{Credentials, unproven};
 
-/// The header with the proof: the sending node, the start id of the called process in hexadecimal,
-/// and the MAC in hexadecimal, with spaces between them.
+/// The header that carries the proof. Its space-separated parts are the sender's node id, the
+/// receiver's start id in hex, and the MAC in hex.
 pub const CALL_PROOF: &str = "quorate-peer-proof";
 
-/// Why a call without a proof is refused.
+/// The error for a request without the header.
 const MISSING: &str = "this listener takes calls of nodes alone, and this one does not prove the \
                        cluster's secret (--secret-file); clients use the address of --listen";
 
 /// The value of the header.
 pub(super) type CallProof = MetadataValue<Ascii>;
 
-/// The proof of a call from one node to a process of another. It always fits into a header.
+/// Creates the header value for requests to one process of a node. It is always valid ASCII.
 pub(super) fn prove(
     key: &Credentials,
     from: NodeId,
@@ -47,10 +41,10 @@ pub(super) fn prove(
     format!("{from} {start:016x} {mac}").parse().ok()
 }
 
-/// Checks the proof of a call to a process of a node; returns the node that has made it.
+/// Verifies the header of a request to this process, and returns the sender's node id.
 ///
 /// # Errors
-/// A sentence about what is wrong with it.
+/// The header is missing, malformed, outdated or has an invalid MAC.
 pub(super) fn check(
     key: &Credentials,
     to: NodeId,
@@ -86,7 +80,7 @@ fn numbers(from: u64, to: NodeId, start: StartId) -> [[u8; 8]; 3] {
     [from, to.0, start.0].map(u64::to_be_bytes)
 }
 
-/// Each has its fixed length, so that they do not run into each other.
+/// Returns the MAC input. The parts have a fixed length, so their concatenation is unambiguous.
 fn parts(numbers: &[[u8; 8]; 3]) -> [&[u8]; 3] {
     numbers.each_ref().map(|number| &number[..])
 }
@@ -122,7 +116,7 @@ mod tests {
         assert!(lacking(&good.replacen('1', "3", 1)), "in the name of another node");
         let old = proof(1, 1, 2, 8);
         assert!(checked(&old).unwrap_err().contains("process of node 2 that has ended"));
-        // It is of the old process, whatever it says.
+        // The MAC still covers the old start id.
         assert!(lacking(&old.replacen("0008", "0007", 1)));
         let none = check(&key(1), NodeId(2), StartId(7), &MetadataMap::new()).unwrap_err();
         assert!(none.contains("does not prove") && none.contains("--secret-file"), "{none}");
@@ -130,11 +124,11 @@ mod tests {
         for bad in ["", "x", "1 7", cut, &format!("{good} 0"), &good.replace(' ', "-")] {
             assert!(checked(bad).unwrap_err().contains("not readable"), "{bad:?}");
         }
-        // The key of streams proves nothing here.
+        // Streams use a different key.
         assert_ne!(key(1).calls(), key(1).streams());
     }
 
-    /// Nodes of two versions compute the same.
+    /// Nodes of different versions must compute the same proof.
     #[test]
     fn the_bytes_of_a_proof_stay() {
         let key = ClusterSecret::from_bytes([1; 32]).derive("quorate passed-on call v1");

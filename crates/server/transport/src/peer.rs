@@ -1,4 +1,4 @@
-//! A peer: where it is, what waits to be sent to it, and which of its processes is accepted.
+//! Per-peer state: the address, the outboxes and the accepted process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,30 +20,30 @@ use super::{LocalNode, PeerTarget, PeerView, Shared};
 /// Another node.
 pub(super) struct Peer {
     pub node: NodeId,
-    /// Where it is dialled next, and which directory it must have there.
+    /// The address to dial next, and the incarnation expected there.
     pub(super) target: watch::Sender<PeerTarget>,
-    /// The target as it was last given to this node: only a change of it replaces what the peer has
-    /// said since.
+    /// The last target passed to [`Peer::set_target`]. Only a change to it overrides an address
+    /// that the peer has advertised since.
     given: Mutex<PeerTarget>,
     pub(super) control: Arc<Outbox<LatestQueue>>,
     pub(super) bulk: Arc<Outbox<FifoQueue>>,
     pub(super) state: Mutex<State>,
     pub(super) born: Instant,
-    /// Milliseconds from `born` to the last sign of life, plus one; 0 = none yet.
+    /// Milliseconds from `created_at` to the last activity, plus one; 0 if there was none.
     heard: AtomicU64,
     /// One outgoing snapshot at a time.
     pub snapshot_out: Arc<Semaphore>,
     /// One incoming snapshot at a time.
     pub snapshot_in: Arc<Semaphore>,
-    /// The incoming stream of each lane; a newer one ends the older.
+    /// Cancels the incoming stream of each lane, when a newer one replaces it.
     incoming: Mutex<[Option<CancellationToken>; 3]>,
     /// Which process is accepted as the peer.
     pub(super) presence: watch::Sender<Presence>,
-    /// Lets the control link dial immediately: a process waits for the result.
+    /// Makes the control link dial immediately, because a connecting process awaits the result.
     pub(super) look: Notify,
-    /// Lets this node report immediately that this peer was connected or disconnected.
+    /// Triggers an announcement when this peer connects or disconnects.
     pub(super) announce: Arc<Notify>,
-    /// The proof of calls to this process of it, as it was made last.
+    /// The cached header for requests forwarded to the peer's current process.
     call_proof: Mutex<Option<(StartId, CallProof)>>,
     pub(super) stop: CancellationToken,
 }
@@ -51,9 +51,9 @@ pub(super) struct Peer {
 #[derive(Default)]
 pub(super) struct State {
     pub(super) connected: bool,
-    /// Why not connected.
+    /// Why the peer is not connected.
     pub(super) detail: String,
-    /// What it has reported of itself.
+    /// The shutdown stage that the peer has reported.
     pub(super) departure: wire::Departure,
     /// `detail` was logged at info level, not yet as a warning.
     pub(super) told_quietly: bool,
@@ -95,8 +95,8 @@ impl Peer {
         }
     }
 
-    /// The peer says where it is: it is dialled there from now on, when its connections end or
-    /// fail. Else a node that moved would be dialled at its old address forever.
+    /// Uses the peer's advertised address from the next reconnect on. Otherwise a node that moved
+    /// would be dialled at its old address forever.
     pub fn update_address(&self, address: &str) {
         self.target.send_if_modified(|target| {
             let is_news = !address.is_empty() && target.address != address;
@@ -108,16 +108,15 @@ impl Peer {
         });
     }
 
-    /// The peer has connected, so it knows this node: links that it has refused need wait no
-    /// longer.
+    /// Cuts the redial delay short when the peer first connects: it now knows this node, and will
+    /// accept the links that it rejected before.
     pub fn has_called(&self) {
         if self.heard.load(Ordering::Relaxed) == 0 {
             self.target.send_modify(|_| ());
         }
     }
 
-    /// The proof of a call from this node to the process that was accepted last as the peer; `None`
-    /// before there was one.
+    /// Returns the header for requests forwarded to the last accepted process, if there is one.
     pub fn call_proof(&self, local: &LocalNode) -> Option<CallProof> {
         let start = self.presence.borrow().last.as_ref()?.start;
         let mut known = self.call_proof.lock();
@@ -129,12 +128,12 @@ impl Peer {
         Some(proof)
     }
 
-    /// Ends everything that concerns this peer.
+    /// Closes all connections to and from this peer.
     pub fn stop(&self) {
         self.stop.cancel();
     }
 
-    /// Queues a message on the right lane; `false`: dropped.
+    /// Queues a message on its lane. Returns `false` if it was dropped.
     pub fn put(&self, envelope: Envelope) -> bool {
         if envelope.message.is_bulk() {
             self.bulk.put(envelope)
@@ -148,38 +147,38 @@ impl Peer {
         self.bulk.wake();
     }
 
-    /// Sends the peer a frame with the reports, though there may be no message for it.
+    /// Sends the peer an announcement, even if no message is queued.
     pub fn nudge(&self) {
         self.control.nudge();
     }
 
-    /// Something came from it.
+    /// Records that something was received from the peer.
     pub fn heard(&self) {
         self.heard.store(self.born.elapsed().as_millis() as u64 + 1, Ordering::Relaxed);
     }
 
-    /// Since it was heard at last, or since this node knows of it.
+    /// Returns the time since the last activity, or since the peer was added if there was none.
     pub fn silent_for(&self) -> Duration {
         let heard = self.heard.load(Ordering::Relaxed).saturating_sub(1);
         self.born.elapsed().saturating_sub(Duration::from_millis(heard))
     }
 
-    /// Whether it may be at an address that this node has not heard of.
+    /// Returns whether the peer may be at an address that this node has not learned.
     pub fn may_have_moved(&self) -> bool {
         self.heard.load(Ordering::Relaxed) == 0 || self.silent_for() >= SILENCE
     }
 
-    /// Whether the process that is accepted for it shows that it is there.
+    /// Returns whether the accepted process is connected or was recently active.
     pub fn answers(&self) -> bool {
         self.state.lock().connected || self.silent_for() < SILENCE
     }
 
-    /// Ends all incoming streams.
+    /// Closes all incoming streams.
     pub fn end_incoming(&self) {
         self.incoming.lock().iter().flatten().for_each(CancellationToken::cancel);
     }
 
-    /// The token of a new incoming stream; the older stream of the lane ends.
+    /// Closes the lane's incoming stream, and returns the cancellation token for its replacement.
     pub fn replace_incoming(&self, lane: wire::Lane) -> CancellationToken {
         let token = self.stop.child_token();
         let slot = match lane {
@@ -211,7 +210,7 @@ impl Peer {
         }
     }
 
-    /// Notes why there is no connection, and says it when it is news. Returns whether it was.
+    /// Records why the peer is not connected. Returns whether the reason has changed.
     pub fn note(&self, sentence: &str) -> bool {
         let mut state = self.state.lock();
         if state.detail == sentence {

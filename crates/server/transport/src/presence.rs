@@ -1,13 +1,15 @@
-//! Presence of a peer's process: which one is accepted as the peer, and when another one may be.
+//! Process fencing: decides which process is accepted as a peer.
 //!
-//! Two processes with copies of one data directory say the same of themselves but for the start id.
-//! Only one of them may take part, or one replica votes twice. So while a connection of the process
-//! that was accepted answers, another is refused; a half-open one gives way. When none is left,
-//! another one is accepted only after this node has looked for the first where it was: after a mere
-//! break, or a start of this node, both may be knocking, and the one that is in its place is the
-//! original. A node that moved is not found at its old place, and is accepted at its new one.
+//! Two processes on copies of one data directory have the same identity except for the start id. If
+//! both were accepted, one replica could vote twice. So other processes are rejected while the
+//! accepted one has a responsive connection; a half-open connection is closed.
 //!
-//! What the other peers report counts too, for a node that is cut off from here: see `reports`.
+//! When no connection is left, another process is accepted only after this node has probed the
+//! peer's last known address. After a network failure or a restart of this node both may be
+//! connecting, and the one at that address is the original. A node that moved is not found there,
+//! and is accepted at its new address.
+//!
+//! During a partition, the reports of other peers are also considered; see `liveness`.
 
 use std::time::{Duration, Instant};
 
@@ -20,16 +22,16 @@ use super::hello::PeerHello;
 use super::memory::{Memory, Remembered, StartId};
 use super::reports::{Process, REPORT_LIFETIME, Report, Reports, Since};
 
-/// A process that was silent for this long does not answer any more: HTTP/2 pings take as long to
-/// find a half-open connection. One whose host refuses to connect has ended.
+/// A process is considered unresponsive after this long without activity. HTTP/2 pings take as long
+/// to detect a half-open connection.
 pub(super) const SILENCE: Duration = Duration::from_secs(5);
 
-/// Refusal of a peer: the reason and a sentence.
+/// The rejection of a peer's connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refused {
-    /// What the refused node has to do.
+    /// Tells the rejected node how to react.
     pub reason: wire::RefusalReason,
-    /// For both logs.
+    /// Logged on both sides.
     pub sentence: String,
 }
 
@@ -39,39 +41,38 @@ impl From<String> for Refused {
     }
 }
 
-/// What is known of the processes of one peer.
+/// The fencing state of one peer.
 #[derive(Debug)]
 pub(super) struct Presence {
     /// The process that was accepted last.
     pub(super) last: Option<Process>,
     /// Its connections, in both directions.
     pub(super) connections: usize,
-    /// What was remembered of earlier processes when it was accepted.
+    /// The watermark before `last` was accepted.
     before: Option<Remembered>,
-    /// This node looked for it, and it does not answer any more.
+    /// Whether a probe has found that `last` no longer responds.
     gone: bool,
-    /// What the other peers report about it.
+    /// The other nodes' reports about this peer.
     reports: Reports,
-    /// The process whose connections end because of a report, and that report.
+    /// The process that is being evicted, and the report that caused it.
     dropped: Option<(Process, Report)>,
 }
 
 /// The decision about a process that connects.
 pub(super) enum Verdict {
-    /// It is accepted.
     Accepted,
-    /// Another process answers.
+    /// Another process is connected to this node.
     Another(Process),
-    /// Another process answers at another peer.
+    /// Another process is connected to the given node.
     Elsewhere(Process, NodeId),
-    /// Another process was accepted, and this node has to look for it first.
+    /// Another process was accepted earlier, and its address must be probed first.
     Undecided(Process),
-    /// An earlier process has promised more.
+    /// The process is behind this watermark.
     WentBack(Remembered),
 }
 
 impl Presence {
-    /// Before any process is heard of here, except for the one that is remembered.
+    /// Creates the initial state from the stored watermark.
     pub fn new(incarnation: Incarnation, address: &str, memory: &Memory) -> watch::Sender<Self> {
         let before = memory.of(incarnation);
         let last = before.map(|remembered| Process {
@@ -84,8 +85,8 @@ impl Presence {
         watch::Sender::new(Self { last, connections: 0, before, gone, reports, dropped })
     }
 
-    /// Accepts the process, or says why not. `in_place`: this node dialled the peer's address and
-    /// the process answered. `uptime`: how long it has run by now.
+    /// Decides whether to accept a process. `at_known_address` is true if it responded when this
+    /// node dialled the peer's last known address. `uptime` is its current uptime.
     pub(super) fn offer(
         &mut self,
         hello: &PeerHello,
@@ -99,7 +100,7 @@ impl Presence {
             start: hello.start,
             log_sequence: hello.log_sequence,
         };
-        // An incarnation that is not the peer's any more is refused by its Hello.
+        // `check_hello` has already rejected an outdated incarnation.
         let last = self.last.clone().filter(|last| last.incarnation == hello.incarnation);
         let (same, other) = match last {
             Some(last) if last.start == hello.start => (Some(last), None),
@@ -109,7 +110,7 @@ impl Presence {
         if let Some(remembered) = remembered
             && went_back(&remembered, &said)
         {
-            // A process that ran before `last` was accepted is not a later start of an older copy.
+            // A process that was running before `last` was accepted is not a later restore.
             let last = other.filter(|last| {
                 last.start == remembered.start && last.age(now).is_some_and(|age| uptime > age)
             });
@@ -118,9 +119,9 @@ impl Presence {
                 None => Verdict::WentBack(remembered),
             };
         }
-        // A process that is remembered from before the start of this one was accepted while it ran.
+        // For a process accepted before this node restarted, the uptime approximates the age.
         let age = same.as_ref().map_or(Duration::ZERO, |last| last.age(now).unwrap_or(uptime));
-        // A report of a process that this node would refuse itself does not count.
+        // Ignore reports of a process that this node would itself reject.
         let known = if same.is_some() { self.before } else { remembered };
         let counts = |report: &Report| known.is_none_or(|known| !went_back(&known, &report.said));
         if self.connections == 0
@@ -147,12 +148,15 @@ impl Presence {
         self.accept(hello, Since::of(age, now))
     }
 
-    /// Offers a process that ran already when `last` was accepted, and which is behind what that
-    /// has promised: one of the two runs on a copy. The process is accepted as the original only if
-    /// another peer reports that it accepted it before this node accepted `last`, if it is not
-    /// behind what was remembered before `last`, and if it answers where this node dials it. Only
-    /// then are the numbers of `last` replaced, for neither a report nor a Hello that was delayed
-    /// proves that a process is alive.
+    /// Decides on a process that is behind `last` but was already running when `last` was accepted,
+    /// so that one of them is a clone. The process is accepted as the original only if:
+    ///
+    /// - another peer accepted it before this node accepted `last`,
+    /// - it is not behind the watermark from before `last`, and
+    /// - it responds at the address that this node dials.
+    ///
+    /// Only then is the watermark replaced, because a report or an incoming Hello may be delayed
+    /// and does not prove that the process is alive.
     fn offer_original(
         &mut self,
         hello: &PeerHello,
@@ -198,20 +202,19 @@ impl Presence {
         Verdict::Accepted
     }
 
-    /// Whether a report of a process with these numbers may count against the last one: a process
-    /// that is behind what was remembered before that is an older copy itself.
+    /// Returns whether a process at this position may displace `last`. One that is behind the
+    /// earlier watermark is itself an old copy.
     fn counts(&self, said: &Remembered) -> bool {
         self.before.is_none_or(|before| !went_back(&before, said))
     }
 
-    /// Stores the newest report of another peer. A report of a process that was accepted earlier
-    /// than the connected one ends the connections of that one, but changes nothing that is
-    /// remembered. Returns whether there is a change that connecting processes wait for.
+    /// Stores another peer's latest report. A report of an earlier process evicts the connected
+    /// one, but leaves the watermark unchanged. Returns whether waiting processes should be woken.
     pub(super) fn reported(&mut self, by: NodeId, report: Option<Report>, now: Instant) -> bool {
         let is_news = self.reports.set(by, report.clone(), now);
         let Some((report, last)) = report.zip(self.connected().cloned()) else { return is_news };
         let process = &report.process;
-        // Until then the report may be about the process before, which has ended.
+        // Until then, the report may be about a predecessor that has exited.
         let is_late = |age: Duration| age < REPORT_LIFETIME;
         let is_earlier = last.incarnation == process.incarnation
             && last.start != process.start
@@ -223,18 +226,18 @@ impl Presence {
         is_news || is_earlier
     }
 
-    /// The process that is accepted, while it is connected.
+    /// Returns the accepted process, if it is connected and not being evicted.
     pub(super) fn connected(&self) -> Option<&Process> {
         self.last.as_ref().filter(|_| self.connections > 0 && self.dropped.is_none())
     }
 
-    /// The report that ends the connections of this process.
+    /// Returns the report that evicts this process, if any.
     pub(super) fn dropped(&self, start: StartId) -> Option<&Report> {
         let (dropped, report) = self.dropped.as_ref()?;
         (dropped.start == start).then_some(report)
     }
 
-    /// A connection has ended. Returns whether it was the last one.
+    /// Records a closed connection. Returns whether it was the last one.
     pub(super) fn ended(&mut self) -> bool {
         self.connections -= 1;
         let last = self.connections == 0;
@@ -244,8 +247,7 @@ impl Presence {
         last
     }
 
-    /// This node dialled the peer's address, and another process or none answered. Returns whether
-    /// that is a change.
+    /// Records that a probe did not find the accepted process. Returns whether the state changed.
     pub(super) fn not_found(&mut self) -> bool {
         let is_news = self.connections == 0 && !self.gone;
         self.gone |= is_news;
@@ -253,8 +255,8 @@ impl Presence {
     }
 }
 
-/// Whether a process says less than is remembered. A process is not held against itself: what it
-/// says on one connection may be older than what it has said on another.
+/// Returns whether a process is behind the watermark of another. A process is never compared with
+/// itself, because its reports on different connections may be reordered.
 fn went_back(remembered: &Remembered, said: &Remembered) -> bool {
     remembered.start != said.start
         && (said.boot_counter <= remembered.boot_counter

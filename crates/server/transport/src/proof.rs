@@ -1,19 +1,14 @@
-//! The proof that opens every stream: both sides know the secret of the cluster.
+//! Mutual challenge-response authentication of peer streams with the cluster secret.
 //!
 //! ```text
-//!  caller                                                     called
-//!    │  claim: who it is, whom it looks for, a nonce             │
-//!    │ ────────────────────────────────────────────────────────▶ │  nothing happens yet
-//!    │            challenge: a nonce, the proof of the called    │
-//!    │ ◀──────────────────────────────────────────────────────── │
-//!    │  proof of the caller                                      │
-//!    │ ────────────────────────────────────────────────────────▶ │  the claim counts
+//! client ──▶ server: Hello or Ask request, with the client's nonce (has no effect yet)
+//! client ◀── server: challenge, with the server's nonce and proof
+//! client ──▶ server: the client's proof (the request takes effect)
 //! ```
 //!
-//! Each proof covers both nonces, the claim and the side that proves. So a stream that was recorded
-//! proves nothing to a node that draws another nonce, and what one side has said cannot be sent
-//! back to it. Who stands on the path between two nodes can still read and change what follows:
-//! against that helps only TLS.
+//! Each proof is a MAC over both nonces, the opening request and the prover's side, which prevents
+//! replay and reflection. It does not protect the rest of the stream from an on-path attacker; only
+//! TLS does.
 
 use std::time::{Duration, Instant};
 
@@ -24,20 +19,18 @@ use quorate_proto::secret::{self, CALL_LABEL, ClusterSecret, PEER_LABEL};
 use quorate_tls::Dialer;
 use tracing::warn;
 
-/// Characters that are shown of what a called node says that has proved nothing.
+/// How many characters of an unauthenticated server's error message are shown.
 pub(crate) const STRANGE_WORDS_MAX: usize = 300;
-/// Bytes of a nonce.
 const NONCE_BYTES: usize = 32;
-/// The sentence about a called node that has not proved the secret.
+/// The error for a server whose proof is invalid.
 const FOREIGN: &str = "it does not know the secret of this node's cluster: its --secret-file has \
                        another secret, only one of the two nodes has a secret, or it does not \
                        belong here";
-/// Interval between two lines in the log about callers without a proof: anyone who reaches the
-/// listener can be one.
+/// The minimum interval between warnings about authentication failures, which anyone who reaches
+/// the listener can cause.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How a node proves to its peers that it belongs to the cluster: by keys that follow from the
-/// secret, and where there is TLS by its certificate.
+/// A node's peer credentials: keys derived from the cluster secret, and its TLS settings.
 #[derive(Clone)]
 pub struct Credentials {
     streams: [u8; 32],
@@ -46,31 +39,31 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// The keys that follow from the secret of the cluster.
+    /// Derives the keys from the cluster secret.
     #[must_use]
     pub fn of(secret: &ClusterSecret) -> Self {
         let (streams, calls) = (secret.derive(PEER_LABEL), secret.derive(CALL_LABEL));
         Self { streams, calls, dialer: Dialer::default() }
     }
 
-    /// The same for a node that calls with this dialer.
+    /// Sets the dialer for outgoing connections.
     #[must_use]
     pub fn with_dialer(self, dialer: Dialer) -> Self {
         Self { dialer, ..self }
     }
 
-    /// How the node calls others.
+    /// Returns the dialer for outgoing connections.
     #[must_use]
     pub fn dialer(&self) -> &Dialer {
         &self.dialer
     }
 
-    /// The key of the proofs that open streams.
+    /// Returns the key that authenticates streams.
     pub(crate) fn streams(&self) -> &[u8; 32] {
         &self.streams
     }
 
-    /// The key of the proofs in calls that are passed on.
+    /// Returns the key that authenticates forwarded requests.
     pub(crate) fn calls(&self) -> &[u8; 32] {
         &self.calls
     }
@@ -82,12 +75,12 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// A nonce for a claim.
+/// Generates a random nonce.
 pub(crate) fn nonce() -> Bytes {
     Bytes::copy_from_slice(&rand::random::<[u8; NONCE_BYTES]>())
 }
 
-/// The side that proves.
+/// The side that makes a proof.
 #[derive(Clone, Copy)]
 enum Side {
     Called,
@@ -103,14 +96,14 @@ impl Side {
     }
 }
 
-/// What a stream opens with, as both sides compute their proofs over it.
+/// The canonical encoding of a stream's opening request, which both proofs cover.
 pub(crate) struct Claim {
     nonce: Bytes,
     bytes: Vec<u8>,
 }
 
 impl Claim {
-    /// The claim of a Hello.
+    /// Encodes a Hello.
     pub fn of_hello(hello: &wire::Hello) -> Self {
         let mut claim = Self { nonce: hello.nonce.clone(), bytes: b"link\0".to_vec() };
         claim.put(&hello.cluster_id);
@@ -127,7 +120,7 @@ impl Claim {
         claim
     }
 
-    /// The claim of a question.
+    /// Encodes an `Ask` request.
     pub fn of_ask(ask: &wire::AskRequest) -> Self {
         let mut claim = Self { nonce: ask.nonce.clone(), bytes: b"ask\0".to_vec() };
         claim.put_number(ask.from_node);
@@ -147,12 +140,12 @@ impl Claim {
         self.put(&number.to_be_bytes());
     }
 
-    /// What one side proves, where the called one has drawn this nonce.
+    /// Returns the MAC input of one side. `theirs` is the server's nonce.
     fn parts<'a>(&'a self, side: Side, theirs: &'a [u8]) -> [&'a [u8]; 4] {
         [side.word(), &self.nonce, theirs, &self.bytes]
     }
 
-    /// The called side: what it answers, and what it expects then.
+    /// On the server, creates the challenge and the state for verifying the client's proof.
     pub fn challenge(self, key: &Credentials) -> (wire::Challenge, Pending) {
         let mine = nonce();
         let proof = secret::mac(key.streams(), &self.parts(Side::Called, &mine));
@@ -161,11 +154,10 @@ impl Claim {
         (challenge, Pending { key: key.clone(), claim: self, nonce: mine })
     }
 
-    /// The calling side: its proof, once the challenge has shown that the called node knows the
-    /// secret too.
+    /// On the client, verifies the server's proof and returns the client's.
     ///
     /// # Errors
-    /// A sentence, when it has not.
+    /// The server's proof is invalid.
     pub fn answer(
         &self,
         key: &Credentials,
@@ -181,13 +173,13 @@ impl Claim {
         Ok(wire::Proof { proof: Bytes::copy_from_slice(&proof) })
     }
 
-    /// Whether the nonce has the right length. Without one the caller knows wire version 1 only.
+    /// Returns whether the nonce has the right length. Clients of wire version 1 send none.
     pub fn has_nonce(&self) -> bool {
         self.nonce.len() == NONCE_BYTES
     }
 }
 
-/// A challenge that was sent.
+/// A challenge that awaits the client's proof.
 pub(crate) struct Pending {
     key: Credentials,
     claim: Claim,
@@ -195,28 +187,27 @@ pub(crate) struct Pending {
 }
 
 impl Pending {
-    /// Whether the caller has proved that it knows the secret.
+    /// Returns whether the client's proof is valid.
     pub fn is_proven(&self, proof: &wire::Proof) -> bool {
         let parts = self.claim.parts(Side::Caller, &self.nonce);
         secret::verify(self.key.streams(), &parts, &proof.proof)
     }
 }
 
-/// Callers that did not prove the secret. They are counted, and mentioned in the log now and then;
-/// nothing else is kept of them.
+/// Counts authentication failures and logs them at a limited rate, keeping no per-client state.
 #[derive(Default)]
 pub(crate) struct Strangers(Mutex<Seen>);
 
 #[derive(Default)]
 struct Seen {
     all: u64,
-    /// Those that no line of the log has counted yet.
+    /// Failures since the last warning.
     unlogged: u64,
     logged: Option<Instant>,
 }
 
 impl Strangers {
-    /// Counts one; the sentence is logged unless there was a line a moment ago.
+    /// Counts a failure, and logs it unless one was logged within [`WARN_INTERVAL`].
     pub fn note(&self, sentence: &str) {
         let mut seen = self.0.lock();
         seen.all += 1;
@@ -230,13 +221,13 @@ impl Strangers {
         warn!(sentence, count, "caller: refused, without proof");
     }
 
-    /// All since the start.
+    /// Returns the number of failures since startup.
     pub fn count(&self) -> u64 {
         self.0.lock().all
     }
 }
 
-/// The sentence about a caller that ended or went wrong before it had proved the secret.
+/// Returns the error for a client whose proof is missing or invalid.
 pub(crate) fn unproven(node: u64) -> String {
     format!(
         "a caller that says it is node {node} has not proved that it knows the secret of this \
@@ -264,13 +255,13 @@ mod tests {
         let proof = Claim::of_hello(&hello).answer(&key(1), &challenge).unwrap();
         assert!(pending.is_proven(&proof));
         assert!(!pending.is_proven(&wire::Proof::default()));
-        // The called node's own proof, sent back to it.
+        // The server's own proof, reflected.
         assert!(!pending.is_proven(&wire::Proof { proof: challenge.proof.clone() }));
         // Another secret, on either side.
         assert!(Claim::of_hello(&hello).answer(&key(2), &challenge).is_err());
         let (foreign, _) = Claim::of_hello(&hello).challenge(&key(2));
         assert!(Claim::of_hello(&hello).answer(&key(1), &foreign).is_err());
-        // The same stream again: the called node draws another nonce.
+        // A replay: the server chooses a new nonce.
         let (_, again) = Claim::of_hello(&hello).challenge(&key(1));
         assert!(!again.is_proven(&proof));
     }
@@ -302,7 +293,7 @@ mod tests {
             let proof = Bytes::copy_from_slice(&secret::mac(key(1).streams(), &parts));
             assert!(!pending.is_proven(&wire::Proof { proof }), "{other:?}");
         }
-        // Fields do not run into each other, and a question is not a Hello.
+        // The encoding is unambiguous, and differs between Ask and Hello.
         let ask = |name: &str, incarnation: &'static [u8]| {
             Claim::of_ask(&wire::AskRequest {
                 cluster_name: name.to_owned(),
@@ -316,7 +307,7 @@ mod tests {
         assert!(!empty.starts_with(b"ask\0"));
     }
 
-    /// Nodes of two versions compute the same.
+    /// Nodes of different versions must compute the same proof.
     #[test]
     fn the_bytes_of_a_proof_stay() {
         let hello = wire::Hello {

@@ -1,38 +1,37 @@
-//! Reports of live processes: which process of a peer the other peers are connected to.
+//! Liveness reports: which process of a peer the other nodes are connected to.
 //!
-//! A node that is cut off from a peer may be connected to others. A copy of the peer's directory
-//! that reaches the cut-off node is refused because of their reports: the process that was accepted
-//! first, at any node, stays. Each node reports to all its peers which processes are alive at it,
-//! once a second and after each change (`Frame.live`); each list replaces the one before it. A
-//! report holds for [`REPORT_LIFETIME`], and only a process that was heard within that time is
-//! reported. So a node that really moved, or restarted while another peer has not noticed the end
-//! of its last process, is refused for at most twice that time.
+//! They let a node that is partitioned from a peer reject a clone of that peer's data directory:
+//! the process that any node accepted first wins. Each node sends its list of live processes
+//! (`Frame.live`) to all peers, once a second and after each change. A report is valid for
+//! [`REPORT_LIFETIME`], and covers only processes that were active within that time. A node that
+//! really moved or restarted is therefore rejected for at most twice that time.
 //!
-//! **Which one was first.** Each node measures how long it has accepted a process, over all its
-//! connections. It may accept a copy because it has no report, and later receive a report of a
-//! process that was accepted earlier. If the copy was accepted at least [`REPORT_LIFETIME`] before,
-//! so that the report cannot be about a process which ended before that, its connections end. A
-//! node that was restarted does not know how long it has accepted a process that it remembers; it
-//! uses the time for which the process says it has run.
+//! # Ordering processes
 //!
-//! **What a report cannot do.** It ends and refuses connections, but never changes what is
-//! remembered. The numbers of a copy are replaced by those of the original only when the original
-//! answers at the address that this node dials, is reported by another peer, and is not behind what
-//! was remembered before the copy. A report of a process that is behind that is ignored.
+//! Each node measures how long ago it first accepted a process. After a restart it no longer knows,
+//! and uses the uptime that the process reports. A node may accept a clone and only later receive a
+//! report of an earlier process. It then evicts the clone, but not until [`REPORT_LIFETIME`] after
+//! accepting it: before that, the report could be about a predecessor that has exited.
 //!
-//! **What is not covered.**
-//! - An original that no node is connected to: its copy counts as a node that moved.
-//! - Two halves of a cluster, each with one of the two, until they meet: both may have counted the
-//!   node's votes. What the copy promised to the node that accepted it is forgotten afterwards.
-//! - A node that accepted the copy and was restarted: it does not know what it remembered before,
-//!   ignores reports of the original, and refuses the original as an older copy, for good if the
-//!   original connects before the copy does.
-//! - A copy that was restarted, and accepted again, at the node that accepted it: reports of the
-//!   original are ignored there, and the original is refused, but may continue at other nodes.
-//! - An original that the node cannot dial, only the other way round: it is refused there.
-//! - Two processes that were accepted at two nodes within the delay of a message: each may stay.
-//! - A report that waited for longer than [`REPORT_LIFETIME`] on its way, as in the buffers of a
-//!   paused node: it may end the connections of the next process until the next list.
+//! Reports close and reject connections, but never change watermarks. The original's watermark
+//! replaces the clone's only if the original responds at the address that this node dials, is
+//! reported by another peer, and is not behind the watermark from before the clone. Reports of a
+//! process behind that watermark are ignored.
+//!
+//! # Limitations
+//!
+//! - If no node is connected to the original, the clone is treated as a node that moved.
+//! - Two sides of a partition may each accept one of the processes and count its votes. What the
+//!   clone promised is forgotten once the partition heals.
+//! - A node that accepted the clone and then restarted has lost the earlier watermark. It ignores
+//!   reports of the original and rejects it as rolled back, permanently if the original connects
+//!   before the clone does.
+//! - A node that accepted the clone again after the clone restarted ignores reports of the original
+//!   and rejects it. Other nodes may still accept the original.
+//! - A node that cannot dial the original rejects it, even if the original can dial that node.
+//! - Two processes that different nodes accept within one message delay may both stay.
+//! - A report delayed by more than [`REPORT_LIFETIME`], as in the buffers of a paused node, may
+//!   evict the peer's next process until the next list arrives.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -42,7 +41,7 @@ use quorate_raft::NodeId;
 
 use super::memory::{Remembered, StartId};
 
-/// How long a report holds, and how lately its process was heard of.
+/// How long a report is valid, and how recently a process must have been active to be reported.
 pub(super) const REPORT_LIFETIME: Duration = Duration::from_secs(3);
 
 /// A process of a peer.
@@ -50,14 +49,13 @@ pub(super) const REPORT_LIFETIME: Duration = Duration::from_secs(3);
 pub(super) struct Process {
     pub incarnation: Incarnation,
     pub start: StartId,
-    /// Where it says it is.
+    /// Its advertised address.
     pub address: String,
-    /// Since when it is accepted as the peer, here or where it is reported; `None` = not known.
+    /// When this node, or the reporting node, accepted it, if known.
     pub accepted: Option<Since>,
 }
 
-/// When a process was accepted or began: a time in the past, which may lie before the start of this
-/// machine's clock.
+/// A time in the past. Unlike an [`Instant`], it may predate this machine's boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Since {
     at: Instant,
@@ -65,43 +63,40 @@ pub(super) struct Since {
 }
 
 impl Since {
-    /// That long before `now`.
+    /// Returns the time `age` before `now`.
     pub fn of(age: Duration, now: Instant) -> Self {
         Self { at: now, before: age }
     }
 
-    /// How long ago it was.
     pub fn age(self, now: Instant) -> Duration {
         self.before.saturating_add(now.saturating_duration_since(self.at))
     }
 }
 
 impl Process {
-    /// How long it has been accepted; `None` = not known.
+    /// Returns the time since the process was accepted, if known.
     pub fn age(&self, now: Instant) -> Option<Duration> {
         self.accepted.map(|accepted| accepted.age(now))
     }
 }
 
-/// That a process is alive at another node.
+/// Another node's report that a process is alive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Report {
     /// The reporting node.
     pub by: NodeId,
-    /// When it arrived.
     pub came: Instant,
     pub process: Process,
-    /// What the reporter has heard of its disk.
+    /// The reporter's watermark for the process.
     pub said: Remembered,
 }
 
-/// The newest report of each other node about one peer. As many as there are nodes.
+/// The latest report from each other node about one peer.
 #[derive(Debug, Default)]
 pub(super) struct Reports(BTreeMap<NodeId, Report>);
 
 impl Reports {
-    /// What `by` reports now, in place of what it reported before. Returns whether it is about
-    /// another process than before.
+    /// Replaces the report from `by`. Returns whether the reported process has changed.
     pub fn set(&mut self, by: NodeId, report: Option<Report>, now: Instant) -> bool {
         let before = self.0.get(&by).map(|report| report.process.start);
         let after = report.as_ref().map(|report| report.process.start);
@@ -113,8 +108,8 @@ impl Reports {
         before != after
     }
 
-    /// A report against a process that was accepted `age` ago: another process, which was accepted
-    /// earlier, is alive. `counts`: whether to use this report.
+    /// Finds a valid report of another process that was accepted more than `age` ago. Only reports
+    /// that satisfy `counts` are considered.
     pub fn against(
         &self,
         incarnation: Incarnation,
@@ -152,7 +147,7 @@ mod tests {
         Some(Report { by: NodeId(by), came, process, said })
     }
 
-    /// The reporter against process 9, which was accepted `age_s` seconds ago.
+    /// Returns the node whose report conflicts with process 9, accepted `age_s` seconds ago.
     fn against(reports: &Reports, age_s: u64, now: Instant) -> Option<NodeId> {
         let age = Duration::from_secs(age_s);
         reports.against(NODE, StartId(9), age, now, |_| true).map(|report| report.by)
@@ -186,7 +181,7 @@ mod tests {
         assert!(reports.set(NodeId(3), report(3, 1, 60, began), began));
         assert!(reports.set(NodeId(3), None, began));
         assert_eq!(against(&reports, 0, began), None);
-        // What is left of a node that says nothing goes with the next list of another one.
+        // An expired report is removed when any list arrives.
         reports.set(NodeId(3), report(3, 1, 60, began), began + REPORT_LIFETIME);
         assert_eq!(reports.0.len(), 1);
     }

@@ -1,4 +1,4 @@
-//! The incoming side: the gRPC service that peers call.
+//! The `Peer` gRPC service, which handles incoming links, snapshots and `Ask` requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,15 +24,15 @@ use super::presence::Refused;
 use super::proof::{Credentials, Pending};
 use super::{Greeter, Lane, PEER_MESSAGE_BYTES_MAX, Shared, Transport, convert, dial, snapshot};
 
-/// How often frames are acknowledged, at most.
+/// The minimum interval between acknowledgements.
 const ACK_INTERVAL: Duration = Duration::from_millis(250);
-/// Answers under way to the caller: the challenge, the Hello, one acknowledgement, the reason of
-/// the end.
+/// The capacity of a link's response queue. It must hold the challenge, the Hello, an
+/// acknowledgement and the final error.
 const ANSWERS_MAX: usize = 5;
 
-/// gRPC service that peers call. It answers questions immediately, and accepts streams once the
-/// node has formed and [`PeerService::attach`] was called. A caller that does not prove the secret
-/// of the cluster has no effect, and learns nothing but the number of the node.
+/// The gRPC service for peers. It serves `Ask` immediately, and streams once the node has
+/// bootstrapped and called [`PeerService::attach`]. An unauthenticated client has no effect, and
+/// learns nothing about the cluster.
 #[derive(Clone)]
 pub struct PeerService {
     inner: Arc<Inner>,
@@ -53,29 +53,28 @@ impl std::fmt::Debug for PeerService {
 }
 
 impl PeerService {
-    /// A service that only answers questions so far.
+    /// Creates a service that serves only `Ask` until it is attached.
     pub fn new(greeter: Arc<dyn Greeter>, key: Credentials) -> Self {
         let (transport, gate) = (ArcSwapOption::empty(), Gate::new(key));
         Self { inner: Arc::new(Inner { greeter, transport, gate }) }
     }
 
-    /// Streams and calls since the start that were refused because they did not prove the secret.
+    /// Returns how many streams and requests have failed authentication since startup.
     pub fn unproven(&self) -> u64 {
         self.inner.gate.unproven()
     }
 
-    /// Counts a caller that its listener has refused for its certificate; why is for the log.
+    /// Counts and logs a client whose certificate the listener has rejected.
     pub fn refused(&self, sentence: &str) {
         self.inner.gate.stranger(sentence);
     }
 
-    /// Checks the proof of a call that another node passes on, from its metadata, and that this is
-    /// the node which the certificate of the connection names, if it has one. The caller has to be
-    /// refused before anything is done for it; it is counted in [`Self::unproven`].
+    /// Authenticates a forwarded request, and checks that its sender matches the connection's
+    /// certificate, if any. Call this before doing any work for the request. Failures are counted
+    /// in [`Self::unproven`].
     ///
     /// # Errors
-    /// UNAUTHENTICATED, with a sentence about what is wrong. So it is until [`Self::attach`], when
-    /// nothing can be proved to this process yet; that is not counted.
+    /// UNAUTHENTICATED. Before [`Self::attach`], every request fails without being counted.
     pub fn check_call(&self, metadata: &MetadataMap, certified: Option<u64>) -> Result<(), Status> {
         let Some(shared) = self.inner.transport.load_full() else {
             let node = self.inner.greeter.node().0;
@@ -85,20 +84,20 @@ impl PeerService {
         self.inner.gate.check_call(&shared, metadata, certified).map_err(Status::unauthenticated)
     }
 
-    /// Accepts streams of peers from now on.
+    /// Starts accepting streams from peers.
     pub fn attach(&self, transport: &Transport) {
         self.inner.transport.store(Some(Arc::clone(&transport.shared)));
     }
 
-    /// The gRPC service, with its limits, for the listener of the peers.
+    /// Returns the tonic service, with its message size limit.
     pub fn into_server(self) -> wire::peer_server::PeerServer<Self> {
         wire::peer_server::PeerServer::new(self).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
     }
 
-    /// Serves only peers on this listener, until `stop`.
+    /// Serves only this service on `listener`, until `stop` is cancelled.
     ///
     /// # Errors
-    /// The listener failed, or the port is shared with something that is not this service.
+    /// The server fails.
     pub async fn serve(
         self,
         listener: TcpListener,
@@ -134,7 +133,7 @@ impl wire::peer_server::Peer for PeerService {
             let answering = ask::answer(request, &answers, &inner.gate, &*inner.greeter);
             let ended = timeout(HELLO_DEADLINE, answering).await;
             if let Err(status) = ended.unwrap_or_else(|_| Err(too_late())) {
-                // The asker may be gone.
+                // The client may have disconnected.
                 let _ = answers.try_send(Err(status));
             }
         });
@@ -188,7 +187,7 @@ impl wire::peer_server::Peer for PeerService {
                 refusal: outcome.err().unwrap_or_default(),
                 challenge: None,
             });
-            // The sender may be gone.
+            // The sender may have disconnected.
             let _ = answers.try_send(answer);
         });
         Ok(Response::new(ReceiverStream::new(stream)))
@@ -199,7 +198,7 @@ fn too_late() -> Status {
     Status::deadline_exceeded("no proof came")
 }
 
-/// Sends what opens a link. The channel is new and has room for it.
+/// Sends a handshake response. The channel is new, so it has capacity.
 fn send(
     answers: &mpsc::Sender<Result<wire::LinkResponse, Status>>,
     content: wire::link_response::Content,
@@ -218,7 +217,7 @@ struct Opening {
 }
 
 impl Opening {
-    /// Waits for the proof, admits the peer, and reads the link until its end.
+    /// Verifies the proof, admits the peer, and reads the link until it closes.
     async fn run(self, pending: Pending, mut incoming: Streaming<wire::LinkRequest>) {
         use wire::link_request::Content;
         let Self { service, shared, hello, lane, entrance, answers } = self;
@@ -229,7 +228,7 @@ impl Opening {
         };
         let proven = service.inner.gate.prove(hello.from_node, &pending, proof);
         let admitted = match proven.and_then(|()| entrance.enter(hello.from_node)) {
-            // Admission may wait, and a caller that has left meanwhile must not displace its own
+            // Admission may wait. A client that disconnects meanwhile must not displace its own
             // next connection.
             Ok(()) => tokio::select! {
                 admitted = service.inner.gate.admit(&shared, &hello) => admitted,
@@ -270,8 +269,8 @@ struct Receiver {
 }
 
 impl Receiver {
-    /// Until the peer ends the stream, breaks the rules, opens a newer one, is found to be a copy,
-    /// or this node stops.
+    /// Runs until the peer closes the stream, violates the protocol, opens a newer stream or is
+    /// evicted, or until this node stops.
     async fn run(self, incoming: Streaming<wire::LinkRequest>, token: CancellationToken) {
         let (node, lane) = (self.peer.node.0, self.lane);
         let ended = tokio::select! {
@@ -300,7 +299,7 @@ impl Receiver {
 
     async fn read(&self, mut incoming: Streaming<wire::LinkRequest>) -> Result<(), Status> {
         let mut read: u64 = 0;
-        // The next acknowledgement, when something was read that none has named.
+        // The timer is armed only while a frame is unacknowledged.
         let (mut ack_due, mut owes_ack) = (std::pin::pin!(sleep_until(Instant::now())), false);
         loop {
             let next = async {
@@ -315,7 +314,7 @@ impl Receiver {
                 biased;
                 () = &mut ack_due, if owes_ack => {
                     let ack = wire::link_response::Content::Ack(wire::Ack { number: read });
-                    // A caller that does not take acknowledgements gets a later one.
+                    // If the queue is full, a later acknowledgement covers this one.
                     let sent = self.answers.try_send(Ok(wire::LinkResponse { content: Some(ack) }));
                     owes_ack = sent.is_err();
                     if owes_ack {
@@ -348,7 +347,7 @@ impl Receiver {
         }
     }
 
-    /// The messages of a frame, each between the two nodes that this link joins.
+    /// Decodes a frame's messages, and checks that their sender and receiver match this link.
     fn convert(&self, frame: wire::Frame) -> Result<Vec<Envelope>, convert::Malformed> {
         let mut messages = Vec::with_capacity(frame.messages.len());
         for message in frame.messages {

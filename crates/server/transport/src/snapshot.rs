@@ -1,9 +1,9 @@
-//! Snapshots: one stream for each transfer, checked chunk by chunk and as a whole.
+//! Snapshot transfer: one stream per snapshot, with a checksum per chunk and a digest of the whole.
 //!
-//! A transfer either ends with the receiver's word that it is durable, or it is nothing: the
-//! receiver's [`SnapshotSink::abort`] is called whenever the stream ends, stalls or breaks a rule
-//! before its end was seen, and the sender gets a [`SnapshotError`]. Reading and writing of chunks
-//! happen on blocking threads; two chunks at most wait on each side, and HTTP/2 paces the rest.
+//! A transfer succeeds only when the receiver confirms that the snapshot is durable. If the stream
+//! closes early, stalls or violates the protocol, the receiver calls [`SnapshotSink::abort`] and
+//! the sender gets a [`SnapshotError`]. Chunks are read and written on blocking threads. At most
+//! two are queued on each side, and HTTP/2 flow control paces the rest.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -29,75 +29,74 @@ use super::peer::Peer;
 use super::proof::{Claim, STRANGE_WORDS_MAX};
 use super::{Shared, convert, dial};
 
-/// The largest chunk on the wire, in bytes; a larger one from the source is cut into several.
+/// The largest chunk on the wire, in bytes. Larger chunks from the source are split.
 pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
-/// Chunks that wait between the blocking thread and the stream, on either side.
+/// The capacity of the queue between the blocking thread and the stream, on either side.
 const CHUNKS_WAITING_MAX: usize = 2;
-/// Answers under way to the sender: the challenge and the outcome.
+/// The number of responses: the challenge and the outcome.
 pub(super) const ANSWERS_MAX: usize = 2;
-/// How long the receiver may take, after the end, to make the snapshot durable.
+/// How long the receiver may take to make the snapshot durable after the last chunk.
 const FINISH_DEADLINE: Duration = Duration::from_secs(120);
-/// How long a new transfer waits for the end of an older one from the same node that was cut.
+/// How long a transfer waits for the cleanup of an interrupted one from the same node.
 const TAKEOVER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Which snapshot it is.
+/// Identifies a snapshot transfer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotHeader {
     /// The group.
     pub group: GroupId,
-    /// The replica that sends.
+    /// The sending replica.
     pub from: Replica,
-    /// The replica that is to receive.
+    /// The receiving replica.
     pub to: Replica,
     /// The sender's term.
     pub term: Term,
     /// The replication session in which the leader asked for the transfer.
     pub session: ReplicationSession,
-    /// What the snapshot holds.
+    /// The snapshot's log position and membership.
     pub meta: SnapshotMeta,
 }
 
-/// Where the chunks of an outgoing snapshot come from. Called on a blocking thread.
+/// Produces the chunks of an outgoing snapshot. Called on a blocking thread.
 pub trait SnapshotSource: Send + 'static {
-    /// The next chunk; `None` at the end. Empty chunks are skipped.
+    /// Returns the next chunk, or `None` at the end. Empty chunks are skipped.
     ///
     /// # Errors
-    /// A sentence; the transfer ends as failed.
+    /// Any error fails the transfer.
     fn next_chunk(&mut self) -> Result<Option<Bytes>, String>;
 
-    /// Whether the receiver is asked to take the last chunk slowly, for the sake of clients.
+    /// Returns whether the receiver should throttle the latest chunk in favour of client traffic.
     fn gives_way(&self) -> bool {
         false
     }
 }
 
-/// Where the chunks of an incoming snapshot go. Called on a blocking thread, and ended by exactly
-/// one of [`SnapshotSink::finish`] and [`SnapshotSink::abort`].
+/// Consumes the chunks of an incoming snapshot. Called on a blocking thread; the last call is
+/// either [`SnapshotSink::finish`] or [`SnapshotSink::abort`].
 pub trait SnapshotSink: Send {
-    /// The next chunk, whose checksum was right, and whether its source
-    /// [gives way](SnapshotSource::gives_way).
+    /// Writes a verified chunk, with the value of [`SnapshotSource::gives_way`] for it.
     ///
     /// # Errors
-    /// A sentence, which the sender receives; `abort` follows.
+    /// The error is returned to the sender, and `abort` is called.
     fn write(&mut self, chunk: Bytes, gives_way: bool) -> Result<(), String>;
 
-    /// All chunks have come and the digest of the whole is right. `Ok` = durably received.
+    /// Makes the complete, verified snapshot durable.
     ///
     /// # Errors
-    /// A sentence, which the sender receives; the sink has cleaned up after itself.
+    /// The error is returned to the sender. The sink must clean up itself.
     fn finish(self: Box<Self>) -> Result<(), String>;
 
-    /// The transfer has failed; what was written is nothing.
+    /// Discards what was written, because the transfer has failed.
     fn abort(self: Box<Self>, why: &str);
 }
 
-/// Why a snapshot did not arrive.
+/// Why a snapshot transfer failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// There is no such peer.
     #[error("node {} is not a peer", .0.0)]
     NotAPeer(NodeId),
-    /// No connection could be made, or it broke.
+    /// The connection failed or could not be established.
     #[error("the connection failed: {0}")]
     Broke(String),
     /// The receiver refused it or failed.
@@ -111,7 +110,7 @@ pub enum SnapshotError {
     Stalled(Duration),
 }
 
-/// The right to send the one snapshot that may be under way to a peer.
+/// The exclusive permit to send a snapshot to one peer.
 pub struct SnapshotTurn {
     shared: Arc<Shared>,
     peer: Arc<Peer>,
@@ -124,7 +123,7 @@ impl std::fmt::Debug for SnapshotTurn {
     }
 }
 
-/// Waits for the turn.
+/// Waits for the permit to send a snapshot to `to`.
 pub(super) async fn turn(shared: &Arc<Shared>, to: NodeId) -> Result<SnapshotTurn, SnapshotError> {
     let peer = shared.peer(to).ok_or(SnapshotError::NotAPeer(to))?;
     let permit = Arc::clone(&peer.snapshot_out).acquire_owned().await;
@@ -134,10 +133,10 @@ pub(super) async fn turn(shared: &Arc<Shared>, to: NodeId) -> Result<SnapshotTur
 }
 
 impl SnapshotTurn {
-    /// Sends the snapshot. `Ok(bytes)` when the receiver has it durably.
+    /// Sends the snapshot, and returns its size in bytes once it is durable at the receiver.
     ///
     /// # Errors
-    /// [`SnapshotError`]; the receiver then has nothing, unless only its answer was lost.
+    /// The transfer failed. The receiver has discarded it, unless only its response was lost.
     pub async fn send(
         self,
         header: &SnapshotHeader,
@@ -176,7 +175,7 @@ impl SnapshotTurn {
                 return Err(SnapshotError::Refused(refusal));
             };
             let proof = claim.answer(&self.shared.local.key, &challenge);
-            // Without it no chunk leaves this node; the stream may have ended.
+            // No chunk is sent before the proof. The stream may already have closed.
             let _ = prove.send(proof.map_err(SnapshotError::Refused)?);
             let outcome = answers.message().await.map_err(broke)?;
             let ended = || SnapshotError::Broke("it ended the connection".to_owned());
@@ -190,7 +189,7 @@ impl SnapshotTurn {
             answered = answering => Some(answered),
             () = progress.stalled(stall_max) => None,
         };
-        // Then the reader ends at its next chunk. Its error explains the others.
+        // This stops the reader at its next chunk. A read error is the root cause, so it wins.
         drop(waiting);
         let read = reader.await.map_err(|error| SnapshotError::Source(error.to_string()))?;
         match (read, answered) {
@@ -201,8 +200,8 @@ impl SnapshotTurn {
     }
 }
 
-/// What was read and waits for the stream. The connection may hold the stream, and a receiver that
-/// takes nothing may hold the connection: so the reader's end is here, where the transfer ends.
+/// Closes the chunk queue when the transfer ends. The stream cannot own the queue, because a
+/// stalled receiver may keep the stream alive, which would block the reader forever.
 struct Waiting(WaitingSteps);
 
 type WaitingSteps = Arc<Mutex<Option<mpsc::Receiver<Step>>>>;
@@ -213,15 +212,15 @@ impl Drop for Waiting {
     }
 }
 
-/// A step of the source, as it waits for the stream.
+/// An item from the source, queued for the stream.
 enum Step {
-    /// With whether it gives way.
+    /// The data, and whether it is throttled.
     Chunk(Bytes, bool),
-    /// The source is at its end. Without it the stream ends unfinished.
+    /// The end of the source. A stream that closes without it is incomplete.
     End,
 }
 
-/// Reads the source until its end, its error, or until no receiver is left.
+/// Reads the source until it ends or fails, or the queue is closed.
 fn read_source(mut source: impl SnapshotSource, chunks: &mpsc::Sender<Step>) -> Result<(), String> {
     loop {
         let step = match source.next_chunk()? {
@@ -236,7 +235,7 @@ fn read_source(mut source: impl SnapshotSource, chunks: &mpsc::Sender<Step>) -> 
     }
 }
 
-/// How far a transfer is, for the watch over it.
+/// The progress of a transfer, for stall detection.
 #[derive(Default)]
 struct Progress {
     /// Messages handed to the connection.
@@ -246,7 +245,7 @@ struct Progress {
 }
 
 impl Progress {
-    /// Returns when nothing was handed over for `stall_max`, or the receiver does not finish.
+    /// Completes when nothing was sent for `stall_max`, or the receiver does not finish in time.
     async fn stalled(&self, stall_max: Duration) {
         let mut steps = 0;
         loop {
@@ -263,10 +262,10 @@ impl Progress {
 /// The stream of one transfer: start, proof, chunks, end.
 struct Outgoing {
     start: Option<wire::SnapshotStart>,
-    /// The answer to the receiver's challenge; `None` once it has left.
+    /// The response to the receiver's challenge, until it is sent.
     proof: Option<oneshot::Receiver<wire::Proof>>,
     waiting: WaitingSteps,
-    /// What is left of a chunk that was too large.
+    /// The unsent part of an oversized chunk.
     rest: Bytes,
     gives_way: bool,
     chunks: u64,
@@ -321,7 +320,7 @@ impl Outgoing {
                     self.proof = None;
                     Poll::Ready(Some(Content::Proof(proof)))
                 }
-                // The receiver has not proved the secret.
+                // The receiver failed authentication.
                 Poll::Ready(Err(_)) => Poll::Ready(None),
             };
         }
@@ -368,8 +367,8 @@ enum Feed {
     Abort(String),
 }
 
-/// Takes one incoming snapshot, of a peer that the gate admits. The inner error is a sentence for
-/// the sender; the outer one means that the sender is gone.
+/// Authenticates the sender and receives one snapshot. The inner error is a rejection to send back;
+/// the outer one means that the stream has failed.
 pub(super) async fn receive(
     gate: &Gate,
     shared: &Arc<Shared>,
@@ -393,7 +392,7 @@ pub(super) async fn receive(
         Err(sentence) => return Ok(Err(sentence)),
     };
     let challenge = Some(challenge);
-    // The channel is new and has room.
+    // The channel is new, so it has capacity.
     let _ = answers.try_send(Ok(wire::SnapshotResponse { challenge, ..Default::default() }));
     let second = timeout(HELLO_DEADLINE, incoming.message()).await;
     let proof = match second.ok().and_then(Result::ok).flatten().and_then(|r| r.content) {
@@ -404,7 +403,7 @@ pub(super) async fn receive(
     if let Err(sentence) = proven.and_then(|()| entrance.enter(hello.from_node)) {
         return Ok(Err(sentence));
     }
-    // No other process may be accepted in its place before the transfer is over.
+    // `connection` keeps other processes out until the transfer ends.
     let admitted = tokio::select! {
         admitted = gate.admit(shared, hello) => admitted,
         () = answers.closed() => return Err(Status::cancelled("the sender is gone")),
@@ -418,7 +417,7 @@ pub(super) async fn receive(
         Err(malformed) => return Ok(Err(malformed.0)),
     };
     let token = peer.replace_incoming(wire::Lane::Snapshot);
-    // Had it been dropped before there was a token, that would not be cancelled.
+    // An eviction before the token was created would not have cancelled it.
     if let Some(refused) = connection.dropped() {
         return Ok(Err(refused.sentence));
     }
@@ -431,7 +430,7 @@ pub(super) async fn receive(
     let (inbound, from) = (Arc::clone(&shared.inbound), peer.node);
     let sink = spawn_blocking(move || {
         let written = inbound.begin_snapshot(from, header).and_then(|sink| write_sink(sink, fed));
-        // Held until the sink is done, so that the next transfer finds nothing of this one.
+        // Held until the sink has cleaned up, so that transfers never overlap.
         drop(permit);
         written
     });
@@ -442,7 +441,7 @@ pub(super) async fn receive(
         Some(Err(why)) => Feed::Abort(why),
         None => Feed::Abort("a newer transfer began, or this node stops".into()),
     };
-    // An error means that the sink has failed; it says why itself.
+    // Sending fails only if the sink has failed, and the sink's error is returned below.
     let _ = feed.send(verdict).await;
     drop(feed);
     Ok(sink.await.unwrap_or_else(|error| Err(format!("the receiver failed: {error}"))))
@@ -478,7 +477,7 @@ fn read_start(
     })
 }
 
-/// Takes chunks until the end was seen and is right; otherwise says what is wrong.
+/// Receives and verifies chunks until the end of the snapshot.
 async fn take(
     incoming: &mut Streaming<wire::SnapshotRequest>,
     feed: &mpsc::Sender<Feed>,

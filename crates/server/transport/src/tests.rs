@@ -1,4 +1,4 @@
-//! Nodes over loopback, each on a runtime of its own, so that dropping the runtime is a kill.
+//! Tests over loopback. Each node has its own runtime, and dropping it simulates a kill.
 
 mod caller;
 mod corpus;

@@ -1,8 +1,8 @@
-//! The chain of hashes, and its verification.
+//! The audit log's hash chain, and its verification.
 //!
-//! A line is `{"line":N,` its fields `,"prev":"HASH"` and then `,"hash":"HASH"}`: SHA-256 of all
-//! that is before this last part. The first line of each file has `first`, the oldest line that is
-//! kept. A file is named by the number of its first line.
+//! A line has the form `{"line":N,FIELDS,"prev":"HASH","hash":"HASH"}`, where `hash` is the SHA-256
+//! of everything before `,"hash"`. Each file is named after the number of its first line, whose
+//! field `first` is the number of the oldest retained line.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
@@ -15,7 +15,7 @@ use crate::token::digest;
 
 const BEFORE_HASH: &str = r#","hash":""#;
 
-/// What a line says of its place.
+/// The fields that place a line in the chain.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub(super) struct Link {
     pub line: u64,
@@ -26,7 +26,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Adds the fields of this JSON object to `text`, as the line after this one, and becomes it.
+    /// Appends a JSON object to `text` as the next line, and advances `self` to that line.
     pub fn write(&mut self, object: &str, text: &mut String) {
         let (start, fields) = (text.len(), &object[1..object.len() - 1]);
         self.line += 1;
@@ -35,7 +35,8 @@ impl Link {
         text.extend([BEFORE_HASH, &self.hash, "\"}\n"]);
     }
 
-    /// The link of a line with its end; `None` if it does not have its own hash.
+    /// Parses a line, including its newline. Returns `None` if it is malformed or its hash is
+    /// wrong.
     pub fn read(line: &[u8]) -> Option<Self> {
         let link: Self = serde_json::from_slice(line).ok()?;
         let hashed = line.strip_suffix(format!("{BEFORE_HASH}{}\"}}\n", link.hash).as_bytes())?;
@@ -47,7 +48,7 @@ pub(super) fn file_of(directory: &Path, first: u64) -> PathBuf {
     directory.join(format!("audit-{first:020}.jsonl"))
 }
 
-/// The first lines of the files in a directory, in order.
+/// Returns the first line number of each log file in a directory, in order.
 pub(super) fn firsts(directory: &Path) -> io::Result<Vec<u64>> {
     let mut firsts = Vec::new();
     for entry in fs::read_dir(directory)? {
@@ -59,7 +60,7 @@ pub(super) fn firsts(directory: &Path) -> io::Result<Vec<u64>> {
     Ok(firsts)
 }
 
-/// Calls `each` with every whole line of a file. What follows the last one was being written.
+/// Calls `each` with every complete line of a file, ignoring a partly written last line.
 pub(super) fn read_lines<E: From<io::Error>>(
     file: &Path,
     mut each: impl FnMut(&[u8]) -> Result<(), E>,
@@ -72,21 +73,21 @@ pub(super) fn read_lines<E: From<io::Error>>(
     Ok(())
 }
 
-/// A log that is whole.
+/// The extent of a verified log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verified {
-    /// Its oldest line; 0 = it has none.
+    /// The number of the oldest line, or 0 if the log is empty.
     pub first: u64,
-    /// Its newest line.
+    /// The number of the newest line.
     pub last: u64,
-    /// The node that its calls were made at.
+    /// The node that wrote the log.
     pub node: Option<u64>,
 }
 
-/// Checks the log in a directory, and that it has the line of an anchor that was read before.
+/// Verifies the log in a directory against an anchor, which must be fetched beforehand.
 ///
 /// # Errors
-/// A sentence that names the first line that is altered or missing, or why the log is unreadable.
+/// The log is unreadable, or a line is altered or missing. The message names the first such line.
 pub fn verify(directory: &Path, anchor: &AuditAnchor) -> Result<Verified, String> {
     let (mut seen, mut last, mut kept_from) = (Verified::default(), Link::default(), 0);
     let unreadable = |error| format!("{} cannot be read: {error}", directory.display());
@@ -117,7 +118,7 @@ pub fn verify(directory: &Path, anchor: &AuditAnchor) -> Result<Verified, String
         });
         read.map_err(|why: io::Error| format!("{why} ({}:{place})", file.display()))?;
     }
-    // What the log says of its own beginning may be forged with it.
+    // The log's own record of its first line could be forged.
     let kept_from = if anchor.line > 0 { kept_from.min(anchor.first) } else { kept_from };
     match seen {
         _ if seen.first > kept_from => Err(missing(kept_from, seen.first - 1)),

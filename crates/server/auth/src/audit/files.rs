@@ -1,4 +1,4 @@
-//! The files of an audit log: lines are appended to the newest, and the oldest are deleted.
+//! Appends to the audit log's files, and rotates them.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
@@ -9,20 +9,20 @@ use quorate_proto::v1::AuditAnchor;
 
 use super::chain::{Link, file_of, firsts, read_lines};
 
-/// The number of files that the bytes of a log are spread over.
+/// The number of files that share the log's size limit.
 const FILES: u64 = 8;
 
 pub(super) struct Files {
     directory: PathBuf,
     file_bytes: u64,
-    /// The first line of the newest file, and the bytes of its whole lines.
+    /// The first line number of the newest file. `length` is the size of its complete lines.
     newest: u64,
     length: u64,
     last: Link,
-    /// The oldest line that was not deleted here.
+    /// The oldest line that rotation has not deleted.
     kept_from: u64,
-    /// What that becomes with the next file. Anchors have this, so that one which is a little old
-    /// still fits.
+    /// The value of `kept_from` after the next rotation. Anchors record this, so that a slightly
+    /// outdated anchor still verifies.
     next_from: u64,
 }
 
@@ -34,7 +34,7 @@ impl Files {
         let (all, kept_from, next_from) = (firsts(&directory)?, 1, 1);
         let mut files =
             Self { directory, file_bytes, newest: 1, length: 0, last, kept_from, next_from };
-        // A crash may have left the newest without a line.
+        // A crash may have left the newest file without a complete line.
         for first in all.iter().copied().rev() {
             let mut last = Vec::new();
             read_lines(&file_of(&files.directory, first), |line| {
@@ -48,13 +48,13 @@ impl Files {
                 io::Result::Ok(())
             })?;
             if files.length > 0 {
-                // A line that was altered stays, for verification to find.
+                // Keep an altered line, so that verification finds it.
                 files.last = Link::read(&last).unwrap_or(files.last);
                 break;
             }
         }
         files.next_from = first_of_newest(&all, FILES - 1).unwrap_or(files.kept_from);
-        // That the log can be written is known before the node serves.
+        // Find out whether the log is writable before the node serves requests.
         files.append([&format!(r#"{{"time":"{}","started":true}}"#, super::now())])?;
         Ok(files)
     }
@@ -64,8 +64,7 @@ impl Files {
         AuditAnchor { line, hash, faults: Vec::new(), first: self.next_from }
     }
 
-    /// Appends these JSON objects durably. After an error none of them counts, and the next call
-    /// writes over what is there of them.
+    /// Durably appends JSON objects. After an error, the next call overwrites any partial output.
     pub fn append<'a>(&mut self, objects: impl IntoIterator<Item = &'a String>) -> io::Result<()> {
         let (mut last, mut text, mut old) = (self.last.clone(), String::new(), Vec::new());
         let (mut newest, mut length, mut kept_from) = (self.newest, self.length, self.kept_from);
@@ -83,7 +82,7 @@ impl Files {
         let path = file_of(&self.directory, newest);
         let file =
             OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path)?;
-        // What others have cut off stays a gap in the numbers.
+        // External truncation remains visible as a gap in the line numbers.
         length = length.min(file.metadata()?.len());
         file.set_len(length)?;
         file.write_all_at(text.as_bytes(), length)?;
@@ -94,14 +93,14 @@ impl Files {
         (self.newest, self.length) = (newest, length + text.len() as u64);
         (self.last, self.kept_from, self.next_from) = (last, kept_from, next_from);
         for first in old {
-            // One that stays is deleted with the next.
+            // The next rotation retries a failed removal.
             let _ = fs::remove_file(file_of(&self.directory, first));
         }
         Ok(())
     }
 }
 
-/// The first line of the newest `count` files; `None` if there are no older ones.
+/// Returns the first line number of the newest `count` files, if there are older files.
 fn first_of_newest(firsts: &[u64], count: u64) -> Option<u64> {
     firsts.len().checked_sub(count as usize).filter(|older| *older > 0).map(|older| firsts[older])
 }

@@ -1,4 +1,4 @@
-//! Logs that are written, tampered with, and cannot be written.
+//! Audit logging, tamper detection and write failures.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Orders to split and to merge.
+//! Admin requests that split and merge shards.
 
 use quorate_proto::limits::SHARDS_MAX;
 use quorate_proto::v1::{ClusterMap, Failure, MapResharding, MapShard};
@@ -83,7 +83,7 @@ pub(super) fn take_back(map: &mut ClusterMap, survey: &Survey, one: &MapReshardi
     Ok(format!("the {} of {} is taken back{again}", kind(one), named(&one.parents)))
 }
 
-/// The answer to an order that was given before, and is under way or done.
+/// Returns the response to a repeated request, if the operation is in progress or complete.
 fn already(map: &ClusterMap, id: u64, wanted: &str) -> Option<String> {
     if let Some(one) = map.resharding_of(id).filter(|one| one.parents.contains(&id)) {
         return (kind(one) == wanted).then(|| describe(one, one.has_switched()));

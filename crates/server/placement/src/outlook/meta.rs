@@ -9,8 +9,8 @@ use crate::survey::holds_replicas;
 use crate::zones::{Domains, is_in};
 
 impl Scene<'_> {
-    /// The meta group as a cluster of one shard. It keeps to the zones of replicas only while they
-    /// have three nodes: a label must not make the map depend on one disk.
+    /// Models the meta group as a cluster of one shard. It is confined to the replica zones only if
+    /// they have three nodes, so that a label cannot make the map depend on one disk.
     pub(super) fn meta(&self, mut group: Shard) -> Cluster {
         let (all, zones) = (&self.map.nodes, &self.policy.replica_zones[..]);
         let zones =
@@ -54,7 +54,8 @@ impl Scene<'_> {
             && (!is_absent || self.map.replicas_wanted > 1 || holds_replicas(self.map, node.id))
     }
 
-    /// The meta group grows with the nodes that serve, and shrinks with those that stay.
+    /// Returns the desired number of voters. It grows with the live nodes, but shrinks only when
+    /// nodes leave permanently.
     fn meta_voters(&self, nodes: &[Node], zones: &[String]) -> usize {
         let of = |nodes: usize| if nodes == 4 { 3 } else { nodes.clamp(1, META_VOTERS_MAX) };
         let serving = nodes.iter().filter(|node| node.state == NodeState::Serves).count();

@@ -1,22 +1,21 @@
-//! The search for the steps of a plan.
+//! The greedy search that builds a plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::scale::{LEAST_GAIN, Scale, Weight};
 use super::{Change, Cluster, NodeState, Plan, Shard, Step, Stuck, Why};
 
-/// Bytes that each replica is taken to hold in addition to its own, so that shards with little in
-/// them are spread by their number.
+/// Added to each replica's size, so that nearly empty shards are balanced by count.
 const BYTES_MIN: u64 = 16 << 20;
-/// Load that each replica is taken to cause in addition to its own, in operations per second.
+/// Added to each replica's load, in operations per second, for the same reason.
 const LOAD_MIN: u64 = 100;
-/// Nodes that are considered at a time as the other end of a move: this many of each zone.
+/// How many nodes per zone are considered as the other end of a move.
 const ENDS_IN_ZONE: usize = 2;
-/// The same, of all zones together.
+/// How many of those are kept across all zones.
 const ENDS: usize = 4;
 
-/// A plan in the making, and the cluster as it is after the steps so far. Nodes and shards are
-/// named by their positions in the cluster.
+/// A partial plan, and the cluster state after its steps. Nodes and shards are identified by their
+/// indexes in the input.
 pub struct Draft<'a> {
     cluster: &'a Cluster,
     /// The nodes of each shard, after the steps so far.
@@ -24,20 +23,20 @@ pub struct Draft<'a> {
     /// The shards of each node, likewise.
     held: Vec<Vec<usize>>,
     weights: Vec<Weight>,
-    /// Shards that have a step, or change already.
+    /// Whether each shard already has a step or a change in progress.
     settled: Vec<bool>,
     scale: Scale,
-    /// The bytes on each node, and those up to which it gets replicas.
+    /// The used and usable bytes of each node.
     stored: Vec<(u64, u64)>,
     /// The zone of each node; 0 stands for all nodes without a label.
     zone_of: Vec<usize>,
-    /// The nodes of each zone that serve, the emptiest first.
+    /// The live nodes of each zone, emptiest first.
     zones: Vec<BTreeSet<(i64, usize)>>,
     steps_max: usize,
     pub plan: Plan,
 }
 
-/// A replica that moves: the shard, from, to.
+/// A replica move: shard, source and target.
 type Move = (usize, usize, usize);
 
 impl<'a> Draft<'a> {
@@ -80,7 +79,7 @@ impl<'a> Draft<'a> {
         self.cluster.nodes[node].state
     }
 
-    /// Replaces what is lost or leaves, and gives each shard the number of replicas it should have.
+    /// Replaces replicas on lost or draining nodes, and corrects each shard's replica count.
     pub fn repair(&mut self) {
         let wanted = self.cluster.replicas;
         let mut ill: Vec<(usize, usize)> = Vec::new();
@@ -110,7 +109,7 @@ impl<'a> Draft<'a> {
         let of = |state| on.iter().copied().find(|&node| self.state(node) == state);
         let (lost, leaving) = (of(NodeState::Lost), of(NodeState::Leaves));
         if on.len() > wanted {
-            // The one that does least good.
+            // The least useful replica is in the most shared zone, on the fullest node.
             let crowded =
                 |&node: &usize| (self.crowding(shard, node, node), self.scale.fullness(node));
             let worst = on.iter().copied().max_by_key(crowded);
@@ -147,7 +146,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Brings nodes that are far from their share back to it, each with at most `moves_max`.
+    /// Rebalances the nodes that are far from their share, with at most `moves_max` moves each.
     pub fn balance(&mut self, moves_max: usize) {
         for node in self.scale.far_off() {
             let before = self.plan.steps.len();
@@ -160,7 +159,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// The move to or from this node that helps most, if one helps enough.
+    /// Returns the move to or from `node` with the highest gain, if that exceeds [`GAIN_MIN`].
     fn best_move(&self, node: usize) -> Option<Move> {
         if self.is_full() || self.scale.is_back(node) {
             return None;
@@ -181,7 +180,7 @@ impl<'a> Draft<'a> {
         best
     }
 
-    /// The emptiest and the fullest nodes, of all zones and of that of the node.
+    /// Returns the emptiest and the fullest nodes, both overall and in the zone of `node`.
     fn ends(&self, node: usize) -> (Vec<usize>, Vec<usize>) {
         let own = &self.zones[self.zone_of[node]];
         let empty = self.zones.iter().flat_map(|zone| zone.iter().take(ENDS_IN_ZONE));
@@ -194,7 +193,7 @@ impl<'a> Draft<'a> {
         full.truncate(ENDS);
         empty.extend(own.iter().take(ENDS_IN_ZONE));
         full.extend(own.iter().rev().take(ENDS_IN_ZONE));
-        // Each once: it is tried with all shards.
+        // Deduplicate, because each candidate is tried with every shard.
         let nodes = |ends: Vec<&(i64, usize)>| {
             let mut seen = BTreeSet::new();
             ends.into_iter().map(|(_, node)| *node).filter(|node| seen.insert(*node)).collect()
@@ -208,20 +207,20 @@ impl<'a> Draft<'a> {
             && self.crowding(shard, to, from) <= self.crowding(shard, from, from)
     }
 
-    /// Whether a node without a replica of the shard has room for one.
+    /// Returns whether `node` has no replica of the shard and has space for one.
     fn may_take(&self, shard: usize, node: usize) -> bool {
         let (stored, most) = self.stored[node];
         !self.on[shard].contains(&node) && stored + self.cluster.shards[shard].bytes <= most
     }
 
-    /// The number of replicas of the shard in the node's zone, but for that at `without`.
+    /// Counts the shard's replicas in the zone of `node`, excluding the one on `without`.
     fn crowding(&self, shard: usize, node: usize, without: usize) -> usize {
         let zone = self.zone_of[node];
         let others = self.on[shard].iter().filter(|&&other| other != without);
         others.filter(|&&other| zone != 0 && self.zone_of[other] == zone).count()
     }
 
-    /// The emptiest node for a new replica in the zone with the fewest of the shard.
+    /// Chooses the emptiest node in the zones with the fewest replicas of the shard.
     fn place_for(&self, shard: usize, instead_of: Option<usize>) -> Option<usize> {
         let of_zone = |zone: &BTreeSet<(i64, usize)>| {
             zone.iter().copied().find(|&(_, node)| self.may_take(shard, node))
@@ -232,9 +231,9 @@ impl<'a> Draft<'a> {
         best.map(|(_, node)| node)
     }
 
-    /// Moves leaderships among the nodes of their shards.
+    /// Balances preferred leaders among each shard's existing replicas.
     pub fn balance_leaders(&mut self) {
-        // Who leads stores no more than the others.
+        // A leader stores no more than its followers.
         let weights: Vec<Weight> =
             self.weights.iter().map(|&[number, _, load]| [number, 0.0, load]).collect();
         let mut leaders = Scale::of_leaders(self.cluster.nodes.len(), &self.on, &weights);
@@ -248,7 +247,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// The leadership that this node should get or give, if that helps enough.
+    /// Returns the best leader transfer to or from `node`, if its gain exceeds [`GAIN_MIN`].
     fn best_leader(&self, leaders: &Scale, weights: &[Weight], node: usize) -> Option<Move> {
         if self.is_full() || leaders.is_back(node) {
             return None;
@@ -266,7 +265,7 @@ impl<'a> Draft<'a> {
         best
     }
 
-    /// Adds a step, and takes it as done.
+    /// Adds a step and applies it to the simulated state.
     fn step(&mut self, shard: usize, from: Option<usize>, to: Option<usize>, why: Why) {
         let id = |node: usize| self.cluster.nodes[node].id;
         let change = match (from, to) {
@@ -293,7 +292,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Notes a step of a shard, which gets no other one. Returns false if the plan is full.
+    /// Appends the shard's only step to the plan. Returns `false` if the plan is full.
     fn note(&mut self, shard: usize, change: Change, why: Why) -> bool {
         if self.is_full() {
             return false;
@@ -307,7 +306,7 @@ impl<'a> Draft<'a> {
         self.plan.steps.len() >= self.steps_max
     }
 
-    /// Changes what a node holds, and its place in the order of its zone.
+    /// Updates a node's score, and its position in its zone's order.
     fn weigh(&mut self, node: usize, change: impl FnOnce(&mut Scale)) {
         let zone = &mut self.zones[self.zone_of[node]];
         let listed = zone.remove(&(self.scale.fullness(node), node));
@@ -318,7 +317,7 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// What a replica of each shard takes, in averages of all replicas.
+/// Returns the weight of one replica of each shard.
 fn weights(shards: &[Shard]) -> Vec<Weight> {
     let count: usize = shards.iter().map(|shard| shard.on.len()).sum();
     let all = |part: fn(&Shard) -> u64| {

@@ -1,40 +1,37 @@
-//! How far each node is from its fair share.
+//! Scores how far each node is from its fair share of replicas or leaders.
 
 use super::{Node, NodeState};
 
-/// What a replica takes, or all of a node: their number, their bytes and their load, each in
-/// averages of all replicas.
+/// Count, bytes and load, each in units of the average replica.
 pub type Weight = [f64; 3];
 
-/// How far from its share a node may be before something moves.
+/// How far a node may deviate from its share before it is rebalanced.
 struct Slack {
-    /// As parts of its share. Load varies most.
+    /// The allowed deviation, as fractions of the share. Load varies most.
     parts: Weight,
-    /// At least, in replicas or leaderships.
+    /// The minimum allowed deviation, in replicas or leaders.
     least: f64,
-    /// But no more than this part of a small share, nor less than one.
+    /// For small shares, the minimum is reduced to this fraction of the share, but not below one.
     of_small: f64,
 }
 
 const OF_REPLICAS: Slack = Slack { parts: [0.05, 0.05, 0.2], least: 2.0, of_small: 0.75 };
 const OF_LEADERS: Slack = Slack { parts: [0.2; 3], least: 2.5, of_small: f64::MAX };
-/// The part of its room that a node is given as its share if that is less than the others have.
+/// A node's share is limited to this fraction of its usable space.
 const PART_OF_ROOM: f64 = 0.9;
-/// A node that was brought back is within this part of its slack, so that it does not leave it
-/// again at once.
+/// Rebalancing continues until a node is within this fraction of its slack, to avoid flapping.
 const BACK: f64 = 0.9;
-/// The least gain for which something moves. That of a node from its bound to its share is 1.
+/// The smallest gain that justifies a move. Going from the edge of the slack to the share gains 1.
 pub const LEAST_GAIN: f64 = 0.001;
 
-/// How much each node holds beyond its share, and how much that may be.
+/// Each node's actual and allowed deviation from its share.
 pub struct Scale {
     excess: Vec<Weight>,
     slack: Vec<Weight>,
 }
 
 impl Scale {
-    /// For replicas: the shares of all nodes that serve are equal, but smaller where the disk
-    /// cannot hold that much.
+    /// Creates the score for replicas. Shares are equal, except where a disk is too small.
     pub fn new(nodes: &[Node], stored: u64, on: &[Vec<usize>], weights: &[Weight]) -> Self {
         let mut all = [0.0; 3];
         for (on, weight) in on.iter().zip(weights) {
@@ -46,7 +43,7 @@ impl Scale {
         Self::of_shares(parts.iter().map(share).collect(), &OF_REPLICAS)
     }
 
-    /// For leaderships: each node has a fair share of those of the shards that it holds.
+    /// Creates the score for leaders. Each shard's weight is divided evenly among its nodes.
     pub fn of_leaders(nodes: usize, on: &[Vec<usize>], weights: &[Weight]) -> Self {
         let mut shares = vec![[0.0; 3]; nodes];
         for (on, weight) in on.iter().zip(weights) {
@@ -63,10 +60,10 @@ impl Scale {
         scale
     }
 
-    /// Nothing is held yet.
+    /// Creates the score of nodes that hold nothing yet.
     fn of_shares(shares: Vec<Weight>, slack: &Slack) -> Self {
         let slack = |share: &Weight| {
-            // Where shares are small, a node that holds nothing is still outside.
+            // An empty node must be outside its slack even if its share is small.
             let least = (share[0] * slack.of_small).clamp(1.0, slack.least);
             [0, 1, 2].map(|part| (slack.parts[part] * share[part]).max(least))
         };
@@ -84,7 +81,7 @@ impl Scale {
         add(&mut self.excess[node], weight, -1.0);
     }
 
-    /// The nodes that are outside their slack, the farthest first.
+    /// Returns the nodes that are outside their slack, worst first.
     pub fn far_off(&self) -> Vec<usize> {
         let all = 0..self.excess.len();
         let mut far: Vec<usize> = all.filter(|&node| self.farthest(node) > 1.0).collect();
@@ -92,23 +89,23 @@ impl Scale {
         far
     }
 
-    /// Whether a node that was outside its slack has been brought back.
+    /// Returns whether a node is close enough to its share to stop rebalancing it.
     pub fn is_back(&self, node: usize) -> bool {
         self.farthest(node) <= BACK
     }
 
-    /// How far the node is from its share in whatever it is farthest.
+    /// Returns the node's largest deviation in any dimension.
     fn farthest(&self, node: usize) -> f64 {
         self.parts(node).map(f64::abs).fold(0.0, f64::max)
     }
 
-    /// What the node holds beyond its share, in parts of its slack.
+    /// Returns the node's excess in each dimension, relative to its slack.
     fn parts(&self, node: usize) -> impl Iterator<Item = f64> {
         self.excess[node].iter().zip(self.slack[node]).map(|(excess, slack)| excess / slack)
     }
 
-    /// By how much the squares of the distances of both nodes from their shares fall if a weight
-    /// moves. The divisions are made once, for all the weights that a search tries.
+    /// Returns a function that computes how much moving a weight reduces the two nodes' squared
+    /// deviations. The divisions are done once for all the weights that a search tries.
     pub fn gain(&self, from: usize, to: usize) -> impl Fn(Weight) -> f64 + use<> {
         let factors = [0, 1, 2].map(|part| {
             let [left, came] = [from, to].map(|node| self.slack[node][part].powi(-2));
@@ -121,7 +118,7 @@ impl Scale {
         }
     }
 
-    /// An order of the nodes by what they hold beyond their shares.
+    /// Returns a sort key that grows with the node's excess.
     pub fn fullness(&self, node: usize) -> i64 {
         (self.parts(node).sum::<f64>() * 1_000.0) as i64
     }
@@ -133,7 +130,7 @@ fn add(sum: &mut Weight, weight: Weight, times: f64) {
     }
 }
 
-/// What each node should hold, where an even share is 1 and those with little room have less.
+/// Returns each node's relative share: 1, or less if the node lacks the space.
 fn parts(nodes: &[Node], stored: u64) -> Vec<f64> {
     let room = |node: &Node| match node.state {
         NodeState::Serves | NodeState::Silent => node.room() as f64 * PART_OF_ROOM,
@@ -141,7 +138,7 @@ fn parts(nodes: &[Node], stored: u64) -> Vec<f64> {
     };
     let mut rooms: Vec<f64> = nodes.iter().map(room).filter(|room| *room > 0.0).collect();
     rooms.sort_by(f64::total_cmp);
-    // Those with the least room are filled, and the others share the rest.
+    // Fill the smallest nodes, and divide the rest among the others.
     let (mut rest, mut others) = (stored as f64, rooms.len() as f64);
     for room in rooms {
         if room * others >= rest {

@@ -1,4 +1,4 @@
-//! A report is never proof: what it may do, and what only the process itself can do.
+//! Liveness reports can evict a process, but only the process itself can change a watermark.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A peer that says what the test wants.
+//! A scripted client of the peer service.
 
 use quorate_proto::raft::v1 as wire;
 use quorate_raft::NodeId;
@@ -17,7 +17,7 @@ pub fn request(content: Content) -> wire::LinkRequest {
     wire::LinkRequest { content: Some(content) }
 }
 
-/// What the called node answers, from what follows the challenge on.
+/// The server's responses after the challenge.
 pub struct Answers {
     first: Option<wire::LinkResponse>,
     stream: Streaming<wire::LinkResponse>,
@@ -32,7 +32,7 @@ impl Answers {
     }
 }
 
-/// A caller that says what the test wants.
+/// Opens links to a node and sends the requests that a test chooses.
 pub struct Caller {
     pub runtime: tokio::runtime::Runtime,
     address: String,

@@ -1,4 +1,4 @@
-//! Messages between honest nodes, and what happens when one of them dies or does not read.
+//! Message delivery between nodes, including peers that crash or stop reading.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Peers that come back at other addresses, one of them or all.
+//! Reconnecting after one or all nodes change their addresses.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,5 +1,4 @@
-//! A copy of a directory and a partition together: node 3 is cut off from node 1, and its copy is
-//! not.
+//! Fencing during a partition: node 1 can reach a clone of node 3, but not the original.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::Ordering;

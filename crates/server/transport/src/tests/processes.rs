@@ -1,4 +1,4 @@
-//! Which process is accepted for a peer, where more than one say that they are it.
+//! Fencing of duplicate processes and rolled-back data directories.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -45,7 +45,7 @@ fn the_original_is_taken_after_a_restart_though_its_copy_knocks_too() {
     let addresses = [nodes[0].address, listener.local_addr().unwrap()];
     let copy =
         ground.start_on(ground.copy(1), 0, listener, &ground.targets(&addresses), &|config| {
-            // It knocks as often as it can.
+            // It redials as often as it can.
             config.backoff = (Duration::from_millis(5), Duration::from_millis(10));
             config.refused_pause = Duration::from_millis(5);
         });

@@ -1,4 +1,4 @@
-//! Whom nodes do not talk to, and what they do not take, on both sides.
+//! Rejection of invalid Hellos and protocol violations, by clients and servers.
 
 use std::time::Duration;
 

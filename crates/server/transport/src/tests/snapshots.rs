@@ -1,4 +1,4 @@
-//! Snapshots arrive whole or not at all, at both ends.
+//! Snapshot transfers either complete or are discarded at both ends.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Who does not know the secret has no effect, and learns nothing.
+//! Clients and servers without the cluster secret have no effect and learn nothing.
 
 use std::time::{Duration, Instant};
 

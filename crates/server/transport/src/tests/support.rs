@@ -1,4 +1,4 @@
-//! Nodes, what they hear, and peers that break the rules.
+//! Test nodes, a recorder of their events, and message builders.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -216,7 +216,7 @@ impl SnapshotSink for RecordingSink {
     }
 }
 
-/// What the nodes of these tests prove to each other.
+/// Returns the credentials that the test nodes share.
 pub fn key() -> Credentials {
     Credentials::of(&quorate_proto::secret::ClusterSecret::from_bytes([7; 32]))
 }
@@ -292,7 +292,7 @@ impl Drop for Node {
     }
 }
 
-/// What a node remembers, in a place that outlives it.
+/// A watermark store that survives a node's restart.
 #[derive(Default)]
 pub struct Notebook(pub Mutex<Memories>);
 
@@ -302,7 +302,7 @@ impl MemoryStore for Notebook {
     }
 }
 
-/// Who a process is: its node, and which start on the node's directory.
+/// The identity of one process.
 #[derive(Clone, Debug)]
 pub struct Identity {
     node: NodeId,
@@ -352,7 +352,7 @@ impl Greeter for Identity {
 /// What a process on a directory is started with.
 pub type Place = Arc<Identity>;
 
-/// Directories and agreements, before anything runs.
+/// The simulated data directories of a cluster.
 pub struct Ground {
     pub identities: Vec<Arc<Identity>>,
     /// The newest start of each node, and whether a process has run with it.
@@ -407,7 +407,7 @@ impl Ground {
         }
     }
 
-    /// They agree on each other.
+    /// Assigns all nodes to one new cluster.
     pub fn form(self, name: &str) -> Self {
         let cluster = Some((ClusterId(rand::random()), name.to_owned()));
         let formed = |identity: &Arc<Identity>| {
@@ -613,7 +613,7 @@ pub fn header(group: u64, from: NodeId, to: NodeId) -> SnapshotHeader {
     }
 }
 
-/// The Hello that an honest node 2 of this ground would say to node 1.
+/// Returns a valid Hello from node 2 to node 1.
 pub fn hello(ground: &Ground, lane: wire::Lane) -> wire::Hello {
     let (to, from) = (&ground.identities[0], &ground.identities[1]);
     wire::Hello {
