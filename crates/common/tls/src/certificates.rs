@@ -205,7 +205,7 @@ impl Files {
 
 impl Loaded {
     fn verify(&self, chain: &Chain) -> Result<(Name, SystemTime), String> {
-        self.trust.as_ref().ok_or("no authority is trusted here")?.verify(chain)
+        self.trust.as_ref().ok_or("no CA is configured")?.verify(chain)
     }
 
     fn own_name(&self) -> Result<Name, String> {

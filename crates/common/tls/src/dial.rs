@@ -133,7 +133,7 @@ impl Connector {
             Ok((Name::Node(found), term)) if id.is_none_or(|id| id == found) => {
                 Ok(Stream::tls(stream, term))
             }
-            Ok((name, _)) => Err(rejected(&format!("it is that of {name}"))),
+            Ok((name, _)) => Err(rejected(&format!("it identifies {name}"))),
             Err(why) => Err(rejected(&why)),
         }
     }
@@ -147,7 +147,7 @@ impl Connector {
         // If the files are being replaced, the next connection picks them up.
         let _ = self.certificates.reload();
         let config = self.certificates.loaded().to_host.clone();
-        let config = config.ok_or_else(|| rejected("no authority is trusted here"))?;
+        let config = config.ok_or_else(|| rejected("no CA is configured"))?;
         let name = name.cloned().map_or_else(|| server(host), Ok).map_err(io::Error::other)?;
         let stream = TlsConnector::from(config).connect(name, stream).await;
         Ok(Stream::tls(stream.map_err(failed)?, Term::Unlimited))

@@ -22,9 +22,7 @@ pub(crate) fn certificate(error: &webpki::Error) -> String {
         CertExpired { .. } | InvalidCertValidity => "it has expired",
         CertNotValidYet { .. } => "it is not valid yet; a clock may be wrong",
         CertRevoked => "it is revoked",
-        UnknownIssuer | InvalidSignatureForPublicKey => {
-            "it is not signed by an authority that is trusted here"
-        }
+        UnknownIssuer | InvalidSignatureForPublicKey => "it is not signed by a trusted CA",
         InvalidCrlSignatureForPublicKey => {
             "the key of its CA does not verify the revocation list in that CA's name; install the \
              CA's current list (--crl)"

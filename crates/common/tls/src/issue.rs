@@ -48,7 +48,7 @@ impl Authority {
         let (file, key_file) = pair(directory, "ca");
         if key_file.exists() || file.exists() {
             let directory = directory.display();
-            return Err(format!("{directory} has an authority already, which is never replaced"));
+            return Err(format!("{directory} already contains a CA, which is never overwritten"));
         }
         let made = DirBuilder::new().recursive(true).mode(0o700).create(directory);
         made.map_err(in_file(directory))?;
@@ -103,7 +103,7 @@ impl Authority {
     /// The name is not a valid file name, or the files cannot be written.
     pub fn client(&self, user: &str, end: SystemTime) -> Result<Files, String> {
         if user.is_empty() || user.contains('/') {
-            return Err(format!("{user:?} is not the name of a user"));
+            return Err(format!("{user:?} is not a valid user name"));
         }
         self.issue(&format!("client-{user}"), params(user, Vec::new(), end)?)
     }
@@ -139,7 +139,7 @@ impl Authority {
             if certificate.issuer() != own.subject()
                 || certificate.verify_signature(Some(own.public_key())).is_err()
             {
-                return Err(in_file(file)("another authority has issued it"));
+                return Err(in_file(file)("it was issued by another CA"));
             }
             serials.insert(certificate.raw_serial().to_vec());
         }

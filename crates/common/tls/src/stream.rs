@@ -56,7 +56,9 @@ impl Term {
         let why = match self {
             Self::Unlimited => return Ok(()),
             Self::Migration(until) if SystemTime::now() < *until => return Ok(()),
-            Self::Migration(_) => "the time for connections without TLS is over".to_owned(),
+            Self::Migration(_) => {
+                "the migration period for connections without TLS has ended".to_owned()
+            }
             Self::Certified { by, chain, generation, until } => {
                 let now = by.generation();
                 if now == *generation && SystemTime::now() < *until {

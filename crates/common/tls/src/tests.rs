@@ -83,7 +83,7 @@ async fn each_kind_of_caller_has_its_standing() {
         (with(ours.client("old", SystemTime::now() - HOUR).unwrap()), rejected("it has expired")),
         (
             with(foreign.client("ada", later()).unwrap()),
-            rejected("it is not signed by an authority that is trusted here"),
+            rejected("it is not signed by a trusted CA"),
         ),
         (
             with(ours.node(3, &["node-4.quorate.internal".into()], later()).unwrap()),
@@ -122,10 +122,10 @@ async fn a_caller_checks_whom_it_has_reached() {
     assert!(meet(&node, &wary).await.is_ok());
     let cases = [
         (&at(stolen), wary, "it is revoked"),
-        (&node, peer.to_node(3), "it is that of node 2"),
-        (&at(ours.client("eve", later()).unwrap()), peer.clone(), "it is that of the client"),
-        (&impostor, peer.to_node(2), "not signed by an authority"),
-        (&impostor, named("localhost").unwrap(), "not signed by an authority"),
+        (&node, peer.to_node(3), "it identifies node 2"),
+        (&at(ours.client("eve", later()).unwrap()), peer.clone(), "it identifies the client"),
+        (&impostor, peer.to_node(2), "not signed by a trusted CA"),
+        (&impostor, named("localhost").unwrap(), "not signed by a trusted CA"),
         (&node, named("other.example").unwrap(), "not valid for name"),
         (&Acceptor::default(), peer, "it may have no TLS"),
     ];
@@ -189,5 +189,5 @@ fn bad_files_are_named_and_leave_the_good_ones_in_use() {
     assert!(certificates.reload().unwrap_err().ends_with("node-1.key has no private key in PEM"));
     assert_eq!(certificates.own_name(), Ok(Name::Node(1)));
     let again = Authority::create(directory.path(), later()).err().unwrap();
-    assert!(again.ends_with("is never replaced"), "{again}");
+    assert!(again.ends_with("is never overwritten"), "{again}");
 }

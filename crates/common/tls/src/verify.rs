@@ -59,7 +59,7 @@ impl Trust {
     /// Verifies a chain for client authentication, which node certificates also allow, and returns
     /// its identity and expiry. Host names are ignored, because nodes are identified by id.
     pub fn verify(&self, chain: &Chain) -> Result<(Name, SystemTime), String> {
-        let (own, others) = chain.split_first().ok_or("there is none")?;
+        let (own, others) = chain.split_first().ok_or("no certificate was presented")?;
         let end = self.verify_chain(own, others, Role::Client, UnixTime::now());
         let end = end.map_err(|error| explain_chain(&error, own))?;
         Ok((Name::of(own)?, end))

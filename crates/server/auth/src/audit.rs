@@ -182,8 +182,8 @@ impl Audit {
         }
         let entry = self.entry(ask, principal, revision, has_password);
         if entry.is_none() && self.0.settings.blocks {
-            let message = "the audit log takes no line now, and no call is served without one \
-                           (--audit-full)";
+            let message = "the audit log is full or unwritable, and requests are not served \
+                           unlogged (--audit-full)";
             let retry_after = Duration::from_secs(1).try_into().ok();
             return Err(Failure { retry_after, ..Failure::of(Reason::Overloaded, message) });
         }

@@ -109,7 +109,7 @@ pub fn grant(
     caller: Option<&Principal>,
 ) -> Result<(), Failure> {
     if request.grants.is_empty() {
-        return Err(bad("no right is named".to_owned()));
+        return Err(bad("at least one right must be given".to_owned()));
     }
     request.grants.iter().try_for_each(check_grant)?;
     let before = state.encoded_len();
@@ -151,7 +151,7 @@ pub fn seal(state: &mut AuthState, now: SystemTime) -> Result<(), Failure> {
     let security = Need::Range(Grant::of(Right::Security));
     let administers = |user: &User| rights_of(state, &user.roles).allow(&security);
     if state.mode() != AuthMode::Unspecified && !state.users.iter().any(administers) {
-        let message = "no user would have the right `security`, so that none could change users or \
+        let message = "no user would have the right `security`, which is needed to change users or \
                        roles; add one first (kvctl user add NAME --role root)";
         return Err(Failure::of(Reason::ChangeRefused, message));
     }
@@ -205,14 +205,14 @@ fn create_token(user: &mut User, new: &ChangeToken, now: SystemTime) -> Result<S
 fn check_grant(grant: &Grant) -> Result<(), Failure> {
     let Grant { start, end, .. } = grant;
     let why = match grant.right() {
-        Right::Unspecified => format!("{} is not a right that this version knows", grant.right),
+        Right::Unspecified => format!("unknown right {}", grant.right),
         right if !right.is_about_keys() && *grant != Grant::of(right) => {
-            format!("the right `{}` is about the cluster, and takes no keys", right.name())
+            format!("the right `{}` applies to the whole cluster, and takes no keys", right.name())
         }
         _ if start.len().max(end.len()) > KEY_BYTES_MAX + 1 => {
-            format!("the keys of a grant have {KEY_BYTES_MAX} bytes at most")
+            format!("the keys of a grant are limited to {KEY_BYTES_MAX} bytes")
         }
-        _ if !end.is_empty() && end <= start => "the end of a range is not after its start".into(),
+        _ if !end.is_empty() && end <= start => "invalid range: start must be less than end".into(),
         _ => return Ok(()),
     };
     Err(bad(why))
@@ -223,10 +223,10 @@ fn check_name(rule: &NameRule, name: &str, is_taken: bool) -> Result<(), Failure
     let is_legal = |c: char| c.is_ascii_alphanumeric() || (c != ' ' && symbols.contains(c));
     if !(1..=bytes_max).contains(&name.len()) || !name.chars().all(is_legal) {
         return Err(bad(format!(
-            "the name of a {kind} is 1 to {bytes_max} of a-z A-Z 0-9 {symbols}, not {name:?}"
+            "a {kind} name must be 1 to {bytes_max} of a-z A-Z 0-9 {symbols}, not {name:?}"
         )));
     }
-    if is_taken { Err(bad(format!("there is a {kind} {name} already"))) } else { Ok(()) }
+    if is_taken { Err(bad(format!("{kind} {name} already exists"))) } else { Ok(()) }
 }
 
 fn user<'a>(state: &'a mut AuthState, name: &str) -> Result<&'a mut User, Failure> {

@@ -233,13 +233,15 @@ impl Guard {
         let mode = policy.state.mode();
         let is_fact = match rule.access {
             Access::Everyone => return Ok(()),
-            Access::Nodes => return Err(unknown("this call is for nodes, on their own listener")),
+            Access::Nodes => {
+                return Err(unknown("this method is available only to nodes, on the peer listener"));
+            }
             access => matches!(access, Access::Facts(_)),
         };
         self.check_standing(caller, mode)?;
         // A node without a map can reveal only its startup progress.
         if !self.is_known.load(Ordering::Acquire) && (!is_fact || map_epoch > 0) {
-            let message = "the node is starting: it waits for the users of its cluster";
+            let message = "the node is starting: waiting for the cluster's users and roles";
             return Err(Failure::of(Reason::Starting, message));
         }
         if mode != AuthMode::Unspecified && !is_fact && !self.has_lease() {
@@ -266,8 +268,8 @@ impl Guard {
         let is_remote = || caller.address.is_some_and(|it| !it.to_canonical().is_loopback());
         if self.is_local_until_enabled && mode != AuthMode::Enabled && is_remote() {
             return Err(unknown(
-                "this node asks for no client certificate (--client-ca), so it serves only its own \
-                 machine until `kvctl auth enable`, or with --insecure",
+                "this node does not require client certificates (--client-ca), so it serves only \
+                 its own machine; run `kvctl auth enable`, or start it with --insecure",
             ));
         }
         Err(unknown(match &caller.standing {
@@ -275,10 +277,10 @@ impl Guard {
             // The caller may have a token instead.
             Standing::Uncertified if mode == AuthMode::Enabled => return Ok(()),
             Standing::Uncertified => "this node needs a client certificate (--cert, --key)".into(),
-            Standing::Plain => "this node needs TLS; name its authority with --cacert".into(),
+            Standing::Plain => "this node needs TLS; specify its CA with --cacert".into(),
             Standing::Rejected(why) => format!("the client certificate is refused: {why}"),
             Standing::Certified(node) => {
-                format!("the certificate is that of {node}, and serves no client")
+                format!("the certificate identifies {node}, and cannot be used by a client")
             }
         }))
     }
@@ -333,8 +335,8 @@ impl Guard {
                 })
             }
             (None, _) => Err(unknown(
-                "the call has neither a token nor a client certificate; log in (kvctl login), or \
-                 give a certificate (--cert, --key)",
+                "the request has neither a token nor a client certificate; log in (kvctl login), \
+                 or give a certificate (--cert, --key)",
             )),
         }
     }
@@ -399,7 +401,7 @@ impl Guard {
         };
         let attempt = begin(&mut self.attempts.lock()).map_err(|wait| {
             self.metrics.auth_wrong_passwords.inc();
-            let message = "too many passwords were wrong for this user or from this address";
+            let message = "too many failed logins for this user or from this address";
             let retry_after = wait.try_into().ok();
             Failure { retry_after, ..Failure::of(Reason::Overloaded, message) }
         })?;

@@ -92,7 +92,7 @@ fn sentence(error: &Error) -> String {
     match error.kind() {
         ErrorKind::ExpiredSignature => "has expired".into(),
         ErrorKind::ImmatureSignature => "is not valid yet".into(),
-        ErrorKind::InvalidIssuer => "is not of --jwt-issuer".into(),
+        ErrorKind::InvalidIssuer => "was not issued by --jwt-issuer".into(),
         ErrorKind::InvalidAudience => "is not for --jwt-audience".into(),
         ErrorKind::MissingRequiredClaim(claim) => format!("lacks the claim {claim:?}"),
         _ => "is not signed by a key of --jwks-file".into(),

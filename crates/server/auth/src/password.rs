@@ -31,7 +31,8 @@ impl Passwords {
     /// Hashes a new password with a fresh salt.
     pub async fn hash(&self, password: &str) -> Result<PasswordHash, Failure> {
         if !LENGTHS.contains(&password.len()) {
-            let message = format!("a password has {} to {} bytes", LENGTHS.start(), LENGTHS.end());
+            let message =
+                format!("a password must have {} to {} bytes", LENGTHS.start(), LENGTHS.end());
             return Err(Failure::of(Reason::BadRequest, message));
         }
         let unfilled = self.unfilled();
@@ -56,7 +57,7 @@ impl Passwords {
 
     async fn compute(&self, like: &PasswordHash, password: &str) -> Result<[u8; 32], Failure> {
         let Ok(_waiting) = self.waiting.try_acquire() else {
-            let message = format!("{WAITING_MAX} passwords wait to be checked; try again");
+            let message = format!("{WAITING_MAX} password checks are already queued; try again");
             let retry_after = std::time::Duration::from_secs(1).try_into().ok();
             return Err(Failure { retry_after, ..Failure::of(Reason::Overloaded, message) });
         };
@@ -70,7 +71,7 @@ impl Passwords {
             argon2.hash_password_into(password.as_bytes(), &like.salt, &mut hash).ok()?;
             Some(hash)
         });
-        let failed = || Failure::of(Reason::Internal, "the hash of the password was not computed");
+        let failed = || Failure::of(Reason::Internal, "password hashing failed");
         work.await.ok().flatten().ok_or_else(failed)
     }
 }

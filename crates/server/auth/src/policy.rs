@@ -20,7 +20,7 @@ const VERIFIED_MAX: usize = 4_096;
 /// A new key is used for signing only after this delay, by which time every serving node has it.
 const KEY_SPREADS: Duration = Duration::from_secs(120);
 /// Does not reveal whether the user exists.
-const NOT_VALID: &str = "is not valid here: it is revoked, or of another cluster";
+const NOT_VALID: &str = "is not valid here: it is revoked, or belongs to another cluster";
 
 /// An authenticated caller.
 #[derive(Debug)]
@@ -140,7 +140,8 @@ impl Policy {
             let bearer = self.tokens.get(&token::digest(token.as_bytes())[..]);
             return Ok(bearer.ok_or(NOT_VALID)?.clone());
         }
-        let claims = jwt.ok_or("is none of ours, and JWTs need --jwks-file")?.verify(token)?;
+        let claims =
+            jwt.ok_or("is not a Quorate token, and JWTs need --jwks-file")?.verify(token)?;
         let name = format!("jwt:{}", claims.user);
         let tag = token::digest(name.as_bytes());
         Ok((self.principal(name, &tag, &claims.roles, None), claims.end))

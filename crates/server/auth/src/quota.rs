@@ -40,7 +40,7 @@ impl Quota {
         let waits = [
             (wait(&mut used.requests), requests_per_second, "requests a second"),
             (wait(&mut used.bytes), bytes_per_second, "bytes a second"),
-            (is_full.then_some(IN_FLIGHT_WAIT), in_flight, "calls under way"),
+            (is_full.then_some(IN_FLIGHT_WAIT), in_flight, "requests in flight"),
         ];
         if let Some((Some(wait), limit, unit)) = waits.into_iter().max().filter(|it| it.0.is_some())
         {

@@ -74,8 +74,8 @@ pub fn join(map: &mut ClusterMap, mut node: MapNode) -> Result<(), String> {
         Some(_) => {
             return Err(format!(
                 "node {id} is already a member, with another data directory. If that is lost, run \
-                 `kvctl node replace {id}` and start this node again; a further node needs another \
-                 --node-id"
+                 `kvctl node replace {id}` and start this node again; an additional node needs a \
+                 different --node-id"
             ));
         }
     }
@@ -135,8 +135,8 @@ fn shortage(map: &ClusterMap, survey: &Survey) -> Option<String> {
 fn check_enough(map: &ClusterMap, survey: &Survey) -> Result<(), Failure> {
     let Some(shortage) = shortage(map, survey) else { return Ok(()) };
     refused(format!(
-        "after that {shortage}; start another node with --join first, or ask for less with \
-         `kvctl cluster set replicas`"
+        "after this change, {shortage}; start another node with --join first, or lower the count \
+         with `kvctl cluster set replicas`"
     ))
 }
 
@@ -154,9 +154,9 @@ fn check_majorities(map: &ClusterMap, survey: &Survey, id: u64) -> Result<(), Fa
         return Ok(());
     }
     let advice = if survey.answers.contains_key(&id) {
-        format!("let it hand its replicas over with `kvctl node decommission {id}`")
+        format!("move its replicas away with `kvctl node decommission {id}`")
     } else {
-        "see `kvnode recover --help` if they are gone for good".to_owned()
+        "see `kvnode recover --help` if they are permanently lost".to_owned()
     };
     let empty = groups.iter().flat_map(|&group| {
         map.replicas_of(group).iter().filter(move |replica| survey.is_empty(group, replica))
@@ -172,8 +172,8 @@ fn check_majorities(map: &ClusterMap, survey: &Survey, id: u64) -> Result<(), Fa
         ));
     }
     refused(format!(
-        "without n{id}, {} would have no majority of replicas that answer, and could not be \
-         repaired; bring the silent nodes back first, or {advice}",
+        "without n{id}, {} would have no majority of reachable replicas, and could not be \
+         repaired; restart the unreachable nodes first, or {advice}",
         named(&groups)
     ))
 }
@@ -187,23 +187,25 @@ fn admit(map: &mut ClusterMap, id: u64) -> Said {
     }
     let node = node(map, id)?;
     Ok(match node.state() {
-        MapNodeState::Vacant => format!("n{id} may join, whatever its clock, distance and disk"),
+        MapNodeState::Vacant => {
+            format!("n{id} may join without the clock, latency and disk checks")
+        }
         MapNodeState::Leaving => {
             node.set_state(MapNodeState::Unspecified);
             cancel(map, |_, (from, _)| from == id);
             format!("n{id} stays a member")
         }
-        _ => format!("n{id} is a member already"),
+        _ => format!("n{id} is already a member"),
     })
 }
 
 fn decommission(map: &mut ClusterMap, survey: &Survey, id: u64) -> Said {
     if is_removed(map, id) {
-        return Ok(format!("n{id} is removed already"));
+        return Ok(format!("n{id} is already removed"));
     }
     let node = node(map, id)?;
     if node.is_gone() {
-        return refused(format!("n{id} has nothing to hand over; run `kvctl node remove {id}`"));
+        return refused(format!("n{id} has no data to move; run `kvctl node remove {id}`"));
     }
     node.set_state(MapNodeState::Leaving);
     cancel(map, |_, (_, to)| to == id);
@@ -211,28 +213,29 @@ fn decommission(map: &mut ClusterMap, survey: &Survey, id: u64) -> Said {
     if !groups.is_empty() {
         check_enough(map, survey)?;
     }
-    Ok(format!("n{id} leaves, and hands over its replicas of {}", named(&groups)))
+    Ok(format!("n{id} is leaving; its replicas of {} will be moved", named(&groups)))
 }
 
 fn remove(map: &mut ClusterMap, survey: &Survey, id: u64, even_so: bool) -> Said {
     if is_removed(map, id) {
-        return Ok(format!("n{id} is removed already"));
+        return Ok(format!("n{id} is already removed"));
     }
     node(map, id)?;
     give_up(map, id, MapNodeState::Removed);
     check_majorities(map, survey, id)?;
     let groups = groups_on(map, id);
-    let cost = shortage(map, survey).map(|shortage| format!("{shortage}, and bear fewer failures"));
+    let cost =
+        shortage(map, survey).map(|shortage| format!("{shortage}, and tolerate fewer failures"));
     match cost {
         _ if groups.is_empty() => Ok(format!("n{id} is removed; it held nothing")),
         Some(cost) if even_so => Ok(format!("n{id} is removed; until a node joins, {cost}")),
         Some(cost) => refused(format!(
             "without n{id} {cost}; start another node with --join first, give this one a new disk \
-             with `kvctl node replace {id}`, or say --even-so"
+             with `kvctl node replace {id}`, or pass --even-so"
         )),
         None if survey.answers.contains_key(&id) && !even_so => refused(format!(
-            "n{id} still answers, and its shards would lack a replica for a while; run \
-             `kvctl node decommission {id}`, or say --even-so"
+            "n{id} is still reachable, and its shards would temporarily lack a replica; run `kvctl \
+             node decommission {id}`, or pass --even-so"
         )),
         None => Ok(format!("n{id} is removed; its replicas of {} are rebuilt", named(&groups))),
     }
@@ -242,14 +245,14 @@ fn replace(map: &mut ClusterMap, survey: &Survey, id: u64, even_so: bool) -> Sai
     if !node(map, id)?.is_gone() {
         if survey.answers.contains_key(&id) && !even_so {
             return refused(format!(
-                "n{id} still answers, so its data directory is not lost; stop it first, or say \
-                 --even-so"
+                "n{id} is still reachable, so its data directory is not lost; stop it first, or \
+                 pass --even-so"
             ));
         }
         give_up(map, id, MapNodeState::Vacant);
         check_majorities(map, survey, id)?;
     }
-    Ok(format!("the data directory of n{id} is given up; start the node with an empty one"))
+    Ok(format!("the data directory of n{id} is marked as lost; start the node with an empty one"))
 }
 
 fn label(
@@ -279,7 +282,7 @@ fn label(
         }
     }
     if node.given_labels.len() > LABELS_MAX {
-        return bad("labels", format!("a node is given at most {LABELS_MAX} labels"));
+        return bad("labels", format!("a node can have at most {LABELS_MAX} labels"));
     }
     node.labels.extend(node.given_labels.clone());
     let all: Vec<_> = node.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
@@ -296,11 +299,16 @@ fn set_replicas(map: &mut ClusterMap, survey: &Survey, replicas: u32) -> Said {
     if std::mem::replace(&mut map.replicas_wanted, replicas) < replicas
         && let Some(shortage) = shortage(map, survey)
     {
-        return refused(format!("after that {shortage}; start more nodes with --join first"));
+        return refused(format!(
+            "after this change, {shortage}; start more nodes with --join first"
+        ));
     }
     Ok(match replicas {
         1 => "each shard gets one replica, and is lost with its disk".to_owned(),
-        _ => format!("each shard gets {replicas} replicas, and bears the loss of {}", replicas / 2),
+        _ => format!(
+            "each shard gets {replicas} replicas, and tolerates the loss of {}",
+            replicas / 2
+        ),
     })
 }
 
@@ -319,7 +327,7 @@ fn set_zones(map: &mut ClusterMap, survey: &Survey, of_leaders: bool, zones: &[S
     let policy = map.policy.get_or_insert_default();
     if of_leaders {
         policy.leader_zones = zones;
-        return Ok(format!("shards are led in {there}, where they have a replica there"));
+        return Ok(format!("leaders are placed in {there}, for shards with a replica there"));
     }
     policy.replica_zones = zones;
     if !is_any {
@@ -333,7 +341,7 @@ fn set_balance(map: &mut ClusterMap, order: BalanceOrder) -> Said {
     let (is_off, sentence) = match order {
         BalanceOrder::Unspecified => return bad("order", "expected on, off or now".to_owned()),
         BalanceOrder::On => (false, "balancing is on"),
-        BalanceOrder::Off => (true, "balancing is off; repairs go on"),
+        BalanceOrder::Off => (true, "balancing is off; repairs continue"),
         BalanceOrder::Now => (policy.balance_off, "balancing begins"),
     };
     (policy.balance_off, policy.balancing) = (is_off, order != BalanceOrder::Off);
@@ -359,5 +367,5 @@ fn cancel_move(map: &mut ClusterMap, survey: &Survey, shard: u64) -> Said {
     cancel(map, |one, _| one.shard == shard);
     // Otherwise the same move would be planned again immediately.
     map.policy.get_or_insert_default().balancing = false;
-    Ok(format!("the move of {name} is taken back; it is planned again while its reason lasts"))
+    Ok(format!("the move of {name} is cancelled; it is planned again if its cause persists"))
 }

@@ -79,13 +79,11 @@ pub(crate) fn hindrance(map: &ClusterMap, survey: &Survey, parents: &[u64]) -> O
             let Some(held) =
                 survey.held(shard, replica).filter(|_| survey.is_sound(shard, replica))
             else {
-                return Some(format!(
-                    "n{node} does not answer with a sound replica of shard {shard}"
-                ));
+                return Some(format!("n{node} does not report a healthy replica of shard {shard}"));
             };
             let left = bytes.saturating_sub(held.copied_bytes);
             (survey.answers[&node].free_bytes <= left)
-                .then(|| format!("n{node} has no room for a copy of {left} bytes"))
+                .then(|| format!("n{node} has no space for a copy of {left} bytes"))
         },
     )
 }
@@ -138,7 +136,8 @@ pub fn obstacle(map: &ClusterMap, survey: &Survey, one: &MapResharding) -> Optio
     let all = nodes(map, one.parents[0]);
     let unsound = replicas(map, &one.parents).filter(|(id, it)| !survey.is_sound(*id, it));
     let unable: BTreeSet<u64> = unsound.map(|(_, replica)| replica.node_id).collect();
-    (unable.len() * 2 >= all.len()).then(|| "no majority of sound replicas answers".to_owned())
+    (unable.len() * 2 >= all.len())
+        .then(|| "no majority of replicas is healthy and reachable".to_owned())
 }
 
 /// Returns the next change to `shard` that brings the parents of a merge onto the same nodes.
@@ -186,7 +185,7 @@ fn add_due(map: &mut ClusterMap, survey: &Survey) {
     };
     for shard in map.shards.iter().filter(is_orphan).cloned().collect::<Vec<_>>() {
         let sentence = add(map, &[shard], None);
-        map.note(format!("{sentence} (its split or merge was given up)"));
+        map.note(format!("{sentence} (its split or merge was aborted)"));
     }
     let is_due =
         |it: &&MapShard| is_over(map, survey, it) && hindrance(map, survey, &[it.id]).is_none();
@@ -281,6 +280,6 @@ pub fn end(map: &mut ClusterMap, id: u64, why: &str) {
     let Some(one) = map.reshardings.extract_if(.., |one| one.id() == id).next() else { return };
     if !one.has_switched() {
         set_state(map, &one, MapShardState::Unspecified);
-        map.note(format!("the {} of {} is given up: {why}", kind(&one), named(&one.parents)));
+        map.note(format!("the {} of {} is aborted: {why}", kind(&one), named(&one.parents)));
     }
 }

@@ -215,7 +215,10 @@ fn damage_is_repaired_only_from_a_sound_majority() {
         [(1, 0), (2, 1), (2, 2)].map(|(shard, at)| world.map.has_buried(shard, world.damaged[at]));
     assert_eq!(buried, [true, false, false]);
     let obstacles = outlook(&world.map, &world.survey()).obstacles;
-    assert_eq!(obstacles, ["shard 2 cannot change until a majority of sound replicas answers"]);
+    assert_eq!(
+        obstacles,
+        ["shard 2 cannot change until a majority of replicas is healthy and reachable"]
+    );
 }
 
 #[test]

@@ -135,7 +135,7 @@ impl Peer {
         if memory.processes_saved().await {
             Ok(connection)
         } else {
-            Err(Refused::from("this node stops".to_owned()))
+            Err(Refused::from("this node is shutting down".to_owned()))
         }
     }
 
@@ -190,10 +190,10 @@ fn elsewhere_refusal(node: NodeId, start: StartId, first: &Process, by: NodeId) 
     Refused {
         reason: wire::RefusalReason::AnotherProcess,
         sentence: format!(
-            "node {node} runs already: node {} reports that another process with its data \
-             directory (start {}, at {}) is connected to it and answers. The one with start \
-             {start} may run on a copy; stop it, for a data directory is for one process. If \
-             node {node} has moved, end the other one",
+            "node {node} is already running: node {} reports a live connection to another process \
+             with its data directory (start {}, at {}). The process with start {start} may be \
+             running on a copy; stop it, because only one process may use a data directory. If \
+             node {node} has moved, stop the other process",
             by.0, first.start, first.address
         ),
     }
@@ -204,10 +204,10 @@ fn another_refusal(hello: &PeerHello, other: &Process) -> Refused {
     Refused {
         reason: wire::RefusalReason::AnotherProcess,
         sentence: format!(
-            "node {node} runs already: another process with its data directory (start {}, at {}) \
-             is connected and answers. The one with start {}, at {}, may run on a copy; stop it, \
-             for a data directory is for one process. If node {node} has moved, end the other \
-             one",
+            "node {node} is already running: another process with its data directory (start {}, at \
+             {}) is connected. The process with start {}, at {}, may be running on a copy; stop \
+             it, because only one process may use a data directory. If node {node} has moved, stop \
+             the other process",
             other.start, other.address, hello.start, hello.peer_address
         ),
     }
@@ -217,8 +217,8 @@ fn undecided_refusal(hello: &PeerHello, other: &Process) -> Refused {
     Refused {
         reason: wire::RefusalReason::Undecided,
         sentence: format!(
-            "node {} was another process (start {}, at {}) when it was last connected; whether \
-             that one still runs is being looked at",
+            "node {} last connected from another process (start {}, at {}); checking whether that \
+             process is still running",
             hello.node.0, other.start, other.address
         ),
     }
@@ -229,13 +229,12 @@ fn went_back_refusal(hello: &PeerHello, remembered: &Remembered) -> Refused {
     Refused {
         reason: wire::RefusalReason::WentBack,
         sentence: format!(
-            "the disk of node {node} went back in time: it has said boot number {} and log \
-             sequence {} before (start {}), and now says {} and {} (start {}, at {}). Its data \
-             directory is an older copy, or a copy of it has run elsewhere since; votes and \
-             acknowledgements that it gave may be missing, so it takes no part. Stop it. If its \
-             newest directory still exists, put that in place and start it; otherwise run \
-             `kvctl node replace {node}` and start it with an empty one: the other nodes have its \
-             data and serve its shards",
+            "the disk of node {node} went back in time: it reported boot number {} and log \
+             sequence {} before (start {}), and now reports {} and {} (start {}, at {}). Its data \
+             directory is an older copy, or a copy of it has run elsewhere since; it may have lost \
+             votes and acknowledgements, so it is fenced. Stop it. If its newest directory still \
+             exists, restore that and start it; otherwise run `kvctl node replace {node}` and \
+             start it with an empty one: the other nodes have its data and serve its shards",
             remembered.boot_counter,
             remembered.log_sequence,
             remembered.start,

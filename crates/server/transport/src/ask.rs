@@ -32,10 +32,10 @@ pub async fn ask(
     let status = |status: Status| dial::status_sentence(&status);
     let mut answers = client.ask(ReceiverStream::new(stream)).await.map_err(status)?.into_inner();
     let first = answers.message().await.map_err(status)?;
-    let challenge = first.and_then(|first| first.challenge).ok_or("it did not answer the claim")?;
+    let challenge = first.and_then(|first| first.challenge).ok_or("the peer sent no challenge")?;
     let proof = Some(claim.answer(key, &challenge)?);
     let _ = questions.try_send(wire::AskRequest { proof, ..wire::AskRequest::default() });
-    answers.message().await.map_err(status)?.ok_or_else(|| "it did not answer".to_owned())
+    answers.message().await.map_err(status)?.ok_or_else(|| "the peer sent no response".to_owned())
 }
 
 /// Authenticates an `Ask` request and responds to it.
@@ -51,7 +51,7 @@ pub(super) async fn answer(
     let (node, claim) = (question.from_node, Claim::of_ask(&question));
     if !claim.has_nonce() {
         let sentence = format!(
-            "node {node} asks in wire version 1, which proves nothing; start a newer version there"
+            "node {node} uses wire version 1, which has no authentication; upgrade that node"
         );
         gate.stranger(&sentence);
         return Err(Status::failed_precondition(sentence));

@@ -59,7 +59,7 @@ pub fn from_wire(envelope: wire::Envelope) -> Result<Envelope> {
         message: message_from_wire(need(
             envelope.message,
             "an envelope",
-            "message of a kind known here",
+            "message of a known kind",
         )?)?,
     })
 }

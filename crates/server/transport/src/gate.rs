@@ -54,7 +54,8 @@ impl Entrance {
 fn check_certified(certified: Option<u64>, node: u64) -> Result<(), String> {
     match certified.filter(|certified| *certified != node) {
         Some(other) => Err(format!(
-            "a caller says it is node {node}, and has the certificate of node {other} (--peer-cert)"
+            "a caller claims to be node {node}, but has the certificate of node {other} \
+             (--peer-cert)"
         )),
         None => Ok(()),
     }
@@ -176,7 +177,7 @@ impl Gate {
         hello: &wire::Hello,
     ) -> Result<(Arc<Peer>, PeerHello, Connection), Refused> {
         if let Some(sentence) = shared.fenced.get() {
-            return Err(format!("node {} takes no part: {sentence}", shared.local.node.0).into());
+            return Err(format!("node {} is fenced: {sentence}", shared.local.node.0).into());
         }
         if hello.cluster_id[..] == shared.local.cluster_id.to_bytes() {
             shared.inbound.map_seen(hello.map_epoch, &hello.peer_address);

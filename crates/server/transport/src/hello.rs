@@ -117,7 +117,7 @@ impl Shared {
         let local = &self.local;
         let peer = hello.from_node;
         let cluster = ClusterId::from_bytes(&hello.cluster_id)
-            .ok_or_else(|| format!("node {peer} names no cluster"))?;
+            .ok_or_else(|| format!("node {peer} sent no cluster id"))?;
         if cluster != local.cluster_id {
             return Err(format!(
                 "node {peer} belongs to cluster {cluster}, node {} to cluster {} ({})",
@@ -126,7 +126,7 @@ impl Shared {
         }
         if hello.to_node != local.node.0 {
             return Err(format!(
-                "node {peer} looks for node {}, and this is node {}",
+                "node {peer} expects node {}, but this is node {}",
                 hello.to_node, local.node.0
             ));
         }
@@ -134,7 +134,7 @@ impl Shared {
             && Incarnation::from_bytes(&hello.to_incarnation) != Some(local.incarnation)
         {
             return Err(format!(
-                "node {peer} expects another data directory at node {} than incarnation {}",
+                "node {peer} expects another data directory at node {}, which has incarnation {}",
                 local.node.0, local.incarnation
             ));
         }
@@ -142,24 +142,23 @@ impl Shared {
             format!("node {peer} is not a member that node {} knows", local.node.0)
         })?;
         let incarnation = Incarnation::from_bytes(&hello.from_incarnation)
-            .ok_or_else(|| format!("node {peer} names no incarnation"))?;
+            .ok_or_else(|| format!("node {peer} sent no incarnation"))?;
         if incarnation != target.incarnation {
             return Err(format!(
-                "node {peer} has the data directory of incarnation {incarnation}, and node {} \
-                 knows it with incarnation {}",
+                "node {peer} has the data directory of incarnation {incarnation}, but node {} \
+                 expects incarnation {}",
                 local.node.0, target.incarnation
             ));
         }
         let (level, least) = (hello.feature_version, self.cluster_version.load(Ordering::Relaxed));
         if level < least {
             return Err(format!(
-                "node {peer} runs an older program, of feature level {level}, and the cluster has \
-                 version {least}, which only newer ones read; start node {peer} with the program \
-                 of the other nodes"
+                "node {peer} runs an older binary, of feature level {level}, but the cluster has \
+                 version {least}; start node {peer} with the same binary as the other nodes"
             ));
         }
         if hello.start_id == 0 {
-            return Err(format!("node {peer} names no start of its process"));
+            return Err(format!("node {peer} sent no start id"));
         }
         Ok(PeerHello {
             node: NodeId(peer),

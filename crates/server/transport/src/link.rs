@@ -52,7 +52,7 @@ fn unreachable(sentence: String) -> End {
     End::Unreachable(dial::DialError { sentence, refused: false })
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "it is the function of map_err")]
+#[expect(clippy::needless_pass_by_value, reason = "passed to map_err")]
 fn lost(status: tonic::Status) -> End {
     unreachable(dial::status_sentence(&status))
 }
@@ -161,8 +161,7 @@ impl<Q: Queue> Link<Q> {
         match self.connection_to(&at_seed, false).await {
             End::Unreachable(dial::DialError { sentence: why, .. })
             | End::Stranger(Refused { sentence: why, .. }) => {
-                sentence
-                    .push_str(&format!("; nor at {seed}, where it should be by the flags: {why}"));
+                sentence.push_str(&format!("; also tried its configured address {seed}: {why}"));
                 end
             }
             found => found,
@@ -211,7 +210,7 @@ impl<Q: Queue> Link<Q> {
             Some(Content::Hello(theirs)) => self.check(&theirs, target),
             Some(Content::Refusal(refusal)) => return self.refused(refusal),
             Some(Content::Ack(_) | Content::Challenge(_)) | None => {
-                return unreachable("it did not answer the Hello".into());
+                return unreachable("the peer did not respond to the Hello".into());
             }
         };
         let hello = match greeted {
@@ -240,10 +239,10 @@ impl<Q: Queue> Link<Q> {
             }
             Some(Content::Hello(theirs)) => match self.shared.check_versions(&theirs) {
                 Err(sentence) => sentence,
-                Ok(()) => format!("{} answers without a proof of the secret", target.address),
+                Ok(()) => format!("{} responded without a proof of the secret", target.address),
             },
             Some(Content::Ack(_) | Content::Challenge(_)) | None => {
-                return unreachable("it did not answer the Hello".into());
+                return unreachable("the peer did not respond to the Hello".into());
             }
         };
         End::Stranger(sentence.into())
@@ -299,14 +298,14 @@ impl<Q: Queue> Link<Q> {
                     Ok(Some(wire::LinkResponse { content: Some(Content::Refusal(refusal)) })) => {
                         return refusal.sentence;
                     }
-                    Ok(Some(_)) => return "it sent something other than an acknowledgement".into(),
-                    Ok(None) => return "it ended the connection".into(),
+                    Ok(Some(_)) => return "the peer sent something other than an acknowledgement".into(),
+                    Ok(None) => return "the peer closed the connection".into(),
                     Err(status) => return dial::status_sentence(&status),
                 },
                 _ = check.tick() => if let Some(silent) = self.outbox.silent_for()
                     && silent >= silence_max
                 {
-                    return format!("it has read nothing for {silence_max:?}");
+                    return format!("the peer has acknowledged nothing for {silence_max:?}");
                 },
             }
         }

@@ -299,7 +299,10 @@ impl<Q: Queue> Outbox<Q> {
     pub fn acknowledge(&self, frame: u64) -> Result<(), String> {
         let mut inner = self.inner.lock();
         if frame > inner.frames {
-            return Err(format!("it acknowledges frame {frame} of {}", inner.frames));
+            return Err(format!(
+                "the peer acknowledged frame {frame}, but only {} were sent",
+                inner.frames
+            ));
         }
         if frame > inner.acknowledged {
             inner.acknowledged = frame;

@@ -23,8 +23,8 @@ use super::proof::{Credentials, unproven};
 pub const CALL_PROOF: &str = "quorate-peer-proof";
 
 /// The error for a request without the header.
-const MISSING: &str = "this listener takes calls of nodes alone, and this one does not prove the \
-                       cluster's secret (--secret-file); clients use the address of --listen";
+const MISSING: &str = "this listener is only for nodes, and the request does not prove the \
+                       cluster's secret (--secret-file); clients must use the address of --listen";
 
 /// The value of the header.
 pub(super) type CallProof = MetadataValue<Ascii>;
@@ -53,11 +53,10 @@ pub(super) fn check(
 ) -> Result<u64, String> {
     let given = metadata.get(CALL_PROOF).ok_or(MISSING)?;
     let given = given.to_str().ok().and_then(parse);
-    let (from, for_start, mac) =
-        given.ok_or("the proof of the cluster's secret is not readable")?;
+    let (from, for_start, mac) = given.ok_or("the proof of the cluster's secret is malformed")?;
     if for_start != start {
         return Err(format!(
-            "node {from} passes a call on to a process of node {} that has ended",
+            "node {from} forwarded a request to a process of node {} that has exited",
             to.0
         ));
     }
@@ -115,14 +114,14 @@ mod tests {
         assert!(lacking(&proof(1, 1, 3, 7)), "for another node");
         assert!(lacking(&good.replacen('1', "3", 1)), "in the name of another node");
         let old = proof(1, 1, 2, 8);
-        assert!(checked(&old).unwrap_err().contains("process of node 2 that has ended"));
+        assert!(checked(&old).unwrap_err().contains("process of node 2 that has exited"));
         // The MAC still covers the old start id.
         assert!(lacking(&old.replacen("0008", "0007", 1)));
         let none = check(&key(1), NodeId(2), StartId(7), &MetadataMap::new()).unwrap_err();
         assert!(none.contains("does not prove") && none.contains("--secret-file"), "{none}");
         let cut = &good[..good.len() - 2];
         for bad in ["", "x", "1 7", cut, &format!("{good} 0"), &good.replace(' ', "-")] {
-            assert!(checked(bad).unwrap_err().contains("not readable"), "{bad:?}");
+            assert!(checked(bad).unwrap_err().contains("malformed"), "{bad:?}");
         }
         // Streams use a different key.
         assert_ne!(key(1).calls(), key(1).streams());

@@ -23,9 +23,9 @@ use tracing::warn;
 pub(crate) const STRANGE_WORDS_MAX: usize = 300;
 const NONCE_BYTES: usize = 32;
 /// The error for a server whose proof is invalid.
-const FOREIGN: &str = "it does not know the secret of this node's cluster: its --secret-file has \
-                       another secret, only one of the two nodes has a secret, or it does not \
-                       belong here";
+const FOREIGN: &str = "it does not know the secret of this node's cluster: its --secret-file \
+                       differs, only one of the two nodes has a secret, or it is not part of this \
+                       cluster";
 /// The minimum interval between warnings about authentication failures, which anyone who reaches
 /// the listener can cause.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
@@ -230,9 +230,9 @@ impl Strangers {
 /// Returns the error for a client whose proof is missing or invalid.
 pub(crate) fn unproven(node: u64) -> String {
     format!(
-        "a caller that says it is node {node} has not proved that it knows the secret of this \
-         cluster: its --secret-file has another secret, only one of the two nodes has a secret, \
-         or it does not belong here"
+        "a caller that claims to be node {node} has not proved that it knows the secret of this \
+         cluster: its --secret-file differs, only one of the two nodes has a secret, or it is not \
+         part of this cluster"
     )
 }
 

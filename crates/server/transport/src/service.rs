@@ -78,7 +78,8 @@ impl PeerService {
     pub fn check_call(&self, metadata: &MetadataMap, certified: Option<u64>) -> Result<(), Status> {
         let Some(shared) = self.inner.transport.load_full() else {
             let node = self.inner.greeter.node().0;
-            let sentence = format!("node {node} is starting, and takes no calls of nodes yet");
+            let sentence =
+                format!("node {node} is starting, and accepts no forwarded requests yet");
             return Err(Status::unauthenticated(sentence));
         };
         self.inner.gate.check_call(&shared, metadata, certified).map_err(Status::unauthenticated)
@@ -149,15 +150,17 @@ impl wire::peer_server::Peer for PeerService {
         let mut incoming = request.into_inner();
         let first = timeout(HELLO_DEADLINE, incoming.message())
             .await
-            .map_err(|_| Status::deadline_exceeded("no Hello came"))??;
+            .map_err(|_| Status::deadline_exceeded("timed out waiting for the Hello"))??;
         let Some(wire::link_request::Content::Hello(hello)) = first.and_then(|r| r.content) else {
-            return Err(Status::invalid_argument("a link opens with a Hello"));
+            return Err(Status::invalid_argument("a link must open with a Hello"));
         };
         let lane = match hello.lane() {
             wire::Lane::Control => Lane::Control,
             wire::Lane::Bulk => Lane::Bulk,
             wire::Lane::Snapshot | wire::Lane::Unspecified => {
-                return Err(Status::invalid_argument("a link is for the control or the bulk lane"));
+                return Err(Status::invalid_argument(
+                    "a link must use the control or the bulk lane",
+                ));
             }
         };
         let (answers, stream) = mpsc::channel(ANSWERS_MAX);
@@ -195,7 +198,7 @@ impl wire::peer_server::Peer for PeerService {
 }
 
 fn too_late() -> Status {
-    Status::deadline_exceeded("no proof came")
+    Status::deadline_exceeded("timed out waiting for the proof")
 }
 
 /// Sends a handshake response. The channel is new, so it has capacity.
@@ -326,7 +329,7 @@ impl Receiver {
             };
             let Some(wire::LinkRequest { content }) = message else { return Ok(()) };
             let Some(wire::link_request::Content::Frame(frame)) = content else {
-                return Err(Status::invalid_argument("a link carries frames after its Hello"));
+                return Err(Status::invalid_argument("expected a frame after the handshake"));
             };
             if frame.number != read + 1 {
                 let sentence = format!("frame {} came after frame {read}", frame.number);

@@ -106,7 +106,7 @@ pub enum SnapshotError {
     #[error("the source failed: {0}")]
     Source(String),
     /// The receiver read nothing for this long.
-    #[error("it stood still for {0:?}")]
+    #[error("the transfer stalled for {0:?}")]
     Stalled(Duration),
 }
 
@@ -178,7 +178,7 @@ impl SnapshotTurn {
             // No chunk is sent before the proof. The stream may already have closed.
             let _ = prove.send(proof.map_err(SnapshotError::Refused)?);
             let outcome = answers.message().await.map_err(broke)?;
-            let ended = || SnapshotError::Broke("it ended the connection".to_owned());
+            let ended = || SnapshotError::Broke("the peer closed the connection".to_owned());
             match outcome.ok_or_else(ended)?.refusal {
                 refusal if refusal.is_empty() => Ok(progress.bytes.load(Ordering::Relaxed)),
                 refusal => Err(SnapshotError::Refused(refusal)),
@@ -377,11 +377,11 @@ pub(super) async fn receive(
 ) -> Result<Result<(), String>, Status> {
     let entrance = Entrance::of(&request);
     let mut incoming = request.into_inner();
-    let first = timeout(HELLO_DEADLINE, incoming.message())
-        .await
-        .map_err(|_| Status::deadline_exceeded("no start of a snapshot came"))??;
+    let first = timeout(HELLO_DEADLINE, incoming.message()).await.map_err(|_| {
+        Status::deadline_exceeded("timed out waiting for the start of the snapshot")
+    })??;
     let Some(Content::Start(start)) = first.and_then(|request| request.content) else {
-        return Ok(Err("a snapshot begins with its start".into()));
+        return Ok(Err("expected the start of a snapshot".into()));
     };
     let Some(hello) = start.hello.as_ref().filter(|hello| hello.lane() == wire::Lane::Snapshot)
     else {
@@ -406,7 +406,7 @@ pub(super) async fn receive(
     // `connection` keeps other processes out until the transfer ends.
     let admitted = tokio::select! {
         admitted = gate.admit(shared, hello) => admitted,
-        () = answers.closed() => return Err(Status::cancelled("the sender is gone")),
+        () = answers.closed() => return Err(Status::cancelled("the sender disconnected")),
     };
     let (peer, _, connection) = match admitted {
         Ok(admitted) => admitted,
@@ -423,7 +423,10 @@ pub(super) async fn receive(
     }
     let permit = Arc::clone(&peer.snapshot_in).acquire_owned();
     let Ok(Ok(permit)) = timeout(TAKEOVER_DEADLINE, permit).await else {
-        return Ok(Err(format!("an earlier snapshot from node {} is not over", peer.node.0)));
+        return Ok(Err(format!(
+            "an earlier snapshot from node {} is still in progress",
+            peer.node.0
+        )));
     };
 
     let (feed, fed) = mpsc::channel(CHUNKS_WAITING_MAX);
@@ -439,7 +442,7 @@ pub(super) async fn receive(
     let verdict = match taken {
         Some(Ok(())) => Feed::Finish,
         Some(Err(why)) => Feed::Abort(why),
-        None => Feed::Abort("a newer transfer began, or this node stops".into()),
+        None => Feed::Abort("superseded by a newer transfer, or this node is shutting down".into()),
     };
     // Sending fails only if the sink has failed, and the sink's error is returned below.
     let _ = feed.send(verdict).await;
@@ -488,11 +491,14 @@ async fn take(
     loop {
         let message = match timeout(stall_max, incoming.message()).await {
             Ok(Ok(Some(message))) => message,
-            Ok(Ok(None)) => return Err("the snapshot was cut before its end".into()),
+            Ok(Ok(None)) => return Err("the snapshot was interrupted before its end".into()),
             Ok(Err(status)) => {
-                return Err(format!("the snapshot was cut: {}", dial::status_sentence(&status)));
+                return Err(format!(
+                    "the snapshot was interrupted: {}",
+                    dial::status_sentence(&status)
+                ));
             }
-            Err(_) => return Err(format!("no chunk came for {stall_max:?}")),
+            Err(_) => return Err(format!("no chunk received for {stall_max:?}")),
         };
         peer.heard();
         match message.content {
@@ -502,7 +508,7 @@ async fn take(
                 bytes += chunk.data.len() as u64;
                 digest.update(&chunk.data);
                 if feed.send(Feed::Chunk(chunk)).await.is_err() {
-                    return Err("it could not be written".into());
+                    return Err("the snapshot could not be written".into());
                 }
             }
             Some(Content::End(end)) => {
@@ -513,8 +519,8 @@ async fn take(
                     Ok(())
                 } else {
                     Err(format!(
-                        "the snapshot is not what was sent: {} chunks and {} bytes were sent, \
-                         {chunks} and {bytes} came, or its digest differs",
+                        "snapshot size or digest mismatch: sent {} chunks and {} bytes, received \
+                         {chunks} and {bytes}",
                         end.chunks, end.bytes
                     ))
                 };
@@ -528,7 +534,7 @@ async fn take(
 
 fn check_chunk(chunk: &wire::SnapshotChunk, expected: u64) -> Result<(), String> {
     if chunk.number != expected {
-        return Err(format!("chunk {} came where {expected} was due", chunk.number));
+        return Err(format!("received chunk {}, expected {expected}", chunk.number));
     }
     if chunk.data.len() > CHUNK_BYTES_MAX {
         return Err(format!("chunk {expected} has {} bytes", chunk.data.len()));

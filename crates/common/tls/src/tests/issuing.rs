@@ -33,7 +33,7 @@ fn revoking_tells_cas_apart_by_key_and_continues_the_numbering() {
     let ours = Authority::open(directory.0.path()).unwrap();
     let revoke = |chain: &[&Cert]| ours.revoke(&[directory.write("user.crt", bundle(chain))]);
     let (ada, bob) = (ca.issue("ada", 2, later()), other.issue("bob", 7, later()));
-    assert_has(&revoke(&[&bob]).unwrap_err(), "another authority");
+    assert_has(&revoke(&[&bob]).unwrap_err(), "another CA");
     assert_has(&revoke(&[&ca, &ada]).unwrap_err(), "wrong order");
     revoke(&[&ada]).unwrap();
     node.reload().unwrap();

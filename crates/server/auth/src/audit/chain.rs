@@ -99,12 +99,12 @@ pub fn verify(directory: &Path, anchor: &AuditAnchor) -> Result<Verified, String
             let why = match Link::read(text) {
                 None => format!("line {expected} was altered"),
                 Some(it) if it.line > expected => missing(expected, it.line - 1),
-                Some(it) if it.line < expected => format!("line {} is there again", it.line),
+                Some(it) if it.line < expected => format!("line {} is duplicated", it.line),
                 Some(it) if seen.first != 0 && it.prev != last.hash => {
                     format!("line {} was altered, or the one after it", last.line)
                 }
                 Some(it) if it.line == anchor.line && it.hash != anchor.hash => {
-                    format!("line {} is not the anchored one: the log was written anew", it.line)
+                    format!("line {} does not match the anchor: the log was rewritten", it.line)
                 }
                 Some(it) => {
                     seen.first = if seen.first == 0 { it.line } else { seen.first };

@@ -24,10 +24,10 @@ fn verification_names_the_line_that_was_altered_or_is_missing() {
         (|lines| lines[6] = lines[6].replace("Put", "Get"), "line 7 was altered"),
         (|lines| drop(lines.remove(6)), "line 7 is missing"),
         (|lines| drop(lines.drain(..2)), "lines 1 to 2 are missing"),
-        (|lines| lines.insert(7, lines[6].clone()), "line 7 is there again"),
+        (|lines| lines.insert(7, lines[6].clone()), "line 7 is duplicated"),
         (|lines| lines.truncate(17), "lines 18 to 20 are missing: the end was cut off"),
         (|lines| rewrite(lines, 6..7), "line 7 was altered, or the one after it"),
-        (|lines| rewrite(lines, 6..20), "line 20 is not the anchored one"),
+        (|lines| rewrite(lines, 6..20), "line 20 does not match the anchor"),
     ];
     for (edit, expected) in cases {
         let (directory, anchor) = log();

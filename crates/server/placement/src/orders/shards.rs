@@ -22,7 +22,7 @@ pub(super) fn split(map: &mut ClusterMap, survey: &Survey, id: u64, at: u64) -> 
             "at",
             format!(
                 "shard {id} has the hashes {first:016x} to {last:016x}, so a split at {at:016x} \
-             leaves one part without any (--at)"
+                 leaves one part empty (--at)"
             ),
         );
     }
@@ -49,7 +49,9 @@ pub(super) fn merge(map: &mut ClusterMap, survey: &Survey, id: u64, neighbour: u
     if at.abs_diff(other) != 1 {
         return bad(
             "neighbour",
-            format!("shards {id} and {neighbour} do not meet; `kvctl shards` has their order"),
+            format!(
+                "shards {id} and {neighbour} are not adjacent; `kvctl shards` lists them in order"
+            ),
         );
     }
     let parents = map.shards[at.min(other)..=at.max(other)].to_vec();
@@ -67,20 +69,15 @@ pub(super) fn merge(map: &mut ClusterMap, survey: &Survey, id: u64, neighbour: u
 
 pub(super) fn take_back(map: &mut ClusterMap, survey: &Survey, one: &MapResharding) -> Said {
     if one.has_switched() || is_sealed(map, survey, one) {
-        return refused(format!(
-            "{}, which has gone too far to be taken back",
-            describe(one, false)
-        ));
+        return refused(format!("{}, and it is too late to cancel that", describe(one, false)));
     }
     cancel(map, |it, _| one.parents.contains(&it.shard));
     end(map, one.id(), "it is cancelled");
     let again = match map.shard(one.parents[0]).is_some_and(|it| is_over(map, survey, it)) {
-        true => {
-            "; it begins again while the shard is over --shard-split-bytes or --shard-split-load"
-        }
+        true => "; it restarts while the shard exceeds --shard-split-bytes or --shard-split-load",
         false => "",
     };
-    Ok(format!("the {} of {} is taken back{again}", kind(one), named(&one.parents)))
+    Ok(format!("the {} of {} is cancelled{again}", kind(one), named(&one.parents)))
 }
 
 /// Returns the response to a repeated request, if the operation is in progress or complete.
@@ -114,5 +111,5 @@ fn check_free(map: &ClusterMap, survey: &Survey, parents: &[u64]) -> Result<(), 
         ));
     }
     let Some(why) = hindrance(map, survey, parents) else { return Ok(()) };
-    refused(format!("every replica takes part in a split or a merge, but {why}"))
+    refused(format!("a split or merge needs every replica, but {why}"))
 }

@@ -19,7 +19,10 @@ impl Scene<'_> {
             all.extend((!groups.is_empty()).then(|| match why {
                 Stuck::NoMajority => {
                     let groups = named(&groups);
-                    format!("{groups} cannot change until a majority of sound replicas answers")
+                    format!(
+                        "{groups} cannot change until a majority of replicas is healthy and \
+                         reachable"
+                    )
                 }
                 Stuck::NoRoom | Stuck::NoThirdNode => self.no_target(&groups, why),
             }));
@@ -32,11 +35,14 @@ impl Scene<'_> {
         all.extend(self.map.reshardings.iter().filter_map(|one| {
             let why = obstacle(self.map, self.survey, one)
                 .or_else(|| hindrance(self.map, self.survey, &one.parents))?;
-            Some(format!("the {} of {} is hindered: {why}", kind(one), named(&one.parents)))
+            Some(format!("the {} of {} is blocked: {why}", kind(one), named(&one.parents)))
         }));
         let holds = |id| holds_replicas(self.map, id);
         all.extend(self.unreachable().filter(|id| holds(*id)).map(|id| {
-            format!("n{id} holds replicas and is silent; start it, or run `kvctl node remove {id}`")
+            format!(
+                "n{id} holds replicas and is unreachable; start it, or run `kvctl node remove \
+                 {id}`"
+            )
         }));
         let vacant = self.map.nodes.iter().filter(|node| node.state() == MapNodeState::Vacant);
         all.extend(vacant.filter(|node| holds(node.id)).map(|MapNode { id, .. }| {
@@ -47,7 +53,7 @@ impl Scene<'_> {
                 self.nodes.iter().any(|it| it.id == *id && it.state == NodeState::Silent)
             };
             let nodes = node_names(&self.unreachable().filter(is_silent).collect());
-            all.push(format!("balancing waits until all nodes answer (unreachable: {nodes})"));
+            all.push(format!("balancing waits until all nodes respond (unreachable: {nodes})"));
         }
         if steps.is_empty() && self.map.moves.is_empty() && self.map.reshardings.is_empty() {
             all.extend(self.zone_risk());
@@ -84,9 +90,12 @@ impl Scene<'_> {
         if !causes.is_empty() {
             return format!("too few nodes can take a replica of {names}: {}", causes.join(", "));
         }
-        let less =
-            if groups == [0] { "" } else { ", or ask for less with `kvctl cluster set replicas`" };
-        format!("too few nodes have room for {names}; start another one with --join{less}")
+        let less = if groups == [0] {
+            ""
+        } else {
+            ", or lower the count with `kvctl cluster set replicas`"
+        };
+        format!("too few nodes have space for {names}; start another one with --join{less}")
     }
 
     /// Explains why planned or started moves make no progress.

@@ -210,7 +210,7 @@ fn each_missing_part_is_named() {
     }
     assert_eq!(broken(|e| e.from = None), "an envelope has no sender");
     assert_eq!(broken(|e| e.to = None), "an envelope has no receiver");
-    assert_eq!(broken(|e| e.message = None), "an envelope has no message of a kind known here");
+    assert_eq!(broken(|e| e.message = None), "an envelope has no message of a known kind");
     assert_eq!(broken(|e| append(e).session = None), "Append has no session");
     assert_eq!(broken(|e| append(e).prev = None), "Append has no prev");
     assert_eq!(broken(|e| append(e).timing = None), "Append has no timing");

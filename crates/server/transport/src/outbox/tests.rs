@@ -195,7 +195,10 @@ fn what_was_never_sent_cannot_be_acknowledged() {
     let (outbox, generation) = open::<LatestQueue>();
     assert!(outbox.put(heartbeat(1, 1)));
     frame(&outbox, generation);
-    assert_eq!(outbox.acknowledge(2), Err("it acknowledges frame 2 of 1".into()));
+    assert_eq!(
+        outbox.acknowledge(2),
+        Err("the peer acknowledged frame 2, but only 1 were sent".into())
+    );
     assert!(outbox.silent_for().is_some());
     outbox.acknowledge(1).unwrap();
     assert_eq!(outbox.silent_for(), None);

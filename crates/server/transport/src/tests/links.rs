@@ -225,5 +225,5 @@ fn a_peer_that_does_not_read_is_bounded_and_cut_off() {
     let vote = Message::VoteReply { asked: Term(1), granted: true };
     node.transport.send(NodeId(2), envelope(4, NodeId(1), NodeId(2), vote));
     let why = node.recorder.wait_disconnected(NodeId(2));
-    assert_eq!(why, "it has read nothing for 1.5s");
+    assert_eq!(why, "the peer has acknowledged nothing for 1.5s");
 }

@@ -98,7 +98,7 @@ fn comes_back(scene: &Scene, original: &Node, one: &Node) {
     one.wait_view(3, "the original", there);
     wait_bulk(original, one);
     wait_bulk(one, original);
-    assert!(!was_fenced(original), "the original takes no part");
+    assert!(!was_fenced(original), "the original is fenced");
 }
 
 fn was_fenced(node: &Node) -> bool {
@@ -119,7 +119,7 @@ fn a_copy_is_refused_while_another_peer_reports_that_the_original_is_alive() {
     wait_control(&two, &one);
     let copy = scene.start_copy();
     let view = copy.wait_view(1, "a refusal", |view| view.detail.starts_with("refused: "));
-    for part in ["node 3 runs already", "node 2 reports", &scene.addresses[2].to_string()] {
+    for part in ["node 3 is already running", "node 2 reports", &scene.addresses[2].to_string()] {
         assert!(view.detail.contains(part), "{part}: {view:?}");
     }
     assert_eq!(scene.ground.remembered(0, 2), None, "it counts for nothing");
@@ -137,7 +137,7 @@ fn a_copy_that_was_taken_is_dropped_when_another_peer_reports_the_original() {
     one.transport.set_peers(&scene.targets);
     two.transport.set_peers(&scene.targets);
     let why = copy.recorder.wait_disconnected(NodeId(1));
-    for part in ["node 3 runs already", "node 2 reports", &scene.addresses[2].to_string()] {
+    for part in ["node 3 is already running", "node 2 reports", &scene.addresses[2].to_string()] {
         assert!(why.contains(part), "{part}: {why}");
     }
     let why = one.recorder.wait_disconnected(NodeId(3));
@@ -154,7 +154,7 @@ fn an_original_that_returns_before_anybody_reports_it_waits() {
     let [one, two, original, _copy] = scene.copy_is_accepted();
     original.transport.set_peers(&scene.targets);
     original.wait_view(1, "a refusal", |view| view.detail.starts_with("refused: "));
-    assert!(!was_fenced(&original), "the original takes no part");
+    assert!(!was_fenced(&original), "the original is fenced");
     one.transport.set_peers(&scene.targets);
     two.transport.set_peers(&scene.targets);
     comes_back(&scene, &original, &one);

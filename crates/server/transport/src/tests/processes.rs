@@ -22,7 +22,7 @@ fn a_copy_of_a_running_node_is_refused_on_both_sides() {
     let copy = ground.start_on(ground.copy(1), 0, listener, &targets, &|_| {});
     let view = copy.wait_view(1, "a refusal", |view| view.detail.starts_with("refused: "));
     let from = nodes[1].address.to_string();
-    for part in ["node 2 runs already", "another process", &from, &copy.address.to_string()] {
+    for part in ["node 2 is already running", "another process", &from, &copy.address.to_string()] {
         assert!(view.detail.contains(part), "{part}: {view:?}");
     }
     assert!(!view.connected && copy.recorder.all().is_empty());
@@ -158,7 +158,7 @@ fn a_process_that_says_less_than_was_said_before_is_refused_and_told_so() {
                 panic!("boot {boot}, sequence {log_sequence}: {answer:?}");
             };
             assert_eq!(refusal.reason(), RefusalReason::WentBack, "{}", refusal.sentence);
-            let said = format!("now says {boot} and {log_sequence}");
+            let said = format!("now reports {boot} and {log_sequence}");
             for part in ["the disk of node 2 went back in time", "5 and log sequence 150", &said] {
                 assert!(refusal.sentence.contains(part), "{part}: {}", refusal.sentence);
             }
@@ -195,7 +195,7 @@ fn a_node_whose_disk_went_back_takes_no_part() {
     assert!(why.contains("the disk of node 2 went back in time"), "{why}");
     older.wait_view(1, "the reason", |view| !view.connected && view.detail.contains(&why));
     // A node that calls it receives the reason too.
-    nodes[0].wait_view(2, "the reason", |view| view.detail.contains("node 2 takes no part"));
+    nodes[0].wait_view(2, "the reason", |view| view.detail.contains("node 2 is fenced"));
     let vote = Message::VoteReply { asked: Term(1), granted: true };
     older.transport.send(NodeId(1), envelope(1, NodeId(2), NodeId(1), vote.clone()));
     // The newest directory is accepted; what the older one wanted to say never came.

@@ -22,8 +22,8 @@ fn wrong_hellos(ground: &Ground, lane: wire::Lane) -> Vec<(wire::Hello, &'static
     };
     vec![
         (changed(|h| h.cluster_id = Bytes::from(vec![1; 16])), "node 2 belongs to cluster 0101"),
-        (changed(|h| h.cluster_id = Bytes::new()), "node 2 names no cluster"),
-        (changed(|h| h.to_node = 3), "node 2 looks for node 3, and this is node 1"),
+        (changed(|h| h.cluster_id = Bytes::new()), "node 2 sent no cluster id"),
+        (changed(|h| h.to_node = 3), "node 2 expects node 3, but this is node 1"),
         (
             changed(|h| h.to_incarnation = Bytes::from(vec![1; 16])),
             "node 2 expects another data directory at node 1",
@@ -32,11 +32,11 @@ fn wrong_hellos(ground: &Ground, lane: wire::Lane) -> Vec<(wire::Hello, &'static
             changed(|h| h.from_incarnation = Bytes::from(vec![1; 16])),
             "node 2 has the data directory of incarnation 0101",
         ),
-        (changed(|h| h.from_incarnation = Bytes::new()), "node 2 names no incarnation"),
-        (changed(|h| h.start_id = 0), "node 2 names no start of its process"),
+        (changed(|h| h.from_incarnation = Bytes::new()), "node 2 sent no incarnation"),
+        (changed(|h| h.start_id = 0), "node 2 sent no start id"),
         (
             changed(|h| h.feature_version = 0),
-            "node 2 runs an older program, of feature level 0, and the cluster has version 1",
+            "node 2 runs an older binary, of feature level 0, but the cluster has version 1",
         ),
         (
             changed(|h| (h.wire_version_min, h.wire_version_max) = (3, 4)),
@@ -146,12 +146,12 @@ fn a_peer_that_breaks_the_rules_is_dropped_with_a_sentence() {
     empty.message = None;
     let hello = || request(Content::Hello(hello(&ground, wire::Lane::Control)));
     let cases = [
-        (vec![frame(1, vec![])], "a link opens with a Hello"),
+        (vec![frame(1, vec![])], "a link must open with a Hello"),
         (vec![hello(), frame(2, vec![])], "frame 2 came after frame 0"),
         (vec![hello(), frame(1, vec![]), frame(1, vec![])], "frame 1 came after frame 1"),
-        (vec![hello(), hello()], "a link carries frames after its Hello"),
-        (vec![hello(), wire::LinkRequest { content: None }], "a link carries frames after its"),
-        (vec![hello(), frame(1, vec![empty])], "no message of a kind known here"),
+        (vec![hello(), hello()], "expected a frame after the handshake"),
+        (vec![hello(), wire::LinkRequest { content: None }], "expected a frame"),
+        (vec![hello(), frame(1, vec![empty])], "no message of a known kind"),
         (
             vec![hello(), frame(1, vec![honest(3, 1)])],
             "a message from node 3 to node 1 came on a link from node 2 to node 1",
@@ -188,7 +188,10 @@ fn a_peer_that_breaks_the_rules_is_dropped_with_a_sentence() {
 fn a_link_without_a_hello_is_not_kept() {
     let (_ground, _node, caller) = node_and_caller(2);
     let status = caller.link(vec![]).map(|_| ()).unwrap_err();
-    assert_eq!((status.code(), status.message()), (Code::DeadlineExceeded, "no Hello came"));
+    assert_eq!(
+        (status.code(), status.message()),
+        (Code::DeadlineExceeded, "timed out waiting for the Hello")
+    );
 }
 
 #[test]

@@ -92,7 +92,7 @@ fn a_source_that_fails_in_the_middle_leaves_nothing() {
     source.0.push_back(Err("a record is damaged".into()));
     let ended = send(&nodes[0], &nodes[1], source);
     assert_eq!(ended, Err(SnapshotError::Source("a record is damaged".into())));
-    aborted(&nodes[1], "cut before its end");
+    aborted(&nodes[1], "interrupted before its end");
     assert_next_succeeds(&nodes[0], &nodes[1]);
 }
 
@@ -113,7 +113,7 @@ fn a_sender_that_dies_in_the_middle_leaves_nothing() {
     });
     sender.kill();
     *gate.lock() = true;
-    aborted(receiver, "cut");
+    aborted(receiver, "interrupted");
     receiver.recorder.clear();
     let targets = ground.targets(&[sender.address, receiver.address]);
     let again = ground.start(0, listen_again(sender.address), &targets, &|_| {});
@@ -268,13 +268,13 @@ fn what_is_corrupted_or_incomplete_is_rejected() {
     let flipped = wire::SnapshotChunk { data: Bytes::from_static(b"twp"), ..chunk(2, b"two") };
     let cases = [
         (vec![good(), Content::Chunk(flipped)], "chunk 2 is corrupted"),
-        (vec![good(), Content::Chunk(chunk(3, b"two"))], "chunk 3 came where 2 was due"),
+        (vec![good(), Content::Chunk(chunk(3, b"two"))], "received chunk 3, expected 2"),
         (vec![Content::Chunk(chunk(1, &LARGE))], "chunk 1 has 262145 bytes"),
-        (vec![good()], "cut before its end"),
-        (vec![], "cut before its end"),
-        (vec![good(), end(2, b"one")], "not what was sent"),
-        (vec![good(), end(1, b"onetwo")], "not what was sent"),
-        (vec![good(), end(1, b"ona")], "not what was sent"),
+        (vec![good()], "interrupted before its end"),
+        (vec![], "interrupted before its end"),
+        (vec![good(), end(2, b"one")], "size or digest mismatch"),
+        (vec![good(), end(1, b"onetwo")], "size or digest mismatch"),
+        (vec![good(), end(1, b"ona")], "size or digest mismatch"),
     ];
     for (contents, part) in cases {
         receiver.recorder.clear();

@@ -327,7 +327,7 @@ fn a_stranger_in_the_place_of_a_peer_is_not_believed() {
     assert_eq!(node.recorder.all(), [], "the stranger was believed");
     let question = wire::AskRequest::default();
     let answer = runtime.block_on(ask(&address, question, &key()));
-    assert_eq!(answer, Err("it did not answer the claim".to_owned()));
+    assert_eq!(answer, Err("the peer sent no challenge".to_owned()));
 
     struct Rows(bool);
     impl SnapshotSource for Rows {
