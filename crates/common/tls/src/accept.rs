@@ -11,7 +11,7 @@ use tokio_rustls::TlsAcceptor;
 use crate::certificates::Certificates;
 use crate::explain;
 use crate::name::Name;
-use crate::stream::{Stream, Term};
+use crate::stream::{Stream, Validity};
 
 /// The first byte of a TLS handshake. No HTTP request starts with it.
 const HANDSHAKE: u8 = 0x16;
@@ -61,14 +61,16 @@ impl Acceptor {
     /// The connection or the handshake failed.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<(Stream, Standing)> {
         let Some(certificates) = &self.certificates else {
-            return Ok((Stream::plain(stream, Term::Unlimited), Standing::Unasked));
+            return Ok((Stream::plain(stream, Validity::Unlimited), Standing::Unasked));
         };
         let mut first = [0];
         stream.peek(&mut first).await?;
         if first != [HANDSHAKE] {
             return Ok(match self.plain_until.filter(|until| SystemTime::now() < *until) {
-                Some(until) => (Stream::plain(stream, Term::Migration(until)), Standing::Unasked),
-                None => (Stream::plain(stream, Term::Unlimited), Standing::Plain),
+                Some(until) => {
+                    (Stream::plain(stream, Validity::Migration(until)), Standing::Unasked)
+                }
+                None => (Stream::plain(stream, Validity::Unlimited), Standing::Plain),
             });
         }
         let config = certificates.loaded().server.clone();
@@ -77,14 +79,14 @@ impl Acceptor {
         config.alpn_protocols = vec![self.protocol.into()];
         let stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await;
         let stream = stream.map_err(explain::connection)?;
-        let (standing, term) = match stream.get_ref().1.peer_certificates() {
-            None if certificates.has_authorities() => (Standing::Uncertified, Term::Unlimited),
-            None => (Standing::Unasked, Term::Unlimited),
-            Some(chain) => match Term::of_chain(certificates, chain.to_vec()) {
-                Ok((name, term)) => (Standing::Certified(name), term),
-                Err(why) => (Standing::Rejected(why), Term::Unlimited),
+        let (standing, validity) = match stream.get_ref().1.peer_certificates() {
+            None if certificates.has_authorities() => (Standing::Uncertified, Validity::Unlimited),
+            None => (Standing::Unasked, Validity::Unlimited),
+            Some(chain) => match Validity::of_chain(certificates, chain.to_vec()) {
+                Ok((name, validity)) => (Standing::Certified(name), validity),
+                Err(why) => (Standing::Rejected(why), Validity::Unlimited),
             },
         };
-        Ok((Stream::tls(stream, term), standing))
+        Ok((Stream::tls(stream, validity), standing))
     }
 }

@@ -17,7 +17,7 @@ use rustls::{ClientConfig, ConfigBuilder, ServerConfig};
 use crate::expiry::Expiry;
 use crate::name::Name;
 use crate::pem_file::PemFile;
-use crate::verify::{Chain, Possession, Trust};
+use crate::verify::{Chain, DeferredVerifier, TrustStore};
 use crate::{identity, revocation};
 
 /// The paths of an endpoint's PEM files.
@@ -33,7 +33,7 @@ pub struct Files {
 
 /// The contents of [`Files`] at one time.
 #[derive(Clone, PartialEq, Eq)]
-struct Contents {
+struct FileContents {
     identity: Option<(PemFile, PemFile)>,
     authorities: Option<PemFile>,
     revoked: Option<PemFile>,
@@ -42,21 +42,21 @@ struct Contents {
 /// An endpoint's reloadable TLS configuration.
 pub struct Certificates {
     files: Files,
-    loaded: ArcSwap<Loaded>,
+    loaded: ArcSwap<TlsConfigs>,
     /// Incremented when `loaded` changes, so that connections can detect a reload cheaply.
     generation: AtomicU64,
     /// The file contents that `loaded` was built from.
-    read: Mutex<Contents>,
+    read: Mutex<FileContents>,
 }
 
-pub(crate) struct Loaded {
+pub(crate) struct TlsConfigs {
     /// `None` without an identity.
     pub server: Option<Arc<ServerConfig>>,
     /// Verifies the server's chain and host name. `None` without CAs.
     pub to_host: Option<Arc<ClientConfig>>,
     /// Defers verification of the server to `trust`, after the handshake.
     pub to_node: Arc<ClientConfig>,
-    trust: Option<Arc<Trust>>,
+    trust: Option<Arc<TrustStore>>,
     own: Chain,
     expiries: Vec<Expiry>,
 }
@@ -68,7 +68,7 @@ impl Certificates {
     /// A file is unreadable or invalid. The message names it.
     pub fn read(files: Files) -> Result<Arc<Self>, String> {
         let contents = files.contents()?;
-        let loaded = ArcSwap::from_pointee(Loaded::of(&contents, None)?);
+        let loaded = ArcSwap::from_pointee(TlsConfigs::of(&contents, None)?);
         let read = Mutex::new(contents);
         Ok(Arc::new(Self { files, loaded, generation: AtomicU64::new(0), read }))
     }
@@ -100,7 +100,7 @@ impl Certificates {
         if result.is_err()
             && let Some(file) = &self.files.revoked
         {
-            let new = Contents { revoked: Some(PemFile::read(file)?), ..read.clone() };
+            let new = FileContents { revoked: Some(PemFile::read(file)?), ..read.clone() };
             self.install(&mut read, new, |_| Ok(()))?;
             if contents.is_ok_and(|contents| contents == *read) {
                 return Ok(true);
@@ -111,14 +111,14 @@ impl Certificates {
 
     fn install(
         &self,
-        current: &mut Contents,
-        new: Contents,
+        current: &mut FileContents,
+        new: FileContents,
         check: impl FnOnce(Result<Name, String>) -> Result<(), String>,
     ) -> Result<bool, String> {
         if new == *current {
             return Ok(false);
         }
-        let loaded = Loaded::of(&new, self.loaded().trust.as_deref())?;
+        let loaded = TlsConfigs::of(&new, self.loaded().trust.as_deref())?;
         check(loaded.own_name())?;
         self.loaded.store(Arc::new(loaded));
         self.generation.fetch_add(1, Ordering::Release);
@@ -161,7 +161,7 @@ impl Certificates {
         self.files.authorities.is_some()
     }
 
-    pub(crate) fn loaded(&self) -> Arc<Loaded> {
+    pub(crate) fn loaded(&self) -> Arc<TlsConfigs> {
         self.loaded.load_full()
     }
 
@@ -191,8 +191,8 @@ impl fmt::Display for Certificates {
 }
 
 impl Files {
-    fn contents(&self) -> Result<Contents, String> {
-        Ok(Contents {
+    fn contents(&self) -> Result<FileContents, String> {
+        Ok(FileContents {
             identity: match &self.identity {
                 Some((file, key)) => Some((PemFile::read(file)?, PemFile::read(key)?)),
                 None => None,
@@ -203,7 +203,7 @@ impl Files {
     }
 }
 
-impl Loaded {
+impl TlsConfigs {
     fn verify(&self, chain: &Chain) -> Result<(Name, SystemTime), String> {
         self.trust.as_ref().ok_or("no CA is configured")?.verify(chain)
     }
@@ -212,7 +212,7 @@ impl Loaded {
         self.verify(&self.own).map(|(name, _)| name)
     }
 
-    fn of(files: &Contents, previous: Option<&Trust>) -> Result<Self, String> {
+    fn of(files: &FileContents, previous: Option<&TrustStore>) -> Result<Self, String> {
         #[expect(
             deprecated,
             reason = "it lacks post-quantum key exchange, and builds with cc alone"
@@ -225,7 +225,8 @@ impl Loaded {
             identity = Some(Arc::new(own));
         }
         if let Some(file) = &files.authorities {
-            let loaded = Trust::load(file, files.revoked.as_ref(), previous, provider.clone())?;
+            let loaded =
+                TrustStore::load(file, files.revoked.as_ref(), previous, provider.clone())?;
             if let (Some(own), Some(_)) = (&identity, &files.revoked) {
                 // Matches the local chain's intermediates with their revocation lists.
                 let _ = loaded.verify(&own.cert);
@@ -233,13 +234,13 @@ impl Loaded {
             expiries.extend(Expiry::earliest(&file.path, &file.certificates()?));
             trust = Some(Arc::new(loaded));
         }
-        let possession = Arc::new(Possession { provider: provider.clone() });
+        let deferred = Arc::new(DeferredVerifier { provider: provider.clone() });
         let client = ClientConfig::builder_with_provider(provider.clone());
         let client = client.with_safe_default_protocol_versions().map_err(|it| it.to_string())?;
         let server = ServerConfig::builder_with_provider(provider);
         let server = server.with_safe_default_protocol_versions().map_err(|it| it.to_string())?;
         let server = match trust {
-            Some(_) => server.with_client_cert_verifier(possession.clone()),
+            Some(_) => server.with_client_cert_verifier(deferred.clone()),
             None => server.with_no_client_auth(),
         };
         let as_client = |builder| client_config(builder, identity.clone());
@@ -248,7 +249,7 @@ impl Loaded {
             to_host: trust.clone().map(|trust| {
                 as_client(client.clone().dangerous().with_custom_certificate_verifier(trust))
             }),
-            to_node: as_client(client.dangerous().with_custom_certificate_verifier(possession)),
+            to_node: as_client(client.dangerous().with_custom_certificate_verifier(deferred)),
             trust,
             own: identity.map_or_else(Vec::new, |own| own.cert.clone()),
             expiries,

@@ -15,7 +15,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use crate::certificates::Certificates;
 use crate::explain;
 use crate::name::Name;
-use crate::stream::{Stream, Term};
+use crate::stream::{Stream, Validity};
 
 /// Opens connections. The default has no TLS.
 #[derive(Clone, Debug, Default)]
@@ -24,12 +24,12 @@ pub struct Dialer(Option<Connector>);
 #[derive(Clone, Debug)]
 struct Connector {
     certificates: Arc<Certificates>,
-    called: Called,
+    expected: ExpectedServer,
 }
 
 /// The identity that the server's certificate must have.
 #[derive(Clone, Debug)]
-enum Called {
+enum ExpectedServer {
     /// The given name, or else the host in the address.
     Host(Option<ServerName<'static>>),
     /// The given node, or else any node. Falls back to plaintext until `plain_until`.
@@ -46,22 +46,25 @@ impl Dialer {
         certificates: Arc<Certificates>,
         server_name: Option<&str>,
     ) -> Result<Self, String> {
-        let called = Called::Host(server_name.map(server).transpose()?);
-        Ok(Self(Some(Connector { certificates, called })))
+        let expected = ExpectedServer::Host(server_name.map(server).transpose()?);
+        Ok(Self(Some(Connector { certificates, expected })))
     }
 
     /// Creates a node's dialer, which accepts only node certificates, and falls back to plaintext
     /// until `plain_until`.
     #[must_use]
     pub fn of_node(certificates: Arc<Certificates>, plain_until: Option<SystemTime>) -> Self {
-        Self(Some(Connector { certificates, called: Called::Node { id: None, plain_until } }))
+        Self(Some(Connector {
+            certificates,
+            expected: ExpectedServer::Node { id: None, plain_until },
+        }))
     }
 
     /// Returns a node dialer that accepts only the certificate of `node`.
     #[must_use]
     pub fn to_node(&self, node: u64) -> Self {
         let mut dialer = self.clone();
-        if let Some(Connector { called: Called::Node { id, .. }, .. }) = &mut dialer.0 {
+        if let Some(Connector { expected: ExpectedServer::Node { id, .. }, .. }) = &mut dialer.0 {
             *id = Some(node);
         }
         dialer
@@ -74,7 +77,7 @@ impl Dialer {
     /// `host` is neither a DNS name nor an IP address.
     pub fn for_host(&self, host: &str) -> Result<Self, String> {
         let mut dialer = self.clone();
-        if let Some(Connector { called: Called::Host(name @ None), .. }) = &mut dialer.0 {
+        if let Some(Connector { expected: ExpectedServer::Host(name @ None), .. }) = &mut dialer.0 {
             *name = Some(server(host)?);
         }
         Ok(dialer)
@@ -114,9 +117,11 @@ impl Connector {
             let stream = crate::tcp::connect(host, address.port_u16().unwrap_or(443)).await?;
             stream.set_nodelay(true).map(|()| stream)
         };
-        let (id, plain_until) = match &self.called {
-            Called::Host(name) => return self.to_host(dial().await?, name.as_ref(), host).await,
-            Called::Node { id, plain_until } => (*id, *plain_until),
+        let (id, plain_until) = match &self.expected {
+            ExpectedServer::Host(name) => {
+                return self.to_host(dial().await?, name.as_ref(), host).await;
+            }
+            ExpectedServer::Node { id, plain_until } => (*id, *plain_until),
         };
         let tls = TlsConnector::from(self.certificates.loaded().to_node.clone());
         // The name is sent as SNI, but not verified.
@@ -124,14 +129,14 @@ impl Connector {
         let stream = match (tls.connect(name, dial().await?).await, plain_until) {
             (Ok(stream), _) => stream,
             (Err(_), Some(until)) if SystemTime::now() < until => {
-                return Ok(Stream::plain(dial().await?, Term::Migration(until)));
+                return Ok(Stream::plain(dial().await?, Validity::Migration(until)));
             }
             (Err(error), _) => return Err(failed(error)),
         };
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-        match Term::of_chain(&self.certificates, chain) {
-            Ok((Name::Node(found), term)) if id.is_none_or(|id| id == found) => {
-                Ok(Stream::tls(stream, term))
+        match Validity::of_chain(&self.certificates, chain) {
+            Ok((Name::Node(found), validity)) if id.is_none_or(|id| id == found) => {
+                Ok(Stream::tls(stream, validity))
             }
             Ok((name, _)) => Err(rejected(&format!("it identifies {name}"))),
             Err(why) => Err(rejected(&why)),
@@ -150,7 +155,7 @@ impl Connector {
         let config = config.ok_or_else(|| rejected("no CA is configured"))?;
         let name = name.cloned().map_or_else(|| server(host), Ok).map_err(io::Error::other)?;
         let stream = TlsConnector::from(config).connect(name, stream).await;
-        Ok(Stream::tls(stream.map_err(failed)?, Term::Unlimited))
+        Ok(Stream::tls(stream.map_err(failed)?, Validity::Unlimited))
     }
 }
 

@@ -154,7 +154,7 @@ impl Authority {
         });
         let params = CertificateRevocationListParams {
             this_update: (now - BACKDATED).into(),
-            next_update: name::end_of(&self.certificate)?.into(),
+            next_update: name::not_after(&self.certificate)?.into(),
             crl_number: SerialNumber::from(number.to_bytes_be()),
             issuing_distribution_point: None,
             revoked_certs: revoked.collect(),
@@ -170,7 +170,7 @@ impl Authority {
     /// The file or the archive cannot be read.
     pub fn predecessors(&self, file: &Path) -> Result<Vec<PathBuf>, String> {
         let (current, archive) = (PemFile::read(file)?.certificates()?, self.archive_of(file));
-        let is_valid = |der: &[u8]| name::end_of(der).is_ok_and(|end| SystemTime::now() < end);
+        let is_valid = |der: &[u8]| name::not_after(der).is_ok_and(|end| SystemTime::now() < end);
         let mut found = Vec::new();
         for entry in fs::read_dir(&archive).map_err(in_file(&archive))? {
             let path = entry.map_err(in_file(&archive))?.path();
@@ -243,14 +243,15 @@ fn pair(directory: &Path, stem: &str) -> (PathBuf, PathBuf) {
 
 /// Replaces a file atomically, so that a node never reads a partial one.
 fn replace(file: &Path, text: &str, mode: u32) -> Result<(), String> {
-    let beside = file.with_added_extension("new");
+    let temporary = file.with_added_extension("new");
     let write = || -> io::Result<()> {
         // A leftover temporary file may have a different mode.
-        let _ = fs::remove_file(&beside);
-        let mut new = OpenOptions::new().create_new(true).write(true).mode(mode).open(&beside)?;
+        let _ = fs::remove_file(&temporary);
+        let mut new =
+            OpenOptions::new().create_new(true).write(true).mode(mode).open(&temporary)?;
         new.write_all(text.as_bytes())?;
         new.sync_all()?;
-        fs::rename(&beside, file)
+        fs::rename(&temporary, file)
     };
     write().map_err(|error| format!("{} cannot be written: {error}", file.display()))
 }

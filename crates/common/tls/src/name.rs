@@ -70,7 +70,7 @@ pub(crate) fn parse(certificate: &[u8]) -> Result<X509Certificate<'_>, String> {
 }
 
 /// Returns when a certificate expires.
-pub(crate) fn end_of(certificate: &[u8]) -> Result<SystemTime, String> {
+pub(crate) fn not_after(certificate: &[u8]) -> Result<SystemTime, String> {
     Ok(time(parse(certificate)?.validity().not_after))
 }
 

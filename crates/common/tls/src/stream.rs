@@ -19,19 +19,19 @@ use crate::verify::Chain;
 /// connection fails before another byte is read or written.
 #[derive(Debug)]
 pub struct Stream {
-    wire: Wire,
-    term: Term,
+    socket: Socket,
+    validity: Validity,
 }
 
 #[derive(Debug)]
-enum Wire {
+enum Socket {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
 /// How long a connection may last.
 #[derive(Debug)]
-pub(crate) enum Term {
+pub(crate) enum Validity {
     Unlimited,
     /// Until the end of a migration to TLS.
     Migration(SystemTime),
@@ -44,7 +44,7 @@ pub(crate) enum Term {
     },
 }
 
-impl Term {
+impl Validity {
     /// Verifies the remote chain, and returns its identity and the connection's validity.
     pub fn of_chain(by: &Arc<Certificates>, chain: Chain) -> Result<(Name, Self), String> {
         let generation = by.generation();
@@ -79,21 +79,21 @@ impl Term {
 }
 
 impl Stream {
-    pub(crate) fn plain(stream: TcpStream, term: Term) -> Self {
-        Self { wire: Wire::Plain(stream), term }
+    pub(crate) fn plain(stream: TcpStream, validity: Validity) -> Self {
+        Self { socket: Socket::Plain(stream), validity }
     }
 
-    pub(crate) fn tls(stream: impl Into<TlsStream<TcpStream>>, term: Term) -> Self {
-        Self { wire: Wire::Tls(Box::new(stream.into())), term }
+    pub(crate) fn tls(stream: impl Into<TlsStream<TcpStream>>, validity: Validity) -> Self {
+        Self { socket: Socket::Tls(Box::new(stream.into())), validity }
     }
 }
 
 /// Delegates a method to the underlying socket.
-macro_rules! on_wire {
+macro_rules! delegate {
     ($stream:ident.$method:ident($($argument:expr),*)) => {
-        match &mut $stream.wire {
-            Wire::Plain(wire) => Pin::new(wire).$method($($argument),*),
-            Wire::Tls(wire) => Pin::new(wire).$method($($argument),*),
+        match &mut $stream.socket {
+            Socket::Plain(socket) => Pin::new(socket).$method($($argument),*),
+            Socket::Tls(socket) => Pin::new(socket).$method($($argument),*),
         }
     };
 }
@@ -104,8 +104,8 @@ impl AsyncRead for Stream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.term.check()?;
-        on_wire!(self.poll_read(context, buffer)).map_err(explain::connection)
+        self.validity.check()?;
+        delegate!(self.poll_read(context, buffer)).map_err(explain::connection)
     }
 }
 
@@ -115,8 +115,8 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.term.check()?;
-        on_wire!(self.poll_write(context, bytes))
+        self.validity.check()?;
+        delegate!(self.poll_write(context, bytes))
     }
 
     fn poll_write_vectored(
@@ -124,8 +124,8 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.term.check()?;
-        on_wire!(self.poll_write_vectored(context, bytes))
+        self.validity.check()?;
+        delegate!(self.poll_write_vectored(context, bytes))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -133,10 +133,10 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        on_wire!(self.poll_flush(context))
+        delegate!(self.poll_flush(context))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        on_wire!(self.poll_shutdown(context))
+        delegate!(self.poll_shutdown(context))
     }
 }

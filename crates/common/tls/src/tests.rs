@@ -44,7 +44,7 @@ async fn meet(acceptor: &Acceptor, dialer: &Dialer) -> Result<(Stream, Standing,
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = Endpoint::from_shared(format!("http://{}", listener.local_addr().unwrap()));
     let acceptor = acceptor.clone();
-    let called = tokio::spawn(async move {
+    let expected = tokio::spawn(async move {
         loop {
             let accepted = acceptor.accept(listener.accept().await.unwrap().0).await;
             let Ok((mut stream, standing)) = accepted else { continue };
@@ -55,7 +55,7 @@ async fn meet(acceptor: &Acceptor, dialer: &Dialer) -> Result<(Stream, Standing,
         }
     });
     let channel = dialer.connect(&endpoint.unwrap()).await.map_err(|error| format!("{error:?}"))?;
-    let (stream, standing) = called.await.unwrap();
+    let (stream, standing) = expected.await.unwrap();
     Ok((stream, standing, channel))
 }
 

@@ -24,14 +24,14 @@ pub(crate) type Chain = Vec<CertificateDer<'static>>;
 
 /// The key usage for which a certificate is verified.
 #[derive(Clone, Copy)]
-enum Role {
+enum CertUsage {
     Client,
     Server,
 }
 
 /// The trusted CAs and their revocation lists.
 #[derive(Debug)]
-pub(crate) struct Trust {
+pub(crate) struct TrustStore {
     store: RootCertStore,
     /// The CAs of `store`, in the same order.
     roots: Vec<Ca>,
@@ -39,7 +39,7 @@ pub(crate) struct Trust {
     provider: Arc<CryptoProvider>,
 }
 
-impl Trust {
+impl TrustStore {
     pub fn load(
         authorities: &PemFile,
         revoked: Option<&PemFile>,
@@ -60,7 +60,7 @@ impl Trust {
     /// its identity and expiry. Host names are ignored, because nodes are identified by id.
     pub fn verify(&self, chain: &Chain) -> Result<(Name, SystemTime), String> {
         let (own, others) = chain.split_first().ok_or("no certificate was presented")?;
-        let end = self.verify_chain(own, others, Role::Client, UnixTime::now());
+        let end = self.verify_chain(own, others, CertUsage::Client, UnixTime::now());
         let end = end.map_err(|error| explain_chain(&error, own))?;
         Ok((Name::of(own)?, end))
     }
@@ -70,7 +70,7 @@ impl Trust {
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        role: Role,
+        role: CertUsage,
         now: UnixTime,
     ) -> Result<SystemTime, webpki::Error> {
         let parsed = EndEntityCert::try_from(leaf)?;
@@ -80,22 +80,26 @@ impl Trust {
             intermediates,
             now,
             match role {
-                Role::Client => KeyUsage::client_auth(),
-                Role::Server => KeyUsage::server_auth(),
+                CertUsage::Client => KeyUsage::client_auth(),
+                CertUsage::Server => KeyUsage::server_auth(),
             },
             None,
             Some(&|path| self.check_revocation(path, role)),
         )?;
-        let end_of = |der: &[u8]| name::end_of(der).map_err(|_| webpki::Error::BadDer);
+        let not_after = |der: &[u8]| name::not_after(der).map_err(|_| webpki::Error::BadDer);
         let mut intermediates = path.intermediate_certificates();
-        intermediates.try_fold(end_of(leaf)?, |end, it| Ok(end.min(end_of(&it.der())?)))
+        intermediates.try_fold(not_after(leaf)?, |end, it| Ok(end.min(not_after(&it.der())?)))
     }
 
-    fn check_revocation(&self, path: &VerifiedPath<'_>, role: Role) -> Result<(), webpki::Error> {
+    fn check_revocation(
+        &self,
+        path: &VerifiedPath<'_>,
+        role: CertUsage,
+    ) -> Result<(), webpki::Error> {
         let Some(revocations) = &self.revocations else { return Ok(()) };
         let check = |ca: &Ca, serial: &[u8]| match role {
             // A client has no status in which to report the list, so it refuses the server.
-            Role::Server if revocations.is_mismatched(ca) => {
+            CertUsage::Server if revocations.is_mismatched(ca) => {
                 Err(webpki::Error::InvalidCrlSignatureForPublicKey)
             }
             _ => revocations.check(ca, serial),
@@ -112,7 +116,7 @@ impl Trust {
 
 /// Explains a rejection, and points to the intermediate if the leaf is not what has expired.
 fn explain_chain(error: &webpki::Error, leaf: &[u8]) -> String {
-    let is_current = name::end_of(leaf).is_ok_and(|end| SystemTime::now() < end);
+    let is_current = name::not_after(leaf).is_ok_and(|end| SystemTime::now() < end);
     match error {
         webpki::Error::CertExpired { .. } if is_current => {
             "an intermediate certificate in its chain has expired".to_owned()
@@ -122,9 +126,9 @@ fn explain_chain(error: &webpki::Error, leaf: &[u8]) -> String {
 }
 
 /// A verifier that checks only that the remote side holds its certificate's key. Every such
-/// connection must pass [`Trust::verify`] before it is used.
+/// connection must pass [`TrustStore::verify`] before it is used.
 #[derive(Debug)]
-pub(crate) struct Possession {
+pub(crate) struct DeferredVerifier {
     pub provider: Arc<CryptoProvider>,
 }
 
@@ -157,7 +161,7 @@ macro_rules! signatures {
     };
 }
 
-impl ClientCertVerifier for Possession {
+impl ClientCertVerifier for DeferredVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -178,7 +182,7 @@ impl ClientCertVerifier for Possession {
     signatures!();
 }
 
-impl ServerCertVerifier for Possession {
+impl ServerCertVerifier for DeferredVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -193,7 +197,7 @@ impl ServerCertVerifier for Possession {
     signatures!();
 }
 
-impl ServerCertVerifier for Trust {
+impl ServerCertVerifier for TrustStore {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -202,7 +206,7 @@ impl ServerCertVerifier for Trust {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.verify_chain(leaf, intermediates, Role::Server, now)
+        self.verify_chain(leaf, intermediates, CertUsage::Server, now)
             .and_then(|_| EndEntityCert::try_from(leaf)?.verify_is_valid_for_subject_name(host))
             .map(|()| ServerCertVerified::assertion())
             .map_err(|error| {

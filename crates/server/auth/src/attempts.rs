@@ -14,25 +14,25 @@ const BUCKETS: usize = 1 << 14;
 
 /// Limits login attempts. Each counts as failed until it succeeds, so that concurrent guesses gain
 /// nothing.
-pub(crate) struct Attempts {
+pub(crate) struct LoginThrottle {
     hasher: RandomState,
     buckets: Vec<TokenBucket>,
     /// Hashes of the (user, address) pairs that have logged in. They bypass the user's bucket, so
     /// that an attacker cannot lock the user out.
-    familiar: Vec<u64>,
+    known_pairs: Vec<u64>,
 }
 
 /// An attempt in progress.
 #[derive(Debug)]
-pub(crate) struct Attempt {
+pub(crate) struct LoginAttempt {
     buckets: Vec<usize>,
     pair: u64,
 }
 
-impl Attempts {
+impl LoginThrottle {
     pub fn new(now: Instant) -> Self {
         let buckets = vec![TokenBucket::full(PER_SECOND, BURST, now); BUCKETS];
-        Self { hasher: RandomState::new(), buckets, familiar: vec![0; BUCKETS] }
+        Self { hasher: RandomState::new(), buckets, known_pairs: vec![0; BUCKETS] }
     }
 
     /// Starts an attempt, or returns how long the caller must wait.
@@ -41,32 +41,32 @@ impl Attempts {
         user: &str,
         address: Option<IpAddr>,
         now: Instant,
-    ) -> Result<Attempt, Duration> {
+    ) -> Result<LoginAttempt, Duration> {
         // One caller often controls a whole IPv6 /64.
         let network = address.map(|address| match address.to_canonical() {
             IpAddr::V4(address) => u128::from(address.to_bits()),
             IpAddr::V6(address) => address.to_bits() >> 64 << 64,
         });
         let pair = self.hasher.hash_one((user, network));
-        let mut buckets = vec![self.place(network)];
-        if self.familiar[pair as usize % BUCKETS] != pair {
-            buckets.push(self.place(user));
+        let mut buckets = vec![self.bucket_index(network)];
+        if self.known_pairs[pair as usize % BUCKETS] != pair {
+            buckets.push(self.bucket_index(user));
         }
         let waits = buckets.iter().filter_map(|at| self.buckets[*at].time_until(1.0, now));
         if let Some(wait) = waits.max() {
             return Err(wait);
         }
         buckets.iter().for_each(|at| self.buckets[*at].take(1.0, now));
-        Ok(Attempt { buckets, pair })
+        Ok(LoginAttempt { buckets, pair })
     }
 
     /// Refunds a successful attempt, and remembers its address.
-    pub fn succeeded(&mut self, attempt: &Attempt, now: Instant) {
+    pub fn succeeded(&mut self, attempt: &LoginAttempt, now: Instant) {
         attempt.buckets.iter().for_each(|at| self.buckets[*at].take(-1.0, now));
-        self.familiar[attempt.pair as usize % BUCKETS] = attempt.pair;
+        self.known_pairs[attempt.pair as usize % BUCKETS] = attempt.pair;
     }
 
-    fn place(&self, of: impl Hash) -> usize {
+    fn bucket_index(&self, of: impl Hash) -> usize {
         self.hasher.hash_one(of) as usize % BUCKETS
     }
 }
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn guesses_are_slow_for_a_user_and_for_an_address_and_lock_no_user_out() {
         let now = Instant::now();
-        let mut attempts = Attempts::new(now);
+        let mut attempts = LoginThrottle::new(now);
         for _ in 0..100 {
             let right = attempts.begin("ada", address(1), now).unwrap();
             attempts.succeeded(&right, now);

@@ -24,19 +24,19 @@ use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::{info, warn};
 
-use crate::ask::Ask;
 use crate::metrics::AuthMetrics;
 use crate::needs::Need;
 use crate::policy::Principal;
+use crate::request::Ask;
 use crate::rules::{Access, Rule};
 use crate::token::digest;
 pub use chain::{Verified, verify};
-use files::Files;
+use files::AuditFiles;
 
 /// The interval between synced writes. A crash loses the lines since the last one.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 /// The buffer for unwritten lines. Rejections, which anyone can cause, may use only half of it.
-const ROOM_BYTES: usize = 16 << 20;
+const BUFFER_BYTES: usize = 16 << 20;
 /// The estimated size of a line, without its keys and description.
 const LINE_BYTES: usize = 400;
 /// The maximum length of a request's description, in characters.
@@ -49,7 +49,7 @@ const REFUSED_KEYS_BYTES_MAX: usize = 1 << 10;
 /// The rate limit on logged rejections. The excess is only counted, so that an attacker cannot
 /// rotate other lines out of the log.
 const REFUSALS_PER_SECOND: f64 = 20.0;
-const REFUSALS_AT_ONCE: f64 = 1_000.0;
+const REFUSAL_BURST: f64 = 1_000.0;
 
 /// Which requests of one kind are logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,11 +81,11 @@ pub struct AuditSettings {
 
 /// A handle to an audit log. The writer thread exits after the last one is dropped.
 #[derive(Clone)]
-pub struct Audit(Arc<Shared>);
+pub struct Audit(Arc<AuditState>);
 
-struct Shared {
+struct AuditState {
     settings: AuditSettings,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// Completed lines that are not yet numbered or chained.
     waiting: Mutex<Vec<(String, OwnedSemaphorePermit)>>,
     is_failing: AtomicBool,
@@ -97,15 +97,15 @@ struct Shared {
 }
 
 /// The line of a request in flight.
-pub(crate) struct Entry {
-    log: Arc<Shared>,
-    line: Line,
+pub(crate) struct AuditEntry {
+    log: Arc<AuditState>,
+    line: AuditLine,
     rule: &'static Rule,
-    room: OwnedSemaphorePermit,
+    permits: OwnedSemaphorePermit,
 }
 
 #[derive(Serialize)]
-struct Line {
+struct AuditLine {
     time: String,
     node: u64,
     principal: Option<String>,
@@ -131,17 +131,25 @@ impl Audit {
     pub fn open(settings: AuditSettings, metrics: AuthMetrics) -> Result<Self, String> {
         let directory = settings.directory.display().to_string();
         let failed = |error| format!("the audit log in {directory} cannot be opened: {error}");
-        let files = Files::open(&settings.directory, settings.bytes_max).map_err(failed)?;
+        let files = AuditFiles::open(&settings.directory, settings.bytes_max).map_err(failed)?;
         let (waiting, is_failing, dropped) = Default::default();
-        let (room, durable) = (Arc::new(Semaphore::new(ROOM_BYTES)), Mutex::new(files.anchor()));
-        let refusals =
-            TokenBucket::full(REFUSALS_PER_SECOND, REFUSALS_AT_ONCE, Instant::now()).into();
-        let log =
-            Shared { settings, room, waiting, is_failing, dropped, refusals, durable, metrics };
+        let (permits, durable) =
+            (Arc::new(Semaphore::new(BUFFER_BYTES)), Mutex::new(files.anchor()));
+        let refusals = TokenBucket::full(REFUSALS_PER_SECOND, REFUSAL_BURST, Instant::now()).into();
+        let log = AuditState {
+            settings,
+            permits,
+            waiting,
+            is_failing,
+            dropped,
+            refusals,
+            durable,
+            metrics,
+        };
         let log = Arc::new(log);
         let weak = Arc::downgrade(&log);
         let thread = std::thread::Builder::new().name("audit".to_owned());
-        thread.spawn(move || keep_writing(&weak, files)).map_err(failed)?;
+        thread.spawn(move || run_writer(&weak, files)).map_err(failed)?;
         Ok(Self(log))
     }
 
@@ -161,7 +169,7 @@ impl Audit {
     /// while the log is unwritable.
     pub async fn written(&self) {
         // The semaphore is never closed.
-        let _ = self.0.room.acquire_many(ROOM_BYTES as u32).await;
+        let _ = self.0.permits.acquire_many(BUFFER_BYTES as u32).await;
         // The `missed` line holds no permits.
         while self.0.dropped.load(Ordering::Acquire) > 0 {
             tokio::time::sleep(WRITE_INTERVAL).await;
@@ -171,16 +179,16 @@ impl Audit {
     /// Reserves the line of an admitted request. Returns `None` if it is not logged.
     pub(crate) fn begin(
         &self,
-        ask: Ask<'_>,
+        auth: Ask<'_>,
         principal: Option<&Principal>,
         revision: u64,
-    ) -> Result<Option<Box<Entry>>, Failure> {
+    ) -> Result<Option<Box<AuditEntry>>, Failure> {
         // After admission, a request can be denied only for a wrong password.
-        let (level, has_password) = (self.0.level(ask.rule), ask.rule.access == Access::Password);
+        let (level, has_password) = (self.0.level(auth.rule), auth.rule.access == Access::Password);
         if level == Level::None || (level == Level::Denied && !has_password) {
             return Ok(None);
         }
-        let entry = self.entry(ask, principal, revision, has_password);
+        let entry = self.entry(auth, principal, revision, has_password);
         if entry.is_none() && self.0.settings.blocks {
             let message = "the audit log is full or unwritable, and requests are not served \
                            unlogged (--audit-full)";
@@ -193,13 +201,13 @@ impl Audit {
     /// Logs a rejected request.
     pub(crate) fn refusal(
         &self,
-        ask: Ask<'_>,
+        auth: Ask<'_>,
         who: Option<&Principal>,
         revision: u64,
         why: &Failure,
     ) {
-        if self.0.level(ask.rule) != Level::None
-            && let Some(entry) = self.entry(ask, who, revision, true)
+        if self.0.level(auth.rule) != Level::None
+            && let Some(entry) = self.entry(auth, who, revision, true)
         {
             entry.end(why.code, why.reason());
         }
@@ -207,63 +215,65 @@ impl Audit {
 
     fn entry(
         &self,
-        ask: Ask<'_>,
+        auth: Ask<'_>,
         principal: Option<&Principal>,
         auth_revision: u64,
-        is_of_anyone: bool,
-    ) -> Option<Entry> {
+        is_untrusted: bool,
+    ) -> Option<AuditEntry> {
         let log = &self.0;
-        let (reserve, keys_bytes_max) = match is_of_anyone {
-            true => (ROOM_BYTES / 2, REFUSED_KEYS_BYTES_MAX),
+        let (reserve, keys_bytes_max) = match is_untrusted {
+            true => (BUFFER_BYTES / 2, REFUSED_KEYS_BYTES_MAX),
             false => (0, KEYS_BYTES_MAX),
         };
         let (mut keys, mut keys_bytes, mut more_keys) = (Vec::new(), 0, None);
-        ask.request.needs(&mut |need| {
+        auth.request.needs(&mut |need| {
             if keys_bytes >= keys_bytes_max {
                 return *more_keys.get_or_insert(0) += 1;
             }
             let key = match need {
-                Need::Key(_, key) => log.shown(key),
-                Need::Range(it) => format!("{}..{}", log.shown(&it.start), log.shown(&it.end)),
+                Need::Key(_, key) => log.format_key(key),
+                Need::Range(it) => {
+                    format!("{}..{}", log.format_key(&it.start), log.format_key(&it.end))
+                }
             };
             if keys.last() != Some(&key) {
                 keys_bytes += key.len() + 3;
                 keys.push(key);
             }
         });
-        let about = ask.request.about().map(|it| it.chars().take(ABOUT_MAX).collect::<String>());
+        let about = auth.request.about().map(|it| it.chars().take(ABOUT_MAX).collect::<String>());
         let bytes = LINE_BYTES + keys.iter().chain(&about).map(|it| it.len() + 32).sum::<usize>();
         let fits = !log.is_failing.load(Ordering::Acquire)
-            && log.room.available_permits() >= bytes + reserve;
-        let room = fits.then(|| log.room.clone().try_acquire_many_owned(bytes as u32).ok());
-        let Some(room) = room.flatten() else {
-            log.miss();
+            && log.permits.available_permits() >= bytes + reserve;
+        let permits = fits.then(|| log.permits.clone().try_acquire_many_owned(bytes as u32).ok());
+        let Some(permits) = permits.flatten() else {
+            log.record_missed();
             return None;
         };
-        let line = Line {
+        let line = AuditLine {
             time: now(),
             node: log.settings.node,
             principal: principal.map(|it| it.name.clone()),
-            address: ask.caller.address,
-            call: ask.rule.method(),
+            address: auth.caller.address,
+            call: auth.rule.method(),
             keys,
             more_keys,
             about,
             outcome: "",
-            request_id: ask.request_id.to_owned(),
-            map_epoch: ask.map_epoch,
+            request_id: auth.request_id.to_owned(),
+            map_epoch: auth.map_epoch,
             auth_revision,
         };
-        Some(Entry { log: log.clone(), line, rule: ask.rule, room })
+        Some(AuditEntry { log: log.clone(), line, rule: auth.rule, permits })
     }
 }
 
-impl Shared {
+impl AuditState {
     fn level(&self, rule: &Rule) -> Level {
         self.settings.levels[rule.verb as usize]
     }
 
-    fn shown(&self, key: &[u8]) -> String {
+    fn format_key(&self, key: &[u8]) -> String {
         let hash = || hex::encode(&digest(key)[..16]);
         match key.len() {
             1.. if self.settings.hashes_keys => hash(),
@@ -273,13 +283,13 @@ impl Shared {
     }
 
     /// Counts a request that could not be logged.
-    fn miss(&self) {
+    fn record_missed(&self) {
         self.metrics.audit_missed.inc();
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-impl Entry {
+impl AuditEntry {
     pub(crate) fn end(mut self, code: i32, reason: Reason) {
         let is_denied = matches!(reason, Reason::Unauthenticated | Reason::PermissionDenied);
         if self.log.level(self.rule) != Level::All && !is_denied {
@@ -288,7 +298,7 @@ impl Entry {
         let is_refusal =
             is_denied || (self.rule.access == Access::Password && reason != Reason::Unspecified);
         if is_refusal && !self.log.refusals.lock().try_take(Instant::now()) {
-            return self.log.miss();
+            return self.log.record_missed();
         }
         self.line.outcome = match reason {
             Reason::Unspecified => name_of_number(code),
@@ -296,7 +306,7 @@ impl Entry {
         };
         // Serializing strings and numbers cannot fail.
         let text = escape::controls(serde_json::to_string(&self.line).unwrap_or_default());
-        self.log.waiting.lock().push((text, self.room));
+        self.log.waiting.lock().push((text, self.permits));
     }
 }
 
@@ -305,7 +315,7 @@ fn now() -> String {
 }
 
 /// The writer thread. It keeps and retries lines that cannot be written.
-fn keep_writing(log: &Weak<Shared>, mut files: Files) {
+fn run_writer(log: &Weak<AuditState>, mut files: AuditFiles) {
     let mut lines = Vec::new();
     while let Some(log) = log.upgrade() {
         lines.append(&mut log.waiting.lock());

@@ -17,7 +17,7 @@ const DELEGATED_BYTES_MAX: usize = 768 << 10;
 
 /// The limit that applies to a change.
 #[derive(Clone, Copy)]
-pub(crate) enum Budget<'a> {
+pub(crate) enum SizeLimit<'a> {
     /// A range admin. Its grants may use no more than the delegated capacity that stays free, so
     /// it leaves capacity for the admins of other ranges.
     Delegated(&'a Principal),
@@ -27,7 +27,7 @@ pub(crate) enum Budget<'a> {
     Restriction,
 }
 
-impl Budget<'_> {
+impl SizeLimit<'_> {
     /// Checks an edited state whose encoded size was `before`.
     pub fn check(self, state: &AuthState, before: usize) -> Result<(), Failure> {
         let size = state.encoded_len();

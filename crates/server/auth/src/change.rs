@@ -14,7 +14,7 @@ use quorate_proto::v1::{
     Right, Role, SigningKey, StaticToken, User,
 };
 
-use crate::capacity::Budget;
+use crate::capacity::SizeLimit;
 use crate::needs::Need;
 use crate::policy::{Principal, rights_of};
 use crate::rights::Rights;
@@ -78,8 +78,9 @@ pub fn apply(
         Change::RevokeToken(it) => {
             let tokens = &mut user(state, &it.user)?.tokens;
             let at = tokens.iter().position(|token| token.name == it.name);
-            tokens
-                .remove(at.ok_or_else(|| bad(format!("{} has no token {:?}", it.user, it.name)))?);
+            tokens.remove(
+                at.ok_or_else(|| bad_request(format!("{} has no token {:?}", it.user, it.name)))?,
+            );
         }
         Change::Enable(true) if state.mode() == AuthMode::Enabled => {}
         Change::Enable(true) => {
@@ -92,8 +93,8 @@ pub fn apply(
     match change {
         // The mode has a bounded size.
         Change::Enable(_) => {}
-        Change::SetLimits(_) => Budget::Restriction.check(state, before)?,
-        _ => Budget::Addition.check(state, before)?,
+        Change::SetLimits(_) => SizeLimit::Restriction.check(state, before)?,
+        _ => SizeLimit::Addition.check(state, before)?,
     }
     Ok(token)
 }
@@ -109,7 +110,7 @@ pub fn grant(
     caller: Option<&Principal>,
 ) -> Result<(), Failure> {
     if request.grants.is_empty() {
-        return Err(bad("at least one right must be given".to_owned()));
+        return Err(bad_request("at least one right must be given".to_owned()));
     }
     request.grants.iter().try_for_each(check_grant)?;
     let before = state.encoded_len();
@@ -121,9 +122,9 @@ pub fn grant(
     };
     role.grants = rights.grants().to_vec();
     let budget = match caller {
-        Some(admin) if !admin.has(Right::Security) => Budget::Delegated(admin),
-        _ if request.revoke => Budget::Restriction,
-        _ => Budget::Addition,
+        Some(admin) if !admin.has(Right::Security) => SizeLimit::Delegated(admin),
+        _ if request.revoke => SizeLimit::Restriction,
+        _ => SizeLimit::Addition,
     };
     budget.check(state, before)
 }
@@ -193,9 +194,9 @@ fn create_token(user: &mut User, new: &ChangeToken, now: SystemTime) -> Result<S
     check_name(&TOKEN_NAME, &new.name, user.tokens.iter().any(|token| token.name == new.name))?;
     let ttl = new.ttl.and_then(|ttl| Duration::try_from(ttl).ok());
     let ttl = ttl.filter(|ttl| !ttl.is_zero() && *ttl <= TOKEN_TTL_MAX);
-    let ttl =
-        ttl.ok_or_else(|| bad("a token needs a time to live of up to ten years".to_owned()))?;
-    let token = token::draw();
+    let ttl = ttl
+        .ok_or_else(|| bad_request("a token needs a time to live of up to ten years".to_owned()))?;
+    let token = token::generate();
     let digest = token::digest(token.as_bytes()).to_vec().into();
     let expires = Some((now + ttl).into());
     user.tokens.push(StaticToken { name: new.name.clone(), expires, digest });
@@ -215,32 +216,32 @@ fn check_grant(grant: &Grant) -> Result<(), Failure> {
         _ if !end.is_empty() && end <= start => "invalid range: start must be less than end".into(),
         _ => return Ok(()),
     };
-    Err(bad(why))
+    Err(bad_request(why))
 }
 
 fn check_name(rule: &NameRule, name: &str, is_taken: bool) -> Result<(), Failure> {
     let NameRule { kind, bytes_max, symbols } = *rule;
     let is_legal = |c: char| c.is_ascii_alphanumeric() || (c != ' ' && symbols.contains(c));
     if !(1..=bytes_max).contains(&name.len()) || !name.chars().all(is_legal) {
-        return Err(bad(format!(
+        return Err(bad_request(format!(
             "a {kind} name must be 1 to {bytes_max} of a-z A-Z 0-9 {symbols}, not {name:?}"
         )));
     }
-    if is_taken { Err(bad(format!("{kind} {name} already exists"))) } else { Ok(()) }
+    if is_taken { Err(bad_request(format!("{kind} {name} already exists"))) } else { Ok(()) }
 }
 
 fn user<'a>(state: &'a mut AuthState, name: &str) -> Result<&'a mut User, Failure> {
     let found = state.users.iter_mut().find(|user| user.name == name);
-    found.ok_or_else(|| bad(format!("there is no user {name:?} (kvctl user add)")))
+    found.ok_or_else(|| bad_request(format!("there is no user {name:?} (kvctl user add)")))
 }
 
 fn role<'a>(state: &'a mut AuthState, name: &str) -> Result<&'a mut Role, Failure> {
     state.roles.iter_mut().find(|role| role.name == name).ok_or_else(|| match name {
-        ROOT => bad(format!("the role {ROOT} is built in, and cannot be changed")),
-        _ => bad(format!("there is no role {name:?} (kvctl role add)")),
+        ROOT => bad_request(format!("the role {ROOT} is built in, and cannot be changed")),
+        _ => bad_request(format!("there is no role {name:?} (kvctl role add)")),
     })
 }
 
-fn bad(message: String) -> Failure {
+fn bad_request(message: String) -> Failure {
     Failure::of(Reason::BadRequest, message)
 }

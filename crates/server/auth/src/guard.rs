@@ -14,15 +14,15 @@ use quorate_proto::escape;
 use quorate_proto::v1::{AuthMode, AuthState, Failure, Grant, PasswordHash, Reason, Right, User};
 use quorate_tls::{Name, Standing};
 
-use crate::ask::{Ask, Caller};
-use crate::attempts::{Attempt, Attempts};
-use crate::audit::{Audit, Entry};
+use crate::attempts::{LoginAttempt, LoginThrottle};
+use crate::audit::{Audit, AuditEntry};
 use crate::jwt::Jwt;
 use crate::metrics::AuthMetrics;
 use crate::needs::{Need, Needs};
-use crate::password::{MEMORY_KIB, Passwords};
+use crate::password::{MEMORY_KIB, PasswordHasher};
 use crate::policy::{Policy, Principal};
-use crate::quota::{Quotas, Share};
+use crate::quota::{QuotaPermit, Quotas};
+use crate::request::{Ask, Caller};
 use crate::rules::Access;
 
 /// The permit of an admitted request. It counts against the principal's quota until dropped.
@@ -30,15 +30,15 @@ use crate::rules::Access;
 pub struct Pass {
     /// The principal, or `None` if the request needed no authentication.
     pub principal: Option<Arc<Principal>>,
-    share: Option<Share>,
-    entry: Option<Box<Entry>>,
+    quota_permit: Option<QuotaPermit>,
+    entry: Option<Box<AuditEntry>>,
 }
 
 impl Pass {
     /// Charges a request or response to the quota. `bytes` is called only if there is a quota.
     pub fn charge(&self, bytes: impl FnOnce() -> usize) {
-        if let Some(share) = &self.share {
-            share.charge(bytes() as u64, Instant::now());
+        if let Some(quota_permit) = &self.quota_permit {
+            quota_permit.charge(bytes() as u64, Instant::now());
         }
     }
 
@@ -71,14 +71,14 @@ pub struct Guard {
     lease: Duration,
     /// The lease's expiry, in milliseconds after `created_at`.
     confirmed_until: AtomicU64,
-    born: Instant,
+    created_at: Instant,
     is_local_until_enabled: bool,
     /// Held while the policy is replaced.
     quotas: Mutex<Arc<Quotas>>,
     jwt: Option<Jwt>,
     audit: Option<Audit>,
-    pub(crate) passwords: Passwords,
-    attempts: Mutex<Option<Attempts>>,
+    pub(crate) passwords: PasswordHasher,
+    attempts: Mutex<Option<LoginThrottle>>,
     metrics: AuthMetrics,
 }
 
@@ -111,12 +111,12 @@ impl Guard {
             is_known,
             lease,
             confirmed_until: AtomicU64::new(0),
-            born: Instant::now(),
+            created_at: Instant::now(),
             is_local_until_enabled,
             quotas: Mutex::new(quotas),
             jwt,
             audit,
-            passwords: Passwords::new(MEMORY_KIB),
+            passwords: PasswordHasher::new(MEMORY_KIB),
             attempts: Mutex::default(),
             metrics,
         }
@@ -144,7 +144,7 @@ impl Guard {
 
     /// Renews the lease. The state must include every change committed before `asked`.
     pub fn confirm(&self, asked: Instant) {
-        let until = (asked + self.lease).saturating_duration_since(self.born);
+        let until = (asked + self.lease).saturating_duration_since(self.created_at);
         self.confirmed_until.fetch_max(until.as_millis() as u64, Ordering::Release);
     }
 
@@ -156,7 +156,8 @@ impl Guard {
     }
 
     fn has_lease(&self) -> bool {
-        (self.born.elapsed().as_millis() as u64) < self.confirmed_until.load(Ordering::Acquire)
+        (self.created_at.elapsed().as_millis() as u64)
+            < self.confirmed_until.load(Ordering::Acquire)
     }
 
     /// The audit log, if there is one.
@@ -185,10 +186,12 @@ impl Guard {
     ///
     /// # Errors
     /// As [`Self::admit`].
-    pub fn screen(&self, ask: Ask<'_>) -> Result<(), Failure> {
+    pub fn screen(&self, auth: Ask<'_>) -> Result<(), Failure> {
         let (policy, mut principal) = (self.policy.load(), None);
-        let decided = self.identify_for(&policy, ask, &mut principal);
-        decided.inspect_err(|failure| self.refused(&policy, ask, principal.as_deref(), failure))
+        let decided = self.check_caller(&policy, auth, &mut principal);
+        decided.inspect_err(|failure| {
+            self.record_rejection(&policy, auth, principal.as_deref(), failure);
+        })
     }
 
     /// Authenticates and authorizes a request, and reserves its quota and audit line.
@@ -196,35 +199,36 @@ impl Guard {
     /// # Errors
     /// UNAUTHENTICATED, PERMISSION_DENIED with the missing permission, AUTH_UNCONFIRMED, STARTING,
     /// or OVERLOADED if the principal or the audit log is at a limit.
-    pub fn admit(&self, ask: Ask<'_>) -> Result<Pass, Failure> {
-        let (policy, mut pass) = (self.policy.load(), Pass::default());
-        match self.decide(&policy, ask, &mut pass) {
-            Ok(()) => Ok(pass),
+    pub fn admit(&self, auth: Ask<'_>) -> Result<Pass, Failure> {
+        let (policy, mut permit) = (self.policy.load(), Pass::default());
+        match self.decide(&policy, auth, &mut permit) {
+            Ok(()) => Ok(permit),
             Err(failure) => {
-                self.refused(&policy, ask, pass.principal.as_deref(), &failure);
+                self.record_rejection(&policy, auth, permit.principal.as_deref(), &failure);
                 Err(failure)
             }
         }
     }
 
-    fn decide(&self, policy: &Policy, ask: Ask<'_>, pass: &mut Pass) -> Result<(), Failure> {
-        self.identify_for(policy, ask, &mut pass.principal)?;
-        if let Some(principal) = &pass.principal {
+    fn decide(&self, policy: &Policy, auth: Ask<'_>, permit: &mut Pass) -> Result<(), Failure> {
+        self.check_caller(policy, auth, &mut permit.principal)?;
+        if let Some(principal) = &permit.principal {
             // Charge first, so that denied requests count too.
             if let Some(quota) = &principal.quota {
-                let share = quota.take(&principal.name, Instant::now());
-                pass.share = Some(share.inspect_err(|_| _ = self.metrics.auth_limited.inc())?);
+                let quota_permit = quota.take(&principal.name, Instant::now());
+                permit.quota_permit =
+                    Some(quota_permit.inspect_err(|_| _ = self.metrics.auth_limited.inc())?);
             }
-            require_all(principal, Right::Discover, ask.request)?;
+            require_all(principal, Right::Discover, auth.request)?;
         }
         if let Some(audit) = &self.audit {
-            pass.entry = audit.begin(ask, pass.principal.as_deref(), policy.state.revision)?;
+            permit.entry = audit.begin(auth, permit.principal.as_deref(), policy.state.revision)?;
         }
         Ok(())
     }
 
     /// Runs the checks that depend only on the caller and the method.
-    fn identify_for(
+    fn check_caller(
         &self,
         policy: &Policy,
         Ask { caller, rule, map_epoch, .. }: Ask<'_>,
@@ -234,11 +238,13 @@ impl Guard {
         let is_fact = match rule.access {
             Access::Everyone => return Ok(()),
             Access::Nodes => {
-                return Err(unknown("this method is available only to nodes, on the peer listener"));
+                return Err(unauthenticated(
+                    "this method is available only to nodes, on the peer listener",
+                ));
             }
             access => matches!(access, Access::Facts(_)),
         };
-        self.check_standing(caller, mode)?;
+        self.check_connection(caller, mode)?;
         // A node without a map can reveal only its startup progress.
         if !self.is_known.load(Ordering::Acquire) && (!is_fact || map_epoch > 0) {
             let message = "the node is starting: waiting for the cluster's users and roles";
@@ -255,7 +261,7 @@ impl Guard {
         if mode != AuthMode::Enabled || rule.access == Access::Password {
             return Ok(());
         }
-        let principal = principal.insert(self.identify_by(policy, caller)?);
+        let principal = principal.insert(self.authenticate(policy, caller)?);
         match rule.access {
             Access::Facts(right) | Access::Right(right) => {
                 require(principal, &Need::Range(Grant::of(right)))
@@ -264,15 +270,15 @@ impl Guard {
         }
     }
 
-    fn check_standing(&self, caller: &Caller, mode: AuthMode) -> Result<(), Failure> {
+    fn check_connection(&self, caller: &Caller, mode: AuthMode) -> Result<(), Failure> {
         let is_remote = || caller.address.is_some_and(|it| !it.to_canonical().is_loopback());
         if self.is_local_until_enabled && mode != AuthMode::Enabled && is_remote() {
-            return Err(unknown(
+            return Err(unauthenticated(
                 "this node does not require client certificates (--client-ca), so it serves only \
                  its own machine; run `kvctl auth enable`, or start it with --insecure",
             ));
         }
-        Err(unknown(match &caller.standing {
+        Err(unauthenticated(match &caller.standing {
             Standing::Unasked | Standing::Certified(Name::User(_)) => return Ok(()),
             // The caller may have a token instead.
             Standing::Uncertified if mode == AuthMode::Enabled => return Ok(()),
@@ -290,8 +296,8 @@ impl Guard {
     pub fn is_stranger(&self, caller: &Caller) -> bool {
         let policy = self.policy.load();
         let mode = policy.state.mode();
-        self.check_standing(caller, mode).is_err()
-            || (mode == AuthMode::Enabled && self.identify_by(&policy, caller).is_err())
+        self.check_connection(caller, mode).is_err()
+            || (mode == AuthMode::Enabled && self.authenticate(&policy, caller).is_err())
     }
 
     /// Authorizes a change again, against the state that it modifies, because the caller may have
@@ -311,7 +317,7 @@ impl Guard {
             return Ok(None);
         }
         let policy = Policy::new(Arc::new(state.clone()), Arc::default());
-        let principal = self.identify_by(&policy, caller)?;
+        let principal = self.authenticate(&policy, caller)?;
         require_all(&principal, right, request)?;
         Ok(Some(principal))
     }
@@ -321,27 +327,35 @@ impl Guard {
     /// # Errors
     /// UNAUTHENTICATED.
     pub fn identify(&self, caller: &Caller) -> Result<Arc<Principal>, Failure> {
-        self.identify_by(&self.policy.load(), caller)
+        self.authenticate(&self.policy.load(), caller)
     }
 
-    fn identify_by(&self, policy: &Policy, caller: &Caller) -> Result<Arc<Principal>, Failure> {
+    fn authenticate(&self, policy: &Policy, caller: &Caller) -> Result<Arc<Principal>, Failure> {
         match (&caller.token, &caller.standing) {
             (Some(token), _) => policy
                 .of_token(token, self.jwt.as_ref(), SystemTime::now())
-                .map_err(|why| unknown(format!("the token {why}"))),
+                .map_err(|why| unauthenticated(format!("the token {why}"))),
             (None, Standing::Certified(Name::User(name))) => {
                 policy.of_name(name).ok_or_else(|| {
-                    unknown(format!("the certificate names {name:?}, which is not a user here"))
+                    unauthenticated(format!(
+                        "the certificate names {name:?}, which is not a user here"
+                    ))
                 })
             }
-            (None, _) => Err(unknown(
+            (None, _) => Err(unauthenticated(
                 "the request has neither a token nor a client certificate; log in (kvctl login), \
                  or give a certificate (--cert, --key)",
             )),
         }
     }
 
-    fn refused(&self, policy: &Policy, ask: Ask<'_>, who: Option<&Principal>, failure: &Failure) {
+    fn record_rejection(
+        &self,
+        policy: &Policy,
+        auth: Ask<'_>,
+        who: Option<&Principal>,
+        failure: &Failure,
+    ) {
         let counter = match failure.reason() {
             Reason::Unauthenticated => &self.metrics.auth_unauthenticated,
             Reason::PermissionDenied => &self.metrics.auth_denied,
@@ -352,7 +366,7 @@ impl Guard {
         if let Some(audit) =
             self.audit.as_ref().filter(|_| failure.reason() != Reason::AuthUnconfirmed)
         {
-            audit.refusal(ask, who, policy.state.revision, failure);
+            audit.refusal(auth, who, policy.state.revision, failure);
         }
     }
 
@@ -394,10 +408,10 @@ impl Guard {
         caller: &Caller,
         user: &str,
         given: &str,
-    ) -> Result<(User, Attempt), Failure> {
+    ) -> Result<(User, LoginAttempt), Failure> {
         let now = Instant::now();
-        let begin = |all: &mut Option<Attempts>| {
-            all.get_or_insert_with(|| Attempts::new(now)).begin(user, caller.address, now)
+        let begin = |all: &mut Option<LoginThrottle>| {
+            all.get_or_insert_with(|| LoginThrottle::new(now)).begin(user, caller.address, now)
         };
         let attempt = begin(&mut self.attempts.lock()).map_err(|wait| {
             self.metrics.auth_wrong_passwords.inc();
@@ -411,7 +425,7 @@ impl Guard {
             self.passwords.verify(found.and_then(|it| it.password.as_ref()), given).await?;
         let Some(found) = found.filter(|_| is_right) else {
             self.metrics.auth_wrong_passwords.inc();
-            return Err(unknown("the user or the password is wrong"));
+            return Err(unauthenticated("the user or the password is wrong"));
         };
         Ok((found.clone(), attempt))
     }
@@ -450,6 +464,6 @@ fn require(principal: &Principal, need: &Need<'_>) -> Result<(), Failure> {
     Err(Failure::of(Reason::PermissionDenied, message))
 }
 
-fn unknown(message: impl Into<String>) -> Failure {
+fn unauthenticated(message: impl Into<String>) -> Failure {
     Failure::of(Reason::Unauthenticated, message)
 }

@@ -78,7 +78,7 @@ impl Jwt {
         validation.set_required_spec_claims(&["exp", "iss", "aud"]);
         validation.validate_nbf = true;
         let decoded = jsonwebtoken::decode::<Map<String, Value>>(token, &key, &validation);
-        let claims = decoded.map_err(|error| sentence(&error))?.claims;
+        let claims = decoded.map_err(|error| describe_error(&error))?.claims;
         let end = claims.get("exp").and_then(Value::as_f64).unwrap_or(0.0) as u32;
         Ok(Claims {
             user: claims::user(&claims, &self.settings.user_claim)?,
@@ -88,7 +88,7 @@ impl Jwt {
     }
 }
 
-fn sentence(error: &Error) -> String {
+fn describe_error(error: &Error) -> String {
     match error.kind() {
         ErrorKind::ExpiredSignature => "has expired".into(),
         ErrorKind::ImmatureSignature => "is not valid yet".into(),

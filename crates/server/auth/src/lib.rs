@@ -18,7 +18,6 @@
 //!
 //! This crate never contacts other nodes; the caller supplies the auth state.
 
-mod ask;
 mod attempts;
 pub mod audit;
 mod capacity;
@@ -30,16 +29,17 @@ mod needs;
 mod password;
 mod policy;
 mod quota;
+mod request;
 mod rights;
 mod rules;
 #[cfg(test)]
 mod tests;
 mod token;
 
-pub use ask::{Ask, Caller};
 pub use guard::{Guard, GuardParts, Pass};
 pub use jwt::{Jwt, JwtSettings};
 pub use metrics::AuthMetrics;
 pub use needs::{Need, Needs, scanned};
 pub use policy::Principal;
+pub use request::{Ask, Caller};
 pub use rules::{Access, RULES, Rule, Verb};

@@ -11,20 +11,20 @@ use tokio::sync::Semaphore;
 pub(crate) const MEMORY_KIB: u32 = 19 << 10;
 const PASSES: u32 = 2;
 /// The limits on running and on queued hashes.
-const AT_ONCE: usize = 1;
+const CONCURRENCY: usize = 1;
 const WAITING_MAX: usize = 64;
 const LENGTHS: std::ops::RangeInclusive<usize> = 8..=1_024;
 
 /// Computes hashes on blocking threads.
-pub(crate) struct Passwords {
+pub(crate) struct PasswordHasher {
     memory_kib: u32,
     running: Arc<Semaphore>,
     waiting: Semaphore,
 }
 
-impl Passwords {
+impl PasswordHasher {
     pub fn new(memory_kib: u32) -> Self {
-        let running = Arc::new(Semaphore::new(AT_ONCE));
+        let running = Arc::new(Semaphore::new(CONCURRENCY));
         Self { memory_kib, running, waiting: Semaphore::new(WAITING_MAX) }
     }
 
@@ -35,27 +35,31 @@ impl Passwords {
                 format!("a password must have {} to {} bytes", LENGTHS.start(), LENGTHS.end());
             return Err(Failure::of(Reason::BadRequest, message));
         }
-        let unfilled = self.unfilled();
-        let hash = self.compute(&unfilled, password).await?.to_vec().into();
-        Ok(PasswordHash { hash, ..unfilled })
+        let new_params = self.new_params();
+        let hash = self.compute(&new_params, password).await?.to_vec().into();
+        Ok(PasswordHash { hash, ..new_params })
     }
 
     /// Returns whether a password matches the stored hash. It takes equally long if there is none.
-    pub async fn verify(&self, kept: Option<&PasswordHash>, given: &str) -> Result<bool, Failure> {
-        let none = self.unfilled();
-        let kept = kept.unwrap_or(&none);
-        let hash = self.compute(kept, given).await?;
+    pub async fn verify(
+        &self,
+        stored: Option<&PasswordHash>,
+        given: &str,
+    ) -> Result<bool, Failure> {
+        let none = self.new_params();
+        let stored = stored.unwrap_or(&none);
+        let hash = self.compute(stored, given).await?;
         // Compare MACs, so that the time does not reveal where the hashes differ.
         let blind = rand::random();
-        Ok(secret::verify(&blind, &[&hash], &secret::mac(&blind, &[&kept.hash])))
+        Ok(secret::verify(&blind, &[&hash], &secret::mac(&blind, &[&stored.hash])))
     }
 
-    fn unfilled(&self) -> PasswordHash {
+    fn new_params(&self) -> PasswordHash {
         let salt = rand::random::<[u8; 16]>().to_vec().into();
         PasswordHash { memory_kib: self.memory_kib, passes: PASSES, salt, ..Default::default() }
     }
 
-    async fn compute(&self, like: &PasswordHash, password: &str) -> Result<[u8; 32], Failure> {
+    async fn compute(&self, template: &PasswordHash, password: &str) -> Result<[u8; 32], Failure> {
         let Ok(_waiting) = self.waiting.try_acquire() else {
             let message = format!("{WAITING_MAX} password checks are already queued; try again");
             let retry_after = std::time::Duration::from_secs(1).try_into().ok();
@@ -63,12 +67,12 @@ impl Passwords {
         };
         // The task holds the permit, because it may outlive a cancelled request.
         let running = self.running.clone().acquire_owned().await;
-        let (like, password) = (like.clone(), password.to_owned());
+        let (template, password) = (template.clone(), password.to_owned());
         let work = tokio::task::spawn_blocking(move || {
             let (_running, mut hash) = (running, [0; 32]);
-            let params = Params::new(like.memory_kib, like.passes, 1, None).ok()?;
+            let params = Params::new(template.memory_kib, template.passes, 1, None).ok()?;
             let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
-            argon2.hash_password_into(password.as_bytes(), &like.salt, &mut hash).ok()?;
+            argon2.hash_password_into(password.as_bytes(), &template.salt, &mut hash).ok()?;
             Some(hash)
         });
         let failed = || Failure::of(Reason::Internal, "password hashing failed");
@@ -90,14 +94,14 @@ mod tests {
     #[ignore = "full tier"]
     async fn the_time_of_an_answer_does_not_show_whether_the_user_exists() {
         let is_full = std::env::var_os("QUORATE_FULL_COST").is_some();
-        let passwords = Passwords::new(if is_full { MEMORY_KIB } else { 512 });
-        let kept = passwords.hash("correct horse").await.unwrap();
-        assert!(passwords.verify(Some(&kept), "correct horse").await.unwrap());
+        let passwords = PasswordHasher::new(if is_full { MEMORY_KIB } else { 512 });
+        let stored = passwords.hash("correct horse").await.unwrap();
+        assert!(passwords.verify(Some(&stored), "correct horse").await.unwrap());
         let mut random = StdRng::seed_from_u64(1);
         let mut times = [Vec::new(), Vec::new()];
         for _ in 0..1_000 {
             let (exists, began) = (random.random::<bool>(), Instant::now());
-            assert!(!passwords.verify(exists.then_some(&kept), "battery staple").await.unwrap());
+            assert!(!passwords.verify(exists.then_some(&stored), "battery staple").await.unwrap());
             times[usize::from(exists)].push(began.elapsed());
         }
         let [unknown, known] = times.map(|mut times| {

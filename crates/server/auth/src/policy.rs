@@ -11,14 +11,14 @@ use quorate_proto::v1::{AuthState, Grant, PrincipalLimits, Right, User};
 
 use crate::jwt::Jwt;
 use crate::needs::Need;
-use crate::quota::{Quota, Quotas};
+use crate::quota::{PrincipalQuota, Quotas};
 use crate::rights::Rights;
-use crate::token::{self, Login};
+use crate::token::{self, LoginToken};
 
 /// The capacity of the cache of verified tokens, which is cleared when full.
 const VERIFIED_MAX: usize = 4_096;
 /// A new key is used for signing only after this delay, by which time every serving node has it.
-const KEY_SPREADS: Duration = Duration::from_secs(120);
+const KEY_PROPAGATION_DELAY: Duration = Duration::from_secs(120);
 /// Does not reveal whether the user exists.
 const NOT_VALID: &str = "is not valid here: it is revoked, or belongs to another cluster";
 
@@ -30,7 +30,7 @@ pub struct Principal {
     /// Identifies the principal as the owner of its sessions.
     pub tag: [u8; PRINCIPAL_TAG_BYTES],
     pub(crate) rights: Rights,
-    pub(crate) quota: Option<Arc<Quota>>,
+    pub(crate) quota: Option<Arc<PrincipalQuota>>,
 }
 
 impl Principal {
@@ -64,7 +64,7 @@ pub(crate) struct Policy {
 pub(crate) fn rights_of(state: &AuthState, roles: &[String]) -> Rights {
     let named = state.roles.iter().filter(|role| roles.contains(&role.name));
     let built_in = roles.iter().filter(|role| *role == ROOT).flat_map(|_| root_grants());
-    Rights::with_included(named.flat_map(|role| role.grants.clone()).chain(built_in))
+    Rights::with_implied(named.flat_map(|role| role.grants.clone()).chain(built_in))
 }
 
 impl Policy {
@@ -129,10 +129,10 @@ impl Policy {
     }
 
     fn verify(&self, token: &str, jwt: Option<&Jwt>) -> Result<Bearer, String> {
-        if let Some(login) = Login::read(token) {
+        if let Some(login) = LoginToken::read(token) {
             // Take equally long for an unknown user.
             let none = User::default();
-            let is_signed = login.is_of(self.user(login.user).unwrap_or(&none), &self.state.keys);
+            let is_signed = login.verify(self.user(login.user).unwrap_or(&none), &self.state.keys);
             let principal = self.of_name(login.user).filter(|_| is_signed).ok_or(NOT_VALID)?;
             return Ok((principal, login.end()));
         }
@@ -150,9 +150,9 @@ impl Policy {
     /// Issues a login token for a user whose password was just verified.
     pub fn sign(&self, user: &User, now: SystemTime, ttl: Duration) -> Option<String> {
         let keys = &self.state.keys;
-        let has_spread = |made: SystemTime| made + KEY_SPREADS <= now;
+        let has_spread = |made: SystemTime| made + KEY_PROPAGATION_DELAY <= now;
         let spread =
             keys.iter().rfind(|key| key.made.is_some_and(|it| it.try_into().is_ok_and(has_spread)));
-        Login::sign(user, spread.or(keys.first())?, now + ttl)
+        LoginToken::sign(user, spread.or(keys.first())?, now + ttl)
     }
 }

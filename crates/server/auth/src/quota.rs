@@ -14,13 +14,13 @@ const IN_FLIGHT_WAIT: Duration = Duration::from_millis(10);
 
 /// A principal's limits and current usage.
 #[derive(Debug)]
-pub(crate) struct Quota {
+pub(crate) struct PrincipalQuota {
     limits: PrincipalLimits,
-    used: Mutex<Used>,
+    used: Mutex<QuotaUsage>,
 }
 
 #[derive(Debug)]
-struct Used {
+struct QuotaUsage {
     requests: Option<TokenBucket>,
     bytes: Option<TokenBucket>,
     in_flight: u64,
@@ -28,11 +28,11 @@ struct Used {
 
 /// Counts a request as in flight until dropped.
 #[derive(Debug)]
-pub(crate) struct Share(Arc<Quota>);
+pub(crate) struct QuotaPermit(Arc<PrincipalQuota>);
 
-impl Quota {
+impl PrincipalQuota {
     /// Admits a request, or fails with OVERLOADED and a retry delay.
-    pub fn take(self: &Arc<Self>, who: &str, now: Instant) -> Result<Share, Failure> {
+    pub fn take(self: &Arc<Self>, who: &str, now: Instant) -> Result<QuotaPermit, Failure> {
         let mut used = self.used.lock();
         let PrincipalLimits { requests_per_second, bytes_per_second, in_flight } = self.limits;
         let wait = |bucket: &mut Option<TokenBucket>| bucket.as_mut()?.time_until(1.0, now);
@@ -52,18 +52,18 @@ impl Quota {
         }
         used.requests.iter_mut().for_each(|bucket| bucket.take(1.0, now));
         used.in_flight += 1;
-        Ok(Share(self.clone()))
+        Ok(QuotaPermit(self.clone()))
     }
 }
 
-impl Share {
+impl QuotaPermit {
     /// Charges bytes to the quota. Any excess becomes a debt that delays later requests.
     pub fn charge(&self, bytes: u64, now: Instant) {
         self.0.used.lock().bytes.iter_mut().for_each(|bucket| bucket.take(bytes as f64, now));
     }
 }
 
-impl Drop for Share {
+impl Drop for QuotaPermit {
     fn drop(&mut self) {
         self.0.used.lock().in_flight -= 1;
     }
@@ -72,11 +72,11 @@ impl Drop for Share {
 /// The quotas of all principals. They are keyed by name, so that neither a new token nor a change
 /// to the auth state resets them.
 #[derive(Debug, Default)]
-pub(crate) struct Quotas(Mutex<HashMap<String, Arc<Quota>>>);
+pub(crate) struct Quotas(Mutex<HashMap<String, Arc<PrincipalQuota>>>);
 
 impl Quotas {
     /// Returns a principal's quota, or `None` if it is unlimited.
-    pub fn of(&self, who: &str, limits: Option<PrincipalLimits>) -> Option<Arc<Quota>> {
+    pub fn of(&self, who: &str, limits: Option<PrincipalLimits>) -> Option<Arc<PrincipalQuota>> {
         let limits = limits.filter(|limits| *limits != PrincipalLimits::default())?;
         let mut all = self.0.lock();
         if let Some(known) = all.get(who).filter(|known| known.limits == limits) {
@@ -89,8 +89,8 @@ impl Quotas {
             |rate| (rate > 0).then(|| TokenBucket::full(rate as f64, rate as f64, Instant::now()));
         let (requests, bytes) =
             (bucket(limits.requests_per_second), bucket(limits.bytes_per_second));
-        let used = Mutex::new(Used { requests, bytes, in_flight: 0 });
-        let quota = Arc::new(Quota { limits, used });
+        let used = Mutex::new(QuotaUsage { requests, bytes, in_flight: 0 });
+        let quota = Arc::new(PrincipalQuota { limits, used });
         all.insert(who.to_owned(), quota.clone());
         Some(quota)
     }
@@ -102,7 +102,11 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn quota(requests_per_second: u64, bytes_per_second: u64, in_flight: u64) -> Arc<Quota> {
+    fn quota(
+        requests_per_second: u64,
+        bytes_per_second: u64,
+        in_flight: u64,
+    ) -> Arc<PrincipalQuota> {
         let limits = PrincipalLimits { requests_per_second, bytes_per_second, in_flight };
         Quotas::default().of("ada", Some(limits)).unwrap()
     }

@@ -36,7 +36,7 @@ impl Rights {
     }
 
     /// The union of these grants and the grants that they imply.
-    pub fn with_included(grants: impl IntoIterator<Item = Grant>) -> Self {
+    pub fn with_implied(grants: impl IntoIterator<Item = Grant>) -> Self {
         Self::of(grants.into_iter().flat_map(|grant| {
             let included = match grant.right() {
                 Right::Cluster => Right::Monitor,

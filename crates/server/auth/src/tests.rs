@@ -17,7 +17,7 @@ use quorate_tls::{Name, Standing};
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::{Value, json};
 
-use super::password::Passwords;
+use super::password::PasswordHasher;
 use super::policy::Policy;
 use super::*;
 
@@ -47,7 +47,7 @@ fn state() -> AuthState {
 fn guard(state: AuthState, jwt: Option<Jwt>) -> Guard {
     let parts = GuardParts { state: Some(state), lease: HOUR, jwt, ..GuardParts::default() };
     let mut guard = Guard::new(parts);
-    guard.passwords = Passwords::new(64);
+    guard.passwords = PasswordHasher::new(64);
     guard.confirm(Instant::now());
     guard
 }

@@ -13,13 +13,13 @@ const LOGIN: &str = "quorate-login.";
 pub(crate) const STATIC: &str = "quorate-token.";
 
 /// A parsed but unverified login token.
-pub(crate) struct Login<'a> {
+pub(crate) struct LoginToken<'a> {
     pub user: &'a str,
     end: u32,
     mac: Vec<u8>,
 }
 
-impl<'a> Login<'a> {
+impl<'a> LoginToken<'a> {
     /// Issues a token. Returns `None` if the user has no password or the key is malformed.
     pub fn sign(user: &User, key: &SigningKey, end: SystemTime) -> Option<String> {
         let end = u32::try_from(end.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs()).ok()?;
@@ -38,7 +38,7 @@ impl<'a> Login<'a> {
     }
 
     /// Returns whether one of `keys` signed the token for this user and its current password.
-    pub fn is_of(&self, user: &User, keys: &[SigningKey]) -> bool {
+    pub fn verify(&self, user: &User, keys: &[SigningKey]) -> bool {
         let signed = signed(user, self.end);
         let mut keys = keys.iter().filter_map(|key| key.secret[..].try_into().ok());
         let by = |key| secret::verify(key, &[signed.as_deref().unwrap_or_default()], &self.mac);
@@ -51,7 +51,7 @@ fn signed(user: &User, end: u32) -> Option<Vec<u8>> {
 }
 
 /// Generates a static token.
-pub(crate) fn draw() -> String {
+pub(crate) fn generate() -> String {
     format!("{STATIC}{}", hex::encode(rand::random::<[u8; 32]>()))
 }
 
@@ -74,7 +74,8 @@ mod tests {
         let password = Some(PasswordHash { salt: "salt".into(), ..PasswordHash::default() });
         let user = User { name: "ada".into(), password, ..User::default() };
         let key = SigningKey { secret: vec![1; 32].into(), ..SigningKey::default() };
-        let token = Login::sign(&user, &key, SystemTime::UNIX_EPOCH + Duration::from_secs(1_000));
+        let token =
+            LoginToken::sign(&user, &key, SystemTime::UNIX_EPOCH + Duration::from_secs(1_000));
         let mac = "bb50f53ebd9c4d0de3b75fa7307b3822b399d89212f823ce0d2a4f370a4d46f9";
         assert_eq!(token, Some(format!("quorate-login.1000.{mac}.ada")));
     }

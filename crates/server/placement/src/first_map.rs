@@ -48,31 +48,31 @@ fn voter(replica_id: u64, node_id: u64) -> MapReplica {
 
 /// Builds the map of epoch 1: shards 1…N in range order, on the nodes that [`place`] chooses.
 #[must_use]
-pub fn first_map(founding: &Founding) -> ClusterMap {
-    let mut nodes = founding.nodes.clone();
+pub fn first_map(config: &Founding) -> ClusterMap {
+    let mut nodes = config.nodes.clone();
     nodes.sort_by_key(|node| node.id);
     let candidates: Vec<_> = nodes
         .iter()
         .map(|node| Candidate { node: node.id, zone: node.labels.get("zone").cloned() })
         .collect();
-    let placed = place(&candidates, founding.shards, founding.replicas as usize);
+    let placed = place(&candidates, config.shards, config.replicas as usize);
     let meta_replicas = meta_replicas(nodes.iter().map(|node| node.id));
     let mut next_replica_id = meta_replicas.len() as u64 + 1;
-    let shards = shards(&placed, founding.shards, &mut next_replica_id);
+    let shards = shards(&placed, config.shards, &mut next_replica_id);
     ClusterMap {
-        cluster_id: founding.cluster_id.to_vec().into(),
-        cluster_name: founding.cluster_name.clone(),
+        cluster_id: config.cluster_id.to_vec().into(),
+        cluster_name: config.cluster_name.clone(),
         // The cluster id is random enough to be the history id: it is derived from the initial
         // members' incarnations, of 128 random bits each.
-        history: founding.cluster_id.to_vec().into(),
+        history: config.cluster_id.to_vec().into(),
         epoch: 1,
         nodes,
         shards,
         meta_replicas,
         next_replica_id,
-        next_shard_id: founding.shards + 1,
-        cluster_version: founding.cluster_version,
-        replicas_wanted: founding.replicas,
+        next_shard_id: config.shards + 1,
+        cluster_version: config.cluster_version,
+        replicas_wanted: config.replicas,
         ..ClusterMap::default()
     }
 }
@@ -105,7 +105,7 @@ mod tests {
 
     use super::*;
 
-    fn founding(nodes: u64, shards: u64) -> Founding {
+    fn config(nodes: u64, shards: u64) -> Founding {
         let nodes = (1..=nodes).map(|id| MapNode { id, ..MapNode::default() }).collect();
         Founding {
             cluster_id: [7; 16],
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn ranges_cover_the_hash_space_in_shard_order() {
         for count in [1, 2, 3, 7, 8, 64, 1000, 4096] {
-            let map = first_map(&founding(3, count));
+            let map = first_map(&config(3, count));
             assert_eq!(map.shards.len() as u64, count);
             let mut expected = 0u128;
             for (shard, id) in map.shards.iter().zip(1..) {
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn both_ends_of_each_range_have_their_shard_as_owner() {
-        let map = first_map(&founding(3, 7));
+        let map = first_map(&config(3, 7));
         for (at, shard) in map.shards.iter().enumerate() {
             assert_eq!(owner(&map.shards, shard.first), Some(at));
             assert_eq!(owner(&map.shards, shard.last), Some(at));
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn replica_ids_are_assigned_once_and_without_gaps() {
-        let map = first_map(&founding(7, 16));
+        let map = first_map(&config(7, 16));
         let mut ids: Vec<u64> =
             map.meta_replicas.iter().map(|replica| replica.replica_id).collect();
         ids.extend(map.shards.iter().flat_map(|s| s.replicas.iter().map(|r| r.replica_id)));

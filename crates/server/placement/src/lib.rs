@@ -15,20 +15,24 @@
 //! This crate only proposes changes. The state machine validates them, and the controller executes
 //! them.
 
+pub mod admin;
 mod first_map;
 pub mod moves;
-pub mod orders;
-mod outlook;
 mod planner;
+mod reports;
 pub mod resharding;
 mod ring;
-mod survey;
+mod schedule;
 mod tolerance;
 mod zones;
 
+pub use admin as orders; // TEMPORARY
 pub use first_map::{Founding, META_VOTERS_MAX, first_map, meta_replicas};
-pub use outlook::{Outlook, outlook};
-pub use planner::{Change, Cluster, Node, NodeState, Plan, Shard, Step, Stuck, Why, plan};
+pub use planner::{
+    BlockedReason, Change, ClusterModel, MoveReason, NodeAvailability, NodeModel, Plan, PlanStep,
+    ShardModel, plan,
+};
+pub use reports::Survey;
 pub use ring::{Candidate, place};
-pub use survey::Survey;
+pub use schedule::{Outlook, outlook};
 pub use tolerance::{Faults, Tolerance, groups_at_zone_risk};

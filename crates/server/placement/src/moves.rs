@@ -9,43 +9,43 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::v1::{ClusterMap, MapMove, MapNodeState, MapReplica, MapReplicaRole};
 
-use crate::outlook::outlook_within;
-use crate::planner::{Change, Step, Why};
-use crate::survey::{Survey, named};
+use crate::planner::{Change, MoveReason, PlanStep};
+use crate::reports::{Survey, group_names};
+use crate::schedule::schedule_within;
 
 /// The limit on concurrent moves per node, as the receiver or as the sending leader.
 pub const MOVES_PER_NODE: usize = 2;
 
 /// Starts the moves that can start, and ends completed decommissions and balancing rounds.
-pub fn advance(map: &mut ClusterMap, survey: &Survey) {
+pub fn advance(map: &mut ClusterMap, reports: &Survey) {
     // A full plan takes 3,000 searches when a node joins three others with 4,096 shards.
-    let ahead = outlook_within(map, survey, 8 * MOVES_PER_NODE);
-    let parties = |map: &ClusterMap, shard, to| {
-        let leader = survey.leader(map, shard).map_or(0, |(_, node)| node);
+    let schedule = schedule_within(map, reports, 8 * MOVES_PER_NODE);
+    let participants = |map: &ClusterMap, shard, to| {
+        let leader = reports.leader(map, shard).map_or(0, |(_, node)| node);
         BTreeSet::from([leader, to]).into_iter().filter(|node| *node != 0)
     };
     let mut busy: BTreeMap<u64, usize> = BTreeMap::new();
-    for one in &map.moves {
-        parties(map, one.shard, ends(map, one).1)
+    for movement in &map.moves {
+        participants(map, movement.shard, ends(map, movement).1)
             .for_each(|node| *busy.entry(node).or_default() += 1);
     }
-    for step in &ahead.steps {
+    for step in &schedule.steps {
         if let Change::Lead(node) = step.change {
             replicas_mut(map, step.shard).sort_by_key(|replica| replica.node_id != node);
             continue;
         }
-        let nodes: Vec<u64> = parties(map, step.shard, step.change.ends().1).collect();
+        let nodes: Vec<u64> = participants(map, step.shard, step.change.ends().1).collect();
         let are_free = nodes.iter().all(|node| busy.get(node) < Some(&MOVES_PER_NODE));
-        if are_free && survey.leader(map, step.shard).is_some() {
+        if are_free && reports.leader(map, step.shard).is_some() {
             nodes.into_iter().for_each(|node| *busy.entry(node).or_default() += 1);
             begin(map, step);
         }
     }
-    end_decommissions(map, survey);
-    let waits_for = |id| !survey.answers.contains_key(&id) && !survey.lost.contains(&id);
+    end_decommissions(map, reports);
+    let waits_for = |id| !reports.answers.contains_key(&id) && !reports.lost.contains(&id);
     let waits = map.nodes.iter().any(|node| !node.is_gone() && waits_for(node.id));
     if let Some(policy) = &mut map.policy
-        && ahead.steps.is_empty()
+        && schedule.steps.is_empty()
         && map.moves.is_empty()
         && map.reshardings.is_empty()
         && !waits
@@ -70,29 +70,32 @@ fn replicas_mut(map: &mut ClusterMap, group: u64) -> &mut Vec<MapReplica> {
     }
 }
 
-fn begin(map: &mut ClusterMap, step: &Step) {
+fn begin(map: &mut ClusterMap, step: &PlanStep) {
     let (shard, (from, to)) = (step.shard, step.change.ends());
     let old = map.replicas_of(shard).iter().find(|replica| replica.node_id == from);
-    let mut one = MapMove {
+    let mut movement = MapMove {
         shard,
         remove_replica_id: old.map_or(0, |old| old.replica_id),
         why: step.why.words().to_owned(),
         map_epoch: map.epoch + 1,
-        repairs: matches!(step.why, Why::Lost | Why::Damaged | Why::TooFew),
+        repairs: matches!(
+            step.why,
+            MoveReason::Lost | MoveReason::Damaged | MoveReason::UnderReplicated
+        ),
         ..MapMove::default()
     };
     if to != 0 {
-        one.add_replica_id = map.next_replica_id;
+        movement.add_replica_id = map.next_replica_id;
         map.next_replica_id += 1;
         let role = MapReplicaRole::Learner.into();
         replicas_mut(map, shard).push(MapReplica {
-            replica_id: one.add_replica_id,
+            replica_id: movement.add_replica_id,
             node_id: to,
             role,
         });
     }
-    map.moves.insert(map.moves.partition_point(|other| other.shard < shard), one);
-    if step.why == Why::Damaged {
+    map.moves.insert(map.moves.partition_point(|other| other.shard < shard), movement);
+    if step.why == MoveReason::Damaged {
         // The node may have been the preferred leader.
         rebalance(map);
     }
@@ -100,9 +103,9 @@ fn begin(map: &mut ClusterMap, step: &Step) {
 
 /// Returns the source and target nodes of a move, with 0 for none.
 #[must_use]
-pub fn ends(map: &ClusterMap, one: &MapMove) -> (u64, u64) {
-    let node = |id| map.replica(one.shard, id).map_or(0, |replica| replica.node_id);
-    (node(one.remove_replica_id), node(one.add_replica_id))
+pub fn ends(map: &ClusterMap, movement: &MapMove) -> (u64, u64) {
+    let node = |id| map.replica(movement.shard, id).map_or(0, |replica| replica.node_id);
+    (node(movement.remove_replica_id), node(movement.add_replica_id))
 }
 
 /// Cancels the moves that `which` selects, given each move and its [`ends`].
@@ -115,31 +118,33 @@ pub fn cancel(map: &mut ClusterMap, which: impl Fn(&MapMove, (u64, u64)) -> bool
 
 /// Removes a move from the map, once its group has committed either the new voters (`succeeded`) or
 /// the removal of the learner. Does nothing if the move has already ended.
-pub fn end(map: &mut ClusterMap, one: &MapMove, is_made: bool) {
-    if map.move_of(one.shard).is_none_or(|now| now.map_epoch != one.map_epoch) {
+pub fn end(map: &mut ClusterMap, movement: &MapMove, succeeded: bool) {
+    if map.move_of(movement.shard).is_none_or(|now| now.map_epoch != movement.map_epoch) {
         return;
     }
-    let (from, to) = ends(map, one);
-    map.moves.retain(|other| other.shard != one.shard);
-    let replicas = replicas_mut(map, one.shard);
+    let (from, to) = ends(map, movement);
+    map.moves.retain(|other| other.shard != movement.shard);
+    let replicas = replicas_mut(map, movement.shard);
     let at = |id| replicas.iter().position(|replica| replica.replica_id == id);
-    if let (true, Some(new), old) = (is_made, at(one.add_replica_id), at(one.remove_replica_id)) {
+    if let (true, Some(new), old) =
+        (succeeded, at(movement.add_replica_id), at(movement.remove_replica_id))
+    {
         if !replicas[new].is_lost() {
             replicas[new].set_role(MapReplicaRole::Unspecified);
         }
         // A replica rebuilt on the same node keeps its leader preference.
         old.filter(|_| from == to).into_iter().for_each(|old| replicas.swap(new, old));
     }
-    let goes = if is_made { one.remove_replica_id } else { one.add_replica_id };
-    replicas.retain(|replica| replica.replica_id != goes);
+    let removed = if succeeded { movement.remove_replica_id } else { movement.add_replica_id };
+    replicas.retain(|replica| replica.replica_id != removed);
     let what = match (from, to) {
-        _ if !is_made => "move cancelled".to_owned(),
+        _ if !succeeded => "move cancelled".to_owned(),
         (0, to) => format!("replica added on n{to}"),
         (from, 0) => format!("replica removed from n{from}"),
         _ if from == to => format!("replica rebuilt on n{to}"),
         _ => format!("replica moved from n{from} to n{to}"),
     };
-    map.note(format!("{}: {what} ({})", named(&[one.shard]), one.why));
+    map.note(format!("{}: {what} ({})", group_names(&[movement.shard]), movement.why));
 }
 
 /// Returns the groups that have a replica on `node`.
@@ -151,7 +156,7 @@ pub(crate) fn groups_on(map: &ClusterMap, node: u64) -> Vec<u64> {
 /// Marks a node's data directory and all its replicas as lost, and sets the node's state.
 pub fn give_up(map: &mut ClusterMap, id: u64, state: MapNodeState) {
     cancel(map, |_, (_, to)| to == id);
-    let standby = map.reshardings.iter_mut().flat_map(|one| &mut one.standby);
+    let standby = map.reshardings.iter_mut().flat_map(|movement| &mut movement.standby);
     let of_shards = map.shards.iter_mut().chain(standby).flat_map(|shard| &mut shard.replicas);
     let replicas = of_shards.chain(&mut map.meta_replicas).filter(|it| it.node_id == id);
     replicas.for_each(|replica| replica.set_role(MapReplicaRole::Lost));
@@ -163,10 +168,10 @@ pub fn give_up(map: &mut ClusterMap, id: u64, state: MapNodeState) {
     }
 }
 
-fn end_decommissions(map: &mut ClusterMap, survey: &Survey) {
+fn end_decommissions(map: &mut ClusterMap, reports: &Survey) {
     let leaving = map.nodes.iter().filter(|node| node.state() == MapNodeState::Leaving);
     for id in leaving.map(|node| node.id).collect::<Vec<_>>() {
-        let is_empty = survey.answers.get(&id).is_none_or(|answer| answer.replicas.is_empty());
+        let is_empty = reports.answers.get(&id).is_none_or(|answer| answer.replicas.is_empty());
         if is_empty && groups_on(map, id).is_empty() {
             give_up(map, id, MapNodeState::Removed);
             map.note(format!("n{id} is decommissioned"));

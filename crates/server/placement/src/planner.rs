@@ -4,96 +4,96 @@
 //! order, because each plan is computed from the current state. A balanced cluster gets an empty
 //! plan.
 
-mod draft;
-mod scale;
+mod builder;
+mod score;
 
-use draft::Draft;
+use builder::PlanBuilder;
 
 /// The percentage of a disk that replicas may fill.
-pub(crate) const FULL: u64 = 85;
+pub(crate) const DISK_USAGE_PERCENT_MAX: u64 = 85;
 
 /// Returns how many bytes of a disk replicas may fill.
 pub(crate) fn usable_bytes(capacity: u64) -> u64 {
-    capacity / 100 * FULL
+    capacity / 100 * DISK_USAGE_PERCENT_MAX
 }
 
 /// The planner's input.
 #[derive(Clone, Debug, Default)]
-pub struct Cluster {
+pub struct ClusterModel {
     /// The nodes, in any order, each id once.
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<NodeModel>,
     /// The shards, in any order.
-    pub shards: Vec<Shard>,
+    pub shards: Vec<ShardModel>,
     /// How many replicas each shard should have.
     pub replicas: usize,
 }
 
 /// A node, as the planner sees it.
 #[derive(Clone, Debug)]
-pub struct Node {
+pub struct NodeModel {
     /// The node id.
     pub id: u64,
     /// The label `zone`; a node without it is a zone of its own.
     pub zone: Option<String>,
     /// Whether it may have replicas.
-    pub state: NodeState,
+    pub state: NodeAvailability,
     /// Its disk capacity, in bytes.
     pub capacity: u64,
 }
 
-impl Node {
+impl NodeModel {
     /// Returns how many bytes replicas may fill.
-    fn room(&self) -> u64 {
+    fn usable_bytes(&self) -> u64 {
         usable_bytes(self.capacity)
     }
 }
 
 /// Whether a node may have replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeState {
+pub enum NodeAvailability {
     /// It keeps its replicas and may get more.
-    Serves,
+    Live,
     /// It is temporarily down. It keeps its replicas but gets no more.
-    Silent,
+    Unreachable,
     /// It is up, and its replicas must move to other nodes.
-    Leaves,
+    Draining,
     /// It is down, and its replicas must be rebuilt elsewhere.
     Lost,
 }
 
 /// A shard, as the planner sees it.
 #[derive(Clone, Debug)]
-pub struct Shard {
+pub struct ShardModel {
     /// The shard id.
     pub id: u64,
     /// The nodes with its voters, the preferred leader first.
-    pub on: Vec<u64>,
+    pub voters: Vec<u64>,
     /// Bytes of its state.
     pub bytes: u64,
     /// Operations per second.
     pub load: u64,
     /// Whether a change is in progress. If so, `voters` is its outcome, and no step is planned.
-    pub changes: bool,
+    pub is_changing: bool,
 }
 
 /// The planner's output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// The steps, the most urgent first, at most one for each shard.
-    pub steps: Vec<Step>,
+    pub steps: Vec<PlanStep>,
     /// Under-replicated shards that cannot be repaired, with the reason.
-    pub stuck: Vec<(u64, Stuck)>,
+    pub blocked: Vec<(u64, BlockedReason)>,
 }
 
 /// One change to one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Step {
+pub struct PlanStep {
     /// The shard id.
     pub shard: u64,
     /// The change.
     pub change: Change,
     /// The reason.
-    pub why: Why,
+    pub why: MoveReason,
 }
 
 /// A change to a shard's replicas. All numbers are node ids.
@@ -111,17 +111,17 @@ pub enum Change {
 
 /// The reason for a step, in order of decreasing urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Why {
+pub enum MoveReason {
     /// The node of the replica is lost.
     Lost,
     /// The replica is damaged.
     Damaged,
     /// The shard has fewer replicas than it should.
-    TooFew,
+    UnderReplicated,
     /// The node of the replica is leaving.
     Leaving,
     /// The shard has more replicas than it should.
-    TooMany,
+    OverReplicated,
     /// The shard is to be merged with one on other nodes.
     Merge,
     /// Two replicas share a zone, and another zone has capacity.
@@ -130,19 +130,19 @@ pub enum Why {
     Balance,
 }
 
-impl Why {
+impl MoveReason {
     /// Returns the text that is stored in the map and shown to operators.
     #[must_use]
     pub fn words(self) -> &'static str {
         match self {
-            Why::Lost => "replica lost",
-            Why::Damaged => "replica damaged",
-            Why::TooFew => "too few replicas",
-            Why::Leaving => "node is emptied",
-            Why::TooMany => "too many replicas",
-            Why::Merge => "merge",
-            Why::Zones => "zones",
-            Why::Balance => "balance",
+            MoveReason::Lost => "replica lost",
+            MoveReason::Damaged => "replica damaged",
+            MoveReason::UnderReplicated => "too few replicas",
+            MoveReason::Leaving => "node is emptied",
+            MoveReason::OverReplicated => "too many replicas",
+            MoveReason::Merge => "merge",
+            MoveReason::Zones => "zones",
+            MoveReason::Balance => "balance",
         }
     }
 }
@@ -161,11 +161,11 @@ impl Change {
 
 /// Why an under-replicated shard cannot be repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stuck {
+pub enum BlockedReason {
     /// It has lost its majority, so its membership cannot change.
     NoMajority,
     /// No other node has space for a replica.
-    NoRoom,
+    NoSpace,
     /// It has one replica, and gets a second only when a third can follow.
     NoThirdNode,
 }
@@ -179,16 +179,16 @@ pub enum Stuck {
 /// # Panics
 /// If a shard names a node that is not in the cluster.
 #[must_use]
-pub fn plan(cluster: &Cluster, steps_max: usize) -> Plan {
+pub fn plan(cluster: &ClusterModel, steps_max: usize) -> Plan {
     plan_within(cluster, steps_max, usize::MAX)
 }
 
 /// Like [`plan`], with at most `moves_per_node` balancing moves per node, as each costs a search.
-pub(crate) fn plan_within(cluster: &Cluster, steps_max: usize, of_node: usize) -> Plan {
-    let mut draft = Draft::new(cluster, steps_max);
-    draft.repair();
-    draft.spread();
-    draft.balance(of_node);
-    draft.balance_leaders();
-    draft.plan
+pub(crate) fn plan_within(cluster: &ClusterModel, steps_max: usize, moves_per_node: usize) -> Plan {
+    let mut builder = PlanBuilder::new(cluster, steps_max);
+    builder.repair();
+    builder.spread();
+    builder.balance(moves_per_node);
+    builder.balance_leaders();
+    builder.plan
 }

@@ -19,40 +19,40 @@ use quorate_proto::v1::{
 };
 
 use crate::planner::Change;
-use crate::survey::{Survey, named};
+use crate::reports::{Survey, group_names};
 
 /// Adds a split or merge of adjacent `parents`, and describes it. For a split, `at` is the first
 /// hash of the second child.
 pub(crate) fn add(map: &mut ClusterMap, parents: &[MapShard], at: Option<u64>) -> String {
     let (first, last) = (parents[0].first, parents[parents.len() - 1].last);
     let ranges = at.map_or(vec![(first, last)], |at| vec![(first, at - 1), (at, last)]);
-    let mut one =
+    let mut operation =
         MapResharding { parents: parents.iter().map(|it| it.id).collect(), ..Default::default() };
     for (first, last) in ranges {
         let id = map.next_shard_id;
         map.next_shard_id += 1;
-        one.children.push(id);
-        one.standby.push(MapShard { id, first, last, epoch: 1, ..MapShard::default() });
+        operation.children.push(id);
+        operation.standby.push(MapShard { id, first, last, epoch: 1, ..MapShard::default() });
     }
-    let sentence = describe(&one, false);
-    map.reshardings.push(one);
-    sentence
+    let message = describe(&operation, false);
+    map.reshardings.push(operation);
+    message
 }
 
 /// Returns `split`, `merge` or `renewal`.
 #[must_use]
-pub fn kind(one: &MapResharding) -> &'static str {
-    match (one.parents.len(), one.children.len()) {
+pub fn kind(operation: &MapResharding) -> &'static str {
+    match (operation.parents.len(), operation.children.len()) {
         (1, 1) => "renewal",
         (1, _) => "split",
         _ => "merge",
     }
 }
 
-pub(crate) fn describe(one: &MapResharding, is_done: bool) -> String {
-    let (parents, children) = (named(&one.parents), named(&one.children));
+pub(crate) fn describe(operation: &MapResharding, is_done: bool) -> String {
+    let (parents, children) = (group_names(&operation.parents), group_names(&operation.children));
     let being = if is_done { "" } else { " being" };
-    match (one.parents.len(), one.children.len()) {
+    match (operation.parents.len(), operation.children.len()) {
         (1, 1) => format!("{parents} is{being} renewed as {children}"),
         (1, _) => format!("{parents} is{being} split into {children}"),
         _ => format!("{parents} are{being} merged into {children}"),
@@ -66,23 +66,26 @@ pub(crate) fn middle(shard: &MapShard) -> u64 {
 
 /// Returns whether another split stays within the shard limit.
 pub(crate) fn may_grow(map: &ClusterMap) -> bool {
-    let splits = map.reshardings.iter().filter(|one| one.children.len() > 1 && !one.has_switched());
+    let splits = map
+        .reshardings
+        .iter()
+        .filter(|operation| operation.children.len() > 1 && !operation.has_switched());
     ((map.shards.len() + splits.count()) as u64) < SHARDS_MAX
 }
 
 /// Describes what prevents any of the parents' nodes from copying them.
-pub(crate) fn hindrance(map: &ClusterMap, survey: &Survey, parents: &[u64]) -> Option<String> {
-    let bytes: u64 = parents.iter().map(|id| survey.bytes(*id, map.replicas_of(*id))).sum();
+pub(crate) fn copy_blocker(map: &ClusterMap, reports: &Survey, parents: &[u64]) -> Option<String> {
+    let bytes: u64 = parents.iter().map(|id| reports.bytes(*id, map.replicas_of(*id))).sum();
     replicas(map, parents).filter(|(_, it)| it.is_voter() || it.is_lost()).find_map(
         |(shard, replica)| {
             let node = replica.node_id;
             let Some(held) =
-                survey.held(shard, replica).filter(|_| survey.is_sound(shard, replica))
+                reports.held(shard, replica).filter(|_| reports.is_sound(shard, replica))
             else {
                 return Some(format!("n{node} does not report a healthy replica of shard {shard}"));
             };
             let left = bytes.saturating_sub(held.copied_bytes);
-            (survey.answers[&node].free_bytes <= left)
+            (reports.answers[&node].free_bytes <= left)
                 .then(|| format!("n{node} has no space for a copy of {left} bytes"))
         },
     )
@@ -101,49 +104,55 @@ fn nodes(map: &ClusterMap, shard: u64) -> BTreeSet<u64> {
 
 /// Returns whether any parent is reported as sealed.
 #[must_use]
-pub fn is_sealed(map: &ClusterMap, survey: &Survey, one: &MapResharding) -> bool {
-    one.parents.iter().any(|id| survey.seal(*id, map.replicas_of(*id)).is_some())
+pub fn is_sealed(map: &ClusterMap, reports: &Survey, operation: &MapResharding) -> bool {
+    operation.parents.iter().any(|id| reports.seal(*id, map.replicas_of(*id)).is_some())
 }
 
 /// Returns the parents that are ready to be sealed.
 #[must_use]
-pub fn to_seal(map: &ClusterMap, survey: &Survey) -> Vec<u64> {
-    let is_due = |one: &&MapResharding| {
+pub fn to_seal(map: &ClusterMap, reports: &Survey) -> Vec<u64> {
+    let is_due = |operation: &&MapResharding| {
         let is_copied =
-            |(id, it)| survey.held(id, it).is_some_and(|held| held.copied_for == one.id());
+            |(id, it)| reports.held(id, it).is_some_and(|held| held.copied_for == operation.id());
         // Do not leave one parent sealed while the other holds an election.
-        let are_led = one.parents.iter().all(|id| survey.leader(map, *id).is_some());
-        one.has_begun()
+        let are_led = operation.parents.iter().all(|id| reports.leader(map, *id).is_some());
+        operation.has_begun()
             && are_led
-            && (is_sealed(map, survey, one) || replicas(map, &one.parents).all(is_copied))
+            && (is_sealed(map, reports, operation)
+                || replicas(map, &operation.parents).all(is_copied))
     };
-    let parents = map.reshardings.iter().filter(is_due).flat_map(|one| &one.parents).copied();
-    parents.filter(|id| survey.seal(*id, map.replicas_of(*id)).is_none()).collect()
+    let parents =
+        map.reshardings.iter().filter(is_due).flat_map(|operation| &operation.parents).copied();
+    parents.filter(|id| reports.seal(*id, map.replicas_of(*id)).is_none()).collect()
 }
 
 /// Describes what stalls a split or merge, possibly forever. The caller should [`end`] it after a
 /// timeout, because it blocks repairs of its shards.
 #[must_use]
-pub fn obstacle(map: &ClusterMap, survey: &Survey, one: &MapResharding) -> Option<String> {
-    let is_damaged = |(id, it)| survey.held(id, it).is_some_and(|held| held.damaged);
-    if replicas(map, &one.children).any(is_damaged) {
+pub fn obstacle(map: &ClusterMap, reports: &Survey, operation: &MapResharding) -> Option<String> {
+    let is_damaged = |(id, it)| reports.held(id, it).is_some_and(|held| held.damaged);
+    if replicas(map, &operation.children).any(is_damaged) {
         return Some("a new replica is damaged".to_owned());
     }
-    if one.has_switched() || !is_sealed(map, survey, one) {
-        return hindrance(map, survey, &one.parents);
+    if operation.has_switched() || !is_sealed(map, reports, operation) {
+        return copy_blocker(map, reports, &operation.parents);
     }
     // Requests are waiting, so a majority is enough.
-    let all = nodes(map, one.parents[0]);
-    let unsound = replicas(map, &one.parents).filter(|(id, it)| !survey.is_sound(*id, it));
-    let unable: BTreeSet<u64> = unsound.map(|(_, replica)| replica.node_id).collect();
+    let all = nodes(map, operation.parents[0]);
+    let unhealthy = replicas(map, &operation.parents).filter(|(id, it)| !reports.is_sound(*id, it));
+    let unable: BTreeSet<u64> = unhealthy.map(|(_, replica)| replica.node_id).collect();
     (unable.len() * 2 >= all.len())
         .then(|| "no majority of replicas is healthy and reachable".to_owned())
 }
 
 /// Returns the next change to `shard` that brings the parents of a merge onto the same nodes.
-pub(crate) fn alignment(map: &ClusterMap, one: &MapResharding, shard: u64) -> Option<Change> {
-    let [first, second] = one.parents[..] else { return None };
-    if one.has_begun() || map.move_of(first).or(map.move_of(second)).is_some() {
+pub(crate) fn colocation_step(
+    map: &ClusterMap,
+    operation: &MapResharding,
+    shard: u64,
+) -> Option<Change> {
+    let [first, second] = operation.parents[..] else { return None };
+    if operation.has_begun() || map.move_of(first).or(map.move_of(second)).is_some() {
         return None;
     }
     let (wanted, has) = (nodes(map, first), nodes(map, second));
@@ -157,52 +166,57 @@ pub(crate) fn alignment(map: &ClusterMap, one: &MapResharding, shard: u64) -> Op
 }
 
 /// Advances each split and merge by one step, and adds those that are due.
-pub fn advance(map: &mut ClusterMap, survey: &Survey) {
-    add_due(map, survey);
-    for one in map.reshardings.clone() {
-        let is_held = |(id, it): (u64, &MapReplica)| it.is_lost() || survey.held(id, it).is_some();
-        if !one.has_begun() {
-            begin(map, survey, &one);
-        } else if one.has_switched() {
-            if replicas(map, &one.children).all(is_held) {
-                end(map, one.id(), "");
+pub fn advance(map: &mut ClusterMap, reports: &Survey) {
+    add_due(map, reports);
+    for operation in map.reshardings.clone() {
+        let is_held = |(id, it): (u64, &MapReplica)| it.is_lost() || reports.held(id, it).is_some();
+        if !operation.has_begun() {
+            begin(map, reports, &operation);
+        } else if operation.has_switched() {
+            if replicas(map, &operation.children).all(is_held) {
+                end(map, operation.id(), "");
             }
-        } else if one.children.iter().all(|id| survey.leader(map, *id).is_some()) {
-            let seals = one.parents.iter().map(|id| survey.seal(*id, map.replicas_of(*id)));
+        } else if operation.children.iter().all(|id| reports.leader(map, *id).is_some()) {
+            let seals = operation.parents.iter().map(|id| reports.seal(*id, map.replicas_of(*id)));
             if let Some(seals) = seals.collect::<Option<Vec<_>>>() {
-                switch(map, &one, &seals);
+                switch(map, &operation, &seals);
             }
         }
     }
 }
 
 /// Renews sealed shards that have no children, and splits one shard that is too large or too busy.
-fn add_due(map: &mut ClusterMap, survey: &Survey) {
+fn add_due(map: &mut ClusterMap, reports: &Survey) {
     let is_orphan = |it: &&MapShard| {
-        survey.seal(it.id, &it.replicas).is_some()
+        reports.seal(it.id, &it.replicas).is_some()
             && map.resharding_of(it.id).is_none()
-            && survey.has_majority(it.id, it.replicas.iter())
+            && reports.has_majority(it.id, it.replicas.iter())
     };
     for shard in map.shards.iter().filter(is_orphan).cloned().collect::<Vec<_>>() {
-        let sentence = add(map, &[shard], None);
-        map.note(format!("{sentence} (its split or merge was aborted)"));
+        let message = add(map, &[shard], None);
+        map.note(format!("{message} (its split or merge was aborted)"));
     }
-    let is_due =
-        |it: &&MapShard| is_over(map, survey, it) && hindrance(map, survey, &[it.id]).is_none();
+    let is_due = |it: &&MapShard| {
+        exceeds_split_threshold(map, reports, it) && copy_blocker(map, reports, &[it.id]).is_none()
+    };
     if map.reshardings.is_empty()
         && map.moves.is_empty()
         && may_grow(map)
         && let Some(shard) = map.shards.iter().find(is_due).cloned()
     {
         let at = middle(&shard);
-        let sentence = add(map, &[shard], Some(at));
-        map.note(format!("{sentence} (too large or too busy)"));
+        let message = add(map, &[shard], Some(at));
+        map.note(format!("{message} (too large or too busy)"));
     }
 }
 
 /// Returns whether a shard exceeds a split threshold and splitting may help. It does not if the
 /// last split left the sibling almost empty, as when one key or hash tag dominates.
-pub(crate) fn is_over(map: &ClusterMap, survey: &Survey, shard: &MapShard) -> bool {
+pub(crate) fn exceeds_split_threshold(
+    map: &ClusterMap,
+    reports: &Survey,
+    shard: &MapShard,
+) -> bool {
     let over = |limit: u64, of: &dyn Fn(&MapShard) -> u64| {
         limit > 0 && of(shard) > limit && {
             let line = map.lineage.iter().find(|line| line.child == shard.id);
@@ -211,23 +225,28 @@ pub(crate) fn is_over(map: &ClusterMap, survey: &Survey, shard: &MapShard) -> bo
         }
     };
     shard.first < shard.last
-        && (over(survey.split_bytes, &|it| survey.bytes(it.id, &it.replicas))
-            || over(survey.split_load, &|it| survey.load.get(&it.id).copied().unwrap_or(0)))
+        && (over(reports.split_bytes, &|it| reports.bytes(it.id, &it.replicas))
+            || over(reports.split_load, &|it| reports.load.get(&it.id).copied().unwrap_or(0)))
 }
 
 /// Creates the children's replicas, once the parents are colocated and their nodes have no other
 /// copy in progress.
-fn begin(map: &mut ClusterMap, survey: &Survey, one: &MapResharding) {
-    let here = nodes(map, one.parents[0]);
+fn begin(map: &mut ClusterMap, reports: &Survey, operation: &MapResharding) {
+    let here = nodes(map, operation.parents[0]);
     let is_in_place = |id: &u64| map.move_of(*id).is_none() && nodes(map, *id) == here;
     let mut copying = map.reshardings.iter().filter(|it| it.has_begun() && !it.has_switched());
     let are_free = copying.all(|other| nodes(map, other.id()).is_disjoint(&here));
-    if !one.parents.iter().all(is_in_place) || !are_free && !is_sealed(map, survey, one) {
+    if !operation.parents.iter().all(is_in_place)
+        || !are_free && !is_sealed(map, reports, operation)
+    {
         return;
     }
-    let mut pattern = map.replicas_of(one.parents[0]).to_vec();
-    let standby =
-        map.reshardings.iter_mut().filter(|it| it.id() == one.id()).flat_map(|it| &mut it.standby);
+    let mut pattern = map.replicas_of(operation.parents[0]).to_vec();
+    let standby = map
+        .reshardings
+        .iter_mut()
+        .filter(|it| it.id() == operation.id())
+        .flat_map(|it| &mut it.standby);
     for child in standby {
         let ids = map.next_replica_id..;
         child.replicas = pattern
@@ -240,36 +259,37 @@ fn begin(map: &mut ClusterMap, survey: &Survey, one: &MapResharding) {
         pattern.rotate_left(1);
     }
     let state =
-        if one.parents.len() > 1 { MapShardState::Merging } else { MapShardState::Splitting };
-    set_state(map, one, state);
+        if operation.parents.len() > 1 { MapShardState::Merging } else { MapShardState::Splitting };
+    set_state(map, operation, state);
 }
 
-fn set_state(map: &mut ClusterMap, one: &MapResharding, state: MapShardState) {
-    let parents = map.shards.iter_mut().filter(|shard| one.parents.contains(&shard.id));
+fn set_state(map: &mut ClusterMap, operation: &MapResharding, state: MapShardState) {
+    let parents = map.shards.iter_mut().filter(|shard| operation.parents.contains(&shard.id));
     parents.for_each(|shard| shard.set_state(state));
 }
 
-fn switch(map: &mut ClusterMap, one: &MapResharding, seals: &[u64]) {
-    exchange(map, one.id());
+fn switch(map: &mut ClusterMap, operation: &MapResharding, seals: &[u64]) {
+    exchange(map, operation.id());
     let second = |of: &[u64]| of.get(1).copied().unwrap_or(0);
-    map.lineage.extend(one.children.iter().map(|child| ShardLineage {
+    map.lineage.extend(operation.children.iter().map(|child| ShardLineage {
         child: *child,
-        parent: one.parents[0],
+        parent: operation.parents[0],
         parent_index: seals[0],
-        second_parent: second(&one.parents),
+        second_parent: second(&operation.parents),
         second_parent_index: second(seals),
         map_epoch: map.epoch + 1,
     }));
     map.lineage.sort_by_key(|line| line.child);
-    map.note(describe(one, true));
+    map.note(describe(operation, true));
 }
 
 /// Swaps the active and standby shards of a split or merge.
 pub fn exchange(map: &mut ClusterMap, id: u64) {
-    for one in map.reshardings.iter_mut().filter(|one| one.id() == id) {
-        let owners = map.shards.extract_if(.., |it| one.shards().any(|id| id == it.id)).collect();
-        map.shards.extend(std::mem::replace(&mut one.standby, owners));
-        map.lineage.retain(|line| !one.children.contains(&line.child));
+    for operation in map.reshardings.iter_mut().filter(|operation| operation.id() == id) {
+        let owners =
+            map.shards.extract_if(.., |it| operation.shards().any(|id| id == it.id)).collect();
+        map.shards.extend(std::mem::replace(&mut operation.standby, owners));
+        map.lineage.retain(|line| !operation.children.contains(&line.child));
     }
     map.shards.sort_by_key(|shard| shard.first);
 }
@@ -277,9 +297,16 @@ pub fn exchange(map: &mut ClusterMap, id: u64) {
 /// Ends a split or merge, which tombstones its standby shards. Before the switch this aborts it,
 /// and `why` is recorded in the map.
 pub fn end(map: &mut ClusterMap, id: u64, why: &str) {
-    let Some(one) = map.reshardings.extract_if(.., |one| one.id() == id).next() else { return };
-    if !one.has_switched() {
-        set_state(map, &one, MapShardState::Unspecified);
-        map.note(format!("the {} of {} is aborted: {why}", kind(&one), named(&one.parents)));
+    let Some(operation) = map.reshardings.extract_if(.., |operation| operation.id() == id).next()
+    else {
+        return;
+    };
+    if !operation.has_switched() {
+        set_state(map, &operation, MapShardState::Unspecified);
+        map.note(format!(
+            "the {} of {} is aborted: {why}",
+            kind(&operation),
+            group_names(&operation.parents)
+        ));
     }
 }

@@ -77,12 +77,12 @@ pub fn place(nodes: &[Candidate], shards: u64, replicas: usize) -> BTreeMap<u64,
             .flat_map(|&node| (0..VIRTUAL_NODES).map(move |n| Point::virtual_node(node, n)))
             .collect(),
     );
-    let mut load = Load::new(zones.len() as u64, shards, wanted as u64);
+    let mut load = RingLoad::new(zones.len() as u64, shards, wanted as u64);
     let mut all = (1..=shards)
         .map(|shard| {
             let mut walk = walk(&ring, shard);
             // Prefer nodes that need a replica of every remaining shard to reach their share.
-            walk.sort_by_key(|&node| load.room(node) < shards - shard + 1);
+            walk.sort_by_key(|&node| load.remaining(node) < shards - shard + 1);
             let placed = place_shard(&walk, &zones, &load, wanted);
             load.take(&placed);
             (shard, placed)
@@ -94,7 +94,7 @@ pub fn place(nodes: &[Candidate], shards: u64, replicas: usize) -> BTreeMap<u64,
 
 /// Moves one preferred leadership from a node above its share to one below it, along a chain of
 /// nodes that share shards. Returns `false` if no node is above its share or no chain exists.
-fn move_one_leadership(all: &mut BTreeMap<u64, Vec<u64>>, load: &mut Load) -> bool {
+fn move_one_leadership(all: &mut BTreeMap<u64, Vec<u64>>, load: &mut RingLoad) -> bool {
     let over = load.leaders.iter().find(|(_, led)| **led > load.leaders_max);
     let Some((&over, _)) = over else { return false };
     // Breadth first search: for each node reached, the node and the shard it was reached by.
@@ -155,14 +155,14 @@ fn walk(ring: &HashRing<Point>, shard: u64) -> Vec<u64> {
 }
 
 /// The load of each node so far, and its bounds.
-struct Load {
+struct RingLoad {
     replicas: BTreeMap<u64, u64>,
     leaders: BTreeMap<u64, u64>,
     replicas_max: u64,
     leaders_max: u64,
 }
 
-impl Load {
+impl RingLoad {
     fn new(nodes: u64, shards: u64, replicas: u64) -> Self {
         Self {
             replicas: BTreeMap::new(),
@@ -172,7 +172,7 @@ impl Load {
         }
     }
 
-    fn room(&self, node: u64) -> u64 {
+    fn remaining(&self, node: u64) -> u64 {
         self.replicas_max.saturating_sub(self.replicas.get(&node).copied().unwrap_or(0))
     }
 
@@ -193,7 +193,7 @@ impl Load {
 fn place_shard(
     walk: &[u64],
     zones: &BTreeMap<u64, String>,
-    load: &Load,
+    load: &RingLoad,
     wanted: usize,
 ) -> Vec<u64> {
     let mut chosen: Vec<u64> = Vec::with_capacity(wanted);
@@ -206,7 +206,7 @@ fn place_shard(
             }
             let zone = zones[&node].as_str();
             let zone_is_free = !zone_rule || !used_zones.contains(zone);
-            let has_room = !load_rule || load.room(node) > 0;
+            let has_room = !load_rule || load.remaining(node) > 0;
             if !chosen.contains(&node) && zone_is_free && has_room {
                 chosen.push(node);
                 used_zones.insert(zone);

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::v1::{ClusterMap, MapNode, MapNodeState, MapReplica};
 
-use crate::planner::{FULL, usable_bytes};
-use crate::survey::{node_names, nodes_are};
+use crate::planner::{DISK_USAGE_PERCENT_MAX, usable_bytes};
+use crate::reports::{node_names, nodes_are};
 use crate::zones::{Domains, is_in, zone_of};
 
 /// Current faults, which the map does not record. The default is a cluster without faults.
@@ -92,7 +92,7 @@ impl Tolerance {
         let placed = Self::of(map, &Faults::default());
         let mut blockers = Vec::new();
         if placed != *self {
-            blockers.extend(start_nodes(&faults.unreachable));
+            blockers.extend(unreachable_hint(&faults.unreachable));
             let nodes: BTreeSet<u64> = faults.unusable.iter().map(|(node, _)| *node).collect();
             if !nodes.is_empty() {
                 let nodes = node_names(&nodes);
@@ -133,19 +133,21 @@ pub(crate) fn domains(map: &ClusterMap, include: impl Fn(&u64) -> bool) -> Domai
 const MOVING: &str = "replicas are being moved; `kvctl moves` shows the progress";
 
 /// The cause and remedy for unreachable nodes, if there are any.
-pub(crate) fn start_nodes(nodes: &BTreeSet<u64>) -> Option<String> {
+pub(crate) fn unreachable_hint(nodes: &BTreeSet<u64>) -> Option<String> {
     let them = if nodes.len() == 1 { "it" } else { "them" };
     Some(format!("{} unreachable (start or replace {them})", nodes_are(nodes)?))
 }
 
 /// The cause and remedy for full nodes, if there are any.
-pub(crate) fn add_space(nodes: &BTreeSet<u64>) -> Option<String> {
+pub(crate) fn disk_full_hint(nodes: &BTreeSet<u64>) -> Option<String> {
     let nodes = nodes_are(nodes)?;
-    Some(format!("{nodes} short of disk space (replicas may fill {FULL}% of it; add space)"))
+    Some(format!(
+        "{nodes} short of disk space (replicas may fill {DISK_USAGE_PERCENT_MAX}% of it; add space)"
+    ))
 }
 
 /// The cause and remedy for nodes that have no data directory, if there are any.
-pub(crate) fn start_vacant(nodes: &BTreeSet<u64>) -> Option<String> {
+pub(crate) fn vacant_hint(nodes: &BTreeSet<u64>) -> Option<String> {
     Some(format!("{} waiting to be started with an empty data directory", nodes_are(nodes)?))
 }
 
@@ -154,15 +156,15 @@ fn replica_blocker(map: &ClusterMap, faults: &Faults) -> String {
     let (nodes, raise) = (eligible(map).count(), "run `kvctl cluster set replicas 3`");
     let add = format!("3 nodes must be able to hold replicas, not {nodes}; add nodes with --join");
     let vacant = map.nodes.iter().filter(|node| node.state() == MapNodeState::Vacant);
-    let vacant = start_vacant(&vacant.map(|node| node.id).collect());
+    let vacant = vacant_hint(&vacant.map(|node| node.id).collect());
     match (nodes < 3, map.replicas_wanted < 3) {
         (true, true) => format!("{add}, then {raise}"),
         (true, false) => vacant.unwrap_or(add),
         (false, true) => format!("each shard has one replica; {raise}"),
         (false, false) if !map.moves.is_empty() => MOVING.to_owned(),
         (false, false) => vacant
-            .or_else(|| start_nodes(&faults.unreachable))
-            .or_else(|| add_space(&faults.full))
+            .or_else(|| unreachable_hint(&faults.unreachable))
+            .or_else(|| disk_full_hint(&faults.full))
             .unwrap_or_else(|| "replicas are missing; `kvctl moves` shows the repair".to_owned()),
     }
 }
@@ -187,7 +189,7 @@ pub(crate) fn zone_blocker(map: &ClusterMap, faults: &Faults) -> String {
         };
     }
     let is_up = |id: &u64| !faults.unreachable.contains(id);
-    let down = start_nodes(&faults.unreachable);
+    let down = unreachable_hint(&faults.unreachable);
     if let Some(down) = down.clone().filter(|_| !domains(map, is_up).can_spread(wanted)) {
         return down;
     }
@@ -196,7 +198,7 @@ pub(crate) fn zone_blocker(map: &ClusterMap, faults: &Faults) -> String {
         "balancing is off; run `kvctl balance now` or `kvctl balance on`".to_owned()
     } else if !map.moves.is_empty() {
         MOVING.to_owned()
-    } else if let Some(full) = add_space(&faults.full).filter(|_| !fits) {
+    } else if let Some(full) = disk_full_hint(&faults.full).filter(|_| !fits) {
         full
     } else if policy.balancing {
         down.unwrap_or_else(|| MOVING.to_owned())

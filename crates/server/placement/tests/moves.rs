@@ -11,7 +11,7 @@ mod zones;
 
 use std::collections::BTreeMap;
 
-use quorate_placement::orders::{carry_out, join};
+use quorate_placement::admin::{carry_out, join};
 use quorate_placement::{Founding, Survey, first_map, moves, outlook, resharding};
 use quorate_proto::order::Order;
 use quorate_proto::raft::v1::{HeldReplica, SurveyResponse};

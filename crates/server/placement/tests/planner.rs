@@ -4,50 +4,59 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use quorate_placement::{
-    Candidate, Change, Cluster, Node, NodeState, Plan, Shard, Stuck, Why, place, plan,
+    BlockedReason, Candidate, Change, ClusterModel, MoveReason, NodeAvailability, NodeModel, Plan,
+    ShardModel, place, plan,
 };
 use quorate_proto::v1::{ClusterMap, MapReplica, MapShard};
 
 const GIB: u64 = 1 << 30;
 
-fn node(id: u64, zone: Option<&str>) -> Node {
-    Node { id, zone: zone.map(str::to_owned), state: NodeState::Serves, capacity: 250 * GIB }
+fn node(id: u64, zone: Option<&str>) -> NodeModel {
+    NodeModel {
+        id,
+        zone: zone.map(str::to_owned),
+        state: NodeAvailability::Live,
+        capacity: 250 * GIB,
+    }
 }
 
 /// A new cluster of nodes without zones.
-fn cluster(nodes: u64, shards: u64) -> Cluster {
+fn cluster(nodes: u64, shards: u64) -> ClusterModel {
     let candidates: Vec<_> = (1..=nodes).map(|node| Candidate { node, zone: None }).collect();
-    let shard = |(id, on)| Shard { id, on, bytes: 0, load: 0, changes: false };
-    Cluster {
+    let shard = |(id, voters)| ShardModel { id, voters, bytes: 0, load: 0, is_changing: false };
+    ClusterModel {
         nodes: (1..=nodes).map(|id| node(id, None)).collect(),
         shards: place(&candidates, shards, 3).into_iter().map(shard).collect(),
         replicas: 3,
     }
 }
 
-fn serving(nodes: &[Node]) -> BTreeSet<u64> {
-    let serving = nodes.iter().filter(|node| node.state == NodeState::Serves);
+fn serving(nodes: &[NodeModel]) -> BTreeSet<u64> {
+    let serving = nodes.iter().filter(|node| node.state == NodeAvailability::Live);
     serving.map(|node| node.id).collect()
 }
 
 /// Changes a shard, which the step must be able to do.
-fn carry_out(shard: &mut Shard, change: Change, serving: &BTreeSet<u64>) {
+fn carry_out(shard: &mut ShardModel, change: Change, serving: &BTreeSet<u64>) {
     let (from, to) = match change {
         Change::Add(to) => (None, Some(to)),
         Change::Remove(from) => (Some(from), None),
         Change::Replace(from, to) => (Some(from), Some(to)),
         Change::Lead(node) => {
-            assert!(shard.on.contains(&node) && serving.contains(&node), "{node} leads {shard:?}");
-            return shard.on.sort_by_key(|on| *on != node);
+            assert!(
+                shard.voters.contains(&node) && serving.contains(&node),
+                "{node} leads {shard:?}"
+            );
+            return shard.voters.sort_by_key(|voters| *voters != node);
         }
     };
     if let Some(from) = from {
-        assert!(shard.on.contains(&from), "{from} has no replica of {shard:?}");
-        shard.on.retain(|on| *on != from);
+        assert!(shard.voters.contains(&from), "{from} has no replica of {shard:?}");
+        shard.voters.retain(|voters| *voters != from);
     }
     if let Some(to) = to {
-        assert!(!shard.on.contains(&to) && serving.contains(&to), "{to} gets {shard:?}");
-        shard.on.push(to);
+        assert!(!shard.voters.contains(&to) && serving.contains(&to), "{to} gets {shard:?}");
+        shard.voters.push(to);
     }
 }
 
@@ -58,12 +67,12 @@ struct Course {
     /// The longest time that one took.
     longest: Duration,
     /// Replicas that were made or removed, by the reason, and leaders that changed.
-    moved: BTreeMap<Why, usize>,
+    moved: BTreeMap<MoveReason, usize>,
     leaders: usize,
 }
 
 /// Makes plans, and carries out the first `at_once` steps of each, until one is empty.
-fn settle(cluster: &mut Cluster, at_once: usize) -> Course {
+fn settle(cluster: &mut ClusterModel, at_once: usize) -> Course {
     let mut course = Course::default();
     while course.plans < 10_000 {
         let started = Instant::now();
@@ -89,9 +98,9 @@ fn settle(cluster: &mut Cluster, at_once: usize) -> Course {
 }
 
 /// The number of replicas on each node.
-fn held(cluster: &Cluster) -> BTreeMap<u64, usize> {
+fn held(cluster: &ClusterModel) -> BTreeMap<u64, usize> {
     let mut held: BTreeMap<u64, usize> = cluster.nodes.iter().map(|node| (node.id, 0)).collect();
-    for node in cluster.shards.iter().flat_map(|shard| &shard.on) {
+    for node in cluster.shards.iter().flat_map(|shard| &shard.voters) {
         *held.entry(*node).or_default() += 1;
     }
     held
@@ -116,7 +125,11 @@ fn a_node_that_joins_gets_its_share_however_few_moves_are_made_at_once() {
         let held = held(&cluster);
         // Its share is 48 replicas, and 5 % less is near enough.
         assert!((46..=48).contains(&held[&4]), "{held:?}");
-        assert_eq!(course.moved, BTreeMap::from([(Why::Balance, held[&4])]), "some moved in vain");
+        assert_eq!(
+            course.moved,
+            BTreeMap::from([(MoveReason::Balance, held[&4])]),
+            "some moved in vain"
+        );
         assert!(held.values().all(|held| (46..=50).contains(held)), "{held:?}");
     }
 }
@@ -125,10 +138,10 @@ fn a_node_that_joins_gets_its_share_however_few_moves_are_made_at_once() {
 fn replicas_of_a_lost_node_are_made_anew_once_each() {
     let mut cluster = cluster(5, 64);
     let lost = held(&cluster)[&2];
-    cluster.nodes[1].state = NodeState::Lost;
+    cluster.nodes[1].state = NodeAvailability::Lost;
     let moved = settle(&mut cluster, 2).moved;
-    assert_eq!(moved[&Why::Lost], lost);
-    assert!(moved.get(&Why::Balance).is_none_or(|moved| *moved <= 2), "{moved:?}");
+    assert_eq!(moved[&MoveReason::Lost], lost);
+    assert!(moved.get(&MoveReason::Balance).is_none_or(|moved| *moved <= 2), "{moved:?}");
     let held = held(&cluster);
     assert_eq!(held[&2], 0);
     assert!(held.iter().all(|(node, held)| *node == 2 || (46..=50).contains(held)), "{held:?}");
@@ -140,13 +153,13 @@ fn what_is_closest_to_losing_its_majority_comes_first() {
     cluster.replicas = 5;
     settle(&mut cluster, usize::MAX);
     for lost in [0, 1] {
-        cluster.nodes[lost].state = NodeState::Lost;
+        cluster.nodes[lost].state = NodeAvailability::Lost;
     }
     let plan = plan(&cluster, usize::MAX);
     let lost = |shard: u64| {
-        cluster.shards[shard as usize - 1].on.iter().filter(|node| **node <= 2).count()
+        cluster.shards[shard as usize - 1].voters.iter().filter(|node| **node <= 2).count()
     };
-    let repairs = plan.steps.iter().filter(|step| step.why == Why::Lost);
+    let repairs = plan.steps.iter().filter(|step| step.why == MoveReason::Lost);
     let of_steps: Vec<usize> = repairs.map(|step| lost(step.shard)).collect();
     assert_eq!((of_steps.first(), of_steps.last()), (Some(&2), Some(&1)));
     assert!(of_steps.is_sorted_by(|a, b| a >= b), "{of_steps:?}");
@@ -155,30 +168,30 @@ fn what_is_closest_to_losing_its_majority_comes_first() {
 #[test]
 fn a_shard_that_cannot_be_helped_is_named_with_the_reason() {
     let mut cluster = cluster(3, 1);
-    cluster.nodes[0].state = NodeState::Lost;
-    let stuck = |cluster: &Cluster| {
+    cluster.nodes[0].state = NodeAvailability::Lost;
+    let blocked = |cluster: &ClusterModel| {
         let plan = plan(cluster, usize::MAX);
         assert_eq!(plan.steps, []);
-        plan.stuck
+        plan.blocked
     };
-    assert_eq!(stuck(&cluster), [(1, Stuck::NoRoom)], "no fourth node");
-    cluster.nodes.push(Node { capacity: 11 * GIB, ..node(4, None) });
+    assert_eq!(blocked(&cluster), [(1, BlockedReason::NoSpace)], "no fourth node");
+    cluster.nodes.push(NodeModel { capacity: 11 * GIB, ..node(4, None) });
     cluster.shards[0].bytes = 10 * GIB;
-    assert_eq!(stuck(&cluster), [(1, Stuck::NoRoom)], "its disk would be full");
-    cluster.nodes[1].state = NodeState::Lost;
-    assert_eq!(stuck(&cluster), [(1, Stuck::NoMajority)]);
-    cluster.shards[0].changes = true;
-    assert_eq!(stuck(&cluster), [], "a change is under way");
+    assert_eq!(blocked(&cluster), [(1, BlockedReason::NoSpace)], "its disk would be full");
+    cluster.nodes[1].state = NodeAvailability::Lost;
+    assert_eq!(blocked(&cluster), [(1, BlockedReason::NoMajority)]);
+    cluster.shards[0].is_changing = true;
+    assert_eq!(blocked(&cluster), [], "a change is under way");
 }
 
 #[test]
 fn a_node_that_leaves_is_emptied_and_the_number_of_replicas_changes() {
     let mut cluster = cluster(6, 64);
-    cluster.nodes[3].state = NodeState::Leaves;
+    cluster.nodes[3].state = NodeAvailability::Draining;
     for replicas in [3, 5, 3] {
         cluster.replicas = replicas;
         settle(&mut cluster, 4);
-        assert!(cluster.shards.iter().all(|shard| shard.on.len() == replicas));
+        assert!(cluster.shards.iter().all(|shard| shard.voters.len() == replicas));
         assert_eq!(held(&cluster)[&4], 0);
     }
 }
@@ -189,10 +202,11 @@ fn replicas_leave_a_zone_that_they_share_when_another_has_room() {
     for node in &mut cluster.nodes {
         node.zone = Some(if node.id <= 4 { "a" } else { "b" }.to_owned());
     }
-    let zones = |cluster: &Cluster| -> BTreeSet<usize> {
+    let zones = |cluster: &ClusterModel| -> BTreeSet<usize> {
         let zone = |node: u64| cluster.nodes[node as usize - 1].zone.clone();
-        let zones =
-            |shard: &Shard| shard.on.iter().map(|node| zone(*node)).collect::<BTreeSet<_>>();
+        let zones = |shard: &ShardModel| {
+            shard.voters.iter().map(|node| zone(*node)).collect::<BTreeSet<_>>()
+        };
         cluster.shards.iter().map(|shard| zones(shard).len()).collect()
     };
     assert_eq!(zones(&cluster), [1, 2].into());
@@ -204,7 +218,7 @@ fn replicas_leave_a_zone_that_they_share_when_another_has_room() {
 }
 
 /// The fewest moves after which no node that serves lacks much of its share, and no other has any.
-fn fewest(cluster: &Cluster) -> usize {
+fn fewest(cluster: &ClusterModel) -> usize {
     let (held, serving) = (held(cluster), serving(&cluster.nodes));
     let all: usize = held.values().sum();
     let near = 0.955 * all as f64 / serving.len() as f64;
@@ -214,7 +228,7 @@ fn fewest(cluster: &Cluster) -> usize {
 }
 
 /// A thousand nodes in ten zones, and shards of all sizes and loads.
-fn large() -> Cluster {
+fn large() -> ClusterModel {
     let (nodes, shards) = (1_000, 100_000);
     let mut state = 1_u64;
     let mut random = move |below: u64| {
@@ -223,11 +237,11 @@ fn large() -> Cluster {
     };
     let shard = |id: u64| {
         let first = random(nodes);
-        let on = (0..3).map(|next| (first + 333 * next) % nodes + 1).collect();
+        let voters = (0..3).map(|next| (first + 333 * next) % nodes + 1).collect();
         let bytes = random(1_000) * random(1_000) * 1_000;
-        Shard { id, on, bytes, load: random(1_000), changes: false }
+        ShardModel { id, voters, bytes, load: random(1_000), is_changing: false }
     };
-    Cluster {
+    ClusterModel {
         shards: (1..=shards).map(shard).collect(),
         nodes: (1..=nodes).map(|id| node(id, Some(&format!("zone {}", id % 10)))).collect(),
         replicas: 3,
@@ -235,11 +249,11 @@ fn large() -> Cluster {
 }
 
 /// The bytes on each node that serves, in GiB, the emptiest first.
-fn fills(cluster: &Cluster) -> Vec<f64> {
+fn fills(cluster: &ClusterModel) -> Vec<f64> {
     let mut bytes: BTreeMap<u64, u64> =
         serving(&cluster.nodes).into_iter().map(|id| (id, 0)).collect();
     for shard in &cluster.shards {
-        for node in &shard.on {
+        for node in &shard.voters {
             bytes.entry(*node).and_modify(|bytes| *bytes += shard.bytes);
         }
     }
@@ -275,10 +289,10 @@ fn plot(file: &str, curves: &[(&str, Vec<f64>)]) -> Result<(), Box<dyn std::erro
 }
 
 /// The bytes of the shards in a map on the wire.
-fn map_bytes(cluster: &Cluster) -> usize {
+fn map_bytes(cluster: &ClusterModel) -> usize {
     let shards = cluster.shards.iter().map(|shard| {
         let replica = |&node_id| MapReplica { replica_id: 3 * shard.id, node_id, role: 0 };
-        let replicas = shard.on.iter().map(replica).collect();
+        let replicas = shard.voters.iter().map(replica).collect();
         MapShard { id: shard.id, first: 1, last: 2, epoch: 1, replicas, state: 0 }
     });
     prost::Message::encoded_len(&ClusterMap { shards: shards.collect(), ..ClusterMap::default() })
@@ -293,11 +307,12 @@ fn a_thousand_nodes_settle_with_few_moves() {
     let mut curves = vec![("placed at random", fills(&cluster))];
     println!("a map of {} bytes; {:?}", map_bytes(&cluster), settle(&mut cluster, usize::MAX));
     curves.push(("balanced", fills(&cluster)));
-    let states = |nodes: &mut [Node], state| nodes.iter_mut().for_each(|node| node.state = state);
+    let states =
+        |nodes: &mut [NodeModel], state| nodes.iter_mut().for_each(|node| node.state = state);
     for event in ["10 nodes are lost", "20 nodes join", "10 nodes leave"] {
         match event {
-            "10 nodes are lost" => states(&mut cluster.nodes[..10], NodeState::Lost),
-            "10 nodes leave" => states(&mut cluster.nodes[10..20], NodeState::Leaves),
+            "10 nodes are lost" => states(&mut cluster.nodes[..10], NodeAvailability::Lost),
+            "10 nodes leave" => states(&mut cluster.nodes[10..20], NodeAvailability::Draining),
             _ => cluster
                 .nodes
                 .extend((1_001..=1_020).map(|id| node(id, Some(&format!("zone {}", id % 10))))),
@@ -317,12 +332,12 @@ fn a_thousand_nodes_settle_with_few_moves() {
     assert!(after[99] < 60.0 * 0.85 && after[999] < 1.15 * after[100], "{after:?}");
     curves.push(("after all, with 100 disks of 60 GiB", after));
 
-    let busiest = |cluster: &Cluster| {
+    let busiest = |cluster: &ClusterModel| {
         let mut loads = vec![0; cluster.nodes.len() + 1];
         cluster
             .shards
             .iter()
-            .for_each(|it| it.on.iter().for_each(|on| loads[*on as usize] += it.load));
+            .for_each(|it| it.voters.iter().for_each(|voters| loads[*voters as usize] += it.load));
         loads.iter().max().map_or(0, |most| most * 100_000 / loads.iter().sum::<u64>())
     };
     cluster.shards.iter_mut().step_by(100).for_each(|shard| shard.load = 20_000);

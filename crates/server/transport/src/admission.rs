@@ -10,42 +10,42 @@ use quorate_raft::NodeId;
 use tokio::time::timeout_at;
 use tracing::warn;
 
+use super::fence::{FenceDecision, INACTIVITY_TIMEOUT, PeerRejection, ProcessFence};
 use super::hello::PeerHello;
-use super::memory::{Memory, Remembered, StartId};
+use super::liveness::{LivenessReport, PastInstant, PeerProcess};
 use super::peer::Peer;
-use super::presence::{Presence, Refused, SILENCE, Verdict};
-use super::reports::{Process, Report, Since};
+use super::watermarks::{PeerWatermarks, Remembered, StartId};
 
 /// How long a new process waits for its predecessor's connections to close. Those of a killed
 /// process close immediately, but a busy machine may notice the new process first.
-const GIVE_WAY: Duration = Duration::from_secs(1);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A guard for one connection of the accepted process. It keeps other processes out.
-pub(super) struct Connection {
+pub(super) struct ConnectionGuard {
     peer: Arc<Peer>,
-    memory: Arc<Memory>,
+    watermarks: Arc<PeerWatermarks>,
     incarnation: Incarnation,
     start: StartId,
 }
 
-impl Connection {
+impl ConnectionGuard {
     /// Records the durable log position that the process reported on this connection.
-    pub fn told(&self, log_sequence: u64) {
-        self.memory.told(self.incarnation, self.start, log_sequence);
+    pub fn record_sequence(&self, log_sequence: u64) {
+        self.watermarks.record_sequence(self.incarnation, self.start, log_sequence);
     }
 
     /// Returns the rejection if the process has been evicted.
-    pub fn dropped(&self) -> Option<Refused> {
-        let presence = self.peer.presence.borrow();
-        let report = presence.dropped(self.start)?;
-        Some(elsewhere_refusal(self.peer.node, self.start, &report.process, report.by))
+    pub fn eviction(&self) -> Option<PeerRejection> {
+        let fence = self.peer.fence.borrow();
+        let report = fence.eviction(self.start)?;
+        Some(duplicate_elsewhere_rejection(self.peer.node, self.start, &report.process, report.by))
     }
 
     /// Waits until the process is evicted, and returns the rejection.
-    pub async fn until_dropped(&self) -> Refused {
-        let mut changes = self.peer.presence.subscribe();
+    pub async fn evicted(&self) -> PeerRejection {
+        let mut changes = self.peer.fence.subscribe();
         loop {
-            if let Some(refused) = self.dropped() {
+            if let Some(refused) = self.eviction() {
                 return refused;
             }
             // Cannot fail: `self.peer` owns the sender.
@@ -56,14 +56,14 @@ impl Connection {
     }
 }
 
-impl Drop for Connection {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let mut last = false;
-        self.peer.presence.send_modify(|presence| last = presence.ended());
+        self.peer.fence.send_modify(|fence| last = fence.connection_closed());
         if last {
             self.peer.announce.notify_one();
             // Persist the watermark before the peer's directory can be replaced.
-            self.memory.save_soon();
+            self.watermarks.save_soon();
         }
     }
 }
@@ -74,89 +74,94 @@ impl Peer {
     ///
     /// # Errors
     /// The process is a duplicate, is rolled back or must await a probe, or this node is stopping.
-    pub async fn take(
+    pub async fn admit(
         self: &Arc<Self>,
         hello: &PeerHello,
-        in_place: bool,
-        memory: &Arc<Memory>,
-    ) -> Result<Connection, Refused> {
-        let patience = tokio::time::Instant::now() + GIVE_WAY;
+        at_known_address: bool,
+        watermarks: &Arc<PeerWatermarks>,
+    ) -> Result<ConnectionGuard, PeerRejection> {
+        let deadline = tokio::time::Instant::now() + TAKEOVER_TIMEOUT;
         // The uptime keeps growing during the wait.
-        let running = Since::of(hello.uptime, Instant::now());
-        let mut changes = self.presence.subscribe();
+        let running = PastInstant::ago(hello.uptime, Instant::now());
+        let mut changes = self.fence.subscribe();
         loop {
             changes.mark_unchanged();
-            let (mut verdict, mut first) = (Verdict::Accepted, false);
-            self.presence.send_if_modified(|presence| {
+            let (mut decision, mut first) = (FenceDecision::Accepted, false);
+            self.fence.send_if_modified(|fence| {
                 let now = Instant::now();
-                verdict = presence.offer(hello, in_place, memory, running.age(now), now);
-                first = presence.connections == 1;
-                matches!(verdict, Verdict::Accepted)
+                decision = fence.decide(hello, at_known_address, watermarks, running.age(now), now);
+                first = fence.connections == 1;
+                matches!(decision, FenceDecision::Accepted)
             });
-            match verdict {
-                Verdict::Accepted => {
+            match decision {
+                FenceDecision::Accepted => {
                     if first {
                         self.announce.notify_one();
                     }
                     break;
                 }
-                Verdict::WentBack(remembered) => {
+                FenceDecision::RolledBack(remembered) => {
                     // The rejection must survive a restart of this node.
-                    memory.all_saved().await;
-                    return Err(went_back_refusal(hello, &remembered));
+                    watermarks.all_saved().await;
+                    return Err(rollback_rejection(hello, &remembered));
                 }
-                Verdict::Undecided(other) => {
-                    self.look.notify_one();
-                    return Err(undecided_refusal(hello, &other));
+                FenceDecision::NeedsProbe(other) => {
+                    self.probe_now.notify_one();
+                    return Err(needs_probe_rejection(hello, &other));
                 }
-                Verdict::Another(other) => {
-                    if !self.answers() {
-                        self.end_incoming();
+                FenceDecision::Duplicate(other) => {
+                    if !self.is_responsive() {
+                        self.close_incoming();
                     }
-                    let Ok(Ok(())) = timeout_at(patience, changes.changed()).await else {
-                        return Err(another_refusal(hello, &other));
+                    let Ok(Ok(())) = timeout_at(deadline, changes.changed()).await else {
+                        return Err(duplicate_rejection(hello, &other));
                     };
                 }
-                Verdict::Elsewhere(first, by) => {
+                FenceDecision::DuplicateElsewhere(first, by) => {
                     // The other process may have just exited, and the report be about to be
                     // withdrawn.
-                    let Ok(Ok(())) = timeout_at(patience, changes.changed()).await else {
-                        return Err(elsewhere_refusal(hello.node, hello.start, &first, by));
+                    let Ok(Ok(())) = timeout_at(deadline, changes.changed()).await else {
+                        return Err(duplicate_elsewhere_rejection(
+                            hello.node,
+                            hello.start,
+                            &first,
+                            by,
+                        ));
                     };
                 }
             }
         }
-        let connection = Connection {
+        let connection = ConnectionGuard {
             peer: Arc::clone(self),
-            memory: Arc::clone(memory),
+            watermarks: Arc::clone(watermarks),
             incarnation: hello.incarnation,
             start: hello.start,
         };
-        if memory.processes_saved().await {
+        if watermarks.processes_saved().await {
             Ok(connection)
         } else {
-            Err(Refused::from("this node is shutting down".to_owned()))
+            Err(PeerRejection::from("this node is shutting down".to_owned()))
         }
     }
 
     /// Records a failed probe of the last known address. The process counts as gone if its host
     /// refused the connection (`ended`), or after [`INACTIVITY_TIMEOUT`].
-    pub fn not_found(&self, ended: bool) {
-        if ended || self.silent_for() >= SILENCE {
-            self.presence.send_if_modified(Presence::not_found);
+    pub fn probe_failed(&self, ended: bool) {
+        if ended || self.silent_for() >= INACTIVITY_TIMEOUT {
+            self.fence.send_if_modified(ProcessFence::probe_failed);
         }
     }
 
     /// Records that the process `start` responded to a probe, although it rejected the connection.
-    pub fn answered(&self, start: StartId) {
+    pub fn probe_answered(&self, start: StartId) {
         let mut same = false;
-        self.presence.send_if_modified(|presence| {
-            let Some(last) = &presence.last else { return false };
+        self.fence.send_if_modified(|fence| {
+            let Some(last) = &fence.last else { return false };
             same = last.start == start;
-            start.0 != 0 && !same && presence.not_found()
+            start.0 != 0 && !same && fence.probe_failed()
         });
         if same {
-            self.heard();
+            self.record_activity();
         }
     }
 }
@@ -164,32 +169,37 @@ impl Peer {
 impl Peer {
     /// Stores the report of node `by` about this peer, and evicts the connected process if the
     /// reported one was accepted earlier.
-    pub fn reported(&self, by: NodeId, report: Option<Report>) {
-        let (mut is_news, mut ended) = (false, None);
-        self.presence.send_if_modified(|presence| {
-            let start = presence.connected().map(|process| process.start);
-            is_news = presence.reported(by, report, Instant::now());
-            ended = start.and_then(|start| Some((start, presence.dropped(start)?.process.clone())));
-            is_news
+    pub fn record_report(&self, by: NodeId, report: Option<LivenessReport>) {
+        let (mut changed, mut ended) = (false, None);
+        self.fence.send_if_modified(|fence| {
+            let start = fence.connected().map(|process| process.start);
+            changed = fence.record_report(by, report, Instant::now());
+            ended = start.and_then(|start| Some((start, fence.eviction(start)?.process.clone())));
+            changed
         });
         if let Some((start, first)) = ended {
-            let sentence = elsewhere_refusal(self.node, start, &first, by).sentence;
-            warn!(peer = self.node.0, why = sentence, "peer: dropped, another process was first");
+            let message = duplicate_elsewhere_rejection(self.node, start, &first, by).message;
+            warn!(peer = self.node.0, why = message, "peer: dropped, another process was first");
             self.update_address(&first.address);
-            self.end_incoming();
+            self.close_incoming();
         }
-        if is_news && !self.state.lock().connected {
+        if changed && !self.state.lock().connected {
             // A process that was refused because of a report may be accepted now.
-            self.look.notify_one();
+            self.probe_now.notify_one();
         }
     }
 }
 
-fn elsewhere_refusal(node: NodeId, start: StartId, first: &Process, by: NodeId) -> Refused {
+fn duplicate_elsewhere_rejection(
+    node: NodeId,
+    start: StartId,
+    first: &PeerProcess,
+    by: NodeId,
+) -> PeerRejection {
     let node = node.0;
-    Refused {
+    PeerRejection {
         reason: wire::RefusalReason::AnotherProcess,
-        sentence: format!(
+        message: format!(
             "node {node} is already running: node {} reports a live connection to another process \
              with its data directory (start {}, at {}). The process with start {start} may be \
              running on a copy; stop it, because only one process may use a data directory. If \
@@ -199,11 +209,11 @@ fn elsewhere_refusal(node: NodeId, start: StartId, first: &Process, by: NodeId) 
     }
 }
 
-fn another_refusal(hello: &PeerHello, other: &Process) -> Refused {
+fn duplicate_rejection(hello: &PeerHello, other: &PeerProcess) -> PeerRejection {
     let node = hello.node.0;
-    Refused {
+    PeerRejection {
         reason: wire::RefusalReason::AnotherProcess,
-        sentence: format!(
+        message: format!(
             "node {node} is already running: another process with its data directory (start {}, at \
              {}) is connected. The process with start {}, at {}, may be running on a copy; stop \
              it, because only one process may use a data directory. If node {node} has moved, stop \
@@ -213,10 +223,10 @@ fn another_refusal(hello: &PeerHello, other: &Process) -> Refused {
     }
 }
 
-fn undecided_refusal(hello: &PeerHello, other: &Process) -> Refused {
-    Refused {
+fn needs_probe_rejection(hello: &PeerHello, other: &PeerProcess) -> PeerRejection {
+    PeerRejection {
         reason: wire::RefusalReason::Undecided,
-        sentence: format!(
+        message: format!(
             "node {} last connected from another process (start {}, at {}); checking whether that \
              process is still running",
             hello.node.0, other.start, other.address
@@ -224,11 +234,11 @@ fn undecided_refusal(hello: &PeerHello, other: &Process) -> Refused {
     }
 }
 
-fn went_back_refusal(hello: &PeerHello, remembered: &Remembered) -> Refused {
+fn rollback_rejection(hello: &PeerHello, remembered: &Remembered) -> PeerRejection {
     let node = hello.node.0;
-    Refused {
+    PeerRejection {
         reason: wire::RefusalReason::WentBack,
-        sentence: format!(
+        message: format!(
             "the disk of node {node} went back in time: it reported boot number {} and log \
              sequence {} before (start {}), and now reports {} and {} (start {}, at {}). Its data \
              directory is an older copy, or a copy of it has run elsewhere since; it may have lost \

@@ -10,17 +10,17 @@ use quorate_proto::ids::Incarnation;
 use quorate_proto::raft::v1 as wire;
 use quorate_raft::NodeId;
 
-use super::Shared;
-use super::memory::{Remembered, StartId};
+use super::TransportState;
+use super::liveness::{LivenessReport, PastInstant, PeerProcess, REPORT_LIFETIME};
 use super::peer::Peer;
-use super::reports::{Process, REPORT_LIFETIME, Report, Since};
+use super::watermarks::{Remembered, StartId};
 
 /// How often the durable log position is checked for changes.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest time between announcements. Must be well below [`REPORT_LIFETIME`].
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Shared {
+impl TransportState {
     /// Sends announcements even when there are no messages: immediately when a peer connects or
     /// disconnects, within [`ANNOUNCE_INTERVAL`] when the log grows, and otherwise every
     /// [`IDLE_INTERVAL`].
@@ -36,7 +36,7 @@ impl Shared {
             if at_once || sequence != announced || announced_at.elapsed() >= IDLE_INTERVAL {
                 announced = sequence;
                 announced_at = tokio::time::Instant::now();
-                self.peers.load().values().for_each(|peer| peer.nudge());
+                self.peers.load().values().for_each(|peer| peer.request_announcement());
             }
         }
     }
@@ -52,22 +52,23 @@ impl Shared {
         if peer.silent_for() >= REPORT_LIFETIME {
             return None;
         }
-        let process = peer.presence.borrow().connected()?.clone();
+        let process = peer.fence.borrow().connected()?.clone();
         let accepted = process.age(Instant::now())?;
-        let said = self.memory.of(process.incarnation).filter(|s| s.start == process.start)?;
+        let watermark =
+            self.watermarks.get(process.incarnation).filter(|s| s.start == process.start)?;
         Some(wire::LiveProcess {
             node_id: peer.node.0,
             incarnation: process.incarnation.to_bytes().to_vec().into(),
             start_id: process.start.0,
-            boot_counter: said.boot_counter,
-            log_sequence: said.log_sequence,
+            boot_counter: watermark.boot_counter,
+            log_sequence: watermark.log_sequence,
             taken_ms: accepted.as_millis() as u64,
             peer_address: process.address,
         })
     }
 
     /// Replaces the list of live processes reported by node `by`.
-    pub(super) fn reported(&self, by: NodeId, live: &wire::LiveProcesses) {
+    pub(super) fn record_report(&self, by: NodeId, live: &wire::LiveProcesses) {
         let by_node: BTreeMap<u64, &wire::LiveProcess> =
             live.processes.iter().map(|process| (process.node_id, process)).collect();
         for peer in self.peers.load().values() {
@@ -78,22 +79,22 @@ impl Shared {
                 continue;
             }
             let report = by_node.get(&peer.node.0).and_then(|process| report(by, process));
-            peer.reported(by, report);
+            peer.record_report(by, report);
         }
     }
 }
 
 /// Decodes a report. Returns `None` if it identifies no process.
-fn report(by: NodeId, live: &wire::LiveProcess) -> Option<Report> {
+fn report(by: NodeId, live: &wire::LiveProcess) -> Option<LivenessReport> {
     let incarnation = Incarnation::from_bytes(&live.incarnation)?;
-    let (start, came) = (StartId(live.start_id), Instant::now());
-    let accepted = Some(Since::of(Duration::from_millis(live.taken_ms), came));
+    let (start, received_at) = (StartId(live.start_id), Instant::now());
+    let accepted = Some(PastInstant::ago(Duration::from_millis(live.taken_ms), received_at));
     let address = live.peer_address.clone();
-    (start.0 != 0).then_some(Report {
+    (start.0 != 0).then_some(LivenessReport {
         by,
-        came,
-        process: Process { incarnation, start, address, accepted },
-        said: Remembered {
+        received_at,
+        process: PeerProcess { incarnation, start, address, accepted },
+        watermark: Remembered {
             boot_counter: live.boot_counter,
             start,
             log_sequence: live.log_sequence,

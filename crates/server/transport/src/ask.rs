@@ -5,8 +5,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
-use super::gate::{Entrance, Gate};
-use super::proof::{Claim, Credentials, nonce};
+use super::handshake::{Entrance, HandshakeServer};
+use super::peer_auth::{Claim, Credentials, nonce};
 use super::{Greeter, PEER_MESSAGE_BYTES_MAX, dial};
 
 /// Messages in each direction: the request and the proof, or the challenge and the response.
@@ -22,48 +22,48 @@ pub async fn ask(
     key: &Credentials,
 ) -> Result<wire::AskResponse, String> {
     let request = wire::AskRequest { nonce: nonce(), proof: None, ..request };
-    let claim = Claim::of_ask(&request);
-    let channel = dial::connect(key.dialer(), address).await.map_err(|error| error.sentence)?;
+    let transcript = Claim::of_ask(&request);
+    let channel = dial::connect(key.dialer(), address).await.map_err(|error| error.message)?;
     let mut client = wire::peer_client::PeerClient::new(channel)
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
-    let (questions, stream) = mpsc::channel(MESSAGES);
+    let (requests, stream) = mpsc::channel(MESSAGES);
     // The channel has capacity for both messages.
-    let _ = questions.try_send(request);
-    let status = |status: Status| dial::status_sentence(&status);
-    let mut answers = client.ask(ReceiverStream::new(stream)).await.map_err(status)?.into_inner();
-    let first = answers.message().await.map_err(status)?;
+    let _ = requests.try_send(request);
+    let status = |status: Status| dial::describe_status(&status);
+    let mut responses = client.ask(ReceiverStream::new(stream)).await.map_err(status)?.into_inner();
+    let first = responses.message().await.map_err(status)?;
     let challenge = first.and_then(|first| first.challenge).ok_or("the peer sent no challenge")?;
-    let proof = Some(claim.answer(key, &challenge)?);
-    let _ = questions.try_send(wire::AskRequest { proof, ..wire::AskRequest::default() });
-    answers.message().await.map_err(status)?.ok_or_else(|| "the peer sent no response".to_owned())
+    let proof = Some(transcript.answer(key, &challenge)?);
+    let _ = requests.try_send(wire::AskRequest { proof, ..wire::AskRequest::default() });
+    responses.message().await.map_err(status)?.ok_or_else(|| "the peer sent no response".to_owned())
 }
 
 /// Authenticates an `Ask` request and responds to it.
 pub(super) async fn answer(
     request: Request<Streaming<wire::AskRequest>>,
-    answers: &mpsc::Sender<Result<wire::AskResponse, Status>>,
-    gate: &Gate,
-    greeter: &dyn Greeter,
+    responses: &mpsc::Sender<Result<wire::AskResponse, Status>>,
+    handshake: &HandshakeServer,
+    ask_handler: &dyn Greeter,
 ) -> Result<(), Status> {
-    let entrance = Entrance::of(&request);
-    let mut questions = request.into_inner();
-    let Some(question) = questions.message().await? else { return Ok(()) };
-    let (node, claim) = (question.from_node, Claim::of_ask(&question));
-    if !claim.has_nonce() {
-        let sentence = format!(
+    let on_authenticated = Entrance::of(&request);
+    let mut requests = request.into_inner();
+    let Some(request) = requests.message().await? else { return Ok(()) };
+    let (node, transcript) = (request.from_node, Claim::of_ask(&request));
+    if !transcript.has_nonce() {
+        let message = format!(
             "node {node} uses wire version 1, which has no authentication; upgrade that node"
         );
-        gate.stranger(&sentence);
-        return Err(Status::failed_precondition(sentence));
+        handshake.record_failure(&message);
+        return Err(Status::failed_precondition(message));
     }
-    let (challenge, pending) = claim.challenge(gate.key());
+    let (challenge, pending) = transcript.challenge(handshake.key());
     let challenge = Some(challenge);
     // The channel has capacity for both messages.
-    let _ = answers.try_send(Ok(wire::AskResponse { challenge, ..Default::default() }));
-    let proof = questions.message().await.ok().flatten().and_then(|second| second.proof);
-    gate.prove(node, &pending, proof).map_err(Status::unauthenticated)?;
-    entrance.check(node).map_err(Status::unauthenticated)?;
-    entrance.enter(node).map_err(Status::resource_exhausted)?;
-    let _ = answers.try_send(Ok(greeter.answer(question).await));
+    let _ = responses.try_send(Ok(wire::AskResponse { challenge, ..Default::default() }));
+    let proof = requests.message().await.ok().flatten().and_then(|second| second.proof);
+    handshake.verify_proof(node, &pending, proof).map_err(Status::unauthenticated)?;
+    on_authenticated.check(node).map_err(Status::unauthenticated)?;
+    on_authenticated.enter(node).map_err(Status::resource_exhausted)?;
+    let _ = responses.try_send(Ok(ask_handler.answer(request).await));
     Ok(())
 }

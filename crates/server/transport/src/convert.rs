@@ -18,20 +18,20 @@ use quorate_raft::{
 
 /// Describes what is wrong with a peer's message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Malformed(pub(super) String);
+pub struct MalformedMessage(pub(super) String);
 
-impl fmt::Display for Malformed {
+impl fmt::Display for MalformedMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Malformed {}
+impl std::error::Error for MalformedMessage {}
 
-type Result<T> = std::result::Result<T, Malformed>;
+type Result<T> = std::result::Result<T, MalformedMessage>;
 
 fn need<T>(value: Option<T>, kind: &str, field: &str) -> Result<T> {
-    value.ok_or_else(|| Malformed(format!("{kind} has no {field}")))
+    value.ok_or_else(|| MalformedMessage(format!("{kind} has no {field}")))
 }
 
 /// Converts an envelope to protobuf.
@@ -325,8 +325,9 @@ pub(super) fn meta_to_wire(meta: &SnapshotMeta) -> wire::SnapshotMeta {
 }
 
 pub(super) fn meta_from_wire(meta: &wire::SnapshotMeta) -> Result<SnapshotMeta> {
-    let membership = Membership::decode(&meta.membership)
-        .map_err(|error| Malformed(format!("a snapshot's membership is malformed: {error}")))?;
+    let membership = Membership::decode(&meta.membership).map_err(|error| {
+        MalformedMessage(format!("a snapshot's membership is malformed: {error}"))
+    })?;
     let last = read_log_id(meta.last, "SnapshotMeta", "last")?;
     Ok(SnapshotMeta { last, stamp: meta.stamp, membership })
 }
@@ -350,7 +351,7 @@ fn read_entry(entry: wire::Entry) -> Result<Entry> {
     let kind = u8::try_from(entry.kind)
         .ok()
         .and_then(EntryKind::from_u8)
-        .ok_or_else(|| Malformed(format!("an entry has the unknown kind {}", entry.kind)))?;
+        .ok_or_else(|| MalformedMessage(format!("an entry has the unknown kind {}", entry.kind)))?;
     Ok(Entry {
         term: Term(entry.term),
         index: Index(entry.index),

@@ -9,7 +9,7 @@ use quorate_tls::Dialer;
 use tonic::transport::{Channel, Endpoint, Server};
 
 /// The timeout for connecting, from name resolution to the end of the HTTP/2 handshake.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection is closed after this interval plus the timeout without a response to a ping.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -21,7 +21,7 @@ const WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DialError {
     /// The error message.
-    pub sentence: String,
+    pub message: String,
     /// Whether the host refused the connection, which means that the process has exited.
     pub refused: bool,
 }
@@ -33,21 +33,21 @@ pub struct DialError {
 /// The connection fails or takes more than two seconds.
 pub async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, DialError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| DialError { sentence: error_sentence(&error), refused: false })?
-        .connect_timeout(CONNECT_DEADLINE)
+        .map_err(|error| DialError { message: describe_error(&error), refused: false })?
+        .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);
-    match tokio::time::timeout(CONNECT_DEADLINE, dialer.connect(&endpoint)).await {
+    match tokio::time::timeout(CONNECT_TIMEOUT, dialer.connect(&endpoint)).await {
         Ok(Ok(channel)) => Ok(channel),
         Ok(Err(error)) => {
-            Err(DialError { sentence: error_sentence(&error), refused: is_refused(&error) })
+            Err(DialError { message: describe_error(&error), refused: is_refused(&error) })
         }
         Err(_) => Err(DialError {
-            sentence: format!("not connected within {CONNECT_DEADLINE:?}"),
+            message: format!("not connected within {CONNECT_TIMEOUT:?}"),
             refused: false,
         }),
     }
@@ -64,16 +64,16 @@ pub fn peer_server() -> Server {
 }
 
 /// Describes a gRPC status, using its root cause if it has one.
-pub fn status_sentence(status: &tonic::Status) -> String {
+pub fn describe_status(status: &tonic::Status) -> String {
     match status.source() {
-        Some(source) => error_sentence(source),
+        Some(source) => describe_error(source),
         None if status.message().is_empty() => format!("status {}", code_name(status.code())),
         None => status.message().to_owned(),
     }
 }
 
 /// Describes the root cause. The outer errors say only "transport error".
-fn error_sentence(error: &(dyn Error + 'static)) -> String {
+fn describe_error(error: &(dyn Error + 'static)) -> String {
     causes(error).last().map_or_else(String::new, ToString::to_string)
 }
 

@@ -5,15 +5,15 @@ use quorate_proto::raft::v1 as wire;
 use quorate_proto::version::{VERSION, build};
 use quorate_raft::NodeId;
 
-use super::memory::StartId;
-use super::{Lane, PeerTarget, Shared, proof};
+use super::watermarks::StartId;
+use super::{Lane, PeerTarget, TransportState, peer_auth};
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The timeout for a handshake.
-pub(crate) const HELLO_DEADLINE: Duration = Duration::from_secs(2);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The oldest supported version of the peer protocol.
 pub const WIRE_VERSION_MIN: u32 = 2;
 /// The newest supported version of the peer protocol.
@@ -57,7 +57,7 @@ pub(super) fn lane_to_wire(lane: Lane) -> wire::Lane {
     }
 }
 
-impl Shared {
+impl TransportState {
     /// Builds this node's Hello for `to`.
     pub(super) fn hello(
         &self,
@@ -83,9 +83,9 @@ impl Shared {
             boot_counter: local.boot_counter,
             start_id: self.start.0,
             log_sequence: self.inbound.log_sequence(),
-            uptime_ms: self.born.elapsed().as_millis() as u64,
+            uptime_ms: self.created_at.elapsed().as_millis() as u64,
             labels: self.config.labels.clone(),
-            nonce: proof::nonce(),
+            nonce: peer_auth::nonce(),
         }
     }
 

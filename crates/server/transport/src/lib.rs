@@ -33,20 +33,20 @@ mod announce;
 mod ask;
 mod convert;
 pub mod dial;
-mod gate;
+mod fence;
+mod forward_auth;
+mod handshake;
 mod hello;
 mod link;
-mod memory;
+mod liveness;
 mod outbox;
-mod passed;
 mod peer;
-mod presence;
-mod proof;
-mod reports;
+mod peer_auth;
 mod service;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod watermarks;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI32, AtomicU32, AtomicU64, Ordering};
@@ -67,18 +67,18 @@ use quorate_proto::ids::{ClusterId, Incarnation};
 use quorate_proto::raft::v1::{AskRequest, AskResponse, Departure};
 
 pub use ask::ask;
-pub use gate::Entrance;
+pub use forward_auth::CALL_PROOF;
+pub use handshake::Entrance;
 pub use hello::{PeerHello, WIRE_VERSION_MAX, WIRE_VERSION_MIN};
-pub use memory::{Memories, MemoryStore, Recollection, Remembered, SAVE_INTERVAL, StartId};
-pub use passed::CALL_PROOF;
-pub use proof::Credentials;
+pub use peer_auth::Credentials;
 pub use service::PeerService;
 pub use snapshot::{
-    CHUNK_BYTES_MAX, SnapshotError, SnapshotHeader, SnapshotSink, SnapshotSource, SnapshotTurn,
+    CHUNK_BYTES_MAX, SnapshotError, SnapshotHeader, SnapshotPermit, SnapshotSink, SnapshotSource,
 };
+pub use watermarks::{Memories, MemoryStore, Recollection, Remembered, SAVE_INTERVAL, StartId};
 
-use memory::Memory;
 use peer::Peer;
+use watermarks::PeerWatermarks;
 
 /// The largest message that is decoded, in bytes. It also limits one entry plus its framing.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -265,16 +265,16 @@ pub trait Greeter: Send + Sync + 'static {
     fn node(&self) -> NodeId;
 
     /// Responds with the node's current state.
-    fn answer(&self, question: AskRequest) -> BoxFuture<'_, AskResponse>;
+    fn answer(&self, request: AskRequest) -> BoxFuture<'_, AskResponse>;
 }
 
 /// State shared by all of a node's connections.
-struct Shared {
+struct TransportState {
     config: TransportConfig,
     local: LocalNode,
     /// Identifies this process among all that ever run on the data directory.
     start: StartId,
-    born: Instant,
+    created_at: Instant,
     inbound: Arc<dyn Inbound>,
     peers: ArcSwap<BTreeMap<NodeId, Arc<Peer>>>,
     /// Serialises [`Transport::set_peers`].
@@ -284,7 +284,7 @@ struct Shared {
     cluster_version: AtomicU32,
     /// The [`Departure`] of this node.
     departure: AtomicI32,
-    memory: Arc<Memory>,
+    watermarks: Arc<PeerWatermarks>,
     /// Triggers an immediate announcement to all peers.
     announce: Arc<Notify>,
     /// Why this node is fenced, if it is.
@@ -293,7 +293,7 @@ struct Shared {
     runtime: Handle,
 }
 
-impl Shared {
+impl TransportState {
     fn peer(&self, node: NodeId) -> Option<Arc<Peer>> {
         self.peers.load().get(&node).cloned()
     }
@@ -308,16 +308,16 @@ impl Shared {
     }
 }
 
-impl Drop for Shared {
+impl Drop for TransportState {
     fn drop(&mut self) {
-        self.memory.end();
+        self.watermarks.begin_close();
     }
 }
 
 /// The connections of one node. Cheap to clone; [`Transport::stop`] closes them all.
 #[derive(Clone)]
 pub struct Transport {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
 }
 
 impl std::fmt::Debug for Transport {
@@ -339,30 +339,30 @@ impl Transport {
         config: TransportConfig,
         local: LocalNode,
         peers: &PeerTargets,
-        recollection: Recollection,
+        stored: Recollection,
         inbound: Arc<dyn Inbound>,
     ) -> Result<Self, String> {
         let cluster_version = config.cluster_version.into();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(TransportState {
             config,
             local,
-            start: StartId::draw(),
-            born: Instant::now(),
+            start: StartId::random(),
+            created_at: Instant::now(),
             inbound,
             peers: ArcSwap::default(),
             changing: Mutex::new(()),
             map_epoch: AtomicU64::new(0),
             cluster_version,
             departure: AtomicI32::default(),
-            memory: Memory::start(recollection)?,
+            watermarks: PeerWatermarks::start(stored)?,
             announce: Arc::default(),
             fenced: OnceLock::new(),
             stop: CancellationToken::new(),
             runtime: Handle::current(),
         });
-        let (stop, telling) = (shared.stop.clone(), Arc::clone(&shared));
+        let (stop, announcer) = (shared.stop.clone(), Arc::clone(&shared));
         shared.runtime.spawn(async move {
-            stop.run_until_cancelled(telling.announce_to_peers()).await;
+            stop.run_until_cancelled(announcer.announce_to_peers()).await;
         });
         let transport = Self { shared };
         transport.set_peers(peers);
@@ -461,15 +461,15 @@ impl Transport {
     ///
     /// # Errors
     /// The node is not a peer.
-    pub async fn snapshot_turn(&self, to: NodeId) -> Result<SnapshotTurn, SnapshotError> {
-        snapshot::turn(&self.shared, to).await
+    pub async fn snapshot_turn(&self, to: NodeId) -> Result<SnapshotPermit, SnapshotError> {
+        snapshot::acquire_permit(&self.shared, to).await
     }
 
     /// Adds the authentication header to a request that is forwarded to `node`. Returns `false` if
     /// this node has never been connected to `node`, which would then reject the request.
     pub fn prove_call(&self, node: NodeId, metadata: &mut MetadataMap) -> bool {
         let shared = &self.shared;
-        let proof = shared.peer(node).and_then(|peer| peer.call_proof(&shared.local));
+        let proof = shared.peer(node).and_then(|peer| peer.forward_proof(&shared.local));
         proof.is_some_and(|proof| {
             metadata.insert(CALL_PROOF, proof);
             true
@@ -489,7 +489,7 @@ impl Transport {
     /// Persists the peers' watermarks for the last time, blocking on the disk. No connection is
     /// accepted afterwards.
     pub fn close_memory(&self) {
-        self.shared.memory.close();
+        self.shared.watermarks.close();
     }
 
     /// Reports the final durable log position to the connected peers, waits up to a second for
@@ -503,8 +503,8 @@ impl Transport {
     /// acknowledgements.
     pub async fn report(&self) {
         let peers = self.shared.peers.load_full();
-        peers.values().for_each(|peer| peer.nudge());
-        let read = futures::future::join_all(peers.values().map(|peer| peer.control.read()));
+        peers.values().for_each(|peer| peer.request_announcement());
+        let read = futures::future::join_all(peers.values().map(|peer| peer.control.flushed()));
         // A peer that does not acknowledge is treated as disconnected.
         let _ = tokio::time::timeout(REPORT_TIMEOUT, read).await;
     }

@@ -8,19 +8,19 @@ use tokio::sync::{mpsc, watch};
 use tracing::{debug, info, warn};
 use wire::link_response::Content;
 
-use super::admission::Connection;
-use super::hello::HELLO_DEADLINE;
-use super::memory::StartId;
-use super::outbox::{FrameStream, Outbox, Queue};
-use super::peer::{Peer, State};
-use super::presence::Refused;
-use super::proof::{Claim, STRANGE_WORDS_MAX};
-use super::{Lane, PeerHello, PeerTarget, Shared, dial, hello};
+use super::admission::ConnectionGuard;
+use super::fence::PeerRejection;
+use super::hello::HANDSHAKE_TIMEOUT;
+use super::outbox::{FrameStream, LaneQueue, Outbox};
+use super::peer::{LinkState, Peer};
+use super::peer_auth::{Claim, UNTRUSTED_MESSAGE_CHARS_MAX};
+use super::watermarks::StartId;
+use super::{Lane, PeerHello, PeerTarget, TransportState, dial, hello};
 
 /// The size limit of a response. The largest is a Hello.
-const ANSWER_BYTES_MAX: usize = 64 * 1024;
+const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// The client's handshake messages: the Hello and the proof.
-const OPENING_MESSAGES: usize = 2;
+const HANDSHAKE_MESSAGES: usize = 2;
 /// Warn of an unreachable peer only after this long: it may still be starting.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection that lasted this long is redialled without delay when it fails.
@@ -29,7 +29,7 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 const REFUSED_AFTER_BREAK: Duration = Duration::from_secs(1);
 
 /// Starts the two links to a new peer.
-pub(super) fn spawn(shared: &Arc<Shared>, peer: &Arc<Peer>) {
+pub(super) fn spawn(shared: &Arc<TransportState>, peer: &Arc<Peer>) {
     let control = Link::new(shared, peer, Lane::Control, &peer.control);
     let bulk = Link::new(shared, peer, Lane::Bulk, &peer.bulk);
     shared.runtime.spawn(control.run());
@@ -37,35 +37,40 @@ pub(super) fn spawn(shared: &Arc<Shared>, peer: &Arc<Peer>) {
 }
 
 /// How a connection attempt ended.
-enum End {
+enum LinkOutcome {
     /// No connection was established.
     Unreachable(dial::DialError),
     /// The server is not verifiably the peer: it is another node, unauthenticated, or too old.
-    Stranger(Refused),
+    Unverified(PeerRejection),
     /// One side refused the other's Hello.
-    Refused(Refused),
+    Refused(PeerRejection),
     /// The connection was established at the given time, and later failed.
-    Broke(Instant, String),
+    Disconnected(Instant, String),
 }
 
-fn unreachable(sentence: String) -> End {
-    End::Unreachable(dial::DialError { sentence, refused: false })
+fn unreachable(message: String) -> LinkOutcome {
+    LinkOutcome::Unreachable(dial::DialError { message, refused: false })
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "passed to map_err")]
-fn lost(status: tonic::Status) -> End {
-    unreachable(dial::status_sentence(&status))
+fn stream_failed(status: tonic::Status) -> LinkOutcome {
+    unreachable(dial::describe_status(&status))
 }
 
 struct Link<Q> {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     peer: Arc<Peer>,
     lane: Lane,
     outbox: Arc<Outbox<Q>>,
 }
 
-impl<Q: Queue> Link<Q> {
-    fn new(shared: &Arc<Shared>, peer: &Arc<Peer>, lane: Lane, outbox: &Arc<Outbox<Q>>) -> Self {
+impl<Q: LaneQueue> Link<Q> {
+    fn new(
+        shared: &Arc<TransportState>,
+        peer: &Arc<Peer>,
+        lane: Lane,
+        outbox: &Arc<Outbox<Q>>,
+    ) -> Self {
         let (shared, peer, outbox) = (Arc::clone(shared), Arc::clone(peer), Arc::clone(outbox));
         Self { shared, peer, lane, outbox }
     }
@@ -73,95 +78,96 @@ impl<Q: Queue> Link<Q> {
     /// Dials until the peer is dropped or the transport stops.
     async fn run(self) {
         let stop = self.peer.stop.clone();
-        stop.run_until_cancelled(self.keep_connected()).await;
-        self.cut();
-        if let Some(sentence) = self.shared.fenced.get() {
+        stop.run_until_cancelled(self.reconnect_loop()).await;
+        self.disconnect();
+        if let Some(message) = self.shared.fenced.get() {
             self.peer.state.lock().connected = false;
-            self.peer.note(&format!("refused: {sentence}"));
+            self.peer.set_error(&format!("refused: {message}"));
         }
     }
 
-    async fn keep_connected(&self) {
-        let mut moves = self.peer.target.subscribe();
+    async fn reconnect_loop(&self) {
+        let mut target_changes = self.peer.target.subscribe();
         let (pause_min, pause_max) = self.shared.config.backoff;
         let mut pause = pause_min;
-        let mut broke_at: Option<Instant> = None;
+        let mut failed_at: Option<Instant> = None;
         loop {
-            let target = moves.borrow_and_update().clone();
+            let target = target_changes.borrow_and_update().clone();
             let end = self.connection(&target).await;
-            self.cut();
+            self.disconnect();
             match end {
-                End::Broke(since, sentence) => {
-                    self.disconnected(&sentence);
-                    broke_at = Some(Instant::now());
+                LinkOutcome::Disconnected(since, message) => {
+                    self.disconnected(&message);
+                    failed_at = Some(Instant::now());
                     pause = pause_min;
                     if since.elapsed() >= STABLE_AFTER {
                         continue;
                     }
                 }
-                End::Unreachable(error) => {
-                    let told = broke_at.is_some_and(|at| at.elapsed() <= REFUSED_AFTER_BREAK);
-                    if error.refused && broke_at.take().is_some() && told && self.is_control() {
+                LinkOutcome::Unreachable(error) => {
+                    let is_recent = failed_at.is_some_and(|at| at.elapsed() <= REFUSED_AFTER_BREAK);
+                    if error.refused && failed_at.take().is_some() && is_recent && self.is_control()
+                    {
                         info!(peer = self.peer.node.0, "peer: ended; its host refuses to connect");
                         self.shared.inbound.peer_refused(self.peer.node);
                     }
-                    let sentence = format!("cannot reach {}: {}", target.address, error.sentence);
+                    let message = format!("cannot reach {}: {}", target.address, error.message);
                     // Nodes that start together take a moment to become reachable.
-                    self.say(&sentence, self.peer.born.elapsed() >= START_TIMEOUT);
+                    self.log_error(&message, self.peer.created_at.elapsed() >= START_TIMEOUT);
                 }
-                End::Stranger(refused) | End::Refused(refused) => {
-                    let Refused { reason, sentence } = refused;
-                    broke_at = None;
-                    self.say(&format!("refused: {sentence}"), true);
+                LinkOutcome::Unverified(refused) | LinkOutcome::Refused(refused) => {
+                    let PeerRejection { reason, message } = refused;
+                    failed_at = None;
+                    self.log_error(&format!("refused: {message}"), true);
                     let refused_pause = self.shared.config.refused_pause;
                     let refused_pause = match reason {
                         // The other process may have exited already, so do not delay a restart.
                         wire::RefusalReason::AnotherProcess => refused_pause.min(pause_max),
                         _ => refused_pause,
                     };
-                    self.pause(refused_pause, &mut moves).await;
+                    self.pause(refused_pause, &mut target_changes).await;
                     continue;
                 }
             }
-            self.pause(pause, &mut moves).await;
+            self.pause(pause, &mut target_changes).await;
             pause = (pause * 2).min(pause_max);
         }
     }
 
     /// Sleeps before the next attempt. A changed target or a probe request shortens the delay to
     /// the minimum.
-    async fn pause(&self, pause: Duration, moves: &mut watch::Receiver<PeerTarget>) {
+    async fn pause(&self, pause: Duration, target_changes: &mut watch::Receiver<PeerTarget>) {
         let (least, _) = self.shared.config.backoff;
         tokio::time::sleep(jittered(least)).await;
         tokio::select! {
             () = tokio::time::sleep(jittered(pause.saturating_sub(least))) => {}
             // Cannot fail: `self.peer` owns the sender.
-            _ = moves.changed() => {}
-            () = self.peer.look.notified(), if self.is_control() => {}
+            _ = target_changes.changed() => {}
+            () = self.peer.probe_now.notified(), if self.is_control() => {}
         }
     }
 
     /// Runs one connection to the last known address. If the peer is not there and was not active
     /// recently, tries its seed address, because all nodes may have moved at once. If both fail,
     /// returns the outcome of the first attempt.
-    async fn connection(&self, target: &PeerTarget) -> End {
+    async fn connection(&self, target: &PeerTarget) -> LinkOutcome {
         let mut end = self.connection_to(target, true).await;
-        let (ended, sentence) = match &mut end {
-            End::Unreachable(error) => (error.refused, &mut error.sentence),
-            End::Stranger(refused) => (false, &mut refused.sentence),
-            End::Refused(_) | End::Broke(..) => return end,
+        let (ended, message) = match &mut end {
+            LinkOutcome::Unreachable(error) => (error.refused, &mut error.message),
+            LinkOutcome::Unverified(refused) => (false, &mut refused.message),
+            LinkOutcome::Refused(_) | LinkOutcome::Disconnected(..) => return end,
         };
         if self.is_control() {
-            self.peer.not_found(ended);
+            self.peer.probe_failed(ended);
         }
         let seed = self.shared.config.seeds.get(&self.peer.node);
         let seed = seed.filter(|seed| **seed != target.address && self.peer.may_have_moved());
         let Some(seed) = seed else { return end };
         let at_seed = PeerTarget { address: seed.clone(), ..target.clone() };
         match self.connection_to(&at_seed, false).await {
-            End::Unreachable(dial::DialError { sentence: why, .. })
-            | End::Stranger(Refused { sentence: why, .. }) => {
-                sentence.push_str(&format!("; also tried its configured address {seed}: {why}"));
+            LinkOutcome::Unreachable(dial::DialError { message: why, .. })
+            | LinkOutcome::Unverified(PeerRejection { message: why, .. }) => {
+                message.push_str(&format!("; also tried its configured address {seed}: {why}"));
                 end
             }
             found => found,
@@ -169,89 +175,91 @@ impl<Q: Queue> Link<Q> {
     }
 
     /// Runs one connection, from dialling until it closes.
-    async fn connection_to(&self, target: &PeerTarget, in_place: bool) -> End {
+    async fn connection_to(&self, target: &PeerTarget, at_known_address: bool) -> LinkOutcome {
         let dialer = self.shared.local.key.dialer().to_node(self.peer.node.0);
         let channel = match dial::connect(&dialer, &target.address).await {
             Ok(channel) => channel,
-            Err(error) => return End::Unreachable(error),
+            Err(error) => return LinkOutcome::Unreachable(error),
         };
         let generation = self.outbox.begin();
         let lane = hello::lane_to_wire(self.lane);
         let mine = self.shared.hello(self.peer.node, target.incarnation, lane);
-        let claim = Claim::of_hello(&mine);
-        let (says, opening) = mpsc::channel(OPENING_MESSAGES);
+        let transcript = Claim::of_hello(&mine);
+        let (requests, opening) = mpsc::channel(HANDSHAKE_MESSAGES);
         // The channel has capacity for the whole handshake.
-        let _ = says.try_send(wire::link_request::Content::Hello(mine));
+        let _ = requests.try_send(wire::link_request::Content::Hello(mine));
         let outbox = Arc::clone(&self.outbox);
         let frames = FrameStream::new(outbox, generation, opening, Arc::clone(&self.shared));
-        let mut client =
-            wire::peer_client::PeerClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let mut client = wire::peer_client::PeerClient::new(channel)
+            .max_decoding_message_size(RESPONSE_BYTES_MAX);
         let opening = async {
-            let mut answers = client.link(frames).await.map_err(lost)?.into_inner();
-            let challenge = match answers.message().await.map_err(lost)?.and_then(|r| r.content) {
-                Some(Content::Challenge(challenge)) => challenge,
-                first => return Err(self.unproven(target, first)),
-            };
-            let proof = claim
-                .answer(&self.shared.local.key, &challenge)
-                .map_err(|why| End::Stranger(format!("{}: {why}", target.address).into()))?;
-            let _ = says.try_send(wire::link_request::Content::Proof(proof));
+            let mut responses = client.link(frames).await.map_err(stream_failed)?.into_inner();
+            let challenge =
+                match responses.message().await.map_err(stream_failed)?.and_then(|r| r.content) {
+                    Some(Content::Challenge(challenge)) => challenge,
+                    first => return Err(self.on_missing_challenge(target, first)),
+                };
+            let proof = transcript.answer(&self.shared.local.key, &challenge).map_err(|why| {
+                LinkOutcome::Unverified(format!("{}: {why}", target.address).into())
+            })?;
+            let _ = requests.try_send(wire::link_request::Content::Proof(proof));
             // Frames follow.
-            drop(says);
-            let first = answers.message().await.map_err(lost)?;
-            Ok((answers, first))
+            drop(requests);
+            let first = responses.message().await.map_err(stream_failed)?;
+            Ok((responses, first))
         };
-        let (answers, first) = match tokio::time::timeout(HELLO_DEADLINE, opening).await {
+        let (responses, first) = match tokio::time::timeout(HANDSHAKE_TIMEOUT, opening).await {
             Ok(Ok(opened)) => opened,
             Ok(Err(end)) => return end,
-            Err(_) => return unreachable(format!("no Hello within {HELLO_DEADLINE:?}")),
+            Err(_) => return unreachable(format!("no Hello within {HANDSHAKE_TIMEOUT:?}")),
         };
-        let greeted = match first.and_then(|response| response.content) {
+        let checked = match first.and_then(|response| response.content) {
             Some(Content::Hello(theirs)) => self.check(&theirs, target),
-            Some(Content::Refusal(refusal)) => return self.refused(refusal),
+            Some(Content::Refusal(refusal)) => return self.on_refusal(refusal),
             Some(Content::Ack(_) | Content::Challenge(_)) | None => {
                 return unreachable("the peer did not respond to the Hello".into());
             }
         };
-        let hello = match greeted {
+        let hello = match checked {
             Ok(hello) => hello,
-            Err(sentence) => return End::Stranger(sentence.into()),
+            Err(message) => return LinkOutcome::Unverified(message.into()),
         };
-        let connection = match self.peer.take(&hello, in_place, &self.shared.memory).await {
-            Ok(connection) => connection,
-            Err(Refused { reason: wire::RefusalReason::Undecided, sentence }) => {
-                return unreachable(sentence);
-            }
-            Err(refused) => return End::Refused(refused),
-        };
+        let connection =
+            match self.peer.admit(&hello, at_known_address, &self.shared.watermarks).await {
+                Ok(connection) => connection,
+                Err(PeerRejection { reason: wire::RefusalReason::Undecided, message }) => {
+                    return unreachable(message);
+                }
+                Err(refused) => return LinkOutcome::Refused(refused),
+            };
         self.connected(hello);
         let since = Instant::now();
         self.outbox.open();
-        End::Broke(since, self.watch(answers, connection).await)
+        LinkOutcome::Disconnected(since, self.watch(responses, connection).await)
     }
 
     /// Handles a first response that is not a challenge. The server is unauthenticated, so its
     /// message is displayed but never acted on.
-    fn unproven(&self, target: &PeerTarget, first: Option<Content>) -> End {
-        let sentence = match first {
+    fn on_missing_challenge(&self, target: &PeerTarget, first: Option<Content>) -> LinkOutcome {
+        let message = match first {
             Some(Content::Refusal(refusal)) => {
-                refusal.sentence.chars().take(STRANGE_WORDS_MAX).collect()
+                refusal.sentence.chars().take(UNTRUSTED_MESSAGE_CHARS_MAX).collect()
             }
             Some(Content::Hello(theirs)) => match self.shared.check_versions(&theirs) {
-                Err(sentence) => sentence,
+                Err(message) => message,
                 Ok(()) => format!("{} responded without a proof of the secret", target.address),
             },
             Some(Content::Ack(_) | Content::Challenge(_)) | None => {
                 return unreachable("the peer did not respond to the Hello".into());
             }
         };
-        End::Stranger(sentence.into())
+        LinkOutcome::Unverified(message.into())
     }
 
     /// Handles a rejection by an authenticated server.
-    fn refused(&self, refusal: wire::Refusal) -> End {
+    fn on_refusal(&self, refusal: wire::Refusal) -> LinkOutcome {
         if refusal.from_node == self.peer.node.0 {
-            self.peer.answered(StartId(refusal.start_id));
+            self.peer.probe_answered(StartId(refusal.start_id));
         }
         let reason = refusal.reason();
         match reason {
@@ -259,9 +267,11 @@ impl<Q: Queue> Link<Q> {
             wire::RefusalReason::WentBack => self.shared.fence(&refusal.sentence),
             wire::RefusalReason::AnotherProcess => {}
             // The server does not know this node, and may belong to another cluster.
-            wire::RefusalReason::Unspecified => return End::Stranger(refusal.sentence.into()),
+            wire::RefusalReason::Unspecified => {
+                return LinkOutcome::Unverified(refusal.sentence.into());
+            }
         }
-        End::Refused(Refused { reason, sentence: refusal.sentence })
+        LinkOutcome::Refused(PeerRejection { reason, message: refusal.sentence })
     }
 
     fn check(&self, theirs: &wire::Hello, target: &PeerTarget) -> Result<PeerHello, String> {
@@ -278,8 +288,8 @@ impl<Q: Queue> Link<Q> {
     /// Processes acknowledgements until the connection fails or stalls, and returns the reason.
     async fn watch(
         &self,
-        mut answers: tonic::Streaming<wire::LinkResponse>,
-        connection: Connection,
+        mut responses: tonic::Streaming<wire::LinkResponse>,
+        connection: ConnectionGuard,
     ) -> String {
         let silence_max = self.shared.config.silence_max;
         let mut check = tokio::time::interval(silence_max / 4);
@@ -287,10 +297,10 @@ impl<Q: Queue> Link<Q> {
         loop {
             tokio::select! {
                 biased;
-                refused = connection.until_dropped() => return refused.sentence,
-                answer = answers.message() => match answer {
+                refused = connection.evicted() => return refused.message,
+                answer = responses.message() => match answer {
                     Ok(Some(wire::LinkResponse { content: Some(Content::Ack(ack)) })) => {
-                        self.peer.heard();
+                        self.peer.record_activity();
                         if let Err(why) = self.outbox.acknowledge(ack.number) {
                             return why;
                         }
@@ -298,9 +308,9 @@ impl<Q: Queue> Link<Q> {
                     Ok(Some(wire::LinkResponse { content: Some(Content::Refusal(refusal)) })) => {
                         return refusal.sentence;
                     }
-                    Ok(Some(_)) => return "the peer sent something other than an acknowledgement".into(),
+                    Ok(Some(_)) => return "expected an acknowledgement from the peer".into(),
                     Ok(None) => return "the peer closed the connection".into(),
-                    Err(status) => return dial::status_sentence(&status),
+                    Err(status) => return dial::describe_status(&status),
                 },
                 _ = check.tick() => if let Some(silent) = self.outbox.silent_for()
                     && silent >= silence_max
@@ -312,7 +322,7 @@ impl<Q: Queue> Link<Q> {
     }
 
     fn connected(&self, hello: PeerHello) {
-        self.peer.heard();
+        self.peer.record_activity();
         if !self.is_control() {
             return;
         }
@@ -320,7 +330,7 @@ impl<Q: Queue> Link<Q> {
             let mut state = self.peer.state.lock();
             // A restarted peer clears this with its first announcement.
             let departure = state.departure;
-            *state = State { connected: true, departure, ..State::default() };
+            *state = LinkState { connected: true, departure, ..LinkState::default() };
         }
         debug!(
             peer = self.peer.node.0,
@@ -332,39 +342,39 @@ impl<Q: Queue> Link<Q> {
         self.shared.inbound.peer_connected(self.peer.node, hello);
     }
 
-    fn disconnected(&self, sentence: &str) {
+    fn disconnected(&self, message: &str) {
         if !self.is_control() {
             let lane = self.lane.name();
-            debug!(peer = self.peer.node.0, lane, sentence, "peer: lane disconnected");
+            debug!(peer = self.peer.node.0, lane, sentence = message, "peer: lane disconnected");
             return;
         }
         self.peer.state.lock().connected = false;
-        self.peer.note(sentence);
-        self.shared.inbound.peer_disconnected(self.peer.node, sentence);
+        self.peer.set_error(message);
+        self.shared.inbound.peer_disconnected(self.peer.node, message);
     }
 
     /// Clears the outbox and reports lost bulk messages. Control messages queued while the peer was
     /// unreachable are stale, and are dropped too.
-    fn cut(&self) {
-        for (group, replica) in self.outbox.cut() {
+    fn disconnect(&self) {
+        for (group, replica) in self.outbox.disconnect() {
             self.shared.inbound.bulk_dropped(group, replica);
         }
     }
 
     /// Logs a connection error when it changes, and again when it becomes a warning. The lanes
     /// share this state to avoid duplicates.
-    fn say(&self, sentence: &str, warning: bool) {
-        let news = self.peer.note(sentence);
-        let quietly = {
+    fn log_error(&self, message: &str, warning: bool) {
+        let changed = self.peer.set_error(message);
+        let was_info = {
             let mut state = self.peer.state.lock();
-            let quietly = state.told_quietly;
-            state.told_quietly = !warning && (news || quietly);
-            quietly
+            let was_info = state.logged_as_info;
+            state.logged_as_info = !warning && (changed || was_info);
+            was_info
         };
-        if warning && (news || quietly) {
-            warn!(peer = self.peer.node.0, sentence, "peer: not connected");
-        } else if news {
-            info!(peer = self.peer.node.0, sentence, "peer: not connected");
+        if warning && (changed || was_info) {
+            warn!(peer = self.peer.node.0, sentence = message, "peer: not connected");
+        } else if changed {
+            info!(peer = self.peer.node.0, sentence = message, "peer: not connected");
         }
     }
 

@@ -15,17 +15,17 @@ use quorate_proto::raft::v1 as wire;
 use quorate_raft::{Envelope, GroupId, ReplicaId, room_for};
 use tokio::sync::{Notify, mpsc};
 
-use super::{Shared, convert};
+use super::{TransportState, convert};
 
 /// The limit on queued control messages per peer, far above kinds × groups. It bounds the replies
 /// to a peer that addresses nonexistent replicas.
 const SLOTS_MAX: usize = 65_536;
 
 /// A replica whose messages were lost.
-pub(super) type Lost = (GroupId, ReplicaId);
+pub(super) type Destination = (GroupId, ReplicaId);
 
 /// The queueing policy of a lane.
-pub(super) trait Queue: Default + Send + 'static {
+pub(super) trait LaneQueue: Default + Send + 'static {
     /// Queues a message, or drops it and returns `false`. `open` is true while connected.
     fn put(&mut self, envelope: Envelope, open: bool, bytes_max: usize) -> bool;
     /// Removes the next frame: up to `bytes_max` (by [`convert::size_bound`]) or one message.
@@ -33,7 +33,7 @@ pub(super) trait Queue: Default + Send + 'static {
     /// Records that the peer has read all frames up to and including `frame`.
     fn acknowledged(&mut self, frame: u64);
     /// Clears the queue after a disconnect. Returns each replica whose messages may be lost, once.
-    fn cut(&mut self) -> Vec<Lost>;
+    fn disconnect(&mut self) -> Vec<Destination>;
     /// Returns whether this lane carries announcements.
     fn announces(&self) -> bool;
     fn is_empty(&self) -> bool;
@@ -43,16 +43,16 @@ pub(super) trait Queue: Default + Send + 'static {
 /// The control queue, which keeps only the latest message of each kind between two replicas.
 #[derive(Default)]
 pub(super) struct LatestQueue {
-    slots: BTreeMap<Slot, Envelope>,
+    slots: BTreeMap<MessageKey, Envelope>,
     /// The last slot sent. The next frame resumes after it, so that busy slots cannot starve
     /// others.
-    taken: Option<Slot>,
+    taken: Option<MessageKey>,
 }
 
 /// Group, kind, sender, receiver.
-type Slot = (GroupId, u8, ReplicaId, ReplicaId);
+type MessageKey = (GroupId, u8, ReplicaId, ReplicaId);
 
-impl Queue for LatestQueue {
+impl LaneQueue for LatestQueue {
     fn put(&mut self, envelope: Envelope, _open: bool, _bytes_max: usize) -> bool {
         let slot = (envelope.group, envelope.message.kind(), envelope.from.id, envelope.to.id);
         if self.slots.len() >= SLOTS_MAX && !self.slots.contains_key(&slot) {
@@ -92,7 +92,7 @@ impl Queue for LatestQueue {
 
     /// Drops queued messages: they are stale. Not reported, because the core expects the loss of
     /// any of these.
-    fn cut(&mut self) -> Vec<Lost> {
+    fn disconnect(&mut self) -> Vec<Destination> {
         self.slots.clear();
         Vec::new()
     }
@@ -117,10 +117,10 @@ pub(super) struct FifoQueue {
     queue: VecDeque<(Envelope, usize)>,
     bytes: usize,
     /// The last in-flight frame for each destination replica.
-    unacknowledged: BTreeMap<Lost, u64>,
+    unacknowledged: BTreeMap<Destination, u64>,
 }
 
-impl Queue for FifoQueue {
+impl LaneQueue for FifoQueue {
     fn put(&mut self, envelope: Envelope, open: bool, bytes_max: usize) -> bool {
         let bytes = convert::size_bound(&envelope);
         let room = room_for(bytes as u64, bytes_max as u64) as usize;
@@ -154,7 +154,7 @@ impl Queue for FifoQueue {
         self.unacknowledged.retain(|_, last| *last > frame);
     }
 
-    fn cut(&mut self) -> Vec<Lost> {
+    fn disconnect(&mut self) -> Vec<Destination> {
         for (envelope, _) in self.queue.drain(..) {
             self.unacknowledged.insert((envelope.group, envelope.to.id), 0);
         }
@@ -177,7 +177,7 @@ impl Queue for FifoQueue {
 
 /// A queue, and the state of the connection that drains it.
 pub(super) struct Outbox<Q> {
-    inner: Mutex<Inner<Q>>,
+    inner: Mutex<OutboxState<Q>>,
     /// Notified by each acknowledgement and disconnect.
     progress: Notify,
     queue_bytes_max: usize,
@@ -185,7 +185,7 @@ pub(super) struct Outbox<Q> {
 }
 
 #[derive(Default)]
-struct Inner<Q> {
+struct OutboxState<Q> {
     queue: Q,
     /// Identifies the current connection. Streams of older generations end.
     generation: u64,
@@ -194,32 +194,32 @@ struct Inner<Q> {
     /// Wakes the connection when it is idle.
     waker: Option<Waker>,
     /// Whether to send an announcement, even if no message is queued.
-    nudged: bool,
+    announcement_due: bool,
     /// Frames sent on the current connection.
     frames: u64,
     acknowledged: u64,
     /// When the wait for the next acknowledgement began.
     waiting_since: Option<Instant>,
-    counts: Counts,
+    counts: OutboxCounts,
 }
 
 /// Totals since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Counts {
+pub(super) struct OutboxCounts {
     pub messages: u64,
     pub frames: u64,
     pub dropped: u64,
 }
 
-impl<Q: Queue> Inner<Q> {
+impl<Q: LaneQueue> OutboxState<Q> {
     fn has_frame(&self) -> bool {
-        self.nudged || !self.queue.is_empty()
+        self.announcement_due || !self.queue.is_empty()
     }
 }
 
-impl<Q: Queue> Outbox<Q> {
+impl<Q: LaneQueue> Outbox<Q> {
     pub fn new(queue_bytes_max: usize, frame_bytes_max: usize) -> Self {
-        let (inner, progress) = (Mutex::new(Inner::default()), Notify::new());
+        let (inner, progress) = (Mutex::new(OutboxState::default()), Notify::new());
         Self { inner, progress, queue_bytes_max, frame_bytes_max }
     }
 
@@ -244,11 +244,11 @@ impl<Q: Queue> Outbox<Q> {
     }
 
     /// Sends an announcement, even if no message is queued.
-    pub fn nudge(&self) {
+    pub fn request_announcement(&self) {
         {
             let mut inner = self.inner.lock();
             // A new connection starts with an announcement anyway.
-            inner.nudged = inner.open;
+            inner.announcement_due = inner.open;
         }
         self.wake();
     }
@@ -258,7 +258,7 @@ impl<Q: Queue> Outbox<Q> {
         let mut inner = self.inner.lock();
         inner.generation += 1;
         inner.open = false;
-        inner.nudged = false;
+        inner.announcement_due = false;
         inner.frames = 0;
         inner.acknowledged = 0;
         inner.waiting_since = None;
@@ -270,19 +270,19 @@ impl<Q: Queue> Outbox<Q> {
         {
             let mut inner = self.inner.lock();
             inner.open = true;
-            inner.nudged = inner.queue.announces();
+            inner.announcement_due = inner.queue.announces();
         }
         self.wake();
     }
 
     /// Clears the queue after a disconnect or a failed attempt, and returns the affected replicas.
-    pub fn cut(&self) -> Vec<Lost> {
+    pub fn disconnect(&self) -> Vec<Destination> {
         let (waker, lost) = {
             let mut inner = self.inner.lock();
             inner.generation += 1;
             inner.open = false;
             inner.waiting_since = None;
-            (inner.waker.take(), inner.queue.cut())
+            (inner.waker.take(), inner.queue.disconnect())
         };
         self.progress.notify_waiters();
         // Wake the old stream, so that it ends.
@@ -315,7 +315,7 @@ impl<Q: Queue> Outbox<Q> {
 
     /// Waits until the frames sent so far and the next pending one are acknowledged, or the
     /// connection closes.
-    pub async fn read(&self) {
+    pub async fn flushed(&self) {
         let (generation, last) = {
             let inner = self.inner.lock();
             (inner.generation, inner.frames + u64::from(inner.has_frame()))
@@ -341,7 +341,7 @@ impl<Q: Queue> Outbox<Q> {
         self.inner.lock().waiting_since.map(|since| since.elapsed())
     }
 
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> OutboxCounts {
         self.inner.lock().counts
     }
 
@@ -350,7 +350,7 @@ impl<Q: Queue> Outbox<Q> {
     }
 
     /// Polls for the next frame of the given connection generation.
-    fn poll_frame(&self, generation: u64, cx: &Context<'_>) -> Poll<Option<Ready>> {
+    fn poll_frame(&self, generation: u64, cx: &Context<'_>) -> Poll<Option<OutgoingFrame>> {
         let mut inner = self.inner.lock();
         if inner.generation != generation {
             return Poll::Ready(None);
@@ -362,19 +362,19 @@ impl<Q: Queue> Outbox<Q> {
             }
             return Poll::Pending;
         }
-        let announces = std::mem::take(&mut inner.nudged);
+        let announces = std::mem::take(&mut inner.announcement_due);
         inner.frames += 1;
         let number = inner.frames;
         let messages = inner.queue.take(number, self.frame_bytes_max);
         inner.counts.frames += 1;
         inner.counts.messages += messages.len() as u64;
         inner.waiting_since.get_or_insert_with(Instant::now);
-        Poll::Ready(Some(Ready { number, messages, announces }))
+        Poll::Ready(Some(OutgoingFrame { number, messages, announces }))
     }
 }
 
 /// A frame, taken from the outbox.
-struct Ready {
+struct OutgoingFrame {
     number: u64,
     messages: Vec<Envelope>,
     /// Whether the frame includes the list of live processes.
@@ -388,21 +388,21 @@ pub(super) struct FrameStream<Q> {
     generation: u64,
     /// Yields the Hello and the proof. Frames follow once its sender is dropped.
     opening: Option<mpsc::Receiver<wire::link_request::Content>>,
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
 }
 
-impl<Q: Queue> FrameStream<Q> {
+impl<Q: LaneQueue> FrameStream<Q> {
     pub fn new(
         outbox: Arc<Outbox<Q>>,
         generation: u64,
         opening: mpsc::Receiver<wire::link_request::Content>,
-        shared: Arc<Shared>,
+        shared: Arc<TransportState>,
     ) -> Self {
         Self { outbox, generation, opening: Some(opening), shared }
     }
 }
 
-impl<Q: Queue> Stream for FrameStream<Q> {
+impl<Q: LaneQueue> Stream for FrameStream<Q> {
     type Item = wire::LinkRequest;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -416,7 +416,7 @@ impl<Q: Queue> Stream for FrameStream<Q> {
             }
         }
         self.outbox.poll_frame(self.generation, cx).map(|frame| {
-            frame.map(|Ready { number, messages, announces }| {
+            frame.map(|OutgoingFrame { number, messages, announces }| {
                 // Read after taking the messages, so that it covers the syncs that they depend on.
                 let log_sequence = self.shared.inbound.log_sequence();
                 let live = announces.then(|| self.shared.live_processes());

@@ -11,11 +11,11 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::memory::StartId;
+use super::fence::{INACTIVITY_TIMEOUT, ProcessFence};
+use super::forward_auth::{self, ForwardProof};
 use super::outbox::{FifoQueue, LatestQueue, Outbox};
-use super::passed::{self, CallProof};
-use super::presence::{Presence, SILENCE};
-use super::{LocalNode, PeerTarget, PeerView, Shared};
+use super::watermarks::StartId;
+use super::{LocalNode, PeerTarget, PeerView, TransportState};
 
 /// Another node.
 pub(super) struct Peer {
@@ -24,13 +24,13 @@ pub(super) struct Peer {
     pub(super) target: watch::Sender<PeerTarget>,
     /// The last target passed to [`Peer::set_target`]. Only a change to it overrides an address
     /// that the peer has advertised since.
-    given: Mutex<PeerTarget>,
+    configured: Mutex<PeerTarget>,
     pub(super) control: Arc<Outbox<LatestQueue>>,
     pub(super) bulk: Arc<Outbox<FifoQueue>>,
-    pub(super) state: Mutex<State>,
-    pub(super) born: Instant,
+    pub(super) state: Mutex<LinkState>,
+    pub(super) created_at: Instant,
     /// Milliseconds from `created_at` to the last activity, plus one; 0 if there was none.
-    heard: AtomicU64,
+    last_activity: AtomicU64,
     /// One outgoing snapshot at a time.
     pub snapshot_out: Arc<Semaphore>,
     /// One incoming snapshot at a time.
@@ -38,47 +38,50 @@ pub(super) struct Peer {
     /// Cancels the incoming stream of each lane, when a newer one replaces it.
     incoming: Mutex<[Option<CancellationToken>; 3]>,
     /// Which process is accepted as the peer.
-    pub(super) presence: watch::Sender<Presence>,
+    pub(super) fence: watch::Sender<ProcessFence>,
     /// Makes the control link dial immediately, because a connecting process awaits the result.
-    pub(super) look: Notify,
+    pub(super) probe_now: Notify,
     /// Triggers an announcement when this peer connects or disconnects.
     pub(super) announce: Arc<Notify>,
     /// The cached header for requests forwarded to the peer's current process.
-    call_proof: Mutex<Option<(StartId, CallProof)>>,
+    forward_proof: Mutex<Option<(StartId, ForwardProof)>>,
     pub(super) stop: CancellationToken,
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct LinkState {
     pub(super) connected: bool,
     /// Why the peer is not connected.
     pub(super) detail: String,
     /// The shutdown stage that the peer has reported.
     pub(super) departure: wire::Departure,
     /// `detail` was logged at info level, not yet as a warning.
-    pub(super) told_quietly: bool,
+    pub(super) logged_as_info: bool,
 }
 
 impl Peer {
-    pub fn new(node: NodeId, target: PeerTarget, shared: &Shared) -> Self {
+    pub fn new(node: NodeId, target: PeerTarget, shared: &TransportState) -> Self {
         let config = &shared.config;
-        let presence = Presence::new(target.incarnation, &target.address, &shared.memory);
+        let fence = ProcessFence::new(target.incarnation, &target.address, &shared.watermarks);
         Self {
             node,
-            presence,
-            look: Notify::new(),
+            fence,
+            probe_now: Notify::new(),
             announce: Arc::clone(&shared.announce),
-            given: Mutex::new(target.clone()),
+            configured: Mutex::new(target.clone()),
             target: watch::Sender::new(target),
             control: Arc::new(Outbox::new(usize::MAX, config.frame_bytes_max)),
             bulk: Arc::new(Outbox::new(config.bulk_queue_bytes, config.frame_bytes_max)),
-            state: Mutex::new(State { detail: "not yet dialled".into(), ..State::default() }),
-            born: Instant::now(),
-            heard: AtomicU64::new(0),
+            state: Mutex::new(LinkState {
+                detail: "not yet dialled".into(),
+                ..LinkState::default()
+            }),
+            created_at: Instant::now(),
+            last_activity: AtomicU64::new(0),
             snapshot_out: Arc::new(Semaphore::new(1)),
             snapshot_in: Arc::new(Semaphore::new(1)),
             incoming: Mutex::default(),
-            call_proof: Mutex::default(),
+            forward_proof: Mutex::default(),
             stop: shared.stop.child_token(),
         }
     }
@@ -88,9 +91,9 @@ impl Peer {
     }
 
     pub fn set_target(&self, target: &PeerTarget) {
-        let mut given = self.given.lock();
-        if *given != *target {
-            given.clone_from(target);
+        let mut configured = self.configured.lock();
+        if *configured != *target {
+            configured.clone_from(target);
             self.target.send_replace(target.clone());
         }
     }
@@ -99,31 +102,31 @@ impl Peer {
     /// would be dialled at its old address forever.
     pub fn update_address(&self, address: &str) {
         self.target.send_if_modified(|target| {
-            let is_news = !address.is_empty() && target.address != address;
-            if is_news {
+            let changed = !address.is_empty() && target.address != address;
+            if changed {
                 let known = std::mem::replace(&mut target.address, address.to_owned());
                 info!(peer = self.node.0, known, address, "peer: advertises a new address");
             }
-            is_news
+            changed
         });
     }
 
     /// Cuts the redial delay short when the peer first connects: it now knows this node, and will
     /// accept the links that it rejected before.
-    pub fn has_called(&self) {
-        if self.heard.load(Ordering::Relaxed) == 0 {
+    pub fn on_incoming_connection(&self) {
+        if self.last_activity.load(Ordering::Relaxed) == 0 {
             self.target.send_modify(|_| ());
         }
     }
 
     /// Returns the header for requests forwarded to the last accepted process, if there is one.
-    pub fn call_proof(&self, local: &LocalNode) -> Option<CallProof> {
-        let start = self.presence.borrow().last.as_ref()?.start;
-        let mut known = self.call_proof.lock();
+    pub fn forward_proof(&self, local: &LocalNode) -> Option<ForwardProof> {
+        let start = self.fence.borrow().last.as_ref()?.start;
+        let mut known = self.forward_proof.lock();
         if let Some((_, proof)) = known.as_ref().filter(|(of, _)| *of == start) {
             return Some(proof.clone());
         }
-        let proof = passed::prove(&local.key, local.node, self.node, start)?;
+        let proof = forward_auth::prove(&local.key, local.node, self.node, start)?;
         *known = Some((start, proof.clone()));
         Some(proof)
     }
@@ -148,33 +151,34 @@ impl Peer {
     }
 
     /// Sends the peer an announcement, even if no message is queued.
-    pub fn nudge(&self) {
-        self.control.nudge();
+    pub fn request_announcement(&self) {
+        self.control.request_announcement();
     }
 
     /// Records that something was received from the peer.
-    pub fn heard(&self) {
-        self.heard.store(self.born.elapsed().as_millis() as u64 + 1, Ordering::Relaxed);
+    pub fn record_activity(&self) {
+        self.last_activity
+            .store(self.created_at.elapsed().as_millis() as u64 + 1, Ordering::Relaxed);
     }
 
     /// Returns the time since the last activity, or since the peer was added if there was none.
     pub fn silent_for(&self) -> Duration {
-        let heard = self.heard.load(Ordering::Relaxed).saturating_sub(1);
-        self.born.elapsed().saturating_sub(Duration::from_millis(heard))
+        let last_activity = self.last_activity.load(Ordering::Relaxed).saturating_sub(1);
+        self.created_at.elapsed().saturating_sub(Duration::from_millis(last_activity))
     }
 
     /// Returns whether the peer may be at an address that this node has not learned.
     pub fn may_have_moved(&self) -> bool {
-        self.heard.load(Ordering::Relaxed) == 0 || self.silent_for() >= SILENCE
+        self.last_activity.load(Ordering::Relaxed) == 0 || self.silent_for() >= INACTIVITY_TIMEOUT
     }
 
     /// Returns whether the accepted process is connected or was recently active.
-    pub fn answers(&self) -> bool {
-        self.state.lock().connected || self.silent_for() < SILENCE
+    pub fn is_responsive(&self) -> bool {
+        self.state.lock().connected || self.silent_for() < INACTIVITY_TIMEOUT
     }
 
     /// Closes all incoming streams.
-    pub fn end_incoming(&self) {
+    pub fn close_incoming(&self) {
         self.incoming.lock().iter().flatten().for_each(CancellationToken::cancel);
     }
 
@@ -195,13 +199,13 @@ impl Peer {
     pub fn view(&self) -> PeerView {
         let (control, bulk) = (self.control.counts(), self.bulk.counts());
         let state = self.state.lock();
-        let heard = self.heard.load(Ordering::Relaxed);
+        let last_activity = self.last_activity.load(Ordering::Relaxed);
         PeerView {
             node: self.node,
             connected: state.connected,
             address: self.target().address,
             detail: if state.connected { String::new() } else { state.detail.clone() },
-            silent_for: (heard > 0).then(|| self.silent_for()),
+            silent_for: (last_activity > 0).then(|| self.silent_for()),
             departure: state.departure,
             bulk_queue_bytes: self.bulk.bytes(),
             messages_sent: control.messages + bulk.messages,
@@ -211,12 +215,12 @@ impl Peer {
     }
 
     /// Records why the peer is not connected. Returns whether the reason has changed.
-    pub fn note(&self, sentence: &str) -> bool {
+    pub fn set_error(&self, message: &str) -> bool {
         let mut state = self.state.lock();
-        if state.detail == sentence {
+        if state.detail == message {
             return false;
         }
-        sentence.clone_into(&mut state.detail);
+        message.clone_into(&mut state.detail);
         true
     }
 }

@@ -15,58 +15,60 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{debug, warn};
 
-use super::admission::Connection;
+use super::admission::ConnectionGuard;
 use super::ask;
-use super::gate::{Entrance, Gate};
-use super::hello::HELLO_DEADLINE;
+use super::fence::PeerRejection;
+use super::handshake::{Entrance, HandshakeServer};
+use super::hello::HANDSHAKE_TIMEOUT;
 use super::peer::Peer;
-use super::presence::Refused;
-use super::proof::{Credentials, Pending};
-use super::{Greeter, Lane, PEER_MESSAGE_BYTES_MAX, Shared, Transport, convert, dial, snapshot};
+use super::peer_auth::{Credentials, PendingChallenge};
+use super::{
+    Greeter, Lane, PEER_MESSAGE_BYTES_MAX, Transport, TransportState, convert, dial, snapshot,
+};
 
 /// The minimum interval between acknowledgements.
 const ACK_INTERVAL: Duration = Duration::from_millis(250);
 /// The capacity of a link's response queue. It must hold the challenge, the Hello, an
 /// acknowledgement and the final error.
-const ANSWERS_MAX: usize = 5;
+const RESPONSES_MAX: usize = 5;
 
 /// The gRPC service for peers. It serves `Ask` immediately, and streams once the node has
 /// bootstrapped and called [`PeerService::attach`]. An unauthenticated client has no effect, and
 /// learns nothing about the cluster.
 #[derive(Clone)]
 pub struct PeerService {
-    inner: Arc<Inner>,
+    inner: Arc<ServiceState>,
 }
 
-struct Inner {
-    greeter: Arc<dyn Greeter>,
-    transport: ArcSwapOption<Shared>,
-    gate: Gate,
+struct ServiceState {
+    ask_handler: Arc<dyn Greeter>,
+    transport: ArcSwapOption<TransportState>,
+    handshake: HandshakeServer,
 }
 
 impl std::fmt::Debug for PeerService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("PeerService")
-            .field("node", &self.inner.greeter.node())
+            .field("node", &self.inner.ask_handler.node())
             .finish_non_exhaustive()
     }
 }
 
 impl PeerService {
     /// Creates a service that serves only `Ask` until it is attached.
-    pub fn new(greeter: Arc<dyn Greeter>, key: Credentials) -> Self {
-        let (transport, gate) = (ArcSwapOption::empty(), Gate::new(key));
-        Self { inner: Arc::new(Inner { greeter, transport, gate }) }
+    pub fn new(ask_handler: Arc<dyn Greeter>, key: Credentials) -> Self {
+        let (transport, handshake) = (ArcSwapOption::empty(), HandshakeServer::new(key));
+        Self { inner: Arc::new(ServiceState { ask_handler, transport, handshake }) }
     }
 
     /// Returns how many streams and requests have failed authentication since startup.
     pub fn unproven(&self) -> u64 {
-        self.inner.gate.unproven()
+        self.inner.handshake.failure_count()
     }
 
     /// Counts and logs a client whose certificate the listener has rejected.
-    pub fn refused(&self, sentence: &str) {
-        self.inner.gate.stranger(sentence);
+    pub fn refused(&self, message: &str) {
+        self.inner.handshake.record_failure(message);
     }
 
     /// Authenticates a forwarded request, and checks that its sender matches the connection's
@@ -77,12 +79,14 @@ impl PeerService {
     /// UNAUTHENTICATED. Before [`Self::attach`], every request fails without being counted.
     pub fn check_call(&self, metadata: &MetadataMap, certified: Option<u64>) -> Result<(), Status> {
         let Some(shared) = self.inner.transport.load_full() else {
-            let node = self.inner.greeter.node().0;
-            let sentence =
-                format!("node {node} is starting, and accepts no forwarded requests yet");
-            return Err(Status::unauthenticated(sentence));
+            let node = self.inner.ask_handler.node().0;
+            let message = format!("node {node} is starting, and accepts no forwarded requests yet");
+            return Err(Status::unauthenticated(message));
         };
-        self.inner.gate.check_call(&shared, metadata, certified).map_err(Status::unauthenticated)
+        self.inner
+            .handshake
+            .check_call(&shared, metadata, certified)
+            .map_err(Status::unauthenticated)
     }
 
     /// Starts accepting streams from peers.
@@ -110,9 +114,9 @@ impl PeerService {
             .await
     }
 
-    fn shared(&self) -> Result<Arc<Shared>, Status> {
+    fn shared(&self) -> Result<Arc<TransportState>, Status> {
         self.inner.transport.load_full().ok_or_else(|| {
-            let node = self.inner.greeter.node();
+            let node = self.inner.ask_handler.node();
             Status::unavailable(format!("node {} is not ready for peers yet", node.0))
         })
     }
@@ -128,14 +132,14 @@ impl wire::peer_server::Peer for PeerService {
         &self,
         request: Request<Streaming<wire::AskRequest>>,
     ) -> Result<Response<Self::AskStream>, Status> {
-        let (answers, stream) = mpsc::channel(ask::MESSAGES);
+        let (responses, stream) = mpsc::channel(ask::MESSAGES);
         let inner = Arc::clone(&self.inner);
         tokio::spawn(async move {
-            let answering = ask::answer(request, &answers, &inner.gate, &*inner.greeter);
-            let ended = timeout(HELLO_DEADLINE, answering).await;
-            if let Err(status) = ended.unwrap_or_else(|_| Err(too_late())) {
+            let answering = ask::answer(request, &responses, &inner.handshake, &*inner.ask_handler);
+            let ended = timeout(HANDSHAKE_TIMEOUT, answering).await;
+            if let Err(status) = ended.unwrap_or_else(|_| Err(proof_timeout())) {
                 // The client may have disconnected.
-                let _ = answers.try_send(Err(status));
+                let _ = responses.try_send(Err(status));
             }
         });
         Ok(Response::new(ReceiverStream::new(stream)))
@@ -146,9 +150,9 @@ impl wire::peer_server::Peer for PeerService {
         request: Request<Streaming<wire::LinkRequest>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
         let shared = self.shared()?;
-        let entrance = Entrance::of(&request);
+        let on_authenticated = Entrance::of(&request);
         let mut incoming = request.into_inner();
-        let first = timeout(HELLO_DEADLINE, incoming.message())
+        let first = timeout(HANDSHAKE_TIMEOUT, incoming.message())
             .await
             .map_err(|_| Status::deadline_exceeded("timed out waiting for the Hello"))??;
         let Some(wire::link_request::Content::Hello(hello)) = first.and_then(|r| r.content) else {
@@ -163,15 +167,16 @@ impl wire::peer_server::Peer for PeerService {
                 ));
             }
         };
-        let (answers, stream) = mpsc::channel(ANSWERS_MAX);
-        match self.inner.gate.challenge(&shared, &hello) {
+        let (responses, stream) = mpsc::channel(RESPONSES_MAX);
+        match self.inner.handshake.challenge(&shared, &hello) {
             Ok((challenge, pending)) => {
-                send(&answers, wire::link_response::Content::Challenge(challenge));
+                send(&responses, wire::link_response::Content::Challenge(challenge));
                 let service = self.clone();
-                let opening = Opening { service, shared, hello, lane, entrance, answers };
+                let opening =
+                    PendingLink { service, shared, hello, lane, on_authenticated, responses };
                 tokio::spawn(opening.run(pending, incoming));
             }
-            Err(sentence) => send(&answers, refusal(&shared, sentence.into())),
+            Err(message) => send(&responses, refusal(&shared, message.into())),
         }
         Ok(Response::new(ReceiverStream::new(stream)))
     }
@@ -181,81 +186,82 @@ impl wire::peer_server::Peer for PeerService {
         request: Request<Streaming<wire::SnapshotRequest>>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let shared = self.shared()?;
-        let (answers, stream) = mpsc::channel(snapshot::ANSWERS_MAX);
+        let (responses, stream) = mpsc::channel(snapshot::RESPONSES_MAX);
         let service = self.clone();
         tokio::spawn(async move {
-            let received = snapshot::receive(&service.inner.gate, &shared, request, &answers);
+            let received =
+                snapshot::receive(&service.inner.handshake, &shared, request, &responses);
             let answer = received.await.map(|outcome| wire::SnapshotResponse {
                 node_id: shared.local.node.0,
                 refusal: outcome.err().unwrap_or_default(),
                 challenge: None,
             });
             // The sender may have disconnected.
-            let _ = answers.try_send(answer);
+            let _ = responses.try_send(answer);
         });
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }
 
-fn too_late() -> Status {
+fn proof_timeout() -> Status {
     Status::deadline_exceeded("timed out waiting for the proof")
 }
 
 /// Sends a handshake response. The channel is new, so it has capacity.
 fn send(
-    answers: &mpsc::Sender<Result<wire::LinkResponse, Status>>,
+    responses: &mpsc::Sender<Result<wire::LinkResponse, Status>>,
     content: wire::link_response::Content,
 ) {
-    let _ = answers.try_send(Ok(wire::LinkResponse { content: Some(content) }));
+    let _ = responses.try_send(Ok(wire::LinkResponse { content: Some(content) }));
 }
 
 /// An incoming link whose Hello was challenged.
-struct Opening {
+struct PendingLink {
     service: PeerService,
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     hello: wire::Hello,
     lane: Lane,
-    entrance: Entrance,
-    answers: mpsc::Sender<Result<wire::LinkResponse, Status>>,
+    on_authenticated: Entrance,
+    responses: mpsc::Sender<Result<wire::LinkResponse, Status>>,
 }
 
-impl Opening {
+impl PendingLink {
     /// Verifies the proof, admits the peer, and reads the link until it closes.
-    async fn run(self, pending: Pending, mut incoming: Streaming<wire::LinkRequest>) {
+    async fn run(self, pending: PendingChallenge, mut incoming: Streaming<wire::LinkRequest>) {
         use wire::link_request::Content;
-        let Self { service, shared, hello, lane, entrance, answers } = self;
-        let second = timeout(HELLO_DEADLINE, incoming.message()).await;
+        let Self { service, shared, hello, lane, on_authenticated, responses } = self;
+        let second = timeout(HANDSHAKE_TIMEOUT, incoming.message()).await;
         let proof = match second.ok().and_then(Result::ok).flatten().and_then(|r| r.content) {
             Some(Content::Proof(proof)) => Some(proof),
             _ => None,
         };
-        let proven = service.inner.gate.prove(hello.from_node, &pending, proof);
-        let admitted = match proven.and_then(|()| entrance.enter(hello.from_node)) {
+        let proven = service.inner.handshake.verify_proof(hello.from_node, &pending, proof);
+        let admitted = match proven.and_then(|()| on_authenticated.enter(hello.from_node)) {
             // Admission may wait. A client that disconnects meanwhile must not displace its own
             // next connection.
             Ok(()) => tokio::select! {
-                admitted = service.inner.gate.admit(&shared, &hello) => admitted,
-                () = answers.closed() => return,
+                admitted = service.inner.handshake.admit(&shared, &hello) => admitted,
+                () = responses.closed() => return,
             },
-            Err(sentence) => return send(&answers, refusal(&shared, sentence.into())),
+            Err(message) => return send(&responses, refusal(&shared, message.into())),
         };
         match admitted {
             Ok((peer, theirs, connection)) => {
                 peer.update_address(&theirs.peer_address);
-                peer.has_called();
+                peer.on_incoming_connection();
                 let mine = shared.hello(theirs.node, theirs.incarnation, hello.lane());
                 let token = peer.replace_incoming(hello.lane());
-                send(&answers, wire::link_response::Content::Hello(mine));
-                Receiver { shared, peer, lane, answers, connection }.run(incoming, token).await;
+                send(&responses, wire::link_response::Content::Hello(mine));
+                LinkReader { shared, peer, lane, responses, connection }.run(incoming, token).await;
             }
-            Err(refused) => send(&answers, refusal(&shared, refused)),
+            Err(refused) => send(&responses, refusal(&shared, refused)),
         }
     }
 }
 
-fn refusal(shared: &Shared, refused: Refused) -> wire::link_response::Content {
+fn refusal(shared: &TransportState, refused: PeerRejection) -> wire::link_response::Content {
     wire::link_response::Content::Refusal(wire::Refusal {
-        sentence: refused.sentence,
+        sentence: refused.message,
         from_node: shared.local.node.0,
         reason: refused.reason.into(),
         start_id: shared.start.0,
@@ -263,24 +269,24 @@ fn refusal(shared: &Shared, refused: Refused) -> wire::link_response::Content {
 }
 
 /// Reads one incoming link.
-struct Receiver {
-    shared: Arc<Shared>,
+struct LinkReader {
+    shared: Arc<TransportState>,
     peer: Arc<Peer>,
     lane: Lane,
-    answers: mpsc::Sender<Result<wire::LinkResponse, Status>>,
-    connection: Connection,
+    responses: mpsc::Sender<Result<wire::LinkResponse, Status>>,
+    connection: ConnectionGuard,
 }
 
-impl Receiver {
+impl LinkReader {
     /// Runs until the peer closes the stream, violates the protocol, opens a newer stream or is
     /// evicted, or until this node stops.
     async fn run(self, incoming: Streaming<wire::LinkRequest>, token: CancellationToken) {
         let (node, lane) = (self.peer.node.0, self.lane);
         let ended = tokio::select! {
             biased;
-            refused = self.connection.until_dropped() => {
+            refused = self.connection.evicted() => {
                 let content = Some(refusal(&self.shared, refused));
-                let _ = self.answers.try_send(Ok(wire::LinkResponse { content }));
+                let _ = self.responses.try_send(Ok(wire::LinkResponse { content }));
                 return;
             }
             ended = token.run_until_cancelled(self.read(incoming)) => ended,
@@ -291,11 +297,11 @@ impl Receiver {
             Ok(()) => debug!(peer = node, lane, "incoming link: ended"),
             Err(status) if status.code() == tonic::Code::InvalidArgument => {
                 warn!(peer = node, lane, sentence = status.message(), "incoming link: dropped");
-                let _ = self.answers.try_send(Err(status));
+                let _ = self.responses.try_send(Err(status));
             }
             Err(status) => {
-                let sentence = dial::status_sentence(&status);
-                debug!(peer = node, lane, sentence, "incoming link: disconnected");
+                let message = dial::describe_status(&status);
+                debug!(peer = node, lane, sentence = message, "incoming link: disconnected");
             }
         }
     }
@@ -318,8 +324,8 @@ impl Receiver {
                 () = &mut ack_due, if owes_ack => {
                     let ack = wire::link_response::Content::Ack(wire::Ack { number: read });
                     // If the queue is full, a later acknowledgement covers this one.
-                    let sent = self.answers.try_send(Ok(wire::LinkResponse { content: Some(ack) }));
-                    owes_ack = sent.is_err();
+                    let response = wire::LinkResponse { content: Some(ack) };
+                    owes_ack = self.responses.try_send(Ok(response)).is_err();
                     if owes_ack {
                         ack_due.as_mut().reset(Instant::now() + ACK_INTERVAL);
                     }
@@ -332,31 +338,31 @@ impl Receiver {
                 return Err(Status::invalid_argument("expected a frame after the handshake"));
             };
             if frame.number != read + 1 {
-                let sentence = format!("frame {} came after frame {read}", frame.number);
-                return Err(Status::invalid_argument(sentence));
+                let message = format!("frame {} came after frame {read}", frame.number);
+                return Err(Status::invalid_argument(message));
             }
             read = frame.number;
             if !std::mem::replace(&mut owes_ack, true) {
                 ack_due.as_mut().reset(Instant::now() + ACK_INTERVAL);
             }
-            self.connection.told(frame.log_sequence);
+            self.connection.record_sequence(frame.log_sequence);
             if let Some(live) = &frame.live {
-                self.shared.reported(self.peer.node, live);
+                self.shared.record_report(self.peer.node, live);
             }
             let messages =
                 self.convert(frame).map_err(|error| Status::invalid_argument(error.0))?;
-            self.peer.heard();
+            self.peer.record_activity();
             self.shared.inbound.deliver(self.peer.node, self.lane, messages);
         }
     }
 
     /// Decodes a frame's messages, and checks that their sender and receiver match this link.
-    fn convert(&self, frame: wire::Frame) -> Result<Vec<Envelope>, convert::Malformed> {
+    fn convert(&self, frame: wire::Frame) -> Result<Vec<Envelope>, convert::MalformedMessage> {
         let mut messages = Vec::with_capacity(frame.messages.len());
         for message in frame.messages {
             let envelope = convert::from_wire(message)?;
             if envelope.from.node != self.peer.node || envelope.to.node != self.shared.local.node {
-                return Err(convert::Malformed(format!(
+                return Err(convert::MalformedMessage(format!(
                     "a message from node {} to node {} came on a link from node {} to node {}",
                     envelope.from.node.0,
                     envelope.to.node.0,

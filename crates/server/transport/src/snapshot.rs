@@ -23,22 +23,22 @@ use tokio::time::timeout;
 use tonic::{Request, Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::gate::{Entrance, Gate};
-use super::hello::HELLO_DEADLINE;
+use super::handshake::{Entrance, HandshakeServer};
+use super::hello::HANDSHAKE_TIMEOUT;
 use super::peer::Peer;
-use super::proof::{Claim, STRANGE_WORDS_MAX};
-use super::{Shared, convert, dial};
+use super::peer_auth::{Claim, UNTRUSTED_MESSAGE_CHARS_MAX};
+use super::{TransportState, convert, dial};
 
 /// The largest chunk on the wire, in bytes. Larger chunks from the source are split.
 pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// The capacity of the queue between the blocking thread and the stream, on either side.
 const CHUNKS_WAITING_MAX: usize = 2;
 /// The number of responses: the challenge and the outcome.
-pub(super) const ANSWERS_MAX: usize = 2;
+pub(super) const RESPONSES_MAX: usize = 2;
 /// How long the receiver may take to make the snapshot durable after the last chunk.
-const FINISH_DEADLINE: Duration = Duration::from_secs(120);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a transfer waits for the cleanup of an interrupted one from the same node.
-const TAKEOVER_DEADLINE: Duration = Duration::from_secs(5);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Identifies a snapshot transfer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,7 +98,7 @@ pub enum SnapshotError {
     NotAPeer(NodeId),
     /// The connection failed or could not be established.
     #[error("the connection failed: {0}")]
-    Broke(String),
+    Disconnected(String),
     /// The receiver refused it or failed.
     #[error("the receiver refused it: {0}")]
     Refused(String),
@@ -111,28 +111,31 @@ pub enum SnapshotError {
 }
 
 /// The exclusive permit to send a snapshot to one peer.
-pub struct SnapshotTurn {
-    shared: Arc<Shared>,
+pub struct SnapshotPermit {
+    shared: Arc<TransportState>,
     peer: Arc<Peer>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl std::fmt::Debug for SnapshotTurn {
+impl std::fmt::Debug for SnapshotPermit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SnapshotTurn").field("to", &self.peer.node).finish_non_exhaustive()
     }
 }
 
 /// Waits for the permit to send a snapshot to `to`.
-pub(super) async fn turn(shared: &Arc<Shared>, to: NodeId) -> Result<SnapshotTurn, SnapshotError> {
+pub(super) async fn acquire_permit(
+    shared: &Arc<TransportState>,
+    to: NodeId,
+) -> Result<SnapshotPermit, SnapshotError> {
     let peer = shared.peer(to).ok_or(SnapshotError::NotAPeer(to))?;
     let permit = Arc::clone(&peer.snapshot_out).acquire_owned().await;
     // The semaphore is never closed.
     let permit = permit.map_err(|_| SnapshotError::NotAPeer(to))?;
-    Ok(SnapshotTurn { shared: Arc::clone(shared), peer, _permit: permit })
+    Ok(SnapshotPermit { shared: Arc::clone(shared), peer, _permit: permit })
 }
 
-impl SnapshotTurn {
+impl SnapshotPermit {
     /// Sends the snapshot, and returns its size in bytes once it is durable at the receiver.
     ///
     /// # Errors
@@ -146,9 +149,9 @@ impl SnapshotTurn {
         let dialer = self.shared.local.key.dialer().to_node(self.peer.node.0);
         let channel = dial::connect(&dialer, &target.address)
             .await
-            .map_err(|error| SnapshotError::Broke(error.sentence))?;
+            .map_err(|error| SnapshotError::Disconnected(error.message))?;
         let hello = self.shared.hello(self.peer.node, target.incarnation, wire::Lane::Snapshot);
-        let claim = Claim::of_hello(&hello);
+        let transcript = Claim::of_hello(&hello);
         let start = wire::SnapshotStart {
             hello: Some(hello),
             group: header.group.0,
@@ -159,26 +162,28 @@ impl SnapshotTurn {
             meta: Some(convert::meta_to_wire(&header.meta)),
         };
         let (chunks, waiting) = mpsc::channel(CHUNKS_WAITING_MAX);
-        let waiting = Waiting(Arc::new(Mutex::new(Some(waiting))));
+        let waiting = ChunkQueueGuard(Arc::new(Mutex::new(Some(waiting))));
         let reader = spawn_blocking(move || read_source(source, &chunks));
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(TransferProgress::default());
         let (prove, proof) = oneshot::channel();
-        let stream = Outgoing::new(start, proof, Arc::clone(&waiting.0), Arc::clone(&progress));
+        let stream =
+            SnapshotStream::new(start, proof, Arc::clone(&waiting.0), Arc::clone(&progress));
         let mut client = wire::peer_client::PeerClient::new(channel);
         let stall_max = self.shared.config.snapshot_stall_max;
-        let broke = |status: Status| SnapshotError::Broke(dial::status_sentence(&status));
+        let disconnected =
+            |status: Status| SnapshotError::Disconnected(dial::describe_status(&status));
         let answering = async {
-            let mut answers = client.snapshot(stream).await.map_err(broke)?.into_inner();
-            let first = answers.message().await.map_err(broke)?.unwrap_or_default();
+            let mut responses = client.snapshot(stream).await.map_err(disconnected)?.into_inner();
+            let first = responses.message().await.map_err(disconnected)?.unwrap_or_default();
             let Some(challenge) = first.challenge else {
-                let refusal = first.refusal.chars().take(STRANGE_WORDS_MAX).collect();
+                let refusal = first.refusal.chars().take(UNTRUSTED_MESSAGE_CHARS_MAX).collect();
                 return Err(SnapshotError::Refused(refusal));
             };
-            let proof = claim.answer(&self.shared.local.key, &challenge);
+            let proof = transcript.answer(&self.shared.local.key, &challenge);
             // No chunk is sent before the proof. The stream may already have closed.
             let _ = prove.send(proof.map_err(SnapshotError::Refused)?);
-            let outcome = answers.message().await.map_err(broke)?;
-            let ended = || SnapshotError::Broke("the peer closed the connection".to_owned());
+            let outcome = responses.message().await.map_err(disconnected)?;
+            let ended = || SnapshotError::Disconnected("the peer closed the connection".to_owned());
             match outcome.ok_or_else(ended)?.refusal {
                 refusal if refusal.is_empty() => Ok(progress.bytes.load(Ordering::Relaxed)),
                 refusal => Err(SnapshotError::Refused(refusal)),
@@ -202,18 +207,18 @@ impl SnapshotTurn {
 
 /// Closes the chunk queue when the transfer ends. The stream cannot own the queue, because a
 /// stalled receiver may keep the stream alive, which would block the reader forever.
-struct Waiting(WaitingSteps);
+struct ChunkQueueGuard(ChunkQueue);
 
-type WaitingSteps = Arc<Mutex<Option<mpsc::Receiver<Step>>>>;
+type ChunkQueue = Arc<Mutex<Option<mpsc::Receiver<SourceItem>>>>;
 
-impl Drop for Waiting {
+impl Drop for ChunkQueueGuard {
     fn drop(&mut self) {
         self.0.lock().take();
     }
 }
 
 /// An item from the source, queued for the stream.
-enum Step {
+enum SourceItem {
     /// The data, and whether it is throttled.
     Chunk(Bytes, bool),
     /// The end of the source. A stream that closes without it is incomplete.
@@ -221,14 +226,17 @@ enum Step {
 }
 
 /// Reads the source until it ends or fails, or the queue is closed.
-fn read_source(mut source: impl SnapshotSource, chunks: &mpsc::Sender<Step>) -> Result<(), String> {
+fn read_source(
+    mut source: impl SnapshotSource,
+    chunks: &mpsc::Sender<SourceItem>,
+) -> Result<(), String> {
     loop {
         let step = match source.next_chunk()? {
             Some(chunk) if chunk.is_empty() => continue,
-            Some(chunk) => Step::Chunk(chunk, source.gives_way()),
-            None => Step::End,
+            Some(chunk) => SourceItem::Chunk(chunk, source.gives_way()),
+            None => SourceItem::End,
         };
-        let last = matches!(step, Step::End);
+        let last = matches!(step, SourceItem::End);
         if chunks.blocking_send(step).is_err() || last {
             return Ok(());
         }
@@ -237,20 +245,20 @@ fn read_source(mut source: impl SnapshotSource, chunks: &mpsc::Sender<Step>) -> 
 
 /// The progress of a transfer, for stall detection.
 #[derive(Default)]
-struct Progress {
+struct TransferProgress {
     /// Messages handed to the connection.
     steps: AtomicU64,
     bytes: AtomicU64,
     ended: std::sync::atomic::AtomicBool,
 }
 
-impl Progress {
+impl TransferProgress {
     /// Completes when nothing was sent for `stall_max`, or the receiver does not finish in time.
     async fn stalled(&self, stall_max: Duration) {
         let mut steps = 0;
         loop {
             let ended = self.ended.load(Ordering::Relaxed);
-            tokio::time::sleep(if ended { FINISH_DEADLINE } else { stall_max }).await;
+            tokio::time::sleep(if ended { FINISH_TIMEOUT } else { stall_max }).await;
             let now = self.steps.load(Ordering::Relaxed);
             if std::mem::replace(&mut steps, now) == now {
                 return;
@@ -260,11 +268,11 @@ impl Progress {
 }
 
 /// The stream of one transfer: start, proof, chunks, end.
-struct Outgoing {
+struct SnapshotStream {
     start: Option<wire::SnapshotStart>,
     /// The response to the receiver's challenge, until it is sent.
     proof: Option<oneshot::Receiver<wire::Proof>>,
-    waiting: WaitingSteps,
+    waiting: ChunkQueue,
     /// The unsent part of an oversized chunk.
     rest: Bytes,
     gives_way: bool,
@@ -272,15 +280,15 @@ struct Outgoing {
     bytes: u64,
     digest: Xxh3,
     ended: bool,
-    progress: Arc<Progress>,
+    progress: Arc<TransferProgress>,
 }
 
-impl Outgoing {
+impl SnapshotStream {
     fn new(
         start: wire::SnapshotStart,
         proof: oneshot::Receiver<wire::Proof>,
-        waiting: WaitingSteps,
-        progress: Arc<Progress>,
+        waiting: ChunkQueue,
+        progress: Arc<TransferProgress>,
     ) -> Self {
         let (start, proof) = (Some(start), Some(proof));
         let (rest, digest) = (Bytes::new(), Xxh3::new());
@@ -328,10 +336,10 @@ impl Outgoing {
             let waiting = self.waiting.lock().as_mut().map(|waiting| waiting.poll_recv(cx));
             match waiting.unwrap_or(Poll::Ready(None)) {
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(Some(Step::Chunk(chunk, gives_way))) => {
+                Poll::Ready(Some(SourceItem::Chunk(chunk, gives_way))) => {
                     (self.rest, self.gives_way) = (chunk, gives_way);
                 }
-                Poll::Ready(Some(Step::End)) => {
+                Poll::Ready(Some(SourceItem::End)) => {
                     self.ended = true;
                     self.progress.ended.store(true, Ordering::Relaxed);
                     return Poll::Ready(Some(Content::End(wire::SnapshotEnd {
@@ -347,7 +355,7 @@ impl Outgoing {
     }
 }
 
-impl Stream for Outgoing {
+impl Stream for SnapshotStream {
     type Item = wire::SnapshotRequest;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -361,7 +369,7 @@ impl Stream for Outgoing {
 }
 
 /// Messages from the stream to the blocking thread that owns the sink.
-enum Feed {
+enum SinkCommand {
     Chunk(wire::SnapshotChunk),
     Finish,
     Abort(String),
@@ -370,14 +378,14 @@ enum Feed {
 /// Authenticates the sender and receives one snapshot. The inner error is a rejection to send back;
 /// the outer one means that the stream has failed.
 pub(super) async fn receive(
-    gate: &Gate,
-    shared: &Arc<Shared>,
+    handshake: &HandshakeServer,
+    shared: &Arc<TransportState>,
     request: Request<Streaming<wire::SnapshotRequest>>,
-    answers: &mpsc::Sender<Result<wire::SnapshotResponse, Status>>,
+    responses: &mpsc::Sender<Result<wire::SnapshotResponse, Status>>,
 ) -> Result<Result<(), String>, Status> {
-    let entrance = Entrance::of(&request);
+    let on_authenticated = Entrance::of(&request);
     let mut incoming = request.into_inner();
-    let first = timeout(HELLO_DEADLINE, incoming.message()).await.map_err(|_| {
+    let first = timeout(HANDSHAKE_TIMEOUT, incoming.message()).await.map_err(|_| {
         Status::deadline_exceeded("timed out waiting for the start of the snapshot")
     })??;
     let Some(Content::Start(start)) = first.and_then(|request| request.content) else {
@@ -387,30 +395,30 @@ pub(super) async fn receive(
     else {
         return Ok(Err("the start of a snapshot has no Hello for the snapshot lane".into()));
     };
-    let (challenge, pending) = match gate.challenge(shared, hello) {
+    let (challenge, pending) = match handshake.challenge(shared, hello) {
         Ok(challenged) => challenged,
-        Err(sentence) => return Ok(Err(sentence)),
+        Err(message) => return Ok(Err(message)),
     };
     let challenge = Some(challenge);
     // The channel is new, so it has capacity.
-    let _ = answers.try_send(Ok(wire::SnapshotResponse { challenge, ..Default::default() }));
-    let second = timeout(HELLO_DEADLINE, incoming.message()).await;
+    let _ = responses.try_send(Ok(wire::SnapshotResponse { challenge, ..Default::default() }));
+    let second = timeout(HANDSHAKE_TIMEOUT, incoming.message()).await;
     let proof = match second.ok().and_then(Result::ok).flatten().and_then(|r| r.content) {
         Some(Content::Proof(proof)) => Some(proof),
         _ => None,
     };
-    let proven = gate.prove(hello.from_node, &pending, proof);
-    if let Err(sentence) = proven.and_then(|()| entrance.enter(hello.from_node)) {
-        return Ok(Err(sentence));
+    let proven = handshake.verify_proof(hello.from_node, &pending, proof);
+    if let Err(message) = proven.and_then(|()| on_authenticated.enter(hello.from_node)) {
+        return Ok(Err(message));
     }
     // `connection` keeps other processes out until the transfer ends.
     let admitted = tokio::select! {
-        admitted = gate.admit(shared, hello) => admitted,
-        () = answers.closed() => return Err(Status::cancelled("the sender disconnected")),
+        admitted = handshake.admit(shared, hello) => admitted,
+        () = responses.closed() => return Err(Status::cancelled("the sender disconnected")),
     };
     let (peer, _, connection) = match admitted {
         Ok(admitted) => admitted,
-        Err(refused) => return Ok(Err(refused.sentence)),
+        Err(refused) => return Ok(Err(refused.message)),
     };
     let header = match read_start(&start, shared, &peer) {
         Ok(header) => header,
@@ -418,31 +426,35 @@ pub(super) async fn receive(
     };
     let token = peer.replace_incoming(wire::Lane::Snapshot);
     // An eviction before the token was created would not have cancelled it.
-    if let Some(refused) = connection.dropped() {
-        return Ok(Err(refused.sentence));
+    if let Some(refused) = connection.eviction() {
+        return Ok(Err(refused.message));
     }
     let permit = Arc::clone(&peer.snapshot_in).acquire_owned();
-    let Ok(Ok(permit)) = timeout(TAKEOVER_DEADLINE, permit).await else {
+    let Ok(Ok(permit)) = timeout(TAKEOVER_TIMEOUT, permit).await else {
         return Ok(Err(format!(
             "an earlier snapshot from node {} is still in progress",
             peer.node.0
         )));
     };
 
-    let (feed, fed) = mpsc::channel(CHUNKS_WAITING_MAX);
+    let (feed, commands) = mpsc::channel(CHUNKS_WAITING_MAX);
     let (inbound, from) = (Arc::clone(&shared.inbound), peer.node);
     let sink = spawn_blocking(move || {
-        let written = inbound.begin_snapshot(from, header).and_then(|sink| write_sink(sink, fed));
+        let written =
+            inbound.begin_snapshot(from, header).and_then(|sink| write_sink(sink, commands));
         // Held until the sink has cleaned up, so that transfers never overlap.
         drop(permit);
         written
     });
     let stall_max = shared.config.snapshot_stall_max;
-    let taken = token.run_until_cancelled(take(&mut incoming, &feed, &peer, stall_max)).await;
+    let taken =
+        token.run_until_cancelled(receive_chunks(&mut incoming, &feed, &peer, stall_max)).await;
     let verdict = match taken {
-        Some(Ok(())) => Feed::Finish,
-        Some(Err(why)) => Feed::Abort(why),
-        None => Feed::Abort("superseded by a newer transfer, or this node is shutting down".into()),
+        Some(Ok(())) => SinkCommand::Finish,
+        Some(Err(why)) => SinkCommand::Abort(why),
+        None => SinkCommand::Abort(
+            "superseded by a newer transfer, or this node is shutting down".into(),
+        ),
     };
     // Sending fails only if the sink has failed, and the sink's error is returned below.
     let _ = feed.send(verdict).await;
@@ -452,24 +464,24 @@ pub(super) async fn receive(
 
 fn read_start(
     start: &wire::SnapshotStart,
-    shared: &Shared,
+    shared: &TransportState,
     peer: &Peer,
-) -> Result<SnapshotHeader, convert::Malformed> {
+) -> Result<SnapshotHeader, convert::MalformedMessage> {
     let need = |replica: Option<wire::Replica>, field: &str| {
-        replica
-            .map(convert::replica_from_wire)
-            .ok_or_else(|| convert::Malformed(format!("the start of a snapshot has no {field}")))
+        replica.map(convert::replica_from_wire).ok_or_else(|| {
+            convert::MalformedMessage(format!("the start of a snapshot has no {field}"))
+        })
     };
     let (from, to) = (need(start.from, "sender")?, need(start.to, "receiver")?);
     if from.node != peer.node || to.node != shared.local.node {
-        return Err(convert::Malformed(format!(
+        return Err(convert::MalformedMessage(format!(
             "a snapshot from node {} to node {} came from node {} to node {}",
             from.node.0, to.node.0, peer.node.0, shared.local.node.0
         )));
     }
     let meta = start.meta.as_ref();
-    let meta =
-        meta.ok_or_else(|| convert::Malformed("the start of a snapshot has no meta".into()))?;
+    let meta = meta
+        .ok_or_else(|| convert::MalformedMessage("the start of a snapshot has no meta".into()))?;
     Ok(SnapshotHeader {
         group: GroupId(start.group),
         from,
@@ -481,9 +493,9 @@ fn read_start(
 }
 
 /// Receives and verifies chunks until the end of the snapshot.
-async fn take(
+async fn receive_chunks(
     incoming: &mut Streaming<wire::SnapshotRequest>,
-    feed: &mpsc::Sender<Feed>,
+    feed: &mpsc::Sender<SinkCommand>,
     peer: &Peer,
     stall_max: Duration,
 ) -> Result<(), String> {
@@ -495,27 +507,27 @@ async fn take(
             Ok(Err(status)) => {
                 return Err(format!(
                     "the snapshot was interrupted: {}",
-                    dial::status_sentence(&status)
+                    dial::describe_status(&status)
                 ));
             }
             Err(_) => return Err(format!("no chunk received for {stall_max:?}")),
         };
-        peer.heard();
+        peer.record_activity();
         match message.content {
             Some(Content::Chunk(chunk)) => {
                 chunks += 1;
                 check_chunk(&chunk, chunks)?;
                 bytes += chunk.data.len() as u64;
                 digest.update(&chunk.data);
-                if feed.send(Feed::Chunk(chunk)).await.is_err() {
+                if feed.send(SinkCommand::Chunk(chunk)).await.is_err() {
                     return Err("the snapshot could not be written".into());
                 }
             }
             Some(Content::End(end)) => {
-                let right = end.chunks == chunks
+                let is_intact = end.chunks == chunks
                     && end.bytes == bytes
                     && end.digest[..] == digest.digest128().to_be_bytes();
-                return if right {
+                return if is_intact {
                     Ok(())
                 } else {
                     Err(format!(
@@ -548,18 +560,18 @@ fn check_chunk(chunk: &wire::SnapshotChunk, expected: u64) -> Result<(), String>
 /// Feeds the sink, on a blocking thread.
 fn write_sink(
     mut sink: Box<dyn SnapshotSink>,
-    mut fed: mpsc::Receiver<Feed>,
+    mut commands: mpsc::Receiver<SinkCommand>,
 ) -> Result<(), String> {
     loop {
-        match fed.blocking_recv() {
-            Some(Feed::Chunk(chunk)) => {
+        match commands.blocking_recv() {
+            Some(SinkCommand::Chunk(chunk)) => {
                 if let Err(why) = sink.write(chunk.data, chunk.gives_way) {
                     sink.abort(&why);
                     return Err(why);
                 }
             }
-            Some(Feed::Finish) => return sink.finish(),
-            Some(Feed::Abort(why)) => {
+            Some(SinkCommand::Finish) => return sink.finish(),
+            Some(SinkCommand::Abort(why)) => {
                 sink.abort(&why);
                 return Err(why);
             }

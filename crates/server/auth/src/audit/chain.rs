@@ -17,7 +17,7 @@ const BEFORE_HASH: &str = r#","hash":""#;
 
 /// The fields that place a line in the chain.
 #[derive(Clone, Debug, Default, Deserialize)]
-pub(super) struct Link {
+pub(super) struct ChainLink {
     pub line: u64,
     pub first: Option<u64>,
     pub node: Option<u64>,
@@ -25,7 +25,7 @@ pub(super) struct Link {
     pub hash: String,
 }
 
-impl Link {
+impl ChainLink {
     /// Appends a JSON object to `text` as the next line, and advances `self` to that line.
     pub fn write(&mut self, object: &str, text: &mut String) {
         let (start, fields) = (text.len(), &object[1..object.len() - 1]);
@@ -49,15 +49,15 @@ pub(super) fn file_of(directory: &Path, first: u64) -> PathBuf {
 }
 
 /// Returns the first line number of each log file in a directory, in order.
-pub(super) fn firsts(directory: &Path) -> io::Result<Vec<u64>> {
-    let mut firsts = Vec::new();
+pub(super) fn file_starts(directory: &Path) -> io::Result<Vec<u64>> {
+    let mut file_starts = Vec::new();
     for entry in fs::read_dir(directory)? {
         let name = entry?.file_name();
         let number = name.to_str().and_then(|it| it.strip_prefix("audit-")?.strip_suffix(".jsonl"));
-        firsts.extend(number.and_then(|number| number.parse::<u64>().ok()));
+        file_starts.extend(number.and_then(|number| number.parse::<u64>().ok()));
     }
-    firsts.sort_unstable();
-    Ok(firsts)
+    file_starts.sort_unstable();
+    Ok(file_starts)
 }
 
 /// Calls `each` with every complete line of a file, ignoring a partly written last line.
@@ -89,14 +89,14 @@ pub struct Verified {
 /// # Errors
 /// The log is unreadable, or a line is altered or missing. The message names the first such line.
 pub fn verify(directory: &Path, anchor: &AuditAnchor) -> Result<Verified, String> {
-    let (mut seen, mut last, mut kept_from) = (Verified::default(), Link::default(), 0);
+    let (mut seen, mut last, mut kept_from) = (Verified::default(), ChainLink::default(), 0);
     let unreadable = |error| format!("{} cannot be read: {error}", directory.display());
-    for first in firsts(directory).map_err(unreadable)? {
+    for first in file_starts(directory).map_err(unreadable)? {
         let (file, mut place) = (file_of(directory, first), 0);
         let read = read_lines(&file, |text| {
             place += 1;
             let expected = if seen.first == 0 { first } else { last.line.saturating_add(1) };
-            let why = match Link::read(text) {
+            let why = match ChainLink::read(text) {
                 None => format!("line {expected} was altered"),
                 Some(it) if it.line > expected => missing(expected, it.line - 1),
                 Some(it) if it.line < expected => format!("line {} is duplicated", it.line),

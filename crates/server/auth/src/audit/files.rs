@@ -7,18 +7,18 @@ use std::path::{Path, PathBuf};
 
 use quorate_proto::v1::AuditAnchor;
 
-use super::chain::{Link, file_of, firsts, read_lines};
+use super::chain::{ChainLink, file_of, file_starts, read_lines};
 
 /// The number of files that share the log's size limit.
 const FILES: u64 = 8;
 
-pub(super) struct Files {
+pub(super) struct AuditFiles {
     directory: PathBuf,
     file_bytes: u64,
     /// The first line number of the newest file. `length` is the size of its complete lines.
     newest: u64,
     length: u64,
-    last: Link,
+    last: ChainLink,
     /// The oldest line that rotation has not deleted.
     kept_from: u64,
     /// The value of `kept_from` after the next rotation. Anchors record this, so that a slightly
@@ -26,12 +26,12 @@ pub(super) struct Files {
     next_from: u64,
 }
 
-impl Files {
+impl AuditFiles {
     pub fn open(directory: &Path, bytes_max: u64) -> io::Result<Self> {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let (directory, file_bytes) = (directory.to_owned(), bytes_max / FILES);
-        let last = Link::default();
-        let (all, kept_from, next_from) = (firsts(&directory)?, 1, 1);
+        let last = ChainLink::default();
+        let (all, kept_from, next_from) = (file_starts(&directory)?, 1, 1);
         let mut files =
             Self { directory, file_bytes, newest: 1, length: 0, last, kept_from, next_from };
         // A crash may have left the newest file without a complete line.
@@ -39,7 +39,7 @@ impl Files {
             let mut last = Vec::new();
             read_lines(&file_of(&files.directory, first), |line| {
                 if files.length == 0 {
-                    files.kept_from = Link::read(line).and_then(|it| it.first).unwrap_or(1);
+                    files.kept_from = ChainLink::read(line).and_then(|it| it.first).unwrap_or(1);
                     (files.newest, files.last.line) = (first, first.saturating_sub(1));
                 }
                 files.length += line.len() as u64;
@@ -49,7 +49,7 @@ impl Files {
             })?;
             if files.length > 0 {
                 // Keep an altered line, so that verification finds it.
-                files.last = Link::read(&last).unwrap_or(files.last);
+                files.last = ChainLink::read(&last).unwrap_or(files.last);
                 break;
             }
         }
@@ -71,7 +71,7 @@ impl Files {
         let mut next_from = self.next_from;
         if length == 0 || length >= self.file_bytes {
             (newest, length) = (last.line + 1, 0);
-            old = firsts(&self.directory)?;
+            old = file_starts(&self.directory)?;
             old.retain(|first| *first < newest);
             kept_from = first_of_newest(&old, FILES - 1).unwrap_or(kept_from);
             next_from = first_of_newest(&old, FILES - 2).unwrap_or(kept_from);
@@ -101,6 +101,10 @@ impl Files {
 }
 
 /// Returns the first line number of the newest `count` files, if there are older files.
-fn first_of_newest(firsts: &[u64], count: u64) -> Option<u64> {
-    firsts.len().checked_sub(count as usize).filter(|older| *older > 0).map(|older| firsts[older])
+fn first_of_newest(file_starts: &[u64], count: u64) -> Option<u64> {
+    file_starts
+        .len()
+        .checked_sub(count as usize)
+        .filter(|older| *older > 0)
+        .map(|older| file_starts[older])
 }

@@ -4,14 +4,14 @@ use std::fs;
 
 use quorate_proto::v1::{MultiGetRequest, PutRequest};
 
-use super::chain::{Link, file_of, firsts};
+use super::chain::{ChainLink, file_of, file_starts};
 use super::*;
 use crate::{Caller, GuardParts, Rule};
 
 /// A log of 20 lines in one file, with its anchor.
 fn log() -> (tempfile::TempDir, AuditAnchor) {
     let directory = tempfile::tempdir().unwrap();
-    let mut files = Files::open(directory.path(), 1 << 20).unwrap();
+    let mut files = AuditFiles::open(directory.path(), 1 << 20).unwrap();
     let calls: Vec<_> = (3..=20).map(|line| format!(r#"{{"call":"Put{line}"}}"#)).collect();
     files.append(&calls).unwrap();
     (directory, files.anchor())
@@ -48,7 +48,8 @@ fn a_new_log_that_begins_after_the_anchor_is_not_whole() {
     let (directory, anchor) = log();
     let file = file_of(directory.path(), 1);
     let (old, mut new) = (fs::read_to_string(&file).unwrap(), String::new());
-    let mut last = Link::read(old.split_inclusive('\n').next_back().unwrap().as_bytes()).unwrap();
+    let mut last =
+        ChainLink::read(old.split_inclusive('\n').next_back().unwrap().as_bytes()).unwrap();
     last.write(r#"{"first":21}"#, &mut new);
     fs::remove_file(file).unwrap();
     fs::write(file_of(directory.path(), 21), new).unwrap();
@@ -75,7 +76,7 @@ async fn refusals_and_long_keys_push_little_out_of_the_log() {
 
 /// Replaces lines by others with the right hashes.
 fn rewrite(lines: &mut [String], places: std::ops::Range<usize>) {
-    let mut link = Link::read(lines[places.start - 1].as_bytes()).unwrap();
+    let mut link = ChainLink::read(lines[places.start - 1].as_bytes()).unwrap();
     for line in &mut lines[places] {
         line.clear();
         link.write(r#"{"call":"Get"}"#, line);
@@ -89,14 +90,14 @@ fn the_chain_continues_over_restarts_torn_lines_and_files() {
     let file = file_of(directory, 1);
     fs::write(&file, fs::read_to_string(&file).unwrap() + r#"{"line":21,"ca"#).unwrap();
     for _ in 0..3 {
-        let mut files = Files::open(directory, 8 << 10).unwrap();
+        let mut files = AuditFiles::open(directory, 8 << 10).unwrap();
         for _ in 0..30 {
             anchor = files.anchor();
             files.append([&call]).unwrap();
             assert_eq!(verify(directory, &anchor).unwrap().last, files.anchor().line);
         }
     }
-    let kept = firsts(directory).unwrap();
+    let kept = file_starts(directory).unwrap();
     assert!(kept.len() == 8 && kept[0] > 20, "{kept:?}");
     fs::remove_file(file_of(directory, kept[0])).unwrap();
     let expected = format!("lines {} to {} are missing", kept[0], kept[1] - 1);
@@ -166,7 +167,7 @@ async fn a_log_is_not_written_before_it_has_counted_its_missed_calls() {
     let directory = tempfile::tempdir().unwrap();
     let audit = open(directory.path(), false, false);
     for count in 1..=3 {
-        audit.0.miss();
+        audit.0.record_missed();
         audit.written().await;
         let text = fs::read_to_string(file_of(directory.path(), 1)).unwrap();
         assert_eq!(text.matches(r#""missed":1,"#).count(), count, "{text}");
@@ -176,7 +177,7 @@ async fn a_log_is_not_written_before_it_has_counted_its_missed_calls() {
 #[test]
 fn the_text_of_a_line_is_fixed() {
     let mut text = String::new();
-    chain::Link::default().write(r#"{"call":"Put"}"#, &mut text);
+    chain::ChainLink::default().write(r#"{"call":"Put"}"#, &mut text);
     let hash = "71eb1d8b0e087c6d6494b26354e4f7fecf17fb73df3e571a93a40b60e8262e46";
     assert_eq!(text, format!(r#"{{"line":1,"call":"Put","prev":"","hash":"{hash}"}}"#) + "\n");
 }

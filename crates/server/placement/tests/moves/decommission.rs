@@ -1,6 +1,6 @@
 //! Taking a node out either completes, is refused, or names what it waits for.
 
-use quorate_placement::orders::carry_out;
+use quorate_placement::admin::carry_out;
 use quorate_placement::{moves, outlook};
 use quorate_proto::order::Order;
 use quorate_proto::v1::{

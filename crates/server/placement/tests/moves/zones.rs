@@ -1,6 +1,6 @@
 //! The meta group survives the loss of a zone whenever the shards do.
 
-use quorate_placement::orders::join;
+use quorate_placement::admin::join;
 use quorate_proto::v1::MapReplica;
 
 use super::{World, node};

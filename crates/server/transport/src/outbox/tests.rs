@@ -60,19 +60,19 @@ impl Wake for Count {
     }
 }
 
-fn open<Q: Queue>() -> (Outbox<Q>, u64) {
+fn open<Q: LaneQueue>() -> (Outbox<Q>, u64) {
     let outbox = Outbox::new(QUEUE_BYTES, FRAME_BYTES);
     let generation = outbox.begin();
     outbox.open();
     (outbox, generation)
 }
 
-fn poll<Q: Queue>(outbox: &Outbox<Q>, generation: u64) -> Poll<Option<(u64, Vec<Envelope>)>> {
+fn poll<Q: LaneQueue>(outbox: &Outbox<Q>, generation: u64) -> Poll<Option<(u64, Vec<Envelope>)>> {
     let frame = outbox.poll_frame(generation, &Context::from_waker(Waker::noop()));
     frame.map(|frame| frame.map(|frame| (frame.number, frame.messages)))
 }
 
-fn frame<Q: Queue>(outbox: &Outbox<Q>, generation: u64) -> Vec<Envelope> {
+fn frame<Q: LaneQueue>(outbox: &Outbox<Q>, generation: u64) -> Vec<Envelope> {
     match poll(outbox, generation) {
         Poll::Ready(Some((_, messages))) => messages,
         other => panic!("no frame: {other:?}"),
@@ -184,10 +184,10 @@ fn a_cut_names_each_replica_whose_messages_may_be_lost_once() {
         assert!(outbox.put(append(3, index, 1)));
     }
     outbox.acknowledge(1).unwrap();
-    assert_eq!(outbox.cut(), [(GroupId(2), ReplicaId(2)), (GroupId(3), ReplicaId(2))]);
+    assert_eq!(outbox.disconnect(), [(GroupId(2), ReplicaId(2)), (GroupId(3), ReplicaId(2))]);
     assert_eq!(outbox.bytes(), 0);
     assert!(matches!(poll(&outbox, generation), Poll::Ready(None)), "the old stream ends");
-    assert!(outbox.cut().is_empty());
+    assert!(outbox.disconnect().is_empty());
 }
 
 #[test]

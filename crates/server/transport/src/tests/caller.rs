@@ -11,19 +11,19 @@ use wire::peer_client::PeerClient;
 
 use super::support::*;
 use crate::dial;
-use crate::proof::Claim;
+use crate::peer_auth::Claim;
 
 pub fn request(content: Content) -> wire::LinkRequest {
     wire::LinkRequest { content: Some(content) }
 }
 
 /// The server's responses after the challenge.
-pub struct Answers {
+pub struct Responses {
     first: Option<wire::LinkResponse>,
     stream: Streaming<wire::LinkResponse>,
 }
 
-impl Answers {
+impl Responses {
     pub async fn message(&mut self) -> Result<Option<wire::LinkResponse>, Status> {
         match self.first.take() {
             Some(first) => Ok(Some(first)),
@@ -53,14 +53,14 @@ impl Caller {
     pub fn link(
         &self,
         requests: Vec<wire::LinkRequest>,
-    ) -> Result<(mpsc::Sender<wire::LinkRequest>, Answers), Status> {
+    ) -> Result<(mpsc::Sender<wire::LinkRequest>, Responses), Status> {
         let mut requests = requests.into_iter();
         let first = requests.next();
-        let (sender, mut answers) = self.link_unproven(first.iter().cloned().collect())?;
+        let (sender, mut responses) = self.link_unproven(first.iter().cloned().collect())?;
         let Some(Content::Hello(hello)) = first.and_then(|first| first.content) else {
-            return Ok((sender, answers));
+            return Ok((sender, responses));
         };
-        let Ok(Some(wire::LinkResponse { content })) = self.next(&mut answers) else {
+        let Ok(Some(wire::LinkResponse { content })) = self.next(&mut responses) else {
             panic!("the Hello is not answered");
         };
         match content {
@@ -69,16 +69,16 @@ impl Caller {
                 let rest = [request(Content::Proof(proof))].into_iter().chain(requests);
                 rest.for_each(|request| sender.try_send(request).unwrap());
             }
-            refusal => answers.first = Some(wire::LinkResponse { content: refusal }),
+            refusal => responses.first = Some(wire::LinkResponse { content: refusal }),
         }
-        Ok((sender, answers))
+        Ok((sender, responses))
     }
 
     /// Opens a link with these first requests, and proves nothing.
     pub fn link_unproven(
         &self,
         requests: Vec<wire::LinkRequest>,
-    ) -> Result<(mpsc::Sender<wire::LinkRequest>, Answers), Status> {
+    ) -> Result<(mpsc::Sender<wire::LinkRequest>, Responses), Status> {
         self.runtime.block_on(async {
             let channel = dial::connect(key().dialer(), &self.address).await.unwrap();
             let (sender, stream) = mpsc::channel(16);
@@ -87,29 +87,29 @@ impl Caller {
             }
             let mut client = PeerClient::new(channel);
             let stream = client.link(ReceiverStream::new(stream)).await?.into_inner();
-            Ok((sender, Answers { first: None, stream }))
+            Ok((sender, Responses { first: None, stream }))
         })
     }
 
-    pub fn next(&self, answers: &mut Answers) -> Result<Option<wire::LinkResponse>, Status> {
-        let next = async { tokio::time::timeout(TIMEOUT, answers.message()).await };
+    pub fn next(&self, responses: &mut Responses) -> Result<Option<wire::LinkResponse>, Status> {
+        let next = async { tokio::time::timeout(TIMEOUT, responses.message()).await };
         self.runtime.block_on(next).expect("an answer in time")
     }
 }
 
-pub fn lone_node(ground: &Ground, peer_address: &str) -> Node {
+pub fn lone_node(fixture: &TestCluster, peer_address: &str) -> Node {
     let listener = listener();
-    let mut targets = ground.targets(&[listener.local_addr().unwrap(); 2]);
+    let mut targets = fixture.targets(&[listener.local_addr().unwrap(); 2]);
     targets.get_mut(&NodeId(2)).unwrap().address = peer_address.to_owned();
-    ground.start(0, listener, &targets, &|config| config.cluster_version = 1)
+    fixture.start(0, listener, &targets, &|config| config.cluster_version = 1)
 }
 
 /// Starts only node 1 of a cluster of `size` nodes, and a caller for it.
-pub fn node_and_caller(size: u64) -> (Ground, Node, Caller) {
-    let ground = Ground::new(size).form("test");
-    let node = lone_node(&ground, "127.0.0.1:1");
+pub fn node_and_caller(size: u64) -> (TestCluster, Node, Caller) {
+    let fixture = TestCluster::new(size).form("test");
+    let node = lone_node(&fixture, "127.0.0.1:1");
     let caller = Caller::new(&node);
-    (ground, node, caller)
+    (fixture, node, caller)
 }
 
 pub fn frame(number: u64, messages: Vec<wire::Envelope>) -> wire::LinkRequest {

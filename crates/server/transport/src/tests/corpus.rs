@@ -1,7 +1,7 @@
 //! Replays the fuzzing corpus and mutations of it. See docs/internals/testing.md#fuzzing.
 
 use crate as transport;
-use crate::{convert, proof};
+use crate::{convert, peer_auth as proof};
 
 #[path = "../../../../../tests/fuzz/src/bodies/transport.rs"]
 mod bodies;
@@ -14,7 +14,7 @@ mod steps;
 mod support;
 
 #[test]
-fn messages_of_the_corpus_are_refused_or_survive_another_journey() {
+fn corpus_messages_are_rejected_or_round_trip() {
     replay::replay("message", bodies::message);
 }
 

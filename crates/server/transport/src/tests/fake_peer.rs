@@ -7,7 +7,7 @@ use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::support::{key, listener};
-use crate::{dial, proof};
+use crate::{dial, peer_auth};
 
 /// Serves `peer` on a new port until the returned runtime is dropped.
 pub fn serve_fake(peer: impl wire::peer_server::Peer) -> (Runtime, std::net::SocketAddr) {
@@ -47,16 +47,16 @@ impl wire::peer_server::Peer for FakePeer {
         request: Request<Streaming<wire::LinkRequest>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
         let mut incoming = request.into_inner();
-        let (answers, stream) = mpsc::channel(2);
-        answers.send(Ok(challenge(&mut incoming).await)).await.unwrap();
+        let (responses, stream) = mpsc::channel(2);
+        responses.send(Ok(challenge(&mut incoming).await)).await.unwrap();
         let content = Some(wire::link_response::Content::Hello(self.hello.clone()));
-        answers.send(Ok(wire::LinkResponse { content })).await.unwrap();
+        responses.send(Ok(wire::LinkResponse { content })).await.unwrap();
         let reads = self.reads;
         tokio::spawn(async move {
             if reads {
                 while let Ok(Some(_)) = incoming.message().await {}
             } else {
-                answers.closed().await;
+                responses.closed().await;
             }
         });
         Ok(Response::new(ReceiverStream::new(stream)))
@@ -74,7 +74,7 @@ impl wire::peer_server::Peer for FakePeer {
 async fn challenge(incoming: &mut Streaming<wire::LinkRequest>) -> wire::LinkResponse {
     let first = incoming.message().await.unwrap().and_then(|first| first.content);
     let Some(wire::link_request::Content::Hello(hello)) = first else { panic!("{first:?}") };
-    let (challenge, _) = proof::Claim::of_hello(&hello).challenge(&key());
+    let (challenge, _) = peer_auth::Claim::of_hello(&hello).challenge(&key());
     let content = Some(wire::link_response::Content::Challenge(challenge));
     wire::LinkResponse { content }
 }

@@ -10,8 +10,8 @@ use super::support::*;
 use crate::*;
 
 #[test]
-fn nodes_find_each_other_and_say_who_they_are() {
-    let (_ground, nodes) = cluster(3);
+fn nodes_connect_and_exchange_hellos() {
+    let (_fixture, nodes) = cluster(3);
     let hello = nodes[0].recorder.wait_connected(NodeId(2));
     assert_eq!(hello.node, NodeId(2));
     assert_eq!(hello.incarnation, nodes[1].identity.incarnation());
@@ -25,18 +25,18 @@ fn nodes_find_each_other_and_say_who_they_are() {
 
 #[test]
 fn epochs_travel_in_the_hello_of_later_connections() {
-    let (ground, mut nodes) = cluster(2);
+    let (fixture, mut nodes) = cluster(2);
     nodes[0].transport.set_map(5, 1);
     nodes[1].kill();
     nodes[0].recorder.wait_disconnected(NodeId(2));
-    let again = ground.restart(&nodes, 1);
+    let again = fixture.restart(&nodes, 1);
     let hello = again.recorder.wait_connected(NodeId(1));
     assert_eq!(hello.map_epoch, 5);
 }
 
 #[test]
 fn bulk_arrives_whole_and_in_order_while_connected() {
-    let (_ground, nodes) = cluster(2);
+    let (_fixture, nodes) = cluster(2);
     let (from, to) = (&nodes[0], &nodes[1]);
     let last = 5_000;
     for turn in 0..last / 50 {
@@ -46,7 +46,7 @@ fn bulk_arrives_whole_and_in_order_while_connected() {
         if turn % 20 == 19 {
             // Far below the bound of the queue at any time.
             let wanted = append(1 + (turn * 50 + 50) % 7, from, to, turn * 50 + 50, 300);
-            to.recorder.wait_for(&Heard::Delivered(from.id(), Lane::Bulk, wanted));
+            to.recorder.wait_for(&Event::Delivered(from.id(), Lane::Bulk, wanted));
         }
     }
     let got: Vec<u64> = to
@@ -54,7 +54,7 @@ fn bulk_arrives_whole_and_in_order_while_connected() {
         .all()
         .into_iter()
         .filter_map(|heard| match heard {
-            Heard::Delivered(_, Lane::Bulk, envelope) if envelope.group != GroupId(u64::MAX) => {
+            Event::Delivered(_, Lane::Bulk, envelope) if envelope.group != GroupId(u64::MAX) => {
                 match envelope.message {
                     Message::Append { entries, .. } => Some(entries[0].index.0),
                     other => panic!("{other}"),
@@ -66,16 +66,16 @@ fn bulk_arrives_whole_and_in_order_while_connected() {
     assert_eq!(got, (1..=last).collect::<Vec<_>>());
     // The probes of the bulk lane before it was open are the only drops.
     let dropped =
-        |heard: &&Heard| matches!(heard, Heard::Dropped(group, _) if *group != GroupId(u64::MAX));
+        |heard: &&Event| matches!(heard, Event::Dropped(group, _) if *group != GroupId(u64::MAX));
     assert_eq!(from.recorder.all().iter().filter(dropped).count(), 0);
 }
 
 #[test]
-fn a_node_without_room_reads_no_bulk_and_everything_else() {
-    let (_ground, nodes) = cluster(2);
+fn backpressure_stops_only_the_bulk_lane() {
+    let (_fixture, nodes) = cluster(2);
     let (from, to) = (&nodes[0], &nodes[1]);
     let append = |index| append(1, from, to, index, 10);
-    let has = |index| Heard::Delivered(from.id(), Lane::Bulk, append(index));
+    let has = |index| Event::Delivered(from.id(), Lane::Bulk, append(index));
     to.recorder.full.send_replace(true);
     // The reader asked for room before there was none, so one frame may still be read.
     from.transport.send(to.id(), append(1));
@@ -84,7 +84,7 @@ fn a_node_without_room_reads_no_bulk_and_everything_else() {
         from.transport.send(to.id(), append(1 + round));
         from.transport.send(to.id(), heartbeat(2, from, to, round));
         let wanted = heartbeat(2, from, to, round);
-        to.recorder.wait_for(&Heard::Delivered(from.id(), Lane::Control, wanted));
+        to.recorder.wait_for(&Event::Delivered(from.id(), Lane::Control, wanted));
     }
     assert!(!to.recorder.all().contains(&has(2)), "read although there was no room");
     to.recorder.full.send_replace(false);
@@ -94,7 +94,7 @@ fn a_node_without_room_reads_no_bulk_and_everything_else() {
 
 #[test]
 fn the_latest_heartbeat_of_every_group_arrives() {
-    let (_ground, nodes) = cluster(2);
+    let (_fixture, nodes) = cluster(2);
     let (from, to) = (&nodes[0], &nodes[1]);
     let (groups, rounds) = (64, 200);
     for round in 1..=rounds {
@@ -103,7 +103,7 @@ fn the_latest_heartbeat_of_every_group_arrives() {
     }
     for group in 1..=groups {
         let wanted = heartbeat(group, from, to, rounds);
-        to.recorder.wait_for(&Heard::Delivered(from.id(), Lane::Control, wanted));
+        to.recorder.wait_for(&Event::Delivered(from.id(), Lane::Control, wanted));
     }
     let view = from.view(2);
     assert!(view.frames_sent <= view.messages_sent, "{view:?}");
@@ -112,16 +112,16 @@ fn the_latest_heartbeat_of_every_group_arrives() {
 }
 
 #[test]
-fn an_append_to_whom_nobody_is_connected_is_reported() {
-    let ground = Ground::new(2).form("test");
+fn an_append_to_a_disconnected_peer_is_reported_as_dropped() {
+    let fixture = TestCluster::new(2).form("test");
     let listener = listener();
     let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let targets = ground.targets(&[listener.local_addr().unwrap(), nobody]);
-    let node = ground.start(0, listener, &targets, &|_| {});
+    let targets = fixture.targets(&[listener.local_addr().unwrap(), nobody]);
+    let node = fixture.start(0, listener, &targets, &|_| {});
     let message = append_between(4, NodeId(1), NodeId(2), 1, 10);
     node.transport.send_all([(NodeId(2), message.clone()), (NodeId(2), message.clone())]);
     node.transport.send(NodeId(77), message);
-    let dropped = Heard::Dropped(GroupId(4), ReplicaId(20));
+    let dropped = Event::Dropped(GroupId(4), ReplicaId(20));
     // Once for the turn, not for each message; and once for a node that is not a peer.
     assert_eq!(node.recorder.all(), [dropped.clone(), dropped]);
     let view = node.wait_view(2, "the reason", |view| view.detail.contains("cannot reach"));
@@ -131,18 +131,18 @@ fn an_append_to_whom_nobody_is_connected_is_reported() {
 
 #[test]
 fn a_killed_peer_is_noticed_as_refused_and_found_again_on_its_port() {
-    let (ground, mut nodes) = cluster(2);
+    let (fixture, mut nodes) = cluster(2);
     nodes[0].wait_stable(2);
     nodes[1].kill();
     nodes[0].recorder.wait_disconnected(NodeId(2));
-    nodes[0].recorder.wait_for(&Heard::Refused(NodeId(2)));
+    nodes[0].recorder.wait_for(&Event::Refused(NodeId(2)));
     nodes[0].wait_view(2, "the reason", |view| !view.connected && !view.detail.is_empty());
 
     let before = nodes[0].recorder.all();
-    let refusals = before.iter().filter(|heard| matches!(heard, Heard::Refused(_))).count();
+    let refusals = before.iter().filter(|heard| matches!(heard, Event::Refused(_))).count();
     assert_eq!(refusals, 1, "one death is reported once");
     nodes[0].recorder.clear();
-    let again = ground.restart(&nodes, 1);
+    let again = fixture.restart(&nodes, 1);
     nodes[0].recorder.wait_connected(NodeId(2));
     again.recorder.wait_connected(NodeId(1));
     wait_bulk(&nodes[0], &again);
@@ -150,8 +150,8 @@ fn a_killed_peer_is_noticed_as_refused_and_found_again_on_its_port() {
 }
 
 #[test]
-fn a_peer_says_that_it_goes_down_until_its_next_process_is_there() {
-    let (ground, mut nodes) = cluster(2);
+fn a_shutdown_announcement_lasts_until_the_restart() {
+    let (fixture, mut nodes) = cluster(2);
     let departs = |node: &Node, wanted: bool| {
         node.wait_view(2, "its departure", |view| {
             (view.departure != wire::Departure::Unspecified) == wanted
@@ -164,14 +164,14 @@ fn a_peer_says_that_it_goes_down_until_its_next_process_is_there() {
     nodes[1].kill();
     nodes[0].recorder.wait_disconnected(NodeId(2));
     assert!(nodes[0].transport.departs(NodeId(2)), "it is gone");
-    let _again = ground.restart(&nodes, 1);
+    let _again = fixture.restart(&nodes, 1);
     departs(&nodes[0], false);
 }
 
 #[test]
 fn a_removed_peer_is_let_go() {
-    let (ground, nodes) = cluster(3);
-    let all = ground.targets(&[nodes[0].address, nodes[1].address, nodes[2].address]);
+    let (fixture, nodes) = cluster(3);
+    let all = fixture.targets(&[nodes[0].address, nodes[1].address, nodes[2].address]);
     let without: PeerTargets = all.into_iter().filter(|(node, _)| *node != NodeId(2)).collect();
     nodes[0].recorder.clear();
     nodes[0].transport.set_peers(&without);
@@ -187,13 +187,13 @@ fn a_removed_peer_is_let_go() {
 /// and is cut off in the end.
 #[test]
 fn a_peer_that_does_not_read_is_bounded_and_cut_off() {
-    let ground = Ground::new(2).form("test");
+    let fixture = TestCluster::new(2).form("test");
     let (_runtime, theirs) =
-        serve_fake(FakePeer { hello: hello(&ground, wire::Lane::Bulk), reads: false });
+        serve_fake(FakePeer { hello: hello(&fixture, wire::Lane::Bulk), reads: false });
     let mine = listener();
-    let targets = ground.targets(&[mine.local_addr().unwrap(), theirs]);
+    let targets = fixture.targets(&[mine.local_addr().unwrap(), theirs]);
     let queue_bytes = 2 * 1024 * 1024;
-    let node = ground.start(0, mine, &targets, &|config| {
+    let node = fixture.start(0, mine, &targets, &|config| {
         config.bulk_queue_bytes = queue_bytes;
         config.silence_max = Duration::from_millis(1_500);
     });
@@ -220,7 +220,7 @@ fn a_peer_that_does_not_read_is_bounded_and_cut_off() {
 
     // The bulk link is cut for its silence, which empties the queue and is reported.
     node.wait_view(2, "an empty queue", |view| view.bulk_queue_bytes == 0);
-    node.recorder.wait_for(&Heard::Dropped(GroupId(4), ReplicaId(20)));
+    node.recorder.wait_for(&Event::Dropped(GroupId(4), ReplicaId(20)));
     // And the control link, when it carried something.
     let vote = Message::VoteReply { asked: Term(1), granted: true };
     node.transport.send(NodeId(2), envelope(4, NodeId(1), NodeId(2), vote));

@@ -15,22 +15,22 @@ use crate::*;
 const NOWHERE: &str = "127.0.0.1:1";
 
 /// Three nodes, and a place for a copy of node 3.
-struct Scene {
-    ground: Ground,
+struct Partition {
+    fixture: TestCluster,
     /// All know each other here.
     targets: PeerTargets,
     listeners: Vec<Option<TcpListener>>,
     addresses: Vec<SocketAddr>,
 }
 
-impl Scene {
+impl Partition {
     fn new() -> Self {
-        let ground = Ground::new(3).form("test");
+        let fixture = TestCluster::new(3).form("test");
         let listeners: Vec<_> = (0..4).map(|_| listener()).collect();
         let addresses: Vec<_> = listeners.iter().map(|l| l.local_addr().unwrap()).collect();
-        let targets = ground.targets(&addresses[..3]);
+        let targets = fixture.targets(&addresses[..3]);
         let listeners = listeners.into_iter().map(Some).collect();
-        Self { ground, targets, listeners, addresses }
+        Self { fixture, targets, listeners, addresses }
     }
 
     /// The targets of a node that does not reach these.
@@ -45,15 +45,15 @@ impl Scene {
     /// Starts node `node` where it does not reach `cut`.
     fn start(&mut self, node: usize, cut: &[u64]) -> Node {
         let listener = self.listeners[node - 1].take().unwrap();
-        self.ground.start(node - 1, listener, &self.without(cut), &|_| {})
+        self.fixture.start(node - 1, listener, &self.without(cut), &|_| {})
     }
 
     /// Starts a copy of node 3 that reaches node 1 only, and tries often.
     fn start_copy(&mut self) -> Node {
         let listener = self.listeners[3].take().unwrap();
         let targets = self.without(&[2]);
-        let copy = self.ground.copy(2);
-        self.ground.start_on(copy, 0, listener, &targets, &|config| {
+        let copy = self.fixture.copy(2);
+        self.fixture.start_on(copy, 0, listener, &targets, &|config| {
             config.backoff = (Duration::from_millis(5), Duration::from_millis(10));
         })
     }
@@ -67,7 +67,7 @@ impl Scene {
         original.recorder.wait_connected(NodeId(2));
         // It has run for much longer than a message takes: what it wrote is remembered.
         original.recorder.sequence.store(1, Ordering::SeqCst);
-        self.ground.wait_remembered(1, 2, 1);
+        self.fixture.wait_remembered(1, 2, 1);
         let one = self.start(1, &[2, 3]);
         let copy = self.start_copy();
         copy.recorder.wait_connected(NodeId(1));
@@ -80,7 +80,7 @@ impl Scene {
 /// Waits until what a node says on the control lane arrives: its first frame did so too.
 fn wait_control(from: &Node, to: &Node) {
     let probe = heartbeat(u64::MAX, from, to, 0);
-    let wanted = Heard::Delivered(from.id(), Lane::Control, probe.clone());
+    let wanted = Event::Delivered(from.id(), Lane::Control, probe.clone());
     let deadline = Instant::now() + TIMEOUT;
     while !to.recorder.all().contains(&wanted) {
         assert!(Instant::now() < deadline, "the control lane does not open");
@@ -90,7 +90,7 @@ fn wait_control(from: &Node, to: &Node) {
 }
 
 /// Lets the original reach node 1, and waits until that has accepted it for node 3.
-fn comes_back(scene: &Scene, original: &Node, one: &Node) {
+fn comes_back(scene: &Partition, original: &Node, one: &Node) {
     original.transport.set_peers(&scene.targets);
     original.recorder.wait_connected(NodeId(1));
     let address = scene.addresses[2].to_string();
@@ -102,16 +102,16 @@ fn comes_back(scene: &Scene, original: &Node, one: &Node) {
 }
 
 fn was_fenced(node: &Node) -> bool {
-    node.recorder.all().iter().any(|heard| matches!(heard, Heard::WentBack(_)))
+    node.recorder.all().iter().any(|heard| matches!(heard, Event::WentBack(_)))
 }
 
 fn was_connected(node: &Node) -> bool {
-    node.recorder.all().iter().any(|heard| matches!(heard, Heard::Connected(..)))
+    node.recorder.all().iter().any(|heard| matches!(heard, Event::Connected(..)))
 }
 
 #[test]
 fn a_copy_is_refused_while_another_peer_reports_that_the_original_is_alive() {
-    let mut scene = Scene::new();
+    let mut scene = Partition::new();
     let two = scene.start(2, &[]);
     let mut original = scene.start(3, &[1]);
     two.recorder.wait_connected(NodeId(3));
@@ -122,7 +122,7 @@ fn a_copy_is_refused_while_another_peer_reports_that_the_original_is_alive() {
     for part in ["node 3 is already running", "node 2 reports", &scene.addresses[2].to_string()] {
         assert!(view.detail.contains(part), "{part}: {view:?}");
     }
-    assert_eq!(scene.ground.remembered(0, 2), None, "it counts for nothing");
+    assert_eq!(scene.fixture.remembered(0, 2), None, "it counts for nothing");
     comes_back(&scene, &original, &one);
     assert!(!was_connected(&copy), "the copy takes part");
     // When the original has ended, its copy is a node that moved.
@@ -132,7 +132,7 @@ fn a_copy_is_refused_while_another_peer_reports_that_the_original_is_alive() {
 
 #[test]
 fn a_copy_that_was_taken_is_dropped_when_another_peer_reports_the_original() {
-    let mut scene = Scene::new();
+    let mut scene = Partition::new();
     let [one, two, original, copy] = scene.copy_is_accepted();
     one.transport.set_peers(&scene.targets);
     two.transport.set_peers(&scene.targets);
@@ -143,14 +143,14 @@ fn a_copy_that_was_taken_is_dropped_when_another_peer_reports_the_original() {
     let why = one.recorder.wait_disconnected(NodeId(3));
     assert!(why.contains("node 2 reports"), "{why}");
     comes_back(&scene, &original, &one);
-    let kept = scene.ground.remembered(0, 2).unwrap();
+    let kept = scene.fixture.remembered(0, 2).unwrap();
     assert_eq!(kept.boot_counter, 1, "the number of the copy counts for nothing: {kept:?}");
 }
 
 /// It is not mistaken for an older copy, though its boot number is below that of its own copy.
 #[test]
 fn an_original_that_returns_before_anybody_reports_it_waits() {
-    let mut scene = Scene::new();
+    let mut scene = Partition::new();
     let [one, two, original, _copy] = scene.copy_is_accepted();
     original.transport.set_peers(&scene.targets);
     original.wait_view(1, "a refusal", |view| view.detail.starts_with("refused: "));
@@ -163,10 +163,10 @@ fn an_original_that_returns_before_anybody_reports_it_waits() {
 /// Node 2 has not noticed yet that the first process of node 3 has ended.
 #[test]
 fn a_node_that_restarts_is_accepted_soon_after_a_late_report_is_taken_back() {
-    let mut scene = Scene::new();
+    let mut scene = Partition::new();
     let addresses: Vec<SocketAddr> = scene.addresses[..3].to_vec();
-    let start = |scene: &Scene, node: usize, listener, targets: &PeerTargets| {
-        scene.ground.start(node - 1, listener, targets, &|config| {
+    let start = |scene: &Partition, node: usize, listener, targets: &PeerTargets| {
+        scene.fixture.start(node - 1, listener, targets, &|config| {
             config.refused_pause = 10 * TIMEOUT;
         })
     };
@@ -176,12 +176,12 @@ fn a_node_that_restarts_is_accepted_soon_after_a_late_report_is_taken_back() {
     let mut first = start(&scene, 3, listener, &scene.without(&[2]));
     one.recorder.wait_connected(NodeId(3));
     first.recorder.wait_connected(NodeId(1));
-    let remembered = scene.ground.remembered(0, 2).unwrap();
+    let remembered = scene.fixture.remembered(0, 2).unwrap();
 
     let caller = Caller::new(&one);
-    let hello = hello(&scene.ground, wire::Lane::Control);
-    let (sender, mut answers) = caller.link(vec![request(Content::Hello(hello))]).unwrap();
-    caller.next(&mut answers).unwrap().unwrap();
+    let hello = hello(&scene.fixture, wire::Lane::Control);
+    let (sender, mut responses) = caller.link(vec![request(Content::Hello(hello))]).unwrap();
+    caller.next(&mut responses).unwrap().unwrap();
     let list = |number, processes| {
         let live = Some(wire::LiveProcesses { processes, ..wire::LiveProcesses::default() });
         let frame = wire::Frame { number, live, ..wire::Frame::default() };
@@ -189,7 +189,7 @@ fn a_node_that_restarts_is_accepted_soon_after_a_late_report_is_taken_back() {
     };
     let process = wire::LiveProcess {
         node_id: 3,
-        incarnation: scene.ground.identities[2].incarnation().to_bytes().to_vec().into(),
+        incarnation: scene.fixture.identities[2].incarnation().to_bytes().to_vec().into(),
         start_id: remembered.start.0,
         boot_counter: remembered.boot_counter,
         log_sequence: remembered.log_sequence,

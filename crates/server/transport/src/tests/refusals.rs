@@ -14,9 +14,9 @@ use super::support::*;
 use crate::*;
 
 /// What can be wrong with a Hello of node 2 to node 1, and a part of the sentence about it.
-fn wrong_hellos(ground: &Ground, lane: wire::Lane) -> Vec<(wire::Hello, &'static str)> {
+fn wrong_hellos(fixture: &TestCluster, lane: wire::Lane) -> Vec<(wire::Hello, &'static str)> {
     let changed = |change: fn(&mut wire::Hello)| {
-        let mut hello = hello(ground, lane);
+        let mut hello = hello(fixture, lane);
         change(&mut hello);
         hello
     };
@@ -51,23 +51,24 @@ fn wrong_hellos(ground: &Ground, lane: wire::Lane) -> Vec<(wire::Hello, &'static
 
 #[test]
 fn a_wrong_hello_is_refused_by_the_called_node() {
-    let (ground, _node, caller) = node_and_caller(2);
+    let (fixture, _node, caller) = node_and_caller(2);
     for lane in [wire::Lane::Control, wire::Lane::Bulk] {
-        for (hello, part) in wrong_hellos(&ground, lane) {
-            let (_sender, mut answers) = caller.link(vec![request(Content::Hello(hello))]).unwrap();
-            match caller.next(&mut answers).unwrap().unwrap().content {
+        for (hello, part) in wrong_hellos(&fixture, lane) {
+            let (_sender, mut responses) =
+                caller.link(vec![request(Content::Hello(hello))]).unwrap();
+            match caller.next(&mut responses).unwrap().unwrap().content {
                 Some(wire::link_response::Content::Refusal(refusal)) => {
                     assert!(refusal.sentence.contains(part), "{part}: {}", refusal.sentence);
                     assert_eq!(refusal.from_node, 1);
                 }
                 other => panic!("{part}: {other:?}"),
             }
-            assert!(caller.next(&mut answers).unwrap().is_none(), "{part}: the link continues");
+            assert!(caller.next(&mut responses).unwrap().is_none(), "{part}: the link continues");
         }
         // The right one is taken.
-        let (_sender, mut answers) =
-            caller.link(vec![request(Content::Hello(hello(&ground, lane)))]).unwrap();
-        match caller.next(&mut answers).unwrap().unwrap().content {
+        let (_sender, mut responses) =
+            caller.link(vec![request(Content::Hello(hello(&fixture, lane)))]).unwrap();
+        match caller.next(&mut responses).unwrap().unwrap().content {
             Some(wire::link_response::Content::Hello(answer)) => {
                 assert_eq!((answer.from_node, answer.to_node, answer.lane()), (1, 2, lane));
             }
@@ -75,9 +76,9 @@ fn a_wrong_hello_is_refused_by_the_called_node() {
         }
     }
     // A node that is not recorded.
-    let stranger = wire::Hello { from_node: 9, ..hello(&ground, wire::Lane::Control) };
-    let (_sender, mut answers) = caller.link(vec![request(Content::Hello(stranger))]).unwrap();
-    match caller.next(&mut answers).unwrap().unwrap().content {
+    let stranger = wire::Hello { from_node: 9, ..hello(&fixture, wire::Lane::Control) };
+    let (_sender, mut responses) = caller.link(vec![request(Content::Hello(stranger))]).unwrap();
+    match caller.next(&mut responses).unwrap().unwrap().content {
         Some(wire::link_response::Content::Refusal(refusal)) => {
             assert_eq!(refusal.sentence, "node 9 is not a member that node 1 knows");
         }
@@ -87,13 +88,13 @@ fn a_wrong_hello_is_refused_by_the_called_node() {
 
 #[test]
 fn a_wrong_hello_is_refused_by_the_calling_node() {
-    let ground = Ground::new(2).form("test");
-    let mut wrong = wrong_hellos(&ground, wire::Lane::Control);
-    let third = wire::Hello { from_node: 3, ..hello(&ground, wire::Lane::Control) };
+    let fixture = TestCluster::new(2).form("test");
+    let mut wrong = wrong_hellos(&fixture, wire::Lane::Control);
+    let third = wire::Hello { from_node: 3, ..hello(&fixture, wire::Lane::Control) };
     wrong.push((third, "is node 3, not node 2"));
     for (hello, part) in wrong {
         let (_runtime, address) = serve_fake(FakePeer { hello, reads: true });
-        let node = lone_node(&ground, &address.to_string());
+        let node = lone_node(&fixture, &address.to_string());
         let view = node.wait_view(2, part, |view| view.detail.starts_with("refused: "));
         assert!(view.detail.contains(part), "{part}: {view:?}");
         assert!(!view.connected);
@@ -104,7 +105,7 @@ fn a_wrong_hello_is_refused_by_the_calling_node() {
 /// Two clusters that were pointed at each other: each side says the same thing about the other.
 #[test]
 fn nodes_of_two_clusters_refuse_each_other_on_both_sides() {
-    let (one, other) = (Ground::new(2).form("one"), Ground::new(2).form("other"));
+    let (one, other) = (TestCluster::new(2).form("one"), TestCluster::new(2).form("other"));
     let (first, second) = (listener(), listener());
     let addresses = [first.local_addr().unwrap(), second.local_addr().unwrap()];
     let first = one.start(0, first, &one.targets(&addresses), &|_| {});
@@ -120,31 +121,31 @@ fn nodes_of_two_clusters_refuse_each_other_on_both_sides() {
 
 #[test]
 fn a_node_that_is_not_ready_is_tried_again_soon() {
-    let ground = Ground::new(2).form("test");
+    let fixture = TestCluster::new(2).form("test");
     let (mine, theirs) = (listener(), listener());
-    let targets = ground.targets(&[mine.local_addr().unwrap(), theirs.local_addr().unwrap()]);
-    let node = ground.start(0, mine, &targets, &|_| {});
+    let targets = fixture.targets(&[mine.local_addr().unwrap(), theirs.local_addr().unwrap()]);
+    let node = fixture.start(0, mine, &targets, &|_| {});
     // Node 2 answers questions only: it has not formed yet.
     let address = theirs.local_addr().unwrap();
-    let identity = std::sync::Arc::clone(&ground.identities[1]);
+    let identity = std::sync::Arc::clone(&fixture.identities[1]);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     serve(&runtime, PeerService::new(identity, key()), theirs);
     node.wait_view(2, "the reason", |view| view.detail.contains("node 2 is not ready for peers"));
     runtime.shutdown_background();
-    let _ready = ground.start(1, listen_again(address), &targets, &|_| {});
+    let _ready = fixture.start(1, listen_again(address), &targets, &|_| {});
     node.recorder.wait_connected(NodeId(2));
 }
 
 #[test]
-fn a_peer_that_breaks_the_rules_is_dropped_with_a_sentence() {
-    let (ground, node, caller) = node_and_caller(3);
+fn a_protocol_violation_closes_the_link_with_an_error() {
+    let (fixture, node, caller) = node_and_caller(3);
     let honest = |from: u64, to: u64| {
         let message = Message::VoteReply { asked: Term(1), granted: true };
         convert::to_wire(envelope(1, NodeId(from), NodeId(to), message))
     };
     let mut empty = honest(2, 1);
     empty.message = None;
-    let hello = || request(Content::Hello(hello(&ground, wire::Lane::Control)));
+    let hello = || request(Content::Hello(hello(&fixture, wire::Lane::Control)));
     let cases = [
         (vec![frame(1, vec![])], "a link must open with a Hello"),
         (vec![hello(), frame(2, vec![])], "frame 2 came after frame 0"),
@@ -160,8 +161,8 @@ fn a_peer_that_breaks_the_rules_is_dropped_with_a_sentence() {
     ];
     for (requests, part) in cases {
         let ended = match caller.link(requests) {
-            Ok((_sender, mut answers)) => loop {
-                match caller.next(&mut answers) {
+            Ok((_sender, mut responses)) => loop {
+                match caller.next(&mut responses) {
                     Ok(Some(_)) => {}
                     Ok(None) => panic!("{part}: ended without a word"),
                     Err(status) => break status,
@@ -177,16 +178,17 @@ fn a_peer_that_breaks_the_rules_is_dropped_with_a_sentence() {
     // A message above the decode limit ends the link too, and the node continues.
     let large =
         convert::to_wire(append_between(1, NodeId(2), NodeId(1), 1, PEER_MESSAGE_BYTES_MAX));
-    let (_sender, mut answers) = caller.link(vec![hello(), frame(1, vec![large])]).unwrap();
-    while let Ok(Some(_)) = caller.next(&mut answers) {}
-    let (_sender, mut answers) = caller.link(vec![hello(), frame(1, vec![honest(2, 1)])]).unwrap();
-    caller.next(&mut answers).unwrap().unwrap();
+    let (_sender, mut responses) = caller.link(vec![hello(), frame(1, vec![large])]).unwrap();
+    while let Ok(Some(_)) = caller.next(&mut responses) {}
+    let (_sender, mut responses) =
+        caller.link(vec![hello(), frame(1, vec![honest(2, 1)])]).unwrap();
+    caller.next(&mut responses).unwrap().unwrap();
     node.recorder.wait("the honest message", |heard| (heard.len() == 1).then_some(()));
 }
 
 #[test]
 fn a_link_without_a_hello_is_not_kept() {
-    let (_ground, _node, caller) = node_and_caller(2);
+    let (_fixture, _node, caller) = node_and_caller(2);
     let status = caller.link(vec![]).map(|_| ()).unwrap_err();
     assert_eq!(
         (status.code(), status.message()),
@@ -196,10 +198,10 @@ fn a_link_without_a_hello_is_not_kept() {
 
 #[test]
 fn frames_are_acknowledged_and_a_newer_link_ends_the_older() {
-    let (ground, _node, caller) = node_and_caller(2);
-    let hello = || request(Content::Hello(hello(&ground, wire::Lane::Control)));
+    let (fixture, _node, caller) = node_and_caller(2);
+    let hello = || request(Content::Hello(hello(&fixture, wire::Lane::Control)));
     let (_sender, mut older) = caller.link(vec![hello(), frame(1, vec![])]).unwrap();
-    let next = |answers: &mut Answers| caller.next(answers).unwrap().and_then(|a| a.content);
+    let next = |responses: &mut Responses| caller.next(responses).unwrap().and_then(|a| a.content);
     assert!(matches!(next(&mut older), Some(wire::link_response::Content::Hello(_))));
     let ack = Some(wire::link_response::Content::Ack(wire::Ack { number: 1 }));
     assert_eq!(next(&mut older), ack);
@@ -207,9 +209,9 @@ fn frames_are_acknowledged_and_a_newer_link_ends_the_older() {
     assert!(matches!(next(&mut newer), Some(wire::link_response::Content::Hello(_))));
     assert_eq!(next(&mut older), None);
     // Another lane is another link.
-    let bulk = request(Content::Hello(super::support::hello(&ground, wire::Lane::Bulk)));
-    let (_bulk, mut answers) = caller.link(vec![bulk]).unwrap();
-    next(&mut answers);
+    let bulk = request(Content::Hello(super::support::hello(&fixture, wire::Lane::Bulk)));
+    let (_bulk, mut responses) = caller.link(vec![bulk]).unwrap();
+    next(&mut responses);
     let still = async { tokio::time::timeout(Duration::from_millis(100), newer.message()).await };
     assert!(caller.runtime.block_on(still).is_err(), "the control link is not disturbed");
 }

@@ -58,18 +58,18 @@ fn assert_next_succeeds(from: &Node, to: &Node) {
     let source = chunks(&[10, CHUNK_BYTES_MAX, 3 * CHUNK_BYTES_MAX + 1, 0, 7]);
     let whole = bytes_of(&source);
     assert_eq!(send(from, to, source), Ok(whole.len() as u64));
-    to.recorder.wait_for(&Heard::SnapshotDone(whole));
+    to.recorder.wait_for(&Event::SnapshotDone(whole));
 }
 
 #[test]
 fn a_snapshot_arrives_whole_and_large_chunks_are_cut() {
-    let (_ground, nodes) = cluster(2);
+    let (_fixture, nodes) = cluster(2);
     assert_next_succeeds(&nodes[0], &nodes[1]);
-    let begun = Heard::SnapshotBegun(header(5, NodeId(1), NodeId(2)));
+    let begun = Event::SnapshotBegun(header(5, NodeId(1), NodeId(2)));
     nodes[1].recorder.wait_for(&begun);
     // An empty one is one too.
     assert_eq!(send(&nodes[0], &nodes[1], chunks(&[])), Ok(0));
-    nodes[1].recorder.wait_for(&Heard::SnapshotDone(Vec::new()));
+    nodes[1].recorder.wait_for(&Event::SnapshotDone(Vec::new()));
     let nowhere = nodes[0].runtime().block_on(nodes[0].transport.snapshot_turn(NodeId(9)));
     assert_eq!(nowhere.unwrap_err(), SnapshotError::NotAPeer(NodeId(9)));
 }
@@ -77,17 +77,17 @@ fn a_snapshot_arrives_whole_and_large_chunks_are_cut() {
 fn aborted(node: &Node, part: &str) {
     node.recorder.wait(&format!("an abort with {part:?}"), |heard| {
         heard.iter().find_map(|heard| match heard {
-            Heard::SnapshotAborted(why) if why.contains(part) => Some(()),
+            Event::SnapshotAborted(why) if why.contains(part) => Some(()),
             _ => None,
         })
     });
-    let done = |heard: &Heard| matches!(heard, Heard::SnapshotDone(_));
+    let done = |heard: &Event| matches!(heard, Event::SnapshotDone(_));
     assert!(!node.recorder.all().iter().any(done), "nothing was finished");
 }
 
 #[test]
 fn a_source_that_fails_in_the_middle_leaves_nothing() {
-    let (_ground, nodes) = cluster(2);
+    let (_fixture, nodes) = cluster(2);
     let mut source = chunks(&[1_000_000, 1_000_000]);
     source.0.push_back(Err("a record is damaged".into()));
     let ended = send(&nodes[0], &nodes[1], source);
@@ -98,7 +98,7 @@ fn a_source_that_fails_in_the_middle_leaves_nothing() {
 
 #[test]
 fn a_sender_that_dies_in_the_middle_leaves_nothing() {
-    let (ground, mut nodes) = cluster(2);
+    let (fixture, mut nodes) = cluster(2);
     let gate = Arc::new(Mutex::new(false));
     let (first, rest) = nodes.split_at_mut(1);
     let (sender, receiver) = (&mut first[0], &rest[0]);
@@ -109,14 +109,14 @@ fn a_sender_that_dies_in_the_middle_leaves_nothing() {
         turn.send(&header(5, NodeId(1), NodeId(2)), source).await
     });
     receiver.recorder.wait("the begin", |heard| {
-        heard.iter().any(|heard| matches!(heard, Heard::SnapshotBegun(_))).then_some(())
+        heard.iter().any(|heard| matches!(heard, Event::SnapshotBegun(_))).then_some(())
     });
     sender.kill();
     *gate.lock() = true;
     aborted(receiver, "interrupted");
     receiver.recorder.clear();
-    let targets = ground.targets(&[sender.address, receiver.address]);
-    let again = ground.start(0, listen_again(sender.address), &targets, &|_| {});
+    let targets = fixture.targets(&[sender.address, receiver.address]);
+    let again = fixture.start(0, listen_again(sender.address), &targets, &|_| {});
     // Until the receiver has seen that the process before does not run, it refuses this one.
     receiver.recorder.wait_connected(again.id());
     assert_next_succeeds(&again, receiver);
@@ -124,7 +124,7 @@ fn a_sender_that_dies_in_the_middle_leaves_nothing() {
 
 #[test]
 fn a_receiver_that_dies_in_the_middle_fails_the_sender() {
-    let (ground, mut nodes) = cluster(2);
+    let (fixture, mut nodes) = cluster(2);
     let gate = Arc::new(Mutex::new(false));
     let transport = nodes[0].transport.clone();
     let source = Gated(chunks(&[1_000, 1_000]), Arc::clone(&gate), false);
@@ -133,19 +133,19 @@ fn a_receiver_that_dies_in_the_middle_fails_the_sender() {
         turn.send(&header(5, NodeId(1), NodeId(2)), source).await
     });
     nodes[1].recorder.wait("the begin", |heard| {
-        heard.iter().any(|heard| matches!(heard, Heard::SnapshotBegun(_))).then_some(())
+        heard.iter().any(|heard| matches!(heard, Event::SnapshotBegun(_))).then_some(())
     });
     nodes[1].kill();
     *gate.lock() = true;
     let ended = nodes[0].runtime().block_on(sending).unwrap();
-    assert!(matches!(ended, Err(SnapshotError::Broke(_))), "{ended:?}");
-    let again = ground.restart(&nodes, 1);
+    assert!(matches!(ended, Err(SnapshotError::Disconnected(_))), "{ended:?}");
+    let again = fixture.restart(&nodes, 1);
     assert_next_succeeds(&nodes[0], &again);
 }
 
 #[test]
 fn a_receiver_that_cannot_take_it_says_why() {
-    let (_ground, nodes) = cluster(2);
+    let (_fixture, nodes) = cluster(2);
     for (mode, why, aborts) in [
         (SinkMode::RefuseBegin, "no room for a snapshot", false),
         (SinkMode::FailSecondWrite, "the disk is full", true),
@@ -165,16 +165,16 @@ fn a_receiver_that_cannot_take_it_says_why() {
 
 #[test]
 fn a_transfer_that_stands_still_is_given_up_and_holds_no_more_than_its_windows() {
-    let ground = Ground::new(2).form("test");
+    let fixture = TestCluster::new(2).form("test");
     let listeners = [listener(), listener()];
     let addresses = [0, 1].map(|index: usize| listeners[index].local_addr().unwrap());
-    let targets = ground.targets(&addresses);
+    let targets = fixture.targets(&addresses);
     let tune = |config: &mut TransportConfig| {
         config.snapshot_stall_max = Duration::from_millis(600);
     };
     let [first, second] = listeners;
-    let sender = ground.start(0, first, &targets, &tune);
-    let receiver = ground.start(1, second, &targets, &tune);
+    let sender = fixture.start(0, first, &targets, &tune);
+    let receiver = fixture.start(1, second, &targets, &tune);
     *receiver.recorder.sink_mode.lock() = SinkMode::Hang;
 
     struct Endless(Arc<Mutex<u64>>);
@@ -196,7 +196,7 @@ fn a_transfer_that_stands_still_is_given_up_and_holds_no_more_than_its_windows()
 
 #[test]
 fn transfers_to_one_peer_take_turns() {
-    let (_ground, nodes) = cluster(3);
+    let (_fixture, nodes) = cluster(3);
     let runtime = nodes[0].runtime();
     let short = Duration::from_millis(100);
     let first = runtime.block_on(nodes[0].transport.snapshot_turn(NodeId(2))).unwrap();
@@ -210,9 +210,9 @@ fn transfers_to_one_peer_take_turns() {
 }
 
 /// A sender that says what the test wants; returns the refusal.
-fn send_raw(ground: &Ground, receiver: &Node, contents: Vec<Content>) -> String {
+fn send_raw(fixture: &TestCluster, receiver: &Node, contents: Vec<Content>) -> String {
     let start = wire::SnapshotStart {
-        hello: Some(hello(ground, wire::Lane::Snapshot)),
+        hello: Some(hello(fixture, wire::Lane::Snapshot)),
         group: 5,
         from: Some(convert::replica_to_wire(replica(NodeId(2)))),
         to: Some(convert::replica_to_wire(replica(NodeId(1)))),
@@ -230,19 +230,19 @@ fn send_raw_from(start: wire::SnapshotStart, receiver: &Node, contents: Vec<Cont
         let say = async |content| {
             sender.send(wire::SnapshotRequest { content: Some(content) }).await.unwrap();
         };
-        let claim = proof::Claim::of_hello(start.hello.as_ref().unwrap());
+        let claim = peer_auth::Claim::of_hello(start.hello.as_ref().unwrap());
         say(Content::Start(start)).await;
         let mut client = wire::peer_client::PeerClient::new(channel);
-        let answers = client.snapshot(ReceiverStream::new(stream)).await;
-        let mut answers = answers.unwrap().into_inner();
-        let first = answers.message().await.unwrap().unwrap();
+        let responses = client.snapshot(ReceiverStream::new(stream)).await;
+        let mut responses = responses.unwrap().into_inner();
+        let first = responses.message().await.unwrap().unwrap();
         let Some(challenge) = first.challenge else { return first.refusal };
         say(Content::Proof(claim.answer(&key(), &challenge).unwrap())).await;
         for content in contents {
             say(content).await;
         }
         drop(sender);
-        answers.message().await.unwrap().unwrap().refusal
+        responses.message().await.unwrap().unwrap().refusal
     })
 }
 
@@ -259,10 +259,10 @@ fn end(chunks: u64, data: &[u8]) -> Content {
 
 #[test]
 fn what_is_corrupted_or_incomplete_is_rejected() {
-    let ground = Ground::new(2).form("test");
+    let fixture = TestCluster::new(2).form("test");
     let listener = listener();
-    let targets = ground.targets(&[listener.local_addr().unwrap(); 2]);
-    let receiver = ground.start(0, listener, &targets, &|_| {});
+    let targets = fixture.targets(&[listener.local_addr().unwrap(); 2]);
+    let receiver = fixture.start(0, listener, &targets, &|_| {});
     static LARGE: [u8; CHUNK_BYTES_MAX + 1] = [0; CHUNK_BYTES_MAX + 1];
     let good = || Content::Chunk(chunk(1, b"one"));
     let flipped = wire::SnapshotChunk { data: Bytes::from_static(b"twp"), ..chunk(2, b"two") };
@@ -278,31 +278,31 @@ fn what_is_corrupted_or_incomplete_is_rejected() {
     ];
     for (contents, part) in cases {
         receiver.recorder.clear();
-        let refusal = send_raw(&ground, &receiver, contents);
+        let refusal = send_raw(&fixture, &receiver, contents);
         assert!(refusal.contains(part), "{part}: {refusal}");
         aborted(&receiver, part);
     }
     let two = Content::Chunk(chunk(2, b"two"));
-    assert_eq!(send_raw(&ground, &receiver, vec![good(), two, end(2, b"onetwo")]), "");
-    receiver.recorder.wait_for(&Heard::SnapshotDone(b"onetwo".to_vec()));
+    assert_eq!(send_raw(&fixture, &receiver, vec![good(), two, end(2, b"onetwo")]), "");
+    receiver.recorder.wait_for(&Event::SnapshotDone(b"onetwo".to_vec()));
 
     // Who is not welcome does not even begin.
     receiver.recorder.clear();
     let stranger = wire::SnapshotStart {
-        hello: Some(wire::Hello { from_node: 9, ..hello(&ground, wire::Lane::Snapshot) }),
+        hello: Some(wire::Hello { from_node: 9, ..hello(&fixture, wire::Lane::Snapshot) }),
         ..wire::SnapshotStart::default()
     };
     let refusal = send_raw_from(stranger, &receiver, vec![]);
     assert_eq!(refusal, "node 9 is not a member that node 1 knows");
     let wrong_lane = wire::SnapshotStart {
-        hello: Some(hello(&ground, wire::Lane::Bulk)),
+        hello: Some(hello(&fixture, wire::Lane::Bulk)),
         ..wire::SnapshotStart::default()
     };
     assert!(
         send_raw_from(wrong_lane, &receiver, vec![]).contains("no Hello for the snapshot lane")
     );
     let bare = wire::SnapshotStart {
-        hello: Some(hello(&ground, wire::Lane::Snapshot)),
+        hello: Some(hello(&fixture, wire::Lane::Snapshot)),
         ..wire::SnapshotStart::default()
     };
     assert!(send_raw_from(bare, &receiver, vec![]).contains("has no sender"));

@@ -26,7 +26,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Notifications of a node, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum Event {
     Delivered(NodeId, Lane, Envelope),
     Dropped(GroupId, ReplicaId),
     Connected(NodeId, PeerHello),
@@ -51,7 +51,7 @@ pub enum SinkMode {
 
 /// Records everything, and lets a test wait for it.
 pub struct Recorder {
-    heard: Mutex<Vec<Heard>>,
+    heard: Mutex<Vec<Event>>,
     changed: Condvar,
     pub sink_mode: Mutex<SinkMode>,
     /// While it is true there is no room for the bulk lane.
@@ -68,13 +68,13 @@ impl Recorder {
         Arc::new(Self { heard: Mutex::default(), changed, sink_mode, full, sequence })
     }
 
-    pub fn push(&self, heard: Heard) {
+    pub fn push(&self, heard: Event) {
         self.heard.lock().push(heard);
         self.changed.notify_all();
     }
 
     /// Waits until `found` finds something in all that was heard.
-    pub fn wait<T>(&self, what: &str, mut found: impl FnMut(&[Heard]) -> Option<T>) -> T {
+    pub fn wait<T>(&self, what: &str, mut found: impl FnMut(&[Event]) -> Option<T>) -> T {
         let deadline = Instant::now() + TIMEOUT;
         let mut heard = self.heard.lock();
         loop {
@@ -88,14 +88,14 @@ impl Recorder {
         }
     }
 
-    pub fn wait_for(&self, wanted: &Heard) {
+    pub fn wait_for(&self, wanted: &Event) {
         self.wait(&format!("{wanted:?}"), |heard| heard.contains(wanted).then_some(()));
     }
 
     pub fn wait_connected(&self, node: NodeId) -> PeerHello {
         self.wait(&format!("a connection to {node}"), |heard| {
             heard.iter().rev().find_map(|heard| match heard {
-                Heard::Connected(peer, hello) if *peer == node => Some(hello.clone()),
+                Event::Connected(peer, hello) if *peer == node => Some(hello.clone()),
                 _ => None,
             })
         })
@@ -105,13 +105,13 @@ impl Recorder {
     pub fn wait_disconnected(&self, node: NodeId) -> String {
         self.wait(&format!("the end of the connection to {node}"), |heard| {
             heard.iter().find_map(|heard| match heard {
-                Heard::Disconnected(peer, why) if *peer == node => Some(why.clone()),
+                Event::Disconnected(peer, why) if *peer == node => Some(why.clone()),
                 _ => None,
             })
         })
     }
 
-    pub fn all(&self) -> Vec<Heard> {
+    pub fn all(&self) -> Vec<Event> {
         self.heard.lock().clone()
     }
 
@@ -129,20 +129,20 @@ impl Recorder {
 }
 
 /// A recorder that can hand itself to its sinks.
-struct Ears(Arc<Recorder>);
+struct RecordingInbound(Arc<Recorder>);
 
-impl Inbound for Ears {
+impl Inbound for RecordingInbound {
     fn log_sequence(&self) -> u64 {
         self.0.sequence.load(Ordering::SeqCst)
     }
 
     fn went_back(&self, why: &str) {
-        self.0.push(Heard::WentBack(why.to_owned()));
+        self.0.push(Event::WentBack(why.to_owned()));
     }
 
     fn deliver(&self, from: NodeId, lane: Lane, messages: Vec<Envelope>) {
         let mut heard = self.0.heard.lock();
-        heard.extend(messages.into_iter().map(|message| Heard::Delivered(from, lane, message)));
+        heard.extend(messages.into_iter().map(|message| Event::Delivered(from, lane, message)));
         self.0.changed.notify_all();
     }
 
@@ -155,19 +155,19 @@ impl Inbound for Ears {
     }
 
     fn bulk_dropped(&self, group: GroupId, to: ReplicaId) {
-        self.0.push(Heard::Dropped(group, to));
+        self.0.push(Event::Dropped(group, to));
     }
 
     fn peer_connected(&self, node: NodeId, hello: PeerHello) {
-        self.0.push(Heard::Connected(node, hello));
+        self.0.push(Event::Connected(node, hello));
     }
 
     fn peer_disconnected(&self, node: NodeId, why: &str) {
-        self.0.push(Heard::Disconnected(node, why.to_owned()));
+        self.0.push(Event::Disconnected(node, why.to_owned()));
     }
 
     fn peer_refused(&self, node: NodeId) {
-        self.0.push(Heard::Refused(node));
+        self.0.push(Event::Refused(node));
     }
 
     fn begin_snapshot(
@@ -178,7 +178,7 @@ impl Inbound for Ears {
         if *self.0.sink_mode.lock() == SinkMode::RefuseBegin {
             return Err("no room for a snapshot".into());
         }
-        self.0.push(Heard::SnapshotBegun(header));
+        self.0.push(Event::SnapshotBegun(header));
         Ok(Box::new(RecordingSink { recorder: Arc::clone(&self.0), bytes: Vec::new(), writes: 0 }))
     }
 }
@@ -207,12 +207,12 @@ impl SnapshotSink for RecordingSink {
         if *self.recorder.sink_mode.lock() == SinkMode::FailFinish {
             return Err("the header could not be written".into());
         }
-        self.recorder.push(Heard::SnapshotDone(self.bytes));
+        self.recorder.push(Event::SnapshotDone(self.bytes));
         Ok(())
     }
 
     fn abort(self: Box<Self>, why: &str) {
-        self.recorder.push(Heard::SnapshotAborted(why.to_owned()));
+        self.recorder.push(Event::SnapshotAborted(why.to_owned()));
     }
 }
 
@@ -294,9 +294,9 @@ impl Drop for Node {
 
 /// A watermark store that survives a node's restart.
 #[derive(Default)]
-pub struct Notebook(pub Mutex<Memories>);
+pub struct TestStore(pub Mutex<Memories>);
 
-impl MemoryStore for Notebook {
+impl MemoryStore for TestStore {
     fn keep(&self, memories: &Memories) {
         self.0.lock().clone_from(memories);
     }
@@ -350,17 +350,17 @@ impl Greeter for Identity {
 }
 
 /// What a process on a directory is started with.
-pub type Place = Arc<Identity>;
+pub type DataDir = Arc<Identity>;
 
 /// The simulated data directories of a cluster.
-pub struct Ground {
+pub struct TestCluster {
     pub identities: Vec<Arc<Identity>>,
     /// The newest start of each node, and whether a process has run with it.
-    places: Mutex<Vec<(Place, bool)>>,
-    pub notebooks: Vec<Arc<Notebook>>,
+    directories: Mutex<Vec<(DataDir, bool)>>,
+    pub stores: Vec<Arc<TestStore>>,
 }
 
-impl Ground {
+impl TestCluster {
     /// `count` directories, not formed.
     pub fn new(count: u64) -> Self {
         let identity = |node| Identity {
@@ -374,28 +374,28 @@ impl Ground {
     }
 
     fn of(identities: Vec<Arc<Identity>>) -> Self {
-        let places = identities.iter().map(|identity| (Arc::clone(identity), false)).collect();
-        let notebooks = identities.iter().map(|_| Arc::default()).collect();
-        Self { identities, places: Mutex::new(places), notebooks }
+        let directories = identities.iter().map(|identity| (Arc::clone(identity), false)).collect();
+        let stores = identities.iter().map(|_| Arc::default()).collect();
+        Self { identities, directories: Mutex::new(directories), stores }
     }
 
     /// Opens a copy of the newest directory of a node, as a process would.
-    pub fn copy(&self, index: usize) -> Place {
-        let newest = Identity::clone(&self.places.lock()[index].0);
+    pub fn copy(&self, index: usize) -> DataDir {
+        let newest = Identity::clone(&self.directories.lock()[index].0);
         Arc::new(Identity { boot_counter: newest.boot_counter + 1, ..newest })
     }
 
     /// The directory for the next process of a node: what the last one has left.
-    fn next(&self, index: usize) -> Place {
-        let (newest, started) = self.places.lock()[index].clone();
+    fn next(&self, index: usize) -> DataDir {
+        let (newest, started) = self.directories.lock()[index].clone();
         let place = if started { self.copy(index) } else { newest };
-        self.places.lock()[index] = (Arc::clone(&place), true);
+        self.directories.lock()[index] = (Arc::clone(&place), true);
         place
     }
 
     /// What node `index` durably remembers of node `of`.
     pub fn remembered(&self, index: usize, of: usize) -> Option<Remembered> {
-        self.notebooks[index].0.lock().get(&self.identities[of].incarnation()).copied()
+        self.stores[index].0.lock().get(&self.identities[of].incarnation()).copied()
     }
 
     /// Waits until node `index` durably remembers a log of node `of` up to this.
@@ -448,7 +448,7 @@ impl Ground {
     /// Starts a process on this directory, with a log that is durable so far.
     pub fn start_on(
         &self,
-        identity: Place,
+        identity: DataDir,
         log_sequence: u64,
         listener: std::net::TcpListener,
         targets: &PeerTargets,
@@ -457,11 +457,11 @@ impl Ground {
         self.start_with(&key(), identity, log_sequence, listener, targets, tune)
     }
 
-    /// As [`Ground::start_on`], with another secret than the others have.
+    /// As [`TestCluster::start_on`], with another secret than the others have.
     pub fn start_with(
         &self,
         secret: &Credentials,
-        identity: Place,
+        identity: DataDir,
         log_sequence: u64,
         listener: std::net::TcpListener,
         targets: &PeerTargets,
@@ -470,9 +470,9 @@ impl Ground {
         let address = listener.local_addr().unwrap();
         let recorder = Recorder::new();
         recorder.sequence.store(log_sequence, Ordering::SeqCst);
-        let notebook = Arc::clone(&self.notebooks[identity.node_id().0 as usize - 1]);
-        let memories = notebook.0.lock().clone();
-        let recollection = Recollection { memories, store: notebook };
+        let store = Arc::clone(&self.stores[identity.node_id().0 as usize - 1]);
+        let memories = store.0.lock().clone();
+        let stored = Recollection { memories, store };
         let mut config = TransportConfig::new(address.to_string(), "client:1");
         config.refused_pause = Duration::from_millis(50);
         tune(&mut config);
@@ -483,10 +483,10 @@ impl Ground {
             .enable_all()
             .build()
             .unwrap();
-        let inbound = Arc::new(Ears(Arc::clone(&recorder)));
+        let inbound = Arc::new(RecordingInbound(Arc::clone(&recorder)));
         let transport = {
             let _on = runtime.enter();
-            let transport = Transport::start(config, local, targets, recollection, inbound);
+            let transport = Transport::start(config, local, targets, stored, inbound);
             let transport = transport.unwrap();
             service.attach(&transport);
             serve(&runtime, service.clone(), listener);
@@ -523,15 +523,15 @@ pub fn listen_again(address: SocketAddr) -> std::net::TcpListener {
 }
 
 /// `count` nodes of one cluster that have found each other.
-pub fn cluster(count: u64) -> (Ground, Vec<Node>) {
-    let ground = Ground::new(count).form("test");
+pub fn cluster(count: u64) -> (TestCluster, Vec<Node>) {
+    let fixture = TestCluster::new(count).form("test");
     let listeners: Vec<_> = (0..count).map(|_| listener()).collect();
     let addresses: Vec<_> = listeners.iter().map(|l| l.local_addr().unwrap()).collect();
-    let targets = ground.targets(&addresses);
+    let targets = fixture.targets(&addresses);
     let nodes: Vec<Node> = listeners
         .into_iter()
         .enumerate()
-        .map(|(index, listener)| ground.start(index, listener, &targets, &|_| {}))
+        .map(|(index, listener)| fixture.start(index, listener, &targets, &|_| {}))
         .collect();
     for node in &nodes {
         for peer in nodes.iter().filter(|peer| peer.id() != node.id()) {
@@ -539,13 +539,13 @@ pub fn cluster(count: u64) -> (Ground, Vec<Node>) {
             wait_bulk(node, peer);
         }
     }
-    (ground, nodes)
+    (fixture, nodes)
 }
 
 /// Waits until the bulk lane carries something: it opens a moment before or after the control lane.
 pub fn wait_bulk(from: &Node, to: &Node) {
     let probe = append(u64::MAX, from, to, 0, 0);
-    let wanted = Heard::Delivered(from.id(), Lane::Bulk, probe.clone());
+    let wanted = Event::Delivered(from.id(), Lane::Bulk, probe.clone());
     let deadline = Instant::now() + TIMEOUT;
     while !to.recorder.all().contains(&wanted) {
         assert!(Instant::now() < deadline, "the bulk lane does not open");
@@ -614,8 +614,8 @@ pub fn header(group: u64, from: NodeId, to: NodeId) -> SnapshotHeader {
 }
 
 /// Returns a valid Hello from node 2 to node 1.
-pub fn hello(ground: &Ground, lane: wire::Lane) -> wire::Hello {
-    let (to, from) = (&ground.identities[0], &ground.identities[1]);
+pub fn hello(fixture: &TestCluster, lane: wire::Lane) -> wire::Hello {
+    let (to, from) = (&fixture.identities[0], &fixture.identities[1]);
     wire::Hello {
         cluster_id: from.cluster_id().unwrap().to_bytes().to_vec().into(),
         from_node: from.node_id().0,
@@ -629,7 +629,7 @@ pub fn hello(ground: &Ground, lane: wire::Lane) -> wire::Hello {
         boot_counter: 1,
         start_id: 77,
         lane: lane.into(),
-        nonce: proof::nonce(),
+        nonce: peer_auth::nonce(),
         ..wire::Hello::default()
     }
 }

@@ -1,6 +1,6 @@
 //! Scores how far each node is from its fair share of replicas or leaders.
 
-use super::{Node, NodeState};
+use super::{NodeAvailability, NodeModel};
 
 /// Count, bytes and load, each in units of the average replica.
 pub type Weight = [f64; 3];
@@ -12,59 +12,65 @@ struct Slack {
     /// The minimum allowed deviation, in replicas or leaders.
     least: f64,
     /// For small shares, the minimum is reduced to this fraction of the share, but not below one.
-    of_small: f64,
+    small_share_fraction: f64,
 }
 
-const OF_REPLICAS: Slack = Slack { parts: [0.05, 0.05, 0.2], least: 2.0, of_small: 0.75 };
-const OF_LEADERS: Slack = Slack { parts: [0.2; 3], least: 2.5, of_small: f64::MAX };
+const REPLICA_SLACK: Slack =
+    Slack { parts: [0.05, 0.05, 0.2], least: 2.0, small_share_fraction: 0.75 };
+const LEADER_SLACK: Slack = Slack { parts: [0.2; 3], least: 2.5, small_share_fraction: f64::MAX };
 /// A node's share is limited to this fraction of its usable space.
-const PART_OF_ROOM: f64 = 0.9;
+const SPACE_FRACTION_MAX: f64 = 0.9;
 /// Rebalancing continues until a node is within this fraction of its slack, to avoid flapping.
-const BACK: f64 = 0.9;
+const HYSTERESIS: f64 = 0.9;
 /// The smallest gain that justifies a move. Going from the edge of the slack to the share gains 1.
-pub const LEAST_GAIN: f64 = 0.001;
+pub const GAIN_MIN: f64 = 0.001;
 
 /// Each node's actual and allowed deviation from its share.
-pub struct Scale {
+pub struct BalanceScore {
     excess: Vec<Weight>,
     slack: Vec<Weight>,
 }
 
-impl Scale {
+impl BalanceScore {
     /// Creates the score for replicas. Shares are equal, except where a disk is too small.
-    pub fn new(nodes: &[Node], stored: u64, on: &[Vec<usize>], weights: &[Weight]) -> Self {
+    pub fn new(
+        nodes: &[NodeModel],
+        stored: u64,
+        voters: &[Vec<usize>],
+        weights: &[Weight],
+    ) -> Self {
         let mut all = [0.0; 3];
-        for (on, weight) in on.iter().zip(weights) {
-            add(&mut all, *weight, on.len() as f64);
+        for (voters, weight) in voters.iter().zip(weights) {
+            add(&mut all, *weight, voters.len() as f64);
         }
-        let parts = parts(nodes, stored);
+        let parts = relative_shares(nodes, stored);
         let sum: f64 = parts.iter().sum();
         let share = |part: &f64| all.map(|all| all * part / sum.max(f64::MIN_POSITIVE));
-        Self::of_shares(parts.iter().map(share).collect(), &OF_REPLICAS)
+        Self::of_shares(parts.iter().map(share).collect(), &REPLICA_SLACK)
     }
 
     /// Creates the score for leaders. Each shard's weight is divided evenly among its nodes.
-    pub fn of_leaders(nodes: usize, on: &[Vec<usize>], weights: &[Weight]) -> Self {
+    pub fn of_leaders(nodes: usize, voters: &[Vec<usize>], weights: &[Weight]) -> Self {
         let mut shares = vec![[0.0; 3]; nodes];
-        for (on, weight) in on.iter().zip(weights) {
-            for &node in on {
-                add(&mut shares[node], *weight, 1.0 / on.len() as f64);
+        for (voters, weight) in voters.iter().zip(weights) {
+            for &node in voters {
+                add(&mut shares[node], *weight, 1.0 / voters.len() as f64);
             }
         }
-        let mut scale = Self::of_shares(shares, &OF_LEADERS);
-        for (on, weight) in on.iter().zip(weights) {
-            if let Some(&leader) = on.first() {
-                scale.add(leader, *weight);
+        let mut score = Self::of_shares(shares, &LEADER_SLACK);
+        for (voters, weight) in voters.iter().zip(weights) {
+            if let Some(&leader) = voters.first() {
+                score.add(leader, *weight);
             }
         }
-        scale
+        score
     }
 
     /// Creates the score of nodes that hold nothing yet.
     fn of_shares(shares: Vec<Weight>, slack: &Slack) -> Self {
         let slack = |share: &Weight| {
             // An empty node must be outside its slack even if its share is small.
-            let least = (share[0] * slack.of_small).clamp(1.0, slack.least);
+            let least = (share[0] * slack.small_share_fraction).clamp(1.0, slack.least);
             [0, 1, 2].map(|part| (slack.parts[part] * share[part]).max(least))
         };
         Self {
@@ -82,25 +88,25 @@ impl Scale {
     }
 
     /// Returns the nodes that are outside their slack, worst first.
-    pub fn far_off(&self) -> Vec<usize> {
+    pub fn imbalanced(&self) -> Vec<usize> {
         let all = 0..self.excess.len();
-        let mut far: Vec<usize> = all.filter(|&node| self.farthest(node) > 1.0).collect();
-        far.sort_by(|a, b| self.farthest(*b).total_cmp(&self.farthest(*a)));
+        let mut far: Vec<usize> = all.filter(|&node| self.max_deviation(node) > 1.0).collect();
+        far.sort_by(|a, b| self.max_deviation(*b).total_cmp(&self.max_deviation(*a)));
         far
     }
 
     /// Returns whether a node is close enough to its share to stop rebalancing it.
-    pub fn is_back(&self, node: usize) -> bool {
-        self.farthest(node) <= BACK
+    pub fn is_balanced(&self, node: usize) -> bool {
+        self.max_deviation(node) <= HYSTERESIS
     }
 
     /// Returns the node's largest deviation in any dimension.
-    fn farthest(&self, node: usize) -> f64 {
-        self.parts(node).map(f64::abs).fold(0.0, f64::max)
+    fn max_deviation(&self, node: usize) -> f64 {
+        self.deviations(node).map(f64::abs).fold(0.0, f64::max)
     }
 
     /// Returns the node's excess in each dimension, relative to its slack.
-    fn parts(&self, node: usize) -> impl Iterator<Item = f64> {
+    fn deviations(&self, node: usize) -> impl Iterator<Item = f64> {
         self.excess[node].iter().zip(self.slack[node]).map(|(excess, slack)| excess / slack)
     }
 
@@ -114,13 +120,13 @@ impl Scale {
         });
         move |weight| {
             let parts = weight.iter().zip(factors);
-            parts.map(|(moved, (slope, bend))| moved * (slope - moved * bend)).sum()
+            parts.map(|(moved, (slope, curvature))| moved * (slope - moved * curvature)).sum()
         }
     }
 
     /// Returns a sort key that grows with the node's excess.
     pub fn fullness(&self, node: usize) -> i64 {
-        (self.parts(node).sum::<f64>() * 1_000.0) as i64
+        (self.deviations(node).sum::<f64>() * 1_000.0) as i64
     }
 }
 
@@ -131,23 +137,25 @@ fn add(sum: &mut Weight, weight: Weight, times: f64) {
 }
 
 /// Returns each node's relative share: 1, or less if the node lacks the space.
-fn parts(nodes: &[Node], stored: u64) -> Vec<f64> {
-    let room = |node: &Node| match node.state {
-        NodeState::Serves | NodeState::Silent => node.room() as f64 * PART_OF_ROOM,
-        NodeState::Leaves | NodeState::Lost => 0.0,
+fn relative_shares(nodes: &[NodeModel], stored: u64) -> Vec<f64> {
+    let space = |node: &NodeModel| match node.state {
+        NodeAvailability::Live | NodeAvailability::Unreachable => {
+            node.usable_bytes() as f64 * SPACE_FRACTION_MAX
+        }
+        NodeAvailability::Draining | NodeAvailability::Lost => 0.0,
     };
-    let mut rooms: Vec<f64> = nodes.iter().map(room).filter(|room| *room > 0.0).collect();
-    rooms.sort_by(f64::total_cmp);
+    let mut spaces: Vec<f64> = nodes.iter().map(space).filter(|space| *space > 0.0).collect();
+    spaces.sort_by(f64::total_cmp);
     // Fill the smallest nodes, and divide the rest among the others.
-    let (mut rest, mut others) = (stored as f64, rooms.len() as f64);
-    for room in rooms {
-        if room * others >= rest {
+    let (mut rest, mut others) = (stored as f64, spaces.len() as f64);
+    for space in spaces {
+        if space * others >= rest {
             break;
         }
-        rest -= room;
+        rest -= space;
         others -= 1.0;
     }
     // Without data every share is even.
     let level = (rest / others.max(1.0)).max(f64::MIN_POSITIVE);
-    nodes.iter().map(|node| (room(node) / level).min(1.0)).collect()
+    nodes.iter().map(|node| (space(node) / level).min(1.0)).collect()
 }

@@ -11,22 +11,22 @@ use quorate_proto::v1::{
 };
 
 use crate::moves::{cancel, give_up, groups_on, rebalance};
-use crate::survey::{Survey, holds_replicas, named, node_names};
-use crate::tolerance::{eligible, start_nodes};
+use crate::reports::{Survey, group_names, holds_replicas, node_names};
+use crate::tolerance::{eligible, unreachable_hint};
 use crate::zones::is_in;
 
 /// The limit on labels per node, and on the bytes of a label's name or value.
 const LABELS_MAX: usize = 64;
 
 /// A message for the operator, or the reason for rejecting the request.
-type Said = Result<String, Failure>;
+type AdminResult = Result<String, Failure>;
 
-fn refused<T>(sentence: String) -> Result<T, Failure> {
-    Err(Failure::of(Reason::ChangeRefused, sentence))
+fn refused<T>(message: String) -> Result<T, Failure> {
+    Err(Failure::of(Reason::ChangeRefused, message))
 }
 
-fn bad<T>(field: &str, sentence: String) -> Result<T, Failure> {
-    Err(Failure { field: field.to_owned(), ..Failure::of(Reason::BadRequest, sentence) })
+fn bad_request<T>(field: &str, message: String) -> Result<T, Failure> {
+    Err(Failure { field: field.to_owned(), ..Failure::of(Reason::BadRequest, message) })
 }
 
 /// Applies an admin request to the map, and returns a description of its effect.
@@ -34,30 +34,30 @@ fn bad<T>(field: &str, sentence: String) -> Result<T, Failure> {
 /// # Errors
 /// BAD_REQUEST for an invalid argument, CHANGE_REFUSED for an unsafe change. The map may be partly
 /// modified, and must be discarded.
-pub fn carry_out(map: &mut ClusterMap, survey: &Survey, order: &Order) -> Result<String, Failure> {
+pub fn carry_out(map: &mut ClusterMap, reports: &Survey, order: &Order) -> Result<String, Failure> {
     let before = map.clone();
-    let sentence = match order {
+    let message = match order {
         Order::AddNode(it) => admit(map, it.node_id),
-        Order::Decommission(it) => decommission(map, survey, it.node_id),
-        Order::RemoveNode(it) => remove(map, survey, it.node_id, it.even_so),
-        Order::ReplaceNode(it) => replace(map, survey, it.node_id, it.even_so),
-        Order::LabelNode(it) => label(map, survey, it.node_id, &it.labels),
-        Order::SetReplicas(it) => set_replicas(map, survey, it.replicas),
-        Order::SetZones(it) => set_zones(map, survey, it.of_leaders, &it.zones),
+        Order::Decommission(it) => decommission(map, reports, it.node_id),
+        Order::RemoveNode(it) => remove(map, reports, it.node_id, it.even_so),
+        Order::ReplaceNode(it) => replace(map, reports, it.node_id, it.even_so),
+        Order::LabelNode(it) => label(map, reports, it.node_id, &it.labels),
+        Order::SetReplicas(it) => set_replicas(map, reports, it.replicas),
+        Order::SetZones(it) => set_zones(map, reports, it.of_leaders, &it.zones),
         Order::SetBalance(it) => set_balance(map, it.order()),
-        Order::CancelMove(it) => cancel_move(map, survey, it.shard),
-        Order::SplitShard(it) => shards::split(map, survey, it.shard, it.at),
-        Order::MergeShards(it) => shards::merge(map, survey, it.shard, it.neighbour),
+        Order::CancelMove(it) => cancel_move(map, reports, it.shard),
+        Order::SplitShard(it) => shards::split(map, reports, it.shard, it.at),
+        Order::MergeShards(it) => shards::merge(map, reports, it.shard, it.neighbour),
         Order::ListMoves(_) => Ok(String::new()),
         Order::VerifyShard(it) => shard_name(map, it.shard),
     }?;
     if !before.changes_to(map).is_empty() {
-        map.note(sentence.clone());
+        map.note(message.clone());
         if !matches!(order, Order::SetBalance(_) | Order::CancelMove(_)) {
             rebalance(map);
         }
     }
-    Ok(sentence)
+    Ok(message)
 }
 
 /// Adds a node with an empty data directory as a member.
@@ -112,28 +112,31 @@ fn node(map: &mut ClusterMap, id: u64) -> Result<&mut MapNode, Failure> {
     }
     match map.nodes.iter_mut().find(|node| node.id == id) {
         Some(node) => Ok(node),
-        None => bad("node_id", format!("the cluster has no node {id}; `kvctl nodes` lists them")),
+        None => bad_request(
+            "node_id",
+            format!("the cluster has no node {id}; `kvctl nodes` lists them"),
+        ),
     }
 }
 
 /// Returns how many nodes can hold replicas, and the members that do not count because they are
 /// lost and hold nothing.
-fn able(map: &ClusterMap, survey: &Survey) -> (usize, BTreeSet<u64>) {
-    let is_absent = |id: &u64| survey.is_lost(*id) && !holds_replicas(map, *id);
+fn usable_nodes(map: &ClusterMap, reports: &Survey) -> (usize, BTreeSet<u64>) {
+    let is_absent = |id: &u64| reports.is_lost(*id) && !holds_replicas(map, *id);
     let (absent, able): (BTreeSet<u64>, _) = eligible(map).map(|it| it.id).partition(is_absent);
     (able.len(), absent)
 }
 
 /// Describes the shortfall if there are fewer eligible nodes than replicas per shard.
-fn shortage(map: &ClusterMap, survey: &Survey) -> Option<String> {
-    let ((able, absent), wanted) = (able(map, survey), map.replicas_wanted as usize);
-    let cause = start_nodes(&absent).map(|cause| format!(", as {cause}")).unwrap_or_default();
+fn shortage(map: &ClusterMap, reports: &Survey) -> Option<String> {
+    let ((able, absent), wanted) = (usable_nodes(map, reports), map.replicas_wanted as usize);
+    let cause = unreachable_hint(&absent).map(|cause| format!(", as {cause}")).unwrap_or_default();
     (able < wanted)
         .then(|| format!("shards have nodes for {able} of their {wanted} replicas{cause}"))
 }
 
-fn check_enough(map: &ClusterMap, survey: &Survey) -> Result<(), Failure> {
-    let Some(shortage) = shortage(map, survey) else { return Ok(()) };
+fn check_enough(map: &ClusterMap, reports: &Survey) -> Result<(), Failure> {
+    let Some(shortage) = shortage(map, reports) else { return Ok(()) };
     refused(format!(
         "after this change, {shortage}; start another node with --join first, or lower the count \
          with `kvctl cluster set replicas`"
@@ -142,24 +145,24 @@ fn check_enough(map: &ClusterMap, survey: &Survey) -> Result<(), Failure> {
 
 /// Checks that every group keeps a majority without node `id`, since a group that permanently loses
 /// it can never be reconfigured. During a move, both voter sets are checked.
-fn check_majorities(map: &ClusterMap, survey: &Survey, id: u64) -> Result<(), Failure> {
+fn check_majorities(map: &ClusterMap, reports: &Survey, id: u64) -> Result<(), Failure> {
     let needs_it = |&(group, replicas): &(u64, &[MapReplica])| {
         let ids = map.move_of(group).map_or([0, 0], |it| [it.add_replica_id, it.remove_replica_id]);
         let without = |id| replicas.iter().filter(move |it| it.replica_id != id);
         replicas.iter().any(|it| it.node_id == id)
-            && !ids.into_iter().all(|id| survey.has_majority(group, without(id)))
+            && !ids.into_iter().all(|id| reports.has_majority(group, without(id)))
     };
     let groups: Vec<u64> = map.groups().filter(needs_it).map(|(group, _)| group).collect();
     if groups.is_empty() {
         return Ok(());
     }
-    let advice = if survey.answers.contains_key(&id) {
+    let advice = if reports.answers.contains_key(&id) {
         format!("move its replicas away with `kvctl node decommission {id}`")
     } else {
         "see `kvnode recover --help` if they are permanently lost".to_owned()
     };
     let empty = groups.iter().flat_map(|&group| {
-        map.replicas_of(group).iter().filter(move |replica| survey.is_empty(group, replica))
+        map.replicas_of(group).iter().filter(move |replica| reports.is_empty(group, replica))
     });
     let empty: BTreeSet<u64> = empty.map(|replica| replica.node_id).collect();
     if !empty.is_empty() {
@@ -167,20 +170,20 @@ fn check_majorities(map: &ClusterMap, survey: &Survey, id: u64) -> Result<(), Fa
             "without n{id}, {} would have no majority of replicas that hold the data: those on {} \
              have applied nothing yet; start any stopped nodes and let the replicas catch up, or \
              {advice}",
-            named(&groups),
+            group_names(&groups),
             node_names(&empty)
         ));
     }
     refused(format!(
         "without n{id}, {} would have no majority of reachable replicas, and could not be \
          repaired; restart the unreachable nodes first, or {advice}",
-        named(&groups)
+        group_names(&groups)
     ))
 }
 
-fn admit(map: &mut ClusterMap, id: u64) -> Said {
+fn admit(map: &mut ClusterMap, id: u64) -> AdminResult {
     if id == 0 || id > u64::from(u32::MAX) {
-        return bad("node_id", format!("node ids are from 1 to {}, not {id}", u32::MAX));
+        return bad_request("node_id", format!("node ids are from 1 to {}, not {id}", u32::MAX));
     }
     if map.node(id).is_none() {
         put(map, MapNode { id, state: MapNodeState::Vacant.into(), ..MapNode::default() });
@@ -199,7 +202,7 @@ fn admit(map: &mut ClusterMap, id: u64) -> Said {
     })
 }
 
-fn decommission(map: &mut ClusterMap, survey: &Survey, id: u64) -> Said {
+fn decommission(map: &mut ClusterMap, reports: &Survey, id: u64) -> AdminResult {
     if is_removed(map, id) {
         return Ok(format!("n{id} is already removed"));
     }
@@ -211,21 +214,21 @@ fn decommission(map: &mut ClusterMap, survey: &Survey, id: u64) -> Said {
     cancel(map, |_, (_, to)| to == id);
     let groups = groups_on(map, id);
     if !groups.is_empty() {
-        check_enough(map, survey)?;
+        check_enough(map, reports)?;
     }
-    Ok(format!("n{id} is leaving; its replicas of {} will be moved", named(&groups)))
+    Ok(format!("n{id} is leaving; its replicas of {} will be moved", group_names(&groups)))
 }
 
-fn remove(map: &mut ClusterMap, survey: &Survey, id: u64, even_so: bool) -> Said {
+fn remove(map: &mut ClusterMap, reports: &Survey, id: u64, even_so: bool) -> AdminResult {
     if is_removed(map, id) {
         return Ok(format!("n{id} is already removed"));
     }
     node(map, id)?;
     give_up(map, id, MapNodeState::Removed);
-    check_majorities(map, survey, id)?;
+    check_majorities(map, reports, id)?;
     let groups = groups_on(map, id);
     let cost =
-        shortage(map, survey).map(|shortage| format!("{shortage}, and tolerate fewer failures"));
+        shortage(map, reports).map(|shortage| format!("{shortage}, and tolerate fewer failures"));
     match cost {
         _ if groups.is_empty() => Ok(format!("n{id} is removed; it held nothing")),
         Some(cost) if even_so => Ok(format!("n{id} is removed; until a node joins, {cost}")),
@@ -233,35 +236,37 @@ fn remove(map: &mut ClusterMap, survey: &Survey, id: u64, even_so: bool) -> Said
             "without n{id} {cost}; start another node with --join first, give this one a new disk \
              with `kvctl node replace {id}`, or pass --even-so"
         )),
-        None if survey.answers.contains_key(&id) && !even_so => refused(format!(
+        None if reports.answers.contains_key(&id) && !even_so => refused(format!(
             "n{id} is still reachable, and its shards would temporarily lack a replica; run `kvctl \
              node decommission {id}`, or pass --even-so"
         )),
-        None => Ok(format!("n{id} is removed; its replicas of {} are rebuilt", named(&groups))),
+        None => {
+            Ok(format!("n{id} is removed; its replicas of {} are rebuilt", group_names(&groups)))
+        }
     }
 }
 
-fn replace(map: &mut ClusterMap, survey: &Survey, id: u64, even_so: bool) -> Said {
+fn replace(map: &mut ClusterMap, reports: &Survey, id: u64, even_so: bool) -> AdminResult {
     if !node(map, id)?.is_gone() {
-        if survey.answers.contains_key(&id) && !even_so {
+        if reports.answers.contains_key(&id) && !even_so {
             return refused(format!(
                 "n{id} is still reachable, so its data directory is not lost; stop it first, or \
                  pass --even-so"
             ));
         }
         give_up(map, id, MapNodeState::Vacant);
-        check_majorities(map, survey, id)?;
+        check_majorities(map, reports, id)?;
     }
     Ok(format!("the data directory of n{id} is marked as lost; start the node with an empty one"))
 }
 
 fn label(
     map: &mut ClusterMap,
-    survey: &Survey,
+    reports: &Survey,
     id: u64,
     labels: &BTreeMap<String, String>,
-) -> Said {
-    let able_before = able(map, survey).0;
+) -> AdminResult {
+    let able_before = usable_nodes(map, reports).0;
     let node = node(map, id)?;
     let is_word = |text: &str| {
         let legal = |c: char| c.is_ascii_graphic() && !",=".contains(c);
@@ -270,7 +275,7 @@ fn label(
     for (name, value) in labels {
         if name.is_empty() || !is_word(name) || !is_word(value) {
             let rule = "visible ASCII characters other than , and =";
-            return bad(
+            return bad_request(
                 "labels",
                 format!("names and values of labels are 1 to {LABELS_MAX} {rule}"),
             );
@@ -282,22 +287,25 @@ fn label(
         }
     }
     if node.given_labels.len() > LABELS_MAX {
-        return bad("labels", format!("a node can have at most {LABELS_MAX} labels"));
+        return bad_request("labels", format!("a node can have at most {LABELS_MAX} labels"));
     }
     node.labels.extend(node.given_labels.clone());
     let all: Vec<_> = node.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    if able(map, survey).0 < able_before {
-        check_enough(map, survey)?;
+    if usable_nodes(map, reports).0 < able_before {
+        check_enough(map, reports)?;
     }
     Ok(format!("labels of n{id}: {}", if all.is_empty() { "none".into() } else { all.join(",") }))
 }
 
-fn set_replicas(map: &mut ClusterMap, survey: &Survey, replicas: u32) -> Said {
+fn set_replicas(map: &mut ClusterMap, reports: &Survey, replicas: u32) -> AdminResult {
     if replicas.is_multiple_of(2) || replicas > REPLICAS_MAX {
-        return bad("replicas", format!("a shard has 1, 3, 5 or 7 replicas, not {replicas}"));
+        return bad_request(
+            "replicas",
+            format!("a shard has 1, 3, 5 or 7 replicas, not {replicas}"),
+        );
     }
     if std::mem::replace(&mut map.replicas_wanted, replicas) < replicas
-        && let Some(shortage) = shortage(map, survey)
+        && let Some(shortage) = shortage(map, reports)
     {
         return refused(format!(
             "after this change, {shortage}; start more nodes with --join first"
@@ -312,14 +320,22 @@ fn set_replicas(map: &mut ClusterMap, survey: &Survey, replicas: u32) -> Said {
     })
 }
 
-fn set_zones(map: &mut ClusterMap, survey: &Survey, of_leaders: bool, zones: &[String]) -> Said {
+fn set_zones(
+    map: &mut ClusterMap,
+    reports: &Survey,
+    of_leaders: bool,
+    zones: &[String],
+) -> AdminResult {
     let mut zones = zones.to_vec();
     zones.sort();
     zones.dedup();
     for zone in zones.chunks(1) {
         if !map.nodes.iter().any(|node| node.is_member() && is_in(node, zone)) {
             let zone: String = zone[0].chars().take(LABELS_MAX).collect();
-            return bad("zones", format!("no node is in zone {zone:?} (`kvctl node label`)"));
+            return bad_request(
+                "zones",
+                format!("no node is in zone {zone:?} (`kvctl node label`)"),
+            );
         }
     }
     let is_any = zones.is_empty();
@@ -331,35 +347,40 @@ fn set_zones(map: &mut ClusterMap, survey: &Survey, of_leaders: bool, zones: &[S
     }
     policy.replica_zones = zones;
     if !is_any {
-        check_enough(map, survey)?;
+        check_enough(map, reports)?;
     }
     Ok(format!("replicas are kept in {there}"))
 }
 
-fn set_balance(map: &mut ClusterMap, order: BalanceOrder) -> Said {
+fn set_balance(map: &mut ClusterMap, order: BalanceOrder) -> AdminResult {
     let policy = map.policy.get_or_insert_default();
-    let (is_off, sentence) = match order {
-        BalanceOrder::Unspecified => return bad("order", "expected on, off or now".to_owned()),
+    let (is_off, message) = match order {
+        BalanceOrder::Unspecified => {
+            return bad_request("order", "expected on, off or now".to_owned());
+        }
         BalanceOrder::On => (false, "balancing is on"),
         BalanceOrder::Off => (true, "balancing is off; repairs continue"),
         BalanceOrder::Now => (policy.balance_off, "balancing begins"),
     };
     (policy.balance_off, policy.balancing) = (is_off, order != BalanceOrder::Off);
-    Ok(sentence.to_owned())
+    Ok(message.to_owned())
 }
 
-fn shard_name(map: &ClusterMap, shard: u64) -> Said {
-    let name = named(&[shard]);
+fn shard_name(map: &ClusterMap, shard: u64) -> AdminResult {
+    let name = group_names(&[shard]);
     if map.replicas_of(shard).is_empty() {
-        return bad("shard", format!("the cluster has no {name}; `kvctl shards` lists them"));
+        return bad_request(
+            "shard",
+            format!("the cluster has no {name}; `kvctl shards` lists them"),
+        );
     }
     Ok(name)
 }
 
-fn cancel_move(map: &mut ClusterMap, survey: &Survey, shard: u64) -> Said {
+fn cancel_move(map: &mut ClusterMap, reports: &Survey, shard: u64) -> AdminResult {
     let name = shard_name(map, shard)?;
     if let Some(one) = map.resharding_of(shard).cloned() {
-        return shards::take_back(map, survey, &one);
+        return shards::cancel_resharding(map, reports, &one);
     }
     if map.move_of(shard).is_none() {
         return Ok(format!("{name} has no move"));

@@ -20,12 +20,12 @@ use quorate_tls::Dialer;
 use tracing::warn;
 
 /// How many characters of an unauthenticated server's error message are shown.
-pub(crate) const STRANGE_WORDS_MAX: usize = 300;
+pub(crate) const UNTRUSTED_MESSAGE_CHARS_MAX: usize = 300;
 const NONCE_BYTES: usize = 32;
 /// The error for a server whose proof is invalid.
-const FOREIGN: &str = "it does not know the secret of this node's cluster: its --secret-file \
-                       differs, only one of the two nodes has a secret, or it is not part of this \
-                       cluster";
+const INVALID_SERVER_PROOF: &str = "it does not know the secret of this node's cluster: its \
+    --secret-file differs, only one of the two nodes has a secret, or it is not part of this \
+    cluster";
 /// The minimum interval between warnings about authentication failures, which anyone who reaches
 /// the listener can cause.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
@@ -59,12 +59,12 @@ impl Credentials {
     }
 
     /// Returns the key that authenticates streams.
-    pub(crate) fn streams(&self) -> &[u8; 32] {
+    pub(crate) fn stream_key(&self) -> &[u8; 32] {
         &self.streams
     }
 
     /// Returns the key that authenticates forwarded requests.
-    pub(crate) fn calls(&self) -> &[u8; 32] {
+    pub(crate) fn forward_key(&self) -> &[u8; 32] {
         &self.calls
     }
 }
@@ -83,15 +83,15 @@ pub(crate) fn nonce() -> Bytes {
 /// The side that makes a proof.
 #[derive(Clone, Copy)]
 enum Side {
-    Called,
-    Caller,
+    Server,
+    Client,
 }
 
 impl Side {
-    fn word(self) -> &'static [u8] {
+    fn label(self) -> &'static [u8] {
         match self {
-            Self::Called => b"called\0",
-            Self::Caller => b"caller\0",
+            Self::Server => b"called\0",
+            Self::Client => b"caller\0",
         }
     }
 }
@@ -105,30 +105,30 @@ pub(crate) struct Claim {
 impl Claim {
     /// Encodes a Hello.
     pub fn of_hello(hello: &wire::Hello) -> Self {
-        let mut claim = Self { nonce: hello.nonce.clone(), bytes: b"link\0".to_vec() };
-        claim.put(&hello.cluster_id);
-        claim.put_number(hello.from_node);
-        claim.put(&hello.from_incarnation);
-        claim.put_number(hello.to_node);
-        claim.put(&hello.to_incarnation);
-        claim.put_number(hello.wire_version_min.into());
-        claim.put_number(hello.wire_version_max.into());
-        claim.put_number(hello.lane as u64);
-        claim.put_number(hello.boot_counter);
-        claim.put_number(hello.start_id);
-        claim.put_number(hello.log_sequence);
-        claim
+        let mut transcript = Self { nonce: hello.nonce.clone(), bytes: b"link\0".to_vec() };
+        transcript.put(&hello.cluster_id);
+        transcript.put_number(hello.from_node);
+        transcript.put(&hello.from_incarnation);
+        transcript.put_number(hello.to_node);
+        transcript.put(&hello.to_incarnation);
+        transcript.put_number(hello.wire_version_min.into());
+        transcript.put_number(hello.wire_version_max.into());
+        transcript.put_number(hello.lane as u64);
+        transcript.put_number(hello.boot_counter);
+        transcript.put_number(hello.start_id);
+        transcript.put_number(hello.log_sequence);
+        transcript
     }
 
     /// Encodes an `Ask` request.
     pub fn of_ask(ask: &wire::AskRequest) -> Self {
-        let mut claim = Self { nonce: ask.nonce.clone(), bytes: b"ask\0".to_vec() };
-        claim.put_number(ask.from_node);
-        claim.put(&ask.from_incarnation);
-        claim.put_number(ask.to_node);
-        claim.put(ask.cluster_name.as_bytes());
-        claim.put_number(ask.plan_hash);
-        claim
+        let mut transcript = Self { nonce: ask.nonce.clone(), bytes: b"ask\0".to_vec() };
+        transcript.put_number(ask.from_node);
+        transcript.put(&ask.from_incarnation);
+        transcript.put_number(ask.to_node);
+        transcript.put(ask.cluster_name.as_bytes());
+        transcript.put_number(ask.plan_hash);
+        transcript
     }
 
     fn put(&mut self, bytes: &[u8]) {
@@ -140,18 +140,18 @@ impl Claim {
         self.put(&number.to_be_bytes());
     }
 
-    /// Returns the MAC input of one side. `theirs` is the server's nonce.
-    fn parts<'a>(&'a self, side: Side, theirs: &'a [u8]) -> [&'a [u8]; 4] {
-        [side.word(), &self.nonce, theirs, &self.bytes]
+    /// Returns the MAC input of one side. `server_nonce` is the server's nonce.
+    fn mac_input<'a>(&'a self, side: Side, server_nonce: &'a [u8]) -> [&'a [u8]; 4] {
+        [side.label(), &self.nonce, server_nonce, &self.bytes]
     }
 
     /// On the server, creates the challenge and the state for verifying the client's proof.
-    pub fn challenge(self, key: &Credentials) -> (wire::Challenge, Pending) {
-        let mine = nonce();
-        let proof = secret::mac(key.streams(), &self.parts(Side::Called, &mine));
+    pub fn challenge(self, key: &Credentials) -> (wire::Challenge, PendingChallenge) {
+        let server_nonce = nonce();
+        let proof = secret::mac(key.stream_key(), &self.mac_input(Side::Server, &server_nonce));
         let challenge =
-            wire::Challenge { nonce: mine.clone(), proof: Bytes::copy_from_slice(&proof) };
-        (challenge, Pending { key: key.clone(), claim: self, nonce: mine })
+            wire::Challenge { nonce: server_nonce.clone(), proof: Bytes::copy_from_slice(&proof) };
+        (challenge, PendingChallenge { key: key.clone(), transcript: self, nonce: server_nonce })
     }
 
     /// On the client, verifies the server's proof and returns the client's.
@@ -163,13 +163,17 @@ impl Claim {
         key: &Credentials,
         challenge: &wire::Challenge,
     ) -> Result<wire::Proof, String> {
-        let theirs = &challenge.nonce;
-        let proven = theirs.len() == NONCE_BYTES
-            && secret::verify(key.streams(), &self.parts(Side::Called, theirs), &challenge.proof);
+        let server_nonce = &challenge.nonce;
+        let proven = server_nonce.len() == NONCE_BYTES
+            && secret::verify(
+                key.stream_key(),
+                &self.mac_input(Side::Server, server_nonce),
+                &challenge.proof,
+            );
         if !proven {
-            return Err(FOREIGN.to_owned());
+            return Err(INVALID_SERVER_PROOF.to_owned());
         }
-        let proof = secret::mac(key.streams(), &self.parts(Side::Caller, theirs));
+        let proof = secret::mac(key.stream_key(), &self.mac_input(Side::Client, server_nonce));
         Ok(wire::Proof { proof: Bytes::copy_from_slice(&proof) })
     }
 
@@ -180,55 +184,55 @@ impl Claim {
 }
 
 /// A challenge that awaits the client's proof.
-pub(crate) struct Pending {
+pub(crate) struct PendingChallenge {
     key: Credentials,
-    claim: Claim,
+    transcript: Claim,
     nonce: Bytes,
 }
 
-impl Pending {
+impl PendingChallenge {
     /// Returns whether the client's proof is valid.
-    pub fn is_proven(&self, proof: &wire::Proof) -> bool {
-        let parts = self.claim.parts(Side::Caller, &self.nonce);
-        secret::verify(self.key.streams(), &parts, &proof.proof)
+    pub fn verify(&self, proof: &wire::Proof) -> bool {
+        let mac_input = self.transcript.mac_input(Side::Client, &self.nonce);
+        secret::verify(self.key.stream_key(), &mac_input, &proof.proof)
     }
 }
 
 /// Counts authentication failures and logs them at a limited rate, keeping no per-client state.
 #[derive(Default)]
-pub(crate) struct Strangers(Mutex<Seen>);
+pub(crate) struct AuthFailures(Mutex<FailureCounts>);
 
 #[derive(Default)]
-struct Seen {
-    all: u64,
+struct FailureCounts {
+    total: u64,
     /// Failures since the last warning.
     unlogged: u64,
     logged: Option<Instant>,
 }
 
-impl Strangers {
+impl AuthFailures {
     /// Counts a failure, and logs it unless one was logged within [`WARN_INTERVAL`].
-    pub fn note(&self, sentence: &str) {
-        let mut seen = self.0.lock();
-        seen.all += 1;
-        seen.unlogged += 1;
-        if seen.logged.is_some_and(|at| at.elapsed() < WARN_INTERVAL) {
+    pub fn record(&self, message: &str) {
+        let mut counts = self.0.lock();
+        counts.total += 1;
+        counts.unlogged += 1;
+        if counts.logged.is_some_and(|at| at.elapsed() < WARN_INTERVAL) {
             return;
         }
-        let count = std::mem::take(&mut seen.unlogged);
-        seen.logged = Some(Instant::now());
-        drop(seen);
-        warn!(sentence, count, "caller: refused, without proof");
+        let count = std::mem::take(&mut counts.unlogged);
+        counts.logged = Some(Instant::now());
+        drop(counts);
+        warn!(sentence = message, count, "caller: refused, without proof");
     }
 
     /// Returns the number of failures since startup.
     pub fn count(&self) -> u64 {
-        self.0.lock().all
+        self.0.lock().total
     }
 }
 
 /// Returns the error for a client whose proof is missing or invalid.
-pub(crate) fn unproven(node: u64) -> String {
+pub(crate) fn invalid_proof_error(node: u64) -> String {
     format!(
         "a caller that claims to be node {node} has not proved that it knows the secret of this \
          cluster: its --secret-file differs, only one of the two nodes has a secret, or it is not \
@@ -253,17 +257,17 @@ mod tests {
         let hello = hello();
         let (challenge, pending) = Claim::of_hello(&hello).challenge(&key(1));
         let proof = Claim::of_hello(&hello).answer(&key(1), &challenge).unwrap();
-        assert!(pending.is_proven(&proof));
-        assert!(!pending.is_proven(&wire::Proof::default()));
+        assert!(pending.verify(&proof));
+        assert!(!pending.verify(&wire::Proof::default()));
         // The server's own proof, reflected.
-        assert!(!pending.is_proven(&wire::Proof { proof: challenge.proof.clone() }));
+        assert!(!pending.verify(&wire::Proof { proof: challenge.proof.clone() }));
         // Another secret, on either side.
         assert!(Claim::of_hello(&hello).answer(&key(2), &challenge).is_err());
         let (foreign, _) = Claim::of_hello(&hello).challenge(&key(2));
         assert!(Claim::of_hello(&hello).answer(&key(1), &foreign).is_err());
         // A replay: the server chooses a new nonce.
         let (_, again) = Claim::of_hello(&hello).challenge(&key(1));
-        assert!(!again.is_proven(&proof));
+        assert!(!again.verify(&proof));
     }
 
     #[test]
@@ -288,10 +292,10 @@ mod tests {
             change(&mut other);
             let (challenge, pending) = Claim::of_hello(&honest).challenge(&key(1));
             assert!(Claim::of_hello(&other).answer(&key(1), &challenge).is_err(), "{other:?}");
-            let claim = Claim::of_hello(&other);
-            let parts = claim.parts(Side::Caller, &challenge.nonce);
-            let proof = Bytes::copy_from_slice(&secret::mac(key(1).streams(), &parts));
-            assert!(!pending.is_proven(&wire::Proof { proof }), "{other:?}");
+            let transcript = Claim::of_hello(&other);
+            let mac_input = transcript.mac_input(Side::Client, &challenge.nonce);
+            let proof = Bytes::copy_from_slice(&secret::mac(key(1).stream_key(), &mac_input));
+            assert!(!pending.verify(&wire::Proof { proof }), "{other:?}");
         }
         // The encoding is unambiguous, and differs between Ask and Hello.
         let ask = |name: &str, incarnation: &'static [u8]| {
@@ -325,7 +329,7 @@ mod tests {
             nonce: Bytes::from_static(&[9; 32]),
             ..Default::default()
         };
-        let claim = Claim::of_hello(&hello);
+        let transcript = Claim::of_hello(&hello);
         let mut expected = b"link\0".to_vec();
         let fields: [&[u8]; 11] = [
             &[1; 16],
@@ -344,16 +348,17 @@ mod tests {
             expected.extend_from_slice(&(field.len() as u64).to_be_bytes());
             expected.extend_from_slice(field);
         }
-        assert_eq!(claim.bytes, expected);
-        let proof = secret::mac(key(1).streams(), &claim.parts(Side::Caller, &[10; 32]));
+        assert_eq!(transcript.bytes, expected);
+        let proof =
+            secret::mac(key(1).stream_key(), &transcript.mac_input(Side::Client, &[10; 32]));
         let whole = [&b"caller\0"[..], &[9; 32], &[10; 32], &expected].concat();
-        assert_eq!(proof, secret::mac(key(1).streams(), &[&whole]));
+        assert_eq!(proof, secret::mac(key(1).stream_key(), &[&whole]));
     }
 
     #[test]
     fn strangers_are_counted_and_the_log_is_not_flooded() {
-        let strangers = Strangers::default();
-        (0..100).for_each(|_| strangers.note("one"));
-        assert_eq!((strangers.count(), strangers.0.lock().unlogged), (100, 99));
+        let auth_failures = AuthFailures::default();
+        (0..100).for_each(|_| auth_failures.record("one"));
+        assert_eq!((auth_failures.count(), auth_failures.0.lock().unlogged), (100, 99));
     }
 }

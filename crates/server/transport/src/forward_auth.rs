@@ -15,8 +15,8 @@ use quorate_proto::secret;
 use quorate_raft::NodeId;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
-use super::memory::StartId;
-use super::proof::{Credentials, unproven};
+use super::peer_auth::{Credentials, invalid_proof_error};
+use super::watermarks::StartId;
 
 /// The header that carries the proof. Its space-separated parts are the sender's node id, the
 /// receiver's start id in hex, and the MAC in hex.
@@ -27,7 +27,7 @@ const MISSING: &str = "this listener is only for nodes, and the request does not
                        cluster's secret (--secret-file); clients must use the address of --listen";
 
 /// The value of the header.
-pub(super) type CallProof = MetadataValue<Ascii>;
+pub(super) type ForwardProof = MetadataValue<Ascii>;
 
 /// Creates the header value for requests to one process of a node. It is always valid ASCII.
 pub(super) fn prove(
@@ -35,8 +35,8 @@ pub(super) fn prove(
     from: NodeId,
     to: NodeId,
     start: StartId,
-) -> Option<CallProof> {
-    let mac = secret::mac(key.calls(), &parts(&numbers(from.0, to, start)));
+) -> Option<ForwardProof> {
+    let mac = secret::mac(key.forward_key(), &parts(&numbers(from.0, to, start)));
     let (from, start, mac) = (from.0, start.0, hex::encode(mac));
     format!("{from} {start:016x} {mac}").parse().ok()
 }
@@ -60,9 +60,9 @@ pub(super) fn check(
             to.0
         ));
     }
-    match secret::verify(key.calls(), &parts(&numbers(from, to, start)), &mac) {
+    match secret::verify(key.forward_key(), &parts(&numbers(from, to, start)), &mac) {
         true => Ok(from),
-        false => Err(unproven(from)),
+        false => Err(invalid_proof_error(from)),
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
             assert!(checked(bad).unwrap_err().contains("malformed"), "{bad:?}");
         }
         // Streams use a different key.
-        assert_ne!(key(1).calls(), key(1).streams());
+        assert_ne!(key(1).forward_key(), key(1).stream_key());
     }
 
     /// Nodes of different versions must compute the same proof.

@@ -39,32 +39,32 @@ use std::time::{Duration, Instant};
 use quorate_proto::ids::Incarnation;
 use quorate_raft::NodeId;
 
-use super::memory::{Remembered, StartId};
+use super::watermarks::{Remembered, StartId};
 
 /// How long a report is valid, and how recently a process must have been active to be reported.
 pub(super) const REPORT_LIFETIME: Duration = Duration::from_secs(3);
 
 /// A process of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Process {
+pub(super) struct PeerProcess {
     pub incarnation: Incarnation,
     pub start: StartId,
     /// Its advertised address.
     pub address: String,
     /// When this node, or the reporting node, accepted it, if known.
-    pub accepted: Option<Since>,
+    pub accepted: Option<PastInstant>,
 }
 
 /// A time in the past. Unlike an [`Instant`], it may predate this machine's boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Since {
+pub(super) struct PastInstant {
     at: Instant,
     before: Duration,
 }
 
-impl Since {
+impl PastInstant {
     /// Returns the time `age` before `now`.
-    pub fn of(age: Duration, now: Instant) -> Self {
+    pub fn ago(age: Duration, now: Instant) -> Self {
         Self { at: now, before: age }
     }
 
@@ -73,7 +73,7 @@ impl Since {
     }
 }
 
-impl Process {
+impl PeerProcess {
     /// Returns the time since the process was accepted, if known.
     pub fn age(&self, now: Instant) -> Option<Duration> {
         self.accepted.map(|accepted| accepted.age(now))
@@ -82,22 +82,22 @@ impl Process {
 
 /// Another node's report that a process is alive.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Report {
+pub(super) struct LivenessReport {
     /// The reporting node.
     pub by: NodeId,
-    pub came: Instant,
-    pub process: Process,
+    pub received_at: Instant,
+    pub process: PeerProcess,
     /// The reporter's watermark for the process.
-    pub said: Remembered,
+    pub watermark: Remembered,
 }
 
 /// The latest report from each other node about one peer.
 #[derive(Debug, Default)]
-pub(super) struct Reports(BTreeMap<NodeId, Report>);
+pub(super) struct LivenessReports(BTreeMap<NodeId, LivenessReport>);
 
-impl Reports {
+impl LivenessReports {
     /// Replaces the report from `by`. Returns whether the reported process has changed.
-    pub fn set(&mut self, by: NodeId, report: Option<Report>, now: Instant) -> bool {
+    pub fn set(&mut self, by: NodeId, report: Option<LivenessReport>, now: Instant) -> bool {
         let before = self.0.get(&by).map(|report| report.process.start);
         let after = report.as_ref().map(|report| report.process.start);
         self.0.retain(|_, report| is_fresh(report, now));
@@ -110,14 +110,14 @@ impl Reports {
 
     /// Finds a valid report of another process that was accepted more than `age` ago. Only reports
     /// that satisfy `counts` are considered.
-    pub fn against(
+    pub fn find_conflict(
         &self,
         incarnation: Incarnation,
         start: StartId,
         age: Duration,
         now: Instant,
-        counts: impl Fn(&Report) -> bool,
-    ) -> Option<&Report> {
+        counts: impl Fn(&LivenessReport) -> bool,
+    ) -> Option<&LivenessReport> {
         self.0.values().find(|report| {
             let process = &report.process;
             is_fresh(report, now)
@@ -129,8 +129,8 @@ impl Reports {
     }
 }
 
-fn is_fresh(report: &Report, now: Instant) -> bool {
-    now.saturating_duration_since(report.came) < REPORT_LIFETIME
+fn is_fresh(report: &LivenessReport, now: Instant) -> bool {
+    now.saturating_duration_since(report.received_at) < REPORT_LIFETIME
 }
 
 #[cfg(test)]
@@ -139,48 +139,49 @@ mod tests {
 
     const NODE: Incarnation = Incarnation(7);
 
-    fn report(by: u64, start: u64, age_s: u64, came: Instant) -> Option<Report> {
+    fn report(by: u64, start: u64, age_s: u64, received_at: Instant) -> Option<LivenessReport> {
         let (start, age) = (StartId(start), Duration::from_secs(age_s));
-        let (address, accepted) = (String::new(), Some(Since::of(age, came)));
-        let process = Process { incarnation: NODE, start, address, accepted };
-        let said = Remembered { boot_counter: 1, start, log_sequence: 1 };
-        Some(Report { by: NodeId(by), came, process, said })
+        let (address, accepted) = (String::new(), Some(PastInstant::ago(age, received_at)));
+        let process = PeerProcess { incarnation: NODE, start, address, accepted };
+        let watermark = Remembered { boot_counter: 1, start, log_sequence: 1 };
+        Some(LivenessReport { by: NodeId(by), received_at, process, watermark })
     }
 
     /// Returns the node whose report conflicts with process 9, accepted `age_s` seconds ago.
-    fn against(reports: &Reports, age_s: u64, now: Instant) -> Option<NodeId> {
+    fn find_conflict(reports: &LivenessReports, age_s: u64, now: Instant) -> Option<NodeId> {
         let age = Duration::from_secs(age_s);
-        reports.against(NODE, StartId(9), age, now, |_| true).map(|report| report.by)
+        reports.find_conflict(NODE, StartId(9), age, now, |_| true).map(|report| report.by)
     }
 
     #[test]
     fn a_report_holds_for_its_life_and_against_later_processes_only() {
         let began = Instant::now();
-        let mut reports = Reports::default();
+        let mut reports = LivenessReports::default();
         assert!(reports.set(NodeId(2), report(2, 1, 60, began), began));
-        assert_eq!(against(&reports, 0, began), Some(NodeId(2)));
-        assert_eq!(against(&reports, 59, began), Some(NodeId(2)));
-        assert_eq!(against(&reports, 61, began), None, "it was accepted earlier");
+        assert_eq!(find_conflict(&reports, 0, began), Some(NodeId(2)));
+        assert_eq!(find_conflict(&reports, 59, began), Some(NodeId(2)));
+        assert_eq!(find_conflict(&reports, 61, began), None, "it was accepted earlier");
         let last = began + REPORT_LIFETIME - Duration::from_millis(1);
-        assert_eq!(against(&reports, 61, last), Some(NodeId(2)), "it grows older");
-        assert_eq!(against(&reports, 0, began + REPORT_LIFETIME), None, "it has expired");
-        let other = reports.against(Incarnation(8), StartId(9), Duration::ZERO, began, |_| true);
+        assert_eq!(find_conflict(&reports, 61, last), Some(NodeId(2)), "it grows older");
+        assert_eq!(find_conflict(&reports, 0, began + REPORT_LIFETIME), None, "it has expired");
+        let other =
+            reports.find_conflict(Incarnation(8), StartId(9), Duration::ZERO, began, |_| true);
         assert_eq!(other, None);
-        let refused = reports.against(NODE, StartId(9), Duration::ZERO, began, |_| false);
+        let refused = reports.find_conflict(NODE, StartId(9), Duration::ZERO, began, |_| false);
         assert_eq!(refused, None, "that has gone back itself");
     }
 
     #[test]
     fn a_list_replaces_the_one_before_it_and_none_outlives_its_reporter() {
         let began = Instant::now();
-        let mut reports = Reports::default();
+        let mut reports = LivenessReports::default();
         assert!(reports.set(NodeId(2), report(2, 1, 60, began), began));
         assert!(!reports.set(NodeId(2), report(2, 1, 61, began), began), "no news");
         assert!(reports.set(NodeId(2), report(2, 9, 61, began), began));
-        assert_eq!(against(&reports, 0, began), None, "it is reported itself");
+        assert_eq!(find_conflict(&reports, 0, began), None, "it is reported itself");
         assert!(reports.set(NodeId(3), report(3, 1, 60, began), began));
         assert!(reports.set(NodeId(3), None, began));
-        assert_eq!(against(&reports, 0, began), None);
+        assert_eq!(find_conflict(&reports, 0, began), None);
         // An expired report is removed when any list arrives.
         reports.set(NodeId(3), report(3, 1, 60, began), began + REPORT_LIFETIME);
         assert_eq!(reports.0.len(), 1);

@@ -11,14 +11,14 @@ use crate::*;
 /// Node 2 ends, and comes back at another address; node 1 hears of that by `tell`, and finds it
 /// there.
 fn move_a_peer(tell: impl FnOnce(&Transport, &PeerTargets)) {
-    let (ground, mut nodes) = cluster(2);
+    let (fixture, mut nodes) = cluster(2);
     nodes[1].kill();
     nodes[0].recorder.wait_disconnected(NodeId(2));
     nodes[0].recorder.clear();
     let listener = listener();
-    let targets = ground.targets(&[nodes[0].address, listener.local_addr().unwrap()]);
+    let targets = fixture.targets(&[nodes[0].address, listener.local_addr().unwrap()]);
     tell(&nodes[0].transport, &targets);
-    let moved = ground.start(1, listener, &targets, &|_| {});
+    let moved = fixture.start(1, listener, &targets, &|_| {});
     nodes[0].recorder.wait_connected(NodeId(2));
     wait_bulk(&nodes[0], &moved);
 }
@@ -35,15 +35,19 @@ fn a_peer_that_moved_is_found_where_it_says_it_is() {
 
 /// All nodes end, and come back at these addresses, of which only their flags know; each remembers
 /// where the others were.
-fn move_all(ground: &Ground, mut nodes: Vec<Node>, to: Vec<std::net::TcpListener>) -> Vec<Node> {
+fn move_all(
+    fixture: &TestCluster,
+    mut nodes: Vec<Node>,
+    to: Vec<std::net::TcpListener>,
+) -> Vec<Node> {
     let before: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
     nodes.iter_mut().for_each(Node::kill);
     let to_address = |listener: &std::net::TcpListener| listener.local_addr().unwrap().to_string();
     let seeds: BTreeMap<NodeId, String> =
         (1..).map(NodeId).zip(to.iter().map(to_address)).collect();
-    let targets = ground.targets(&before);
+    let targets = fixture.targets(&before);
     let start = |(index, listener)| {
-        ground.start(index, listener, &targets, &|config| config.seeds = seeds.clone())
+        fixture.start(index, listener, &targets, &|config| config.seeds = seeds.clone())
     };
     to.into_iter().enumerate().map(start).collect()
 }
@@ -61,8 +65,8 @@ fn assert_connected(nodes: &[Node]) {
 
 #[test]
 fn nodes_that_all_moved_find_each_other_by_their_flags() {
-    let (ground, nodes) = cluster(3);
-    assert_connected(&move_all(&ground, nodes, vec![listener(), listener(), listener()]));
+    let (fixture, nodes) = cluster(3);
+    assert_connected(&move_all(&fixture, nodes, vec![listener(), listener(), listener()]));
 }
 
 /// The address that the flags have from long ago: nothing answers there, and nothing refuses.
@@ -70,44 +74,44 @@ fn nodes_that_all_moved_find_each_other_by_their_flags() {
 fn a_peer_that_ends_is_noticed_at_once_whatever_the_flags_say_of_it() {
     let silent = listener();
     let seed = silent.local_addr().unwrap().to_string();
-    let ground = Ground::new(2).form("test");
+    let fixture = TestCluster::new(2).form("test");
     let listeners = [listener(), listener()];
     let addresses = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
-    let targets = ground.targets(&addresses);
+    let targets = fixture.targets(&addresses);
     let flags = BTreeMap::from([(NodeId(2), seed)]);
     let mut nodes = (0..).zip(listeners).map(|(index, listener)| {
-        ground.start(index, listener, &targets, &|config| config.seeds = flags.clone())
+        fixture.start(index, listener, &targets, &|config| config.seeds = flags.clone())
     });
     let (first, mut second) = (nodes.next().unwrap(), nodes.next().unwrap());
     first.recorder.wait_connected(NodeId(2));
     first.wait_stable(2);
     second.kill();
-    first.recorder.wait_for(&Heard::Refused(NodeId(2)));
+    first.recorder.wait_for(&Event::Refused(NodeId(2)));
 }
 
 /// Where node 2 was is node 1 now, and so on: another node answers there than the peer.
 #[test]
 fn nodes_that_changed_places_find_each_other() {
-    let (ground, mut nodes) = cluster(3);
+    let (fixture, mut nodes) = cluster(3);
     let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
     nodes.iter_mut().for_each(Node::kill);
     let to = [1, 2, 0].map(|index| listen_again(addresses[index]));
-    assert_connected(&move_all(&ground, nodes, to.into()));
+    assert_connected(&move_all(&fixture, nodes, to.into()));
 }
 
 /// A node of another cluster, with the same secret, has taken the place.
 #[test]
 fn a_peer_whose_place_was_taken_is_found_where_it_says_it_is() {
-    let (ground, mut nodes) = cluster(2);
+    let (fixture, mut nodes) = cluster(2);
     let place = nodes[1].address;
     nodes[1].kill();
-    let other = Ground::new(3).form("other");
+    let other = TestCluster::new(3).form("other");
     let _other = other.start(2, listen_again(place), &PeerTargets::new(), &|_| {});
     let view = nodes[0].wait_view(2, "a refusal", |view| view.detail.starts_with("refused: "));
     assert!(view.detail.contains("belongs to cluster"), "{view:?}");
     let listener = listener();
-    let targets = ground.targets(&[nodes[0].address, listener.local_addr().unwrap()]);
-    let moved = ground.start(1, listener, &targets, &|_| {});
+    let targets = fixture.targets(&[nodes[0].address, listener.local_addr().unwrap()]);
+    let moved = fixture.start(1, listener, &targets, &|_| {});
     wait_bulk(&nodes[0], &moved);
     wait_bulk(&moved, &nodes[0]);
 }

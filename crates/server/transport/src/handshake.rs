@@ -10,11 +10,11 @@ use tonic::Request;
 use tonic::metadata::MetadataMap;
 use tracing::warn;
 
-use super::admission::Connection;
+use super::admission::ConnectionGuard;
+use super::fence::PeerRejection;
 use super::peer::Peer;
-use super::presence::Refused;
-use super::proof::{Claim, Credentials, Pending, Strangers, unproven};
-use super::{PeerHello, Shared, passed};
+use super::peer_auth::{AuthFailures, Claim, Credentials, PendingChallenge, invalid_proof_error};
+use super::{PeerHello, TransportState, forward_auth};
 
 /// A listener's callback for authenticated streams, which moves their connection to a slot reserved
 /// for peers. It is optional, and is passed in the request's extensions.
@@ -65,26 +65,26 @@ fn check_certified(certified: Option<u64>, node: u64) -> Result<(), String> {
 const REFUSALS_MAX: usize = 64;
 
 /// Authenticates and admits incoming streams and forwarded requests.
-pub(super) struct Gate {
+pub(super) struct HandshakeServer {
     key: Credentials,
     /// The last rejection message for each authenticated node.
     refusals: Mutex<BTreeMap<u64, String>>,
-    strangers: Strangers,
+    auth_failures: AuthFailures,
 }
 
-impl Gate {
+impl HandshakeServer {
     pub fn new(key: Credentials) -> Self {
-        Self { key, refusals: Mutex::default(), strangers: Strangers::default() }
+        Self { key, refusals: Mutex::default(), auth_failures: AuthFailures::default() }
     }
 
     /// Returns the number of authentication failures since startup.
-    pub fn unproven(&self) -> u64 {
-        self.strangers.count()
+    pub fn failure_count(&self) -> u64 {
+        self.auth_failures.count()
     }
 
     /// Counts and logs an authentication failure.
-    pub fn stranger(&self, sentence: &str) {
-        self.strangers.note(sentence);
+    pub fn record_failure(&self, message: &str) {
+        self.auth_failures.record(message);
     }
 
     pub fn key(&self) -> &Credentials {
@@ -97,13 +97,13 @@ impl Gate {
     /// Its proof is missing or invalid, or does not match the certificate.
     pub fn check_call(
         &self,
-        shared: &Shared,
+        shared: &TransportState,
         metadata: &MetadataMap,
         certified: Option<u64>,
     ) -> Result<(), String> {
-        let checked = passed::check(&self.key, shared.local.node, shared.start, metadata);
+        let checked = forward_auth::check(&self.key, shared.local.node, shared.start, metadata);
         let checked = checked.and_then(|from| check_certified(certified, from));
-        checked.inspect_err(|sentence| self.strangers.note(sentence))
+        checked.inspect_err(|message| self.auth_failures.record(message))
     }
 
     /// Creates the challenge for a Hello, which has no other effect yet.
@@ -112,19 +112,19 @@ impl Gate {
     /// The Hello has an unsupported wire version or no nonce.
     pub fn challenge(
         &self,
-        shared: &Shared,
+        shared: &TransportState,
         hello: &wire::Hello,
-    ) -> Result<(wire::Challenge, Pending), String> {
-        let claim = Claim::of_hello(hello);
-        let checked = shared.check_versions(hello).and_then(|()| match claim.has_nonce() {
+    ) -> Result<(wire::Challenge, PendingChallenge), String> {
+        let transcript = Claim::of_hello(hello);
+        let checked = shared.check_versions(hello).and_then(|()| match transcript.has_nonce() {
             true => Ok(()),
             false => Err(format!("the Hello of node {} has no nonce", hello.from_node)),
         });
         match checked {
-            Ok(()) => Ok(claim.challenge(&self.key)),
-            Err(sentence) => {
-                self.strangers.note(&sentence);
-                Err(sentence)
+            Ok(()) => Ok(transcript.challenge(&self.key)),
+            Err(message) => {
+                self.auth_failures.record(&message);
+                Err(message)
             }
         }
     }
@@ -133,39 +133,39 @@ impl Gate {
     ///
     /// # Errors
     /// The proof is missing or invalid.
-    pub fn prove(
+    pub fn verify_proof(
         &self,
         node: u64,
-        pending: &Pending,
+        pending: &PendingChallenge,
         proof: Option<wire::Proof>,
     ) -> Result<(), String> {
-        if proof.is_some_and(|proof| pending.is_proven(&proof)) {
+        if proof.is_some_and(|proof| pending.verify(&proof)) {
             return Ok(());
         }
-        let sentence = unproven(node);
-        self.strangers.note(&sentence);
-        Err(sentence)
+        let message = invalid_proof_error(node);
+        self.auth_failures.record(&message);
+        Err(message)
     }
 
     /// Admits or rejects the sender of an authenticated Hello.
     pub async fn admit(
         &self,
-        shared: &Shared,
+        shared: &TransportState,
         hello: &wire::Hello,
-    ) -> Result<(Arc<Peer>, PeerHello, Connection), Refused> {
+    ) -> Result<(Arc<Peer>, PeerHello, ConnectionGuard), PeerRejection> {
         let admitted = Self::check(shared, hello).await;
         let mut refusals = self.refusals.lock();
         match &admitted {
             Ok(_) => drop(refusals.remove(&hello.from_node)),
             // The peer retries shortly, and the final outcome is logged then.
             Err(refused) if refused.reason == wire::RefusalReason::Undecided => {}
-            Err(Refused { sentence, .. }) => {
-                if refusals.get(&hello.from_node) != Some(sentence) {
-                    warn!(peer = hello.from_node, sentence, "peer: refused");
+            Err(PeerRejection { message, .. }) => {
+                if refusals.get(&hello.from_node) != Some(message) {
+                    warn!(peer = hello.from_node, sentence = message, "peer: refused");
                     if refusals.len() >= REFUSALS_MAX {
                         refusals.clear();
                     }
-                    refusals.insert(hello.from_node, sentence.clone());
+                    refusals.insert(hello.from_node, message.clone());
                 }
             }
         }
@@ -173,11 +173,11 @@ impl Gate {
     }
 
     async fn check(
-        shared: &Shared,
+        shared: &TransportState,
         hello: &wire::Hello,
-    ) -> Result<(Arc<Peer>, PeerHello, Connection), Refused> {
-        if let Some(sentence) = shared.fenced.get() {
-            return Err(format!("node {} is fenced: {sentence}", shared.local.node.0).into());
+    ) -> Result<(Arc<Peer>, PeerHello, ConnectionGuard), PeerRejection> {
+        if let Some(message) = shared.fenced.get() {
+            return Err(format!("node {} is fenced: {message}", shared.local.node.0).into());
         }
         if hello.cluster_id[..] == shared.local.cluster_id.to_bytes() {
             shared.inbound.map_seen(hello.map_epoch, &hello.peer_address);
@@ -188,7 +188,7 @@ impl Gate {
         // `check_hello` has already rejected unknown nodes.
         let unknown = || format!("node {} is not known here", hello.from_node);
         let peer = peer.ok_or_else(unknown)?;
-        let connection = peer.take(&theirs, false, &shared.memory).await?;
+        let connection = peer.admit(&theirs, false, &shared.watermarks).await?;
         Ok((peer, theirs, connection))
     }
 }

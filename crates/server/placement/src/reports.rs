@@ -66,11 +66,11 @@ impl Survey {
         all: &[MapReplica],
         replica: &MapReplica,
     ) -> Option<(u64, bool)> {
-        let sound = all.iter().filter_map(|it| self.held(group, it)).filter(|it| !it.damaged);
+        let healthy = all.iter().filter_map(|it| self.held(group, it)).filter(|it| !it.damaged);
         let is_agreed =
-            |mark| sound.clone().filter(|it| it.digests.contains(mark)).count() * 2 > all.len();
+            |mark| healthy.clone().filter(|it| it.digests.contains(mark)).count() * 2 > all.len();
         self.held(group, replica)?.digests.iter().find_map(|own| {
-            let mut marks = sound.clone().flat_map(|it| &it.digests);
+            let mut marks = healthy.clone().flat_map(|it| &it.digests);
             let agreed = marks.find(|mark| mark.applied == own.applied && is_agreed(mark))?;
             Some((own.applied, agreed == own))
         })
@@ -101,13 +101,13 @@ impl Survey {
 }
 
 /// Formats groups as `shard 3` or `the meta group and 7 more shards`.
-pub(crate) fn named(groups: &[u64]) -> String {
+pub(crate) fn group_names(groups: &[u64]) -> String {
     match groups {
         [] => "no shard".to_owned(),
         [0] => "the meta group".to_owned(),
         [shard] => format!("shard {shard}"),
-        [first, second] => format!("{} and {}", named(&[*first]), named(&[*second])),
-        [first, more @ ..] => format!("{} and {} more shards", named(&[*first]), more.len()),
+        [first, second] => format!("{} and {}", group_names(&[*first]), group_names(&[*second])),
+        [first, more @ ..] => format!("{} and {} more shards", group_names(&[*first]), more.len()),
     }
 }
 

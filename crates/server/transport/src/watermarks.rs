@@ -46,7 +46,7 @@ pub struct StartId(pub u64);
 impl StartId {
     /// Generates a new id.
     #[must_use]
-    pub fn draw() -> Self {
+    pub fn random() -> Self {
         Self(rand::random::<u64>().max(1))
     }
 }
@@ -86,8 +86,8 @@ pub struct Recollection {
 }
 
 /// The current watermarks, and the thread that persists them.
-pub(super) struct Memory {
-    inner: Mutex<Inner>,
+pub(super) struct PeerWatermarks {
+    inner: Mutex<WatermarkState>,
     changed: Condvar,
     /// The last durable version, or [`CLOSED`] after shutdown.
     saved: watch::Sender<u64>,
@@ -98,64 +98,64 @@ pub(super) struct Memory {
 const CLOSED: u64 = u64::MAX;
 
 #[derive(Default)]
-struct Inner {
+struct WatermarkState {
     memories: Memories,
     /// Incremented by each change.
     version: u64,
     /// The version at which an accepted process last changed.
     process_version: u64,
     /// The version to persist without waiting for [`SAVE_INTERVAL`].
-    wanted: u64,
+    urgent_version: u64,
     /// The time of the oldest unsaved change.
     dirty_since: Option<Instant>,
     closing: bool,
 }
 
-impl Inner {
-    fn touched(&mut self) {
+impl WatermarkState {
+    fn mark_dirty(&mut self) {
         self.version += 1;
         self.dirty_since.get_or_insert_with(Instant::now);
     }
 }
 
-impl Memory {
+impl PeerWatermarks {
     /// Starts the writer thread.
     ///
     /// # Errors
     /// The thread cannot be spawned.
-    pub fn start(recollection: Recollection) -> Result<Arc<Self>, String> {
-        let Recollection { memories, store } = recollection;
-        let memory = Arc::new(Self {
-            inner: Mutex::new(Inner { memories, ..Inner::default() }),
+    pub fn start(stored: Recollection) -> Result<Arc<Self>, String> {
+        let Recollection { memories, store } = stored;
+        let watermarks = Arc::new(Self {
+            inner: Mutex::new(WatermarkState { memories, ..WatermarkState::default() }),
             changed: Condvar::new(),
             saved: watch::Sender::new(0),
             thread: Mutex::default(),
         });
-        let saver = Arc::clone(&memory);
+        let saver = Arc::clone(&watermarks);
         let thread = std::thread::Builder::new()
             .name("peer-memory".to_owned())
             .spawn(move || saver.run(&*store))
             .map_err(|error| format!("cannot start a thread: {error}"))?;
-        *memory.thread.lock() = Some(thread);
-        Ok(memory)
+        *watermarks.thread.lock() = Some(thread);
+        Ok(watermarks)
     }
 
     /// Returns the watermark of an incarnation.
-    pub fn of(&self, incarnation: Incarnation) -> Option<Remembered> {
+    pub fn get(&self, incarnation: Incarnation) -> Option<Remembered> {
         self.inner.lock().memories.get(&incarnation).copied()
     }
 
     /// Records an accepted process, which is either the recorded one or not behind the watermark.
-    pub fn accepted(&self, incarnation: Incarnation, said: Remembered) {
+    pub fn record_accepted(&self, incarnation: Incarnation, watermark: Remembered) {
         let mut inner = self.inner.lock();
-        let remembered = inner.memories.entry(incarnation).or_default();
-        let before = *remembered;
-        remembered.boot_counter = before.boot_counter.max(said.boot_counter);
-        remembered.start = said.start;
-        remembered.log_sequence = before.log_sequence.max(said.log_sequence);
-        let after = *remembered;
+        let stored = inner.memories.entry(incarnation).or_default();
+        let before = *stored;
+        stored.boot_counter = before.boot_counter.max(watermark.boot_counter);
+        stored.start = watermark.start;
+        stored.log_sequence = before.log_sequence.max(watermark.log_sequence);
+        let after = *stored;
         if after != before {
-            inner.touched();
+            inner.mark_dirty();
             if after.start != before.start {
                 inner.process_version = inner.version;
             }
@@ -164,17 +164,17 @@ impl Memory {
     }
 
     /// Replaces the watermark of a clone with that of the original, even if that lowers it.
-    pub fn corrected(&self, incarnation: Incarnation, original: Remembered) {
+    pub fn overwrite(&self, incarnation: Incarnation, original: Remembered) {
         let mut inner = self.inner.lock();
         inner.memories.insert(incarnation, original);
-        inner.touched();
+        inner.mark_dirty();
         inner.process_version = inner.version;
-        inner.wanted = inner.version;
+        inner.urgent_version = inner.version;
         self.changed.notify_one();
     }
 
     /// Raises the log sequence, if `start` is the last accepted process.
-    pub fn told(&self, incarnation: Incarnation, start: StartId, log_sequence: u64) {
+    pub fn record_sequence(&self, incarnation: Incarnation, start: StartId, log_sequence: u64) {
         let mut inner = self.inner.lock();
         match inner.memories.get_mut(&incarnation) {
             Some(known) if known.start == start && known.log_sequence < log_sequence => {
@@ -183,7 +183,7 @@ impl Memory {
             _ => return,
         }
         let first = inner.dirty_since.is_none();
-        inner.touched();
+        inner.mark_dirty();
         if first {
             self.changed.notify_one();
         }
@@ -192,7 +192,7 @@ impl Memory {
     /// Starts persisting all changes, without waiting.
     pub fn save_soon(&self) {
         let mut inner = self.inner.lock();
-        inner.wanted = inner.version;
+        inner.urgent_version = inner.version;
         self.changed.notify_one();
     }
 
@@ -212,7 +212,7 @@ impl Memory {
         let mut saved = self.saved.subscribe();
         if *saved.borrow() < version {
             let mut inner = self.inner.lock();
-            inner.wanted = inner.wanted.max(version);
+            inner.urgent_version = inner.urgent_version.max(version);
             self.changed.notify_one();
         }
         let reached = saved.wait_for(|saved| *saved >= version).await;
@@ -221,7 +221,7 @@ impl Memory {
 
     /// Persists all changes and stops the writer thread, blocking on the disk.
     pub fn close(&self) {
-        self.end();
+        self.begin_close();
         if let Some(thread) = self.thread.lock().take() {
             // A panic of the thread exits the process.
             let _ = thread.join();
@@ -229,14 +229,14 @@ impl Memory {
     }
 
     /// Like [`Self::close`], but does not block.
-    pub fn end(&self) {
+    pub fn begin_close(&self) {
         self.inner.lock().closing = true;
         self.changed.notify_one();
     }
 
     fn run(&self, store: &dyn MemoryStore) {
         loop {
-            let (version, memories, closing) = self.next();
+            let (version, memories, closing) = self.wait_until_due();
             if let Some(memories) = memories {
                 store.keep(&memories);
                 self.saved.send_replace(version);
@@ -250,10 +250,10 @@ impl Memory {
 
     /// Blocks until a save is due. Returns the version, the watermarks if they have changed, and
     /// whether to stop afterwards.
-    fn next(&self) -> (u64, Option<Memories>, bool) {
+    fn wait_until_due(&self) -> (u64, Option<Memories>, bool) {
         let mut inner = self.inner.lock();
-        let due = |inner: &Inner| match inner.dirty_since {
-            Some(_) if inner.wanted > *self.saved.borrow() => Some(Instant::now()),
+        let due = |inner: &WatermarkState| match inner.dirty_since {
+            Some(_) if inner.urgent_version > *self.saved.borrow() => Some(Instant::now()),
             Some(since) => Some(since + SAVE_INTERVAL),
             None => None,
         };
@@ -277,80 +277,80 @@ mod tests {
 
     /// Records every save.
     #[derive(Default)]
-    struct Kept(Mutex<Vec<Memories>>);
+    struct RecordingStore(Mutex<Vec<Memories>>);
 
-    impl MemoryStore for Kept {
+    impl MemoryStore for RecordingStore {
         fn keep(&self, memories: &Memories) {
             self.0.lock().push(memories.clone());
         }
     }
 
-    fn memory() -> (Arc<Kept>, Arc<Memory>) {
-        let kept = Arc::new(Kept::default());
+    fn watermarks() -> (Arc<RecordingStore>, Arc<PeerWatermarks>) {
+        let kept = Arc::new(RecordingStore::default());
         let store: Arc<dyn MemoryStore> = kept.clone();
-        let recollection = Recollection { memories: Memories::default(), store };
-        (kept, Memory::start(recollection).unwrap())
+        let stored = Recollection { memories: Memories::default(), store };
+        (kept, PeerWatermarks::start(stored).unwrap())
     }
 
-    fn said(boot_counter: u64, start: u64, log_sequence: u64) -> Remembered {
+    fn watermark(boot_counter: u64, start: u64, log_sequence: u64) -> Remembered {
         Remembered { boot_counter, start: StartId(start), log_sequence }
     }
 
     #[tokio::test]
     async fn a_process_is_durable_when_it_was_waited_for() {
-        let (kept, memory) = memory();
-        memory.accepted(PEER, said(3, 1, 50));
-        assert!(memory.processes_saved().await);
-        assert_eq!(kept.0.lock().last().unwrap()[&PEER], said(3, 1, 50));
+        let (kept, watermarks) = watermarks();
+        watermarks.record_accepted(PEER, watermark(3, 1, 50));
+        assert!(watermarks.processes_saved().await);
+        assert_eq!(kept.0.lock().last().unwrap()[&PEER], watermark(3, 1, 50));
         // The same one again costs no write.
         let writes = kept.0.lock().len();
-        memory.accepted(PEER, said(3, 1, 50));
-        assert!(memory.processes_saved().await);
+        watermarks.record_accepted(PEER, watermark(3, 1, 50));
+        assert!(watermarks.processes_saved().await);
         assert_eq!(kept.0.lock().len(), writes);
-        memory.close();
+        watermarks.close();
     }
 
     #[tokio::test]
     async fn sequences_only_rise_and_are_saved_together() {
-        let (kept, memory) = memory();
-        memory.accepted(PEER, said(3, 1, 50));
-        assert!(memory.all_saved().await);
+        let (kept, watermarks) = watermarks();
+        watermarks.record_accepted(PEER, watermark(3, 1, 50));
+        assert!(watermarks.all_saved().await);
         for sequence in (51..5_000).chain([60]) {
-            memory.told(PEER, StartId(1), sequence);
+            watermarks.record_sequence(PEER, StartId(1), sequence);
         }
         // Reports from other processes are ignored.
-        memory.told(PEER, StartId(2), 9_999);
-        memory.told(Incarnation(8), StartId(1), 9_999);
-        assert_eq!(memory.of(PEER), Some(said(3, 1, 4_999)));
-        memory.close();
+        watermarks.record_sequence(PEER, StartId(2), 9_999);
+        watermarks.record_sequence(Incarnation(8), StartId(1), 9_999);
+        assert_eq!(watermarks.get(PEER), Some(watermark(3, 1, 4_999)));
+        watermarks.close();
         let kept = kept.0.lock();
-        assert_eq!(kept.last().unwrap(), &Memories::from([(PEER, said(3, 1, 4_999))]));
+        assert_eq!(kept.last().unwrap(), &Memories::from([(PEER, watermark(3, 1, 4_999))]));
         // One for the process, one at the end, and one for each second that this took.
         assert!(kept.len() < 20, "{} writes", kept.len());
     }
 
     #[tokio::test]
     async fn a_told_sequence_is_saved_by_itself() {
-        let (kept, memory) = memory();
-        memory.accepted(PEER, said(1, 1, 1));
-        assert!(memory.all_saved().await);
-        memory.told(PEER, StartId(1), 2);
-        let mut saved = memory.saved.subscribe();
-        let version = memory.inner.lock().version;
+        let (kept, watermarks) = watermarks();
+        watermarks.record_accepted(PEER, watermark(1, 1, 1));
+        assert!(watermarks.all_saved().await);
+        watermarks.record_sequence(PEER, StartId(1), 2);
+        let mut saved = watermarks.saved.subscribe();
+        let version = watermarks.inner.lock().version;
         saved.wait_for(|saved| *saved >= version).await.unwrap();
-        assert_eq!(kept.0.lock().last().unwrap()[&PEER], said(1, 1, 2));
-        memory.close();
+        assert_eq!(kept.0.lock().last().unwrap()[&PEER], watermark(1, 1, 2));
+        watermarks.close();
     }
 
     #[tokio::test]
     async fn nothing_is_saved_after_the_end() {
-        let (kept, memory) = memory();
-        memory.accepted(PEER, said(1, 1, 1));
-        memory.close();
+        let (kept, watermarks) = watermarks();
+        watermarks.record_accepted(PEER, watermark(1, 1, 1));
+        watermarks.close();
         let writes = kept.0.lock().len();
         assert_eq!(writes, 1);
-        memory.accepted(PEER, said(2, 2, 2));
-        assert!(!memory.all_saved().await, "no caller waits forever");
+        watermarks.record_accepted(PEER, watermark(2, 2, 2));
+        assert!(!watermarks.all_saved().await, "no caller waits forever");
         assert_eq!(kept.0.lock().len(), writes);
     }
 }

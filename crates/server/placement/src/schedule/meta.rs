@@ -2,33 +2,36 @@
 
 use quorate_proto::v1::{MapNode, MapNodeState};
 
-use super::{Scene, place};
+use super::{ScheduleBuilder, node_model};
 use crate::first_map::META_VOTERS_MAX;
-use crate::planner::{Cluster, Node, NodeState, Shard};
-use crate::survey::holds_replicas;
+use crate::planner::{ClusterModel, NodeAvailability, NodeModel, ShardModel};
+use crate::reports::holds_replicas;
 use crate::zones::{Domains, is_in};
 
-impl Scene<'_> {
+impl ScheduleBuilder<'_> {
     /// Models the meta group as a cluster of one shard. It is confined to the replica zones only if
     /// they have three nodes, so that a label cannot make the map depend on one disk.
-    pub(super) fn meta(&self, mut group: Shard) -> Cluster {
+    pub(super) fn meta(&self, mut group: ShardModel) -> ClusterModel {
         let (all, zones) = (&self.map.nodes, &self.policy.replica_zones[..]);
         let zones =
             if all.iter().filter(|it| self.stays(it, zones)).count() < 3 { &[] } else { zones };
-        let mut nodes: Vec<Node> = all.iter().map(|node| place(node, self.survey, zones)).collect();
+        let mut nodes: Vec<NodeModel> =
+            all.iter().map(|node| node_model(node, self.reports, zones)).collect();
         // This plan does not see the shards that fill a disk.
         nodes.iter_mut().filter(|node| !self.has_space(node.id)).for_each(|node| node.capacity = 0);
         group.bytes = group.bytes.max(1);
         let replicas = self.meta_voters(&nodes, zones).min(self.zone_limit(&nodes));
-        Cluster { nodes, shards: vec![group], replicas }
+        ClusterModel { nodes, shards: vec![group], replicas }
     }
 
     /// Returns whether the meta group may change to survive the loss of a zone. Once the shards
     /// survive it, the meta group follows even if balancing is off, because they depend on it.
     pub(super) fn meta_follows_zones(&self) -> bool {
-        let is_silent = |node: &Node| node.state == NodeState::Silent && self.is_in_meta(node.id);
-        (self.balances() || self.at_zone_risk.iter().all(|group| *group == 0))
-            && !self.nodes.iter().any(is_silent)
+        let is_unreachable = |node: &NodeModel| {
+            node.state == NodeAvailability::Unreachable && self.is_in_meta(node.id)
+        };
+        (self.should_balance() || self.at_zone_risk.iter().all(|group| *group == 0))
+            && !self.nodes.iter().any(is_unreachable)
     }
 
     fn is_in_meta(&self, node: u64) -> bool {
@@ -36,7 +39,7 @@ impl Scene<'_> {
     }
 
     fn has_space(&self, node: u64) -> bool {
-        self.survey.answers.get(&node).is_some_and(|answer| answer.free_bytes > 0)
+        self.reports.answers.get(&node).is_some_and(|answer| answer.free_bytes > 0)
     }
 
     /// Returns whether the node is in the meta group or could join it now.
@@ -48,7 +51,7 @@ impl Scene<'_> {
     /// so with them the group waits for an absent node instead of shrinking below three voters.
     fn stays(&self, node: &MapNode, zones: &[String]) -> bool {
         let is_vacant = node.state() == MapNodeState::Vacant;
-        let is_absent = is_vacant || self.survey.is_lost(node.id);
+        let is_absent = is_vacant || self.reports.is_lost(node.id);
         (node.is_member() || is_vacant)
             && is_in(node, zones)
             && (!is_absent || self.map.replicas_wanted > 1 || holds_replicas(self.map, node.id))
@@ -56,9 +59,9 @@ impl Scene<'_> {
 
     /// Returns the desired number of voters. It grows with the live nodes, but shrinks only when
     /// nodes leave permanently.
-    fn meta_voters(&self, nodes: &[Node], zones: &[String]) -> usize {
+    fn meta_voters(&self, nodes: &[NodeModel], zones: &[String]) -> usize {
         let of = |nodes: usize| if nodes == 4 { 3 } else { nodes.clamp(1, META_VOTERS_MAX) };
-        let serving = nodes.iter().filter(|node| node.state == NodeState::Serves).count();
+        let serving = nodes.iter().filter(|node| node.state == NodeAvailability::Live).count();
         let grown = Some(of(serving)).filter(|voters| *voters != 2);
         let voters = self.map.meta_replicas.len().max(grown.unwrap_or(1));
         let staying = self.map.nodes.iter().filter(|node| self.stays(node, zones));
@@ -74,9 +77,9 @@ impl Scene<'_> {
     /// Limits the group to three voters where three survive the loss of a zone and five do not.
     /// Shards with five replicas do not survive it there either, and need the group to survive
     /// the loss of two nodes.
-    fn zone_limit(&self, nodes: &[Node]) -> usize {
+    fn zone_limit(&self, nodes: &[NodeModel]) -> usize {
         let usable = nodes.iter().filter(|node| {
-            matches!(node.state, NodeState::Serves | NodeState::Silent)
+            matches!(node.state, NodeAvailability::Live | NodeAvailability::Unreachable)
                 && self.is_candidate(node.id)
         });
         let domains = Domains::of(usable.map(|node| node.zone.as_deref()));

@@ -19,83 +19,94 @@ use quorate_raft::NodeId;
 use tokio::sync::watch;
 
 use super::hello::PeerHello;
-use super::memory::{Memory, Remembered, StartId};
-use super::reports::{Process, REPORT_LIFETIME, Report, Reports, Since};
+use super::liveness::{LivenessReport, LivenessReports, PastInstant, PeerProcess, REPORT_LIFETIME};
+use super::watermarks::{PeerWatermarks, Remembered, StartId};
 
 /// A process is considered unresponsive after this long without activity. HTTP/2 pings take as long
 /// to detect a half-open connection.
-pub(super) const SILENCE: Duration = Duration::from_secs(5);
+pub(super) const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The rejection of a peer's connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Refused {
+pub(super) struct PeerRejection {
     /// Tells the rejected node how to react.
     pub reason: wire::RefusalReason,
     /// Logged on both sides.
-    pub sentence: String,
+    pub message: String,
 }
 
-impl From<String> for Refused {
-    fn from(sentence: String) -> Self {
-        Self { reason: wire::RefusalReason::Unspecified, sentence }
+impl From<String> for PeerRejection {
+    fn from(message: String) -> Self {
+        Self { reason: wire::RefusalReason::Unspecified, message }
     }
 }
 
 /// The fencing state of one peer.
 #[derive(Debug)]
-pub(super) struct Presence {
+pub(super) struct ProcessFence {
     /// The process that was accepted last.
-    pub(super) last: Option<Process>,
+    pub(super) last: Option<PeerProcess>,
     /// Its connections, in both directions.
     pub(super) connections: usize,
     /// The watermark before `last` was accepted.
-    before: Option<Remembered>,
+    previous_watermark: Option<Remembered>,
     /// Whether a probe has found that `last` no longer responds.
     gone: bool,
     /// The other nodes' reports about this peer.
-    reports: Reports,
+    reports: LivenessReports,
     /// The process that is being evicted, and the report that caused it.
-    dropped: Option<(Process, Report)>,
+    eviction: Option<(PeerProcess, LivenessReport)>,
 }
 
 /// The decision about a process that connects.
-pub(super) enum Verdict {
+pub(super) enum FenceDecision {
     Accepted,
     /// Another process is connected to this node.
-    Another(Process),
+    Duplicate(PeerProcess),
     /// Another process is connected to the given node.
-    Elsewhere(Process, NodeId),
+    DuplicateElsewhere(PeerProcess, NodeId),
     /// Another process was accepted earlier, and its address must be probed first.
-    Undecided(Process),
+    NeedsProbe(PeerProcess),
     /// The process is behind this watermark.
-    WentBack(Remembered),
+    RolledBack(Remembered),
 }
 
-impl Presence {
+impl ProcessFence {
     /// Creates the initial state from the stored watermark.
-    pub fn new(incarnation: Incarnation, address: &str, memory: &Memory) -> watch::Sender<Self> {
-        let before = memory.of(incarnation);
-        let last = before.map(|remembered| Process {
+    pub fn new(
+        incarnation: Incarnation,
+        address: &str,
+        watermarks: &PeerWatermarks,
+    ) -> watch::Sender<Self> {
+        let previous_watermark = watermarks.get(incarnation);
+        let last = previous_watermark.map(|stored| PeerProcess {
             incarnation,
-            start: remembered.start,
+            start: stored.start,
             address: address.to_owned(),
             accepted: None,
         });
-        let (gone, reports, dropped) = (false, Reports::default(), None);
-        watch::Sender::new(Self { last, connections: 0, before, gone, reports, dropped })
+        let (gone, reports, eviction) = (false, LivenessReports::default(), None);
+        watch::Sender::new(Self {
+            last,
+            connections: 0,
+            previous_watermark,
+            gone,
+            reports,
+            eviction,
+        })
     }
 
     /// Decides whether to accept a process. `at_known_address` is true if it responded when this
     /// node dialled the peer's last known address. `uptime` is its current uptime.
-    pub(super) fn offer(
+    pub(super) fn decide(
         &mut self,
         hello: &PeerHello,
-        in_place: bool,
-        memory: &Memory,
+        at_known_address: bool,
+        watermarks: &PeerWatermarks,
         uptime: Duration,
         now: Instant,
-    ) -> Verdict {
-        let said = Remembered {
+    ) -> FenceDecision {
+        let watermark = Remembered {
             boot_counter: hello.boot_counter,
             start: hello.start,
             log_sequence: hello.log_sequence,
@@ -106,46 +117,50 @@ impl Presence {
             Some(last) if last.start == hello.start => (Some(last), None),
             other => (None, other),
         };
-        let remembered = memory.of(hello.incarnation);
-        if let Some(remembered) = remembered
-            && went_back(&remembered, &said)
+        let stored = watermarks.get(hello.incarnation);
+        if let Some(stored) = stored
+            && is_rolled_back(&stored, &watermark)
         {
             // A process that was running before `last` was accepted is not a later restore.
             let last = other.filter(|last| {
-                last.start == remembered.start && last.age(now).is_some_and(|age| uptime > age)
+                last.start == stored.start && last.age(now).is_some_and(|age| uptime > age)
             });
             return match last {
-                Some(last) => self.offer_original(hello, said, last, in_place, memory, now),
-                None => Verdict::WentBack(remembered),
+                Some(last) => {
+                    self.decide_original(hello, watermark, last, at_known_address, watermarks, now)
+                }
+                None => FenceDecision::RolledBack(stored),
             };
         }
         // For a process accepted before this node restarted, the uptime approximates the age.
         let age = same.as_ref().map_or(Duration::ZERO, |last| last.age(now).unwrap_or(uptime));
         // Ignore reports of a process that this node would itself reject.
-        let known = if same.is_some() { self.before } else { remembered };
-        let counts = |report: &Report| known.is_none_or(|known| !went_back(&known, &report.said));
+        let known = if same.is_some() { self.previous_watermark } else { stored };
+        let counts = |report: &LivenessReport| {
+            known.is_none_or(|known| !is_rolled_back(&known, &report.watermark))
+        };
         if self.connections == 0
             && let Some(report) =
-                self.reports.against(hello.incarnation, hello.start, age, now, counts)
+                self.reports.find_conflict(hello.incarnation, hello.start, age, now, counts)
         {
-            return Verdict::Elsewhere(report.process.clone(), report.by);
+            return FenceDecision::DuplicateElsewhere(report.process.clone(), report.by);
         }
-        if let Some((dropped, _)) = &self.dropped {
-            return Verdict::Another(dropped.clone());
+        if let Some((evicted, _)) = &self.eviction {
+            return FenceDecision::Duplicate(evicted.clone());
         }
         if let Some(other) = other {
             if self.connections > 0 {
-                return Verdict::Another(other);
+                return FenceDecision::Duplicate(other);
             }
-            if !in_place && !self.gone {
-                return Verdict::Undecided(other);
+            if !at_known_address && !self.gone {
+                return FenceDecision::NeedsProbe(other);
             }
         }
         if same.is_none() {
-            self.before = remembered;
+            self.previous_watermark = stored;
         }
-        memory.accepted(hello.incarnation, said);
-        self.accept(hello, Since::of(age, now))
+        watermarks.record_accepted(hello.incarnation, watermark);
+        self.accept(hello, PastInstant::ago(age, now))
     }
 
     /// Decides on a process that is behind `last` but was already running when `last` was accepted,
@@ -157,41 +172,43 @@ impl Presence {
     ///
     /// Only then is the watermark replaced, because a report or an incoming Hello may be delayed
     /// and does not prove that the process is alive.
-    fn offer_original(
+    fn decide_original(
         &mut self,
         hello: &PeerHello,
-        said: Remembered,
-        last: Process,
-        in_place: bool,
-        memory: &Memory,
+        watermark: Remembered,
+        last: PeerProcess,
+        at_known_address: bool,
+        watermarks: &PeerWatermarks,
         now: Instant,
-    ) -> Verdict {
-        let counts = |report: &Report| {
-            report.process.start == hello.start && self.counts(&report.said) && self.counts(&said)
+    ) -> FenceDecision {
+        let counts = |report: &LivenessReport| {
+            report.process.start == hello.start
+                && self.may_displace(&report.watermark)
+                && self.may_displace(&watermark)
         };
         let age = last.age(now).unwrap_or_default();
-        let report = self.reports.against(last.incarnation, last.start, age, now, counts);
+        let report = self.reports.find_conflict(last.incarnation, last.start, age, now, counts);
         let Some(accepted) = report.and_then(|report| report.process.accepted) else {
-            return Verdict::Another(last);
+            return FenceDecision::Duplicate(last);
         };
         if self.connections > 0 {
-            return Verdict::Another(last);
+            return FenceDecision::Duplicate(last);
         }
-        if !in_place {
-            return Verdict::Undecided(last);
+        if !at_known_address {
+            return FenceDecision::NeedsProbe(last);
         }
-        let before = self.before.unwrap_or_default();
+        let previous_watermark = self.previous_watermark.unwrap_or_default();
         let original = Remembered {
-            boot_counter: said.boot_counter.max(before.boot_counter),
-            start: said.start,
-            log_sequence: said.log_sequence.max(before.log_sequence),
+            boot_counter: watermark.boot_counter.max(previous_watermark.boot_counter),
+            start: watermark.start,
+            log_sequence: watermark.log_sequence.max(previous_watermark.log_sequence),
         };
-        memory.corrected(hello.incarnation, original);
+        watermarks.overwrite(hello.incarnation, original);
         self.accept(hello, accepted)
     }
 
-    fn accept(&mut self, hello: &PeerHello, accepted: Since) -> Verdict {
-        self.last = Some(Process {
+    fn accept(&mut self, hello: &PeerHello, accepted: PastInstant) -> FenceDecision {
+        self.last = Some(PeerProcess {
             incarnation: hello.incarnation,
             start: hello.start,
             address: hello.peer_address.clone(),
@@ -199,68 +216,74 @@ impl Presence {
         });
         self.connections += 1;
         self.gone = false;
-        Verdict::Accepted
+        FenceDecision::Accepted
     }
 
     /// Returns whether a process at this position may displace `last`. One that is behind the
     /// earlier watermark is itself an old copy.
-    fn counts(&self, said: &Remembered) -> bool {
-        self.before.is_none_or(|before| !went_back(&before, said))
+    fn may_displace(&self, watermark: &Remembered) -> bool {
+        self.previous_watermark
+            .is_none_or(|previous_watermark| !is_rolled_back(&previous_watermark, watermark))
     }
 
     /// Stores another peer's latest report. A report of an earlier process evicts the connected
     /// one, but leaves the watermark unchanged. Returns whether waiting processes should be woken.
-    pub(super) fn reported(&mut self, by: NodeId, report: Option<Report>, now: Instant) -> bool {
-        let is_news = self.reports.set(by, report.clone(), now);
-        let Some((report, last)) = report.zip(self.connected().cloned()) else { return is_news };
+    pub(super) fn record_report(
+        &mut self,
+        by: NodeId,
+        report: Option<LivenessReport>,
+        now: Instant,
+    ) -> bool {
+        let changed = self.reports.set(by, report.clone(), now);
+        let Some((report, last)) = report.zip(self.connected().cloned()) else { return changed };
         let process = &report.process;
         // Until then, the report may be about a predecessor that has exited.
         let is_late = |age: Duration| age < REPORT_LIFETIME;
         let is_earlier = last.incarnation == process.incarnation
             && last.start != process.start
             && last.age(now).is_some_and(|age| !is_late(age) && process.age(now) > Some(age))
-            && self.counts(&report.said);
+            && self.may_displace(&report.watermark);
         if is_earlier {
-            self.dropped = Some((last, report));
+            self.eviction = Some((last, report));
         }
-        is_news || is_earlier
+        changed || is_earlier
     }
 
     /// Returns the accepted process, if it is connected and not being evicted.
-    pub(super) fn connected(&self) -> Option<&Process> {
-        self.last.as_ref().filter(|_| self.connections > 0 && self.dropped.is_none())
+    pub(super) fn connected(&self) -> Option<&PeerProcess> {
+        self.last.as_ref().filter(|_| self.connections > 0 && self.eviction.is_none())
     }
 
     /// Returns the report that evicts this process, if any.
-    pub(super) fn dropped(&self, start: StartId) -> Option<&Report> {
-        let (dropped, report) = self.dropped.as_ref()?;
-        (dropped.start == start).then_some(report)
+    pub(super) fn eviction(&self, start: StartId) -> Option<&LivenessReport> {
+        let (evicted, report) = self.eviction.as_ref()?;
+        (evicted.start == start).then_some(report)
     }
 
     /// Records a closed connection. Returns whether it was the last one.
-    pub(super) fn ended(&mut self) -> bool {
+    pub(super) fn connection_closed(&mut self) -> bool {
         self.connections -= 1;
         let last = self.connections == 0;
         if last {
-            self.dropped = None;
+            self.eviction = None;
         }
         last
     }
 
     /// Records that a probe did not find the accepted process. Returns whether the state changed.
-    pub(super) fn not_found(&mut self) -> bool {
-        let is_news = self.connections == 0 && !self.gone;
-        self.gone |= is_news;
-        is_news
+    pub(super) fn probe_failed(&mut self) -> bool {
+        let changed = self.connections == 0 && !self.gone;
+        self.gone |= changed;
+        changed
     }
 }
 
 /// Returns whether a process is behind the watermark of another. A process is never compared with
 /// itself, because its reports on different connections may be reordered.
-fn went_back(remembered: &Remembered, said: &Remembered) -> bool {
-    remembered.start != said.start
-        && (said.boot_counter <= remembered.boot_counter
-            || said.log_sequence < remembered.log_sequence)
+fn is_rolled_back(stored: &Remembered, watermark: &Remembered) -> bool {
+    stored.start != watermark.start
+        && (watermark.boot_counter <= stored.boot_counter
+            || watermark.log_sequence < stored.log_sequence)
 }
 
 #[cfg(test)]

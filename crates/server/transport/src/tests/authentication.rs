@@ -17,7 +17,7 @@ use wire::peer_client::PeerClient;
 use super::caller::*;
 use super::fake_peer::*;
 use super::support::*;
-use crate::proof::Claim;
+use crate::peer_auth::Claim;
 use crate::*;
 
 fn other_key() -> Credentials {
@@ -39,9 +39,10 @@ fn attack(
     hello: wire::Hello,
     proof: impl FnOnce(&wire::Challenge) -> Option<wire::Proof>,
 ) -> wire::Refusal {
-    let (sender, mut answers) = caller.link_unproven(vec![request(Content::Hello(hello))]).unwrap();
-    let next = |answers: &mut Answers| caller.next(answers).unwrap().and_then(|a| a.content);
-    let challenge = match next(&mut answers) {
+    let (sender, mut responses) =
+        caller.link_unproven(vec![request(Content::Hello(hello))]).unwrap();
+    let next = |responses: &mut Responses| caller.next(responses).unwrap().and_then(|a| a.content);
+    let challenge = match next(&mut responses) {
         Some(link_response::Content::Challenge(challenge)) => challenge,
         Some(link_response::Content::Refusal(refusal)) => return refusal,
         other => panic!("{other:?}"),
@@ -50,20 +51,20 @@ fn attack(
         sender.try_send(request(Content::Proof(proof))).unwrap();
     }
     let _ = sender.try_send(frame(1, vec![forged_vote()]));
-    match next(&mut answers) {
+    match next(&mut responses) {
         Some(link_response::Content::Refusal(refusal)) => refusal,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn a_stranger_displaces_nothing_and_is_not_remembered() {
-    let (ground, nodes) = cluster(2);
-    let remembered = ground.remembered(0, 1);
+fn an_unauthenticated_client_has_no_effect() {
+    let (fixture, nodes) = cluster(2);
+    let remembered = fixture.remembered(0, 1);
     nodes.iter().for_each(|node| node.recorder.clear());
     let caller = Caller::new(&nodes[0]);
     let forged = |change: fn(&mut wire::Hello)| {
-        let mut hello = hello(&ground, wire::Lane::Control);
+        let mut hello = hello(&fixture, wire::Lane::Control);
         // Ahead of the true node 2 in everything, and somewhere else.
         (hello.boot_counter, hello.log_sequence) = (1_000, 1_000_000);
         hello.peer_address = "127.0.0.1:9".to_owned();
@@ -103,37 +104,37 @@ fn a_stranger_displaces_nothing_and_is_not_remembered() {
     wait_bulk(&nodes[1], &nodes[0]);
     let honest = heartbeat(1, &nodes[1], &nodes[0], 5);
     nodes[1].transport.send(NodeId(1), honest.clone());
-    nodes[0].recorder.wait_for(&Heard::Delivered(NodeId(2), Lane::Control, honest));
+    nodes[0].recorder.wait_for(&Event::Delivered(NodeId(2), Lane::Control, honest));
     for heard in nodes[0].recorder.all() {
         match heard {
-            Heard::Delivered(NodeId(2), _, envelope) => assert_eq!(envelope.term, Term(3)),
+            Event::Delivered(NodeId(2), _, envelope) => assert_eq!(envelope.term, Term(3)),
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(nodes[1].recorder.all().iter().find(|h| matches!(h, Heard::Disconnected(..))), None);
-    assert_eq!(ground.remembered(0, 1), remembered);
+    assert_eq!(nodes[1].recorder.all().iter().find(|h| matches!(h, Event::Disconnected(..))), None);
+    assert_eq!(fixture.remembered(0, 1), remembered);
     assert_eq!(nodes[0].view(2).address, nodes[1].address.to_string());
     assert_eq!(nodes[0].service.unproven(), 82);
 }
 
 /// All that the true node 2 has ever sent, sent again.
 #[test]
-fn a_recorded_stream_says_nothing_when_it_is_played_again() {
-    let (ground, node, caller) = node_and_caller(2);
-    let honest = hello(&ground, wire::Lane::Control);
+fn a_replayed_handshake_is_rejected() {
+    let (fixture, node, caller) = node_and_caller(2);
+    let honest = hello(&fixture, wire::Lane::Control);
     let deadline = Instant::now() + TIMEOUT;
     // The true one, whose proof is recorded.
-    let (proof, _sender, mut answers) = loop {
+    let (proof, _sender, mut responses) = loop {
         let hello = vec![request(Content::Hello(honest.clone()))];
-        let (sender, mut answers) = caller.link_unproven(hello).unwrap();
-        let first = caller.next(&mut answers).unwrap().and_then(|a| a.content);
+        let (sender, mut responses) = caller.link_unproven(hello).unwrap();
+        let first = caller.next(&mut responses).unwrap().and_then(|a| a.content);
         let Some(link_response::Content::Challenge(challenge)) = first else {
             panic!("{first:?}");
         };
         let proof = Claim::of_hello(&honest).answer(&key(), &challenge).unwrap();
         sender.try_send(request(Content::Proof(proof.clone()))).unwrap();
-        match caller.next(&mut answers).unwrap().and_then(|a| a.content) {
-            Some(link_response::Content::Hello(_)) => break (proof, sender, answers),
+        match caller.next(&mut responses).unwrap().and_then(|a| a.content) {
+            Some(link_response::Content::Hello(_)) => break (proof, sender, responses),
             // Whether its last process still runs is being looked at.
             Some(link_response::Content::Refusal(_)) => assert!(Instant::now() < deadline),
             other => panic!("{other:?}"),
@@ -146,7 +147,8 @@ fn a_recorded_stream_says_nothing_when_it_is_played_again() {
     }
     assert_eq!(node.recorder.all(), [], "nothing of it was delivered");
     // The true link was not cut by any of them.
-    let quiet = async { tokio::time::timeout(Duration::from_millis(200), answers.message()).await };
+    let quiet =
+        async { tokio::time::timeout(Duration::from_millis(200), responses.message()).await };
     assert!(caller.runtime.block_on(quiet).is_err(), "the link of the true node has ended");
 }
 
@@ -154,18 +156,18 @@ fn a_recorded_stream_says_nothing_when_it_is_played_again() {
 fn ask_unproven(caller: &Caller, request: wire::AskRequest) -> (Vec<wire::AskResponse>, Status) {
     caller.runtime.block_on(async {
         let channel = dial::connect(key().dialer(), caller.address()).await.unwrap();
-        let (questions, stream) = mpsc::channel(2);
-        questions.try_send(request).unwrap();
-        let mut answers =
+        let (requests, stream) = mpsc::channel(2);
+        requests.try_send(request).unwrap();
+        let mut responses =
             PeerClient::new(channel).ask(ReceiverStream::new(stream)).await.unwrap().into_inner();
         let mut all = Vec::new();
         loop {
-            match answers.message().await {
+            match responses.message().await {
                 Ok(Some(answer)) => {
                     all.push(answer);
                     let proof = Some(wire::Proof { proof: Bytes::from_static(&[1; 32]) });
                     let second = wire::AskRequest { proof, ..Default::default() };
-                    let _ = questions.try_send(second);
+                    let _ = requests.try_send(second);
                 }
                 Ok(None) => panic!("ended without a word: {all:?}"),
                 Err(status) => return (all, status),
@@ -175,8 +177,8 @@ fn ask_unproven(caller: &Caller, request: wire::AskRequest) -> (Vec<wire::AskRes
 }
 
 #[test]
-fn a_question_is_answered_to_who_knows_the_secret_alone() {
-    let (_ground, _node, caller) = node_and_caller(2);
+fn ask_requires_the_secret() {
+    let (_fixture, _node, caller) = node_and_caller(2);
     let question = || wire::AskRequest { from_node: 2, to_node: 1, ..Default::default() };
     let ask = |key: &Credentials| caller.runtime.block_on(ask(caller.address(), question(), key));
     assert_eq!(ask(&key()).map(|answer| answer.node_id), Ok(1));
@@ -186,7 +188,7 @@ fn a_question_is_answered_to_who_knows_the_secret_alone() {
     let (said, status) = ask_unproven(&caller, question());
     assert_eq!((said, status.code()), (vec![], Code::FailedPrecondition));
     assert!(status.message().contains("wire version 1"), "{status:?}");
-    let with_nonce = wire::AskRequest { nonce: proof::nonce(), ..question() };
+    let with_nonce = wire::AskRequest { nonce: peer_auth::nonce(), ..question() };
     let (said, status) = ask_unproven(&caller, with_nonce);
     assert_eq!(status.code(), Code::Unauthenticated, "{status:?}");
     let [first] = &said[..] else { panic!("{said:?}") };
@@ -195,54 +197,54 @@ fn a_question_is_answered_to_who_knows_the_secret_alone() {
 }
 
 /// The metadata of a call from this node to that one.
-fn passed_on(from: &Node, to: u64) -> Option<MetadataMap> {
+fn forwarded(from: &Node, to: u64) -> Option<MetadataMap> {
     let mut metadata = MetadataMap::new();
     from.transport.prove_call(NodeId(to), &mut metadata).then_some(metadata)
 }
 
 /// The codes with which these nodes answer the call.
-fn answers(call: &MetadataMap, nodes: &[Node]) -> Vec<Option<Code>> {
+fn responses(call: &MetadataMap, nodes: &[Node]) -> Vec<Option<Code>> {
     let check = |node: &Node| node.service.check_call(call, None).err().map(|status| status.code());
     nodes.iter().map(check).collect()
 }
 
 #[test]
-fn a_call_that_is_passed_on_is_of_the_node_in_its_certificate() {
-    let (_ground, nodes) = cluster(2);
-    let call = passed_on(&nodes[0], 2).unwrap();
+fn a_forwarded_request_must_match_the_certificate() {
+    let (_fixture, nodes) = cluster(2);
+    let call = forwarded(&nodes[0], 2).unwrap();
     assert!(nodes[1].service.check_call(&call, Some(1)).is_ok());
     let refused = nodes[1].service.check_call(&call, Some(3)).unwrap_err();
     assert!(refused.message().contains("has the certificate of node 3"), "{refused:?}");
 }
 
 #[test]
-fn a_call_that_is_passed_on_is_taken_by_the_process_that_it_is_for() {
-    let (ground, mut nodes) = cluster(3);
+fn a_forwarded_request_is_valid_for_one_process() {
+    let (fixture, mut nodes) = cluster(3);
     let refused = Some(Code::Unauthenticated);
-    let call = passed_on(&nodes[0], 2).unwrap();
+    let call = forwarded(&nodes[0], 2).unwrap();
     for _ in 0..2 {
-        assert_eq!(answers(&call, &nodes), [refused, None, refused]);
-        assert_eq!(answers(&MetadataMap::new(), &nodes), [refused; 3]);
+        assert_eq!(responses(&call, &nodes), [refused, None, refused]);
+        assert_eq!(responses(&MetadataMap::new(), &nodes), [refused; 3]);
     }
     assert!(nodes.iter().map(|node| node.service.unproven()).eq([4, 2, 4]));
-    assert_eq!(passed_on(&nodes[0], 2).unwrap().get(CALL_PROOF), call.get(CALL_PROOF));
+    assert_eq!(forwarded(&nodes[0], 2).unwrap().get(CALL_PROOF), call.get(CALL_PROOF));
     // To the next process of node 2 it says nothing; the node that called learns of that one.
-    let own = passed_on(&nodes[1], 3).unwrap();
+    let own = forwarded(&nodes[1], 3).unwrap();
     nodes[0].recorder.clear();
     nodes[1].kill();
     nodes[0].recorder.wait_disconnected(NodeId(2));
-    nodes[1] = ground.restart(&nodes, 1);
+    nodes[1] = fixture.restart(&nodes, 1);
     nodes[0].recorder.wait_connected(NodeId(2));
-    assert_eq!(answers(&call, &nodes), [refused; 3]);
-    let call = passed_on(&nodes[0], 2).unwrap();
-    assert_eq!(answers(&call, &nodes), [refused, None, refused]);
-    assert_eq!(answers(&own, &nodes), [refused, refused, None]);
+    assert_eq!(responses(&call, &nodes), [refused; 3]);
+    let call = forwarded(&nodes[0], 2).unwrap();
+    assert_eq!(responses(&call, &nodes), [refused, None, refused]);
+    assert_eq!(responses(&own, &nodes), [refused, refused, None]);
     // A node that was never connected has no proof, and one that starts takes no call.
-    assert!(passed_on(&nodes[0], 9).is_none());
-    let alone = Ground::new(2).form("test");
+    assert!(forwarded(&nodes[0], 9).is_none());
+    let alone = TestCluster::new(2).form("test");
     let alone = lone_node(&alone, "127.0.0.1:1");
-    assert!(passed_on(&alone, 2).is_none());
-    let starting = PeerService::new(ground.identities[1].clone(), key());
+    assert!(forwarded(&alone, 2).is_none());
+    let starting = PeerService::new(fixture.identities[1].clone(), key());
     let status = starting.check_call(&call, None).unwrap_err();
     assert!(status.message().contains("node 2 is starting"), "{status:?}");
     assert_eq!((status.code(), starting.unproven()), (Code::Unauthenticated, 0));
@@ -251,12 +253,12 @@ fn a_call_that_is_passed_on_is_taken_by_the_process_that_it_is_for() {
 /// Each says it of the other, and nothing is delivered in either direction.
 #[test]
 fn nodes_with_two_secrets_refuse_each_other_on_both_sides() {
-    let ground = Ground::new(2).form("test");
+    let fixture = TestCluster::new(2).form("test");
     let (first, second) = (listener(), listener());
-    let targets = ground.targets(&[first.local_addr().unwrap(), second.local_addr().unwrap()]);
-    let first = ground.start(0, first, &targets, &|_| {});
-    let place = ground.copy(1);
-    let second = ground.start_with(&other_key(), place, 0, second, &targets, &|_| {});
+    let targets = fixture.targets(&[first.local_addr().unwrap(), second.local_addr().unwrap()]);
+    let first = fixture.start(0, first, &targets, &|_| {});
+    let place = fixture.copy(1);
+    let second = fixture.start_with(&other_key(), place, 0, second, &targets, &|_| {});
     for (node, peer) in [(&first, 2), (&second, 1)] {
         let view = node.wait_view(peer, "a refusal", |view| view.detail.starts_with("refused: "));
         assert!(
@@ -275,7 +277,7 @@ fn nodes_with_two_secrets_refuse_each_other_on_both_sides() {
 /// A stranger where a peer should be says that this node's disk went back, which ends a node that
 /// believes it, or that a snapshot is durable.
 #[test]
-fn a_stranger_in_the_place_of_a_peer_is_not_believed() {
+fn an_unauthenticated_server_has_no_effect() {
     struct Stranger;
 
     #[tonic::async_trait]
@@ -288,8 +290,8 @@ fn a_stranger_in_the_place_of_a_peer_is_not_believed() {
             &self,
             _: tonic::Request<tonic::Streaming<wire::AskRequest>>,
         ) -> Result<tonic::Response<Self::AskStream>, Status> {
-            let (answers, stream) = mpsc::channel(1);
-            answers.try_send(Ok(wire::AskResponse { node_id: 2, ..Default::default() })).unwrap();
+            let (responses, stream) = mpsc::channel(1);
+            responses.try_send(Ok(wire::AskResponse { node_id: 2, ..Default::default() })).unwrap();
             Ok(tonic::Response::new(ReceiverStream::new(stream)))
         }
 
@@ -297,7 +299,7 @@ fn a_stranger_in_the_place_of_a_peer_is_not_believed() {
             &self,
             _: tonic::Request<tonic::Streaming<wire::LinkRequest>>,
         ) -> Result<tonic::Response<Self::LinkStream>, Status> {
-            let (answers, stream) = mpsc::channel(1);
+            let (responses, stream) = mpsc::channel(1);
             let refusal = wire::Refusal {
                 sentence: "the disk of node 1 went back in time".to_owned(),
                 from_node: 2,
@@ -305,7 +307,7 @@ fn a_stranger_in_the_place_of_a_peer_is_not_believed() {
                 start_id: 5,
             };
             let content = Some(link_response::Content::Refusal(refusal));
-            answers.try_send(Ok(wire::LinkResponse { content })).unwrap();
+            responses.try_send(Ok(wire::LinkResponse { content })).unwrap();
             Ok(tonic::Response::new(ReceiverStream::new(stream)))
         }
 
@@ -313,16 +315,16 @@ fn a_stranger_in_the_place_of_a_peer_is_not_believed() {
             &self,
             _: tonic::Request<tonic::Streaming<wire::SnapshotRequest>>,
         ) -> Result<tonic::Response<Self::SnapshotStream>, Status> {
-            let (answers, stream) = mpsc::channel(1);
-            answers.try_send(Ok(wire::SnapshotResponse::default())).unwrap();
+            let (responses, stream) = mpsc::channel(1);
+            responses.try_send(Ok(wire::SnapshotResponse::default())).unwrap();
             Ok(tonic::Response::new(ReceiverStream::new(stream)))
         }
     }
 
     let (runtime, address) = serve_fake(Stranger);
     let address = address.to_string();
-    let ground = Ground::new(2).form("test");
-    let node = lone_node(&ground, &address);
+    let fixture = TestCluster::new(2).form("test");
+    let node = lone_node(&fixture, &address);
     node.wait_view(2, "the words", |view| view.detail.contains("went back in time"));
     assert_eq!(node.recorder.all(), [], "the stranger was believed");
     let question = wire::AskRequest::default();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::*;
-use crate::memory::{Memories, MemoryStore, Recollection};
+use crate::watermarks::{Memories, MemoryStore, Recollection};
 
 const NODE: Incarnation = Incarnation(7);
 const REPORTER: NodeId = NodeId(2);
@@ -18,27 +18,31 @@ impl MemoryStore for Nowhere {
 /// A process as it describes itself, and when it began.
 #[derive(Clone, Copy)]
 struct Proc {
-    said: Remembered,
+    watermark: Remembered,
     began: Instant,
 }
 
-fn said(boot_counter: u64, start: u64, log_sequence: u64) -> Remembered {
+fn watermark(boot_counter: u64, start: u64, log_sequence: u64) -> Remembered {
     Remembered { boot_counter, start: StartId(start), log_sequence }
 }
 
 /// Node 3, as node 1 knows it.
 struct Scene {
-    presence: watch::Sender<Presence>,
-    memory: Arc<Memory>,
+    fence: watch::Sender<ProcessFence>,
+    watermarks: Arc<PeerWatermarks>,
     now: Instant,
 }
 
 impl Scene {
     fn new() -> Self {
         let store: Arc<dyn MemoryStore> = Arc::new(Nowhere);
-        let recollection = Recollection { memories: Memories::default(), store };
-        let memory = Memory::start(recollection).unwrap();
-        Self { presence: Presence::new(NODE, "three:1", &memory), memory, now: Instant::now() }
+        let stored = Recollection { memories: Memories::default(), store };
+        let watermarks = PeerWatermarks::start(stored).unwrap();
+        Self {
+            fence: ProcessFence::new(NODE, "three:1", &watermarks),
+            watermarks,
+            now: Instant::now(),
+        }
     }
 
     fn pass(&mut self, ms: u64) {
@@ -47,11 +51,11 @@ impl Scene {
 
     /// A process that begins now.
     fn process(&self, boot_counter: u64, start: u64, log_sequence: u64) -> Proc {
-        Proc { said: said(boot_counter, start, log_sequence), began: self.now }
+        Proc { watermark: watermark(boot_counter, start, log_sequence), began: self.now }
     }
 
-    fn offer(&self, process: Proc, in_place: bool) -> Verdict {
-        let Remembered { boot_counter, start, log_sequence } = process.said;
+    fn decide(&self, process: Proc, at_known_address: bool) -> FenceDecision {
+        let Remembered { boot_counter, start, log_sequence } = process.watermark;
         let uptime = self.now - process.began;
         let hello = PeerHello {
             node: NodeId(3),
@@ -68,45 +72,50 @@ impl Scene {
             client_address: String::new(),
             labels: BTreeMap::new(),
         };
-        let mut verdict = None;
-        self.presence.send_modify(|presence| {
-            verdict = Some(presence.offer(&hello, in_place, &self.memory, uptime, self.now));
+        let mut decision = None;
+        self.fence.send_modify(|fence| {
+            decision =
+                Some(fence.decide(&hello, at_known_address, &self.watermarks, uptime, self.now));
         });
-        verdict.unwrap()
+        decision.unwrap()
     }
 
     fn accept(&self, process: Proc) {
-        assert!(matches!(self.offer(process, true), Verdict::Accepted), "{:?}", process.said);
+        assert!(
+            matches!(self.decide(process, true), FenceDecision::Accepted),
+            "{:?}",
+            process.watermark
+        );
     }
 
     /// The reporter lists this process, which it accepted when it began.
     fn report(&self, process: Proc) {
-        let accepted = Some(Since::of(self.now - process.began, self.now));
-        let (start, address) = (process.said.start, "three:1".to_owned());
-        self.list(Some(Report {
+        let accepted = Some(PastInstant::ago(self.now - process.began, self.now));
+        let (start, address) = (process.watermark.start, "three:1".to_owned());
+        self.list(Some(LivenessReport {
             by: REPORTER,
-            came: self.now,
-            process: Process { incarnation: NODE, start, address, accepted },
-            said: process.said,
+            received_at: self.now,
+            process: PeerProcess { incarnation: NODE, start, address, accepted },
+            watermark: process.watermark,
         }));
     }
 
-    fn list(&self, report: Option<Report>) {
-        self.presence.send_modify(|presence| {
-            presence.reported(REPORTER, report, self.now);
+    fn list(&self, report: Option<LivenessReport>) {
+        self.fence.send_modify(|fence| {
+            fence.record_report(REPORTER, report, self.now);
         });
     }
 
     fn end(&self) {
-        self.presence.send_modify(|presence| assert!(presence.ended()));
+        self.fence.send_modify(|fence| assert!(fence.connection_closed()));
     }
 
     fn is_dropped(&self, process: Proc) -> bool {
-        self.presence.borrow().dropped(process.said.start).is_some()
+        self.fence.borrow().eviction(process.watermark.start).is_some()
     }
 
     fn remembered(&self) -> Remembered {
-        self.memory.of(NODE).unwrap()
+        self.watermarks.get(NODE).unwrap()
     }
 
     /// The first process, and the one after it, which has promised more and is connected.
@@ -129,7 +138,7 @@ fn a_late_report_of_the_process_before_ends_no_connection_of_the_next() {
     scene.pass(1_000);
     scene.report(first);
     assert!(!scene.is_dropped(next));
-    assert_eq!(scene.remembered(), next.said);
+    assert_eq!(scene.remembered(), next.watermark);
     scene.list(None);
     scene.end();
     scene.accept(next);
@@ -142,14 +151,20 @@ fn a_wrong_report_erases_nothing_that_is_remembered() {
     scene.report(first);
     assert!(scene.is_dropped(next));
     scene.end();
-    assert_eq!(scene.remembered(), next.said, "its numbers stay");
+    assert_eq!(scene.remembered(), next.watermark, "its numbers stay");
     let older = scene.process(2, 9, 55);
-    assert!(matches!(scene.offer(older, true), Verdict::WentBack(_)), "it has promised more");
-    assert!(matches!(scene.offer(next, true), Verdict::Elsewhere(..)));
+    assert!(
+        matches!(scene.decide(older, true), FenceDecision::RolledBack(_)),
+        "it has promised more"
+    );
+    assert!(matches!(scene.decide(next, true), FenceDecision::DuplicateElsewhere(..)));
     scene.list(None);
-    assert!(matches!(scene.offer(older, true), Verdict::WentBack(_)), "it has promised more");
+    assert!(
+        matches!(scene.decide(older, true), FenceDecision::RolledBack(_)),
+        "it has promised more"
+    );
     // It is the process that was accepted last, and waits for no look at another place.
-    assert!(matches!(scene.offer(next, false), Verdict::Accepted));
+    assert!(matches!(scene.decide(next, false), FenceDecision::Accepted));
 }
 
 #[test]
@@ -166,24 +181,25 @@ fn an_older_copy_that_was_accepted_elsewhere_does_not_count() {
     scene.pass(60_000);
     scene.report(older);
     assert!(!scene.is_dropped(next));
-    assert!(!matches!(scene.offer(older, true), Verdict::Accepted));
-    assert_eq!(scene.remembered(), next.said);
+    assert!(!matches!(scene.decide(older, true), FenceDecision::Accepted));
+    assert_eq!(scene.remembered(), next.watermark);
 }
 
 #[test]
 fn an_original_is_held_to_its_own_numbers_once_it_is_found_in_its_place() {
     let (mut scene, original, copy) = Scene::restarted();
     scene.pass(60_000);
-    let waits = |verdict| matches!(verdict, Verdict::Another(_) | Verdict::Undecided(_));
+    let waits =
+        |decision| matches!(decision, FenceDecision::Duplicate(_) | FenceDecision::NeedsProbe(_));
     // Without a report it may be an older copy that never was accepted anywhere.
-    assert!(waits(scene.offer(original, true)));
+    assert!(waits(scene.decide(original, true)));
     scene.report(original);
-    assert!(waits(scene.offer(original, true)), "its copy is connected");
+    assert!(waits(scene.decide(original, true)), "its copy is connected");
     scene.end();
-    assert_eq!(scene.remembered(), copy.said);
-    assert!(waits(scene.offer(original, false)), "its Hello may be old");
-    assert_eq!(scene.remembered(), copy.said);
+    assert_eq!(scene.remembered(), copy.watermark);
+    assert!(waits(scene.decide(original, false)), "its Hello may be old");
+    assert_eq!(scene.remembered(), copy.watermark);
     scene.accept(original);
-    assert_eq!(scene.remembered(), original.said);
-    assert!(matches!(scene.offer(copy, true), Verdict::Another(_)));
+    assert_eq!(scene.remembered(), original.watermark);
+    assert!(matches!(scene.decide(copy, true), FenceDecision::Duplicate(_)));
 }
