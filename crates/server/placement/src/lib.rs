@@ -29,7 +29,7 @@ mod zones;
 pub use admin as orders; // TEMPORARY
 pub use first_map::{Founding, META_VOTERS_MAX, first_map, meta_replicas};
 pub use planner::{
-    BlockedReason, Change, ClusterModel, MoveReason, NodeAvailability, NodeModel, Plan, PlanStep,
+    BlockedReason, Change, ClusterModel, Liveness, MoveReason, NodeModel, Plan, PlanStep,
     ShardModel, plan,
 };
 pub use reports::Survey;

@@ -36,7 +36,7 @@ pub struct NodeModel {
     /// The label `zone`; a node without it is a zone of its own.
     pub zone: Option<String>,
     /// Whether it may have replicas.
-    pub state: NodeAvailability,
+    pub state: Liveness,
     /// Its disk capacity, in bytes.
     pub capacity: u64,
 }
@@ -50,7 +50,7 @@ impl NodeModel {
 
 /// Whether a node may have replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeAvailability {
+pub enum Liveness {
     /// It keeps its replicas and may get more.
     Live,
     /// It is temporarily down. It keeps its replicas but gets no more.

@@ -26,33 +26,33 @@ use crate::reports::{Survey, group_names};
 pub(crate) fn add(map: &mut ClusterMap, parents: &[MapShard], at: Option<u64>) -> String {
     let (first, last) = (parents[0].first, parents[parents.len() - 1].last);
     let ranges = at.map_or(vec![(first, last)], |at| vec![(first, at - 1), (at, last)]);
-    let mut operation =
+    let mut op =
         MapResharding { parents: parents.iter().map(|it| it.id).collect(), ..Default::default() };
     for (first, last) in ranges {
         let id = map.next_shard_id;
         map.next_shard_id += 1;
-        operation.children.push(id);
-        operation.standby.push(MapShard { id, first, last, epoch: 1, ..MapShard::default() });
+        op.children.push(id);
+        op.standby.push(MapShard { id, first, last, epoch: 1, ..MapShard::default() });
     }
-    let message = describe(&operation, false);
-    map.reshardings.push(operation);
+    let message = describe(&op, false);
+    map.reshardings.push(op);
     message
 }
 
 /// Returns `split`, `merge` or `renewal`.
 #[must_use]
-pub fn kind(operation: &MapResharding) -> &'static str {
-    match (operation.parents.len(), operation.children.len()) {
+pub fn kind(op: &MapResharding) -> &'static str {
+    match (op.parents.len(), op.children.len()) {
         (1, 1) => "renewal",
         (1, _) => "split",
         _ => "merge",
     }
 }
 
-pub(crate) fn describe(operation: &MapResharding, is_done: bool) -> String {
-    let (parents, children) = (group_names(&operation.parents), group_names(&operation.children));
+pub(crate) fn describe(op: &MapResharding, is_done: bool) -> String {
+    let (parents, children) = (group_names(&op.parents), group_names(&op.children));
     let being = if is_done { "" } else { " being" };
-    match (operation.parents.len(), operation.children.len()) {
+    match (op.parents.len(), op.children.len()) {
         (1, 1) => format!("{parents} is{being} renewed as {children}"),
         (1, _) => format!("{parents} is{being} split into {children}"),
         _ => format!("{parents} are{being} merged into {children}"),
@@ -66,10 +66,7 @@ pub(crate) fn middle(shard: &MapShard) -> u64 {
 
 /// Returns whether another split stays within the shard limit.
 pub(crate) fn may_grow(map: &ClusterMap) -> bool {
-    let splits = map
-        .reshardings
-        .iter()
-        .filter(|operation| operation.children.len() > 1 && !operation.has_switched());
+    let splits = map.reshardings.iter().filter(|op| op.children.len() > 1 && !op.has_switched());
     ((map.shards.len() + splits.count()) as u64) < SHARDS_MAX
 }
 
@@ -104,55 +101,49 @@ fn nodes(map: &ClusterMap, shard: u64) -> BTreeSet<u64> {
 
 /// Returns whether any parent is reported as sealed.
 #[must_use]
-pub fn is_sealed(map: &ClusterMap, reports: &Survey, operation: &MapResharding) -> bool {
-    operation.parents.iter().any(|id| reports.seal(*id, map.replicas_of(*id)).is_some())
+pub fn is_sealed(map: &ClusterMap, reports: &Survey, op: &MapResharding) -> bool {
+    op.parents.iter().any(|id| reports.seal(*id, map.replicas_of(*id)).is_some())
 }
 
 /// Returns the parents that are ready to be sealed.
 #[must_use]
 pub fn to_seal(map: &ClusterMap, reports: &Survey) -> Vec<u64> {
-    let is_due = |operation: &&MapResharding| {
+    let is_due = |op: &&MapResharding| {
         let is_copied =
-            |(id, it)| reports.held(id, it).is_some_and(|held| held.copied_for == operation.id());
+            |(id, it)| reports.held(id, it).is_some_and(|held| held.copied_for == op.id());
         // Do not leave one parent sealed while the other holds an election.
-        let are_led = operation.parents.iter().all(|id| reports.leader(map, *id).is_some());
-        operation.has_begun()
+        let are_led = op.parents.iter().all(|id| reports.leader(map, *id).is_some());
+        op.has_begun()
             && are_led
-            && (is_sealed(map, reports, operation)
-                || replicas(map, &operation.parents).all(is_copied))
+            && (is_sealed(map, reports, op) || replicas(map, &op.parents).all(is_copied))
     };
-    let parents =
-        map.reshardings.iter().filter(is_due).flat_map(|operation| &operation.parents).copied();
+    let parents = map.reshardings.iter().filter(is_due).flat_map(|op| &op.parents).copied();
     parents.filter(|id| reports.seal(*id, map.replicas_of(*id)).is_none()).collect()
 }
 
 /// Describes what stalls a split or merge, possibly forever. The caller should [`end`] it after a
 /// timeout, because it blocks repairs of its shards.
 #[must_use]
-pub fn obstacle(map: &ClusterMap, reports: &Survey, operation: &MapResharding) -> Option<String> {
+pub fn obstacle(map: &ClusterMap, reports: &Survey, op: &MapResharding) -> Option<String> {
     let is_damaged = |(id, it)| reports.held(id, it).is_some_and(|held| held.damaged);
-    if replicas(map, &operation.children).any(is_damaged) {
+    if replicas(map, &op.children).any(is_damaged) {
         return Some("a new replica is damaged".to_owned());
     }
-    if operation.has_switched() || !is_sealed(map, reports, operation) {
-        return copy_blocker(map, reports, &operation.parents);
+    if op.has_switched() || !is_sealed(map, reports, op) {
+        return copy_blocker(map, reports, &op.parents);
     }
     // Requests are waiting, so a majority is enough.
-    let all = nodes(map, operation.parents[0]);
-    let unhealthy = replicas(map, &operation.parents).filter(|(id, it)| !reports.is_sound(*id, it));
+    let all = nodes(map, op.parents[0]);
+    let unhealthy = replicas(map, &op.parents).filter(|(id, it)| !reports.is_sound(*id, it));
     let unable: BTreeSet<u64> = unhealthy.map(|(_, replica)| replica.node_id).collect();
     (unable.len() * 2 >= all.len())
         .then(|| "no majority of replicas is healthy and reachable".to_owned())
 }
 
 /// Returns the next change to `shard` that brings the parents of a merge onto the same nodes.
-pub(crate) fn colocation_step(
-    map: &ClusterMap,
-    operation: &MapResharding,
-    shard: u64,
-) -> Option<Change> {
-    let [first, second] = operation.parents[..] else { return None };
-    if operation.has_begun() || map.move_of(first).or(map.move_of(second)).is_some() {
+pub(crate) fn colocation_step(map: &ClusterMap, op: &MapResharding, shard: u64) -> Option<Change> {
+    let [first, second] = op.parents[..] else { return None };
+    if op.has_begun() || map.move_of(first).or(map.move_of(second)).is_some() {
         return None;
     }
     let (wanted, has) = (nodes(map, first), nodes(map, second));
@@ -168,18 +159,18 @@ pub(crate) fn colocation_step(
 /// Advances each split and merge by one step, and adds those that are due.
 pub fn advance(map: &mut ClusterMap, reports: &Survey) {
     add_due(map, reports);
-    for operation in map.reshardings.clone() {
+    for op in map.reshardings.clone() {
         let is_held = |(id, it): (u64, &MapReplica)| it.is_lost() || reports.held(id, it).is_some();
-        if !operation.has_begun() {
-            begin(map, reports, &operation);
-        } else if operation.has_switched() {
-            if replicas(map, &operation.children).all(is_held) {
-                end(map, operation.id(), "");
+        if !op.has_begun() {
+            begin(map, reports, &op);
+        } else if op.has_switched() {
+            if replicas(map, &op.children).all(is_held) {
+                end(map, op.id(), "");
             }
-        } else if operation.children.iter().all(|id| reports.leader(map, *id).is_some()) {
-            let seals = operation.parents.iter().map(|id| reports.seal(*id, map.replicas_of(*id)));
+        } else if op.children.iter().all(|id| reports.leader(map, *id).is_some()) {
+            let seals = op.parents.iter().map(|id| reports.seal(*id, map.replicas_of(*id)));
             if let Some(seals) = seals.collect::<Option<Vec<_>>>() {
-                switch(map, &operation, &seals);
+                switch(map, &op, &seals);
             }
         }
     }
@@ -231,22 +222,17 @@ pub(crate) fn exceeds_split_threshold(
 
 /// Creates the children's replicas, once the parents are colocated and their nodes have no other
 /// copy in progress.
-fn begin(map: &mut ClusterMap, reports: &Survey, operation: &MapResharding) {
-    let here = nodes(map, operation.parents[0]);
+fn begin(map: &mut ClusterMap, reports: &Survey, op: &MapResharding) {
+    let here = nodes(map, op.parents[0]);
     let is_in_place = |id: &u64| map.move_of(*id).is_none() && nodes(map, *id) == here;
     let mut copying = map.reshardings.iter().filter(|it| it.has_begun() && !it.has_switched());
     let are_free = copying.all(|other| nodes(map, other.id()).is_disjoint(&here));
-    if !operation.parents.iter().all(is_in_place)
-        || !are_free && !is_sealed(map, reports, operation)
-    {
+    if !op.parents.iter().all(is_in_place) || !are_free && !is_sealed(map, reports, op) {
         return;
     }
-    let mut pattern = map.replicas_of(operation.parents[0]).to_vec();
-    let standby = map
-        .reshardings
-        .iter_mut()
-        .filter(|it| it.id() == operation.id())
-        .flat_map(|it| &mut it.standby);
+    let mut pattern = map.replicas_of(op.parents[0]).to_vec();
+    let standby =
+        map.reshardings.iter_mut().filter(|it| it.id() == op.id()).flat_map(|it| &mut it.standby);
     for child in standby {
         let ids = map.next_replica_id..;
         child.replicas = pattern
@@ -259,37 +245,36 @@ fn begin(map: &mut ClusterMap, reports: &Survey, operation: &MapResharding) {
         pattern.rotate_left(1);
     }
     let state =
-        if operation.parents.len() > 1 { MapShardState::Merging } else { MapShardState::Splitting };
-    set_state(map, operation, state);
+        if op.parents.len() > 1 { MapShardState::Merging } else { MapShardState::Splitting };
+    set_state(map, op, state);
 }
 
-fn set_state(map: &mut ClusterMap, operation: &MapResharding, state: MapShardState) {
-    let parents = map.shards.iter_mut().filter(|shard| operation.parents.contains(&shard.id));
+fn set_state(map: &mut ClusterMap, op: &MapResharding, state: MapShardState) {
+    let parents = map.shards.iter_mut().filter(|shard| op.parents.contains(&shard.id));
     parents.for_each(|shard| shard.set_state(state));
 }
 
-fn switch(map: &mut ClusterMap, operation: &MapResharding, seals: &[u64]) {
-    exchange(map, operation.id());
+fn switch(map: &mut ClusterMap, op: &MapResharding, seals: &[u64]) {
+    exchange(map, op.id());
     let second = |of: &[u64]| of.get(1).copied().unwrap_or(0);
-    map.lineage.extend(operation.children.iter().map(|child| ShardLineage {
+    map.lineage.extend(op.children.iter().map(|child| ShardLineage {
         child: *child,
-        parent: operation.parents[0],
+        parent: op.parents[0],
         parent_index: seals[0],
-        second_parent: second(&operation.parents),
+        second_parent: second(&op.parents),
         second_parent_index: second(seals),
         map_epoch: map.epoch + 1,
     }));
     map.lineage.sort_by_key(|line| line.child);
-    map.note(describe(operation, true));
+    map.note(describe(op, true));
 }
 
 /// Swaps the active and standby shards of a split or merge.
 pub fn exchange(map: &mut ClusterMap, id: u64) {
-    for operation in map.reshardings.iter_mut().filter(|operation| operation.id() == id) {
-        let owners =
-            map.shards.extract_if(.., |it| operation.shards().any(|id| id == it.id)).collect();
-        map.shards.extend(std::mem::replace(&mut operation.standby, owners));
-        map.lineage.retain(|line| !operation.children.contains(&line.child));
+    for op in map.reshardings.iter_mut().filter(|op| op.id() == id) {
+        let owners = map.shards.extract_if(.., |it| op.shards().any(|id| id == it.id)).collect();
+        map.shards.extend(std::mem::replace(&mut op.standby, owners));
+        map.lineage.retain(|line| !op.children.contains(&line.child));
     }
     map.shards.sort_by_key(|shard| shard.first);
 }
@@ -297,16 +282,11 @@ pub fn exchange(map: &mut ClusterMap, id: u64) {
 /// Ends a split or merge, which tombstones its standby shards. Before the switch this aborts it,
 /// and `why` is recorded in the map.
 pub fn end(map: &mut ClusterMap, id: u64, why: &str) {
-    let Some(operation) = map.reshardings.extract_if(.., |operation| operation.id() == id).next()
-    else {
+    let Some(op) = map.reshardings.extract_if(.., |op| op.id() == id).next() else {
         return;
     };
-    if !operation.has_switched() {
-        set_state(map, &operation, MapShardState::Unspecified);
-        map.note(format!(
-            "the {} of {} is aborted: {why}",
-            kind(&operation),
-            group_names(&operation.parents)
-        ));
+    if !op.has_switched() {
+        set_state(map, &op, MapShardState::Unspecified);
+        map.note(format!("the {} of {} is aborted: {why}", kind(&op), group_names(&op.parents)));
     }
 }

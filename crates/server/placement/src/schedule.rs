@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_proto::v1::{ClusterMap, MapNode, MapNodeState, MapPolicy, MapReplica};
 
 use crate::planner::{
-    BlockedReason, Change, ClusterModel, MoveReason, NodeAvailability, NodeModel, PlanStep,
-    ShardModel, plan_within,
+    BlockedReason, Change, ClusterModel, Liveness, MoveReason, NodeModel, PlanStep, ShardModel,
+    plan_within,
 };
 use crate::reports::Survey;
 use crate::resharding::colocation_step;
@@ -60,11 +60,11 @@ fn node_model(node: &MapNode, reports: &Survey, zones: &[String]) -> NodeModel {
     let answer = reports.answers.get(&node.id).filter(|_| !node.is_gone());
     let leaves = node.state() == MapNodeState::Leaving || !is_in(node, zones);
     let state = match answer {
-        Some(_) if leaves => NodeAvailability::Draining,
-        Some(_) => NodeAvailability::Live,
-        None if leaves || node.state() == MapNodeState::Removed => NodeAvailability::Lost,
-        None if reports.lost.contains(&node.id) => NodeAvailability::Lost,
-        None => NodeAvailability::Unreachable,
+        Some(_) if leaves => Liveness::Draining,
+        Some(_) => Liveness::Live,
+        None if leaves || node.state() == MapNodeState::Removed => Liveness::Lost,
+        None if reports.lost.contains(&node.id) => Liveness::Lost,
+        None => Liveness::Unreachable,
     };
     let held: u64 = answer.iter().flat_map(|it| &it.replicas).map(|held| held.bytes).sum();
     let capacity = answer.map_or(0, |answer| answer.free_bytes + held);
@@ -81,12 +81,12 @@ struct ScheduleBuilder<'a> {
 }
 
 impl ScheduleBuilder<'_> {
-    fn count(&self, state: NodeAvailability) -> usize {
+    fn count(&self, state: Liveness) -> usize {
         self.nodes.iter().filter(|node| node.state == state).count()
     }
 
     fn serves(&self, id: u64) -> bool {
-        self.nodes.iter().any(|node| node.id == id && node.state == NodeAvailability::Live)
+        self.nodes.iter().any(|node| node.id == id && node.state == Liveness::Live)
     }
 
     /// Returns whether to balance now. Balancing waits for unreachable nodes, which the plan would
@@ -94,7 +94,7 @@ impl ScheduleBuilder<'_> {
     fn should_balance(&self) -> bool {
         let mut nodes = self.map.nodes.iter().zip(&self.nodes);
         self.policy.balancing
-            && nodes.all(|(of, node)| of.is_gone() || node.state != NodeAvailability::Unreachable)
+            && nodes.all(|(of, node)| of.is_gone() || node.state != Liveness::Unreachable)
     }
 
     fn steps(&self, moves_per_node: usize) -> (Vec<PlanStep>, Vec<(u64, BlockedReason)>) {
@@ -206,7 +206,7 @@ impl ScheduleBuilder<'_> {
             _ if !majority_without(0) => Err(BlockedReason::NoMajority),
             Change::Remove(node) if !majority_without(node) => Err(BlockedReason::NoMajority),
             // Two voters are less available than one, so add a second only if a third can follow.
-            Change::Add(_) if replicas.len() == 1 && self.count(NodeAvailability::Live) < 3 => {
+            Change::Add(_) if replicas.len() == 1 && self.count(Liveness::Live) < 3 => {
                 Err(BlockedReason::NoThirdNode)
             }
             _ => Ok(()),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use quorate_placement::{
-    BlockedReason, Candidate, Change, ClusterModel, MoveReason, NodeAvailability, NodeModel, Plan,
+    BlockedReason, Candidate, Change, ClusterModel, Liveness, MoveReason, NodeModel, Plan,
     ShardModel, place, plan,
 };
 use quorate_proto::v1::{ClusterMap, MapReplica, MapShard};
@@ -12,12 +12,7 @@ use quorate_proto::v1::{ClusterMap, MapReplica, MapShard};
 const GIB: u64 = 1 << 30;
 
 fn node(id: u64, zone: Option<&str>) -> NodeModel {
-    NodeModel {
-        id,
-        zone: zone.map(str::to_owned),
-        state: NodeAvailability::Live,
-        capacity: 250 * GIB,
-    }
+    NodeModel { id, zone: zone.map(str::to_owned), state: Liveness::Live, capacity: 250 * GIB }
 }
 
 /// A new cluster of nodes without zones.
@@ -32,7 +27,7 @@ fn cluster(nodes: u64, shards: u64) -> ClusterModel {
 }
 
 fn serving(nodes: &[NodeModel]) -> BTreeSet<u64> {
-    let serving = nodes.iter().filter(|node| node.state == NodeAvailability::Live);
+    let serving = nodes.iter().filter(|node| node.state == Liveness::Live);
     serving.map(|node| node.id).collect()
 }
 
@@ -138,7 +133,7 @@ fn a_node_that_joins_gets_its_share_however_few_moves_are_made_at_once() {
 fn replicas_of_a_lost_node_are_made_anew_once_each() {
     let mut cluster = cluster(5, 64);
     let lost = held(&cluster)[&2];
-    cluster.nodes[1].state = NodeAvailability::Lost;
+    cluster.nodes[1].state = Liveness::Lost;
     let moved = settle(&mut cluster, 2).moved;
     assert_eq!(moved[&MoveReason::Lost], lost);
     assert!(moved.get(&MoveReason::Balance).is_none_or(|moved| *moved <= 2), "{moved:?}");
@@ -153,7 +148,7 @@ fn what_is_closest_to_losing_its_majority_comes_first() {
     cluster.replicas = 5;
     settle(&mut cluster, usize::MAX);
     for lost in [0, 1] {
-        cluster.nodes[lost].state = NodeAvailability::Lost;
+        cluster.nodes[lost].state = Liveness::Lost;
     }
     let plan = plan(&cluster, usize::MAX);
     let lost = |shard: u64| {
@@ -168,7 +163,7 @@ fn what_is_closest_to_losing_its_majority_comes_first() {
 #[test]
 fn a_shard_that_cannot_be_helped_is_named_with_the_reason() {
     let mut cluster = cluster(3, 1);
-    cluster.nodes[0].state = NodeAvailability::Lost;
+    cluster.nodes[0].state = Liveness::Lost;
     let blocked = |cluster: &ClusterModel| {
         let plan = plan(cluster, usize::MAX);
         assert_eq!(plan.steps, []);
@@ -178,7 +173,7 @@ fn a_shard_that_cannot_be_helped_is_named_with_the_reason() {
     cluster.nodes.push(NodeModel { capacity: 11 * GIB, ..node(4, None) });
     cluster.shards[0].bytes = 10 * GIB;
     assert_eq!(blocked(&cluster), [(1, BlockedReason::NoSpace)], "its disk would be full");
-    cluster.nodes[1].state = NodeAvailability::Lost;
+    cluster.nodes[1].state = Liveness::Lost;
     assert_eq!(blocked(&cluster), [(1, BlockedReason::NoMajority)]);
     cluster.shards[0].is_changing = true;
     assert_eq!(blocked(&cluster), [], "a change is under way");
@@ -187,7 +182,7 @@ fn a_shard_that_cannot_be_helped_is_named_with_the_reason() {
 #[test]
 fn a_node_that_leaves_is_emptied_and_the_number_of_replicas_changes() {
     let mut cluster = cluster(6, 64);
-    cluster.nodes[3].state = NodeAvailability::Draining;
+    cluster.nodes[3].state = Liveness::Draining;
     for replicas in [3, 5, 3] {
         cluster.replicas = replicas;
         settle(&mut cluster, 4);
@@ -311,8 +306,8 @@ fn a_thousand_nodes_settle_with_few_moves() {
         |nodes: &mut [NodeModel], state| nodes.iter_mut().for_each(|node| node.state = state);
     for event in ["10 nodes are lost", "20 nodes join", "10 nodes leave"] {
         match event {
-            "10 nodes are lost" => states(&mut cluster.nodes[..10], NodeAvailability::Lost),
-            "10 nodes leave" => states(&mut cluster.nodes[10..20], NodeAvailability::Draining),
+            "10 nodes are lost" => states(&mut cluster.nodes[..10], Liveness::Lost),
+            "10 nodes leave" => states(&mut cluster.nodes[10..20], Liveness::Draining),
             _ => cluster
                 .nodes
                 .extend((1_001..=1_020).map(|id| node(id, Some(&format!("zone {}", id % 10))))),

@@ -49,7 +49,7 @@ pub(super) struct ProcessFence {
     /// Its connections, in both directions.
     pub(super) connections: usize,
     /// The watermark before `last` was accepted.
-    previous_watermark: Option<Remembered>,
+    previous: Option<Remembered>,
     /// Whether a probe has found that `last` no longer responds.
     gone: bool,
     /// The other nodes' reports about this peer.
@@ -78,22 +78,15 @@ impl ProcessFence {
         address: &str,
         watermarks: &PeerWatermarks,
     ) -> watch::Sender<Self> {
-        let previous_watermark = watermarks.get(incarnation);
-        let last = previous_watermark.map(|stored| PeerProcess {
+        let previous = watermarks.get(incarnation);
+        let last = previous.map(|stored| PeerProcess {
             incarnation,
             start: stored.start,
             address: address.to_owned(),
             accepted: None,
         });
         let (gone, reports, eviction) = (false, LivenessReports::default(), None);
-        watch::Sender::new(Self {
-            last,
-            connections: 0,
-            previous_watermark,
-            gone,
-            reports,
-            eviction,
-        })
+        watch::Sender::new(Self { last, connections: 0, previous, gone, reports, eviction })
     }
 
     /// Decides whether to accept a process. `at_known_address` is true if it responded when this
@@ -135,7 +128,7 @@ impl ProcessFence {
         // For a process accepted before this node restarted, the uptime approximates the age.
         let age = same.as_ref().map_or(Duration::ZERO, |last| last.age(now).unwrap_or(uptime));
         // Ignore reports of a process that this node would itself reject.
-        let known = if same.is_some() { self.previous_watermark } else { stored };
+        let known = if same.is_some() { self.previous } else { stored };
         let counts = |report: &LivenessReport| {
             known.is_none_or(|known| !is_rolled_back(&known, &report.watermark))
         };
@@ -157,7 +150,7 @@ impl ProcessFence {
             }
         }
         if same.is_none() {
-            self.previous_watermark = stored;
+            self.previous = stored;
         }
         watermarks.record_accepted(hello.incarnation, watermark);
         self.accept(hello, PastInstant::ago(age, now))
@@ -197,11 +190,11 @@ impl ProcessFence {
         if !at_known_address {
             return FenceDecision::NeedsProbe(last);
         }
-        let previous_watermark = self.previous_watermark.unwrap_or_default();
+        let previous = self.previous.unwrap_or_default();
         let original = Remembered {
-            boot_counter: watermark.boot_counter.max(previous_watermark.boot_counter),
+            boot_counter: watermark.boot_counter.max(previous.boot_counter),
             start: watermark.start,
-            log_sequence: watermark.log_sequence.max(previous_watermark.log_sequence),
+            log_sequence: watermark.log_sequence.max(previous.log_sequence),
         };
         watermarks.overwrite(hello.incarnation, original);
         self.accept(hello, accepted)
@@ -222,8 +215,7 @@ impl ProcessFence {
     /// Returns whether a process at this position may displace `last`. One that is behind the
     /// earlier watermark is itself an old copy.
     fn may_displace(&self, watermark: &Remembered) -> bool {
-        self.previous_watermark
-            .is_none_or(|previous_watermark| !is_rolled_back(&previous_watermark, watermark))
+        self.previous.is_none_or(|previous| !is_rolled_back(&previous, watermark))
     }
 
     /// Stores another peer's latest report. A report of an earlier process evicts the connected

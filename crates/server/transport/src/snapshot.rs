@@ -166,8 +166,13 @@ impl SnapshotPermit {
         let reader = spawn_blocking(move || read_source(source, &chunks));
         let progress = Arc::new(TransferProgress::default());
         let (prove, proof) = oneshot::channel();
-        let stream =
-            SnapshotStream::new(start, proof, Arc::clone(&waiting.0), Arc::clone(&progress));
+        let stream = SnapshotStream {
+            start: Some(start),
+            proof: Some(proof),
+            waiting: Arc::clone(&waiting.0),
+            progress: Arc::clone(&progress),
+            ..SnapshotStream::default()
+        };
         let mut client = wire::peer_client::PeerClient::new(channel);
         let stall_max = self.shared.config.snapshot_stall_max;
         let disconnected =
@@ -268,6 +273,7 @@ impl TransferProgress {
 }
 
 /// The stream of one transfer: start, proof, chunks, end.
+#[derive(Default)]
 struct SnapshotStream {
     start: Option<wire::SnapshotStart>,
     /// The response to the receiver's challenge, until it is sent.
@@ -284,28 +290,6 @@ struct SnapshotStream {
 }
 
 impl SnapshotStream {
-    fn new(
-        start: wire::SnapshotStart,
-        proof: oneshot::Receiver<wire::Proof>,
-        waiting: ChunkQueue,
-        progress: Arc<TransferProgress>,
-    ) -> Self {
-        let (start, proof) = (Some(start), Some(proof));
-        let (rest, digest) = (Bytes::new(), Xxh3::new());
-        Self {
-            start,
-            proof,
-            waiting,
-            rest,
-            gives_way: false,
-            chunks: 0,
-            bytes: 0,
-            digest,
-            ended: false,
-            progress,
-        }
-    }
-
     fn chunk(&mut self) -> Content {
         let data = self.rest.split_to(self.rest.len().min(CHUNK_BYTES_MAX));
         self.chunks += 1;

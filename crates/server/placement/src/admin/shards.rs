@@ -75,42 +75,33 @@ pub(super) fn merge(
 pub(super) fn cancel_resharding(
     map: &mut ClusterMap,
     reports: &Survey,
-    operation: &MapResharding,
+    op: &MapResharding,
 ) -> AdminResult {
-    if operation.has_switched() || is_sealed(map, reports, operation) {
-        return refused(format!(
-            "{}, and it is too late to cancel that",
-            describe(operation, false)
-        ));
+    if op.has_switched() || is_sealed(map, reports, op) {
+        return refused(format!("{}, and it is too late to cancel that", describe(op, false)));
     }
-    cancel(map, |it, _| operation.parents.contains(&it.shard));
-    end(map, operation.id(), "it is cancelled");
+    cancel(map, |it, _| op.parents.contains(&it.shard));
+    end(map, op.id(), "it is cancelled");
     let again = match map
-        .shard(operation.parents[0])
+        .shard(op.parents[0])
         .is_some_and(|it| exceeds_split_threshold(map, reports, it))
     {
         true => "; it restarts while the shard exceeds --shard-split-bytes or --shard-split-load",
         false => "",
     };
-    Ok(format!(
-        "the {} of {} is cancelled{again}",
-        kind(operation),
-        group_names(&operation.parents)
-    ))
+    Ok(format!("the {} of {} is cancelled{again}", kind(op), group_names(&op.parents)))
 }
 
 /// Returns the response to a repeated request, if the operation is in progress or complete.
 fn repeated_response(map: &ClusterMap, id: u64, wanted: &str) -> Option<String> {
-    if let Some(operation) =
-        map.resharding_of(id).filter(|operation| operation.parents.contains(&id))
-    {
-        return (kind(operation) == wanted).then(|| describe(operation, operation.has_switched()));
+    if let Some(op) = map.resharding_of(id).filter(|op| op.parents.contains(&id)) {
+        return (kind(op) == wanted).then(|| describe(op, op.has_switched()));
     }
     let children = map.children_of(id);
     let line = map.lineage.iter().find(|line| children.contains(&line.child))?;
     let parents = [line.parent, line.second_parent].into_iter().filter(|id| *id != 0).collect();
-    let operation = MapResharding { parents, children, standby: Vec::new() };
-    (kind(&operation) == wanted).then(|| describe(&operation, true))
+    let op = MapResharding { parents, children, standby: Vec::new() };
+    (kind(&op) == wanted).then(|| describe(&op, true))
 }
 
 fn position(map: &ClusterMap, field: &str, id: u64) -> Result<usize, Failure> {
@@ -129,10 +120,10 @@ fn position(map: &ClusterMap, field: &str, id: u64) -> Result<usize, Failure> {
 }
 
 fn check_free(map: &ClusterMap, reports: &Survey, parents: &[u64]) -> Result<(), Failure> {
-    if let Some(operation) = parents.iter().find_map(|id| map.resharding_of(*id)) {
+    if let Some(op) = parents.iter().find_map(|id| map.resharding_of(*id)) {
         return refused(format!(
             "{}; wait for that with `kvctl moves --wait`",
-            describe(operation, false)
+            describe(op, false)
         ));
     }
     let Some(why) = copy_blocker(map, reports, parents) else { return Ok(()) };

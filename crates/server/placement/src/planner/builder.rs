@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::score::{BalanceScore, GAIN_MIN, Weight};
 use super::{
-    BlockedReason, Change, ClusterModel, MoveReason, NodeAvailability, Plan, PlanStep, ShardModel,
+    BlockedReason, Change, ClusterModel, Liveness, MoveReason, Plan, PlanStep, ShardModel,
 };
 
 /// Added to each replica's size, so that nearly empty shards are balanced by count.
@@ -70,7 +70,7 @@ impl<'a> PlanBuilder<'a> {
             .collect();
         let mut zones = vec![BTreeSet::new(); labels.len() + 1];
         for (node, &zone) in zone_of.iter().enumerate() {
-            if nodes[node].state == NodeAvailability::Live {
+            if nodes[node].state == Liveness::Live {
                 zones[zone].insert((score.fullness(node), node));
             }
         }
@@ -91,7 +91,7 @@ impl<'a> PlanBuilder<'a> {
         }
     }
 
-    fn state(&self, node: usize) -> NodeAvailability {
+    fn state(&self, node: usize) -> Liveness {
         self.cluster.nodes[node].state
     }
 
@@ -100,13 +100,10 @@ impl<'a> PlanBuilder<'a> {
         let wanted = self.cluster.replicas;
         let mut degraded: Vec<(usize, usize)> = Vec::new();
         for (shard, voters) in self.voters.iter().enumerate() {
-            let serving =
-                voters.iter().filter(|&&node| self.state(node) == NodeAvailability::Live).count();
+            let serving = voters.iter().filter(|&&node| self.state(node) == Liveness::Live).count();
             if !self.has_step[shard] && (serving != wanted || voters.len() != wanted) {
-                let left = voters
-                    .iter()
-                    .filter(|&&node| self.state(node) != NodeAvailability::Lost)
-                    .count();
+                let left =
+                    voters.iter().filter(|&&node| self.state(node) != Liveness::Lost).count();
                 degraded.push((left, shard));
             }
         }
@@ -127,14 +124,14 @@ impl<'a> PlanBuilder<'a> {
         let wanted = self.cluster.replicas;
         let voters = &self.voters[shard];
         let of = |state| voters.iter().copied().find(|&node| self.state(node) == state);
-        let (lost, leaving) = (of(NodeAvailability::Lost), of(NodeAvailability::Draining));
+        let (lost, leaving) = (of(Liveness::Lost), of(Liveness::Draining));
         if voters.len() > wanted {
             // The least useful replica is in the most shared zone, on the fullest node.
             let crowded = |&node: &usize| {
                 (self.replicas_in_zone(shard, node, node), self.score.fullness(node))
             };
             let worst = voters.iter().copied().max_by_key(crowded);
-            if let Some(from) = lost.or(of(NodeAvailability::Unreachable)).or(leaving).or(worst) {
+            if let Some(from) = lost.or(of(Liveness::Unreachable)).or(leaving).or(worst) {
                 self.step(shard, Some(from), None, MoveReason::OverReplicated);
             }
             return Ok(());
@@ -173,7 +170,7 @@ impl<'a> PlanBuilder<'a> {
     pub fn balance(&mut self, moves_max: usize) {
         for node in self.score.imbalanced() {
             let before = self.plan.steps.len();
-            while self.state(node) == NodeAvailability::Live
+            while self.state(node) == Liveness::Live
                 && self.plan.steps.len() - before < moves_max
                 && let Some((shard, from, to)) = self.best_move(node)
             {
@@ -291,7 +288,7 @@ impl<'a> PlanBuilder<'a> {
             let from = self.voters[shard][0];
             for &to in self.voters[shard][1..].iter().filter(|&&to| from == node || to == node) {
                 let gain = leaders.gain(from, to)(weights[shard]);
-                if gain > most && self.state(to) == NodeAvailability::Live {
+                if gain > most && self.state(to) == Liveness::Live {
                     (most, best) = (gain, Some((shard, from, to)));
                 }
             }

@@ -1,6 +1,6 @@
 //! Scores how far each node is from its fair share of replicas or leaders.
 
-use super::{NodeAvailability, NodeModel};
+use super::{Liveness, NodeModel};
 
 /// Count, bytes and load, each in units of the average replica.
 pub type Weight = [f64; 3];
@@ -139,10 +139,8 @@ fn add(sum: &mut Weight, weight: Weight, times: f64) {
 /// Returns each node's relative share: 1, or less if the node lacks the space.
 fn relative_shares(nodes: &[NodeModel], stored: u64) -> Vec<f64> {
     let space = |node: &NodeModel| match node.state {
-        NodeAvailability::Live | NodeAvailability::Unreachable => {
-            node.usable_bytes() as f64 * SPACE_FRACTION_MAX
-        }
-        NodeAvailability::Draining | NodeAvailability::Lost => 0.0,
+        Liveness::Live | Liveness::Unreachable => node.usable_bytes() as f64 * SPACE_FRACTION_MAX,
+        Liveness::Draining | Liveness::Lost => 0.0,
     };
     let mut spaces: Vec<f64> = nodes.iter().map(space).filter(|space| *space > 0.0).collect();
     spaces.sort_by(f64::total_cmp);

@@ -4,7 +4,7 @@ use quorate_proto::v1::{MapNode, MapNodeState};
 
 use super::{ScheduleBuilder, node_model};
 use crate::first_map::META_VOTERS_MAX;
-use crate::planner::{ClusterModel, NodeAvailability, NodeModel, ShardModel};
+use crate::planner::{ClusterModel, Liveness, NodeModel, ShardModel};
 use crate::reports::holds_replicas;
 use crate::zones::{Domains, is_in};
 
@@ -27,9 +27,8 @@ impl ScheduleBuilder<'_> {
     /// Returns whether the meta group may change to survive the loss of a zone. Once the shards
     /// survive it, the meta group follows even if balancing is off, because they depend on it.
     pub(super) fn meta_follows_zones(&self) -> bool {
-        let is_unreachable = |node: &NodeModel| {
-            node.state == NodeAvailability::Unreachable && self.is_in_meta(node.id)
-        };
+        let is_unreachable =
+            |node: &NodeModel| node.state == Liveness::Unreachable && self.is_in_meta(node.id);
         (self.should_balance() || self.at_zone_risk.iter().all(|group| *group == 0))
             && !self.nodes.iter().any(is_unreachable)
     }
@@ -61,7 +60,7 @@ impl ScheduleBuilder<'_> {
     /// nodes leave permanently.
     fn meta_voters(&self, nodes: &[NodeModel], zones: &[String]) -> usize {
         let of = |nodes: usize| if nodes == 4 { 3 } else { nodes.clamp(1, META_VOTERS_MAX) };
-        let serving = nodes.iter().filter(|node| node.state == NodeAvailability::Live).count();
+        let serving = nodes.iter().filter(|node| node.state == Liveness::Live).count();
         let grown = Some(of(serving)).filter(|voters| *voters != 2);
         let voters = self.map.meta_replicas.len().max(grown.unwrap_or(1));
         let staying = self.map.nodes.iter().filter(|node| self.stays(node, zones));
@@ -79,7 +78,7 @@ impl ScheduleBuilder<'_> {
     /// the loss of two nodes.
     fn zone_limit(&self, nodes: &[NodeModel]) -> usize {
         let usable = nodes.iter().filter(|node| {
-            matches!(node.state, NodeAvailability::Live | NodeAvailability::Unreachable)
+            matches!(node.state, Liveness::Live | Liveness::Unreachable)
                 && self.is_candidate(node.id)
         });
         let domains = Domains::of(usable.map(|node| node.zone.as_deref()));

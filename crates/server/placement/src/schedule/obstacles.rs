@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_proto::v1::{MapNode, MapNodeState};
 
 use super::ScheduleBuilder;
-use crate::planner::{BlockedReason, NodeAvailability, PlanStep};
+use crate::planner::{BlockedReason, Liveness, PlanStep};
 use crate::reports::{group_names, holds_replicas, node_names, nodes_are};
 use crate::resharding::{copy_blocker, kind, obstacle};
 use crate::tolerance::{
@@ -56,9 +56,7 @@ impl ScheduleBuilder<'_> {
         }));
         if self.policy.balancing && !self.should_balance() {
             let is_unreachable = |id: &u64| {
-                self.nodes
-                    .iter()
-                    .any(|it| it.id == *id && it.state == NodeAvailability::Unreachable)
+                self.nodes.iter().any(|it| it.id == *id && it.state == Liveness::Unreachable)
             };
             let nodes = node_names(&self.unreachable().filter(is_unreachable).collect());
             all.push(format!("balancing waits until all nodes respond (unreachable: {nodes})"));
