@@ -1,4 +1,4 @@
-//! Answers of applied entries to their proposers.
+//! Responses that applied commands return to their proposers.
 
 use std::fmt;
 
@@ -7,36 +7,36 @@ use quorate_proto::v1::{Outcome, Reason};
 
 use super::stamp::LogTime;
 
-/// The answer to a command.
+/// The response to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteAnswer {
-    /// The write was decided: either all of it was carried out, or a condition was false and
-    /// nothing was.
+    /// The write was evaluated: either all operations were applied, or a condition failed and none
+    /// was.
     Done(Done),
-    /// The sequence that a Cancel named was not applied and never will be.
+    /// The cancelled sequence was not applied and never will be.
     Barred,
-    /// The command changed nothing; the refusal has the reason and a sentence.
+    /// The command was rejected and changed nothing.
     Refused(Refusal),
-    /// The cluster map was changed and has this epoch now.
+    /// The cluster map was changed.
     MapChanged {
         /// The new map's epoch.
         epoch: u64,
     },
-    /// The cluster map was not changed: its epoch is not the one that the proposer expected.
+    /// The cluster map was not changed, because the proposer expected a different epoch.
     MapConflict {
-        /// The current map's epoch; 0 = there is no map yet.
+        /// The current map's epoch; 0 means there is no map yet.
         epoch: u64,
     },
 }
 
-/// A decided write.
+/// The result of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Done {
-    /// Whether all conditions held and everything was carried out; otherwise nothing was.
+    /// Whether all conditions held. If not, no operation was applied.
     pub applied: bool,
-    /// Whether this is the remembered answer of an earlier attempt.
+    /// Whether this is the cached response to an earlier attempt.
     pub replayed: bool,
-    /// The index of the entry that decided it: if applied, the revision of all keys that it wrote.
+    /// The index of the write's log entry, which is the revision of every key it wrote.
     pub index: u64,
     /// The log time of that entry.
     pub log_time: LogTime,
@@ -51,17 +51,16 @@ pub struct OperationResult {
     pub condition_held: bool,
     /// Whether the key was present before the write.
     pub found: bool,
-    /// The key's revision: the entry's index if this operation wrote it; 0 = the key is absent and
-    /// this operation did not remove it. A delete that removed a key has the entry's index; a
-    /// delete of an absent key has 0, because it changed nothing.
+    /// The key's revision: the entry's index if this operation wrote or removed the key, and 0 if
+    /// the key was and remains absent.
     pub revision: u64,
-    /// The index at which the present key was created; 0 = it is absent.
+    /// The index at which the present key was created; 0 means it is absent.
     pub create_revision: u64,
-    /// The log time of the entry at `revision`; 0 = none.
+    /// The log time of the entry at `revision`; 0 means none.
     pub log_time: LogTime,
-    /// The key's value before the write; `None` = not requested, or absent.
+    /// The key's value before the write; `None` means not requested, or absent.
     pub previous: Option<Previous>,
-    /// The sum, of an increment that was carried out.
+    /// The new value after an applied increment.
     pub number: Option<i64>,
     /// The value that a get read.
     pub read: ReadValue,
@@ -70,8 +69,7 @@ pub struct OperationResult {
 /// The value of a key before a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Previous {
-    /// The value; `None` = omitted, because it did not fit the answer or was too long to be
-    /// remembered.
+    /// The value, or `None` if it exceeded the size limit of the response or of the cache.
     pub value: Option<Bytes>,
     /// The revision of that value.
     pub revision: u64,
@@ -89,12 +87,12 @@ pub enum ReadValue {
     None,
     /// The value.
     Value(Bytes),
-    /// The key is present and its value is omitted: no room, a remembered answer, or a Batch that
-    /// was not carried out.
+    /// The key exists but its value is omitted, because the response is full or cached, or the
+    /// batch was not applied.
     Omitted,
 }
 
-/// Why the increments of a write cannot be carried out.
+/// The failure of an increment, which rejects the whole write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotANumber {
     /// The operation's position.
@@ -103,32 +101,32 @@ pub struct NotANumber {
     pub overflow: bool,
 }
 
-/// What is full, so that a session's write is not taken.
+/// The session limit that a write exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Full {
-    /// The session: the client has not reported enough sequences as answered.
+    /// The session has too many unacknowledged sequences.
     Session {
         /// The limit.
         sequences: usize,
     },
-    /// The session table of the shard.
+    /// The shard's session table is full.
     Table {
-        /// The limit of its rows, in bytes.
+        /// The table's size limit in bytes.
         bytes: u64,
     },
-    /// The share of the client: its sessions have no less than what the table has free.
+    /// The client has used its quota: its sessions occupy at least as much as the table has free.
     Share {
-        /// The rows of the client's sessions, in bytes.
+        /// The bytes used by the client's sessions.
         own: u64,
-        /// What the table has free, in bytes, which is the limit for now.
+        /// The free bytes in the table, which are the client's current limit.
         free: u64,
     },
 }
 
-/// Why a command was rejected. Nothing was changed, and only [`Refusal::NotANumber`] is remembered.
+/// The reason a command was rejected without effect. Only [`Refusal::NotANumber`] is cached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The group does not own the shard, its epoch or a key any more.
+    /// The command's shard, epoch or key does not belong to this group.
     WrongShard {
         /// The mismatch, and what the group owns.
         detail: String,
@@ -138,14 +136,14 @@ pub enum Refusal {
         /// The shard's log time.
         log_time: LogTime,
     },
-    /// The session was born more than a second ahead of the shard's log time.
+    /// The session's creation time is more than a second ahead of the shard's log time.
     SessionFromFuture {
         /// The shard's log time.
         log_time: LogTime,
     },
     /// The session belongs to another principal, or to none.
     SessionForeign,
-    /// The sequence is below those that the client reported as answered.
+    /// The client has already acknowledged this sequence.
     SequencePast {
         /// The sequence of the command.
         sequence: u64,
@@ -157,7 +155,7 @@ pub enum Refusal {
         /// The sequence of the command.
         sequence: u64,
     },
-    /// The sequence was barred by a Cancel before the write arrived.
+    /// The sequence was cancelled before the write arrived.
     SequenceBarred {
         /// The sequence.
         sequence: u64,
@@ -167,25 +165,25 @@ pub enum Refusal {
         /// The sequence.
         sequence: u64,
     },
-    /// The session, the session table of the shard, or the client's share of it is full.
+    /// The session, the session table or the client's quota is full.
     SessionsFull(Full),
-    /// An increment found a value that is not a number, or would overflow. This is a decision: in a
-    /// session it stays rejected, whatever the value is at a later attempt.
+    /// An increment found a non-numeric value or would overflow. Retries within a session get the
+    /// same rejection, even if the value has changed.
     NotANumber(NotANumber),
-    /// The command is one that this program never proposes.
+    /// The command is invalid; a correct node never proposes it.
     Malformed {
         /// What is wrong.
         detail: String,
     },
-    /// The cluster map breaks a rule.
+    /// The new cluster map is invalid.
     BadMap {
-        /// The rule.
+        /// The violated rule.
         detail: String,
     },
 }
 
 impl Refusal {
-    /// The reason in the API's error table.
+    /// Returns the reason in the API's error table.
     #[must_use]
     pub fn reason(&self) -> Reason {
         match self {
@@ -203,8 +201,8 @@ impl Refusal {
         }
     }
 
-    /// The outcome of the write. If it is only that of this attempt, an earlier attempt with the
-    /// same sequence may have been applied and forgotten.
+    /// Returns the outcome to report. With [`Outcome::AttemptNotApplied`], an earlier attempt may
+    /// have been applied, although its response is not available.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         match self {
@@ -217,7 +215,7 @@ impl Refusal {
         }
     }
 
-    /// The limit that was reached, if it is one: a number of sequences, or of bytes.
+    /// Returns the exceeded limit, if any, in sequences or bytes.
     #[must_use]
     pub fn limit(&self) -> Option<u64> {
         match self {
@@ -228,7 +226,8 @@ impl Refusal {
         }
     }
 
-    /// The shard's log time, if the client needs it to open a session that the shard accepts.
+    /// Returns the shard's log time, if the client needs it to open a session that the shard
+    /// accepts.
     #[must_use]
     pub fn log_time(&self) -> Option<LogTime> {
         match self {

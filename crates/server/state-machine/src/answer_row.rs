@@ -1,27 +1,26 @@
-//! Answer rows: the stored form of an answer, one row of the session table.
+//! Cached responses: the session rows that deduplicate retried writes.
 //!
-//! The key of the row is the session id (24 bytes) and the sequence (8 bytes, big-endian), so that
-//! rows are in the order of birth, session and sequence. A row has the format of the feature level
-//! of the command that wrote it, and keeps it. Both forever (fixed-width integers little-endian,
-//! *var* = LEB128):
+//! The row key is the session id (24 bytes) followed by the sequence (8 bytes, big-endian), so rows
+//! sort by creation time, session and sequence. The feature level of the command selects the
+//! format, which the row then keeps. Fixed-width integers are little-endian; *var* is LEB128.
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1 | format: 1 of level 1, 2 from level 2 on, 3 of a command with a principal |
-//! | 1 | flags: 1 the session ended with this write · 2 barred by Cancel · 4 applied · 8 refused |
-//! | 8 | in format 1: content hash; 0 when barred |
-//! | 16, 16 | in formats 2 and 3: content digest, zeros when barred; tag of the client |
-//! | 16 | in format 3: tag of the principal |
-//! | 8 | answered-below: every sequence below it is answered |
+//! | 1 | format: 1 at level 1, 2 from level 2, 3 if the command has a principal |
+//! | 1 | flags: 1 last write of the session, 2 cancelled, 4 applied, 8 rejected |
+//! | 8 | format 1: content hash, or 0 if cancelled |
+//! | 16, 16 | formats 2 and 3: content digest, or zeros if cancelled; client tag |
+//! | 16 | format 3: principal tag |
+//! | 8 | `answered_below`: the client has acknowledged all lower sequences |
 //!
-//! and if refused, which is only an increment that cannot be carried out:
+//! A rejected write (a failed increment) continues with:
 //!
 //! | bytes | field |
 //! |---|---|
 //! | var | position of the operation |
 //! | 1 | 0 the value of its key is not a number · 1 the sum does not fit 64 bits |
 //!
-//! and unless barred or refused:
+//! A write that was neither cancelled nor rejected continues with:
 //!
 //! | bytes | field |
 //! |---|---|
@@ -39,8 +38,7 @@
 //!
 //! A write without a principal stays in format 2.
 //!
-//! The values of gets are not stored, and the previous values of one answer only up to 1 KiB
-//! together.
+//! Values read by gets are not cached. Previous values are cached up to 1 KiB per response.
 
 use bytes::Bytes;
 use quorate_proto::{
@@ -87,28 +85,28 @@ mod operation_flag {
 pub struct AnswerRow {
     /// Whether the session ended with this write.
     pub last: bool,
-    /// Which write it answers, and whose.
+    /// Identifies the write and its owner.
     pub mark: Mark,
-    /// Every sequence of the session below this one was answered.
+    /// The client has acknowledged all lower sequences.
     pub answered_below: u64,
-    /// The remembered decision.
+    /// The outcome of the write.
     pub stored: Stored,
 }
 
-/// How a row knows its write again, and whose it is; by the feature level of the command, which
-/// decides the format of the row.
+/// Identifies a write's content and owner, to tell a retry from a reused sequence. The variant
+/// depends on the command's feature level and selects the row format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
-    /// Of level 1, which does not know clients.
+    /// Level 1, which does not track clients.
     Xxh3 {
         /// The [`content_hash`] of the operations; 0 for a Cancel.
         content: u64,
     },
-    /// From level 2 on.
+    /// Level 2 and above.
     Sha256 {
         /// The [`content_digest`] of the operations; zeros for a Cancel.
         content: [u8; CONTENT_DIGEST_BYTES],
-        /// The client whose share of the table the row takes.
+        /// The client whose quota the row is charged to.
         client: ClientTag,
         /// The principal that the session belongs to.
         principal: Option<PrincipalTag>,
@@ -116,7 +114,7 @@ pub enum Mark {
 }
 
 impl Mark {
-    /// The client; `None` = it is not known.
+    /// Returns the client, or `None` if it is not known.
     pub fn client(&self) -> Option<ClientTag> {
         match self {
             Mark::Xxh3 { .. } => None,
@@ -124,7 +122,7 @@ impl Mark {
         }
     }
 
-    /// The principal; `None` = the write had none.
+    /// Returns the principal, or `None` if the write had none.
     pub fn principal(&self) -> Option<PrincipalTag> {
         match self {
             Mark::Xxh3 { .. } => None,
@@ -132,8 +130,8 @@ impl Mark {
         }
     }
 
-    /// Whether this is the mark of a write of these operations, which has the mark `of_write`. If
-    /// the two are of different levels, the operations are hashed as the row's level does.
+    /// Returns whether this identifies the write with these `operations`, whose own fingerprint is
+    /// `of_write`. If the levels differ, the operations are rehashed at the row's level.
     pub fn is_of(&self, of_write: &Mark, operations: &[CommandOperation]) -> bool {
         match (self, of_write) {
             (Mark::Xxh3 { content }, Mark::Xxh3 { content: of_write }) => content == of_write,
@@ -147,7 +145,7 @@ impl Mark {
         }
     }
 
-    /// The mark of a sequence that is barred, where a write or Cancel has this one.
+    /// Returns the fingerprint of a cancelled sequence: the same owner and no content.
     pub fn barred(self) -> Mark {
         match self {
             Mark::Xxh3 { .. } => Mark::Xxh3 { content: 0 },
@@ -158,14 +156,14 @@ impl Mark {
     }
 }
 
-/// The remembered decision of a sequence.
+/// The cached outcome of a sequence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stored {
-    /// It was not applied and never will be.
+    /// The write was not applied and never will be.
     Barred,
-    /// It was rejected and changed nothing.
+    /// The write was rejected and changed nothing.
     NotANumber(NotANumber),
-    /// Its answer.
+    /// The write was evaluated.
     Done(Done),
 }
 
@@ -178,12 +176,12 @@ impl From<Result<Done, NotANumber>> for Stored {
     }
 }
 
-/// The key of the row of a session's sequence.
+/// Returns the key of the row of a session's sequence.
 pub fn answer_row_key(session: &SessionId, sequence: u64) -> RowKey {
     RowKey::new(RowKind::Session, 0, &session.write_key(sequence))
 }
 
-/// The session and sequence that a row key names.
+/// Decodes the session and sequence from a row key.
 pub fn read_answer_row_key(key: &RowKey) -> Result<(SessionId, u64), Damaged> {
     let parts = || {
         let (id, sequence) = key.key().split_at_checked(SESSION_ID_BYTES)?;
@@ -195,12 +193,12 @@ pub fn read_answer_row_key(key: &RowKey) -> Result<(SessionId, u64), Damaged> {
 }
 
 impl AnswerRow {
-    /// The row's bytes.
+    /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
         encode_row(self.last, &self.mark, self.answered_below, &self.stored)
     }
 
-    /// Reads a row. Any byte string is a row or [`Damaged`].
+    /// Decodes a row. Never panics on arbitrary input.
     pub fn decode(row: Bytes) -> Result<Self, Damaged> {
         let mut reader = Reader::new(row, "a session row");
         let format = reader.u8()?;
@@ -231,7 +229,7 @@ impl AnswerRow {
     }
 }
 
-/// The bytes of a row.
+/// Encodes a row from borrowed fields.
 pub(super) fn encode_row(last: bool, mark: &Mark, answered_below: u64, stored: &Stored) -> Vec<u8> {
     let mut out = Vec::with_capacity(72);
     let mut flags = if last { row_flag::LAST } else { 0 };
@@ -327,7 +325,7 @@ fn decode_done(reader: &mut Reader, applied: bool) -> Result<Done, Damaged> {
     let index = reader.varint()?;
     let log_time = LogTime(reader.u64()?);
     let count = reader.varint()?;
-    // Reserve nothing for a number that may be damaged: the vector grows with the decoded results.
+    // Do not preallocate: the count may be corrupt.
     let mut results = Vec::new();
     for _ in 0..count {
         results.push(decode_result(reader, index, log_time)?);

@@ -1,5 +1,4 @@
-//! Commands and remembered answers in brief, for people who look at a log: what was asked and how
-//! it ended, without keys and values.
+//! Command summaries for log inspection. They omit keys and values, which are user data.
 
 use bytes::Bytes;
 use quorate_proto::{
@@ -16,32 +15,32 @@ use super::{
     session_id::SessionId,
 };
 
-/// A command in brief.
+/// A redacted description of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommandBrief {
     /// Session and sequence; `None` for a command without a session.
     pub session: Option<(SessionId, u64)>,
-    /// What is asked.
+    /// The requested action.
     pub action: ActionBrief,
 }
 
-/// What a command asks for.
+/// A redacted description of a command's action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ActionBrief {
-    /// Operations on keys, all or none.
+    /// An atomic write.
     Write(Vec<OperationBrief>),
-    /// The sequence is barred unless it was applied.
+    /// Cancels a sequence unless it was already applied.
     Cancel,
-    /// The cluster map is replaced.
+    /// Changes the cluster map.
     ChangeMap,
-    /// The shard ends, for a split or a merge.
+    /// Seals the shard for a split or merge.
     Seal,
 }
 
 /// One operation of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OperationBrief {
-    /// `put`, `delete`, `increment`, `check` or `get`.
+    /// The operation's name, such as `put`.
     pub name: &'static str,
     /// The hash of the key, which decides the shard.
     pub key_hash: u64,
@@ -50,10 +49,10 @@ pub struct OperationBrief {
 }
 
 impl CommandBrief {
-    /// Reads the payload of the command entry at `index`.
+    /// Summarizes the payload of the command entry at `index`.
     ///
     /// # Errors
-    /// It does not decode, or a newer version wrote it.
+    /// The payload is corrupt or was written by a newer version.
     pub fn read(index: u64, payload: Bytes) -> Result<CommandBrief, ApplyError> {
         let command = decode_command(index, payload)?;
         let damaged = |what: String| Damaged::new("a command entry", what);
@@ -97,36 +96,36 @@ fn brief(operation: &CommandOperation) -> Option<OperationBrief> {
     Some(OperationBrief { name, key_hash: key_hash(&operation.key), conditional })
 }
 
-/// What the session table remembers of a sequence.
+/// A redacted description of a cached response, for log inspection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remembered {
-    /// It was carried out.
+    /// The write was applied.
     Applied {
-        /// The index of the entry that decided it; a later entry of the sequence is a repetition.
+        /// The index of its entry. Later entries with the same sequence are retries.
         index: u64,
     },
-    /// Its condition did not hold, and nothing was changed.
+    /// A condition failed, and nothing was changed.
     ConditionFalse {
         /// As in [`Remembered::Applied`].
         index: u64,
     },
-    /// It was refused, because a value was not a number or the sum does not fit 64 bits.
+    /// An increment found a non-numeric value or would have overflowed.
     NotANumber,
-    /// A Cancel came first: it was not applied and never will be.
+    /// The write was cancelled before it arrived.
     Barred,
 }
 
 impl Remembered {
-    /// The row of the session table in which the answer of a sequence would be.
+    /// Returns the key of the row that caches the response to a sequence.
     #[must_use]
     pub fn row_of(session: &SessionId, sequence: u64) -> RowKey {
         answer_row_key(session, sequence)
     }
 
-    /// Reads such a row.
+    /// Summarizes a session row.
     ///
     /// # Errors
-    /// It does not decode.
+    /// The row is corrupt.
     pub fn read(row: Bytes) -> Result<Remembered, Damaged> {
         Ok(match AnswerRow::decode(row)?.stored {
             Stored::Done(done) if done.applied => Self::Applied { index: done.index },

@@ -1,7 +1,7 @@
-//! Commands: the requests of log entries to the state machine, their versions and their encoding.
+//! Construction, feature levels and encoding of the commands in log entries.
 //!
-//! The bytes are the same on the wire, in the log and at apply; the core and the storage never
-//! decode them.
+//! A command has the same bytes on the wire, in the log and at apply. Raft and storage treat them
+//! as opaque.
 
 use bytes::Bytes;
 use prost::Message;
@@ -21,16 +21,16 @@ pub type PrincipalTag = [u8; PRINCIPAL_TAG_BYTES];
 /// The format of [`Command`] that this version writes, and the only one that it reads.
 pub const COMMAND_VERSION: u32 = 1;
 
-/// The level of commands without a session: what level 2 adds is about sessions.
+/// The feature level that every release supports.
 const PLAIN_LEVEL: u32 = 1;
 
-/// The level from which on a session's write has a digest of its content, and its client a share.
+/// The feature level that added content digests and client quotas to sessions.
 pub(crate) const DIGEST_LEVEL: u32 = 2;
 
-/// A write, all or nothing, not yet bound to a shard; [`encode`] binds it.
+/// Creates an atomic write. [`encode`] binds it to a shard.
 #[must_use]
 pub fn write(operations: Vec<CommandOperation>, session: Option<CommandSession>) -> Command {
-    // Only a session compares it.
+    // The digest is only needed to deduplicate.
     let content_digest = match session {
         Some(_) => Bytes::copy_from_slice(&content_digest(&operations, None)),
         None => Bytes::new(),
@@ -39,37 +39,37 @@ pub fn write(operations: Vec<CommandOperation>, session: Option<CommandSession>)
     of(Action::Write(write), session)
 }
 
-/// A Cancel of the write that `session` names, not yet bound to a shard.
+/// Creates a command that cancels the write identified by `session`.
 #[must_use]
 pub fn cancel(session: CommandSession) -> Command {
     of(Action::Cancel(CancelWrite {}), Some(session))
 }
 
-/// The bytes of a command that replaces the cluster map if its epoch is `expected_epoch` (0 = there
-/// is none yet). Check it first with [`crate::map_rules::check_change`].
+/// Encodes a command that replaces the cluster map if its epoch is `expected_epoch` (0 for the
+/// first map). Validate the map first with [`crate::map_rules::check_change`].
 #[must_use]
 pub fn encode_change_map(expected_epoch: u64, map: ClusterMap) -> Bytes {
     let change = ChangeMap { expected_epoch, map: Some(map), changes: Vec::new() };
     of(Action::ChangeMap(change), None).encode_to_vec().into()
 }
 
-/// The bytes of a command that changes parts of the map of `expected_epoch`, whose cluster version
-/// must be [`SHAPE_LEVEL`] or more.
+/// Encodes incremental changes to the map at `expected_epoch`. Requires cluster version
+/// [`SHAPE_LEVEL`].
 #[must_use]
 pub fn encode_map_changes(expected_epoch: u64, changes: Vec<MapChange>) -> Bytes {
     let change = Action::ChangeMap(ChangeMap { expected_epoch, map: None, changes });
     Command { feature_level: SHAPE_LEVEL, ..of(change, None) }.encode_to_vec().into()
 }
 
-/// The bytes of a command that ends a shard; see [`crate::Seal`].
+/// Encodes a command that seals a shard; see [`crate::Seal`].
 #[must_use]
 pub fn encode_seal(shard: u64) -> Bytes {
     let seal = of(Action::Seal(SealShard {}), None);
     Command { feature_level: SHAPE_LEVEL, shard, ..seal }.encode_to_vec().into()
 }
 
-/// The bytes of a command that replaces a key of the meta group if it has this revision; 0 = if it
-/// is absent. The cluster version must be [`AUTH_LEVEL`] or more.
+/// Encodes a compare-and-swap on a key of the meta group. Revision 0 expects the key to be absent.
+/// Requires cluster version [`AUTH_LEVEL`].
 #[must_use]
 pub fn encode_swap(key: Bytes, revision: u64, value: Bytes) -> Bytes {
     let condition = Some(Condition { expect: Some(Expect::Revision(revision)) });
@@ -78,8 +78,8 @@ pub fn encode_swap(key: Bytes, revision: u64, value: Bytes) -> Bytes {
     Command { feature_level: AUTH_LEVEL, ..write(vec![put], None) }.encode_to_vec().into()
 }
 
-/// Makes a command of a session that of a principal; one without a session has nothing to own.
-/// There are principals only in a cluster of [`AUTH_LEVEL`].
+/// Sets the principal that owns the command's session. Does nothing without a session. Requires
+/// cluster version [`AUTH_LEVEL`].
 pub fn give_principal(command: &mut Command, principal: &PrincipalTag) {
     if command.session.is_none() {
         return;
@@ -92,15 +92,14 @@ pub fn give_principal(command: &mut Command, principal: &PrincipalTag) {
     }
 }
 
-/// Gives a command a level that every node of a cluster of this version reads. While one of them is
-/// old, sessions are checked as it checks them.
+/// Downgrades a command to a feature level that all nodes at `cluster_version` can apply.
 ///
 /// # Panics
-/// For a level that has no older form: nodes that do not know it would stop their replicas. Such a
-/// command is refused before, as a feature that the cluster does not have yet.
+/// If the command has no older form, because older nodes would stop their replicas on it. Callers
+/// must reject such requests as unsupported first.
 pub fn fit(command: &mut Command, cluster_version: u32) {
     let level = command.feature_level;
-    // A principal shows the version, of which the map of this node may not know yet.
+    // A principal proves the cluster version, even if this node's map is stale.
     if level <= cluster_version.max(PLAIN_LEVEL) || !command.principal.is_empty() {
         return;
     }
@@ -115,7 +114,7 @@ pub fn fit(command: &mut Command, cluster_version: u32) {
     }
 }
 
-/// The bytes for the log: the command, bound to a shard in an epoch.
+/// Binds the command to a shard and epoch, and encodes it for the log.
 pub fn encode(command: &mut Command, shard: u64, shard_epoch: u64) -> Bytes {
     command.shard = shard;
     command.shard_epoch = shard_epoch;

@@ -1,4 +1,4 @@
-//! Error types of apply: failures that stop a replica.
+//! Errors that stop a replica.
 
 use quorate_storage::StorageError;
 use thiserror::Error;
@@ -12,18 +12,19 @@ pub struct Damaged {
 }
 
 impl Damaged {
-    /// `what` names the stored item, `detail` says what is wrong with it.
+    /// Creates an error for the stored item `what`.
     #[must_use]
     pub fn new(what: &'static str, detail: impl Into<String>) -> Damaged {
         Damaged { what, detail: detail.into() }
     }
 }
 
-/// Why a replica cannot apply an entry. It stops there: it must not skip the entry, and no effect
-/// of the entry may be committed.
+/// A failure to apply an entry. The replica must stop without skipping the entry or committing any
+/// of its effects.
 #[derive(Debug, Error)]
 pub enum ApplyError {
-    /// The entry was written by a newer version. The data is intact: a newer program applies it.
+    /// The entry was written by a newer version. The data is intact, and a newer binary can apply
+    /// it.
     #[error(
         "this version cannot apply the entry at index {index}: {detail}; a newer version is needed"
     )]
@@ -36,14 +37,14 @@ pub enum ApplyError {
     /// The entry or a row that it needs does not decode.
     #[error(transparent)]
     Damaged(#[from] Damaged),
-    /// The storage failed, which concerns the whole node.
+    /// Storage failed, which affects the whole node.
     #[error(transparent)]
     Storage(StorageError),
 }
 
 impl From<StorageError> for ApplyError {
-    /// Damage that the storage found in this replica's own records stops only the replica, so it is
-    /// distinguished here from a failure of the storage.
+    /// Separates corruption of this replica's records, which stops only the replica, from failures
+    /// of the whole database.
     fn from(error: StorageError) -> ApplyError {
         if error.is_damage() && !error.is_fatal() {
             Damaged::new("the state of the replica", error.to_string()).into()

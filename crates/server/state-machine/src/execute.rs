@@ -1,5 +1,5 @@
-//! Execution of one write: its conditions are checked against the state before it, and then all of
-//! its operations are carried out, or none.
+//! Atomic execution of a write. All conditions are checked against the state before the write, and
+//! then either every operation is applied or none.
 
 use std::collections::BTreeSet;
 
@@ -20,16 +20,16 @@ use super::{
     stamp::LogTime,
 };
 
-/// The entry that is being applied.
+/// The position of the entry being applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryPlace {
-    /// Its index, which becomes the revision of what it writes.
+    /// The log index, which becomes the revision of the written keys.
     pub index: u64,
-    /// Its stamp.
+    /// The log time.
     pub log_time: LogTime,
 }
 
-/// Checks the properties of a write that apply relies on, and that the proposer must have checked.
+/// Validates a write. The proposer has done so already, but apply does not rely on that.
 ///
 /// # Errors
 /// [`ApplyError::UnknownFeature`] for a feature of a newer version, which this one must not skip.
@@ -123,12 +123,12 @@ impl<'a> Step<'a> {
         Ok(Self { operation, row_key, current, condition_held, number: None })
     }
 
-    /// Whether the key was written in the same millisecond.
+    /// Returns whether the key was written in the same millisecond.
     fn is_of(&self, now: LogTime) -> bool {
         self.current.as_ref().is_some_and(|row| LogTime(row.log_time).millis() == now.millis())
     }
 
-    /// The part of the result that does not depend on whether the write is carried out.
+    /// Returns the part of the result that does not depend on whether the write is carried out.
     fn answer_before(&self, room: &mut usize) -> OperationResult {
         let mut result =
             OperationResult { condition_held: self.condition_held, ..OperationResult::default() };
@@ -196,7 +196,7 @@ impl<'a> Step<'a> {
     }
 }
 
-/// The value if it still fits the answer.
+/// Returns the value if it still fits the answer.
 fn fit(value: &Bytes, room: &mut usize) -> Option<Bytes> {
     *room = room.checked_sub(value.len())?;
     Some(value.clone())

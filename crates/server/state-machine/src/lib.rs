@@ -1,36 +1,26 @@
-//! The replicated state machine: what a committed entry does to the rows of its group.
+//! The replicated state machine, which applies committed log entries to the rows of a Raft group.
 //!
-//! Every replica of a group applies the same entries in the same order and must end with the same
-//! rows, byte for byte; the digest of the rows is compared between replicas. So nothing here reads
-//! a clock (the log time of the entry is the only time), draws a random number, iterates a hash map
-//! or computes with floats, and the in-memory session table and map always equal a reload of the
-//! rows.
+//! All replicas must produce identical rows, whose digests are compared. This crate therefore uses
+//! no clock other than the entry's log time, no randomness, no hash maps and no floats. Its
+//! in-memory state can always be rebuilt from the rows.
 //!
-//! | module | what it is |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`command`] | the commands in log entries: versions, construction, encoding |
-//! | `machine` | one entry → rows and answer, with the checks in their order: [`StateMachine`] |
-//! | `execute` | the operations of one write |
-//! | `sessions` | the exactly-once table |
-//! | `session_id` | session ids and their minting: [`SessionId`] |
-//! | `session_key` | what makes an id one of this cluster, and names its client: [`SessionKey`] |
-//! | `seal` | the end of a shard in a split or merge, and what its children inherit: [`Seal`] |
-//! | `meta` | the cluster map of group 0, its rows |
-//! | `map` | the map as its readers use it: [`Map`] |
-//! | [`map_rules`] | the rules of a cluster map |
-//! | `answer` | the answers of applied entries: [`WriteAnswer`] |
-//! | `answer_row` | the stored form of an answer |
-//! | `brief` | commands and stored answers in brief, for people: [`CommandBrief`] |
-//! | `record` | the stored form of a value: [`Record`] |
-//! | `stamp` | log time: [`LogTime`] |
-//! | `rows` | the rows of a group during one entry: [`RowTransaction`] |
+//! | [`command`], `response` | The input and output of apply |
+//! | `machine` | [`StateMachine`]: checks ownership and sessions, and dispatches commands |
+//! | `execute` | Conditions and atomicity of a write |
+//! | `operation` | Put, delete and the other operations, one file each |
+//! | `row_kind` | How rows are loaded, split and merged, one file per kind |
+//! | `sessions` | Deduplication of retried writes |
+//! | `session_id`, `session_key` | Generating and signing session ids |
+//! | `map`, [`map_rules`], `map_state` | Lookups, validation and storage of the cluster map |
+//! | `record`, `cached_response`, `codec` | Row formats |
+//! | `summary` | Redacted commands for log inspection |
+//! | `log_time` | The hybrid logical clock: [`LogTime`] |
+//! | `rows` | The interface to storage: [`RowTransaction`] |
 //!
-//! An error here stops the replica: it could not continue without differing from the others.
-//! Everything that depends on the client or on the state is an answer.
-//!
-//! **Boundary.** The whole crate is deterministic: the callers read the clock, the randomness and
-//! the request, and pass values. Requests are checked before they become commands; a malformed
-//! command that reaches this crate anyway is rejected, never trusted.
+//! An [`ApplyError`] stops the replica, because continuing would make it diverge. Failures caused
+//! by the client or by the current state, including malformed commands, are returned as responses.
 
 mod answer;
 mod answer_row;

@@ -1,4 +1,4 @@
-//! The state machine of a group: one committed entry → changed rows and an answer.
+//! The state machine of one group: applies a committed entry and returns its response.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{session_id::SessionId, session_key::ClientTag};
 
-/// The part of the hash space that a shard's group owns, by its own state, which is authoritative.
+/// The hash range that a shard owns according to its own state, which overrides the cluster map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ownership {
     /// The shard, which is also the group.
@@ -63,17 +63,16 @@ impl Ownership {
 pub enum Applied {
     /// An empty entry of a new leader.
     Noop,
-    /// A configuration of the group, which the caller stores with the transaction.
+    /// A membership change, which the caller stores with the transaction.
     Membership(Membership),
-    /// A command and its answer.
+    /// A command and its response.
     Command(WriteAnswer),
 }
 
-/// The in-memory part of a group's state machine. The rows are authoritative: after any entry the
-/// machine equals one that is loaded from the rows.
+/// The in-memory state of a group. After every entry it equals the state loaded from the rows.
 ///
-/// After an [`ApplyError`] the machine and the transaction must be dropped: they may hold a part of
-/// the entry.
+/// After an [`ApplyError`], drop both the machine and the transaction: the entry may be partly
+/// applied.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StateMachine {
     owned: Owned,
@@ -85,12 +84,12 @@ pub struct StateMachine {
 enum Owned {
     /// A shard of keys.
     Keys { ownership: Ownership, sessions: SessionTable },
-    /// Group 0.
+    /// The meta group.
     Map(MapState),
 }
 
 impl StateMachine {
-    /// Loads the machine of a shard; `session_rows` are all its rows of kind Session.
+    /// Builds a shard's state machine from the rows that it indexes in memory.
     ///
     /// # Errors
     /// A failed read, or a row that does not decode.
@@ -103,25 +102,25 @@ impl StateMachine {
         Ok(Self { owned: Owned::Keys { ownership, sessions }, seal: None, bugs: Bugs::default() })
     }
 
-    /// The same machine with the mistake to make, in a build that has them.
+    /// Enables seeded bugs, in builds that have them.
     #[must_use]
     pub fn with_bugs(self, bugs: Bugs) -> Self {
         Self { bugs, ..self }
     }
 
-    /// The same machine with the seal that is among its rows.
+    /// Sets the seal.
     #[must_use]
     pub fn with_seal(self, seal: Option<Seal>) -> Self {
         Self { seal, ..self }
     }
 
-    /// The entry that has ended this shard.
+    /// Returns the seal, if the shard has been sealed.
     #[must_use]
     pub fn seal(&self) -> Option<Seal> {
         self.seal
     }
 
-    /// Loads the machine of group 0; `meta_rows` are all its rows of kind Meta.
+    /// Builds the meta group's state machine from all its [`RowKind::Meta`] rows.
     ///
     /// # Errors
     /// A failed read, or rows that are not a valid map.
@@ -135,7 +134,7 @@ impl StateMachine {
         })
     }
 
-    /// The cluster map; `None` for a shard, and before the first map was committed.
+    /// Returns the cluster map; `None` for a shard, and before the first map was committed.
     #[must_use]
     pub fn map(&self) -> Option<&Arc<ClusterMap>> {
         match &self.owned {
@@ -144,7 +143,7 @@ impl StateMachine {
         }
     }
 
-    /// The session table of a shard; `None` for group 0.
+    /// Returns the session table of a shard; `None` for group 0.
     #[must_use]
     pub fn sessions(&self) -> Option<&SessionTable> {
         match &self.owned {
@@ -153,7 +152,7 @@ impl StateMachine {
         }
     }
 
-    /// The ownership of a shard; `None` for group 0.
+    /// Returns the ownership of a shard; `None` for group 0.
     #[must_use]
     pub fn ownership(&self) -> Option<&Ownership> {
         match &self.owned {
@@ -166,7 +165,7 @@ impl StateMachine {
     /// after the previous entry.
     ///
     /// # Errors
-    /// A failure that stops the replica.
+    /// Any [`ApplyError`], which stops the replica.
     pub fn apply_entry(
         &mut self,
         entry: &Entry,
@@ -285,7 +284,7 @@ fn unknown(index: u64, detail: impl Into<String>) -> ApplyError {
     ApplyError::UnknownFeature { index, detail: detail.into() }
 }
 
-/// Reads a command; the byte strings in it are slices of the payload.
+/// Decodes a command without copying its byte strings.
 pub(crate) fn decode_command(index: u64, payload: Bytes) -> Result<Command, ApplyError> {
     let command = Command::decode(payload)
         .map_err(|error| Damaged::new("a command entry", format!("at index {index}: {error}")))?;
@@ -303,12 +302,12 @@ pub(crate) fn decode_command(index: u64, payload: Bytes) -> Result<Command, Appl
     Ok(command)
 }
 
-/// One command on a shard's keys.
+/// The context in which a write or cancel is applied to a shard.
 struct ShardCommand<'a, R> {
     ownership: &'a Ownership,
     sessions: &'a mut SessionTable,
     shard_epoch: u64,
-    /// The feature level, whose rules apply: replicas of all versions decide alike.
+    /// The command's feature level. It selects the rules, so that all versions agree on the result.
     level: u32,
     principal: Option<PrincipalTag>,
     place: EntryPlace,
@@ -337,8 +336,8 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
                 Ok(()) => Ok(answer_of(self.execute(write)?)),
             };
         };
-        // A decided write gets its remembered answer, even if the shard has changed since:
-        // answering "not applied" to a retry would be false for the write.
+        // Look up the cached response before checking ownership. Otherwise the retry of an applied
+        // write could be reported as not applied.
         let admission = self.sessions.admit(&session, self.place.log_time);
         if admission == Admission::Duplicate {
             if self.bugs.is(Bug::AppliesRetryAgain) {
@@ -419,7 +418,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     }
 }
 
-/// The use of a session by a command of this level; `write` is `None` for a Cancel.
+/// Extracts the session fields of a command. `write` is `None` for a cancel.
 fn session_use<'a>(
     level: u32,
     principal: Option<PrincipalTag>,

@@ -1,7 +1,6 @@
-//! The cluster map as its readers use it: which shard owns a hash, which node holds which replica.
+//! Lookups in the cluster map: the shard that owns a hash, and the nodes that host its replicas.
 //!
-//! The map is a routing hint. Group 0 decides the target; a group's own state is authoritative for
-//! its ownership, and apply checks it again.
+//! The map is only a routing hint. Each shard checks ownership against its own state at apply.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +9,11 @@ use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapNode, MapReplica, MapShard};
 use quorate_raft::{GroupId, NodeId, Replica, ReplicaId};
 
-/// A cluster map with its lookups.
+/// An indexed cluster map.
 #[derive(Debug, PartialEq)]
 pub struct Map {
     proto: ClusterMap,
-    /// Where each shard is among those of the map, by its id.
+    /// The position of each shard in `proto.shards`, by id.
     places: BTreeMap<u64, usize>,
 }
 
@@ -27,25 +26,25 @@ impl Map {
         Self { proto, places }
     }
 
-    /// The map as it is stored and sent.
+    /// Returns the map as it is stored and sent.
     #[must_use]
     pub fn proto(&self) -> &ClusterMap {
         &self.proto
     }
 
-    /// The epoch; grows with every change.
+    /// Returns the epoch; grows with every change.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.proto.epoch
     }
 
-    /// The feature level that every node has, so that commands may have it.
+    /// Returns the highest feature level that all nodes support.
     #[must_use]
     pub fn cluster_version(&self) -> u32 {
         self.proto.cluster_version
     }
 
-    /// The shard whose range holds `hash`.
+    /// Returns the shard whose range holds `hash`.
     ///
     /// # Panics
     /// If the ranges do not cover the hash space, which the rules of a map exclude.
@@ -57,19 +56,19 @@ impl Map {
         }
     }
 
-    /// The shard with this id.
+    /// Returns the shard with this id.
     #[must_use]
     pub fn shard(&self, id: GroupId) -> Option<&MapShard> {
         self.places.get(&id.0).map(|at| &self.proto.shards[*at])
     }
 
-    /// The shards in the order of their ranges.
+    /// Returns the shards in the order of their ranges.
     #[must_use]
     pub fn shards(&self) -> &[MapShard] {
         &self.proto.shards
     }
 
-    /// The preferred leader of a group, the first of its voters; group 0 is the meta group.
+    /// Returns the preferred leader of a group, the first of its voters; group 0 is the meta group.
     #[must_use]
     pub fn preferred_leader(&self, group: GroupId) -> Option<Replica> {
         let replicas = match group {
@@ -79,22 +78,21 @@ impl Map {
         voters_of(replicas).first().copied()
     }
 
-    /// The shards of which a node makes a voter by itself when the map assigns one to it. A shard
-    /// in a state that this version does not know is left out: how its replicas begin is not known
-    /// either.
+    /// Returns the shards for which `node` creates a voter on its own. Skips shards in an unknown
+    /// state, because this version cannot know how to initialize their replicas.
     pub fn assigned_to(&self, node: NodeId) -> impl Iterator<Item = &MapShard> {
         let assigned = move |shard: &&MapShard| shard.is_settled() && shard.has_voter_on(node.0);
         self.proto.shards.iter().filter(assigned)
     }
 
-    /// The node with this id.
+    /// Returns the node with this id.
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&MapNode> {
         self.proto.node(id.0)
     }
 }
 
-/// The voters of the map in the form of a group's configuration, the preferred leader first.
+/// Returns the voters among `replicas`, with the preferred leader first.
 #[must_use]
 pub fn voters_of(replicas: &[MapReplica]) -> Vec<Replica> {
     let replica =

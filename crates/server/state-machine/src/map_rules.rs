@@ -1,11 +1,11 @@
-//! The rules of a cluster map, and of a change from one map to the next.
+//! Validation of cluster maps and of changes to them.
 //!
-//! They are checked before a change is proposed, so that the proposer gets the error, and again at
-//! apply, so that no map that breaks a rule can ever take effect, whichever node proposed it.
+//! The proposer validates a change to report errors early. Apply validates it again, so that no
+//! node can commit an invalid map.
 //!
-//! A map that a newer node made may have states and roles that this version does not know. By
-//! itself it is valid ([`check`]): it is loaded, kept, passed on and routed by. No change of levels
-//! 1 and 2 may have one ([`check_change`]), because these levels give them no meaning.
+//! A map from a newer node may contain unknown states and roles. [`check`] accepts those, so the
+//! map can be stored, forwarded and used for routing. [`check_change`] rejects them, because they
+//! have no meaning at levels 1 and 2.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use quorate_proto::{
 };
 use thiserror::Error;
 
-/// The rule that a map breaks, as a sentence.
+/// The rule that a map violates.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{0}")]
 pub struct BrokenRule(String);
@@ -30,10 +30,10 @@ macro_rules! rule {
     };
 }
 
-/// Checks a map by itself.
+/// Validates a map in isolation.
 ///
 /// # Errors
-/// The first broken rule.
+/// The first violated rule.
 pub fn check(map: &ClusterMap) -> Result<(), BrokenRule> {
     rule!(map.epoch > 0, "its epoch is 0");
     rule!(
@@ -56,10 +56,10 @@ pub fn check(map: &ClusterMap) -> Result<(), BrokenRule> {
     check_lineage(map)
 }
 
-/// Checks that a command of level 1 or 2 may put `new` after `old`; `None` = there is no map yet.
+/// Validates the replacement of a whole map (levels 1 and 2). `old` is `None` for the first map.
 ///
 /// # Errors
-/// The first broken rule.
+/// The first violated rule.
 pub fn check_change(old: Option<&ClusterMap>, new: &ClusterMap) -> Result<(), BrokenRule> {
     check(new)?;
     check_plain(new)?;
@@ -70,10 +70,10 @@ pub fn check_change(old: Option<&ClusterMap>, new: &ClusterMap) -> Result<(), Br
     check_follows(old, new)
 }
 
-/// Checks that a command of level 3 may make `new` of `old` by changes of its parts.
+/// Validates an incremental change from `old` to `new` (level 3).
 ///
 /// # Errors
-/// The first broken rule.
+/// The first violated rule.
 pub fn check_parts(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenRule> {
     let version = old.cluster_version;
     rule!(version >= SHAPE_LEVEL, "the cluster has version {version}, whose maps change whole");
@@ -82,7 +82,7 @@ pub fn check_parts(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenRule>
     for node in old.nodes.iter().filter(|node| node.state() == MapNodeState::Removed) {
         rule!(new.node(node.id) == Some(node), "node {} was removed for good", node.id);
     }
-    // Nodes delete what the map no longer has.
+    // Nodes delete replicas that leave the map, so only a move may remove one.
     let stay: BTreeSet<u64> =
         all_groups(new).flat_map(|(_, of)| of).map(|it| it.replica_id).collect();
     for (group, replicas) in old.groups() {
@@ -115,7 +115,7 @@ fn check_follows(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenRule> {
     check_replicas_follow(old, new)
 }
 
-/// Checks that nothing in a map is what levels 1 and 2 do not know.
+/// Checks that a map uses only features of levels 1 and 2.
 fn check_plain(map: &ClusterMap) -> Result<(), BrokenRule> {
     let is_plain = map.moves.is_empty()
         && map.reshardings.is_empty()
@@ -226,7 +226,7 @@ fn check_moves(map: &ClusterMap) -> Result<(), BrokenRule> {
     Ok(())
 }
 
-/// The groups, also those that stand by.
+/// Returns all groups, including standby shards.
 fn all_groups(map: &ClusterMap) -> impl Iterator<Item = (u64, &[MapReplica])> {
     map.groups().chain(map.standby().map(|shard| (shard.id, &shard.replicas[..])))
 }

@@ -1,6 +1,7 @@
-//! The cluster map of group 0 and its rows.
+//! Storage of the cluster map in the rows of the meta group.
 //!
-//! Rows of kind Meta, keyspace 0; each value is a format byte, 1, and an encoded protobuf message:
+//! The rows have kind `Meta` and keyspace 0. Each value is the format byte 1 and a protobuf
+//! message:
 //!
 //! | key | message |
 //! |---|---|
@@ -9,8 +10,8 @@
 //! | `n` ‖ node id, u64 big-endian | a `MapNode` |
 //! | `s` ‖ shard id, u64 big-endian | a `MapShard` |
 //!
-//! A change writes only the rows that differ. The order of nodes (by id) and shards (by range) is a
-//! rule of the map, so it is not stored.
+//! A change writes only the rows that differ. Loading sorts nodes by id and shards by range, as a
+//! valid map requires.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -35,7 +36,7 @@ const MOVE: u8 = b'm';
 const NODE: u8 = b'n';
 const SHARD: u8 = b's';
 
-/// The map in group 0's state.
+/// The meta group's in-memory copy of the map.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MapState {
     map: Option<Arc<ClusterMap>>,
@@ -75,7 +76,7 @@ impl MapState {
         Ok(Self { map: Some(Arc::new(map)) })
     }
 
-    /// The map; `None` before the first one was committed.
+    /// Returns the map; `None` before the first one was committed.
     pub fn map(&self) -> Option<&Arc<ClusterMap>> {
         self.map.as_ref()
     }
@@ -84,8 +85,7 @@ impl MapState {
         self.map.as_ref().map_or(0, |map| map.epoch)
     }
 
-    /// Replaces the map if its epoch is the one that the proposer expected and the rules permit the
-    /// change.
+    /// Applies a change if the expected epoch matches and the new map is valid.
     pub fn change(
         &mut self,
         change: ChangeMap,
@@ -129,7 +129,7 @@ impl MapState {
     }
 }
 
-/// The rows in which the meta group keeps a map.
+/// Encodes a map as rows of the meta group.
 #[must_use]
 pub fn rows_of(map: &ClusterMap) -> BTreeMap<RowKey, Bytes> {
     let numbered = |kind: u8, id: u64| {

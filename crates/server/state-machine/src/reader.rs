@@ -1,7 +1,7 @@
-//! Row reader: decoding of the state machine's binary rows.
+//! Encoding primitives for the state machine's rows.
 //!
-//! Rows are small: fixed-width integers are little-endian, counts and revisions are LEB128
-//! variable-length integers, and byte strings are a length in that form, followed by the bytes.
+//! Fixed-width integers are little-endian, counts and revisions are LEB128, and byte strings have a
+//! LEB128 length prefix.
 
 use bytes::Bytes;
 
@@ -22,19 +22,19 @@ pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// A cursor over a stored row; if the row ends too early, the error names the row.
+/// A bounds-checked cursor over a stored row.
 pub(super) struct Reader {
     rest: Bytes,
     what: &'static str,
 }
 
 impl Reader {
-    /// Begins to read a row, which errors call `what`.
+    /// Creates a cursor. `what` names the row in errors.
     pub(super) fn new(row: Bytes, what: &'static str) -> Reader {
         Reader { rest: row, what }
     }
 
-    /// The error "this row is damaged", with the detail.
+    /// Returns a corruption error for this row.
     pub(super) fn damaged(&self, detail: &'static str) -> Damaged {
         Damaged::new(self.what, detail)
     }
@@ -46,25 +46,24 @@ impl Reader {
         Ok(self.rest.split_to(len))
     }
 
-    /// One byte.
+    /// Reads one byte.
     pub(super) fn u8(&mut self) -> Result<u8, Damaged> {
         Ok(self.take(1)?[0])
     }
 
-    /// Eight bytes, little-endian.
+    /// Reads a little-endian `u64`.
     pub(super) fn u64(&mut self) -> Result<u64, Damaged> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    /// The next `N` bytes.
+    /// Reads `N` bytes.
     pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], Damaged> {
         let mut array = [0; N];
         array.copy_from_slice(&self.take(N)?);
         Ok(array)
     }
 
-    /// A LEB128 integer in its shortest form; any other form is damage, so that one value has one
-    /// row.
+    /// Reads a LEB128 integer. Only the shortest form is accepted, so that encodings are canonical.
     pub(super) fn varint(&mut self) -> Result<u64, Damaged> {
         let mut value = 0u64;
         for shift in (0..70).step_by(7) {
@@ -84,14 +83,14 @@ impl Reader {
         Err(self.damaged("an integer is longer than ten bytes"))
     }
 
-    /// A length and that many bytes, without copying them.
+    /// Reads a length-prefixed byte string without copying it.
     pub(super) fn bytes(&mut self) -> Result<Bytes, Damaged> {
         let len = self.varint()?;
         let len = usize::try_from(len).map_err(|_| self.damaged("a length is beyond memory"))?;
         self.take(len)
     }
 
-    /// The remaining bytes.
+    /// Returns the remaining bytes.
     pub(super) fn rest(self) -> Bytes {
         self.rest
     }

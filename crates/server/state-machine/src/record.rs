@@ -1,6 +1,6 @@
-//! Value records: the stored form of a user row's value.
+//! The stored form of a user value and its metadata.
 //!
-//! Format 1, forever (integers little-endian):
+//! Format 1, with little-endian integers:
 //!
 //! | bytes | field |
 //! |---|---|
@@ -12,8 +12,7 @@
 //! | 8 | expiry, only with flag bit 0 |
 //! | rest | the value |
 //!
-//! Storage checks the row's checksum; a row that this decoder rejects is damaged nevertheless,
-//! because it must not be answered.
+//! A row that fails to decode is treated as corrupt even if its storage checksum is valid.
 
 use bytes::Bytes;
 
@@ -32,15 +31,15 @@ pub struct Record {
     pub revision: u64,
     /// The log time of the last write: Unix milliseconds << 16 | logical.
     pub log_time: u64,
-    /// The log time from which the key counts as absent; `None` = never. Reserved: nothing sets it
-    /// yet.
+    /// The log time from which the key counts as absent; `None` means never. Reserved: nothing sets
+    /// it yet.
     pub expiry: Option<u64>,
     /// The value.
     pub value: Bytes,
 }
 
 impl Record {
-    /// The row's bytes.
+    /// Encodes the record.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let expiry_bytes = if self.expiry.is_some() { 8 } else { 0 };
@@ -57,7 +56,7 @@ impl Record {
         out
     }
 
-    /// Reads a row; the value is a slice of it.
+    /// Decodes a record without copying its value.
     ///
     /// # Errors
     /// The bytes are not a record.

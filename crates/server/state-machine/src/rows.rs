@@ -1,15 +1,14 @@
-//! Rows of a group during the application of an entry: the interface to the storage, and an
-//! in-memory implementation for tests.
+//! The state machine's interface to storage, and an in-memory implementation for tests.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_storage::{RowKey, RowKind, StorageError, Transaction};
 
-/// The rows of one group, as the entry being applied reads and changes them. The entry sees its own
-/// changes immediately; readers see all of them or none, when the storage commits the transaction.
+/// Access to a group's rows while one entry is applied. The entry sees its own writes immediately;
+/// readers see them atomically at commit.
 pub trait RowTransaction {
-    /// The row's bytes; `None` = there is no such row.
+    /// Returns the row's bytes, or `None` if there is no such row.
     ///
     /// # Errors
     /// A failed read.
@@ -19,7 +18,7 @@ pub trait RowTransaction {
     /// # Errors
     /// A failed read of the existing row.
     fn put(&mut self, key: &RowKey, row: Vec<u8>) -> Result<(), StorageError>;
-    /// Stores a row that does not exist yet, which saves the search for an existing one.
+    /// Stores a row that is known not to exist, skipping the lookup of the old value.
     ///
     /// # Errors
     /// The row is too large.
@@ -54,7 +53,7 @@ impl RowTransaction for Transaction<'_> {
 pub struct MemoryRows(BTreeMap<RowKey, Bytes>);
 
 impl MemoryRows {
-    /// The rows of a kind, in key order, in the form in which the storage returns them.
+    /// Returns the rows of one kind in key order, like a storage scan.
     pub fn of_kind(
         &self,
         kind: RowKind,

@@ -1,4 +1,4 @@
-//! The end of a shard in a split or a merge, and the sessions that its children inherit.
+//! Meta rows. A shard's only meta row is its seal; see `map_state` for those of the meta group.
 
 use std::collections::BTreeMap;
 
@@ -13,21 +13,21 @@ use crate::reader::Reader;
 
 const FORMAT: u8 = 1;
 
-/// The entry that ended a shard. No later one changes a row, so every replica makes the same
-/// children of its rows, whenever it does.
+/// The entry that closed a shard for a split or merge. Later entries change no rows, so every
+/// replica derives the same children.
 ///
-/// Its row is of kind Meta with the key `seal`: a format byte, 1, then term, index and log time,
-/// each u64 little-endian.
+/// Stored under the key `seal` as the format byte 1, followed by term, index and log time as
+/// little-endian `u64`s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seal {
-    /// Its position in the log.
+    /// The entry's position in the log.
     pub at: LogId,
-    /// Its log time.
+    /// The entry's log time.
     pub log_time: u64,
 }
 
 impl Seal {
-    /// The key of its row.
+    /// Returns the key of the seal's row.
     #[must_use]
     pub fn key() -> RowKey {
         RowKey::new(RowKind::Meta, 0, b"seal")
@@ -38,10 +38,10 @@ impl Seal {
         [FORMAT].into_iter().chain(numbers.into_iter().flat_map(u64::to_le_bytes)).collect()
     }
 
-    /// Reads its row.
+    /// Decodes the seal's row.
     ///
     /// # Errors
-    /// It does not decode.
+    /// The row is corrupt.
     pub fn decode(row: Bytes) -> Result<Self, Damaged> {
         let mut reader = Reader::new(row, "the seal of a shard");
         if reader.u8()? != FORMAT {
@@ -52,7 +52,7 @@ impl Seal {
         reader.end().map(|()| Self { at, log_time })
     }
 
-    /// Where the child of two shards begins: not before either, in any respect.
+    /// Returns the starting point of a merged shard: the maximum of each field.
     #[must_use]
     pub fn join(self, other: Self) -> Self {
         let (term, index) = (self.at.term.max(other.at.term), self.at.index.max(other.at.index));
@@ -60,7 +60,7 @@ impl Seal {
     }
 }
 
-/// The session rows of a child, in order, given those of each parent.
+/// Returns the session rows of a child, in order, given those of each parent.
 ///
 /// - A sequence that two parents remember alike, as after an earlier split, is remembered once.
 /// - What one parent knows to be answered, or ended, is so in the child.
@@ -101,7 +101,7 @@ fn session_of(key: &RowKey) -> Option<&[u8]> {
     key.key().get(..SESSION_ID_BYTES)
 }
 
-/// The rows that stay of a session that two parents remember, by their sequences.
+/// Merges one session's rows from two parents, and returns them by sequence.
 fn join_session(
     rows: impl Iterator<Item = (RowKey, Bytes)>,
 ) -> Result<BTreeMap<u64, AnswerRow>, ApplyError> {

@@ -1,9 +1,8 @@
-//! Session ids: the identity of an exactly-once session, minted by a node without coordination.
+//! Session ids, which nodes generate without coordination.
 //!
-//! id = birth by log time 8 ‖ node 4 ‖ counter 4 ‖ random 8 bytes, all big-endian, so that ids are
-//! ordered by birth. Clients hold a longer form, which is opaque to them: `session_key`. Two ids
-//! are equal only when the same node minted both at the same log time with the same counter and the
-//! same 64 random bits.
+//! An id consists of the creation log time (8 bytes), node (4), counter (4) and random data (8).
+//! All are big-endian, so ids sort by creation time. Clients hold a longer, signed form; see
+//! `session_key`.
 
 use std::{
     fmt,
@@ -39,13 +38,14 @@ impl SessionId {
         Some(SessionId(bytes.try_into().ok()?))
     }
 
-    /// The bytes, as shards store them.
+    /// Returns the bytes, as shards store them.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; SESSION_ID_BYTES] {
         &self.0
     }
 
-    /// The key of the write with this sequence: the id, and the sequence in big-endian order.
+    /// Returns the key of the write with this sequence: the id, and the sequence in big-endian
+    /// order.
     #[must_use]
     pub fn write_key(&self, sequence: u64) -> WriteKey {
         let mut key = [0; SESSION_ID_BYTES + 8];
@@ -54,7 +54,7 @@ impl SessionId {
         key
     }
 
-    /// The log time at which the session was born.
+    /// Returns the log time at which the session was created.
     #[must_use]
     pub fn birth(&self) -> LogTime {
         let mut birth = [0; 8];
@@ -75,7 +75,7 @@ impl fmt::Debug for SessionId {
     }
 }
 
-/// Mints session ids for one node.
+/// Generates session ids for one node.
 #[derive(Debug)]
 pub struct SessionMint {
     node: u32,
@@ -83,14 +83,14 @@ pub struct SessionMint {
 }
 
 impl SessionMint {
-    /// A mint for a node; node ids above 32 bits keep their low half, which is safe, because the
-    /// random part keeps the ids distinct.
+    /// Creates a generator. Truncating the node id to 32 bits is safe, because the random part
+    /// keeps ids distinct.
     #[must_use]
     pub fn new(node: u64) -> SessionMint {
         SessionMint { node: node as u32, counter: AtomicU32::new(0) }
     }
 
-    /// A new id, born at `clock`, the node's estimate of the log time, within the client's wish.
+    /// Generates an id created at `clock`, the node's estimate of the log time, clamped to `wish`.
     #[must_use]
     pub fn mint(&self, clock: LogTime, wish: BirthWish, random: u64) -> SessionId {
         let latest = if wish.not_after == LogTime(0) { clock } else { clock.min(wish.not_after) };
@@ -99,17 +99,16 @@ impl SessionMint {
     }
 }
 
-/// The bounds of a birth that a client takes from the rejection of its last session: the log time
-/// of the shard that rejected it. So a node with wrong clocks cannot mint useless sessions forever;
-/// 0 = no wish.
+/// Bounds on a new session's creation time, where 0 means unbounded. A client takes them from the
+/// shard that rejected its last session, so that a node with a wrong clock still issues a usable
+/// one.
 ///
-/// A wish has no other effect: shards reject a birth more than a second ahead of their log time,
-/// and one that is a time to live behind it.
+/// The bounds need not be trusted: shards check the creation time against their own log time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BirthWish {
-    /// From SESSION_EXPIRED: the session is born no earlier. It wins over `not_after`.
+    /// The earliest time, from `SESSION_EXPIRED`. Takes precedence over `not_after`.
     pub not_before: LogTime,
-    /// From SESSION_FROM_FUTURE: the session is born no later.
+    /// The latest time, from `SESSION_FROM_FUTURE`.
     pub not_after: LogTime,
 }
 

@@ -1,16 +1,15 @@
-//! What makes a session id one of this cluster, and names the client that it was opened for.
+//! Signing of session ids, which binds them to a cluster and a client.
 //!
-//! A client holds more than what shards store of its session:
+//! A signed id has this layout:
 //!
-//! | bytes | of the id as clients hold it |
+//! | bytes | field |
 //! |---|---|
 //! | 24 | the [`SessionId`] |
-//! | 16 | tag of the client: HMAC-SHA256 of `client` and its address, cut to 128 bits |
-//! | 16 | HMAC-SHA256 of these 40 bytes, cut to 128 bits |
+//! | 16 | client tag: HMAC-SHA256 of `client` and the address, truncated |
+//! | 16 | HMAC-SHA256 of these 40 bytes, truncated |
 //!
-//! So only the nodes, which share the key, can make ids: a client has no more sessions than it
-//! asked for, and in none of them is it another client. The tag says nothing about an address to
-//! those who do not have the key.
+//! Only nodes have the key, so a client can neither forge sessions nor impersonate another client.
+//! The tag does not reveal the address.
 //!
 //! If an authenticated principal opened the session, the tag also names that owner:
 //!
@@ -32,21 +31,21 @@ use quorate_proto::secret::{ClusterSecret, SESSION_LABEL, mac_128, verify_128};
 
 use crate::session_id::SessionId;
 
-/// Where the MAC begins.
+/// The length of the signed part, which precedes the MAC.
 const SEALED_BYTES: usize = SESSION_ID_BYTES + CLIENT_TAG_BYTES;
 
 /// The prefix of a client tag that names an owner.
 const OWNED: &[u8; 4] = b"OWN1";
 
-/// A session id as clients hold it.
+/// A signed session id, as sent to clients.
 pub type WireSessionId = [u8; SESSION_WIRE_BYTES];
 
-/// The tag of a client, by which shards tell clients apart.
+/// An opaque client identifier, used for session quotas.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientTag([u8; CLIENT_TAG_BYTES]);
 
 impl ClientTag {
-    /// The tag of these bytes.
+    /// Creates a tag from its bytes.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; CLIENT_TAG_BYTES]) -> ClientTag {
         ClientTag(bytes)
@@ -58,7 +57,7 @@ impl ClientTag {
         Some(ClientTag(bytes.try_into().ok()?))
     }
 
-    /// Its bytes.
+    /// Returns the tag's bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; CLIENT_TAG_BYTES] {
         &self.0
@@ -71,25 +70,25 @@ impl fmt::Debug for ClientTag {
     }
 }
 
-/// The key of a cluster's session ids.
+/// The key that signs a cluster's session ids.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SessionKey([u8; 32]);
 
 impl SessionKey {
-    /// The key that follows from the secret of the cluster.
+    /// Derives the key from the cluster secret.
     #[must_use]
     pub fn of(secret: &ClusterSecret) -> SessionKey {
         SessionKey(secret.derive(SESSION_LABEL))
     }
 
-    /// The key of these bytes, for tests.
+    /// Creates a key from raw bytes, for tests.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> SessionKey {
         SessionKey(bytes)
     }
 
-    /// The tag of a client by its address; `None` = it has no address, as within one process. One
-    /// client easily has all addresses of an IPv6 network of 64 bits, so they count as one.
+    /// Returns the tag for a client address, which is `None` for in-process clients. An IPv6 /64
+    /// counts as one client, because one host can easily use all its addresses.
     #[must_use]
     pub fn client(&self, address: Option<IpAddr>) -> ClientTag {
         let tag = |address: &[u8]| ClientTag(mac_128(&self.0, &[b"client", address]));
@@ -115,7 +114,7 @@ impl SessionKey {
         client.0.starts_with(OWNED) && self.bind(client, principal) != client
     }
 
-    /// The id of a session as the client holds it for which it was opened.
+    /// Signs a session id for `client`.
     #[must_use]
     pub fn seal(&self, id: &SessionId, client: &ClientTag) -> WireSessionId {
         let mut wire = [0; SESSION_WIRE_BYTES];
@@ -126,7 +125,7 @@ impl SessionKey {
         wire
     }
 
-    /// Session and client of an id that a node of this cluster has sealed; `None` = it has not.
+    /// Verifies a signed id and returns its parts, or `None` if this cluster did not sign it.
     #[must_use]
     pub fn open(&self, wire: &[u8]) -> Option<(SessionId, ClientTag)> {
         let (sealed, mac) = wire.split_at_checked(SEALED_BYTES)?;
@@ -157,7 +156,7 @@ mod tests {
         key().client(Some(address.parse().unwrap()))
     }
 
-    /// Clients hold such ids, and nodes of two versions check them.
+    /// Pins the format: clients hold these ids across upgrades.
     #[test]
     fn the_bytes_of_a_sealed_id_are_fixed() {
         let id = SessionId::from_parts(LogTime(1), 2, 3, 4);

@@ -1,27 +1,23 @@
-//! The session table of a shard, for exactly-once writes: which (session, sequence) was decided,
-//! and how.
+//! A shard's session table, which deduplicates writes by session and sequence.
 //!
-//! The rows are authoritative and this table is their index: one row for each remembered sequence
-//! and no other. So a write with a session writes one row more, and removes each row that is not
-//! needed any more. The answers stay in the rows; memory holds only what the next command is
-//! checked against. [`SessionTable::load`] of the rows always gives the same table.
+//! Each cached response is one row. This table is an in-memory index of those rows, with only the
+//! fields needed to admit the next command, and can always be rebuilt from them.
 //!
-//! - *Accepted ids.* A session lives for [`SessionLimits::ttl_ms`] from its birth, by the shard's
-//!   own log time. An unknown id within it is new; an older one is rejected whether it is
-//!   remembered or not. So forgetting expired sessions is always safe.
-//! - *Remembered answers.* Those of sequences from `answered_below` on. A write carries that number
-//!   and its row keeps it; the session's is the greatest of the remaining rows. A row is dropped
-//!   only when another row says that its sequence is answered, so the greatest is never lost.
-//! - *The end.* A write marked `last` removes all other rows of its session; its own stays as a
-//!   tombstone. Every other sequence is then past.
-//! - *The owner.* All rows of a session have the principal of its first, or none: a command of
-//!   another is rejected, and learns nothing of them.
-//! - *Full.* With [`SessionLimits::unanswered_max`] sequences in a session, or
-//!   [`SessionLimits::bytes_max`] in the table, new sequences are rejected; no live row is evicted.
-//! - *Shares.* From feature level 2 on a client may take more only while its rows have less than
-//!   what is free: alone it gets half of the table, and however many clients take as much as they
-//!   can, some is left for one more. A row that is small and replaces others needs no share, so
-//!   that a session continues whatever others have taken since.
+//! - *Expiry.* A session is valid for [`SessionLimits::ttl_ms`] of log time after its creation.
+//!   Within that period an unknown id is a new session. Older ids are always rejected, so removing
+//!   expired sessions is safe.
+//! - *Acknowledgement.* Responses below a session's `answered_below` are dropped. Each row stores
+//!   the value that its write carried, and the session's is the maximum. A row is dropped only when
+//!   another row acknowledges it, so the maximum is never lost.
+//! - *Closing.* A write marked `last` removes the session's other rows and leaves its own as a
+//!   tombstone. All other sequences are then rejected.
+//! - *Ownership.* All rows of a session have the same principal, or none. Commands from any other
+//!   principal are rejected without revealing the rows.
+//! - *Limits.* New sequences are rejected at [`SessionLimits::unanswered_max`] rows in a session or
+//!   [`SessionLimits::bytes_max`] in the table. Live rows are never evicted.
+//! - *Quotas.* From feature level 2, a client may add rows only while it uses less than the table
+//!   has free. One client thus gets at most half, and some space always remains for another. A
+//!   small row that replaces older ones is exempt, so existing sessions keep making progress.
 
 use std::collections::{BTreeMap, VecDeque, btree_map::Entry};
 
@@ -39,22 +35,21 @@ use super::{
 };
 use crate::{session_id::SessionId, session_key::ClientTag};
 
-/// The overhead of a row in bytes, in addition to its key and value, in [`SessionTable::bytes`]:
-/// its structures in memory and on disk.
+/// The bytes charged per row for its structures in memory and on disk, besides key and value.
 const ROW_OVERHEAD_BYTES: u64 = 64;
 
-/// The limits of a session table. All replicas of all versions must use the same limits, because
-/// they decide what is rejected: they belong to the feature level and are not configurable.
+/// The limits of a session table. They determine which commands are rejected, so they are fixed by
+/// the feature level and not configurable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionLimits {
-    /// How long a session is valid from its birth, in milliseconds of log time.
+    /// A session's time to live, in milliseconds of log time.
     pub ttl_ms: u64,
-    /// How far ahead of the log time a session may be born, in milliseconds.
+    /// How far a session's creation time may be ahead of the log time, in milliseconds.
     pub future_ms: u64,
-    /// The most remembered sequences of a session.
+    /// The maximum number of cached responses per session.
     pub unanswered_max: usize,
-    /// Once the rows of the table together reach this many bytes (key, value and 64 each), new
-    /// sequences are rejected. The last row accepted may exceed it by its own length.
+    /// The table size, including per-row overhead, at which new sequences are rejected. The last
+    /// row accepted may exceed it.
     pub bytes_max: u64,
     /// Expiry stops once this many rows were removed for one entry. A session is removed as a
     /// whole, so it may exceed this by `unanswered_max`.
@@ -62,7 +57,7 @@ pub struct SessionLimits {
 }
 
 impl SessionLimits {
-    /// The limits of feature levels 1 and 2. What level 2 adds, the share of a client, follows from
+    /// The limits of all feature levels so far. The client quota of level 2 derives from
     /// `bytes_max`.
     pub const LEVEL_1: SessionLimits = SessionLimits {
         ttl_ms: limits::SESSION_TTL.as_millis() as u64,
@@ -73,20 +68,20 @@ impl SessionLimits {
     };
 }
 
-/// The exactly-once part of a command.
+/// The session fields of a command.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct SessionUse<'a> {
     /// The session.
     pub id: SessionId,
     /// The write's number in the session.
     pub sequence: u64,
-    /// All sequences below this one are answered. A value above `sequence` counts as `sequence`.
+    /// The client has acknowledged all lower sequences. Capped at `sequence` when used.
     pub answered_below: u64,
     /// The session ends with this write.
     pub last: bool,
-    /// What the row is known by.
+    /// Identifies the write and its owner.
     pub mark: Mark,
-    /// The operations; `None` = a Cancel.
+    /// The operations; `None` means a Cancel.
     pub operations: Option<&'a [CommandOperation]>,
 }
 
@@ -95,7 +90,7 @@ impl SessionUse<'_> {
         self.answered_below.min(self.sequence)
     }
 
-    /// Whether its row is about as small as rows are: of one operation, without a previous value.
+    /// Returns whether the response is small: at most one operation, without a previous value.
     fn is_small(&self) -> bool {
         match self.operations {
             None => true,
@@ -105,14 +100,14 @@ impl SessionUse<'_> {
     }
 }
 
-/// The decision of the table about a command.
+/// The result of checking a command against the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// Its sequence is remembered: [`SessionTable::replay`] gives the answer.
+    /// A retry: [`SessionTable::replay`] returns the cached response.
     Duplicate,
-    /// It is new: decide it, and then [`SessionTable::record`] the answer.
+    /// A new sequence: execute the command, then call [`SessionTable::record`].
     New,
-    /// It is rejected.
+    /// The command is rejected.
     Refused(Refusal),
 }
 
@@ -120,20 +115,20 @@ pub enum Admission {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionTable {
     limits: SessionLimits,
-    /// In the order of ids, which is the order of births.
+    /// Ordered by id, and therefore by creation time.
     sessions: BTreeMap<SessionId, Session>,
     bytes: u64,
-    /// The bytes of each client that is known; never 0.
+    /// The bytes used by each client; never 0.
     clients: BTreeMap<ClientTag, u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Session {
-    /// Every sequence below this one is answered, and forgotten.
+    /// All lower sequences have been acknowledged and dropped.
     floor: u64,
     /// Whether the session ended; its one row is the tombstone.
     ended: bool,
-    /// In the order of their sequences; never empty.
+    /// Ordered by sequence; never empty.
     rows: VecDeque<RowStub>,
 }
 
@@ -142,7 +137,7 @@ struct Session {
 struct RowStub {
     sequence: u64,
     mark: Mark,
-    /// The cost of the row; a row is far below 4 GiB.
+    /// The bytes charged for the row.
     bytes: u32,
     barred: bool,
 }
@@ -173,7 +168,7 @@ impl Session {
 }
 
 impl SessionTable {
-    /// An empty table.
+    /// Creates an empty table.
     #[must_use]
     pub fn new(limits: SessionLimits) -> SessionTable {
         SessionTable { limits, sessions: BTreeMap::new(), bytes: 0, clients: BTreeMap::new() }
@@ -205,37 +200,37 @@ impl SessionTable {
         Ok(table)
     }
 
-    /// The number of remembered sessions.
+    /// Returns the number of sessions.
     #[must_use]
     pub fn len(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Each session with the highest sequence that it remembers.
+    /// Returns each session with its highest cached sequence.
     pub fn highest(&self) -> impl Iterator<Item = (SessionId, u64)> {
         self.sessions.iter().filter_map(|(id, it)| Some((*id, it.rows.back()?.sequence)))
     }
 
-    /// Whether no session is remembered.
+    /// Returns whether there are no sessions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.sessions.is_empty()
     }
 
-    /// The size of the rows in bytes, with the overhead of each.
+    /// Returns the size of the rows in bytes, with the overhead of each.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The limits.
+    /// Returns the limits.
     #[must_use]
     pub fn limits(&self) -> SessionLimits {
         self.limits
     }
 
-    /// Removes sessions past their time to live, oldest first and only some of them, so that one
-    /// entry never removes many. The remaining ones are rejected too.
+    /// Removes a bounded number of expired sessions, oldest first. Expired sessions that remain are
+    /// still rejected.
     ///
     /// # Errors
     /// A failed write.
@@ -264,13 +259,13 @@ impl SessionTable {
         Ok(())
     }
 
-    /// What the rows of a client have, in bytes.
+    /// Returns the bytes used by a client.
     #[must_use]
     pub fn of_client(&self, client: &ClientTag) -> u64 {
         self.clients.get(client).copied().unwrap_or_default()
     }
 
-    /// Counts a row that was added.
+    /// Charges a new row to the table and its client.
     fn count(&mut self, row: &RowStub) {
         self.bytes += u64::from(row.bytes);
         if let Some(client) = row.mark.client() {
@@ -278,7 +273,7 @@ impl SessionTable {
         }
     }
 
-    /// Counts a row no longer that was removed.
+    /// Releases the bytes of a removed row.
     fn uncount(&mut self, row: &RowStub) {
         self.bytes -= u64::from(row.bytes);
         if let Some(client) = row.mark.client()
@@ -291,7 +286,7 @@ impl SessionTable {
         }
     }
 
-    /// Decides about a command at this log time. Changes nothing.
+    /// Checks a command at log time `now`, without changing the table.
     #[must_use]
     pub fn admit(&self, command: &SessionUse<'_>, now: LogTime) -> Admission {
         let SessionUse { id, sequence, .. } = *command;
@@ -326,8 +321,7 @@ impl SessionTable {
         self.room(command)
     }
 
-    /// Whether there is room for one more row, and the client may have it, once those rows that the
-    /// command reports as answered are removed.
+    /// Checks the limits and the client's quota, not counting rows that the command acknowledges.
     fn room(&self, command: &SessionUse<'_>) -> Admission {
         let (mut kept, mut freed) = (0, 0);
         if let Some(session) = self.sessions.get(&command.id) {
@@ -346,7 +340,7 @@ impl SessionTable {
         let replaces = freed > 0 && command.is_small();
         if let Some(client) = command.mark.client().filter(|_| !replaces) {
             let (own, free) = (self.of_client(&client), bytes_max.saturating_sub(self.bytes));
-            // Rows of level 1 among those freed are of no client.
+            // Saturating, because freed rows of level 1 were not charged to any client.
             if own.saturating_sub(freed) >= free + freed {
                 return full(Full::Share { own, free });
             }
@@ -354,8 +348,8 @@ impl SessionTable {
         Admission::New
     }
 
-    /// Records the decision of a command that was [`Admission::New`], and removes the rows that the
-    /// command reports as answered.
+    /// Caches the outcome of an [`Admission::New`] command, and removes the rows that it
+    /// acknowledges.
     ///
     /// # Errors
     /// A failed read or write.
@@ -372,7 +366,7 @@ impl SessionTable {
         let value = encode_row(command.last, &mark, floor, stored);
         let bytes = row_cost(&key, &value);
         let stub = RowStub { sequence: command.sequence, mark, bytes, barred };
-        // The row does not exist: the table has a stub of each row, and none of this one.
+        // The table indexes every row, so this one is known not to exist.
         rows.insert_new(&key, &value)?;
 
         let session = self.sessions.entry(command.id).or_default();
@@ -388,8 +382,8 @@ impl SessionTable {
         self.forget(&command.id, &gone, rows)
     }
 
-    /// The remembered answer of a command that was [`Admission::Duplicate`]. The only change is
-    /// that rows that the command reports as answered are removed.
+    /// Returns the cached outcome of an [`Admission::Duplicate`] command, and removes the rows that
+    /// it acknowledges.
     ///
     /// # Errors
     /// The row is missing or does not decode, or a failed read or write.
@@ -408,8 +402,7 @@ impl SessionTable {
         let session = self.sessions.get_mut(&command.id).ok_or_else(missing)?;
         if command.floor() > session.floor {
             session.floor = command.floor();
-            // The row with the old number may be among those removed, so this row carries the new
-            // one.
+            // The row that held the old floor may be removed, so store the new one here.
             row.answered_below = session.floor;
             rows.put(&key, row.encode())?;
             let gone = session.past();
@@ -440,7 +433,7 @@ fn expired(id: &SessionId, now: LogTime, ttl_ms: u64) -> bool {
 fn duplicate(row: &RowStub, command: &SessionUse<'_>) -> Admission {
     let sequence = command.sequence;
     match command.operations {
-        // A Cancel asks for the answer, whatever it is.
+        // A cancel returns the cached outcome regardless of content.
         None => Admission::Duplicate,
         Some(_) if row.barred => Admission::Refused(Refusal::SequenceBarred { sequence }),
         Some(operations) if !row.mark.is_of(&command.mark, operations) => {

@@ -1,8 +1,8 @@
-//! Log time: the hybrid clock that the leader stamps into each entry, and the only time apply sees.
+//! Log time: the hybrid logical clock with which the leader stamps entries.
 //!
-//! No safety rests on it: it ages sessions and dates values. It never goes back, and one wrong
-//! clock among three voters cannot move it more than half a second away from the right ones,
-//! neither ahead nor behind. If it is ahead already, it waits for them.
+//! It expires sessions and dates values; safety does not depend on it. It is monotonic, and one
+//! wrong clock among three voters cannot skew it by more than half a second. If it is already
+//! ahead, only its logical part advances until the clocks catch up.
 
 use std::fmt;
 
@@ -15,7 +15,8 @@ pub const FROM_MEDIAN_MAX_MS: u64 = 500;
 pub struct LogTime(pub u64);
 
 impl LogTime {
-    /// The first log time of a millisecond; milliseconds beyond 48 bits (the year 10889) saturate.
+    /// Returns the first log time of a millisecond; milliseconds beyond 48 bits (the year 10889)
+    /// saturate.
     #[must_use]
     pub fn from_millis(unix_ms: u64) -> LogTime {
         LogTime(unix_ms.min((1 << 48) - 1) << 16)
@@ -27,13 +28,13 @@ impl LogTime {
         self.0 >> 16
     }
 
-    /// The counter within the millisecond.
+    /// Returns the counter within the millisecond.
     #[must_use]
     pub fn logical(self) -> u16 {
         self.0 as u16
     }
 
-    /// The next log time; the counter carries into the milliseconds.
+    /// Returns the next log time; the counter carries into the milliseconds.
     #[must_use]
     pub fn next(self) -> LogTime {
         LogTime(self.0.saturating_add(1))
@@ -46,12 +47,11 @@ impl fmt::Display for LogTime {
     }
 }
 
-/// The stamp of the next entry: max(last + 1 logical, own clock held within M ± 500 ms).
+/// Returns the log time for the next entry: the leader's clock clamped to within 500 ms of the
+/// voters' [`median`], but always after `last`.
 ///
-/// `last` is the stamp of the newest entry of the leader's log, `own_ms` the leader's clock (Unix
-/// milliseconds), and `voter_clocks_ms` the clocks of all voters that have reported one, including
-/// the leader's own, in any order. M is their [`median`]. Never going back takes precedence over
-/// the bound. Without any report only the own clock counts.
+/// `last` is the log time of the leader's newest entry. `voter_clocks_ms` holds the reported clocks
+/// in any order, including the leader's `own_ms`. If it is empty, the clock is not clamped.
 #[must_use]
 pub fn next_stamp(last: LogTime, own_ms: u64, voter_clocks_ms: &mut [u64]) -> LogTime {
     let now_ms = match median(voter_clocks_ms) {
@@ -64,8 +64,7 @@ pub fn next_stamp(last: LogTime, own_ms: u64, voter_clocks_ms: &mut [u64]) -> Lo
     last.next().max(LogTime::from_millis(now_ms))
 }
 
-/// The median of these clocks, for an even number the smaller of the middle two; `None` if there
-/// are none.
+/// Returns the lower median, or `None` if `clocks` is empty.
 #[must_use]
 pub fn median<T: Copy + Ord>(clocks: &mut [T]) -> Option<T> {
     let middle = clocks.len().checked_sub(1)? / 2;

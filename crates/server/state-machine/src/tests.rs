@@ -1,4 +1,4 @@
-//! The state machine against a naive twin, and the same log applied in different ways.
+//! Tests of the state machine, including comparisons with a reference model.
 
 mod build;
 mod determinism;

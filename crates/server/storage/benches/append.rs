@@ -1,14 +1,11 @@
-//! Bench of appends: how fast entries become durable, with the log in the database and in files,
-//! with and without the state to which they are applied, compared with a plain file that gets the
-//! same bytes and `fdatasync`.
+//! Benchmarks durable appends on both log backends, with and without applying the entries. The
+//! baseline is a plain file with the same writes and `fdatasync` calls.
 //!
 //! `cargo bench -p quorate-storage --bench append`
 //!
-//! The values change with every entry (the database does not write a value that is stored already),
-//! entries are purged and the head moves as in a running node. The contenders take turns of a
-//! fraction of a second, so that the disk's fast and slow periods affect all of them. Only their
-//! ratio is meaningful, and it is a ratio of medians, because a busy neighbour affects the slowest
-//! barriers first.
+//! Values never repeat, because sled skips unchanged ones. The log is purged and compacted as in a
+//! running node. Variants alternate several times a second, so that changes in disk speed affect
+//! all of them. Only the ratio of medians is meaningful, because other disk load distorts the tail.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot write has nothing to say")]
 
@@ -190,7 +187,7 @@ impl Appender for LogAndState {
 /// Time and processor time spent by one appender.
 #[derive(Default, Clone)]
 struct Spent {
-    /// How long each barrier took.
+    /// How long each sync took.
     barriers: Vec<Duration>,
     cpu: Duration,
 }

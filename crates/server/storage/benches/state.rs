@@ -1,5 +1,4 @@
-//! Bench of the state: the cost of one entry on one thread, for reads and applies by the place of
-//! the old row, and for checkpoints.
+//! Benchmarks single-threaded reads, applies and checkpoints, by where the old row is stored.
 //!
 //! `cargo bench -p quorate-storage --bench state`
 //!

@@ -1,16 +1,16 @@
-//! Record encoding: the only one that storage uses on disk.
+//! Checksummed framing and encoding of stored records.
 //!
 //! A record is a *frame* around a *body*:
 //!
 //! | bytes | field |
 //! |---|---|
 //! | 1 | format version of the body |
-//! | 4 | CRC32C over format, length and body, little endian |
-//! | 4 | length of the body in bytes, little endian |
+//! | 4 | CRC32C over format, length and body, little-endian |
+//! | 4 | length of the body in bytes, little-endian |
 //! | … | body: bincode 2 in the configuration [`CONFIG`] |
 //!
-//! The frame is checked before its body is used. Decoding never allocates more than
-//! [`DECODE_LIMIT`] and never panics on foreign bytes.
+//! The frame is verified before its body is used. Decoding never allocates more than
+//! [`DECODE_LIMIT`] and never panics on arbitrary input.
 
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 use bincode::enc::write::Writer;
@@ -19,45 +19,44 @@ use bincode::{BorrowDecode, Encode};
 
 use crate::error::{Result, StorageError};
 
-/// Bytes in front of each body: format, CRC32C, length.
+/// The length of the frame header: format, CRC32C and body length.
 pub const FRAME_BYTES: usize = 9;
 
-/// No body is longer than this, and no decoder claims more memory: 64 MiB.
+/// The maximum length of a body, and the allocation limit of the decoder.
 pub const DECODE_LIMIT: usize = 64 << 20;
 
 /// The type of [`CONFIG`].
 pub type CodecConfig = Configuration<LittleEndian, Varint, Limit<DECODE_LIMIT>>;
 
-/// The configuration of every bincode body on disk. It can never change: a different configuration
-/// would be another format version.
+/// The bincode configuration. It is part of the on-disk format and must not change.
 pub const CONFIG: CodecConfig = bincode::config::standard().with_limit::<DECODE_LIMIT>();
 
-/// A frame whose checksum was right.
+/// A frame with a valid checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Frame<'a> {
     /// Format version of the body.
     pub format: u8,
-    /// Its checksum, by which a following record can name this one.
+    /// The checksum, which also chains log records.
     pub crc: u32,
     /// The body.
     pub body: &'a [u8],
 }
 
-/// Why bytes are not a whole frame.
+/// The reason a frame is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameError {
-    /// There are fewer bytes than the frame's length says.
+    /// The frame is truncated.
     Short,
     /// There are bytes after its end.
     Trailing,
-    /// The length is over the limit, so storage did not write it.
+    /// The length exceeds [`DECODE_LIMIT`].
     Length,
     /// The checksum does not match.
     Checksum,
 }
 
 impl FrameError {
-    /// The end of a sentence that begins with the name of the record.
+    /// Returns a description to append to the record's name in an error message.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -93,7 +92,7 @@ pub fn encode_body<T: Encode>(out: &mut Vec<u8>, value: &T) -> Result<()> {
         .map_err(|error| StorageError::Invalid { what: format!("cannot encode a record: {error}") })
 }
 
-/// Starts a frame in `out`: room for the head, which [`finish_frame`] fills in. The body follows.
+/// Clears `out` and reserves the frame header, which [`finish_frame`] fills in.
 pub fn begin_frame(out: &mut Vec<u8>) {
     out.clear();
     out.resize(FRAME_BYTES, 0);
@@ -116,7 +115,7 @@ pub fn finish_frame(out: &mut [u8], format: u8) -> Result<u32> {
     Ok(crc)
 }
 
-/// A whole record: frame and body.
+/// Encodes `value` as a framed record.
 ///
 /// # Errors
 /// [`StorageError::TooLarge`] if the body is over 64 MiB, or [`StorageError::Invalid`].
@@ -128,8 +127,8 @@ pub fn encode<T: Encode>(format: u8, value: &T) -> Result<Vec<u8>> {
     Ok(out)
 }
 
-/// The length in bytes, frame included, of the record at the beginning of `bytes`; `None` if the
-/// head of the frame is incomplete or its length impossible.
+/// Returns the total length of the record at the start of `bytes`, or `None` if the frame header is
+/// incomplete or invalid.
 #[must_use]
 pub fn frame_len(bytes: &[u8]) -> Option<usize> {
     let len = u32::from_le_bytes(bytes.get(5..FRAME_BYTES)?.try_into().ok()?) as usize;
@@ -139,7 +138,7 @@ pub fn frame_len(bytes: &[u8]) -> Option<usize> {
 /// Checks that `bytes` are exactly one frame.
 ///
 /// # Errors
-/// The first reason why they are not a frame.
+/// The first check that fails.
 pub fn open_frame(bytes: &[u8]) -> Result<Frame<'_>, FrameError> {
     let Some(head) = bytes.get(..FRAME_BYTES) else { return Err(FrameError::Short) };
     let total = frame_len(head).ok_or(FrameError::Length)?;
@@ -167,7 +166,7 @@ pub fn decode_body<'a, T: BorrowDecode<'a, ()>>(body: &'a [u8], what: &str) -> R
     }
 }
 
-/// Opens a whole record of one known format. `what` names the record in errors.
+/// Verifies and decodes a record of the given format. `what` names the record in errors.
 ///
 /// # Errors
 /// [`StorageError::Damaged`] for a broken frame or body, [`StorageError::NewerFormat`] for a
@@ -201,7 +200,7 @@ mod tests {
         bytes: &'a [u8],
     }
 
-    /// The exact bytes are on disks: a change here is a new format version.
+    /// Pins the on-disk format: a change here is a new format version.
     #[test]
     fn golden_bytes() {
         let record = encode(1, &Sample { number: 300, bytes: b"ab" }).unwrap();
@@ -234,7 +233,7 @@ mod tests {
         assert!(matches!(error, StorageError::NewerFormat { found: 9, known: 1, .. }), "{error}");
     }
 
-    /// A length inside a body that promises more than there is must not be allocated.
+    /// A corrupt length inside a body must not cause a large allocation.
     #[test]
     fn a_huge_inner_length_is_an_error() {
         let mut record = Vec::new();

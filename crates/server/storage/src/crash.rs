@@ -1,9 +1,8 @@
-//! Crash points, at which a test may end the process and then check what is on the disk.
+//! Crash points, at which tests kill the process to check recovery.
 //!
-//! A *crash point* is before and after each write of storage, and of a node's identity. Without the
-//! feature `testing` it compiles to nothing; with it, the process kills itself with SIGKILL at the
-//! point whose number was passed to `arm`, like an operator's `kill -9` at exactly that
-//! instruction.
+//! They surround each write to storage and to the node's identity file. With the `testing` feature,
+//! the process sends itself SIGKILL at the point selected by `arm`. Without it they compile to
+//! nothing.
 
 #[cfg(feature = "testing")]
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,24 +11,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[cfg(feature = "testing")]
 static PASSED: AtomicU64 = AtomicU64::new(0);
 
-/// The number of the point at which the process dies; 0 = never.
+/// The number of the point at which the process dies; 0 means never.
 #[cfg(feature = "testing")]
 static FATAL: AtomicU64 = AtomicU64::new(0);
 
-/// Restarts the count, and kills the process at the `fatal`-th point from here (0 = never).
+/// Restarts the count, and kills the process at the `fatal`-th point from here (0 for never).
 #[cfg(feature = "testing")]
 pub fn arm(fatal: u64) {
     PASSED.store(0, Ordering::SeqCst);
     FATAL.store(fatal, Ordering::SeqCst);
 }
 
-/// Points passed since [`arm`].
+/// Returns the points passed since [`arm`].
 #[cfg(feature = "testing")]
 pub fn passed() -> u64 {
     PASSED.load(Ordering::SeqCst)
 }
 
-/// A crash point. The name is for readers of the code, and of what a killed process has printed.
+/// Marks a crash point. `name` is printed if the process is killed here.
 #[cfg(feature = "testing")]
 pub fn point(name: &'static str) {
     let number = PASSED.fetch_add(1, Ordering::SeqCst) + 1;
@@ -44,7 +43,7 @@ pub fn point(name: &'static str) {
     }
 }
 
-/// A crash point; it does nothing without the feature `testing`.
+/// Marks a crash point. Does nothing without the `testing` feature.
 #[cfg(not(feature = "testing"))]
 #[inline(always)]
 pub fn point(_name: &'static str) {}

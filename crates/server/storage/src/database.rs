@@ -1,21 +1,20 @@
-//! The only module that names sled: opening it safely, the barrier, and the limits under which its
-//! writes are durable.
+//! A crash-safe wrapper around sled, and the only module that uses sled directly.
 //!
-//! sled 0.34.7 by itself does not survive a power cut: its `flush` ends in `sync_file_range`, pages
-//! over a quarter of a segment go to blob files that are never synced, and segments are reused in
-//! the belief that everything flushed is durable. So this module
+//! sled 0.34.7 alone does not survive power loss: `flush` only calls `sync_file_range`, pages
+//! larger than a quarter of a segment go to blob files that are never synced, and segments are
+//! reused on the assumption that flushed data is durable. This module therefore:
 //!
-//! - fixes segments of 8 MiB and caps keys and values, so that no page can become a blob;
-//! - defines a *barrier* as `flush` and then `fdatasync` on a handle of our own. Nothing counts as
-//!   written before a barrier that began after it has completed;
-//! - lets at most [`BARRIER_BYTES`] be inserted between two barriers, in the whole process;
-//! - offers only plain reads, inserts and removes: batches and transactions take a process-wide
-//!   lock forever after their first use;
-//! - closes itself at the first error of a write (*poisoned*): the result of a failed write or
-//!   fsync is unknown, so nothing is retried before the files are opened again;
-//! - reports a page that fails its checksum, and a panic of the database during a read, as damage
-//!   of the tree that was read: the caller decides the consequence, never the database;
-//! - reports the writes that sled silently drops from a corrupt file as a [`Loss`].
+//! - uses 8 MiB segments and limits keys and values, so that no page becomes a blob;
+//! - defines a *sync* as `flush` followed by `fdatasync` on a separate handle. A write is durable
+//!   only once a sync that started after it has completed;
+//! - allows at most [`BARRIER_BYTES`] of unsynced writes across all threads;
+//! - offers only plain reads, inserts and removes, because after the first batch or transaction
+//!   sled takes a process-wide lock for every operation;
+//! - *poisons* the database at the first write error. The effect of a failed write or fsync is
+//!   unknown, so nothing is retried until the files are reopened;
+//! - reports a bad page checksum, or a panic during a read, as corruption of that tree only, and
+//!   leaves the consequence to the caller;
+//! - reports writes that sled silently drops from a corrupt file as a [`Loss`].
 
 mod barrier;
 mod call;
@@ -51,10 +50,10 @@ use self::call::{caught, failure, retrying};
 use self::loss::Watermark;
 use self::open::{find_blob, open_waiting, prepare_dir};
 
-/// Called once, with the failure that closed the database. A node ends its process here.
+/// Called once with the error that poisoned the database. A node exits in this hook.
 pub type FatalHook = Arc<dyn Fn(&StorageError) + Send + Sync>;
 
-/// The options of opening a [`Database`].
+/// Options for opening a [`Database`].
 #[derive(Clone)]
 pub struct DatabaseOptions {
     /// Memory for the page cache, in bytes.
@@ -64,9 +63,9 @@ pub struct DatabaseOptions {
     pub on_fatal: FatalHook,
     /// Reads the free space of the file system; replaced in tests.
     pub space: SpaceProbe,
-    /// Called before each sync of a file of the data directory: nothing, but in tests.
+    /// Called before each file sync, so that tests can inject faults.
     pub before_sync: SyncHook,
-    /// The mistake to make in a build that has them.
+    /// The seeded bugs to enable, in builds that have them.
     pub bugs: Bugs,
 }
 
@@ -88,15 +87,15 @@ impl fmt::Debug for DatabaseOptions {
     }
 }
 
-/// One open directory of the database. Clones share it.
+/// A shared handle to an open database.
 #[derive(Clone)]
 pub struct Database(Arc<Inner>);
 
 struct Inner {
     db: sled::Db,
     dir: PathBuf,
-    /// Our own handle of the database's file `db`, kept open because the kernel reports a writeback
-    /// error once per handle: it must not be missed between two opens.
+    /// A separate handle to sled's `db` file. It stays open so that no writeback error, which the
+    /// kernel reports once per handle, is missed.
     file: File,
     file_path: PathBuf,
     on_fatal: FatalHook,
@@ -106,9 +105,9 @@ struct Inner {
     syncs: Arc<Syncs>,
     barriers: Barriers,
     watermark: Watermark,
-    /// Writes, ever: each may leave one more fragment of a page in some segment.
+    /// Total writes since opening. Each may leave a page fragment in some segment.
     writes: AtomicU64,
-    /// Pages that [`Database::collect`] has moved, ever.
+    /// Total pages moved by [`Database::collect`].
     collected: AtomicU64,
     bugs: Bugs,
 }
@@ -120,14 +119,14 @@ impl fmt::Debug for Database {
 }
 
 impl Database {
-    /// Opens the directory `dir`, creating it (0700) if it does not exist. There is no time limit:
-    /// a large file takes long to read. Its whole content is durable when this returns.
+    /// Opens the database in `dir`, creating the directory with mode 0700 if needed. This can take
+    /// long for a large file. All content is durable on return.
     ///
     /// # Errors
     /// Any [`StorageError`]; a panic inside the database becomes [`StorageError::OpenPanicked`].
     pub fn open(dir: &Path, options: DatabaseOptions) -> Result<Self> {
         let created = prepare_dir(dir)?;
-        // Also before the database opens, because it removes a blob that no page references.
+        // Check before opening too, because sled deletes unreferenced blobs.
         find_blob(dir)?;
         let file_path = dir.join("db");
         let syncs = Arc::new(Syncs::new(options.before_sync));
@@ -163,35 +162,33 @@ impl Database {
             bugs: options.bugs,
         }));
         database.check_blobs()?;
-        // The bytes that the database has just read may be only in the page cache, left by a killed
-        // process.
+        // A killed process may have left the recovered data only in the page cache.
         database.barrier()?;
         Ok(database)
     }
 
-    /// The directory that was opened.
+    /// Returns the directory that was opened.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.0.dir
     }
 
-    /// The syncs of the data directory that are under way, this database's and those of the log's
-    /// files and of `MARK`. A watchdog asks it whether one hangs.
+    /// Returns the monitor of in-flight syncs, which covers the log files and `MARK` too.
     #[must_use]
     pub fn syncs(&self) -> &Arc<Syncs> {
         &self.0.syncs
     }
 
-    /// The mistake to make.
+    /// Returns the enabled seeded bugs.
     pub(crate) fn bugs(&self) -> Bugs {
         self.0.bugs
     }
 
     /// Opens the tree `name`, creating it if it does not exist. A new tree is durable after the
-    /// next barrier.
+    /// next sync.
     ///
     /// # Errors
-    /// A failure of the database, which closes it.
+    /// A database error, which poisons it.
     pub fn tree(&self, name: &[u8]) -> Result<Tree> {
         self.check_poisoned()?;
         crash::point("database.tree");
@@ -199,13 +196,13 @@ impl Database {
         Ok(Tree::new(self.clone(), tree))
     }
 
-    /// Removes the tree `name` with its content, if it exists. Its replacement must be durable
-    /// already. A barrier follows immediately, because the pages of a large tree are many small
-    /// writes that no limit counts.
+    /// Drops the tree `name`, if it exists. Its replacement must already be durable. Syncs
+    /// immediately, because freeing the pages causes many writes that [`BARRIER_BYTES`] does not
+    /// count.
     ///
     /// # Errors
-    /// A failure of the database, which closes it, or [`StorageError::Damaged`] if an unreadable
-    /// page keeps the tree in place.
+    /// A database error, which poisons it, or [`StorageError::Damaged`] if an unreadable page keeps
+    /// the tree in place.
     pub fn drop_tree(&self, name: &[u8]) -> Result<()> {
         self.check_poisoned()?;
         crash::point("database.drop_tree");
@@ -216,7 +213,7 @@ impl Database {
         if self.write("drop", name, attempt)? { self.barrier() } else { Ok(()) }
     }
 
-    /// The names of all trees, in order.
+    /// Returns the names of all trees, in order.
     #[must_use]
     pub fn tree_names(&self) -> Vec<Vec<u8>> {
         let default = self.0.db.name();
@@ -226,16 +223,16 @@ impl Database {
         names
     }
 
-    /// Fails if the database has put a page into a blob file, which it never syncs. The caps on
-    /// keys and values prevent that; tests call this after their barriers.
+    /// Fails if the database has put a page into a blob file, which it never syncs. The size limits
+    /// on keys and values prevent that; tests call this after their syncs.
     ///
     /// # Errors
-    /// [`StorageError::BlobFile`], which closes the database.
+    /// [`StorageError::BlobFile`], which poisons the database.
     pub fn check_blobs(&self) -> Result<()> {
         find_blob(&self.0.dir).map_err(|error| self.fail(error))
     }
 
-    /// Fails if an earlier failure has closed the database.
+    /// Fails if an earlier failure has poisoned the database.
     ///
     /// # Errors
     /// [`StorageError::Poisoned`].
@@ -246,9 +243,8 @@ impl Database {
         }
     }
 
-    /// Closes the database because of `error`, and returns the error. The first caller's error is
-    /// recorded and passed to the hook. The other files of a data directory (log, mark) report
-    /// their failed writes here too: one directory fails as a whole.
+    /// Poisons the database and returns `error`. Only the first error is recorded and passed to the
+    /// hook. Failed writes to the log and `MARK` also end here, so the directory fails as a whole.
     pub fn fail(&self, error: StorageError) -> StorageError {
         let mut first = false;
         self.0.poisoned.get_or_init(|| {
@@ -262,9 +258,8 @@ impl Database {
         error
     }
 
-    /// Runs a write. A failure closes the database, unless the tree was dropped meanwhile or a page
-    /// of it cannot be read, because then nothing was changed. A panic closes it, because the state
-    /// inside the database is then unknown.
+    /// Runs a write. An error poisons the database, unless it changed nothing (a dropped tree or an
+    /// unreadable page). A panic always does, because sled's state is then unknown.
     fn write<T>(
         &self,
         action: &'static str,

@@ -1,4 +1,4 @@
-//! Error types of storage, sorted by the action that they ask of the caller.
+//! Storage errors and their classification.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,8 +7,7 @@ use std::sync::Arc;
 /// The result of a storage operation.
 pub type Result<T, E = StorageError> = std::result::Result<T, E>;
 
-/// An error of the storage layer. Each says in a sentence what happened, and to which file or
-/// record.
+/// A storage error, which names the affected file or record.
 ///
 /// Cloning is cheap, so that every waiter can get the same failure.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -20,7 +19,7 @@ pub enum StorageError {
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying error.
         source: Arc<io::Error>,
     },
     /// The database rejected or failed an operation.
@@ -28,25 +27,24 @@ pub enum StorageError {
     Database {
         /// The operation, as a verb.
         action: &'static str,
-        /// The message of the database.
+        /// sled's error message.
         message: String,
     },
-    /// A write could not be made durable, or has been under way for longer than a disk that works
-    /// takes ([`crate::Syncs::hanging`]). It is never retried: after a failed fsync the kernel may
-    /// hold pages as clean that never reached the disk.
+    /// A sync failed or [hung](crate::Syncs::hanging). It is never retried, because after a failed
+    /// fsync the kernel may treat unwritten pages as clean.
     #[error("a write could not be made durable ({stage} of {}): {message}", path.display())]
     Barrier {
-        /// Which step of the barrier failed: "flush", "fdatasync", "fsync" or "write".
+        /// Which step of the sync failed: "flush", "fdatasync", "fsync" or "write".
         stage: &'static str,
         /// The file that was being synced.
         path: PathBuf,
-        /// The message of the database or the system.
+        /// The underlying error message.
         message: String,
     },
-    /// An earlier failure closed the database; nothing is written until the process is restarted.
+    /// An earlier failure poisoned the database; nothing is written until the process is restarted.
     #[error("storage is closed after an earlier failure: {first}")]
     Poisoned {
-        /// The sentence of the first failure.
+        /// The message of the first error.
         first: Arc<str>,
     },
     /// Another process has the directory open.
@@ -86,7 +84,7 @@ pub enum StorageError {
         /// What is wrong, naming the file or the sequence.
         what: String,
     },
-    /// The log of this directory was written by the other back end.
+    /// The log of this directory was written by the other backend.
     #[error(
         "the log of {} is kept in {recorded}, but it was opened as {asked}; \
          start with --log-store {recorded}, or move it with `kvnode migrate-log`", path.display()
@@ -94,12 +92,12 @@ pub enum StorageError {
     WrongBackend {
         /// The data directory.
         path: PathBuf,
-        /// The back end the directory was created with.
+        /// The backend the directory was created with.
         recorded: &'static str,
-        /// The back end that was asked for.
+        /// The backend that was asked for.
         asked: &'static str,
     },
-    /// Something is longer than its limit; nothing was written.
+    /// An item exceeds its size limit; nothing was written.
     #[error("{what} is {len} bytes long, more than the limit of {limit}")]
     TooLarge {
         /// The item that is too long.
@@ -126,25 +124,24 @@ pub enum StorageError {
     /// A snapshot from another node cannot be used; the state is unchanged.
     #[error("the snapshot {what}")]
     BadSnapshot {
-        /// What is wrong with it, as the end of a sentence.
+        /// The problem, phrased to follow "the snapshot".
         what: String,
     },
 }
 
 impl StorageError {
-    /// An error of the operating system on `path`; `action` is a verb.
+    /// Creates an I/O error for `path`. `action` is a verb.
     pub fn io(action: &'static str, path: &Path, source: impl Into<io::Error>) -> Self {
         Self::Io { action, path: path.to_owned(), source: Arc::new(source.into()) }
     }
 
-    /// Damage, described by a sentence that names the record.
+    /// Creates a corruption error. `what` names the record and the problem.
     pub fn damaged(what: impl Into<String>) -> Self {
         Self::Damaged { what: what.into() }
     }
 
-    /// True if the database as a whole cannot be used any more by this process. The other errors
-    /// concern one request (too large, invalid) or one record (damaged): the caller decides to
-    /// which replica the damaged record belongs.
+    /// Returns whether this process can no longer use the database. Other errors affect one request
+    /// or one record, and the caller determines which replica that concerns.
     #[must_use]
     pub fn is_fatal(&self) -> bool {
         !matches!(
@@ -158,14 +155,13 @@ impl StorageError {
         )
     }
 
-    /// True if bytes on the disk differ from those that were written there.
+    /// Returns whether stored data is corrupt.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Damaged { .. } | Self::BlobFile { .. } | Self::OpenPanicked { .. })
     }
 
-    /// True if this, or the failure that closed the database, is a write that could not be made
-    /// durable. A node ends with an exit code of its own then.
+    /// Returns whether a sync failed or hung, for which a node has a dedicated exit code.
     #[must_use]
     pub fn is_barrier_failure(&self) -> bool {
         matches!(self, Self::Barrier { .. })

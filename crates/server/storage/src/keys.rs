@@ -1,4 +1,4 @@
-//! The keys of a shard's rows, in memory and in its tree.
+//! Row keys and their order-preserving encoding in a shard's tree.
 //!
 //! A row is named by a [`RowKey`]: `kind u8 ‖ keyspace u32 big-endian ‖ user key`, compared as
 //! plain bytes. In the tree each row has one or more *versions*, and a version one or more
@@ -42,21 +42,21 @@ const MORE: u8 = 9;
 /// The bytes after the escaped row key: complement of the checkpoint number, and piece.
 const SUFFIX: usize = 8 + 2;
 
-/// The kind of a row. The numbers are on disk and never change; those from 4 to 9 are kept for
-/// later ones, by the table in docs/internals/formats.md.
+/// The kind of a row. The numbers are stored and never change; docs/internals/formats.md lists the
+/// reserved ones. The state machine defines how each kind is loaded, split and merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum RowKind {
-    /// A key and value of a client.
+    /// A client's key and value.
     User = 1,
-    /// A row of the session table, which makes writes take effect exactly once.
+    /// A cached response, for deduplication.
     Session = 2,
-    /// A row of the cluster map, in group 0.
+    /// Part of the cluster map in the meta group, or a shard's seal.
     Meta = 3,
 }
 
 impl RowKind {
-    /// The kind with this number, if there is one.
+    /// Returns the kind with this number, if there is one.
     #[must_use]
     pub fn from_u8(number: u8) -> Option<RowKind> {
         match number {
@@ -68,10 +68,10 @@ impl RowKind {
     }
 }
 
-/// The name of a row: kind, keyspace and user key in one buffer, ordered as these three are.
+/// The key of a row: kind, keyspace and user key in one buffer, ordered by those fields.
 ///
-/// It owns its bytes: making one copies the user key, so that a key never holds the buffer it was
-/// received in. A short one lies within this value, so a search in a map follows no pointer to it.
+/// The user key is copied, so it never keeps a network buffer alive. Short keys are stored inline
+/// to avoid pointer chasing in map lookups.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RowKey {
     bytes: SmallVec<[u8; INLINE_BYTES]>,
@@ -85,7 +85,7 @@ impl Clone for RowKey {
 }
 
 impl RowKey {
-    /// The row of this kind, keyspace and user key.
+    /// Creates a row key.
     #[must_use]
     pub fn new(kind: RowKind, keyspace: u32, key: &[u8]) -> RowKey {
         let mut bytes = SmallVec::with_capacity(ROW_PREFIX_BYTES + key.len());
@@ -95,7 +95,7 @@ impl RowKey {
         RowKey { bytes }
     }
 
-    /// The row key with these bytes, or `None` if they are not `kind ‖ keyspace ‖ user key`.
+    /// Parses a row key. Returns `None` if it is too short or of an unknown kind.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<RowKey> {
         let kind = *bytes.first()?;
@@ -103,7 +103,7 @@ impl RowKey {
         (bytes.len() >= ROW_PREFIX_BYTES).then(|| RowKey { bytes: SmallVec::from_slice(bytes) })
     }
 
-    /// A bound after all rows of a keyspace. It is not the key of a row itself.
+    /// Returns a bound after all rows of a keyspace. It is not the key of a row itself.
     pub(crate) fn after_keyspace(kind: RowKind, keyspace: u32) -> RowKey {
         match keyspace.checked_add(1) {
             Some(next) => RowKey::new(kind, next, b""),
@@ -111,12 +111,12 @@ impl RowKey {
         }
     }
 
-    /// A bound after all rows of a kind. It is not the key of a row itself.
+    /// Returns a bound after all rows of a kind. It is not the key of a row itself.
     pub(crate) fn after_kind(kind: RowKind) -> RowKey {
         RowKey { bytes: SmallVec::from_slice(&[kind as u8 + 1]) }
     }
 
-    /// The kind of the row.
+    /// Returns the kind of the row.
     #[must_use]
     pub fn kind(&self) -> RowKind {
         match RowKind::from_u8(self.bytes[0]) {
@@ -127,19 +127,19 @@ impl RowKey {
         }
     }
 
-    /// The number of the keyspace; 0 is the default one.
+    /// Returns the number of the keyspace; 0 is the default one.
     #[must_use]
     pub fn keyspace(&self) -> u32 {
         u32::from_be_bytes([self.bytes[1], self.bytes[2], self.bytes[3], self.bytes[4]])
     }
 
-    /// The user key.
+    /// Returns the user key.
     #[must_use]
     pub fn key(&self) -> &[u8] {
         &self.bytes[ROW_PREFIX_BYTES..]
     }
 
-    /// `kind ‖ keyspace ‖ user key`.
+    /// Returns the encoded key.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes
@@ -208,7 +208,7 @@ impl VersionKey {
     }
 }
 
-/// The escaped row key: the prefix of the tree keys of all its versions, and of no others.
+/// Returns the escaped row key: the prefix of the tree keys of all its versions, and of no others.
 #[must_use]
 pub fn row_prefix(row: &RowKey) -> Vec<u8> {
     let plain = row.as_bytes();
@@ -217,7 +217,7 @@ pub fn row_prefix(row: &RowKey) -> Vec<u8> {
     out
 }
 
-/// The tree key of a piece of a version, from the row's prefix.
+/// Returns the tree key of a piece of a version, from the row's prefix.
 #[must_use]
 pub fn piece_key(prefix: &[u8], number: u64, piece: u16) -> Vec<u8> {
     let mut out = Vec::with_capacity(prefix.len() + SUFFIX);
@@ -227,20 +227,20 @@ pub fn piece_key(prefix: &[u8], number: u64, piece: u16) -> Vec<u8> {
     out
 }
 
-/// The number and the piece of a tree key that begins with `prefix`; `None` if it is another
-/// row's key.
+/// Returns the number and the piece of a tree key that begins with `prefix`, or `None` if it is
+/// another row's key.
 #[must_use]
 pub fn version_of(prefix: &[u8], key: &[u8]) -> Option<(u64, u16)> {
     split_suffix(key.strip_prefix(prefix)?)
 }
 
-/// The part of a tree key that names the row; `None` if the key is too short to be one.
+/// Returns the part of a tree key that names the row, or `None` if the key is too short to be one.
 #[must_use]
 pub fn prefix_of(key: &[u8]) -> Option<&[u8]> {
     key.len().checked_sub(SUFFIX).map(|length| &key[..length])
 }
 
-/// The first key after all versions of the row with this prefix.
+/// Returns the first key after all versions of the row with this prefix.
 #[must_use]
 pub fn after_row(prefix: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(prefix.len() + SUFFIX + 1);
@@ -277,7 +277,7 @@ mod tests {
         assert_eq!(escaped(b"abcdefghi"), b"abcdefgh\x09i\0\0\0\0\0\0\0\x01");
     }
 
-    /// The exact bytes are on disks: a change here would hide every row.
+    /// Pins the on-disk format: a change here would hide every row.
     #[test]
     fn golden_bytes() {
         // Kind, keyspace, user key; the same in groups of eight, complement of 3, piece.
@@ -340,7 +340,7 @@ mod tests {
         assert_eq!(VersionKey::decode(&filled), None);
     }
 
-    /// Bytes that often share prefixes and often hold the special ones.
+    /// Returns the bytes that often share prefixes and often hold the special ones.
     fn bytes() -> impl Strategy<Value = Vec<u8>> {
         let byte = prop_oneof![Just(0u8), Just(9), Just(8), Just(0xff), any::<u8>()];
         proptest::collection::vec(byte, 1..28)

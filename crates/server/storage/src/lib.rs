@@ -1,47 +1,43 @@
-//! Storage of a Quorate node: safe use of sled, the record log, and the state of shards.
+//! A node's storage: the shared Raft log and the state of its shards, on sled and plain files.
 //!
 //! # Layers
 //!
-//! | module | what it is |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `database` | the only module that names sled: open, barrier, caps, poison |
-//! | `codec` | the frame of every record on disk: format, CRC32C, length, bincode body |
-//! | `pieces` | records over 6,000 bytes as several values |
-//! | `log` | the record log of all groups: entries, hard states, resets |
-//! | `mark` | the file `MARK`: the sequence that the log must reach |
-//! | `node_records` | named records of the node itself |
-//! | [`keys`], `state`, `state::snapshot` | one shard's rows, checkpoints, snapshots |
-//! | `space` | free space and the reserve |
-//! | [`crash`], `testing` | crash points, the log's twin and its contract (feature `testing`) |
+//! | `database` | Crash-safe wrapper around sled |
+//! | `codec` | Checksummed framing of records |
+//! | `pieces` | Splitting records that exceed sled's value limit |
+//! | `log` | Entries and hard states of all Raft groups |
+//! | `node_records` | Node-local metadata |
+//! | [`keys`], `state` | A shard's rows, checkpoints and snapshots |
+//! | `space` | Free space and the disk reserve |
+//! | [`crash`], `testing` | Crash points, and the log's model and contract tests |
 //!
-//! # What is on the disk
+//! # Data directory
 //!
 //! | place in the data directory | content |
 //! |---|---|
-//! | `sled/`, tree `log` | records of the log: sequence (8) ‖ piece (2), big endian |
+//! | `sled/`, tree `log` | records of the log: sequence (8) ‖ piece (2), big-endian |
 //! | `log/<first sequence>.log` | the same records, with `--log-store file` |
 //! | `sled/`, tree `node` | records of the node: see [`NodeRecords`] |
 //! | `sled/`, other trees | rows and headers of shards: see `state` |
-//! | `sled/WATERMARK`, `sled/LOST_*` | the count of barriers, and a [`Loss`] that was found |
+//! | `sled/WATERMARK`, `sled/LOST_*` | the count of syncs, and a [`Loss`] that was found |
 //! | `MARK` | two slots with the last durable sequence of the log |
 //!
-//! # What survives
+//! # Durability
 //!
-//! A *barrier* is the database's `flush` followed by an `fdatasync` of our own. Once a barrier has
-//! completed, everything written before it began survives the loss of power. A write without a
-//! completed barrier may be there in full, in part or not at all, and every reader of records copes
-//! with that:
+//! A *sync* is sled's `flush` followed by `fdatasync`. Once it completes, all writes made before it
+//! started survive power loss. Unsynced writes may survive fully, partly or not at all, so:
 //!
-//! - Nothing is removed or overwritten before its replacement is durable.
-//! - Every record carries a checksum; those of the log are chained and state how far the log was
-//!   durable. Broken bytes are an error that names the record, never a shorter log.
-//! - A failed write or fsync closes the database. Nothing is retried in the same process.
+//! - Nothing is removed or overwritten until its replacement is durable.
+//! - Every record has a checksum. Log records are chained and state how far the log was durable, so
+//!   corruption is reported and never mistaken for a shorter log.
+//! - A failed write or fsync poisons the database and is not retried.
 //!
 //! # Versions
 //!
-//! Each record begins with the version of its format. A build reads the formats it knows, and calls
-//! a higher one newer ([`StorageError::NewerFormat`]), which is not damage. The bincode
-//! configuration is part of the format and cannot change.
+//! Each record starts with its format version. A higher version than this build knows is reported
+//! as [`StorageError::NewerFormat`], not as corruption.
 
 mod codec;
 pub mod crash;
@@ -78,8 +74,7 @@ pub use state::{
     ScanRange, ShardHeader, ShardInit, ShardReader, ShardStatus, ShardStore, Transaction, Users,
 };
 
-/// The format numbers of what this build writes, by name. It reads no others, so what could be read
-/// has these.
+/// Returns the name and version of each format. This build reads and writes only these versions.
 #[must_use]
 pub fn formats() -> Vec<(&'static str, u8)> {
     let of_files = [("mark", mark::FORMAT), ("node_record", node_records::FORMAT)];

@@ -1,7 +1,7 @@
-//! The record log: the persistent Raft state of all groups of a node, in one sequence of records.
+//! The write-ahead log, which holds the persistent Raft state of all groups on a node.
 //!
-//! One [`RecordLog::append`] writes one record with the changes of any number of groups and makes
-//! it durable with one barrier; a record per group would cost a barrier each.
+//! [`RecordLog::append`] writes the changes of any number of groups as one record, so they share
+//! one sync.
 //!
 //! A record carries its sequence, the checksum of the record before it, the last sequence known
 //! durable when it was written, the *head* (the first sequence that is still needed) and sections:
@@ -11,21 +11,19 @@
 //! | HARD_STATE | the group's term, vote and commit index; the newest counts |
 //! | APPEND | entries from index f on; drops what the group held at ≥ f |
 //! | RESET | drops every entry of the group: the log begins after (index, term) |
-//! | APPEND_MOVED | entries written again from a record to be removed; drops nothing |
-//! | RESET_MOVED | a reset written again; drops what the group held at or below it |
+//! | APPEND_MOVED | entries rewritten from a record to be removed; drops nothing |
+//! | RESET_MOVED | a reset rewritten; drops what the group held at or below it |
 //!
-//! **Space** is freed only at the head. [`RecordLog::maintain`] writes the live sections of the
-//! first records again at the tail. Once those are durable, the head moves in memory and the next
-//! record carries it; once *that* record is durable, the records below the head are removed. So
-//! every removed record has a durable replacement, and a reader that finds a record also knows
-//! which records may be missing. While nothing is appended, a record without sections carries the
-//! head.
+//! **Compaction** frees space only at the head. [`RecordLog::maintain`] rewrites the live sections
+//! of the oldest records at the tail. Once those are durable, the head advances in memory and is
+//! stored in the next record, or in an empty one if the log is idle. Once that record is durable,
+//! the records below the head are removed. Every removed record therefore has a durable
+//! replacement, and recovery knows which records may be missing.
 //!
-//! **Recovery** accepts exactly two states of the disk: everything from the head to the last
-//! durable record, or that and one more record, which was being written when the process died. A
-//! record that is missing or broken at or below a sequence that any surviving record (or the file
-//! `MARK`) knows to be durable is damage. A broken record above all of these is the unfinished
-//! tail; it is removed, with a barrier, before the next write.
+//! **Recovery** requires every record from the head to the last durable one, optionally followed by
+//! the record that was being written at the crash. A missing or invalid record is corruption if any
+//! surviving record, or `MARK`, shows that it was durable. Otherwise it is a torn tail, which is
+//! durably removed before the next write.
 
 mod book;
 mod file_store;
@@ -60,17 +58,17 @@ use crate::mark::Mark;
 pub(crate) const FORMATS: [(&str, u8); 2] =
     [("log_file", file_store::FORMAT), ("log_record", record::FORMAT)];
 
-/// The back end of the log. Both hold the same bytes.
+/// Where the log is stored. Both backends use the same record format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum LogBackend {
     /// A tree of the database.
     Sled,
-    /// Append-only files in the folder `log`.
+    /// Append-only files in the `log` directory.
     File,
 }
 
 impl LogBackend {
-    /// The name used by `--log-store`.
+    /// Returns the name used by `--log-store`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -79,7 +77,7 @@ impl LogBackend {
         }
     }
 
-    /// The one that is not this.
+    /// Returns the other backend.
     #[must_use]
     pub fn other(self) -> Self {
         match self {
@@ -88,7 +86,7 @@ impl LogBackend {
         }
     }
 
-    /// Opens its store in the data directory `dir`.
+    /// Opens this backend in the data directory `dir`.
     fn open(self, tuning: LogTuning, database: &Database, dir: &Path) -> Result<Box<dyn LogStore>> {
         Ok(match self {
             Self::Sled => Box::new(TreeStore::open(database)?),
@@ -96,7 +94,7 @@ impl LogBackend {
         })
     }
 
-    /// The number in `MARK`; its meaning never changes.
+    /// Returns the number in `MARK`; its meaning never changes.
     fn number(self) -> u8 {
         match self {
             Self::Sled => 1,
@@ -136,34 +134,34 @@ pub enum SectionKind {
     Reset(LogId),
 }
 
-/// The part of one replica in the log after a restart.
+/// One replica's state as recovered from the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecoveredGroup {
     /// The newest hard state; the default if none was ever written.
     pub hard_state: HardState,
     /// The last reset, unless the log has since been purged through it.
     pub reset: Option<LogId>,
-    /// Entries with consecutive indexes. They may include purged entries, because the log forgets a
-    /// purge when the process ends, but none that a later append or reset dropped.
+    /// Consecutive entries. May include purged entries, because purges are not persisted, but never
+    /// those dropped by a later append or reset.
     pub entries: Vec<Entry>,
 }
 
 /// The key of one replica's part of the log.
 pub type ReplicaKey = (GroupId, ReplicaId);
 
-/// The largest record, in bytes, into which live sections of several records are moved.
+/// The size limit of a record that combines live sections from several older records.
 const MOVED_RECORD_BYTES: u64 = 4 << 20;
 
-/// The thresholds of the log's maintenance. Tests make them small, so that it happens often.
+/// Compaction thresholds. Tests lower them to compact more often.
 #[derive(Debug, Clone, Copy)]
 pub struct LogTuning {
-    /// Below this size of the log in bytes the head is not moved: that would save nothing. Nor is
-    /// a record written only to free less.
+    /// The log size in bytes below which nothing is rewritten, and the least space that is worth an
+    /// empty record to free.
     pub move_from_bytes: u64,
-    /// About the bytes of live sections that one call of [`RecordLog::maintain`] writes again, or
-    /// as many as were appended since the last call, if those are more.
+    /// The approximate bytes that one [`RecordLog::maintain`] rewrites, unless more were appended
+    /// since the last call.
     pub move_bytes: u64,
-    /// The size in bytes at which a file is followed by a new one.
+    /// The size in bytes at which a log file is rotated.
     pub file_bytes: u64,
 }
 
@@ -274,13 +272,12 @@ impl RecordLog {
         Ok((log, groups))
     }
 
-    /// Writes one record; it is durable when this returns `Ok`. Without any change nothing is
-    /// written.
+    /// Durably appends one record. Writes nothing if the sections are all empty.
     ///
     /// # Errors
-    /// [`StorageError::Invalid`] for entries that are not consecutive or leave a gap after the last
-    /// one, [`StorageError::TooLarge`] for a record over
-    /// 64 MiB: nothing was written. After any other error the storage is closed.
+    /// [`StorageError::Invalid`] if entries are not consecutive or leave a gap, and
+    /// [`StorageError::TooLarge`] above 64 MiB; nothing is written in either case. Any other error
+    /// poisons the database.
     pub fn append(&mut self, sections: &[Section]) -> Result<()> {
         self.check(sections)?;
         self.builder.clear();
@@ -303,20 +300,19 @@ impl RecordLog {
         self.mark.refresh(last).map_err(|error| self.database.fail(error))
     }
 
-    /// Declares the entries at or below `through` dead. They may come back after a restart.
+    /// Marks the entries up to `through` as dead. They may reappear after a restart.
     pub fn purge(&mut self, group: GroupId, replica: ReplicaId, through: Index) {
         self.book.purge((group, replica), through);
     }
 
-    /// Declares everything of this replica dead. It may come back after a restart.
+    /// Marks all of a replica's sections as dead. They may reappear after a restart.
     pub fn forget(&mut self, group: GroupId, replica: ReplicaId) {
         self.book.forget((group, replica));
     }
 
-    /// Moves the head and frees space: a little, in proportion to what was appended since the last
-    /// call, so that neither dead records nor the work accumulate. Cheap when there is nothing to
-    /// do. Call it after appends, and at least every second while idle, since it also refreshes
-    /// `MARK`; again immediately while [`RecordLog::is_behind`].
+    /// Runs one step of compaction, proportional to the bytes appended since the last call, and
+    /// refreshes `MARK`. Cheap if there is nothing to do. Call it after appends, at least once a
+    /// second while idle, and again immediately while [`RecordLog::is_behind`].
     ///
     /// # Errors
     /// As [`RecordLog::append`].
@@ -328,18 +324,17 @@ impl RecordLog {
             }
         }
         if self.appended == 0 {
-            // The next append may never come: a full disk refuses writes until this space is free.
+            // Do not wait for an append: on a full disk, writes are rejected until this is freed.
             if self.durable_bytes - self.book.bytes() > self.tuning.move_from_bytes {
                 self.builder.clear();
                 self.write_record()?;
             }
-            // Not after each record: a load of long ones would take new pages for each.
+            // Only while idle, or a stream of large records would reallocate for each one.
             self.builder.give_back();
         }
         self.book.advance_head();
-        // At least half of the bytes are dead, so each moved byte frees one: moving costs no more
-        // than the appends that made the others dead, and moving as much as was appended keeps the
-        // dead half from growing.
+        // Rewrite only while at least half of the log is dead, which bounds write amplification.
+        // Rewriting as much as was appended keeps the dead part from growing.
         let mut owed = self.tuning.move_bytes.max(std::mem::take(&mut self.appended));
         while owed > 0
             && self.book.bytes() > self.tuning.move_from_bytes
@@ -352,78 +347,79 @@ impl RecordLog {
         self.mark.refresh(last).map_err(|error| self.database.fail(error))
     }
 
-    /// Bytes of all records from the head on.
+    /// Returns the bytes of all records from the head on.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.book.bytes()
     }
 
-    /// Whether dead records remain that could be removed now.
+    /// Returns whether dead records remain that could be removed now.
     #[must_use]
     pub fn is_behind(&self) -> bool {
         self.removed_below < self.durable_head
     }
 
-    /// Bytes that the log takes in its back end: all records, including dead ones that are not yet
-    /// removed. In the database these are keys and values, without the overhead of the database's
-    /// file ([`Database::disk_bytes`]).
+    /// Returns the bytes that the log takes in its backend: all records, including dead ones that
+    /// are not yet removed. In the database these are keys and values, without the overhead of the
+    /// database's file ([`Database::disk_bytes`]).
     #[must_use]
     pub fn stored_bytes(&self) -> u64 {
         self.store.stored_bytes()
     }
 
-    /// Bytes of [`RecordLog::stored_bytes`] that are in the database: all, or none with the file
-    /// back end.
+    /// Returns the bytes of [`RecordLog::stored_bytes`] that are in the database: all, or none with
+    /// the file backend.
     #[must_use]
     pub fn engine_bytes(&self) -> u64 {
         if self.in_engine { self.store.stored_bytes() } else { 0 }
     }
 
-    /// The database, which a failure of the log closes too.
+    /// Returns the database, which log failures also poison.
     #[must_use]
     pub fn database(&self) -> &Database {
         &self.database
     }
 
-    /// Bytes of all live sections: the least that [`RecordLog::bytes`] can become.
+    /// Returns the bytes of all live sections: the least that [`RecordLog::bytes`] can become.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn live_bytes(&self) -> u64 {
         self.book.live_bytes()
     }
 
-    /// Bytes of one replica's live sections.
+    /// Returns the bytes of one replica's live sections.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn group_bytes(&self, group: GroupId, replica: ReplicaId) -> u64 {
         self.book.replica_bytes((group, replica))
     }
 
-    /// The live entries of a replica, as runs of indexes: one run, unless something is wrong.
+    /// Returns the live entries of a replica, as runs of indexes: one run, unless something is
+    /// wrong.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn live_runs(&self, key: ReplicaKey) -> Vec<(Index, Index)> {
         self.book.live_runs(key)
     }
 
-    /// The sequence of the last record; 0 if there is none.
+    /// Returns the sequence of the last record; 0 if there is none.
     #[must_use]
     pub fn last_sequence(&self) -> u64 {
         self.book.next() - 1
     }
 
-    /// The sequence of the first record that is still needed.
+    /// Returns the sequence of the first record that is still needed.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn head(&self) -> u64 {
         self.book.head()
     }
 
-    /// Closes the log in order: `MARK` then holds the last sequence.
+    /// Closes the log, recording its last sequence in `MARK`.
     ///
     /// # Errors
-    /// The mark cannot be written.
+    /// `MARK` cannot be written.
     pub fn close(mut self) -> Result<()> {
         let last = self.last_sequence();
         self.mark.set(last).map_err(|error| self.database.fail(error))
@@ -458,14 +454,14 @@ impl RecordLog {
         Ok(())
     }
 
-    /// Writes the content of the builder as the next record and enters it into the book, without
-    /// its sections. Returns its length in bytes.
+    /// Writes the builder's content as the next record and returns its length. The caller must add
+    /// its sections to the index.
     fn write_record(&mut self) -> Result<u64> {
         let sequence = self.book.next();
         let header = Header {
             sequence,
             previous: self.last_crc,
-            // Each append waits for its barrier, and recovery ends with one.
+            // Each append waits for its sync, and recovery ends with one.
             durable_upto: sequence - 1,
             head: self.book.head(),
         };
@@ -479,9 +475,8 @@ impl RecordLog {
         Ok(bytes)
     }
 
-    /// Writes the live sections of the first records again as one record at the tail, about
-    /// `at_least` bytes of them if there are that many. They are durable when the head moves, and
-    /// the next record carries the new head. Returns the length of the record in bytes.
+    /// Rewrites about `at_least` bytes of the oldest live sections as one durable record, advances
+    /// the head, and returns the record's length. The next record persists the new head.
     fn move_head(&mut self, at_least: u64) -> Result<u64> {
         self.builder.clear();
         let end = self.book.next();
@@ -489,7 +484,7 @@ impl RecordLog {
         let mut moved: Vec<(ReplicaKey, SectionKind)> = Vec::new();
         while sequence < end && self.builder.body_bytes() < at_least {
             let live = self.book.live_in(sequence);
-            // A long record is moved by itself, so that no record becomes too long to read.
+            // Move a large record on its own, to stay within the decode limit.
             if !moved.is_empty() && self.builder.body_bytes() + live > MOVED_RECORD_BYTES {
                 break;
             }

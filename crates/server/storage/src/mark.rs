@@ -1,10 +1,10 @@
-//! The file `MARK`: the sequence that the log is known to reach, kept outside of the log's store.
+//! The log watermark: the last sequence known to be durable, kept in the separate file `MARK`.
 //!
-//! A log that has lost its end looks like a shorter log. So the last durable sequence is written
-//! here at a clean stop and about every second: a log that ends below it is damaged.
+//! Without it, a log that lost its end would look like a valid shorter log. It is written about
+//! once a second and at clean shutdown.
 //!
-//! Two slots, 4 KiB apart so that they share no sector, are written in turn; each is a record of
-//! [`crate::codec`]. A write torn by a crash leaves the other slot, which is one write older.
+//! Writes alternate between two [framed](crate::codec) slots, 4 KiB apart so that they share no
+//! sector. A torn write leaves the previous value in the other slot.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -21,7 +21,7 @@ use crate::{codec, crash};
 pub(crate) const FORMAT: u8 = 1;
 const SLOT_BYTES: usize = 4096;
 
-/// The largest age of the mark while the log grows.
+/// How often the watermark is written while the log grows.
 pub const MARK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The content of a slot.
@@ -31,11 +31,11 @@ struct Slot {
     generation: u64,
     /// The last sequence known durable.
     sequence: u64,
-    /// The back end of the log: 1 = the database, 2 = files.
+    /// The backend of the log: 1 = the database, 2 = files.
     backend: u8,
 }
 
-/// The open file.
+/// An open `MARK` file.
 #[derive(Debug)]
 pub(crate) struct Mark {
     file: File,
@@ -46,7 +46,7 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
-    /// Opens the mark in the data directory `dir`; `None` if there is none.
+    /// Opens the watermark in the data directory `dir`, if it exists.
     pub fn open(dir: &Path, syncs: Arc<Syncs>) -> Result<Option<Self>> {
         let path = dir.join("MARK");
         let file = match File::options().read(true).write(true).open(&path) {
@@ -72,7 +72,7 @@ impl Mark {
         Ok(Some(Self { file, path, newest, written_at: Instant::now(), syncs }))
     }
 
-    /// Creates the mark of an empty log.
+    /// Creates the watermark of an empty log.
     pub fn create(dir: &Path, backend: u8, syncs: Arc<Syncs>) -> Result<Self> {
         let path = dir.join("MARK");
         let new = dir.join("MARK.new");
@@ -100,12 +100,12 @@ impl Mark {
         Ok(mark)
     }
 
-    /// The last sequence that is known to have been durable.
+    /// Returns the last sequence that is known to have been durable.
     pub fn sequence(&self) -> u64 {
         self.newest.sequence
     }
 
-    /// The number of the log's back end.
+    /// Returns the number of the log's backend.
     pub fn backend(&self) -> u8 {
         self.newest.backend
     }
@@ -118,8 +118,7 @@ impl Mark {
         self.write(Slot { generation: self.newest.generation + 1, sequence, ..self.newest })
     }
 
-    /// Names another back end of the log, in both slots: what the older one names is about to be
-    /// removed.
+    /// Records a new backend in both slots, because the old backend's data is about to be removed.
     pub fn set_backend(&mut self, sequence: u64, backend: u8) -> Result<()> {
         for _ in 0..2 {
             let generation = self.newest.generation + 1;
@@ -128,7 +127,7 @@ impl Mark {
         Ok(())
     }
 
-    /// Writes `sequence` if the mark is older than [`MARK_INTERVAL`].
+    /// Writes `sequence` if the last write is older than [`MARK_INTERVAL`].
     pub fn refresh(&mut self, sequence: u64) -> Result<()> {
         if sequence == self.newest.sequence || self.written_at.elapsed() < MARK_INTERVAL {
             return Ok(());
@@ -194,7 +193,7 @@ mod tests {
         assert_eq!(mark.newest.generation, generation, "unchanged, and too early");
     }
 
-    /// The exact bytes are on disks: a change here is a new format version.
+    /// Pins the on-disk format: a change here is a new format version.
     #[test]
     fn golden_bytes() {
         // Format, CRC32C, length; generation, sequence, backend.

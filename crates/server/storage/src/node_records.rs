@@ -1,4 +1,4 @@
-//! Node records: named records of the node itself, such as the newest cluster map that it knows.
+//! Node-local metadata, such as the latest known cluster map.
 //!
 //! A record is stored in pieces under a *generation*. A new generation is written beside the old
 //! one and made durable; then one insert of the pointer row makes it the current one:
@@ -6,7 +6,7 @@
 //! | key | value |
 //! |---|---|
 //! | `p` ‖ name | pointer: the generation, as a record of [`crate::codec`] |
-//! | `d` ‖ name ‖ 0 ‖ generation (8, big endian) ‖ piece (2) | a piece |
+//! | `d` ‖ name ‖ 0 ‖ generation (8, big-endian) ‖ piece (2) | a piece |
 
 use bincode::{BorrowDecode, Encode};
 use parking_lot::Mutex;
@@ -24,13 +24,12 @@ struct Pointer {
     generation: u64,
 }
 
-/// A few named blobs, each replaced atomically: after a crash either the old or the new one is
-/// there.
+/// A small set of named blobs, each replaced atomically with respect to crashes.
 #[derive(Debug)]
 pub struct NodeRecords {
     database: Database,
     tree: Tree,
-    /// Two writers of one name would share a generation.
+    /// Serializes writers, which would otherwise choose the same generation.
     writing: Mutex<()>,
 }
 
@@ -38,7 +37,7 @@ impl NodeRecords {
     /// Opens the records in `database` and removes the rows of an unfinished [`NodeRecords::put`].
     ///
     /// # Errors
-    /// A failure of the database, or [`StorageError::Damaged`].
+    /// A database error, or [`StorageError::Damaged`].
     pub fn open(database: &Database) -> Result<Self> {
         let tree = database.tree(TREE)?;
         let records = Self { database: database.clone(), tree, writing: Mutex::new(()) };
@@ -65,7 +64,7 @@ impl NodeRecords {
     /// Replaces the record `name`; the new one is durable when this returns.
     ///
     /// # Errors
-    /// A failure of the database, or [`StorageError::TooLarge`], after which nothing has changed.
+    /// A database error, or [`StorageError::TooLarge`], after which nothing has changed.
     pub fn put(&self, name: &str, record: &[u8]) -> Result<()> {
         check_len("the name of a node record", name.len(), NAME_BYTES_MAX)?;
         check_len("a node record", record.len(), codec::DECODE_LIMIT - 16)?;
@@ -92,7 +91,7 @@ impl NodeRecords {
         Ok(())
     }
 
-    /// The record `name`, if it was ever put.
+    /// Returns the record `name`, if it was ever put.
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if it differs from what was written.
@@ -130,7 +129,7 @@ fn pointer_key(name: &str) -> Vec<u8> {
     [b"p", name.as_bytes()].concat()
 }
 
-/// The common prefix of the keys of all pieces of one generation.
+/// Returns the common prefix of the keys of all pieces of one generation.
 fn generation_key(name: &str, generation: u64) -> Vec<u8> {
     [b"d", name.as_bytes(), b"\0", &generation.to_be_bytes()].concat()
 }
@@ -173,7 +172,7 @@ mod tests {
         assert_eq!(rows(&records), 4, "two pointers, two pieces");
     }
 
-    /// The exact bytes are on disks: a change here is a new format version.
+    /// Pins the on-disk format: a change here is a new format version.
     #[test]
     fn golden_bytes() {
         let dir = tempfile::tempdir().unwrap();

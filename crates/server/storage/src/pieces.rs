@@ -1,4 +1,4 @@
-//! Pieces: a record longer than the database's longest value is split into several values.
+//! Splitting of records that exceed sled's value limit into several values, called pieces.
 //!
 //! A piece is numbered by a big-endian `u16` at the end of its key, so that the pieces of a record
 //! are adjacent and in order. The record's own frame states its length; a record whose pieces do
@@ -15,8 +15,8 @@ pub const PIECE_NUMBER_BYTES: usize = 2;
 /// The longest record that can be split: it uses every piece number.
 pub const SPLIT_BYTES_MAX: usize = PIECE_BYTES * (u16::MAX as usize + 1);
 
-/// The pieces of `record` with their numbers, in order. An empty record has one empty piece, so
-/// that it exists.
+/// Returns the pieces of `record` with their numbers, in order. An empty record has one empty
+/// piece, so that it exists.
 pub fn split(record: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     debug_assert!(record.len() <= SPLIT_BYTES_MAX);
     let empty = record.is_empty().then_some(record);
@@ -39,7 +39,7 @@ pub struct Joiner {
 }
 
 impl Joiner {
-    /// For a record of this length, which then takes no more memory than that.
+    /// Preallocates for a record of `bytes` bytes.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Self {
         Self { bytes: Vec::with_capacity(bytes), ..Self::default() }
@@ -56,8 +56,8 @@ impl Joiner {
         }
     }
 
-    /// The record, or `None` if a piece before the last one is missing. The record's frame detects
-    /// a missing last piece.
+    /// Returns the record, or `None` if a piece before the last one is missing. The record's frame
+    /// detects a missing last piece.
     #[must_use]
     pub fn finish(self) -> Option<Vec<u8>> {
         (!self.broken && self.next > 0).then_some(self.bytes)

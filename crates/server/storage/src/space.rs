@@ -1,14 +1,12 @@
-//! Free space, and the reserve that keeps the disk from ever becoming full.
+//! Free space accounting and the disk reserve.
 //!
-//! After one "no space left" every further write of the database fails until the process is
-//! restarted, so the disk must never become full. Below the reserve a node rejects user data but
-//! continues everything that keeps the cluster running or frees space; below a quarter of the
-//! reserve it stops appends too.
+//! After one `ENOSPC`, every sled write fails until a restart, so the disk must never fill up.
+//! Below the reserve, a node rejects user data but still performs writes that keep the cluster
+//! running or free space. Below a quarter of the reserve it stops appending too.
 //!
-//! The database reuses its own space and hardly ever returns any to the file system. So reusable
-//! space counts as room: [`Disk`] knows how many live bytes its file has held, and how many it
-//! holds now. The guarantee that the disk never becomes full does not rest on this estimate,
-//! because the quarter is measured by the bytes that are really free.
+//! sled reuses space but rarely returns it to the file system, so [`Disk`] also counts an estimate
+//! of the reusable bytes: the file's peak live size minus its current one. The final quarter is
+//! measured in actual free bytes, so a wrong estimate cannot fill the disk.
 
 use std::fmt;
 use std::path::Path;
@@ -47,7 +45,7 @@ pub enum DiskLevel {
 }
 
 impl DiskLevel {
-    /// The name shown to operators.
+    /// Returns the name shown to operators.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -72,16 +70,15 @@ impl Space {
         })
     }
 
-    /// Bytes kept free: 5 % of the file system, but at least 256 MiB, and at most 4 GiB, because a
-    /// larger disk does not increase what a node can write between two checks of its free space.
+    /// Returns the bytes to keep free: 5% of the file system, clamped to between 256 MiB and 4 GiB.
+    /// A larger disk does not increase what a node can write between two checks.
     #[must_use]
     pub fn reserve(self) -> u64 {
         (self.total / 20).clamp(RESERVE_MIN, RESERVE_MAX)
     }
 
-    /// The level when `room` bytes can be written without growing the files. A level worse than
-    /// [`DiskLevel::Ok`] (`before`) returns to it only with an eighth of the reserve to spare, so
-    /// that it does not change with each write.
+    /// Returns the level given `room` reusable bytes and the level `before`. Returning to
+    /// [`DiskLevel::Ok`] takes an extra eighth of the reserve, to prevent flapping.
     #[must_use]
     pub fn level(self, room: u64, before: DiskLevel) -> DiskLevel {
         let reserve = self.reserve();
@@ -96,8 +93,8 @@ impl Space {
     }
 }
 
-/// The state of the disk's reserve. It is checked with every barrier, so at most one record of the
-/// log or half a mebibyte of the state is written between two checks.
+/// Tracks the disk level. It is updated at every sync, so at most one log record or 512 KiB of
+/// state is written between checks.
 #[derive(Default)]
 pub struct Disk {
     level: AtomicU8,
@@ -116,20 +113,20 @@ struct Seen {
     held: u64,
 }
 
-/// The database's file has held at least this part of its length in live bytes: a segment is reused
-/// once half of it is dead, and segments that wait for that or are being written are as much again.
+/// A file can hold at least its length divided by this in live bytes. Segments are reused once half
+/// dead, and as many again are being drained or written.
 const HELD_PART: u64 = 4;
 
-/// Live bytes that even an empty file counts as holding, when deciding whether it is sparse.
+/// Slack added to the live bytes, so that a small file never counts as sparse.
 const SPARSE_FROM: u64 = 16 << 20;
 
-/// Shrinking writes a few segments of the file before it frees more.
+/// The free bytes needed for shrinking, which writes a few segments before it frees any.
 const SHRINK_FREE: u64 = 32 << 20;
 
-/// When the file grows by this part of the reserve at once, nothing in it counts as room any more.
+/// If the file grows by the reserve divided by this, none of it counts as reusable.
 const GROWTH_PART: u64 = 8;
 
-/// `part / whole` of the bytes, at most all.
+/// Returns `bytes * part / whole`, capped at `bytes`.
 fn share(bytes: u64, part: u64, whole: u64) -> u64 {
     let share = u128::from(bytes) * u128::from(part.min(whole)) / u128::from(whole.max(1));
     share as u64
@@ -145,11 +142,10 @@ impl Seen {
         if self.file == 0 {
             self.held = file / HELD_PART;
         } else if file < self.file {
-            // What is left of the file holds live bytes as densely as the whole did.
+            // Assume that truncation preserved the density.
             self.held = share(self.held, file, self.file);
         } else if file > self.file {
-            // It grew although there seemed to be room: count less of that from now on, and none
-            // once the growth has taken its part of the reserve.
+            // Growth shows that the reusable space was overestimated, so reduce it in proportion.
             let grown = (file - self.file).saturating_mul(GROWTH_PART);
             self.held -= share(self.room(), grown, space.reserve());
         }
@@ -158,7 +154,7 @@ impl Seen {
 }
 
 impl Disk {
-    /// The current level.
+    /// Returns the current level.
     #[must_use]
     pub fn level(&self) -> DiskLevel {
         match self.level.load(Ordering::Relaxed) {
@@ -175,8 +171,8 @@ impl Disk {
         self.judge(&seen)
     }
 
-    /// Updates the level from the live bytes in the database; `None` if they are not known, and
-    /// then nothing in its file counts as room.
+    /// Updates the level from the database's live bytes. If they are unknown, no space counts as
+    /// reusable.
     pub fn set_live(&self, live: Option<u64>) -> DiskLevel {
         let mut seen = self.seen.lock();
         seen.live = live;
@@ -184,27 +180,26 @@ impl Disk {
         self.judge(&seen)
     }
 
-    /// Bytes that can be written without growing the database's file, as an estimate.
+    /// Returns the bytes that can be written without growing the database's file, as an estimate.
     #[must_use]
     pub fn room(&self) -> u64 {
         self.seen.lock().room()
     }
 
-    /// Whether so little of the database's file is live that it should be collected: less, by some
-    /// segments, than the file is certain to hold.
+    /// Returns whether the file has so little live data that it should be compacted.
     #[must_use]
     pub fn is_sparse(&self) -> bool {
         let seen = self.seen.lock();
         seen.live.is_some_and(|live| seen.file / HELD_PART > live + SPARSE_FROM)
     }
 
-    /// Whether the disk has the space that shrinking the file may take before it returns more.
+    /// Returns whether there is enough free space to shrink the file.
     #[must_use]
     pub fn may_shrink(&self) -> bool {
         self.space().is_some_and(|space| space.free > SHRINK_FREE)
     }
 
-    /// The file system's space as of the last check.
+    /// Returns the file system's space as of the last check.
     #[must_use]
     pub fn space(&self) -> Option<Space> {
         self.seen.lock().space

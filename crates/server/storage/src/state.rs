@@ -1,7 +1,7 @@
-//! The state of a shard: checkpoints by version.
+//! A shard's applied state, with multi-version checkpoints.
 //!
-//! A shard's applied state is a tree at its last *checkpoint* and an in-memory *delta* of the
-//! writes applied since. Applying an entry touches memory only; the log makes it durable.
+//! The state consists of a sled tree at the last *checkpoint* and an in-memory *delta* (memtable)
+//! of later writes. Applying an entry only touches memory; the log provides durability.
 //!
 //! | where | what |
 //! |---|---|
@@ -10,12 +10,11 @@
 //! | memory | one active and at most one frozen delta layer (`delta`), cached tree rows (`cache`) |
 //! | | which rows the tree does not have (`filter`) |
 //!
-//! **A checkpoint** freezes the active layer, records its intent, writes the newest record of each
-//! row as a new version (a deletion as a tombstone), waits for a barrier, writes the header in one
-//! insert, and waits for a barrier. The versions below it are untouched until the header is
-//! durable, and versions above the header's number do not exist: they are ignored, and removed
-//! when the shard is opened. So a crash at any point leaves the state of either checkpoint, and
-//! entries applied again from the log find the same rows as before.
+//! **A checkpoint** freezes the active layer, records its intent, writes each changed row as a new
+//! version or tombstone, syncs, inserts the header and syncs again. Older versions are untouched
+//! until the header is durable. Versions newer than the header are ignored, and removed at open. A
+//! crash therefore leaves exactly one of the two checkpoints, and log replay sees the same rows as
+//! the first time.
 //!
 //! **Readers** use an atomically replaced view and never wait for more than one entry's writes
 //! ([`ShardReader`]). A pin keeps the state of one index readable ([`ScanPin`]).

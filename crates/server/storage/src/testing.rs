@@ -1,5 +1,4 @@
-//! Test support: an obviously correct twin of the log, and a contract suite that runs against the
-//! twin and both back ends alike.
+//! Test support: a reference model of the log, and contract tests for it and both backends.
 
 pub mod rot;
 pub mod suite;
@@ -22,7 +21,7 @@ use crate::log::{
 /// Everything a log holds after it was opened.
 pub type Groups = BTreeMap<ReplicaKey, RecoveredGroup>;
 
-/// A log under test: [`RecordLog`] or the twin.
+/// A log under test: [`RecordLog`] or the model.
 pub trait Log {
     /// See [`RecordLog::append`].
     ///
@@ -43,7 +42,7 @@ pub trait Log {
     /// # Errors
     /// As [`RecordLog::close`].
     fn close(self: Box<Self>) -> Result<()>;
-    /// The log itself, if it is a real one: the twin has no head and no bytes.
+    /// Returns the underlying log, or `None` for the model.
     fn real(&self) -> Option<&RecordLog>;
 }
 
@@ -73,9 +72,9 @@ impl Log for RecordLog {
     }
 }
 
-/// A place in which a log outlives its openings.
+/// A fixture in which a log can be opened repeatedly.
 pub trait Home {
-    /// Opens the log there. The log opened before must have been dropped or closed.
+    /// Opens the log. The previous one must have been dropped or closed.
     ///
     /// # Errors
     /// As [`RecordLog::open`].
@@ -93,13 +92,13 @@ pub struct DirHome {
 }
 
 impl DirHome {
-    /// The log of the data directory `dir`.
+    /// Creates the log of the data directory `dir`.
     #[must_use]
     pub fn new(dir: &Path, backend: LogBackend, tuning: LogTuning) -> Self {
         Self { dir: dir.to_owned(), backend, tuning, database: None }
     }
 
-    /// The database, while it is open.
+    /// Returns the database, while it is open.
     #[must_use]
     pub fn database(&self) -> Option<&Database> {
         self.database.as_ref()
@@ -121,14 +120,14 @@ impl Home for DirHome {
     }
 }
 
-/// The log of one replica, by the rules only.
+/// The model of one replica's log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct TwinGroup {
     recovered: RecoveredGroup,
     purged: Index,
 }
 
-/// The obviously correct log: all in memory, nothing ever moved.
+/// An in-memory reference model of the log, without compaction.
 #[derive(Debug, Clone, Default)]
 pub struct Twin {
     groups: BTreeMap<ReplicaKey, TwinGroup>,
@@ -204,7 +203,7 @@ impl Twin {
         self.forgotten.insert(key);
     }
 
-    /// The groups that an opening must recover.
+    /// Returns the state that reopening must recover.
     #[must_use]
     pub fn groups(&self) -> Groups {
         self.groups.iter().map(|(key, group)| (*key, group.recovered.clone())).collect()
@@ -258,7 +257,7 @@ impl Twin {
         Ok(())
     }
 
-    /// Repeats this twin's purges and forgotten replicas to `log`, as a node does after a restart.
+    /// Repeats this model's purges and forgotten replicas to `log`, as a node does after a restart.
     pub fn repeat_purges(&self, log: &mut dyn Log) {
         for (key, group) in &self.groups {
             if group.purged.0 > 0 {
@@ -269,7 +268,7 @@ impl Twin {
     }
 }
 
-/// A place in which a twin outlives its openings.
+/// A fixture for the reference model.
 #[derive(Debug, Default)]
 pub struct TwinHome(Rc<RefCell<Twin>>);
 
@@ -314,7 +313,7 @@ pub fn key(group: u64) -> ReplicaKey {
     (GroupId(group), ReplicaId(group * 10 + 1))
 }
 
-/// An entry whose payload is `len` bytes that depend on term and index.
+/// Returns an entry whose payload is `len` bytes that depend on term and index.
 #[must_use]
 pub fn entry(term: u64, index: u64, len: usize) -> Entry {
     let seed = (term * 31 + index * 7) as usize;
@@ -322,7 +321,7 @@ pub fn entry(term: u64, index: u64, len: usize) -> Entry {
     Entry { term: Term(term), index: Index(index), kind: EntryKind::Command, stamp: index, payload }
 }
 
-/// Entries `first..=last` of `term`, 100 bytes each.
+/// Returns the entries `first..=last` of `term`, 100 bytes each.
 #[must_use]
 pub fn entries(term: u64, first: u64, last: u64) -> Vec<Entry> {
     (first..=last).map(|index| entry(term, index, 100)).collect()
@@ -333,19 +332,19 @@ fn section(group: u64, kind: SectionKind) -> Section {
     Section { group, replica, kind }
 }
 
-/// A section that appends `entries`.
+/// Returns a section that appends `entries`.
 #[must_use]
 pub fn append(group: u64, entries: Vec<Entry>) -> Section {
     section(group, SectionKind::Append(entries))
 }
 
-/// A section that resets the log to `index@term`.
+/// Returns a section that resets the log to `index@term`.
 #[must_use]
 pub fn reset(group: u64, term: u64, index: u64) -> Section {
     section(group, SectionKind::Reset(LogId::new(Term(term), Index(index))))
 }
 
-/// A section with a hard state.
+/// Returns a section with a hard state.
 #[must_use]
 pub fn hard_state(group: u64, term: u64, commit: u64) -> Section {
     let vote = Some(ReplicaId(term % 3));

@@ -1,4 +1,4 @@
-//! The memory of the process; a program of its own, because it reads that of all of it.
+//! Memory usage. A separate test binary, because it measures the whole process.
 
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "a test program")]

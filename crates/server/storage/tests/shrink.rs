@@ -1,5 +1,5 @@
-//! A file that becomes short; a program of its own, so that no other test takes the processor
-//! from the threads of the database.
+//! Shrinking the database file. A separate test binary, so that other tests cannot starve sled's
+//! threads.
 
 #![allow(clippy::unwrap_used, reason = "a test program")]
 

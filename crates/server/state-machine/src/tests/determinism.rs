@@ -1,4 +1,4 @@
-//! Determinism: the same log gives the same rows and answers, however it is batched and wherever
+//! Determinism: the same log gives the same rows and responses, however it is batched and wherever
 //! the replica restarts.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Golden bytes of commands and of session rows: their formats are fixed forever.
+//! Golden bytes of commands and session rows.
 
 use bytes::Bytes;
 use proptest::prelude::*;

@@ -1,5 +1,4 @@
-//! A naive twin of the state machine: it remembers everything forever and looks rules up in plain
-//! lists.
+//! A reference model of the state machine, which keeps its full history in plain lists.
 
 use std::collections::BTreeMap;
 

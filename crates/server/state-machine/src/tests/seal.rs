@@ -1,4 +1,4 @@
-//! The end of a shard, and the sessions of its children.
+//! Sealing a shard, and the rows that its children inherit.
 
 use proptest::prelude::*;
 use quorate_proto::raft::v1::{Command, SealShard, command::Action};

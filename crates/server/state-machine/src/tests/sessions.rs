@@ -277,7 +277,7 @@ fn a_full_table_rejects_new_sequences_and_evicts_nothing() {
         assert!(done(shard.apply(&in_session(born, 1, 0))).replayed);
     }
     done(shard.apply(&write(vec![add("n", 1)])));
-    // A session that reports its answered sequences frees its own room, and time frees room for
+    // A session that reports its responseed sequences frees its own room, and time frees room for
     // all.
     done(shard.apply(&in_session(0, 2, 2)));
     shard.now_ms += TTL_MS + 2;

@@ -1,4 +1,4 @@
-//! Random logs: the machine compared with the naive model.
+//! Compares the state machine with the reference model on random logs.
 
 use proptest::prelude::*;
 use quorate_storage::RowKind;

@@ -1,4 +1,4 @@
-//! Answers of single writes and batches.
+//! Results of single writes and batches.
 
 use bytes::Bytes;
 use prost::Message;

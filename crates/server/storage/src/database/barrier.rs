@@ -1,5 +1,4 @@
-//! Barriers: they make inserts and removes durable, and bound the bytes written between two of
-//! them.
+//! Group commit for the database, and the limit on unsynced writes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,24 +9,23 @@ use super::call::describe;
 use crate::crash;
 use crate::error::{Result, StorageError};
 
-/// The most bytes of keys and values that the whole process inserts between two barriers: 512 KiB.
-/// Removes count as well.
+/// The maximum bytes inserted or removed between two syncs, across all threads.
 pub const BARRIER_BYTES: u64 = 512 << 10;
 
-/// The barriers of one database, and the bytes that they are counted by.
+/// Coordinates the syncs of one database and counts unsynced bytes.
 #[derive(Default)]
 pub(super) struct Barriers {
-    /// Bytes that writers have announced, ever. `inserted <= reserved`.
+    /// Total bytes reserved by writers. `inserted <= reserved`.
     reserved: AtomicU64,
-    /// Bytes whose insert has returned, ever. `durable <= inserted`.
+    /// Total bytes of completed writes. `durable <= inserted`.
     pub(super) inserted: AtomicU64,
-    /// Value of `inserted` when the last completed barrier began.
+    /// Value of `inserted` when the last completed sync began.
     pub(super) durable: AtomicU64,
     state: Mutex<State>,
     done: Condvar,
 }
 
-/// Barriers are numbered from 1 and run one at a time.
+/// Syncs are numbered from 1 and run one at a time.
 #[derive(Default)]
 struct State {
     begun: u64,
@@ -37,20 +35,19 @@ struct State {
 
 #[cfg(test)]
 impl Barriers {
-    /// The number of completed barriers.
+    /// Returns the number of completed syncs.
     pub(super) fn completed(&self) -> u64 {
         self.state.lock().completed
     }
 }
 
 impl Database {
-    /// Makes every insert and remove durable that returned before this call. Concurrent callers
-    /// share one flush: a caller begins one if none is running, and callers that arrive while one
-    /// is running wait for the next.
+    /// Makes all completed inserts and removes durable. Callers that arrive while a sync is running
+    /// share the next one.
     ///
     /// # Errors
-    /// [`StorageError::Barrier`] to the caller that ran it, [`StorageError::Poisoned`] to the
-    /// others. The database is closed then; nothing is retried.
+    /// [`StorageError::Barrier`] for the caller that ran the sync, and [`StorageError::Poisoned`]
+    /// for the others. A failed sync is never retried.
     pub fn barrier(&self) -> Result<()> {
         let result = self.run_or_await_barrier();
         self.give_back();
@@ -60,7 +57,7 @@ impl Database {
     fn run_or_await_barrier(&self) -> Result<()> {
         let barriers = &self.0.barriers;
         let mut state = barriers.state.lock();
-        // A running barrier may have missed this caller's writes: the next one counts.
+        // A running sync may have missed this caller's writes, so wait for the next one.
         let mine = state.begun + 1;
         loop {
             self.check_poisoned()?;
@@ -118,7 +115,7 @@ impl Database {
         Ok(())
     }
 
-    /// Announces an insert of `bytes`; runs or awaits barriers while they exceed [`BARRIER_BYTES`].
+    /// Reserves `bytes` for a write, syncing first if that would exceed [`BARRIER_BYTES`].
     pub(super) fn reserve(&self, bytes: u64) -> Result<()> {
         debug_assert!(bytes <= BARRIER_BYTES);
         self.check_poisoned()?;
@@ -134,19 +131,18 @@ impl Database {
         }
     }
 
-    /// Counts an insert or a remove that has returned, also with an error: no barrier would
-    /// release its reservation otherwise.
+    /// Counts a completed write. Failed writes count too, or their reservation would leak.
     pub(super) fn written(&self, bytes: u64) {
         self.0.writes.fetch_add(1, Ordering::Relaxed);
         self.0.barriers.inserted.fetch_add(bytes, Ordering::SeqCst);
     }
 
-    /// Frees memory of pages and buffers that were replaced and that no reader can see any more.
+    /// Frees replaced pages and buffers that no reader can still see.
     ///
-    /// The database leaves that to the thread that has replaced them, at its 64th replacement and
-    /// its 128th operation, and so to no thread at the end of a load; but what waits may be buffers
-    /// of whole segments, 8 MiB each. Here a thread hands over what it has replaced; it is freed at
-    /// the second or third call of any thread. A call costs about a microsecond.
+    /// sled's epoch-based reclamation runs only at a thread's 64th replacement and 128th operation,
+    /// so an idle thread can retain 8 MiB segment buffers indefinitely. This flushes the calling
+    /// thread's garbage, which is freed within two or three calls from any thread. A call takes
+    /// about a microsecond.
     pub fn give_back(&self) {
         sled::pin().flush();
     }

@@ -1,4 +1,4 @@
-//! Calls of sled: a panic becomes an error, and an error becomes what it means here.
+//! Wrappers around sled calls that catch panics and classify errors.
 
 use std::cell::Cell;
 use std::io;
@@ -6,16 +6,16 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::error::{Result, StorageError};
 
-/// How often a call is repeated after an unreadable page; more than the pages that it can rewrite.
+/// The retry limit after an unreadable page. Exceeds the pages that one call can rewrite.
 const RETRIES: usize = 16;
 
 thread_local! {
-    /// The number of calls of the database that this thread is in, whose panics become errors.
+    /// The nesting depth of [`caught`] on this thread.
     static CAUGHT: Cell<usize> = const { Cell::new(0) };
 }
 
-/// True while this thread is in a call of the database, whose panic is caught and becomes an error.
-/// A panic hook that ends the process must ignore such a panic.
+/// Returns whether this thread is in a sled call whose panic becomes an error. A panic hook must
+/// not exit the process in that case.
 #[must_use]
 pub fn panic_is_caught() -> bool {
     CAUGHT.get() > 0
@@ -33,8 +33,7 @@ pub(super) fn describe(error: &sled::Error) -> String {
     }
 }
 
-/// Runs a call of the database; a panic in it is returned as its message. The caller must not rely
-/// on anything that the call could have left half changed.
+/// Runs `f` and converts a panic to its message. State that `f` changes may then be inconsistent.
 pub(super) fn caught<T>(f: impl FnOnce() -> T) -> Result<T, String> {
     CAUGHT.set(CAUGHT.get() + 1);
     let result = catch_unwind(AssertUnwindSafe(f));
@@ -45,7 +44,7 @@ pub(super) fn caught<T>(f: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
-/// Repeats an idempotent call while it meets an unreadable page.
+/// Retries an idempotent call that fails on an unreadable page.
 ///
 /// Whenever sled has rewritten a page, in a write or a read, it relocates one page of any tree and
 /// returns a failure of that to the caller. It does not try that relocation again, so only an error
@@ -81,7 +80,7 @@ pub(super) fn read<T>(
     }
 }
 
-/// Classifies a failure of the database, before anything is closed because of it.
+/// Converts a sled error, without poisoning the database.
 pub(super) fn failure(action: &'static str, tree: &[u8], error: sled::Error) -> StorageError {
     match error {
         sled::Error::CollectionNotFound(_) => {

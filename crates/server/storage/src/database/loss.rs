@@ -19,7 +19,7 @@ const FORMAT: u8 = 1;
 /// A way in which the database has lost writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// It ends before a barrier that had completed.
+    /// It ends before a sync that had completed.
     Tail,
     /// A part in the middle was skipped. After a crash this can be harmless: a segment that was
     /// being reused looks the same.
@@ -45,7 +45,7 @@ fn open_or_create(path: &Path) -> Result<File> {
     file.map_err(|error| StorageError::io("create", path, error))
 }
 
-/// A count of barriers, written to the database before each one and to a file after it. The file is
+/// A count of syncs, written to the database before each one and to a file after it. The file is
 /// only a lower bound, so it needs no sync, and an unreadable one counts as zero.
 pub(super) struct Watermark {
     file: File,

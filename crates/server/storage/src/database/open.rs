@@ -1,4 +1,4 @@
-//! Opening: the directory is made ready, waited for and checked.
+//! Preparing, locking and opening the database directory.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
@@ -12,8 +12,8 @@ use crate::error::{Result, StorageError};
 /// Size of a segment of the database's file; fixed when the directory is created.
 pub const SEGMENT_BYTES: usize = 8 << 20;
 
-/// Creates `dir` (0700) if needed and removes the leftovers of a crash inside the database; true if
-/// it was created.
+/// Creates `dir` with mode 0700 if needed, and removes files left by a crash. Returns whether the
+/// directory was created.
 pub(super) fn prepare_dir(dir: &Path) -> Result<bool> {
     let created = !dir.exists();
     if created {
@@ -56,9 +56,8 @@ pub(super) fn find_blob(dir: &Path) -> Result<()> {
 /// How long an open waits for the lock on the directory.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
 
-/// Opens the database, and waits briefly for its lock: threads of the database keep its file open
-/// for a short time after the last handle was dropped, so a database that this process has just
-/// closed looks as if another process had it open.
+/// Opens sled, waiting briefly for its file lock. sled's background threads hold the lock for a
+/// moment after the last handle is dropped, so an immediate reopen would fail.
 pub(super) fn open_waiting(dir: &Path, cache_bytes: u64) -> Result<sled::Db> {
     let since = Instant::now();
     loop {

@@ -1,4 +1,4 @@
-//! Space: how large the database is, how much of the disk is left, and making the file smaller.
+//! Disk usage and compaction of the database file.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,7 +9,7 @@ use crate::crash;
 use crate::error::{Result, StorageError};
 use crate::space::{Disk, Space};
 
-/// The tree whose only value [`Database::collect`] replaces.
+/// The scratch tree that [`Database::collect`] writes to trigger page moves.
 const COLLECT_TREE: &[u8] = b"collect";
 /// The number of writes to a page after which the database rewrites it, and then moves one other
 /// page out of a mostly dead segment.
@@ -18,7 +18,7 @@ const WRITES_PER_PAGE: u64 = 10;
 const MOVED_PAGE_BYTES: u64 = 8 << 10;
 
 impl Database {
-    /// Size of the database's files in bytes.
+    /// Returns the size of the database's files in bytes.
     ///
     /// # Errors
     /// The size cannot be read.
@@ -29,7 +29,7 @@ impl Database {
         })
     }
 
-    /// The state of the disk's reserve, as of the last barrier.
+    /// Returns the state of the disk's reserve, as of the last sync.
     #[must_use]
     pub fn disk(&self) -> &Arc<Disk> {
         &self.0.disk
@@ -47,15 +47,15 @@ impl Database {
         }
     }
 
-    /// Makes the database move up to `pages` pages out of mostly dead segments, so that these can
-    /// be reused. Returns the number of pages, which is smaller if there cannot be more to move.
+    /// Compacts the file by moving up to `pages` pages out of mostly dead segments. Returns the
+    /// number moved, which is smaller if nothing can be left to move.
     ///
-    /// By itself the database moves one page for each page that it rewrites, but many small pages
-    /// leave their fragments in far more segments than that empties: the file grows to ten times
-    /// its live bytes. A thread of its own for this would write without limit between two barriers.
+    /// sled moves one page per page that it rewrites. That is too slow for many small pages, and
+    /// the file grows to ten times its live data. Its background thread is disabled, because it
+    /// would bypass the limit on unsynced writes.
     ///
     /// # Errors
-    /// A failure of the database, which closes it.
+    /// A database error, which poisons it.
     pub fn collect(&self, pages: u64) -> Result<u64> {
         let tree = self.scratch_tree()?;
         for page in 0..pages {
@@ -79,19 +79,17 @@ impl Database {
         Ok(pages)
     }
 
-    /// Moves pages as [`Database::collect`] does, and writes as much as a segment of the file
-    /// holds: when a segment ends while most of the file is free, the database empties the last
-    /// segment in use, and cuts off the free ones behind it. So repeated calls make a mostly free
-    /// file short.
-    /// Returns the length of the file in bytes.
+    /// Moves pages like [`Database::collect`] while writing one segment of filler, and returns the
+    /// file's length. When a segment fills up in a mostly free file, sled drains the last used
+    /// segment and truncates the free ones after it, so repeated calls shrink the file.
     ///
     /// # Errors
-    /// A failure of the database, which closes it.
+    /// A database error, which poisons it.
     pub fn shrink(&self) -> Result<u64> {
         let tree = self.scratch_tree()?;
         let mut value = [0; SLED_VALUE_BYTES_MAX];
         for write in 0..(SEGMENT_BYTES / SLED_VALUE_BYTES_MAX) as u64 {
-            // The database skips a write of the value that is there.
+            // sled skips writes that do not change the value.
             value[..8].copy_from_slice(&write.to_be_bytes());
             let bytes = value.len() as u64 + MOVED_PAGE_BYTES;
             self.reserve(bytes)?;
@@ -104,8 +102,7 @@ impl Database {
         Ok(file.len())
     }
 
-    /// Reads the free space of the file system, as each barrier does, and updates
-    /// [`Database::disk`].
+    /// Reads the free space of the file system, as each sync does, and updates [`Database::disk`].
     ///
     /// # Errors
     /// The system call failed.
@@ -118,8 +115,7 @@ impl Database {
         Ok(space)
     }
 
-    /// [`Database::look_at_space`] after a successful write: the previous figures stay valid if the
-    /// system call fails now.
+    /// Calls [`Database::look_at_space`], keeping the previous figures if it fails.
     pub(crate) fn see_space(&self) {
         if let Err(error) = self.look_at_space() {
             tracing::warn!(%error, "disk: free space unknown");

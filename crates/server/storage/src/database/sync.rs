@@ -1,8 +1,7 @@
-//! Syncs: every `fsync` and `fdatasync` of a data directory passes here, so that one that hangs is
-//! seen. A failed one is an error to its caller; one that never returns has no caller to say so.
+//! Tracking of in-flight `fsync` and `fdatasync` calls, so that a watchdog can detect a hung disk.
 //!
-//! How long one has taken is counted in readings of a watchdog, not on a clock: while the whole
-//! process stands still (SIGSTOP, a suspended machine) time passes that the disk did not take.
+//! Durations are counted in watchdog ticks rather than wall time, so that a paused process
+//! (SIGSTOP, a suspended machine) is not mistaken for a slow disk.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,12 +16,11 @@ use parking_lot::Mutex;
 use crate::crash;
 use crate::error::{Result, StorageError};
 
-/// Called with the path before each sync of a file or directory, on the thread that waits for it.
-/// By default it does nothing; in tests it is a disk that fails (its error is the sync's) or
-/// hangs.
+/// Called on the syncing thread before each sync of a file or directory. Tests use it to make the
+/// sync fail or hang.
 pub type SyncHook = Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>;
 
-/// The syncs of one data directory that are under way, and the writes around them.
+/// The in-flight syncs and writes of one data directory.
 pub struct Syncs {
     before: SyncHook,
     running: Mutex<Running>,
@@ -31,7 +29,7 @@ pub struct Syncs {
 #[derive(Default)]
 struct Running {
     begun: u64,
-    /// By number, so the first is the oldest.
+    /// In starting order.
     by_number: BTreeMap<u64, Begun>,
 }
 
@@ -39,11 +37,11 @@ struct Begun {
     stage: &'static str,
     path: PathBuf,
     at: Instant,
-    /// How often a watchdog has found it under way.
+    /// Watchdog ticks since the operation started.
     readings: u32,
 }
 
-/// Forgets a sync when it returns, or when it panics.
+/// Unregisters an operation when it returns or panics.
 struct Forget<'a> {
     syncs: &'a Syncs,
     number: u64,
@@ -72,7 +70,7 @@ impl Syncs {
         Self { before, running: Mutex::default() }
     }
 
-    /// Counts one reading for each step that is under way; returns the most that any of them has.
+    /// Ages every in-flight operation by one tick, and returns the highest age.
     #[must_use]
     pub fn count_reading(&self) -> u32 {
         let mut running = self.running.lock();
@@ -80,8 +78,8 @@ impl Syncs {
         running.by_number.values().map(|begun| begun.readings).max().unwrap_or(0)
     }
 
-    /// The failure of a step with more than `max` readings; `None` when there is none. Of several
-    /// it is the last to begin, because a write contains its syncs.
+    /// Returns an error if an operation is older than `max` ticks. Operations nest, so it reports
+    /// the one that started last.
     #[must_use]
     pub fn hanging(&self, max: u32) -> Option<StorageError> {
         let running = self.running.lock();
@@ -93,26 +91,17 @@ impl Syncs {
         })
     }
 
-    /// Syncs the data of a file, and of its metadata what reading it back needs.
-    ///
-    /// # Errors
-    /// What the system answered.
+    /// Runs a monitored `fdatasync`.
     pub(crate) fn data(&self, path: &Path, file: &File) -> io::Result<()> {
         self.watched("fdatasync", path, || (self.before)(path).and_then(|()| file.sync_data()))
     }
 
-    /// Syncs a file with all its metadata.
-    ///
-    /// # Errors
-    /// What the system answered.
+    /// Runs a monitored `fsync`.
     pub(crate) fn all(&self, path: &Path, file: &File) -> io::Result<()> {
         self.watched("fsync", path, || (self.before)(path).and_then(|()| file.sync_all()))
     }
 
-    /// Opens and syncs a file or a directory.
-    ///
-    /// # Errors
-    /// A failure of the system.
+    /// Opens and syncs a file or directory.
     pub(crate) fn path(&self, path: &Path) -> Result<()> {
         crash::point("path.sync");
         File::open(path)
@@ -120,7 +109,7 @@ impl Syncs {
             .map_err(|error| StorageError::io("sync", path, error))
     }
 
-    /// Runs a step that may wait for the disk, which [`Syncs::hanging`] sees until it returns.
+    /// Runs a blocking disk operation, which is visible to [`Syncs::hanging`] until it returns.
     pub fn watched<T>(&self, stage: &'static str, path: &Path, step: impl FnOnce() -> T) -> T {
         let number = {
             let mut running = self.running.lock();

@@ -1,4 +1,4 @@
-//! Tests of the database: durability, caps, barriers, closing and free space.
+//! Tests of the database: durability, caps, syncs, closing and free space.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -12,7 +12,7 @@ fn open(dir: &Path) -> Database {
     Database::open(dir, DatabaseOptions::default()).unwrap()
 }
 
-/// The number of completed barriers.
+/// The number of completed syncs.
 fn barriers(database: &Database) -> u64 {
     database.0.barriers.completed()
 }
@@ -175,7 +175,7 @@ fn barriers_are_shared_and_the_limit_holds_with_many_writers() {
         }
     });
     let barriers = barriers(&database) - before;
-    // A barrier serves up to eight threads; without sharing each call would need its own.
+    // A sync serves up to eight threads; without sharing each call would need its own.
     assert!((100..=800).contains(&barriers), "{barriers}");
 }
 
@@ -251,7 +251,7 @@ fn open_with(dir: &Path, free: &Arc<AtomicU64>) -> Database {
     Database::open(dir, DatabaseOptions { space, ..DatabaseOptions::default() }).unwrap()
 }
 
-/// However fast the disk fills, the level is current after each barrier.
+/// However fast the disk fills, the level is current after each sync.
 #[test]
 fn the_free_space_is_checked_with_every_barrier() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Trees: named, ordered sets of keys and values, within the caps.
+//! Ordered key-value trees with size-limited keys and values.
 
 use std::fmt;
 use std::ops::{Deref, RangeBounds};
@@ -13,14 +13,13 @@ pub const SLED_KEY_BYTES_MAX: usize = 4_700;
 /// The longest value that [`Tree::insert`] accepts; longer records are split into pieces.
 pub const SLED_VALUE_BYTES_MAX: usize = 6_000;
 
-/// Bytes of a remove, in addition to its key, that count towards [`super::BARRIER_BYTES`]: it
-/// writes its leaf again as an insert does, whatever it removes. So there are at most 512 removes
-/// between two barriers.
+/// The bytes charged to [`super::BARRIER_BYTES`] for a remove, besides its key. A remove rewrites
+/// its leaf like an insert, so this allows at most 512 between syncs.
 const REMOVE_BYTES: u64 = 1 << 10;
 
-/// The bytes that are read or inserted for each further lookup of their key. Each of the 256 parts
-/// of the database's cache evicts only at every 64th access, and a range is one access to each
-/// page: 16,384 pages, half a GiB, would be in memory beyond the cache. This makes it 16 MiB.
+/// One extra lookup is made per this many bytes read or inserted, to drive cache eviction. Each of
+/// sled's 256 cache shards evicts only every 64th access, and a scan accesses each page once, so
+/// the cache could overshoot by 16,384 pages (512 MiB). This reduces that to 16 MiB.
 const BYTES_PER_ACCESS: usize = 1 << 10;
 
 /// A named, ordered set of keys and values inside a [`Database`]. Clones share it.
@@ -41,18 +40,18 @@ impl Tree {
         Self { database, tree }
     }
 
-    /// Replaces the value of the empty key, past the accounts of [`super::BARRIER_BYTES`].
+    /// Writes the empty key without charging [`super::BARRIER_BYTES`].
     pub(super) fn insert_raw(&self, value: &[u8]) -> sled::Result<Option<sled::IVec>> {
         self.tree.insert(b"", value)
     }
 
-    /// The database this tree belongs to.
+    /// Returns the database this tree belongs to.
     #[must_use]
     pub fn database(&self) -> &Database {
         &self.database
     }
 
-    /// The value of `key`.
+    /// Returns the value of `key`.
     ///
     /// # Errors
     /// A failed read.
@@ -61,12 +60,12 @@ impl Tree {
         Ok(value.map(Value))
     }
 
-    /// Inserts or replaces; durable after the next barrier. Waits for one if too much has been
-    /// inserted since the last.
+    /// Inserts or replaces a value, which is durable after the next sync. Syncs first if there are
+    /// too many unsynced bytes.
     ///
     /// # Errors
-    /// [`StorageError::TooLarge`] over the caps, a failed read of what was inserted, otherwise a
-    /// failure of the database, which closes it.
+    /// [`StorageError::TooLarge`], a failure to read the value back, or a write error, which
+    /// poisons the database.
     pub fn insert(&self, key: &[u8], value: &[u8]) -> Result<()> {
         check_len("a key", key.len(), SLED_KEY_BYTES_MAX)?;
         check_len("a value", value.len(), SLED_VALUE_BYTES_MAX)?;
@@ -81,8 +80,7 @@ impl Tree {
         read("read a value of", &name, || access(&self.tree, key, bytes as usize))
     }
 
-    /// Removes; durable after the next barrier. The replacement of the value must be durable
-    /// already.
+    /// Removes a key, durably after the next sync. Any replacement must already be durable.
     ///
     /// # Errors
     /// As [`Tree::insert`].
@@ -102,15 +100,14 @@ impl Tree {
         matches!(caught(|| self.tree.range(key..).next()), Ok(None | Some(Ok(_))))
     }
 
-    /// The keys in `range` in order. Not a snapshot: concurrent writes may or may not be seen. It
-    /// does not iterate from the end, because the database's reverse iterator panics if a key is
-    /// between a node and the key that it guesses to be just below that node.
+    /// Iterates over `range` in key order. Concurrent writes may or may not be seen. There is no
+    /// reverse iteration, because sled's can panic; see `state::tail`.
     pub fn range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> TreeRange {
         TreeRange { pairs: Some(self.tree.range(range)), tree: self.tree.clone(), unaccessed: 0 }
     }
 }
 
-/// Looks a key up as often as these bytes of its page need; see [`BYTES_PER_ACCESS`].
+/// Performs the extra lookups for `bytes` bytes; see [`BYTES_PER_ACCESS`].
 fn access(tree: &sled::Tree, key: &[u8], bytes: usize) -> sled::Result<()> {
     (0..bytes / BYTES_PER_ACCESS).try_for_each(|_| tree.contains_key(key).map(drop))
 }

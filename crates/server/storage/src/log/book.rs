@@ -1,9 +1,8 @@
-//! The book: which bytes of which record are live.
+//! An in-memory index of the live bytes in each log record, rebuilt at every open.
 //!
-//! The book is kept in memory and rebuilt from the records at each open. For every record it knows
-//! the bytes that are *live*: the newest hard state of a replica, its newest reset while it is not
-//! purged, and the entries that no later append, reset or purge has dropped. A record at the head
-//! can be removed once it has no live bytes, or once these were written again.
+//! A replica's *live* data is its newest hard state, its newest reset unless purged, and the
+//! entries that no later append, reset or purge has dropped. The record at the head can be removed
+//! once it has no live bytes.
 
 use std::collections::VecDeque;
 
@@ -13,7 +12,7 @@ use quorate_raft::{Entry, Index};
 use super::ReplicaKey;
 use super::record::Change;
 
-/// Bytes of one record.
+/// The total and live size of one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Record {
     bytes: u64,
@@ -28,7 +27,7 @@ pub(super) struct SectionId {
     pub number: u32,
 }
 
-/// The section that holds the live copy of something, and its length there in bytes.
+/// The location and size of a piece of live data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Place {
     section: SectionId,
@@ -47,7 +46,7 @@ struct Span {
 #[derive(Debug, Default)]
 struct Replica {
     hard_state: Option<Place>,
-    /// The index of the newest reset, and its place.
+    /// The index and location of the newest reset.
     reset: Option<(u64, Place)>,
     /// Entries at or below this index are dead.
     purged: u64,
@@ -56,7 +55,7 @@ struct Replica {
     bytes: u64,
 }
 
-/// The bookkeeping of a whole log.
+/// The live bytes of a log, by record and by replica.
 #[derive(Debug)]
 pub(super) struct Book {
     /// Sequence of the first record in `records`.
@@ -103,9 +102,9 @@ impl Replica {
 }
 
 impl Span {
-    /// A part of the span. Entries of one section count as equally long, which is exact enough for
-    /// deciding when to move the head. Sizes are rounded up, so that no live part ever counts as
-    /// empty; an entry has at least four bytes, so parts never exceed the whole.
+    /// Returns a sub-range, estimating its size as if all entries were equally long. Rounding up
+    /// keeps live parts non-empty; entries have at least four bytes, so the parts never exceed the
+    /// whole.
     fn part(&self, first: u64, last: u64) -> Span {
         let count = u128::from(self.last - self.first + 1);
         let bytes = u128::from(self.place.bytes) * u128::from(last - first + 1);
@@ -115,44 +114,44 @@ impl Span {
 }
 
 impl Book {
-    /// The book of a log whose first record will be `head`.
+    /// Creates an empty index whose first record will be `head`.
     pub fn new(head: u64) -> Self {
         Self { head, records: VecDeque::new(), replicas: FnvHashMap::default(), bytes: 0, live: 0 }
     }
 
-    /// The first sequence that may hold live bytes.
+    /// Returns the first sequence that may hold live bytes.
     pub fn head(&self) -> u64 {
         self.head
     }
 
-    /// The sequence of the next record.
+    /// Returns the sequence of the next record.
     pub fn next(&self) -> u64 {
         self.head + self.records.len() as u64
     }
 
-    /// Bytes of all records from the head on.
+    /// Returns the bytes of all records from the head on.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Bytes of all live sections.
+    /// Returns the bytes of all live sections.
     pub fn live_bytes(&self) -> u64 {
         self.live
     }
 
-    /// Bytes of one replica's live sections.
+    /// Returns the bytes of one replica's live sections.
     #[cfg(feature = "testing")]
     pub fn replica_bytes(&self, key: ReplicaKey) -> u64 {
         self.replicas.get(&key).map_or(0, |replica| replica.bytes)
     }
 
-    /// Bytes of all live sections in one record.
+    /// Returns the bytes of all live sections in one record.
     pub fn live_in(&self, sequence: u64) -> u64 {
         let at = sequence.checked_sub(self.head).map(|at| self.records.get(at as usize));
         at.flatten().map_or(0, |record| record.live)
     }
 
-    /// Enters the next record; its sections follow by [`Book::note`].
+    /// Adds the next record. Add its sections with [`Book::note`].
     pub fn add_record(&mut self, bytes: u64) -> u64 {
         let sequence = self.next();
         self.records.push_back(Record { bytes, live: 0, sections: 0 });
@@ -160,7 +159,7 @@ impl Book {
         sequence
     }
 
-    /// Enters the next section, `bytes` long, of the newest record.
+    /// Adds the next section of the newest record.
     pub fn note(&mut self, key: ReplicaKey, change: &Change<'_>, bytes: u64) {
         let sequence = self.next() - 1;
         let Some(record) = self.records.back_mut() else { return };
@@ -227,7 +226,7 @@ impl Book {
         self.replicas.remove(&key);
     }
 
-    /// The index that the next appended entry should have, if any index is expected.
+    /// Returns the index that the next appended entry should have, if any index is expected.
     pub fn next_index(&self, key: ReplicaKey) -> Option<Index> {
         let replica = self.replicas.get(&key)?;
         let last = replica.spans.back().map(|span| span.last);
@@ -236,7 +235,7 @@ impl Book {
         last.max(reset).max(purged).map(|index| Index(index + 1))
     }
 
-    /// The entries of a section that are live there, as consecutive runs.
+    /// Returns the entries of a section that are live there, as consecutive runs.
     pub fn live_entries(
         &self,
         key: ReplicaKey,
@@ -260,7 +259,7 @@ impl Book {
             .collect()
     }
 
-    /// The live entries of a replica, as runs of indexes.
+    /// Returns the live entries of a replica, as runs of indexes.
     #[cfg(feature = "testing")]
     pub fn live_runs(&self, key: ReplicaKey) -> Vec<(Index, Index)> {
         let mut runs: Vec<(Index, Index)> = Vec::new();
@@ -273,13 +272,13 @@ impl Book {
         runs
     }
 
-    /// True if the section is the replica's newest hard state.
+    /// Returns whether the section is the replica's newest hard state.
     pub fn is_hard_state(&self, key: ReplicaKey, section: SectionId) -> bool {
         let replica = self.replicas.get(&key);
         replica.and_then(|r| r.hard_state).is_some_and(|place| place.section == section)
     }
 
-    /// True if the section is the replica's newest reset and not purged.
+    /// Returns whether the section is the replica's newest reset and not purged.
     pub fn is_reset(&self, key: ReplicaKey, section: SectionId) -> bool {
         let replica = self.replicas.get(&key);
         replica.and_then(|r| r.reset).is_some_and(|(_, place)| place.section == section)

@@ -1,27 +1,26 @@
-//! File back end of the log: records in append-only files, `log/<first sequence>.log`, each made
-//! durable by `fdatasync`.
+//! The log's file backend: append-only segment files named `log/<first sequence>.log`.
 //!
 //! A file begins with a header of 32 bytes:
 //!
 //! | bytes | field |
 //! |---|---|
 //! | 8 | `QRTELOG` and the format version of the file |
-//! | 8 | first sequence, little endian |
+//! | 8 | first sequence, little-endian |
 //! | 8 | salt: random, so that no user data can look like a record (see below) |
 //! | 4 | CRC32C of the above |
 //! | 4 | zero |
 //!
-//! and holds records one after another, each after an envelope of 16 bytes: length (4), sequence
-//! (8), CRC32C over salt, length and sequence (4). The header is durable before the first record
-//! is written, so a broken header in a file with content is damage.
+//! Records follow, each after a 16-byte envelope: length (4), sequence (8), and a CRC32C over salt,
+//! length and sequence (4). The header is durable before the first record is written, so an invalid
+//! header in a non-empty file is corruption.
 //!
-//! When an envelope is broken, the next one is searched for byte by byte: a record that survives
-//! after it distinguishes damage from an unfinished tail. The salt prevents a value that a user
-//! stored from looking like such a record.
+//! After an invalid envelope, recovery searches byte by byte for the next one, because a later
+//! record distinguishes corruption from a torn tail. The salt keeps user data from passing as an
+//! envelope.
 //!
-//! After the last record the file holds zeros, written ahead of the records: a write that does not
-//! extend the file changes no metadata of the file system, which makes its `fdatasync` several
-//! times cheaper. Zeros up to the end of a file are the end of its records.
+//! Files are preallocated with zeros. A write that does not extend the file changes no file system
+//! metadata, which makes `fdatasync` several times cheaper. Trailing zeros mark the end of the
+//! records.
 //!
 //! Space is freed by removing whole files.
 
@@ -37,7 +36,7 @@ use crate::crash;
 use crate::database::Database;
 use crate::error::{Result, StorageError};
 
-/// The folder of the files in the data directory.
+/// The log's subdirectory in the data directory.
 pub(super) const FOLDER: &str = "log";
 
 const MAGIC: [u8; 7] = *b"QRTELOG";
@@ -45,11 +44,10 @@ pub(super) const FORMAT: u8 = 1;
 const FILE_HEADER_BYTES: usize = 32;
 const ENVELOPE_BYTES: usize = 16;
 
-/// The most zeros written ahead of the records.
+/// The maximum bytes preallocated at a time.
 const AHEAD_BYTES: u64 = 1 << 20;
-/// None are written after a record of this length: where those are usual the disk would write
-/// everything twice, for few syncs that are cheaper. Nor is it copied to share a call with its
-/// envelope.
+/// Records of this size skip preallocation, which would double the bytes written for little gain.
+/// They are also written separately from their envelope, to avoid a copy.
 const LONG_RECORD_BYTES: usize = 256 << 10;
 
 /// One file of the log.
@@ -63,8 +61,7 @@ struct Segment {
     len: u64,
 }
 
-/// The place of a record: file (by its first sequence), offset of its envelope, length of the
-/// record.
+/// A record's segment (by first sequence), envelope offset and length.
 #[derive(Clone, Copy)]
 struct Place {
     segment: u64,
@@ -73,14 +70,14 @@ struct Place {
 }
 
 pub(super) struct FileStore {
-    /// A failure here closes it too: one data directory fails as a whole.
+    /// Poisoned on failure, so that the data directory fails as a whole.
     database: Database,
     dir: PathBuf,
     /// By first sequence. Records are written to the last.
     segments: BTreeMap<u64, Segment>,
     places: BTreeMap<u64, Place>,
     buffer: Vec<u8>,
-    /// The size at which a file is followed by a new one.
+    /// The size at which a file is rotated.
     file_bytes: u64,
 }
 
@@ -89,8 +86,8 @@ impl FileStore {
         Self::open_with(database, data_dir, file_bytes, &mut Err)
     }
 
-    /// Opens the files that can be read; `broken` is called with what is wrong with each other one,
-    /// and decides whether that ends the opening.
+    /// Opens the readable files. `broken` is called with the error of each unreadable one, and
+    /// aborts by returning an error.
     pub fn open_with(
         database: &Database,
         data_dir: &Path,
@@ -197,7 +194,7 @@ impl FileStore {
     }
 }
 
-/// Writes in two halves, with a crash point between them: a real write can be torn anywhere.
+/// Writes at `offset`. Test builds simulate torn writes with a crash point halfway through.
 fn write_at(file: &File, bytes: &[u8], offset: u64) -> std::io::Result<()> {
     if cfg!(feature = "testing") {
         let (head, tail) = bytes.split_at(bytes.len() / 2);
@@ -211,7 +208,7 @@ fn write_at(file: &File, bytes: &[u8], offset: u64) -> std::io::Result<()> {
     file.write_all_at(bytes, offset)
 }
 
-/// The salt in a file's header; `None` if the header is broken.
+/// Returns the salt in a file's header, or `None` if the header is broken.
 fn read_file_header(file: &File, first: u64, path: &Path) -> Result<Option<u64>> {
     let mut header = [0; FILE_HEADER_BYTES];
     if file.read_exact_at(&mut header, 0).is_err() {
@@ -238,7 +235,8 @@ fn envelope(salt: u64, len: usize, sequence: u64) -> [u8; ENVELOPE_BYTES] {
     bytes
 }
 
-/// Sequence and length from the envelope at the beginning of `bytes`; `None` if it is not one.
+/// Returns the sequence and length from the envelope at the beginning of `bytes`, or `None` if it
+/// is not one.
 fn open_envelope(bytes: &[u8], salt: u64) -> Option<(u64, usize)> {
     let head = bytes.first_chunk::<ENVELOPE_BYTES>()?;
     let len = u32::from_le_bytes(std::array::from_fn(|i| head[i])) as usize;
@@ -246,8 +244,8 @@ fn open_envelope(bytes: &[u8], salt: u64) -> Option<(u64, usize)> {
     (envelope(salt, len, sequence) == *head).then_some((sequence, len))
 }
 
-/// Finds the records of one file: `visit(offset, sequence, found)`. A place without a valid
-/// envelope counts as a broken record with the sequence after the last one found.
+/// Calls `visit(offset, sequence, found)` for each record of a file. An invalid envelope counts as
+/// a corrupt record with the next expected sequence.
 fn scan_file(
     bytes: &[u8],
     salt: u64,
@@ -436,7 +434,7 @@ mod tests {
         }
     }
 
-    /// The exact bytes are on disks: a change here is a new format version.
+    /// Pins the on-disk format: a change here is a new format version.
     #[test]
     fn golden_bytes() {
         // Magic and format, first sequence, salt, CRC32C, zeros; an envelope: length, sequence,
@@ -452,7 +450,7 @@ mod tests {
         assert_eq!(open_envelope(&enveloped, 0x0102_0304_0506_0708), Some((300, 5)));
         assert_eq!(open_envelope(&enveloped, 0x0102_0304_0506_0709), None);
 
-        // What is written: the salt is random, so the reader vouches for it and for the checksum.
+        // The salt is random, so verify it and the checksum by reading them back.
         let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
         let mut store = FileStore::open(&database, dir.path(), 1 << 20).unwrap();
         store.write(300, b"bytes").unwrap();

@@ -1,4 +1,4 @@
-//! Moves the log of a node that is stopped to the other back end.
+//! Offline migration of the log between backends.
 
 use std::fs;
 use std::path::Path;
@@ -8,24 +8,23 @@ use crate::crash;
 use crate::database::Database;
 use crate::error::{Result, StorageError};
 
-/// What [`migrate_log`] has moved.
+/// Statistics of a [`migrate_log`] run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Migrated {
     /// The number of records.
     pub records: u64,
-    /// Their bytes.
+    /// Their total size in bytes.
     pub bytes: u64,
 }
 
-/// Moves the log of the data directory `dir` to the back end `to`; `None` if it is there already.
-/// The records stay as they are, with their sequences: peers remember how far the log was durable.
+/// Moves the log in `dir` to the backend `to`. Returns `None` if it is already there. Sequences are
+/// preserved, because peers track this node's durable log position.
 ///
-/// `MARK` names the new back end only when that has everything, so an interruption changes nothing.
-/// What it leaves behind is removed by the next call.
+/// `MARK` switches to the new backend only after the copy is durable, so an interruption is
+/// harmless. The next call removes any leftovers.
 ///
 /// # Errors
-/// [`StorageError::Invalid`] if there is no log yet; damage, as [`RecordLog::open`] finds it; a
-/// failure of the disk.
+/// [`StorageError::Invalid`] if there is no log yet, and the errors of [`RecordLog::open`].
 pub fn migrate_log(database: &Database, dir: &Path, to: LogBackend) -> Result<Option<Migrated>> {
     let Some(from) = log_backend(dir)? else {
         return Err(StorageError::Invalid { what: format!("{} has no log yet", dir.display()) });
@@ -41,7 +40,7 @@ pub fn migrate_log(database: &Database, dir: &Path, to: LogBackend) -> Result<Op
     Ok(Some(moved))
 }
 
-/// Removes what a back end holds.
+/// Deletes a backend's data.
 fn remove(backend: LogBackend, database: &Database, dir: &Path) -> Result<()> {
     match backend {
         LogBackend::Sled => database.drop_tree(tree_store::TREE),
@@ -58,12 +57,12 @@ fn remove(backend: LogBackend, database: &Database, dir: &Path) -> Result<()> {
 }
 
 impl RecordLog {
-    /// Copies the log to an empty back end, which `MARK` names from then on.
+    /// Copies the log to an empty backend and switches `MARK` to it.
     fn copy_to(mut self, to: LogBackend, dir: &Path) -> Result<Migrated> {
         let last = self.last_sequence();
         let mut store = to.open(self.tuning, &self.database, dir)?;
         let mut moved = Migrated { records: 0, bytes: 0 };
-        // From the head on that the last record names: a reader misses what lacks above it.
+        // Recovery expects every record from the durable head on.
         for sequence in self.durable_head..=last {
             let record = self.store.read(sequence)?;
             store.add(sequence, &record)?;

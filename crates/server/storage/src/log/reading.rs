@@ -1,4 +1,4 @@
-//! Reading a log for people: everything that can be read, and what is wrong with the rest.
+//! Best-effort reading of a possibly corrupt log, for inspection tools.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,18 +12,18 @@ use crate::database::Database;
 use crate::error::{Result, StorageError};
 use crate::mark::Mark;
 
-/// One thing that is wrong with a log.
+/// A problem found in a log.
 #[derive(Debug, Clone)]
 pub struct LogProblem {
     /// The file, if it is known; `None` also for the tree of the database.
     pub file: Option<PathBuf>,
     /// The first record concerned, if it is known.
     pub record: Option<u64>,
-    /// What is wrong.
+    /// The error.
     pub error: StorageError,
 }
 
-/// What can be read of the log of a data directory, without [opening](super::RecordLog::open) it.
+/// The readable content of a log, obtained without [recovering](super::RecordLog::open) it.
 #[derive(Debug)]
 pub struct LogReading {
     /// The first record that was read.
@@ -31,21 +31,20 @@ pub struct LogReading {
     /// The last record that was read; below `first` if there is none. Records after damage are not
     /// read.
     pub last: u64,
-    /// Bytes of all records in the back end, dead ones included.
+    /// Bytes of all records in the backend, dead ones included.
     pub bytes: u64,
-    /// Whether the remains of a record follow that was being written when the process died, which
-    /// is not damage.
+    /// Whether the log ends in a torn record, which is normal after a crash.
     pub has_tail: bool,
-    /// The part of each replica, as far as the records say.
+    /// Each replica's state according to the records that were read.
     pub groups: BTreeMap<ReplicaKey, RecoveredGroup>,
-    /// What is wrong; empty if all is well.
+    /// The problems found; empty for a healthy log.
     pub problems: Vec<LogProblem>,
 }
 
-/// The back end of the log of a data directory; `None` if it has no log yet.
+/// Returns the backend of the log of a data directory, or `None` if it has no log yet.
 ///
 /// # Errors
-/// `MARK`, which names the back end, cannot be read or names one that this version does not know.
+/// `MARK`, which names the backend, cannot be read or names one that this version does not know.
 pub fn log_backend(dir: &Path) -> Result<Option<LogBackend>> {
     let Some(mark) = open_mark(dir)? else { return Ok(None) };
     let known = [LogBackend::Sled, LogBackend::File];
@@ -57,11 +56,11 @@ pub fn log_backend(dir: &Path) -> Result<Option<LogBackend>> {
     })
 }
 
-/// Reads the log in `dir`, a copy of a data directory: nothing is appended to it. Without `MARK`
-/// the loss of the last records cannot be noticed.
+/// Reads the log in `dir`, a copy of a data directory, without appending to it. If `MARK` is
+/// missing, the loss of the last records cannot be detected.
 ///
 /// # Errors
-/// The back end as a whole cannot be opened.
+/// The backend as a whole cannot be opened.
 pub fn read_log(backend: LogBackend, database: &Database, dir: &Path) -> Result<LogReading> {
     let mut problems = Vec::new();
     let mut store: Box<dyn LogStore> = match backend {
@@ -75,7 +74,7 @@ pub fn read_log(backend: LogBackend, database: &Database, dir: &Path) -> Result<
             Box::new(FileStore::open_with(database, dir, tuning.file_bytes, &mut note)?)
         }
     };
-    // One that cannot be read is reported where the back end is asked for.
+    // `log_backend` reports an unreadable `MARK`.
     let marked = open_mark(dir).ok().flatten().map_or(0, |mark| mark.sequence());
     let Readable { first, last, has_tail, groups, problems: found } =
         recovery::read(&mut *store, marked, !problems.is_empty());

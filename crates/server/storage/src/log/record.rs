@@ -1,4 +1,4 @@
-//! Encoding of the log's records, shared by all back ends.
+//! Encoding of the log's records, shared by all backends.
 //!
 //! A record is a frame of [`crate::codec`] whose body is [`Header`], the number of sections, and
 //! each section: group, replica, kind, and the fields of that kind. Only the first entry of a
@@ -73,12 +73,12 @@ struct ResetBody {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Change<'a> {
     HardState(HardState),
-    /// `moved`: written again from an older record; drops no other entries.
+    /// `moved`: rewritten from an older record; drops no other entries.
     Entries {
         moved: bool,
         entries: &'a [Entry],
     },
-    /// `moved`: written again from an older record; drops no entries above it.
+    /// `moved`: rewritten from an older record; drops no entries above it.
     Reset {
         moved: bool,
         to: LogId,
@@ -94,7 +94,7 @@ impl Change<'_> {
         }
     }
 
-    /// The same, written again from an older record.
+    /// Marks the change as rewritten from an older record.
     pub fn moved(self) -> Self {
         match self {
             Change::HardState(state) => Change::HardState(state),
@@ -103,7 +103,7 @@ impl Change<'_> {
         }
     }
 
-    /// True if it changes nothing.
+    /// Returns whether it changes nothing.
     pub fn is_empty(&self) -> bool {
         matches!(self, Change::Entries { entries: [], .. })
     }
@@ -141,16 +141,16 @@ impl DecodedSection {
     }
 }
 
-/// The most bytes of the buffer that are kept while nothing is written.
+/// The maximum buffer capacity retained while idle.
 const KEPT_BYTES: usize = 1 << 20;
 
-/// The most bytes before the sections: frame, header and their number, whose integers take up to 9.
+/// The maximum length of frame, header and section count. Each integer takes up to 9 bytes.
 const HEAD_BYTES_MAX: usize = codec::FRAME_BYTES + 5 * 9;
 
 /// Builds records, one after another, in one buffer.
 #[derive(Debug)]
 pub(super) struct RecordBuilder {
-    /// Room for the head, and then the sections.
+    /// Space for the header, followed by the sections.
     buffer: Vec<u8>,
     /// Replica and length of each section.
     sections: Vec<(ReplicaKey, u64)>,
@@ -168,19 +168,19 @@ impl RecordBuilder {
         self.sections.clear();
     }
 
-    /// Frees what a large record has left in the buffer.
+    /// Releases the buffer if a large record has grown it.
     pub fn give_back(&mut self) {
         if self.buffer.capacity() > KEPT_BYTES {
             *self = Self::default();
         }
     }
 
-    /// The lengths of the sections, in order.
+    /// Returns the lengths of the sections, in order.
     pub fn sections(&self) -> &[(ReplicaKey, u64)] {
         &self.sections
     }
 
-    /// Length of all sections so far.
+    /// Returns the length of all sections so far.
     pub fn body_bytes(&self) -> u64 {
         (self.buffer.len() - HEAD_BYTES_MAX) as u64
     }
@@ -205,7 +205,7 @@ impl RecordBuilder {
         Ok(())
     }
 
-    /// The whole record and its checksum.
+    /// Completes the record, and returns it with its checksum.
     pub fn finish(&mut self, header: Header) -> Result<(&[u8], u32)> {
         let mut head = Vec::with_capacity(HEAD_BYTES_MAX);
         codec::begin_frame(&mut head);
@@ -285,7 +285,7 @@ impl<'a> Cursor<'a> {
         if head.count == 0 || head.first.checked_add(head.count).is_none() {
             return Err(self.damaged("has a section with impossible indexes"));
         }
-        // Reserve nothing: the count is not verified by bytes yet.
+        // Do not preallocate: the count may be corrupt.
         let mut entries = Vec::new();
         for index in head.first..head.first + head.count {
             let body: EntryBody<'_> = self.take()?;
@@ -371,7 +371,7 @@ mod tests {
         builder.finish(HEADER).unwrap().0.to_vec()
     }
 
-    /// The exact bytes are on disks: a change here is a new format version.
+    /// Pins the on-disk format: a change here is a new format version.
     #[test]
     fn golden_bytes() {
         let expected = [

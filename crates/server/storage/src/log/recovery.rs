@@ -1,4 +1,4 @@
-//! Recovery of the log: decides which of the records found are the log, and replays them.
+//! Log recovery: validates the stored records and replays them.
 
 use std::collections::BTreeMap;
 
@@ -17,17 +17,17 @@ pub(super) struct Recovered {
     pub groups: BTreeMap<ReplicaKey, RecoveredGroup>,
     /// Checksum of the last record; 0 if there is none.
     pub last_crc: u32,
-    /// True if there was any record, whole or not.
+    /// Whether any record was found, valid or not.
     pub found: bool,
 }
 
-/// One record of a scan, in brief.
+/// The result of validating one record.
 enum Seen {
     Whole { header: Header, crc: u32 },
     Broken(&'static str),
 }
 
-/// The records that are the log: `head..=last`, each found whole. Everything above is removed.
+/// The valid records, `head..=last`. Anything above is a torn tail.
 #[derive(Debug, PartialEq, Eq)]
 struct Verdict {
     head: u64,
@@ -63,23 +63,23 @@ pub(super) fn recover(store: &mut dyn LogStore, marked: u64) -> Result<Recovered
     Ok(Recovered { book, groups, last_crc, found: !seen.is_empty() })
 }
 
-/// What can be read of a log that may be damaged.
+/// The readable part of a possibly corrupt log.
 pub(super) struct Readable {
-    /// The records that were read: a run without a gap. Empty if the second is below the first.
+    /// The records `first..=last` were read. The range may be empty.
     pub first: u64,
     pub last: u64,
-    /// True if records that had never been durable follow: a crash has left them.
+    /// Whether a torn tail follows.
     pub has_tail: bool,
     pub groups: BTreeMap<ReplicaKey, RecoveredGroup>,
-    /// What is wrong; with the first record concerned, if it is known.
+    /// Each problem with the first affected record, if known.
     pub problems: Vec<(Option<u64>, StorageError)>,
 }
 
-/// Reads what can be read, and changes nothing. Records after damage are not replayed: a damaged
-/// one may have replaced the entries of an earlier one, so they would show a history that never
-/// was. Missing records at the beginning hide something, but falsify nothing.
+/// Replays the readable records without changing the store. Stops at corruption, because the
+/// corrupt record may have replaced earlier entries, and skipping it would show a false history.
+/// Records missing at the start only make the result incomplete.
 ///
-/// `has_gaps`: the store lacks a part that is reported already, so a missing record is not.
+/// `has_gaps` suppresses errors for missing records when their file was already reported.
 pub(super) fn read(store: &mut dyn LogStore, marked: u64, has_gaps: bool) -> Readable {
     let mut seen = Vec::new();
     let mut problems = Vec::new();
@@ -87,7 +87,7 @@ pub(super) fn read(store: &mut dyn LogStore, marked: u64, has_gaps: bool) -> Rea
         problems.push((seen.last().map(|(last, _)| last + 1), error));
     }
     let (head, durable) = head_and_durable(&seen, marked);
-    // After a scan that was cut short nothing is known of the records behind the cut.
+    // If the scan failed, nothing is known about later records.
     let known =
         if problems.is_empty() { durable } else { seen.last().map_or(0, |(last, _)| *last) };
     let runs = broken_runs(&seen, head, durable.min(known));
@@ -120,7 +120,7 @@ const MISSING: &str = "is missing";
 /// A run of records with the same fault: the first, the last, and the fault.
 type BrokenRun = (u64, u64, &'static str);
 
-/// The records of `head..=durable` that are not whole.
+/// Returns the missing or invalid records in `head..=durable`.
 fn broken_runs(seen: &[(u64, Seen)], head: u64, durable: u64) -> Vec<BrokenRun> {
     let mut runs: Vec<BrokenRun> = Vec::new();
     let mut add = |first: u64, last: u64, why: &'static str| match runs.last_mut() {
@@ -189,7 +189,7 @@ fn survey(store: &mut dyn LogStore, seen: &mut Vec<(u64, Seen)>) -> Result<()> {
     })
 }
 
-/// The first record that is needed, and the last that is known to have been durable.
+/// Returns the first record that is needed, and the last that is known to have been durable.
 fn head_and_durable(seen: &[(u64, Seen)], marked: u64) -> (u64, u64) {
     let headers = || {
         seen.iter().filter_map(|(_, item)| match item {
@@ -203,11 +203,11 @@ fn head_and_durable(seen: &[(u64, Seen)], marked: u64) -> (u64, u64) {
     (head, durable)
 }
 
-/// A run of whole records, each of which names the one before it.
+/// A run of valid records chained by checksum.
 struct Chain {
-    /// The record after the last of them.
+    /// The first sequence after the run.
     next: u64,
-    /// Why that is not one of them, if anything is there.
+    /// Why the run ends, if more data follows.
     problem: Option<&'static str>,
 }
 
@@ -236,7 +236,7 @@ fn follow(seen: &[(u64, Seen)], head: u64) -> Chain {
     Chain { next, problem }
 }
 
-/// Decides which records are the log, or that it is damaged.
+/// Determines the valid records. Fails if a durable one is missing or invalid.
 fn judge(seen: &[(u64, Seen)], marked: u64) -> Result<Verdict> {
     let (head, durable) = head_and_durable(seen, marked);
     let Chain { next, problem } = follow(seen, head);
@@ -281,7 +281,8 @@ impl Replay {
         }
     }
 
-    /// The live part of each group. `drop_below` is called where entries before it are dead.
+    /// Returns the live part of each group. `drop_below` is called where entries before it are
+    /// dead.
     fn finish(
         self,
         mut drop_below: impl FnMut(ReplicaKey, Index),

@@ -1,11 +1,10 @@
-//! The interface of the log's back ends: they store numbered byte strings.
+//! The interface of log backends, which store byte strings by sequence number.
 
 use std::path::Path;
 
 use crate::error::Result;
 
-/// A record as a scan finds it: its bytes, or why they are not a record (the end of a sentence that
-/// begins with the record's number).
+/// A scanned record: its bytes, or a description of why it is invalid.
 pub(super) type Found<'a> = std::result::Result<&'a [u8], &'static str>;
 
 /// A store of records. The caller assigns the sequences, which grow by one.
@@ -30,16 +29,16 @@ pub(super) trait LogStore: Send {
     /// Adds a record. Durable on return.
     fn write(&mut self, sequence: u64, record: &[u8]) -> Result<()>;
 
-    /// Removes records below `sequence`; false if some are left for a later call. One call removes
-    /// more than was written since the last call, so that dead records do not accumulate, but not
-    /// much more, so that it is short. The removal is not durable on return and need not be,
-    /// because these records are never read again.
+    /// Removes records below `sequence`, and returns whether it removed them all. Each call removes
+    /// somewhat more than was written since the last, which bounds both backlog and latency. The
+    /// removal need not be durable, because these records are never read again.
     fn remove_below(&mut self, sequence: u64) -> Result<bool>;
 
-    /// The file that holds a record, or would hold it; `None` if records are not in files.
+    /// Returns the file that holds a record, or would hold it, or `None` if records are not in
+    /// files.
     fn file_of(&self, sequence: u64) -> Option<&Path>;
 
-    /// Bytes of all records in the store, including those that are still to be removed. Known after
-    /// a complete scan.
+    /// Returns the bytes of all records in the store, including those that are still to be removed.
+    /// Known after a complete scan.
     fn stored_bytes(&self) -> u64;
 }

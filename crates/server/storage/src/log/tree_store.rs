@@ -1,5 +1,4 @@
-//! Tree back end of the log: records in a tree of the database, with the key sequence ‖ piece, both
-//! big endian.
+//! The log's sled backend. Keys are the sequence and the piece number, both big-endian.
 
 use std::path::Path;
 
@@ -11,9 +10,8 @@ use crate::{crash, pieces};
 /// The name of the tree.
 pub(super) const TREE: &[u8] = b"log";
 
-/// The fewest keys that one call of `remove_below` removes, if there are that many. It removes two
-/// more for each key written since the last call: so the backlog shrinks, and the duration of a
-/// call is proportional to the appends before it.
+/// The base number of keys removed per `remove_below` call. Two more are removed for each key
+/// written since the last call, so the backlog shrinks at a cost proportional to the appends.
 const REMOVE_MIN: usize = 256;
 
 pub(super) struct TreeStore {

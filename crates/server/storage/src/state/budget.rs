@@ -1,5 +1,4 @@
-//! The delta budget: the memory that all shards of a node share for deltas and for the cache of
-//! tree rows.
+//! The node-wide memory budget for deltas and the row cache.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,7 +6,7 @@ use quorate_raft::{SMALL_BYTES, Taken};
 
 use super::cache::ValueCache;
 
-/// How full the deltas of a node are together.
+/// How much of the delta budget is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DeltaLevel {
     /// Below the limit.
@@ -18,19 +17,18 @@ pub enum DeltaLevel {
     Double,
 }
 
-/// By how many bytes a layer has grown, or shrunk.
+/// The change in a layer's size, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Grown {
-    /// All of it, with the overhead.
+    /// The total, including overhead.
     pub(crate) all: i64,
     /// Records of more than [`SMALL_BYTES`].
     pub(crate) large: i64,
 }
 
-/// The node-wide budget of the deltas, and the node-wide cache beside it.
+/// The node-wide delta budget and row cache.
 ///
-/// Every layer of every shard counts its bytes here, including the overhead of its structures, and
-/// returns them when its last reader has dropped it.
+/// Each layer charges its bytes here, including overhead, until its last reader drops it.
 #[derive(Debug)]
 pub struct DeltaBudget {
     limit: u64,
@@ -44,32 +42,33 @@ impl DeltaBudget {
     /// The default limit of the deltas, in bytes.
     pub const DEFAULT_LIMIT: u64 = 64 << 20;
 
-    /// A budget of `limit` bytes for deltas, and half as much for the cache of tree rows.
+    /// Creates a budget of `limit` bytes for deltas, and half as much for the cache of tree rows.
     #[must_use]
     pub fn new(limit: u64) -> DeltaBudget {
         DeltaBudget::with_cache(limit, limit / 2)
     }
 
-    /// A budget of `limit` bytes for deltas and of `cache` bytes for the cache of tree rows.
+    /// Creates a budget of `limit` bytes for deltas and of `cache` bytes for the cache of tree
+    /// rows.
     #[must_use]
     pub fn with_cache(limit: u64, cache: u64) -> DeltaBudget {
         let (used, large) = (AtomicU64::new(0), AtomicU64::new(0));
         DeltaBudget { limit, used, large, cache: ValueCache::new(cache) }
     }
 
-    /// The bytes that deltas hold now.
+    /// Returns the bytes that deltas hold now.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// The bytes that deltas may hold before proposals are rejected.
+    /// Returns the bytes that deltas may hold before proposals are rejected.
     #[must_use]
     pub fn limit(&self) -> u64 {
         self.limit
     }
 
-    /// How full the deltas are.
+    /// Returns how full the deltas are.
     #[must_use]
     pub fn level(&self) -> DeltaLevel {
         match self.used() {
@@ -79,12 +78,12 @@ impl DeltaBudget {
         }
     }
 
-    /// Whether a write of `bytes` is taken while large ones of together `ahead` bytes are on their
-    /// way into the deltas.
+    /// Returns whether a write of `bytes` is admitted while `ahead` bytes of large writes are in
+    /// flight.
     ///
-    /// Large ones together fill three quarters of the limit. The last quarter is for small ones,
-    /// also when large ones of other leaders have filled more: this node has no say in what it
-    /// follows. What that adds to the memory is within the second limit, at which apply pauses.
+    /// Large writes may use three quarters of the limit. The last quarter stays available to small
+    /// ones even if large writes from other leaders, which a follower cannot refuse, have used
+    /// more. [`DeltaLevel::Double`] bounds the excess.
     #[must_use]
     pub fn has_room(&self, bytes: u64, ahead: u64) -> bool {
         let ahead = if bytes > SMALL_BYTES { ahead } else { 0 };
@@ -92,7 +91,7 @@ impl DeltaBudget {
         Taken { all: self.used() + ahead, large: large + ahead }.has_room(bytes, self.limit)
     }
 
-    /// The bytes that the cache of tree rows holds now.
+    /// Returns the bytes that the cache of tree rows holds now.
     #[must_use]
     pub fn cache_used(&self) -> u64 {
         self.cache.used()

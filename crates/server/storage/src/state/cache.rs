@@ -1,8 +1,7 @@
-//! The value cache: a bounded cache of rows that were read from, or just written to, the trees of a
-//! node.
+//! A node-wide, size-bounded cache of rows in sled.
 //!
-//! It answers for rows that are in no delta layer. The module [`view`](super::view), which fills
-//! it, explains why it is never stale.
+//! It serves rows that are in no delta layer. It is never stale because of the conditional insert
+//! in [`ValueCache::put`]; see [`view`](super::view).
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -14,23 +13,23 @@ use parking_lot::Mutex;
 
 use crate::keys::RowKey;
 
-/// Stripes, each with its own lock, so that readers rarely wait for each other.
+/// The number of independently locked stripes.
 const STRIPES: usize = 16;
 /// The overhead of an entry in bytes: table slot and the headers of two buffers.
 const ENTRY_OVERHEAD: u64 = 160;
-/// A longer record is cached only if [`RECORDS_MIN`] of its length fit into a generation: else it
-/// would evict too much for what it saves.
+/// A larger record is cached only if a generation can hold [`RECORDS_MIN`] of its size, so that one
+/// record cannot evict too much.
 const SHORT_RECORD_BYTES: u64 = 64 << 10;
 const RECORDS_MIN: u64 = 8;
 
-/// The state to which a cached row belongs: one tree of one shard, in one run of the process.
+/// Identifies the tree that a cached row belongs to. Unique within the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct CacheId(u64);
 
 type Rows = HashMap<(CacheId, RowKey), Option<Bytes>>;
 
-/// Two generations of rows. A row that is used moves to the young one; when that holds its half of
-/// the bytes, the old one is dropped and the young one replaces it.
+/// A two-generation approximation of LRU. Hits move to `young`. When `young` exceeds half of the
+/// stripe's capacity, it replaces `old`.
 #[derive(Debug, Default)]
 struct Stripe {
     young: Rows,
@@ -39,7 +38,7 @@ struct Stripe {
     old_bytes: u64,
 }
 
-/// See the module.
+/// The row cache.
 #[derive(Debug)]
 pub(crate) struct ValueCache {
     stripes: Vec<Mutex<Stripe>>,
@@ -61,7 +60,7 @@ impl ValueCache {
         }
     }
 
-    /// An id under which nothing is cached yet.
+    /// Returns an id under which nothing is cached yet.
     pub(crate) fn new_id(&self) -> CacheId {
         CacheId(self.next_id.fetch_add(1, Ordering::Relaxed))
     }
@@ -70,12 +69,12 @@ impl ValueCache {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// Whether less than a quarter of it is used.
+    /// Returns whether less than a quarter of it is used.
     pub(crate) fn has_room_to_spare(&self) -> bool {
         self.used() < self.half * STRIPES as u64 / 2
     }
 
-    /// The cached row: `Some(None)` is a row known to be absent.
+    /// Returns the cached row: `Some(None)` is a row known to be absent.
     pub(crate) fn get(&self, id: CacheId, key: &RowKey) -> Option<Option<Bytes>> {
         // The pair must be owned to look it up.
         let pair = (id, key.clone());

@@ -1,5 +1,5 @@
-//! Writing a checkpoint: the frozen layer becomes versions in the tree, and one insert of the
-//! header makes them the state.
+//! Checkpointing: writes a frozen layer to the tree as new versions, and commits them by inserting
+//! the header.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -39,33 +39,33 @@ pub struct Finished {
 }
 
 impl CheckpointJob {
-    /// The shard.
+    /// Returns the shard.
     #[must_use]
     pub fn group(&self) -> GroupId {
         self.shared.group
     }
 
-    /// The last entry in the checkpoint.
+    /// Returns the last entry in the checkpoint.
     #[must_use]
     pub fn applied(&self) -> LogId {
         self.header.applied()
     }
 
-    /// The rows to be written.
+    /// Returns the number of rows to write.
     #[must_use]
     pub fn rows(&self) -> usize {
         self.layer.read().len()
     }
 
-    /// Writes the checkpoint; it is durable when this returns. Cleans up after the previous one
-    /// first, so that superseded versions never exceed two checkpoints' worth.
+    /// Durably writes the checkpoint. Collects garbage first, so that at most two checkpoints'
+    /// worth of superseded versions exist.
     ///
     /// # Errors
-    /// A failed write: the database is closed, and the process ends.
+    /// A write error, which poisons the database, or corruption.
     pub fn run(mut self) -> Result<Finished> {
         clean::clean(&self.shared)?;
         let garbage = self.write_versions()?;
-        // Afterwards: a row that had changed by then got a valid checksum on the disk.
+        // Verify after writing: a row corrupted in memory before then has a valid checksum on disk.
         self.layer.audit()?;
         let bugs = self.shared.database.bugs();
         let applied = || Index(self.shared.applied.load(Ordering::Acquire));
@@ -110,14 +110,13 @@ impl CheckpointJob {
                 let bytes = key.as_bytes().len() + record.map_or(0, |record| record.len());
                 self.shared.occupied.add(bytes as u64);
                 filter.add(key);
-                // A new row supersedes nothing that is not noted already.
+                // A new row creates no garbage that is not already listed.
                 if !is_new || record.is_none() {
                     garbage.note(key.clone());
                 }
             }
-            // The frozen layer answers for this row until the checkpoint is finished; from then
-            // on this is the row of the tree (see the module `view`). A load of new rows must not
-            // push out those that are in use.
+            // The cache must be current before the frozen layer is dropped (see `view`). A bulk
+            // load of new rows must not evict the working set.
             if is_new && !cache.has_room_to_spare() {
                 cache.remove(*cache_id, key);
             } else {

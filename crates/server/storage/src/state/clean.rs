@@ -1,5 +1,4 @@
-//! Cleaning: removes the rows of a shard that no reader can see any more: superseded versions,
-//! tombstones that hide nothing, and trees that an install has replaced.
+//! Garbage collection of superseded versions, obsolete tombstones and trees replaced by a snapshot.
 
 use std::mem;
 use std::sync::Arc;
@@ -11,7 +10,7 @@ use super::view::{Shared, View};
 use crate::error::{Result, StorageError};
 use crate::keys::{self, RowKey};
 
-/// A job that cleans one shard, on any thread, concurrently with apply, readers and checkpoints.
+/// Collects one shard's garbage. May run concurrently with apply, readers and checkpoints.
 #[derive(Debug)]
 #[must_use = "a job does nothing until it is run"]
 pub struct CleanJob {
@@ -19,11 +18,10 @@ pub struct CleanJob {
 }
 
 impl CleanJob {
-    /// Removes everything that can be removed now; the rest waits for the next cleaning. Each
-    /// checkpoint begins with one.
+    /// Removes all garbage that no reader still needs.
     ///
     /// # Errors
-    /// A failed write, after which the process ends; or damage.
+    /// A write error, which poisons the database, or corruption.
     pub fn run(self) -> Result<()> {
         clean(&self.shared)
     }
@@ -61,13 +59,13 @@ pub(crate) fn clean(shared: &Arc<Shared>) -> Result<()> {
     Ok(())
 }
 
-/// One pass over some rows.
+/// One garbage collection pass.
 struct Cleaning<'a> {
     shared: &'a Shared,
     view: &'a View,
     /// The checkpoints that must stay readable, in addition to the published one.
     pinned: Vec<u64>,
-    /// Keys of tombstones that hide nothing after this pass.
+    /// The keys of tombstones that this pass makes obsolete.
     bare: Vec<Vec<u8>>,
 }
 
@@ -102,16 +100,15 @@ impl<'a> Cleaning<'a> {
         Ok(())
     }
 
-    /// The versions to keep: for the published checkpoint and each pinned one the newest at or
-    /// below it.
+    /// Returns the versions to keep: for the published checkpoint and each pinned one the newest at
+    /// or below it.
     fn kept(&self, pieces: &[Piece]) -> Vec<u64> {
         let newest_at = |at: u64| pieces.iter().map(|piece| piece.number).find(|n| *n <= at);
         let wanted = self.pinned.iter().copied().chain([self.view.header.number]);
         wanted.filter_map(newest_at).collect()
     }
 
-    /// Removes the tombstones that hide nothing any more: the rows that they hid are durably
-    /// removed.
+    /// Removes obsolete tombstones, after making the removal of the versions below them durable.
     fn tombstones(self) -> Result<()> {
         if !self.bare.is_empty() {
             self.shared.database.barrier()?;

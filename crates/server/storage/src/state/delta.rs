@@ -1,4 +1,4 @@
-//! Delta layers: the writes to a shard since a checkpoint, in memory.
+//! Delta layers (memtables): a shard's writes since its last checkpoint.
 //!
 //! A layer is *active* while entries are applied to it, then *frozen* while a checkpoint writes it
 //! to the tree. A frozen layer never changes; readers that still need it hold it by its `Arc`.
@@ -26,10 +26,10 @@ const ROW_OVERHEAD: u64 = 240;
 /// The overhead in bytes of each further version of a row.
 const VERSION_OVERHEAD: u64 = 112;
 
-/// The most rows that one page visits while it holds the layer's lock.
+/// The maximum number of rows that one page visits while it holds the layer's lock.
 const VISITED_MAX: usize = 512;
 
-/// What an entry does to one row.
+/// An entry's change to one row.
 #[derive(Debug)]
 pub(crate) struct Write {
     pub(crate) key: RowKey,
@@ -58,14 +58,14 @@ impl Version {
         self.record.as_ref().map_or(0, Bytes::len) as u64
     }
 
-    /// Touches the first cache lines of the record. In a loop that does nothing else, the processor
-    /// waits for those of many records at once.
+    /// Loads the record's first cache lines. In a tight loop, the cache misses of many records
+    /// overlap.
     fn prefetch(&self) {
         let lines = self.record.as_deref().unwrap_or_default().iter().step_by(64).take(8);
         std::hint::black_box(lines.fold(0, |all, byte| all ^ byte));
     }
 
-    /// Its bytes, if they are many.
+    /// Returns the record's size if it exceeds [`SMALL_BYTES`], and otherwise 0.
     fn large(&self) -> u64 {
         Some(self.bytes()).filter(|bytes| *bytes > SMALL_BYTES).unwrap_or(0)
     }
@@ -82,7 +82,7 @@ struct Chain {
 }
 
 impl Chain {
-    /// The newest version that an entry at or before `index` wrote.
+    /// Returns the newest version that an entry at or before `index` wrote.
     fn at(&self, index: u64) -> Option<&Version> {
         if self.newest.index <= index {
             return Some(&self.newest);
@@ -118,7 +118,7 @@ impl Chain {
         self.grown(before)
     }
 
-    /// Its growth, given its bytes before and how many of them were large.
+    /// Returns the size change since the given total and large byte counts.
     fn grown(&self, (bytes, large): (u64, u64)) -> Grown {
         let all = self.bytes() as i64 - bytes as i64;
         Grown { all, large: self.large() as i64 - large as i64 }
@@ -134,18 +134,17 @@ impl Chain {
     }
 }
 
-/// The rows of a layer, and the frontier of the shard's state with them.
+/// The rows of a layer, and the applied state that they represent.
 #[derive(Debug)]
 pub(crate) struct Rows {
-    /// By hash: a search in order would wait for memory at each level of its tree.
+    /// A hash map, because a B-tree lookup would miss the CPU cache at each level.
     map: IndexMap<RowKey, Chain>,
     /// The same keys, for scans and checkpoints.
     order: BTreeSet<RowKey>,
-    /// The frontier after the last entry applied to this layer or, before the first one, the
-    /// frontier at which the layer began.
+    /// The applied state after this layer's last entry, or at its creation if there is none.
     frontier: Frontier,
     bytes: u64,
-    /// How many of them are large records.
+    /// The part of `bytes` that is in large records.
     large: u64,
 }
 
@@ -154,18 +153,18 @@ impl Rows {
         &self.frontier
     }
 
-    /// The newest record of a row: `None` if the row is not in this layer, `Some(None)` if it was
-    /// deleted here.
+    /// Returns the newest record of a row: `None` if the row is not in this layer, `Some(None)` if
+    /// it was deleted here.
     pub(crate) fn newest(&self, key: &RowKey) -> Option<&Option<Bytes>> {
         self.map.get(key).map(|chain| &chain.newest.record)
     }
 
-    /// The record of a row as of `index`.
+    /// Returns the record of a row as of `index`.
     pub(crate) fn at(&self, key: &RowKey, index: u64) -> Option<&Option<Bytes>> {
         self.map.get(key)?.at(index).map(|version| &version.record)
     }
 
-    /// The next rows of `span` as of `index`.
+    /// Returns the next rows of `span` as of `index`.
     pub(crate) fn page(&self, span: &Span, index: u64, reverse: bool) -> Page {
         let mut page = Page::default();
         if span.is_empty() {
@@ -189,8 +188,8 @@ impl Rows {
         page
     }
 
-    /// Audits the last rows before the position `end`, and returns the position of the first.
-    /// Backwards, because a removal moves the last row forward: so none is missed between pages.
+    /// Verifies one page of rows before position `end`, and returns its start. Runs backwards so
+    /// that a concurrent `swap_remove` cannot move a row out of the unverified part.
     fn audit_page(&self, end: usize) -> Result<usize> {
         let rows = &self.map[..end.min(self.map.len())];
         let (mut start, mut bytes) = (rows.len(), 0);
@@ -208,7 +207,8 @@ impl Rows {
         Ok(start)
     }
 
-    /// All rows in order, with their newest record and whether they do not exist below this layer.
+    /// Returns all rows in order, with their newest record and whether they do not exist below this
+    /// layer.
     pub(crate) fn all(&self) -> impl Iterator<Item = (&RowKey, Option<&Bytes>, bool)> {
         let chains = self.order.iter().map(|key| (key, &self.map[key]));
         chains.map(|(key, chain)| (key, chain.newest.record.as_ref(), chain.is_new))
@@ -236,7 +236,8 @@ impl Rows {
             let version = Version { index, sum: checksum(&key, record.as_deref()), record };
             let slot = (2 * key.as_bytes().len() as u64 + ROW_OVERHEAD) as i64;
             let by = match self.map.entry(key) {
-                // Most answers of sessions end so, and would fill the layer with tombstones.
+                // The row never reached the tree, so it needs no tombstone. This is the usual case
+                // for cached responses.
                 Entry::Occupied(row)
                     if version.record.is_none() && row.get().is_new && pins.is_empty() =>
                 {
@@ -273,7 +274,7 @@ pub(crate) struct Layer {
 }
 
 impl Layer {
-    /// An empty layer on top of the state at `frontier`.
+    /// Creates an empty layer on top of the state at `frontier`.
     pub(crate) fn new(frontier: Frontier, budget: Arc<DeltaBudget>) -> Layer {
         let rows =
             Rows { map: IndexMap::new(), order: BTreeSet::new(), frontier, bytes: 0, large: 0 };
@@ -284,12 +285,12 @@ impl Layer {
         self.rows.read()
     }
 
-    /// The bytes that this layer counts against the budget.
+    /// Returns the bytes that this layer counts against the budget.
     pub(crate) fn bytes(&self) -> u64 {
         self.rows.read().bytes
     }
 
-    /// Compares the newest version of each row with its checksum. Apply waits for a page at most.
+    /// Verifies the checksum of each row's newest version, blocking apply for one page at a time.
     pub(crate) fn audit(&self) -> Result<()> {
         let mut end = usize::MAX;
         while end > 0 {

@@ -1,4 +1,4 @@
-//! The digest of a state, by which replicas are compared.
+//! The state digest, used to compare replicas.
 //!
 //! It is the sum, modulo 2^128, of one hash per live row, session and map rows included:
 //! `xxh3_128(length of the row key, u32 little-endian ‖ row key ‖ record)`. A sum does not depend
@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use crate::keys::RowKey;
 
-/// Longer records are hashed where they are.
+/// Longer records are hashed in place instead of being copied to the scratch buffer.
 const SCRATCH_BYTES: usize = 16 << 10;
 
 /// A running digest. `scratch` is a buffer kept between rows.
@@ -23,7 +23,7 @@ pub(crate) struct Digest {
 }
 
 impl Digest {
-    /// A digest that continues from `sum`; 0 is the digest of no rows.
+    /// Creates a digest that continues from `sum`; 0 is the digest of no rows.
     pub(crate) fn from_sum(sum: u128) -> Digest {
         Digest { sum, scratch: Vec::new() }
     }
@@ -38,7 +38,7 @@ impl Digest {
         self.sum = self.sum.wrapping_sub(self.row(key, record));
     }
 
-    /// The digest of the rows added.
+    /// Returns the digest of the rows added.
     pub(crate) fn sum(&self) -> u128 {
         self.sum
     }
@@ -46,7 +46,7 @@ impl Digest {
     fn row(&mut self, key: &RowKey, record: &[u8]) -> u128 {
         let key = key.as_bytes();
         if record.len() > SCRATCH_BYTES {
-            // Slower by some hundred nanoseconds, and without a copy that every shard would keep.
+            // Streaming costs a few hundred nanoseconds more, but keeps each shard's buffer small.
             let mut hash = Xxh3::new();
             hash.update(&(key.len() as u32).to_le_bytes());
             hash.update(key);
@@ -63,16 +63,16 @@ impl Digest {
 
 /// A digest is recorded at every index that is a multiple of this.
 pub(crate) const MARK_INTERVAL: u64 = 1_024;
-/// The number of recorded digests that are kept, the newest ones.
+/// The number of recent digests to keep.
 pub(crate) const MARKS_MAX: usize = 16;
 
-/// The digests at the last marked indexes, oldest first. Running replicas are asked one after the
-/// other, so they can only be compared at an index that both have passed.
+/// Recent digests, oldest first. Running replicas are queried at different times, so they can only
+/// be compared at an index that both have passed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Marks(VecDeque<(Index, u128)>);
 
 impl Marks {
-    /// Whether the digest after the entry at `index` is to be recorded.
+    /// Returns whether the digest after the entry at `index` is to be recorded.
     pub(crate) fn is_due(index: Index) -> bool {
         index.0.is_multiple_of(MARK_INTERVAL)
     }
@@ -85,7 +85,7 @@ impl Marks {
         self.0.push_back((index, digest));
     }
 
-    /// Drops all of them, because another state has replaced this one.
+    /// Clears the history after a snapshot has replaced the state.
     pub(crate) fn clear(&mut self) {
         self.0.clear();
     }

@@ -1,13 +1,12 @@
-//! The key filter: which rows a tree certainly does not have.
+//! A Bloom filter over a tree's keys, which avoids disk reads for absent rows.
 //!
-//! The first write of a key looks for its old row, and a page from the file costs more than all
-//! else that the write does. A Bloom filter (Bloom 1970; of one word for each key, as in Putze et
-//! al. 2007) answers most of these lookups. It is in memory only, with 4 bytes a row when new.
+//! Every write looks up the old row, and for a new key that disk read would dominate its cost. The
+//! filter is register-blocked, with one word per key (Putze et al. 2007). It is kept only in memory
+//! and starts at 4 bytes per row.
 //!
-//! A tree has none until lookups that found nothing have cost as much as reading all its keys.
-//! Then checkpoints fill one, each with a part of the keys. The same rule replaces a filter that
-//! has become too small. A checkpoint adds its rows before it is published, so a filter in use has
-//! every row of the published checkpoint.
+//! It is built once failed lookups have cost as much as scanning all keys, and rebuilt by the same
+//! rule when it becomes too small. Each checkpoint does part of the scan. A checkpoint adds its
+//! rows before it is published, so the filter has no false negatives.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +20,7 @@ use crate::database::Tree;
 use crate::error::Result;
 use crate::keys::RowKey;
 
-/// Rows for each word of a new filter. With four times as many it is wrong for 3 % of the others.
+/// Rows per word in a new filter. At four times as many, the false positive rate is 3%.
 const ROWS_PER_WORD: u64 = 2;
 /// The bits of a word that a key sets.
 const BITS_PER_KEY: u32 = 4;
@@ -31,7 +30,7 @@ const BYTES_PER_LOOKUP: u64 = 32 << 10;
 /// A checkpoint reads this many keys for each row that it writes, which takes about as long.
 const KEYS_PER_WRITE: usize = 8;
 
-/// A set of keys that may seem to have more than were added.
+/// A register-blocked Bloom filter.
 #[derive(Debug)]
 struct Bloom(Box<[AtomicU64]>);
 
@@ -40,7 +39,7 @@ impl Bloom {
         Bloom((0..=rows / ROWS_PER_WORD).map(|_| AtomicU64::new(0)).collect())
     }
 
-    /// The word of a key, by the high bits of its hash, and its bits there, by the low ones.
+    /// Returns a key's word, chosen by the high bits of its hash, and its mask, by the low bits.
     fn place(&self, key: &RowKey) -> (&AtomicU64, u64) {
         let hash = xxh3_64(key.as_bytes());
         let word = (u128::from(hash) * self.0.len() as u128) >> 64;
@@ -60,7 +59,7 @@ impl Bloom {
     }
 }
 
-/// A filter that lacks rows of the tree from the tree key `from` on.
+/// A filter under construction. The scan resumes at the tree key `from`.
 #[derive(Debug)]
 struct Filling {
     bloom: Bloom,
@@ -77,7 +76,7 @@ pub(crate) struct KeyFilter {
 }
 
 impl KeyFilter {
-    /// Whether the tree certainly does not have the row at the published checkpoint.
+    /// Returns whether the tree certainly does not have the row at the published checkpoint.
     pub(crate) fn excludes(&self, key: &RowKey) -> bool {
         self.complete.load().as_ref().is_some_and(|bloom| !bloom.may_have(key))
     }
@@ -93,8 +92,8 @@ impl KeyFilter {
         self.next.lock().iter().for_each(|next| next.bloom.add(key));
     }
 
-    /// Does the part of filling a new filter, if one is due, that falls to a checkpoint which is
-    /// about to write `writes` rows and leaves the tree with `rows` rows of `bytes` bytes.
+    /// Advances the construction of a new filter, if one is due, in proportion to the checkpoint's
+    /// `writes`. `rows` and `bytes` are the size of the tree after that checkpoint.
     pub(crate) fn fill(&self, tree: &Tree, rows: u64, bytes: u64, writes: usize) -> Result<()> {
         let cost = rows / ROWS_PER_LOOKUP + bytes / BYTES_PER_LOOKUP;
         let is_due = self.in_vain.load(Ordering::Relaxed) > cost;

@@ -1,4 +1,4 @@
-//! Garbage: the rows and trees that the next cleaning may have to remove.
+//! The rows and trees that await garbage collection.
 
 use std::mem;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use crate::keys::RowKey;
 /// Rows to be cleaned are listed up to this many bytes; beyond that the whole tree is swept.
 const REMEMBERED_BYTES_MAX: usize = 4 << 20;
 
-/// The work of the next cleaning.
+/// The work of the next garbage collection.
 #[derive(Debug, Default)]
 pub(crate) struct Garbage {
     /// Rows that have, or had, more than one version.
@@ -32,7 +32,7 @@ impl Garbage {
         }
     }
 
-    /// Makes the next cleaning sweep the whole tree.
+    /// Makes the next garbage collection sweep the whole tree.
     pub(crate) fn sweep_all(&mut self) {
         self.sweep = true;
         self.rows = Vec::new();

@@ -16,25 +16,26 @@ pub(crate) struct Generation {
 }
 
 impl Generation {
-    /// A tree of which nothing is in memory yet.
+    /// Wraps a tree, with no cached rows and no filter.
     pub(crate) fn new(number: u64, tree: Tree, cache: &ValueCache) -> Generation {
         Generation { number, tree, cache_id: cache.new_id(), filter: KeyFilter::default() }
     }
 
-    /// The number for the first tree of a replica. Trees that are left over are never used again.
+    /// Returns a generation above those of all the group's trees, so leftover trees are never
+    /// reused.
     pub(crate) fn unused(database: &Database, group: GroupId) -> u64 {
         let names = database.tree_names();
         let used = names.iter().filter_map(|name| Generation::parse_name(name));
         used.filter(|(of, _)| *of == group).map(|(_, number)| number + 1).max().unwrap_or(1)
     }
 
-    /// The name of a shard's tree.
+    /// Returns the name of a shard's tree.
     pub(crate) fn tree_name(group: GroupId, number: u64) -> Vec<u8> {
         format!("s{}/{number}", group.0).into_bytes()
     }
 
-    /// The shard and the generation in a tree's name; `None` if it is not the name of a shard's
-    /// tree.
+    /// Returns the shard and the generation in a tree's name, or `None` if it is not the name of a
+    /// shard's tree.
     pub(crate) fn parse_name(name: &[u8]) -> Option<(GroupId, u64)> {
         let (group, number) = std::str::from_utf8(name).ok()?.strip_prefix('s')?.split_once('/')?;
         let (group, number) = (GroupId(group.parse().ok()?), number.parse().ok()?);

@@ -1,4 +1,4 @@
-//! The shard header: the one row that says which checkpoint of which tree is a shard's state.
+//! The shard header, which identifies the tree and checkpoint that hold a shard's state.
 //!
 //! A header is written in one insert after everything that it references is durable. That insert is
 //! the commit point of a checkpoint, of an install and of a creation; recovery ignores anything
@@ -15,7 +15,7 @@ use crate::keys::{RowKey, RowKind};
 /// The version of the header's record.
 pub(crate) const FORMAT: u8 = 1;
 
-/// A part of the 64-bit hash space of keys; both ends belong to it.
+/// An inclusive range of key hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, BorrowDecode)]
 pub struct HashRange {
     /// The first hash that belongs to the range.
@@ -28,7 +28,7 @@ impl HashRange {
     /// The whole hash space.
     pub const ALL: HashRange = HashRange { first: 0, last: u64::MAX };
 
-    /// Whether a key with this hash belongs to the range.
+    /// Returns whether a key with this hash belongs to the range.
     #[must_use]
     pub fn contains(&self, hash: u64) -> bool {
         (self.first..=self.last).contains(&hash)
@@ -56,8 +56,8 @@ impl Counts {
         }
     }
 
-    /// Subtracts a row that was added. It wraps as the digest does: counts that do not match the
-    /// rows are damage, which a scrub reports and which must not stop the process.
+    /// Subtracts a row. Wraps on underflow: wrong counts are corruption for a scrub to report, and
+    /// must not crash the process.
     pub(crate) fn subtract(&mut self, key: &RowKey, record: &[u8]) {
         self.rows = self.rows.wrapping_sub(1);
         if key.kind() == RowKind::User {
@@ -73,7 +73,7 @@ impl Counts {
 pub struct Frontier {
     /// The last entry applied.
     pub applied: LogId,
-    /// The log time of that entry; it never goes back.
+    /// The log time of that entry; never decreases.
     pub log_time: u64,
     /// The size of the state.
     pub counts: Counts,
@@ -82,7 +82,7 @@ pub struct Frontier {
     pub digest: u128,
 }
 
-/// The durable description of a shard's state; see the module.
+/// The durable metadata of a shard's checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardHeader {
     /// The shard, which is also the group that replicates it.
@@ -91,9 +91,9 @@ pub struct ShardHeader {
     pub replica: ReplicaId,
     /// The number of the tree that holds the state; each install begins a new one.
     pub generation: u64,
-    /// The checkpoint: versions of rows with a higher number do not exist.
+    /// The checkpoint number. Row versions with a higher number are ignored.
     pub number: u64,
-    /// The frontier of the checkpoint.
+    /// The applied state at the checkpoint.
     pub frontier: Frontier,
     /// The membership as of the last entry applied.
     pub membership: Membership,
@@ -101,11 +101,11 @@ pub struct ShardHeader {
     pub range: HashRange,
     /// The epoch of that ownership.
     pub shard_epoch: u64,
-    /// Log entries before this index are void: they belong to a state that an install has replaced.
+    /// Log entries before this index are invalid, because a snapshot has replaced their state.
     pub log_valid_from: Index,
 }
 
-/// The header as it is written. Fields are only added, with a new format.
+/// The stored form of the header. Adding a field requires a new format.
 #[derive(Encode, BorrowDecode)]
 struct Record {
     group: u64,
@@ -124,19 +124,19 @@ struct Record {
 }
 
 impl ShardHeader {
-    /// The last entry applied in the checkpoint.
+    /// Returns the last entry applied in the checkpoint.
     #[must_use]
     pub fn applied(&self) -> LogId {
         self.frontier.applied
     }
 
-    /// The name of the tree that holds the state.
+    /// Returns the name of the tree that holds the state.
     #[must_use]
     pub fn tree_name(&self) -> String {
         Generation::tree_name(self.group, self.generation).escape_ascii().to_string()
     }
 
-    /// The bytes of the header row: format version and checksum, then the record.
+    /// Encodes the header as a framed record.
     pub(crate) fn encode(&self) -> Result<Vec<u8>> {
         let record = Record {
             group: self.group.0,
@@ -217,7 +217,7 @@ mod tests {
         }
     }
 
-    /// The exact bytes are on disks: a change here is a new format version.
+    /// Pins the on-disk format: a change here is a new format version.
     #[test]
     fn golden_bytes() {
         let expected = [

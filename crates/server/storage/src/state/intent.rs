@@ -1,4 +1,4 @@
-//! The intent record: the last checkpoint begun in a tree, durable before any of its versions.
+//! Checkpoint intents, and the keys of the tree that holds them and the shard headers.
 
 use bincode::{BorrowDecode, Encode};
 use quorate_raft::GroupId;
@@ -11,40 +11,40 @@ use crate::error::Result;
 /// The tree of all shard headers of a node. Its name cannot be that of a shard's tree.
 pub(crate) const HEADERS: &[u8] = b"shards";
 
-/// The key that says of a tree without a header that it is kept: set aside, or being emptied.
+/// Returns the key of the marker that keeps a tree without a header from being dropped at open.
 pub(crate) fn aside_key(group: GroupId, generation: u64) -> Vec<u8> {
     [&header_key(group)[..], b"k", &generation.to_be_bytes()].concat()
 }
 
-/// The key of a shard's header in the tree of headers.
+/// Returns the key of a shard's header in the tree of headers.
 pub(crate) fn header_key(group: GroupId) -> [u8; 8] {
     group.0.to_be_bytes()
 }
 
-/// The key of a shard's intent record, beside its header.
+/// Returns the key of a shard's intent record, beside its header.
 pub(crate) fn intent_key(group: GroupId) -> [u8; 9] {
     let mut key = [b'a'; 9];
     key[..8].copy_from_slice(&header_key(group));
     key
 }
 
-/// The last checkpoint that was begun in a tree, and the last one after which it was cleaned.
+/// The last checkpoint started in a tree, and the last one whose garbage was fully collected.
 ///
-/// It is durable before the first version of a checkpoint is written. So only a shard whose header
-/// is older than its intent has to be searched for versions above the header when it is opened.
+/// It is durable before the checkpoint writes any version, so opening a shard needs to scan for
+/// unfinished versions only if the intent is newer than the header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 pub(crate) struct CheckpointIntent {
     pub(crate) generation: u64,
     /// The checkpoint whose versions may be in the tree.
     pub(crate) begun: u64,
-    /// The checkpoint at which no superseded version was left in the tree; 0 = none.
+    /// The checkpoint at which no superseded version was left in the tree; 0 means none.
     pub(crate) cleaned: u64,
 }
 
 impl CheckpointIntent {
     const FORMAT: u8 = 1;
 
-    /// The record of a tree in which no checkpoint after its header's was begun.
+    /// Creates the intent of a tree with no unfinished checkpoint and no garbage.
     pub(crate) fn none(header: &ShardHeader) -> CheckpointIntent {
         let number = header.number;
         CheckpointIntent { generation: header.generation, begun: number, cleaned: number }
@@ -54,7 +54,7 @@ impl CheckpointIntent {
         codec::decode(bytes, CheckpointIntent::FORMAT, "the intent record of a shard")
     }
 
-    /// Writes the record of a shard; it is durable after the next barrier.
+    /// Writes the record of a shard; it is durable after the next sync.
     pub(crate) fn write(&self, headers: &Tree, group: GroupId) -> Result<()> {
         let bytes = codec::encode(CheckpointIntent::FORMAT, self)?;
         headers.insert(&intent_key(group), &bytes)
@@ -68,7 +68,7 @@ mod tests {
     use crate::error::StorageError;
     use crate::golden::assert_golden;
 
-    /// The exact bytes are on disks: a change here is a new format version.
+    /// Pins the on-disk format: a change here is a new format version.
     #[test]
     fn golden_bytes() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,14 +1,13 @@
-//! The children of a split or a merge: new trees that get the rows of their parents while those
-//! still take writes.
+//! Online copying of rows from parent shards to their children, for splits and merges.
 //!
-//! A tree is in the order of keys and a shard is a range of hashes, so no tree can be cut in two.
-//! All rows are copied once, then those that were written meanwhile, again and again; when the
-//! parents end, few are left. Until it has its header a tree counts as [`Remains`],
-//! so a crash or a change of mind leaves nothing for good.
+//! Trees are ordered by key but shards are hash ranges, so a tree cannot simply be cut. All rows
+//! are copied once, and then those written in the meantime are copied repeatedly, so that few
+//! remain when the parents are sealed. Until it has a header, a child's tree counts as [`Remains`],
+//! so a crash or cancellation leaks nothing.
 //!
-//! A user row goes to one child and a session row to each. Which session rows a child keeps is
-//! decided at the end, while calls wait: so they are held in memory too, and only those are written
-//! then that differ.
+//! The caller chooses each row's [`Destination`]. The final set of broadcast rows is only known
+//! after the seal, while requests wait. Those rows are therefore written early and also kept in
+//! memory, so that only the differences remain to be written then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,29 +32,29 @@ use crate::keys::{self, RowKey, RowKind};
 
 /// The checkpoint number of the rows in a child's tree.
 const NUMBER: u64 = 1;
-/// So few rows are copied in a moment.
+/// The backlog at which the copy counts as caught up.
 const FEW_ROWS: usize = 256;
 
-/// A copy under way. A shard is the parent of one at a time.
+/// A copy in progress. A shard can be the parent of only one at a time.
 #[derive(Debug)]
 pub struct Offspring {
     database: Database,
     parents: Vec<Parent>,
     children: Children,
-    /// How many rows had to be copied again the last time.
+    /// The number of rows recopied in the previous round.
     behind: usize,
 }
 
 #[derive(Debug)]
 struct Parent {
-    /// Its place among the parents.
+    /// The position among the parents.
     number: usize,
     reader: ShardReader,
-    /// Its tree when the copy began.
+    /// The parent's generation when the copy started.
     generation: u64,
-    /// Where the rows begin that were never copied; `None` after the last one.
+    /// Where the first pass resumes, or `None` once it is complete.
     next: Option<RowKey>,
-    /// Rows before that which were written after their copy.
+    /// Rows that were written after they were copied.
     outdated: BTreeSet<RowKey>,
 }
 
@@ -63,10 +62,10 @@ struct Parent {
 struct Children {
     all: Vec<Child>,
     hash: fn(&[u8]) -> u64,
-    /// Whether every row so far had its child: after a crash one of two may exist already.
+    /// Whether every row so far had a child. After a crash, one of two children may already exist.
     have_all: bool,
-    /// The session rows of each parent. The trees have them all, and of two with one key the first;
-    /// counts and digests have none of them.
+    /// Each parent's broadcast rows. The trees hold their union, in which the first parent wins.
+    /// Counts and digests do not include them yet.
     sessions: Vec<BTreeMap<RowKey, Bytes>>,
 }
 
@@ -80,10 +79,10 @@ struct Child {
 }
 
 impl Offspring {
-    /// Begins to copy. A row goes to the child whose range has the `hash` of its user key.
+    /// Starts a copy. `route` chooses each row's destination, and `hash` hashes routing keys.
     ///
     /// # Errors
-    /// A failure of the database.
+    /// A database error.
     pub fn begin(
         database: &Database,
         parents: Vec<ShardReader>,
@@ -101,25 +100,25 @@ impl Offspring {
         Ok(Self { database: database.clone(), parents, children, behind: usize::MAX })
     }
 
-    /// The bytes of the user rows that the children have.
+    /// Returns the bytes of user rows copied so far.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.children.all.iter().map(|child| child.counts.bytes).sum()
     }
 
-    /// The session rows of each parent, as of the last [`copy`](Offspring::copy).
+    /// Returns each parent's broadcast rows as of the last [`copy`](Offspring::copy).
     #[must_use]
     pub fn sessions(&self) -> &[BTreeMap<RowKey, Bytes>] {
         &self.children.sessions
     }
 
-    /// The number of rows that were written after their copy, and wait for another.
+    /// Returns the number of rows that must be copied again.
     #[must_use]
     pub fn outdated(&self) -> usize {
         self.parents.iter().map(|parent| parent.outdated.len()).sum()
     }
 
-    /// Whether these remains are the tree of a child.
+    /// Returns whether `tree` belongs to one of the children.
     #[must_use]
     pub fn fills(&self, tree: &Remains) -> bool {
         self.children
@@ -128,12 +127,12 @@ impl Offspring {
             .any(|it| (it.init.group, it.generation) == (tree.group, tree.generation))
     }
 
-    /// Copies rows while it `continues`, which is asked with the bytes of each. Returns whether the
-    /// children are as near to their parents as they get while those take writes.
+    /// Copies rows while `continues`, which receives each row's size, returns true. Returns whether
+    /// the children have caught up as far as they can while the parents accept writes.
     ///
     /// # Errors
-    /// After [`StorageError::TooManyPins`] it may be called again, after any other error not:
-    /// [`StorageError::Invalid`] if a parent has installed a snapshot, damage, or a failed write.
+    /// [`StorageError::TooManyPins`] may be retried. All other errors end the copy, including
+    /// [`StorageError::Invalid`] if a parent has installed a snapshot.
     pub fn copy(&mut self, mut continues: impl FnMut(usize) -> bool) -> Result<bool> {
         self.parents.iter_mut().for_each(Parent::note_writes);
         for parent in &mut self.parents {
@@ -148,11 +147,12 @@ impl Offspring {
         Ok(behind <= FEW_ROWS || behind >= before)
     }
 
-    /// Makes the children shards, durably, once no row of the parents changes any more. Each keeps
-    /// the session rows `sessions`, which are in order, and has applied `at`.
+    /// Durably turns the children into shards that have applied `at`. The parents must be sealed.
+    /// `inherited`, which must be sorted, replaces the broadcast rows in every child.
     ///
     /// # Errors
-    /// As [`Offspring::copy`]; it is damage if the rows do not have the digest of the parents.
+    /// As [`Offspring::copy`], and [`StorageError::Damaged`] if the rows do not match the parents'
+    /// digests.
     pub fn finish(
         mut self,
         (at, log_time): (LogId, u64),
@@ -200,7 +200,8 @@ impl Offspring {
         born.collect()
     }
 
-    /// Damage of a parent must not get a valid digest by being copied.
+    /// Verifies the copy against the parents' digests, so that corrupt rows do not get a valid
+    /// digest.
     fn check_digests(&self) -> Result<()> {
         let mut expected = 0_u128;
         for (Parent { reader, .. }, sessions) in self.parents.iter().zip(self.sessions()) {
@@ -235,7 +236,7 @@ impl Parent {
         self.outdated.extend(written.into_iter().filter(|key| *key < end));
     }
 
-    /// Each call has a pin of its own: one for the whole copy would keep old deltas in memory.
+    /// Continues the first pass. Pins anew on each call, so that old deltas can be freed.
     fn copy_next(
         &mut self,
         children: &mut Children,
@@ -296,12 +297,12 @@ impl Children {
         child
     }
 
-    /// The session row that the trees have.
+    /// Returns the broadcast row that is currently in the trees.
     fn session(&self, key: &RowKey) -> Option<&Bytes> {
         self.sessions.iter().find_map(|rows| rows.get(key))
     }
 
-    /// Follows a session row of a parent; `None` = it has none with this key.
+    /// Updates or, for `None`, removes a parent's broadcast row.
     fn set_session(&mut self, parent: usize, key: &RowKey, record: Option<Bytes>) -> Result<()> {
         let before = self.session(key).cloned();
         match record {
@@ -311,7 +312,7 @@ impl Children {
         self.rewrite(key, before.as_ref(), self.session(key))
     }
 
-    /// Leaves these session rows in the trees, and counts them.
+    /// Replaces the broadcast rows with `kept`, and adds them to the counts and digests.
     fn keep_sessions(&mut self, kept: &[(RowKey, Bytes)]) -> Result<()> {
         assert!(kept.is_sorted_by(|(one, _), (next, _)| one < next), "session rows out of order");
         let mut written = BTreeMap::new();
@@ -365,7 +366,7 @@ impl Child {
         self.erase(key)
     }
 
-    /// Takes a row out of the tree alone.
+    /// Removes a row from the tree without updating counts or digest.
     fn erase(&self, key: &RowKey) -> Result<()> {
         let pieces = versions::row_pieces(&self.tree, &keys::row_prefix(key))?;
         pieces.iter().try_for_each(|piece| self.tree.remove(&piece.key))

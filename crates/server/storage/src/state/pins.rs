@@ -1,12 +1,9 @@
-//! Pins: the readers that still need an older state of a shard.
+//! Pins, which protect the versions that a reader needs from garbage collection.
 //!
-//! A pin names a tree (by generation), the checkpoint in it whose versions must stay, and, for
-//! scans, the index whose versions must stay in the delta. While a pin is held, superseded
-//! versions that it can see are not removed.
+//! A pin identifies a tree generation, a checkpoint in it and, for scans, an index in the delta.
 //!
-//! Lock order: an active layer's lock, then the pins. A reader registers while it holds the
-//! layer for reading, so the writer, which asks for the pinned indexes while it holds the layer
-//! for writing, misses none.
+//! Lock order: the active layer, then the pins. Readers register under the layer's read lock and
+//! the writer lists pins under its write lock, so the writer never misses one.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +69,7 @@ impl Pins {
         assert!(pin.is_some(), "pin {id} was released twice");
     }
 
-    /// The indexes pinned in the delta, once each, ascending.
+    /// Returns the indexes pinned in the delta, once each, ascending.
     pub(crate) fn indexes(&self) -> Vec<u64> {
         let mut indexes: Vec<u64> = self.held.values().filter_map(|pin| pin.index).collect();
         indexes.sort_unstable();
@@ -80,7 +77,7 @@ impl Pins {
         indexes
     }
 
-    /// The checkpoints pinned in one tree, once each, ascending.
+    /// Returns the checkpoints pinned in one tree, once each, ascending.
     pub(crate) fn numbers(&self, generation: u64) -> Vec<u64> {
         let here = self.held.values().filter(|pin| pin.generation == generation);
         let mut numbers: Vec<u64> = here.map(|pin| pin.number).collect();

@@ -1,4 +1,4 @@
-//! Shard readers: reading a shard from any thread.
+//! Concurrent read access to a shard.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,8 +18,8 @@ use super::view::{Lookup, Shared};
 use crate::error::{Result, StorageError};
 use crate::keys::{RowKey, RowKind};
 
-/// A handle to read a shard; cheap to clone and to send to other threads. It never waits for apply
-/// or for a checkpoint longer than the writes of one entry take.
+/// A cheaply cloned read handle to a shard. Apply and checkpoints block it for at most one entry's
+/// writes.
 #[derive(Clone, Debug)]
 pub struct ShardReader {
     pub(super) shared: Arc<Shared>,
@@ -47,50 +47,50 @@ impl ShardReader {
         ShardReader { shared }
     }
 
-    /// The shard.
+    /// Returns the shard.
     #[must_use]
     pub fn group(&self) -> GroupId {
         self.shared.group
     }
 
-    /// Shows whether the state is in use, without using it.
+    /// Returns a weak reference that tells whether the shard still has open handles.
     #[must_use]
     pub fn users(&self) -> Users {
         Users(Arc::downgrade(&self.shared))
     }
 
-    /// The replica whose state this is.
+    /// Returns the replica whose state this is.
     #[must_use]
     pub fn replica(&self) -> ReplicaId {
         self.shared.view.load().header.replica
     }
 
-    /// Bytes that the shard takes in the database: its live rows, and those that a cleaning would
-    /// remove. `None` until the first cleaning, while there may be uncounted versions.
+    /// Returns the shard's size in the database, including garbage. Returns `None` if there may be
+    /// uncounted versions, until the first garbage collection.
     #[must_use]
     pub fn occupied(&self) -> Option<u64> {
         self.shared.occupied.get()
     }
 
-    /// A job that removes superseded versions and replaced trees, if there may be any. Each
-    /// checkpoint begins with the same, so it is only needed if no checkpoint follows soon.
+    /// Returns a garbage collection job if there may be garbage. Every checkpoint collects too, so
+    /// this is only needed if none follows soon.
     #[must_use]
     pub fn clean(&self) -> Option<CleanJob> {
         let nothing = self.shared.garbage.lock().is_empty();
         (!nothing).then(|| CleanJob { shared: Arc::clone(&self.shared) })
     }
 
-    /// The last applied entry: a read that begins now sees all effects up to it, and maybe some of
-    /// the entries that are being applied.
+    /// Returns the last applied entry: a read that begins now sees all effects up to it, and maybe
+    /// some of the entries that are being applied.
     #[must_use]
     pub fn applied(&self) -> Index {
         Index(self.shared.applied.load(Ordering::Acquire))
     }
 
-    /// An entry that no read until now has seen past.
+    /// Returns an upper bound on the index that any completed read has observed.
     #[must_use]
     pub fn seen(&self) -> Index {
-        // The rows and this change together, under one lock.
+        // Updated under the same lock as the rows.
         self.shared.view.load().active.read().frontier().applied.index
     }
 
@@ -100,7 +100,7 @@ impl ShardReader {
         self.shared.lookup(&self.shared.view.load(), key)
     }
 
-    /// Reads a row, from the tree if need be: for threads that may wait for the disk.
+    /// Reads a row. May block on the disk.
     ///
     /// # Errors
     /// A failed read, or [`StorageError::Damaged`].
@@ -118,7 +118,7 @@ impl ShardReader {
         Ok(ScanPin::new(view, frontier.applied.index.0, guard))
     }
 
-    /// All rows of a kind, of all keyspaces, in order. The scan holds a pin.
+    /// Returns all rows of a kind, of all keyspaces, in order. The scan holds a pin.
     ///
     /// # Errors
     /// [`StorageError::TooManyPins`].
@@ -126,8 +126,7 @@ impl ShardReader {
         Ok(Scan::of_kind(self.pin()?, kind))
     }
 
-    /// Reads every row as a scan finds it, in the delta or in the tree, and compares them with the
-    /// digest of what was applied.
+    /// Scans all rows, in both delta and tree, and verifies them against the running digest.
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if they differ; else as [`ShardReader::pin`].
@@ -149,7 +148,7 @@ impl ShardReader {
         )))
     }
 
-    /// Compares the rows that are in no checkpoint yet with their checksums, in memory.
+    /// Verifies the checksums of the rows in the delta.
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if one differs.
@@ -160,7 +159,7 @@ impl ShardReader {
         layers.iter().flatten().try_for_each(|layer| layer.audit())
     }
 
-    /// The status of the state, all figures at one index.
+    /// Returns the status of the state, all figures at one index.
     #[must_use]
     pub fn status(&self) -> ShardStatus {
         let view = self.shared.view.load();
@@ -176,14 +175,14 @@ impl ShardReader {
         }
     }
 
-    /// The digests at the last indexes that are a multiple of 1,024, oldest first, at most 16, of
-    /// those passed since the shard was opened or a snapshot installed.
+    /// Returns the last 16 digests recorded at multiples of index 1,024, oldest first. The history
+    /// restarts when the shard is opened or installs a snapshot.
     #[must_use]
     pub fn marks(&self) -> Vec<(Index, u128)> {
         self.shared.marks.lock().all()
     }
 
-    /// The header of the published checkpoint.
+    /// Returns the header of the published checkpoint.
     #[must_use]
     pub fn header(&self) -> Arc<ShardHeader> {
         Arc::clone(&self.shared.view.load().header)
@@ -211,8 +210,8 @@ impl ShardReader {
         Ok(())
     }
 
-    /// Reads the whole checkpoint from the tree: its header, and the counts and the digest of the
-    /// rows that are there. `pace` is as in [`ShardReader::scrub`].
+    /// Scans the checkpoint, and returns its header with the recomputed counts and digest. See
+    /// [`ShardReader::scrub`] for `pace`.
     ///
     /// # Errors
     /// [`StorageError::Damaged`] for a row that cannot be read.

@@ -1,5 +1,5 @@
-//! Removal of a replica's state: first its header, which frees the place for a new replica of the
-//! group, and later its rows.
+//! Removal of a replica's state. The header is removed first, so that a new replica of the group
+//! can be created while the rows are still being deleted.
 
 use std::sync::Weak;
 
@@ -12,19 +12,19 @@ use super::view::Shared;
 use crate::database::Database;
 use crate::error::Result;
 
-/// The store, readers, jobs and installs of a shard. By default there are none.
+/// A weak reference to a shard's store, readers, jobs and installers. The default has none.
 #[derive(Debug, Default)]
 pub struct Users(pub(super) Weak<Shared>);
 
 impl Users {
-    /// Whether all have ended; none can begin then.
+    /// Returns whether all handles have been dropped. No new ones can be created after that.
     #[must_use]
     pub fn are_gone(&self) -> bool {
         self.0.strong_count() == 0
     }
 }
 
-/// A tree of a replica that has ended. One thread at a time sets trees aside or deletes them.
+/// A tree that no replica references. Only one thread at a time may detach or delete trees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Remains {
     /// The group of the replica.
@@ -43,11 +43,11 @@ impl Remains {
         aside_key(self.group, self.generation)
     }
 
-    /// Ends the state of a group, whose [`Users`] must be gone, durably. Its trees stay, each with
-    /// a copy of the header, until they are [deleted](Remains::delete).
+    /// Durably detaches a group's trees by removing its header. Its [`Users`] must all be dropped.
+    /// Each tree keeps a copy of the header until it is [deleted](Remains::delete).
     ///
     /// # Errors
-    /// A failure of the database.
+    /// A database error.
     pub fn set_aside(database: &Database, group: GroupId) -> Result<()> {
         let headers = database.tree(HEADERS)?;
         let Some(header) = headers.get(&header_key(group))? else { return Ok(()) };
@@ -64,27 +64,27 @@ impl Remains {
         database.barrier()
     }
 
-    /// All that is set aside.
+    /// Lists all orphan trees.
     ///
     /// # Errors
-    /// A failure of the database.
+    /// A database error.
     pub fn all(database: &Database) -> Result<Vec<Remains>> {
         let (headers, mut all) = (database.tree(HEADERS)?, Vec::new());
         for tree in Self::trees(database) {
             let header = headers.get(&header_key(tree.group))?;
-            // A crash may have come between the mark and the end of the header.
+            // After a crash between marking and removing the header, the tree is still in use.
             let mark = headers.get(&tree.key())?.filter(|copy| Some(copy) != header.as_ref());
             all.extend(mark.map(|_| tree));
         }
         Ok(all)
     }
 
-    /// Deletes rows while it `continues`, and after the last one the tree. Row by row, because the
-    /// database reads a tree that it drops into memory as a whole. `from` is where the last call
-    /// for this tree has ended, and empty before the first and after the last one.
+    /// Deletes rows while `continues` returns true, and drops the tree once it is empty. Dropping
+    /// it directly would make sled load all of it into memory. `from` is the cursor between calls,
+    /// which is empty at the start and after completion.
     ///
     /// # Errors
-    /// A failure of the database.
+    /// A database error.
     pub fn delete(
         self,
         database: &Database,
@@ -96,7 +96,7 @@ impl Remains {
             return Ok(());
         }
         from.clear();
-        // The mark goes first: it must not meet a later tree of this name.
+        // Remove the marker first, so that it cannot apply to a later tree with the same name.
         database.tree(HEADERS)?.remove(&self.key())?;
         database.barrier()?;
         crash_point(Step::RowsDeleted);

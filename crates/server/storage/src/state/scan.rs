@@ -1,4 +1,4 @@
-//! Scans: the tree, the frozen layer and the active layer of a pinned state, merged row by row.
+//! Range scans, which merge the active layer, the frozen layer and the tree at a pinned index.
 
 use std::collections::VecDeque;
 use std::iter::FusedIterator;
@@ -19,9 +19,9 @@ pub struct ScanRange {
     pub kind: RowKind,
     /// Their keyspace.
     pub keyspace: u32,
-    /// The first user key; empty = from the first key of the keyspace.
+    /// The first user key; empty means from the first key of the keyspace.
     pub start: Bytes,
-    /// The first user key after the range; `None` = through the last key of the keyspace.
+    /// The first user key after the range; `None` means through the last key of the keyspace.
     pub end: Option<Bytes>,
 }
 
@@ -83,8 +83,8 @@ impl Source {
     }
 }
 
-/// The rows of a range at a pinned index, in byte order or in reverse. It holds the pin, and at
-/// most a page of each source. After an error it has ended.
+/// An iterator over a range at a pinned index, forwards or in reverse. It holds the pin and at most
+/// one page per source, and ends after an error.
 #[derive(Debug)]
 pub struct Scan {
     pin: ScanPin,
@@ -97,7 +97,7 @@ impl Scan {
         Scan::over(pin, &range.span(), reverse)
     }
 
-    /// All rows of a kind, over all keyspaces.
+    /// Returns all rows of a kind, over all keyspaces.
     pub(super) fn of_kind(pin: ScanPin, kind: RowKind) -> Scan {
         let span = Span::new(RowKey::new(kind, 0, b""), Some(RowKey::after_kind(kind)));
         Scan::over(pin, &span, false)
@@ -154,8 +154,8 @@ impl Iterator for Scan {
 impl FusedIterator for Scan {}
 
 impl ScanPin {
-    /// The rows of a range at the pinned index, in byte order, or from the end if `reverse`. Each
-    /// step may wait for the disk.
+    /// Returns the rows of a range at the pinned index, in byte order, or from the end if
+    /// `reverse`. Each step may block on the disk.
     #[must_use]
     pub fn scan(&self, range: &ScanRange, reverse: bool) -> Scan {
         Scan::new(self.clone(), range, reverse)

@@ -1,4 +1,4 @@
-//! Scan pins: the pinned state of a shard at one index, shared by scans and reads of many rows.
+//! Point-in-time read views of a shard, for scans and multi-row reads.
 
 use std::sync::Arc;
 
@@ -29,13 +29,13 @@ impl ScanPin {
         ScanPin { pinned: Arc::new(Pinned { view, index, guard }) }
     }
 
-    /// The pinned index.
+    /// Returns the pinned index.
     #[must_use]
     pub fn index(&self) -> Index {
         Index(self.pinned.index)
     }
 
-    /// The row at the pinned index. It may wait for the disk.
+    /// Returns the row at the pinned index. It may block on the disk.
     ///
     /// # Errors
     /// A failed read, or [`Damaged`](crate::StorageError::Damaged).
@@ -52,7 +52,7 @@ impl ScanPin {
         Ok(versions::read(&view.generation.tree, key, view.header.number)?.flatten())
     }
 
-    /// The mistake to make.
+    /// Returns the enabled seeded bugs.
     pub(super) fn bugs(&self) -> Bugs {
         self.pinned.guard.bugs()
     }

@@ -1,4 +1,4 @@
-//! Snapshots: a pinned checkpoint as a stream of chunks, and its installation into a new tree.
+//! Snapshots: streaming a pinned checkpoint as chunks, and installing it into a new tree.
 //!
 //! Each chunk is a frame (see [`codec`]) of at most [`CHUNK_BYTES`], whose body is
 //! `part u8 ‖ sequence u32 little-endian ‖ payload`:
@@ -59,7 +59,7 @@ impl Part {
     }
 }
 
-/// The state's header as it is sent; generation, number and replica are the receiver's own.
+/// The first chunk's payload. The receiver supplies its own generation, number and replica.
 #[derive(Debug, PartialEq, Eq, Encode, BorrowDecode)]
 struct Head {
     group: u64,
@@ -89,7 +89,7 @@ impl Head {
     }
 }
 
-/// The number and the digest of all rows sent, to check them against.
+/// The last chunk's payload: the count and digest of the rows sent.
 #[derive(Debug, PartialEq, Eq, Encode, BorrowDecode)]
 struct Tail {
     rows: u64,
@@ -152,7 +152,7 @@ impl SnapshotSource {
         }
     }
 
-    /// The metadata of the snapshot for the receiver's core.
+    /// Returns the snapshot's Raft metadata.
     #[must_use]
     pub fn meta(&self) -> SnapshotMeta {
         let header = &self.view.header;
@@ -163,13 +163,13 @@ impl SnapshotSource {
         }
     }
 
-    /// The header of the pinned checkpoint.
+    /// Returns the header of the pinned checkpoint.
     #[must_use]
     pub fn header(&self) -> &ShardHeader {
         &self.view.header
     }
 
-    /// The next chunk, at most 256 KiB; `None` after the last one. It reads from the disk.
+    /// Returns the next chunk, at most 256 KiB; `None` after the last one. It reads from the disk.
     ///
     /// # Errors
     /// A failed read, or [`StorageError::Damaged`] if the rows do not match the header: then the
@@ -262,7 +262,7 @@ fn take_row(stream: &mut BytesMut) -> Result<Option<(RowKey, Bytes)>> {
     Ok(Some((key, row.slice(ROW_HEAD_BYTES + key_len..))))
 }
 
-/// The error of a snapshot that cannot be used.
+/// Creates an invalid-snapshot error.
 fn bad(what: impl Into<String>) -> StorageError {
     StorageError::BadSnapshot { what: what.into() }
 }
@@ -291,7 +291,7 @@ mod tests {
         ShardStore::create(database, init, Arc::new(DeltaBudget::new(1 << 20))).unwrap()
     }
 
-    /// The snapshot of a shard with one row, as chunks.
+    /// Returns the snapshot of a shard with one row, as chunks.
     fn chunks(store: &mut ShardStore) -> (SnapshotMeta, Vec<Bytes>) {
         let mut entry = store.begin(LogId { term: Term(5), index: Index(1) }, 6);
         entry.put(&RowKey::new(RowKind::User, 0, b"key"), b"record").unwrap();

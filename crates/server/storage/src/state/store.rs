@@ -1,5 +1,4 @@
-//! The shard store: the state of one replica, with a single writer, and handles for its readers and
-//! jobs.
+//! The single writer of a replica's state, which also creates its readers and background jobs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,7 +57,7 @@ pub struct ShardStore {
     pub(super) frontier: Frontier,
     /// The running digest of `frontier`; it keeps its buffer from entry to entry.
     digest: Digest,
-    /// Empty: transactions borrow it for its memory.
+    /// An empty map that transactions borrow to reuse its allocation.
     pub(super) slots: Slots,
     membership: Membership,
 }
@@ -109,12 +108,11 @@ impl ShardStore {
         Ok(ShardStore::assemble(database, headers, tree, header, intent, budget))
     }
 
-    /// Opens every shard that has a header, and removes the remains of unfinished checkpoints,
-    /// installs and creations. A damaged shard is an error in the result, and nothing of it is
-    /// removed.
+    /// Opens every shard that has a header, and cleans up unfinished checkpoints, installs and
+    /// creations. A corrupt shard is left untouched and returned as an error in the map.
     ///
     /// # Errors
-    /// A failure of the database, which concerns all shards.
+    /// A database error, which concerns all shards.
     pub fn open_all(
         database: &Database,
         budget: &Arc<DeltaBudget>,
@@ -220,68 +218,68 @@ impl ShardStore {
         ShardStore { shared, view, frontier, digest, slots: Slots::new(), membership }
     }
 
-    /// The mistake to make in a build that has them, as in the options of the database.
+    /// Returns the enabled seeded bugs.
     #[must_use]
     pub fn bugs(&self) -> Bugs {
         self.shared.database.bugs()
     }
 
-    /// The header of the last finished checkpoint.
+    /// Returns the header of the last finished checkpoint.
     #[must_use]
     pub fn header(&self) -> &ShardHeader {
         &self.view.header
     }
 
-    /// The last entry applied.
+    /// Returns the last entry applied.
     #[must_use]
     pub fn applied(&self) -> LogId {
         self.frontier.applied
     }
 
-    /// The log time of the last entry applied.
+    /// Returns the log time of the last entry applied.
     #[must_use]
     pub fn log_time(&self) -> u64 {
         self.frontier.log_time
     }
 
-    /// The digest of all live rows.
+    /// Returns the digest of all live rows.
     #[must_use]
     pub fn digest(&self) -> u128 {
         self.frontier.digest
     }
 
-    /// The frontier of the state.
+    /// Returns the applied state.
     #[must_use]
     pub fn frontier(&self) -> Frontier {
         self.frontier
     }
 
-    /// The membership as of the last entry applied.
+    /// Returns the membership as of the last entry applied.
     #[must_use]
     pub fn membership(&self) -> &Membership {
         &self.membership
     }
 
-    /// Bytes of the delta that no running checkpoint is writing.
+    /// Returns the bytes of the delta that no running checkpoint is writing.
     #[must_use]
     pub fn active_bytes(&self) -> u64 {
         self.view.active.bytes()
     }
 
-    /// Whether a frozen layer waits for its checkpoint to be finished.
+    /// Returns whether a frozen layer waits for its checkpoint to be finished.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.view.frozen.is_some()
     }
 
-    /// A handle for readers on other threads.
+    /// Returns a handle for readers on other threads.
     #[must_use]
     pub fn reader(&self) -> ShardReader {
         ShardReader::new(Arc::clone(&self.shared))
     }
 
-    /// All rows of a kind, of all keyspaces, in order, for loading them into memory. The scan holds
-    /// a pin.
+    /// Returns all rows of a kind, of all keyspaces, in order, for loading them into memory. The
+    /// scan holds a pin.
     ///
     /// # Errors
     /// [`StorageError::TooManyPins`].
@@ -298,7 +296,7 @@ impl ShardStore {
         self.shared.get(key)
     }
 
-    /// The running digest, to be updated to the next frontier.
+    /// Returns the running digest, for a transaction to update.
     pub(super) fn digest_mut(&mut self) -> &mut Digest {
         &mut self.digest
     }
@@ -309,7 +307,8 @@ impl ShardStore {
         frontier: Frontier,
         membership: Option<Membership>,
     ) {
-        // Held until the rows are visible: who takes a key from the list reads its new record.
+        // Hold the lock until the rows are visible, so that a copy that sees a key reads its new
+        // value.
         let mut written = self.shared.written.lock();
         let writes =
             writes.inspect(|it| written.iter_mut().for_each(|all| all.push(it.key.clone())));
@@ -367,8 +366,7 @@ impl ShardStore {
         self.header().applied()
     }
 
-    /// A job that removes superseded versions and replaced trees, if there may be any. Each
-    /// checkpoint begins with the same, so it is only needed if no checkpoint follows soon.
+    /// See [`ShardReader::clean`].
     #[must_use]
     pub fn clean(&self) -> Option<CleanJob> {
         let nothing = self.shared.garbage.lock().is_empty();
@@ -400,8 +398,8 @@ impl ShardStore {
         Installer::new(Arc::clone(&self.shared), meta)
     }
 
-    /// Makes a finished install the state; readers see it from now on. No entry may be applied
-    /// between [`Installer::finish`] and this.
+    /// Publishes an installed snapshot to readers. No entry may be applied between
+    /// [`Installer::finish`] and this call.
     ///
     /// # Panics
     /// If entries after the snapshot were applied meanwhile.

@@ -1,13 +1,11 @@
-//! Reading the end of a range of a tree without reading the whole range.
+//! Finds the last keys of a range without reverse iteration.
 //!
-//! The database's own reverse iterator is not used: to step from one of its nodes to the previous
-//! one, it guesses a key just below the node, and panics after a million iterations if a key of the
-//! range is between its guess and the node. Keys chosen by users can cause that: with the last node
-//! beginning at `02`, it guesses `01 ff ff ff ff`, and `01 ff ff ff ff 31` is a valid key here.
+//! sled's reverse iterator steps to the previous node by guessing a key just below the current one,
+//! and panics after a million attempts if a real key lies in between. User keys can trigger that:
+//! for a node starting at `02` it guesses `01 ff ff ff ff`, but `01 ff ff ff ff 31` is valid.
 //!
-//! So the end is searched from the front: a range that is too long to read is entered in its middle
-//! and, if no key follows, before that. Halving byte strings halves the keys between them if these
-//! are evenly distributed; otherwise the search falls back to reading page by page.
+//! This module instead bisects the key space with forward scans. That is efficient for evenly
+//! distributed keys, and otherwise falls back to reading page by page.
 
 use crate::database::Tree;
 use crate::error::Result;
@@ -25,7 +23,7 @@ pub(crate) struct Tail {
     pub(crate) whole: bool,
 }
 
-/// The last keys in `[low, high)`; empty only if the range is empty.
+/// Returns the last keys in `[low, high)`; empty only if the range is empty.
 pub(crate) fn read(tree: &Tree, low: &[u8], high: &[u8]) -> Result<Tail> {
     // There are too many keys from `below` on, and no keys from `above` on.
     let (mut below, mut above) = (low.to_vec(), high.to_vec());
@@ -52,7 +50,7 @@ pub(crate) fn read(tree: &Tree, low: &[u8], high: &[u8]) -> Result<Tail> {
                 return Ok(Tail { keys, whole });
             }
             None if whole => return Ok(Tail { keys, whole }),
-            // ... and a cleaning may have removed the very key that was read.
+            // ... and a garbage collection may have removed the very key that was read.
             None if from == below => {
                 (below, above) = (low.to_vec(), high.to_vec());
                 from.clone_from(&below);
@@ -70,8 +68,8 @@ pub(crate) fn read(tree: &Tree, low: &[u8], high: &[u8]) -> Result<Tail> {
     }
 }
 
-/// A byte string strictly between the two: about half way if they differ within the length of
-/// `below`, otherwise the next string after it; `None` if that is `above`.
+/// Returns a byte string strictly between the two: about half way if they differ within the length
+/// of `below`, otherwise the next string after it, or `None` if that is `above`.
 fn between(below: &[u8], above: &[u8]) -> Option<Vec<u8>> {
     debug_assert!(below < above);
     let mut at = below.iter().zip(above).take_while(|(b, a)| b == a).count();
@@ -133,7 +131,7 @@ mod tests {
         }
     }
 
-    /// All of a range, page by page from its end.
+    /// Returns all of a range, page by page from its end.
     fn backwards(tree: &Tree, low: &[u8], high: &[u8]) -> Vec<Vec<u8>> {
         let mut all = Vec::new();
         let mut high = high.to_vec();

@@ -27,9 +27,8 @@ pub struct Transaction<'a> {
 }
 
 impl ShardStore {
-    /// Begins to apply the entry `at`, which must follow the last applied entry: an entry without
-    /// effect is applied too, by an empty transaction. A log time that goes back is replaced by the
-    /// current one.
+    /// Starts applying the entry `at`, which must directly follow the last applied one. `log_time`
+    /// is raised to the current log time if it is lower.
     ///
     /// # Panics
     /// If an entry is skipped or applied twice: the replica would differ from the others.
@@ -51,19 +50,19 @@ impl<'a> Transaction<'a> {
         Transaction { store, at, log_time, slots, membership: None }
     }
 
-    /// The entry being applied.
+    /// Returns the entry being applied.
     #[must_use]
     pub fn at(&self) -> LogId {
         self.at
     }
 
-    /// The log time of the entry.
+    /// Returns the log time of the entry.
     #[must_use]
     pub fn log_time(&self) -> u64 {
         self.log_time
     }
 
-    /// The row, including the writes of this transaction.
+    /// Returns the row, including the writes of this transaction.
     ///
     /// # Errors
     /// A failed read, or [`StorageError::Damaged`].
@@ -83,9 +82,8 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
-    /// Writes a row that the caller knows does not exist, which saves the search for its old
-    /// record. If it did exist, counts and digest would no longer match the rows, so debug builds
-    /// search anyway.
+    /// Writes a row that is known not to exist, skipping the lookup of the old record. Debug builds
+    /// verify this, because a mistake would corrupt the counts and digest.
     ///
     /// # Errors
     /// [`StorageError::TooLarge`].
@@ -116,7 +114,7 @@ impl<'a> Transaction<'a> {
         self.membership = Some(membership);
     }
 
-    /// Makes the writes visible to readers atomically, and the entry applied.
+    /// Atomically publishes the writes and advances the applied index.
     pub fn commit(self) {
         let Transaction { store, at, log_time, mut slots, membership } = self;
         let mut counts = store.frontier().counts;

@@ -1,4 +1,4 @@
-//! Versions of rows in a shard's tree, by checkpoint number, split into pieces.
+//! Multi-version row storage in a shard's tree, keyed by checkpoint number.
 //!
 //! A version is one frame (see [`codec`]) whose body is `tag u8 ‖ CRC32C of the version's tree key
 //! without the piece, u32 little-endian ‖ record`. The tag distinguishes a record from a tombstone;
@@ -25,15 +25,15 @@ const RECORD: u8 = 1;
 /// The bytes before the record: frame, tag and key checksum.
 const HEAD: usize = codec::FRAME_BYTES + 1 + 4;
 
-/// The most rows in one page of a scan.
+/// The maximum number of rows in one page of a scan.
 pub(crate) const PAGE_ROWS: usize = 64;
-/// The most bytes in one page of a scan before its last row.
+/// The maximum number of bytes in one page of a scan before its last row.
 pub(crate) const PAGE_BYTES: usize = 128 << 10;
-/// The most tree entries that one page visits, including pieces and versions that it skips.
+/// The maximum number of tree entries that one page visits, including pieces and versions that it
+/// skips.
 const PAGE_ENTRIES: usize = 1024;
 
-/// Writes a version: the record, or a tombstone. Waits for barriers as the database demands; the
-/// version is durable after the next one.
+/// Writes a version, or a tombstone for `None`. It is durable after the next sync.
 pub(crate) fn write(tree: &Tree, key: &RowKey, number: u64, record: Option<&[u8]>) -> Result<()> {
     let prefix = keys::row_prefix(key);
     let mut frame = Vec::with_capacity(HEAD + record.map_or(0, <[u8]>::len));
@@ -48,8 +48,8 @@ pub(crate) fn write(tree: &Tree, key: &RowKey, number: u64, record: Option<&[u8]
     Ok(())
 }
 
-/// The newest version of a row at or below a checkpoint: `None` if there is none, `Some(None)` if
-/// it is a tombstone.
+/// Returns the newest version of a row at or below a checkpoint: `None` if there is none,
+/// `Some(None)` if it is a tombstone.
 pub(crate) fn read(tree: &Tree, key: &RowKey, number: u64) -> Result<Option<Option<Bytes>>> {
     read_prefix(tree, &keys::row_prefix(key), number)
 }
@@ -68,7 +68,7 @@ fn read_prefix(tree: &Tree, prefix: &[u8], number: u64) -> Result<Option<Option<
     version.finish(prefix).map(Some)
 }
 
-/// Whether the tree has any version of a row.
+/// Returns whether the tree has any version of a row.
 pub(crate) fn exists(tree: &Tree, key: &RowKey) -> Result<bool> {
     let prefix = keys::row_prefix(key);
     let after = keys::after_row(&prefix);
@@ -79,12 +79,12 @@ fn key_checksum(prefix: &[u8], number: u64) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(prefix), &(!number).to_be_bytes())
 }
 
-/// The error of a damaged row. It does not name the row, because keys are user data.
+/// Creates a corruption error. It omits the key, which is user data.
 fn damaged(what: &str) -> StorageError {
     StorageError::damaged(format!("a row of the state {what}"))
 }
 
-/// A version that is being read, piece by piece in order.
+/// Reassembles a version from its pieces.
 #[derive(Debug)]
 struct Assembly {
     number: u64,
@@ -164,22 +164,22 @@ pub(crate) struct Page {
 #[derive(Clone, Debug)]
 pub(crate) struct Span {
     pub(crate) low: Bound<RowKey>,
-    /// The first row after the range; `None` = unbounded.
+    /// The first row after the range; `None` means unbounded.
     pub(crate) high: Option<RowKey>,
 }
 
 impl Span {
-    /// The rows from `low` on that are below `high`.
+    /// Creates the rows from `low` on that are below `high`.
     pub(crate) fn new(low: RowKey, high: Option<RowKey>) -> Span {
         Span { low: Bound::Included(low), high }
     }
 
-    /// All rows.
+    /// Returns all rows.
     pub(crate) fn everything() -> Span {
         Span { low: Bound::Unbounded, high: None }
     }
 
-    /// Whether no key can be in it.
+    /// Returns whether no key can be in it.
     pub(crate) fn is_empty(&self) -> bool {
         match (&self.low, &self.high) {
             (Bound::Included(low) | Bound::Excluded(low), Some(high)) => low >= high,
@@ -187,7 +187,7 @@ impl Span {
         }
     }
 
-    /// The rest of the range after a row, in scan order.
+    /// Returns the rest of the range after a row, in scan order.
     pub(crate) fn after(&self, last: RowKey, reverse: bool) -> Option<Span> {
         let rest = if reverse {
             Span { low: self.low.clone(), high: Some(last) }
@@ -198,7 +198,7 @@ impl Span {
     }
 }
 
-/// The next rows of `span` in the tree at a checkpoint.
+/// Returns the next rows of `span` in the tree at a checkpoint.
 pub(crate) fn page(tree: &Tree, span: &Span, number: u64, reverse: bool) -> Result<Page> {
     if span.is_empty() {
         return Ok(Page::default());
@@ -227,7 +227,7 @@ pub(crate) fn page(tree: &Tree, span: &Span, number: u64, reverse: bool) -> Resu
     Ok(Page { rows, rest })
 }
 
-/// The row to which an entry of the tree belongs.
+/// Returns the row to which an entry of the tree belongs.
 pub(crate) fn row_of_key(key: &[u8]) -> Result<RowKey> {
     Ok(keys::VersionKey::decode(key).ok_or_else(|| damaged("has an unrecognised key"))?.row)
 }
@@ -299,8 +299,8 @@ fn push_row(
     Ok(())
 }
 
-/// Reads from the end of a range. The last entries before its end show which rows there are; each
-/// row is then read by itself, because its oldest version is the first from the end.
+/// Reads a page in reverse. Finds the last rows of the range, then reads each one separately,
+/// because versions are stored newest first.
 fn raw_page_reverse(tree: &Tree, low: &[u8], high: &[u8], number: u64) -> Result<RawPage> {
     let mut rows = Vec::new();
     let mut bytes = 0;
@@ -333,7 +333,7 @@ pub(crate) struct Piece {
     pub(crate) tombstone: bool,
 }
 
-/// All pieces of all versions of a row, newest version first.
+/// Returns all pieces of all versions of a row, newest version first.
 pub(crate) fn row_pieces(tree: &Tree, prefix: &[u8]) -> Result<Vec<Piece>> {
     tree.range(prefix.to_vec()..keys::after_row(prefix))
         .map(|entry| {
@@ -349,7 +349,7 @@ pub(crate) fn row_pieces(tree: &Tree, prefix: &[u8]) -> Result<Vec<Piece>> {
 /// Some keys of a tree, and the start of the next page.
 pub(crate) type KeyPage = (Vec<Vec<u8>>, Option<Vec<u8>>);
 
-/// The next keys of the tree, from `from` on.
+/// Returns the next keys of the tree, from `from` on.
 pub(crate) fn key_page(tree: &Tree, from: &[u8]) -> Result<KeyPage> {
     let range = tree.range(from.to_vec()..).take(PAGE_ENTRIES);
     let keys: Vec<Vec<u8>> = range.map(|entry| Ok(entry?.0.to_vec())).collect::<Result<_>>()?;
@@ -361,7 +361,7 @@ pub(crate) fn key_page(tree: &Tree, from: &[u8]) -> Result<KeyPage> {
     Ok((keys, next))
 }
 
-/// Removes all versions above a checkpoint: those of a checkpoint that ended before its header.
+/// Removes all versions above checkpoint `number`, which an interrupted checkpoint left behind.
 pub(crate) fn remove_above(tree: &Tree, number: u64) -> Result<u64> {
     let mut removed = 0;
     let mut from = Some(Vec::new());
@@ -394,7 +394,7 @@ mod tests {
         test(&database.tree(b"s7/1").unwrap(), &RowKey::new(RowKind::User, 0, b"key"));
     }
 
-    /// The exact bytes are on disks: a change here is a new format version.
+    /// Pins the on-disk format: a change here is a new format version.
     #[test]
     fn golden_bytes() {
         with_tree(|tree, key| {

@@ -1,5 +1,4 @@
-//! Views: the state of a shard that its readers see, a tree at a checkpoint and the delta on top of
-//! it.
+//! The readers' view of a shard: a tree at a checkpoint, with the delta layers on top.
 //!
 //! A [`View`] is immutable except for its active layer, to which entries are applied under that
 //! layer's lock. Freezing, finishing a checkpoint and adopting an install replace the view. A row
@@ -47,7 +46,7 @@ pub enum Lookup {
     Found(Bytes),
     /// The row does not exist.
     Absent,
-    /// The row has to be read from the tree, which may wait for the disk.
+    /// The row has to be read from the tree, which may block on the disk.
     Tree,
 }
 
@@ -57,7 +56,7 @@ impl Lookup {
     }
 }
 
-/// See the module.
+/// A checkpoint and the layers on top of it.
 #[derive(Clone, Debug)]
 pub(crate) struct View {
     pub(crate) generation: Arc<Generation>,
@@ -84,9 +83,9 @@ pub(crate) struct Shared {
     pub(crate) view: ArcSwap<View>,
     /// The index of the last entry applied and visible.
     pub(crate) applied: AtomicU64,
-    /// The digests by which replicas that apply are compared.
+    /// Recent digests, for comparing running replicas.
     pub(crate) marks: Mutex<Marks>,
-    /// While its rows are copied: those that were written since the copy last looked.
+    /// During a split or merge, the keys written since the copy last took this list.
     pub(crate) written: Mutex<Option<Vec<RowKey>>>,
     pub(crate) pins: Mutex<Pins>,
     pub(crate) garbage: Mutex<Garbage>,
@@ -100,7 +99,7 @@ pub(crate) struct Shared {
 }
 
 /// Bytes that a shard takes in the database: its live rows and, while there may be superseded
-/// versions, also everything written since the last cleaning.
+/// versions, also everything written since the last garbage collection.
 #[derive(Debug)]
 pub(crate) struct Occupied(AtomicU64);
 
@@ -148,7 +147,7 @@ impl PinGuard {
         PinGuard { shared, id }
     }
 
-    /// The mistake to make.
+    /// Returns the enabled seeded bugs.
     pub(crate) fn bugs(&self) -> Bugs {
         self.shared.database.bugs()
     }
@@ -161,8 +160,8 @@ impl Drop for PinGuard {
 }
 
 impl Shared {
-    /// Records that the versions of a checkpoint are about to be written; a barrier must follow
-    /// before they are.
+    /// Records that the versions of a checkpoint are about to be written; a sync must follow before
+    /// they are.
     pub(crate) fn write_intent(&self, header: &ShardHeader) -> Result<()> {
         let mut intent = self.intent.lock();
         if intent.generation != header.generation {
@@ -200,7 +199,7 @@ impl Shared {
         cached.map_or(Lookup::Tree, Lookup::known)
     }
 
-    /// Reads a row, from the tree if need be.
+    /// Reads a row, from the tree if necessary.
     pub(crate) fn get(&self, key: &RowKey) -> Result<Option<Bytes>> {
         loop {
             let view = self.view.load();
@@ -288,7 +287,7 @@ mod tests {
         transaction.commit();
     }
 
-    /// A store whose tree has a row; its view; and the row's key.
+    /// Returns a store whose tree has a row; its view; and the row's key.
     fn stored(dir: &std::path::Path) -> (ShardStore, Arc<View>, RowKey) {
         let database = Database::open(dir, DatabaseOptions::default()).unwrap();
         let init = ShardInit {

@@ -39,7 +39,7 @@ fn reopen(home: &mut dyn Home, log: Box<dyn Log>) -> (Box<dyn Log>, Groups) {
     home.open().unwrap()
 }
 
-/// Closes the log in order, opens it again and compares it with `twin`.
+/// Closes the log in order, opens it again and compares it with `model`.
 fn check(home: &mut dyn Home, log: Box<dyn Log>, twin: &Twin) -> Box<dyn Log> {
     log.close().unwrap();
     let (mut log, groups) = home.open().unwrap();

@@ -1,6 +1,5 @@
-//! Kills the process while the database is made to collect its pages, at every move and at every
-//! write and barrier between them, and opens what is left: every row is there as it was last
-//! acknowledged, or as it was being written, and the collecting continues.
+//! Crash recovery during database compaction. After a kill at any crash point, each row must hold
+//! its acknowledged or in-flight value, and compaction must be able to continue.
 //!
 //! The test starts itself once for each crash point, on a copy of one prepared directory. Half of
 //! each of its segments is a tree that the child drops, so that there is something to move.
@@ -84,7 +83,7 @@ fn run(database: &Database, tree: &Tree, note: impl Fn(u64)) {
         assert_eq!(database.collect(MOVED / 2).unwrap(), MOVED / 2);
         database.barrier().unwrap();
         note(round);
-        // What was moved is behind no barrier, or behind the next one.
+        // What was moved is behind no sync, or behind the next one.
         assert_eq!(database.collect(MOVED / 2).unwrap(), MOVED / 2);
     }
 }
@@ -94,7 +93,7 @@ fn child(dir: &Path, fatal: u64) {
     for row in touched() {
         tree.insert(&row.to_be_bytes(), &value(row, 2)).unwrap();
     }
-    // A barrier follows of itself.
+    // A sync follows of itself.
     assert!(database.drop_tree(DROPPED).is_ok());
     let notes = File::create(dir.join("notes")).unwrap();
     crash::arm(fatal);
@@ -123,7 +122,7 @@ fn start(prepared: &Path, dir: &Path, fatal: u64) -> bool {
 }
 
 /// The rows that the file names at a place where it held something else before: their pages were
-/// written again.
+/// rewritten.
 fn rows_at_new_places(before: &Path, after: &Path) -> BTreeSet<u64> {
     let (before, after) =
         (fs::read(before.join("db")).unwrap(), fs::read(after.join("db")).unwrap());

@@ -1,5 +1,5 @@
-//! The contract suite, run against the twin and both back ends, and random operations compared
-//! with the twin.
+//! The contract suite, run against the model and both backends, and random operations compared with
+//! the model.
 
 use quorate_raft::Index;
 use quorate_storage::testing::{

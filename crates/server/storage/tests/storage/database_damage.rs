@@ -1,6 +1,5 @@
-//! Flipped bits in the database's own file: opening and reading everything ends in results or in
-//! errors of the records read, never in a panic and never in an error that closes the database,
-//! because either would stop the whole node at every start.
+//! Bit flips in sled's file. They may fail individual reads, but must not panic or poison the
+//! database, which would stop the node at every start.
 
 use std::fs;
 use std::path::Path;

@@ -70,7 +70,7 @@ fn run_step(log: &mut dyn Log, step: &Step) {
     }
 }
 
-/// The twin after the first `steps` steps.
+/// The model after the first `steps` steps.
 fn twin_after(steps: usize) -> Twin {
     let mut twin = Twin::default();
     for step in workload().iter().take(steps) {
@@ -106,7 +106,7 @@ fn run_recovery(dir: &Path, backend: LogBackend, fatal: u64) -> u64 {
     crash::passed()
 }
 
-/// Moves the log in `dir` to the back end, and dies at crash point `fatal`.
+/// Moves the log in `dir` to the backend, and dies at crash point `fatal`.
 fn run_migration(dir: &Path, to: LogBackend, fatal: u64) -> u64 {
     crash::arm(fatal);
     let database = Database::open(&dir.join("sled"), DatabaseOptions::default()).unwrap();
@@ -115,7 +115,7 @@ fn run_migration(dir: &Path, to: LogBackend, fatal: u64) -> u64 {
 }
 
 /// The child process that the other tests start; without the variable it runs the workload to its
-/// end, and compares the log with the twin.
+/// end, and compares the log with the model.
 #[test]
 fn child() {
     let Ok(order) = env::var(VARIABLE) else {
@@ -165,7 +165,7 @@ fn open(dir: &Path, backend: LogBackend) -> (Box<dyn Log>, Groups) {
     DirHome::new(dir, backend, TUNING).open().unwrap()
 }
 
-/// Recovers a child's directory and compares it with the twin; then continues with it.
+/// Recovers a child's directory and compares it with the model; then continues with it.
 fn verify(dir: &Path, backend: LogBackend, when: &str) {
     let _exclusive = NO_FORK_WHILE_OPEN.lock().unwrap();
     let acked = fs::read(dir.join("acks")).map_or(0, |acks| acks.len());
@@ -250,7 +250,7 @@ fn files_killed_at_every_write_of_recovery() {
     kill_recovery_at_every_write(LogBackend::File);
 }
 
-/// Kills a move of the log at every write; the log is whole in the back end that `MARK` names, and
+/// Kills a move of the log at every write; the log is whole in the backend that `MARK` names, and
 /// the next move ends.
 fn kill_migration_at_every_write(from: LogBackend) {
     let written = tempfile::tempdir().unwrap();

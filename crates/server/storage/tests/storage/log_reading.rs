@@ -1,5 +1,5 @@
-//! Reading a log that may be damaged: what is before the damage is read, the damage has its record,
-//! and nothing is removed.
+//! Inspecting a corrupt log: earlier records are read, the corrupt one is identified, and nothing
+//! is removed.
 
 use std::fs;
 use std::path::PathBuf;

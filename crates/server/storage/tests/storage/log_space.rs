@@ -31,7 +31,7 @@ impl Place {
         Self { dir, database, log, backend }
     }
 
-    /// Bytes of the records in the back end.
+    /// Bytes of the records in the backend.
     fn stored(&self) -> u64 {
         match self.backend {
             LogBackend::Sled => {

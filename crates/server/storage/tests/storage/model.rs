@@ -1,4 +1,4 @@
-//! An obviously correct twin of a shard's state: every state it ever had, as an ordered map.
+//! A reference model of a shard, which keeps every past state as an ordered map.
 
 use std::collections::BTreeMap;
 use std::path::Path;

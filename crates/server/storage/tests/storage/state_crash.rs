@@ -1,4 +1,4 @@
-//! Kills the process at every write and every barrier of a fixed workload, and opens the directory.
+//! Kills the process at every write and every sync of a fixed workload, and opens the directory.
 //!
 //! The test starts itself once for each crash point. The child runs the workload over one shard
 //! (creation, checkpoints, cleaning, an install, an abandoned install) and dies of SIGKILL at that

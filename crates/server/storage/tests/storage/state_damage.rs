@@ -1,5 +1,4 @@
-//! Damaged rows and headers, and snapshots changed in transit: an error for that shard, with a
-//! sentence, and nothing else is lost.
+//! Corrupt rows, headers and snapshots produce an error for the affected shard only.
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
-//! Rows that do not exist yet: looking for them costs no read of the tree, and writing them neither
-//! a cleaning nor the cache.
+//! New rows cause no tree reads, no garbage collection and no cache eviction.
 
 use std::ops::Range;
 use std::sync::Arc;

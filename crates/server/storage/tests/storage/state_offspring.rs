@@ -1,4 +1,4 @@
-//! The session rows of the children of a split or a merge.
+//! Copying rows to the children of a split or merge.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Calls `check` with each crash point from 1 to `points`, on this many threads: the children that
-/// it starts mostly wait for the disk.
+/// it starts mostly block on the disk.
 pub fn at_each_point(points: u64, threads: usize, check: impl Fn(u64) + Sync) {
     let next = AtomicU64::new(1);
     let work = || {

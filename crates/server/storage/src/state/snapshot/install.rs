@@ -1,5 +1,4 @@
-//! Installation of a snapshot: a new tree beside the one in use, and one insert that makes it the
-//! state.
+//! Snapshot installation: fills a new tree, then switches to it by inserting the header.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,8 +24,8 @@ const NUMBER: u64 = 1;
 /// The bytes after which a paced install may pause.
 const PACED_BYTES: usize = 32 << 10;
 
-/// An install in progress: writes the chunks of a snapshot, on any thread, while the shard keeps
-/// its state. Dropping it before it has finished leaves nothing.
+/// Writes a snapshot's chunks on any thread, while the shard keeps its current state. Dropping an
+/// unfinished installer removes its tree.
 pub struct Installer {
     shared: Arc<Shared>,
     meta: SnapshotMeta,
@@ -61,7 +60,7 @@ pub struct Installed {
 }
 
 impl Installed {
-    /// The header of the installed state.
+    /// Returns the header of the installed state.
     #[must_use]
     pub fn header(&self) -> &ShardHeader {
         &self.header
@@ -106,13 +105,13 @@ impl Installer {
         })
     }
 
-    /// The metadata of the snapshot.
+    /// Returns the metadata of the snapshot.
     #[must_use]
     pub fn meta(&self) -> &SnapshotMeta {
         &self.meta
     }
 
-    /// Writes the next chunk to the disk, and waits for barriers as the database demands.
+    /// Writes the next chunk, syncing whenever the limit on unsynced bytes requires it.
     ///
     /// # Errors
     /// [`StorageError::BadSnapshot`] for a chunk that is incomplete or out of order, or for another
@@ -122,9 +121,9 @@ impl Installer {
         self.write_paced(chunk, |_| Duration::ZERO)
     }
 
-    /// As [`Installer::write`], with the `pause` that is due after a number of bytes. Pauses are
-    /// used for barriers: syncs of the log wait for less behind many small ones than behind few
-    /// large ones.
+    /// Like [`Installer::write`], but rate-limited: `pause` returns the delay for a number of
+    /// bytes. Syncs during each pause, because many small syncs delay the log less than a few large
+    /// ones.
     ///
     /// # Errors
     /// As [`Installer::write`].
@@ -170,8 +169,8 @@ impl Installer {
             }
             (Stage::Rows(header), Some(Part::Tail)) => {
                 self.tail(&header, payload)?;
-                // The header may only reference durable rows. Here, because this thread may wait
-                // for all of them, and the one that finishes may not.
+                // Rows must be durable before the header. Sync here, because the apply thread that
+                // calls `finish` must not block for long.
                 self.shared.database.barrier()?;
                 Ok(Stage::Ended(header))
             }
@@ -244,9 +243,9 @@ impl Installer {
         Ok(())
     }
 
-    /// Makes the snapshot the state on the disk, in one insert. Readers see the old state until
-    /// the store adopts the new one. The rows are durable since the last chunk, so that this waits
-    /// for the disk with that insert alone: the thread that applies calls it.
+    /// Commits the snapshot by inserting its header. Readers see the old state until the store
+    /// adopts the new one. The rows are already durable, so this is fast enough for the apply
+    /// thread.
     ///
     /// # Errors
     /// [`StorageError::BadSnapshot`] if the last chunk has not been written,
@@ -288,7 +287,7 @@ impl Drop for Installer {
         self.shared.generations.lock().installing = false;
         if !matches!(self.stage, Stage::Flipped) {
             let name = Generation::tree_name(self.shared.group, self.generation.number);
-            // A failure closes the database by itself, and the next open removes the tree.
+            // A failure has already poisoned the database, and the next open removes the tree.
             if let Err(error) = self.shared.database.discard_tree(&name) {
                 let shard = self.shared.group.0;
                 tracing::warn!(shard, %error, "snapshot: the unfinished install was not removed");
