@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-use bytes::Bytes;
 use quorate_proto::v1::{Outcome, Reason};
 
-use super::stamp::LogTime;
+use crate::operation::{NotANumber, OperationResult};
+use crate::stamp::LogTime;
 
 /// The response to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,63 +42,6 @@ pub struct Done {
     pub log_time: LogTime,
     /// One result for each operation, in order.
     pub results: Vec<OperationResult>,
-}
-
-/// The result of one operation.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OperationResult {
-    /// Whether the operation's own condition held; true if it has none.
-    pub condition_held: bool,
-    /// Whether the key was present before the write.
-    pub found: bool,
-    /// The key's revision: the entry's index if this operation wrote or removed the key, and 0 if
-    /// the key was and remains absent.
-    pub revision: u64,
-    /// The index at which the present key was created; 0 means it is absent.
-    pub create_revision: u64,
-    /// The log time of the entry at `revision`; 0 means none.
-    pub log_time: LogTime,
-    /// The key's value before the write; `None` means not requested, or absent.
-    pub previous: Option<Previous>,
-    /// The new value after an applied increment.
-    pub number: Option<i64>,
-    /// The value that a get read.
-    pub read: ReadValue,
-}
-
-/// The value of a key before a write.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Previous {
-    /// The value, or `None` if it exceeded the size limit of the response or of the cache.
-    pub value: Option<Bytes>,
-    /// The revision of that value.
-    pub revision: u64,
-    /// The create revision of that value.
-    pub create_revision: u64,
-    /// The log time of that value.
-    pub log_time: LogTime,
-}
-
-/// The value that a get operation of a Batch read.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum ReadValue {
-    /// The operation is not a get, or the key is absent.
-    #[default]
-    None,
-    /// The value.
-    Value(Bytes),
-    /// The key exists but its value is omitted, because the response is full or cached, or the
-    /// batch was not applied.
-    Omitted,
-}
-
-/// The failure of an increment, which rejects the whole write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NotANumber {
-    /// The operation's position.
-    pub operation: usize,
-    /// Whether the sum is outside the signed 64-bit range; otherwise the value is not a number.
-    pub overflow: bool,
 }
 
 /// The session limit that a write exceeded.

@@ -26,15 +26,8 @@
 //! |---|---|
 //! | var | index of the entry |
 //! | 8 | log time of the entry |
-//! | var | number of operations, and then each of them: |
-//! | 1 | flags: 1 condition held · 2 found · 4 written here · 8 previous · 16 its value · |
-//! | | 32 number · 64 a get |
-//! | | (4: revision and log time are the entry's; 64: of a get that found its key) |
-//! | var, 8 | revision, log time: unless written here |
-//! | var | create revision |
-//! | var, var, 8 | with flag 8: revision, create revision, log time of the previous value |
-//! | var, n | with flag 16: its length and bytes |
-//! | 8 | with flag 32: the number |
+//! | var | number of operations |
+//! | … | each result; see [`OperationResult::encode`] |
 //!
 //! A write without a principal stays in format 2.
 //!
@@ -49,10 +42,11 @@ use quorate_proto::{
 use quorate_storage::{RowKey, RowKind};
 
 use super::{
-    answer::{Done, NotANumber, OperationResult, Previous, ReadValue},
+    answer::Done,
     command::PrincipalTag,
     error::Damaged,
-    reader::{Reader, put_bytes, put_varint},
+    operation::{NotANumber, OperationResult},
+    reader::{Reader, put_varint},
     stamp::LogTime,
 };
 use crate::{session_id::SessionId, session_key::ClientTag};
@@ -67,17 +61,6 @@ mod row_flag {
     pub const APPLIED: u8 = 4;
     pub const REFUSED: u8 = 8;
     pub const ALL: u8 = 15;
-}
-
-mod operation_flag {
-    pub const HELD: u8 = 1;
-    pub const FOUND: u8 = 2;
-    pub const WRITTEN_HERE: u8 = 4;
-    pub const PREVIOUS: u8 = 8;
-    pub const PREVIOUS_VALUE: u8 = 16;
-    pub const NUMBER: u8 = 32;
-    pub const READ: u8 = 64;
-    pub const ALL: u8 = 127;
 }
 
 /// A row of the session table.
@@ -262,9 +245,9 @@ pub(super) fn encode_row(last: bool, mark: &Mark, answered_below: u64, stored: &
             put_varint(&mut out, done.index);
             out.extend_from_slice(&done.log_time.0.to_le_bytes());
             put_varint(&mut out, done.results.len() as u64);
-            let mut previous_room = STORED_PREVIOUS_BYTES_MAX;
+            let mut previous_budget = STORED_PREVIOUS_BYTES_MAX;
             for result in &done.results {
-                encode_result(&mut out, done, result, &mut previous_room);
+                result.encode(&mut out, done.index, done.log_time, &mut previous_budget);
             }
         }
     }
@@ -281,46 +264,6 @@ fn decode_not_a_number(reader: &mut Reader) -> Result<NotANumber, Damaged> {
     Ok(NotANumber { operation, overflow })
 }
 
-fn encode_result(
-    out: &mut Vec<u8>,
-    done: &Done,
-    result: &OperationResult,
-    previous_room: &mut usize,
-) {
-    use operation_flag as flag;
-
-    let written_here = result.revision == done.index && result.log_time == done.log_time;
-    let previous_value = result.previous.as_ref().and_then(|previous| previous.value.as_ref());
-    let previous_value = previous_value.filter(|value| value.len() <= *previous_room);
-    let flags = [
-        (result.condition_held, flag::HELD),
-        (result.found, flag::FOUND),
-        (written_here, flag::WRITTEN_HERE),
-        (result.previous.is_some(), flag::PREVIOUS),
-        (previous_value.is_some(), flag::PREVIOUS_VALUE),
-        (result.number.is_some(), flag::NUMBER),
-        (result.read != ReadValue::None, flag::READ),
-    ];
-    out.push(flags.iter().filter(|(set, _)| *set).fold(0, |flags, (_, flag)| flags | flag));
-    if !written_here {
-        put_varint(out, result.revision);
-        out.extend_from_slice(&result.log_time.0.to_le_bytes());
-    }
-    put_varint(out, result.create_revision);
-    if let Some(previous) = &result.previous {
-        put_varint(out, previous.revision);
-        put_varint(out, previous.create_revision);
-        out.extend_from_slice(&previous.log_time.0.to_le_bytes());
-        if let Some(value) = previous_value {
-            *previous_room -= value.len();
-            put_bytes(out, value);
-        }
-    }
-    if let Some(number) = result.number {
-        out.extend_from_slice(&number.to_le_bytes());
-    }
-}
-
 fn decode_done(reader: &mut Reader, applied: bool) -> Result<Done, Damaged> {
     let index = reader.varint()?;
     let log_time = LogTime(reader.u64()?);
@@ -328,47 +271,7 @@ fn decode_done(reader: &mut Reader, applied: bool) -> Result<Done, Damaged> {
     // Do not preallocate: the count may be corrupt.
     let mut results = Vec::new();
     for _ in 0..count {
-        results.push(decode_result(reader, index, log_time)?);
+        results.push(OperationResult::decode(reader, index, log_time)?);
     }
     Ok(Done { applied, replayed: true, index, log_time, results })
-}
-
-fn decode_result(
-    reader: &mut Reader,
-    index: u64,
-    log_time: LogTime,
-) -> Result<OperationResult, Damaged> {
-    use operation_flag as flag;
-
-    let flags = reader.u8()?;
-    let is = |flag: u8| flags & flag != 0;
-    if flags & !flag::ALL != 0 || (is(flag::PREVIOUS_VALUE) && !is(flag::PREVIOUS)) {
-        return Err(reader.damaged("an operation has flags that this version does not know"));
-    }
-    let (revision, written_at) = if is(flag::WRITTEN_HERE) {
-        (index, log_time)
-    } else {
-        (reader.varint()?, LogTime(reader.u64()?))
-    };
-    let create_revision = reader.varint()?;
-    let previous = if is(flag::PREVIOUS) {
-        Some(Previous {
-            revision: reader.varint()?,
-            create_revision: reader.varint()?,
-            log_time: LogTime(reader.u64()?),
-            value: if is(flag::PREVIOUS_VALUE) { Some(reader.bytes()?) } else { None },
-        })
-    } else {
-        None
-    };
-    Ok(OperationResult {
-        condition_held: is(flag::HELD),
-        found: is(flag::FOUND),
-        revision,
-        create_revision,
-        log_time: written_at,
-        previous,
-        number: if is(flag::NUMBER) { Some(reader.u64()? as i64) } else { None },
-        read: if is(flag::READ) { ReadValue::Omitted } else { ReadValue::None },
-    })
 }

@@ -5,15 +5,11 @@ use quorate_proto::{
     hash::key_hash,
     raft::v1::{CommandOperation, command::Action},
 };
-use quorate_storage::RowKey;
 
-use super::{
-    answer_row::{AnswerRow, Stored, answer_row_key},
-    command::Kind,
-    error::{ApplyError, Damaged},
-    machine::decode_command,
-    session_id::SessionId,
-};
+use crate::command::decode;
+use crate::error::{ApplyError, Damaged};
+use crate::operation::dispatch;
+use crate::session_id::SessionId;
 
 /// A redacted description of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +50,7 @@ impl CommandBrief {
     /// # Errors
     /// The payload is corrupt or was written by a newer version.
     pub fn read(index: u64, payload: Bytes) -> Result<CommandBrief, ApplyError> {
-        let command = decode_command(index, payload)?;
+        let command = decode(index, payload)?;
         let damaged = |what: String| Damaged::new("a command entry", what);
         let session = command.session.map(|session| {
             let id = SessionId::from_slice(&session.id).ok_or_else(|| {
@@ -65,9 +61,8 @@ impl CommandBrief {
         let action = match command.action {
             Some(Action::Write(write)) => {
                 let operations = write.operations.iter().map(|operation| {
-                    brief(operation).ok_or_else(|| ApplyError::UnknownFeature {
-                        index,
-                        detail: "the kind of an operation is unknown".to_owned(),
+                    summarize(operation).ok_or_else(|| {
+                        ApplyError::unknown(index, "the kind of an operation is unknown")
                     })
                 });
                 ActionBrief::Write(operations.collect::<Result<_, _>>()?)
@@ -75,65 +70,16 @@ impl CommandBrief {
             Some(Action::Cancel(_)) => ActionBrief::Cancel,
             Some(Action::ChangeMap(_)) => ActionBrief::ChangeMap,
             Some(Action::Seal(_)) => ActionBrief::Seal,
-            None => {
-                let detail = "its action is unknown".to_owned();
-                return Err(ApplyError::UnknownFeature { index, detail });
-            }
+            None => return Err(ApplyError::unknown(index, "its action is unknown")),
         };
         Ok(CommandBrief { session: session.transpose()?, action })
     }
 }
 
-fn brief(operation: &CommandOperation) -> Option<OperationBrief> {
-    let name = match operation.kind.as_ref()? {
-        Kind::Put(_) => "put",
-        Kind::Delete(_) => "delete",
-        Kind::Increment(_) => "increment",
-        Kind::Check(_) => "check",
-        Kind::Get(_) => "get",
-    };
+fn summarize(operation: &CommandOperation) -> Option<OperationBrief> {
+    let name = dispatch(operation.kind.as_ref()?, |operation| operation.name());
     let conditional = operation.condition.is_some();
     Some(OperationBrief { name, key_hash: key_hash(&operation.key), conditional })
-}
-
-/// A redacted description of a cached response, for log inspection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Remembered {
-    /// The write was applied.
-    Applied {
-        /// The index of its entry. Later entries with the same sequence are retries.
-        index: u64,
-    },
-    /// A condition failed, and nothing was changed.
-    ConditionFalse {
-        /// As in [`Remembered::Applied`].
-        index: u64,
-    },
-    /// An increment found a non-numeric value or would have overflowed.
-    NotANumber,
-    /// The write was cancelled before it arrived.
-    Barred,
-}
-
-impl Remembered {
-    /// Returns the key of the row that caches the response to a sequence.
-    #[must_use]
-    pub fn row_of(session: &SessionId, sequence: u64) -> RowKey {
-        answer_row_key(session, sequence)
-    }
-
-    /// Summarizes a session row.
-    ///
-    /// # Errors
-    /// The row is corrupt.
-    pub fn read(row: Bytes) -> Result<Remembered, Damaged> {
-        Ok(match AnswerRow::decode(row)?.stored {
-            Stored::Done(done) if done.applied => Self::Applied { index: done.index },
-            Stored::Done(done) => Self::ConditionFalse { index: done.index },
-            Stored::NotANumber(_) => Self::NotANumber,
-            Stored::Barred => Self::Barred,
-        })
-    }
 }
 
 #[cfg(test)]
@@ -143,7 +89,7 @@ mod tests {
     use quorate_proto::v1::{ClusterMap, Condition, condition::Expect};
 
     use super::*;
-    use crate::command::{cancel, encode, encode_change_map, write};
+    use crate::command::{Kind, cancel, encode, encode_change_map, write};
 
     fn operation(key: &'static str, kind: Kind, condition: Option<Condition>) -> CommandOperation {
         CommandOperation { key: key.into(), kind: Some(kind), condition, ..Default::default() }

@@ -11,7 +11,10 @@ use quorate_proto::raft::v1::{
     CancelWrite, ChangeMap, Command, CommandSession, SealShard, Write, command::Action,
 };
 use quorate_proto::v1::{ClusterMap, Condition, MapChange, condition::Expect};
-use quorate_proto::version::{AUTH_LEVEL, SHAPE_LEVEL};
+use quorate_proto::version::{AUTH_LEVEL, SHAPE_LEVEL, feature_level};
+
+use crate::error::{ApplyError, Damaged};
+use crate::operation::dispatch;
 
 pub use quorate_proto::raft::v1::{CommandOperation, command_operation::Kind};
 
@@ -35,8 +38,11 @@ pub fn write(operations: Vec<CommandOperation>, session: Option<CommandSession>)
         Some(_) => Bytes::copy_from_slice(&content_digest(&operations, None)),
         None => Bytes::new(),
     };
+    let kinds = operations.iter().filter_map(|operation| operation.kind.as_ref());
+    let level = kinds.map(|kind| dispatch(kind, |op| op.feature_level())).fold(0, u32::max);
     let write = Write { operations, content_digest, ..Write::default() };
-    of(Action::Write(write), session)
+    let command = of(Action::Write(write), session);
+    Command { feature_level: command.feature_level.max(level), ..command }
 }
 
 /// Creates a command that cancels the write identified by `session`.
@@ -84,7 +90,7 @@ pub fn give_principal(command: &mut Command, principal: &PrincipalTag) {
     if command.session.is_none() {
         return;
     }
-    command.feature_level = AUTH_LEVEL;
+    command.feature_level = command.feature_level.max(AUTH_LEVEL);
     command.principal = Bytes::copy_from_slice(principal);
     if let Some(Action::Write(write)) = &mut command.action {
         let digest = content_digest(&write.operations, Some(principal));
@@ -100,7 +106,9 @@ pub fn give_principal(command: &mut Command, principal: &PrincipalTag) {
 pub fn fit(command: &mut Command, cluster_version: u32) {
     let level = command.feature_level;
     // A principal proves the cluster version, even if this node's map is stale.
-    if level <= cluster_version.max(PLAIN_LEVEL) || !command.principal.is_empty() {
+    if level <= cluster_version.max(PLAIN_LEVEL)
+        || (level <= AUTH_LEVEL && !command.principal.is_empty())
+    {
         return;
     }
     assert!(level == DIGEST_LEVEL, "a command of level {level} has no form of an older one");
@@ -119,6 +127,24 @@ pub fn encode(command: &mut Command, shard: u64, shard_epoch: u64) -> Bytes {
     command.shard = shard;
     command.shard_epoch = shard_epoch;
     command.encode_to_vec().into()
+}
+
+/// Decodes a command without copying its byte strings.
+pub(crate) fn decode(index: u64, payload: Bytes) -> Result<Command, ApplyError> {
+    let command = Command::decode(payload)
+        .map_err(|error| Damaged::new("a command entry", format!("at index {index}: {error}")))?;
+    if command.version != COMMAND_VERSION {
+        return Err(ApplyError::unknown(
+            index,
+            format!("its format is {}, expected {COMMAND_VERSION}", command.version),
+        ));
+    }
+    let (level, known) = (command.feature_level, feature_level());
+    if level == 0 || level > known {
+        let detail = format!("its feature level is {level}, expected 1 to {known}");
+        return Err(ApplyError::unknown(index, detail));
+    }
+    Ok(command)
 }
 
 fn of(action: Action, session: Option<CommandSession>) -> Command {

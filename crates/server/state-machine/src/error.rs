@@ -42,6 +42,12 @@ pub enum ApplyError {
     Storage(StorageError),
 }
 
+impl ApplyError {
+    pub(crate) fn unknown(index: u64, detail: impl Into<String>) -> Self {
+        Self::UnknownFeature { index, detail: detail.into() }
+    }
+}
+
 impl From<StorageError> for ApplyError {
     /// Separates corruption of this replica's records, which stops only the replica, from failures
     /// of the whole database.

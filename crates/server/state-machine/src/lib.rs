@@ -32,10 +32,11 @@ mod machine;
 mod map;
 pub mod map_rules;
 mod meta;
+mod operation;
 mod reader;
 mod record;
+mod row_kind;
 mod rows;
-mod seal;
 mod session_id;
 mod session_key;
 mod sessions;
@@ -44,18 +45,17 @@ mod stamp;
 #[cfg(test)]
 mod tests;
 
-pub use answer::{
-    Done, Full, NotANumber, OperationResult, Previous, ReadValue, Refusal, WriteAnswer,
-};
-pub use brief::{ActionBrief, CommandBrief, OperationBrief, Remembered};
+pub use answer::{Done, Full, Refusal, WriteAnswer};
+pub use brief::{ActionBrief, CommandBrief, OperationBrief};
 pub use error::{ApplyError, Damaged};
 pub use execute::check as check_write;
 pub use machine::{Applied, Ownership, StateMachine};
 pub use map::{Map, voters_of};
 pub use meta::rows_of as rows_of_map;
+pub use operation::{NotANumber, OperationResult, Previous, ReadValue};
 pub use record::Record;
+pub use row_kind::{inherit_sessions, meta::Seal, row_destination, session::Remembered};
 pub use rows::{MemoryRows, RowTransaction};
-pub use seal::{Seal, inherit_sessions};
 pub use session_id::{BirthWish, SessionId, SessionMint, WriteKey};
 pub use session_key::{ClientTag, SessionKey, WireSessionId};
 pub use sessions::SessionLimits;

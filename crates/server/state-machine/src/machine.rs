@@ -3,27 +3,26 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message;
 use quorate_bugs::{Bug, Bugs};
 use quorate_proto::{
     content::CONTENT_DIGEST_BYTES,
     hash::key_hash,
     raft::v1::{Command, CommandSession, Write, command::Action},
     v1::ClusterMap,
-    version::{AUTH_LEVEL, SHAPE_LEVEL, feature_level},
+    version::{AUTH_LEVEL, SHAPE_LEVEL},
 };
-use quorate_raft::{Entry, EntryKind, Membership};
-use quorate_storage::{RowKey, StorageError};
+use quorate_raft::{Entry, EntryKind, GroupId, Membership};
+use quorate_storage::{HashRange, RowKey, RowKind, ShardStore, StorageError};
 
 use super::{
     answer::{Done, Refusal, WriteAnswer},
     answer_row::{Mark, Stored},
-    command::{COMMAND_VERSION, DIGEST_LEVEL, PrincipalTag},
+    command::{self, DIGEST_LEVEL, PrincipalTag},
     error::{ApplyError, Damaged},
     execute::{self, EntryPlace},
     meta::MapState,
+    row_kind::{ShardState, meta::Seal, rows_to_load},
     rows::RowTransaction,
-    seal::Seal,
     sessions::{Admission, SessionLimits, SessionTable, SessionUse},
     stamp::LogTime,
 };
@@ -76,19 +75,42 @@ pub enum Applied {
 #[derive(Clone, Debug, PartialEq)]
 pub struct StateMachine {
     owned: Owned,
-    seal: Option<Seal>,
     bugs: Bugs,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 enum Owned {
     /// A shard of keys.
-    Keys { ownership: Ownership, sessions: SessionTable },
+    Keys { ownership: Ownership, state: ShardState },
     /// The meta group.
     Map(MapState),
 }
 
 impl StateMachine {
+    /// Loads the state machine of a replica. For the new child of a split or merge, pass the
+    /// `inherited` rows to avoid reading them again.
+    ///
+    /// # Errors
+    /// A failed read, or a corrupt row.
+    pub fn load(
+        store: &ShardStore,
+        inherited: Option<&[(RowKey, Bytes)]>,
+    ) -> Result<Self, ApplyError> {
+        let (header, bugs) = (store.header(), store.bugs());
+        if header.group == GroupId(0) {
+            return Self::load_meta(store.rows(RowKind::Meta)?);
+        }
+        let HashRange { first, last } = header.range;
+        let ownership =
+            Ownership { shard: header.group.0, shard_epoch: header.shard_epoch, first, last };
+        let rows = rows_to_load(store, inherited).filter(|row| {
+            let is = |kind| row.as_ref().is_ok_and(|(key, _)| key.kind() == kind);
+            !bugs.when(Bug::ForgetsSessions, || is(RowKind::Session))
+                && !bugs.when(Bug::ForgetsSeal, || is(RowKind::Meta))
+        });
+        Ok(Self { bugs, ..Self::load_shard(ownership, SessionLimits::LEVEL_1, rows)? })
+    }
+
     /// Builds a shard's state machine from the rows that it indexes in memory.
     ///
     /// # Errors
@@ -96,13 +118,14 @@ impl StateMachine {
     pub fn load_shard(
         ownership: Ownership,
         limits: SessionLimits,
-        session_rows: impl IntoIterator<Item = Result<(RowKey, Bytes), StorageError>>,
+        rows: impl IntoIterator<Item = Result<(RowKey, Bytes), StorageError>>,
     ) -> Result<Self, ApplyError> {
-        let sessions = SessionTable::load(limits, session_rows)?;
-        Ok(Self { owned: Owned::Keys { ownership, sessions }, seal: None, bugs: Bugs::default() })
+        let state = ShardState::load(limits, rows)?;
+        Ok(Self { owned: Owned::Keys { ownership, state }, bugs: Bugs::default() })
     }
 
-    /// Enables seeded bugs, in builds that have them.
+    // TEMPORARY: begin
+    /// Enables seeded bugs.
     #[must_use]
     pub fn with_bugs(self, bugs: Bugs) -> Self {
         Self { bugs, ..self }
@@ -110,14 +133,21 @@ impl StateMachine {
 
     /// Sets the seal.
     #[must_use]
-    pub fn with_seal(self, seal: Option<Seal>) -> Self {
-        Self { seal, ..self }
+    pub fn with_seal(mut self, seal: Option<Seal>) -> Self {
+        if let Owned::Keys { state, .. } = &mut self.owned {
+            state.seal = seal;
+        }
+        self
     }
+    // TEMPORARY: end
 
     /// Returns the seal, if the shard has been sealed.
     #[must_use]
     pub fn seal(&self) -> Option<Seal> {
-        self.seal
+        match &self.owned {
+            Owned::Keys { state, .. } => state.seal,
+            Owned::Map(_) => None,
+        }
     }
 
     /// Builds the meta group's state machine from all its [`RowKind::Meta`] rows.
@@ -127,11 +157,7 @@ impl StateMachine {
     pub fn load_meta(
         meta_rows: impl IntoIterator<Item = Result<(RowKey, Bytes), StorageError>>,
     ) -> Result<Self, ApplyError> {
-        Ok(Self {
-            owned: Owned::Map(MapState::load(meta_rows)?),
-            seal: None,
-            bugs: Bugs::default(),
-        })
+        Ok(Self { owned: Owned::Map(MapState::load(meta_rows)?), bugs: Bugs::default() })
     }
 
     /// Returns the cluster map; `None` for a shard, and before the first map was committed.
@@ -147,7 +173,7 @@ impl StateMachine {
     #[must_use]
     pub fn sessions(&self) -> Option<&SessionTable> {
         match &self.owned {
-            Owned::Keys { sessions, .. } => Some(sessions),
+            Owned::Keys { state, .. } => Some(&state.sessions),
             Owned::Map(_) => None,
         }
     }
@@ -172,8 +198,10 @@ impl StateMachine {
         rows: &mut impl RowTransaction,
     ) -> Result<Applied, ApplyError> {
         let place = EntryPlace { index: entry.index.0, log_time: LogTime(entry.stamp) };
-        if let (Owned::Keys { sessions, .. }, None) = (&mut self.owned, self.seal) {
-            sessions.expire(place.log_time, rows, self.bugs)?;
+        if let Owned::Keys { state, .. } = &mut self.owned
+            && state.seal.is_none()
+        {
+            state.sessions.expire(place.log_time, rows, self.bugs)?;
         }
         match entry.kind {
             EntryKind::Noop => Ok(Applied::Noop),
@@ -183,11 +211,13 @@ impl StateMachine {
                 Ok(Applied::Membership(membership))
             }
             EntryKind::Command => {
-                let command = decode_command(place.index, entry.payload.clone())?;
-                let is_own = self.ownership().is_some_and(|own| own.shard == command.shard);
-                if matches!(command.action, Some(Action::Seal(_))) && is_own && self.seal.is_none()
+                let command = command::decode(place.index, entry.payload.clone())?;
+                if let Some(Action::Seal(_)) = command.action
+                    && let Owned::Keys { ownership, state } = &mut self.owned
+                    && ownership.shard == command.shard
+                    && state.seal.is_none()
                 {
-                    let seal = self.seal.insert(Seal { at: entry.id(), log_time: entry.stamp });
+                    let seal = state.seal.insert(Seal { at: entry.id(), log_time: entry.stamp });
                     rows.put(&Seal::key(), seal.encode())?;
                 }
                 Ok(Applied::Command(self.apply_command(command, place, rows)?))
@@ -204,102 +234,64 @@ impl StateMachine {
         let Command { shard, shard_epoch, session, action, feature_level: level, .. } = command;
         let bugs = self.bugs;
         let Some(action) = action else {
-            return Err(unknown(place.index, "its action is unknown"));
+            return Err(ApplyError::unknown(place.index, "its action is unknown"));
         };
         if let Action::ChangeMap(change) = &action
             && change.changes.iter().any(|part| level < SHAPE_LEVEL || part.change.is_none())
         {
-            return Err(unknown(
+            return Err(ApplyError::unknown(
                 place.index,
                 "it changes the map by parts that its level does not have",
             ));
         }
         if matches!(action, Action::Seal(_)) && level < SHAPE_LEVEL {
-            return Err(unknown(place.index, "it is a seal, which its level does not have"));
+            return Err(ApplyError::unknown(
+                place.index,
+                "it is a seal, which its level does not have",
+            ));
         }
         let principal = PrincipalTag::try_from(&command.principal[..]).ok();
         if !command.principal.is_empty() && (level < AUTH_LEVEL || principal.is_none()) {
             let detail = format!("it has a principal that level {level} does not know");
             return Ok(WriteAnswer::Refused(Refusal::Malformed { detail }));
         }
-        match (&mut self.owned, action) {
-            (Owned::Map(state), Action::ChangeMap(change)) => state.change(change, rows),
-            (Owned::Map(_), Action::Write(write))
-                if level >= AUTH_LEVEL && shard == 0 && session.is_none() =>
-            {
-                Ok(match execute::check(&write, place.index)? {
-                    Ok(()) => answer_of(execute::execute(&write, place, rows, bugs)?.into()),
-                    Err(refusal) => WriteAnswer::Refused(refusal),
-                })
-            }
-            (Owned::Map(_), Action::Write(_) | Action::Cancel(_) | Action::Seal(_)) => {
-                let detail = "this is the meta group, which owns no keys of clients".to_owned();
-                Ok(WriteAnswer::Refused(Refusal::WrongShard { detail }))
-            }
-            (Owned::Keys { ownership, .. }, Action::ChangeMap(_)) => {
-                Ok(WriteAnswer::Refused(ownership.refuse("the cluster map is not kept here")))
-            }
-            (Owned::Keys { ownership, .. }, _) if shard != ownership.shard => {
-                Ok(WriteAnswer::Refused(
-                    ownership.refuse(&format!("the command is for shard {shard}")),
-                ))
-            }
-            (Owned::Keys { ownership, .. }, Action::Seal(_)) => Ok(ownership.sealed()),
-            (Owned::Keys { ownership, .. }, _)
-                if self.seal.is_some() && !bugs.is(Bug::SealedTakesWrites) =>
-            {
-                Ok(ownership.sealed())
-            }
-            (Owned::Keys { ownership, sessions }, Action::Write(write)) => {
-                let command = ShardCommand {
-                    ownership,
-                    sessions,
-                    shard_epoch,
-                    level,
-                    principal,
-                    place,
-                    rows,
-                    bugs,
+        let (ownership, state) = match &mut self.owned {
+            Owned::Keys { ownership, state } => (&*ownership, state),
+            Owned::Map(map) => {
+                return match action {
+                    Action::ChangeMap(change) => map.change(change, rows),
+                    Action::Write(write)
+                        if level >= AUTH_LEVEL && shard == 0 && session.is_none() =>
+                    {
+                        Ok(match execute::check(&write, place.index)? {
+                            Ok(()) => {
+                                answer_of(execute::execute(&write, place, rows, bugs)?.into())
+                            }
+                            Err(refusal) => WriteAnswer::Refused(refusal),
+                        })
+                    }
+                    Action::Write(_) | Action::Cancel(_) | Action::Seal(_) => {
+                        let detail = "this is the meta group, which owns no client keys".to_owned();
+                        Ok(WriteAnswer::Refused(Refusal::WrongShard { detail }))
+                    }
                 };
-                command.write(&write, session.as_ref())
             }
-            (Owned::Keys { ownership, sessions }, Action::Cancel(_)) => {
-                let command = ShardCommand {
-                    ownership,
-                    sessions,
-                    shard_epoch,
-                    level,
-                    principal,
-                    place,
-                    rows,
-                    bugs,
-                };
-                command.cancel(session.as_ref())
+        };
+        let wrong_shard = |why: &str| Ok(WriteAnswer::Refused(ownership.refuse(why)));
+        let sessions = &mut state.sessions;
+        let command =
+            ShardCommand { ownership, sessions, shard_epoch, level, principal, place, rows, bugs };
+        match action {
+            Action::ChangeMap(_) => wrong_shard("the cluster map is not kept here"),
+            _ if shard != ownership.shard => {
+                wrong_shard(&format!("the command is for shard {shard}"))
             }
+            Action::Seal(_) => Ok(ownership.sealed()),
+            _ if state.seal.is_some() && !bugs.is(Bug::SealedTakesWrites) => Ok(ownership.sealed()),
+            Action::Write(write) => command.write(&write, session.as_ref()),
+            Action::Cancel(_) => command.cancel(session.as_ref()),
         }
     }
-}
-
-fn unknown(index: u64, detail: impl Into<String>) -> ApplyError {
-    ApplyError::UnknownFeature { index, detail: detail.into() }
-}
-
-/// Decodes a command without copying its byte strings.
-pub(crate) fn decode_command(index: u64, payload: Bytes) -> Result<Command, ApplyError> {
-    let command = Command::decode(payload)
-        .map_err(|error| Damaged::new("a command entry", format!("at index {index}: {error}")))?;
-    if command.version != COMMAND_VERSION {
-        return Err(unknown(
-            index,
-            format!("its format is {}, expected {COMMAND_VERSION}", command.version),
-        ));
-    }
-    let (level, known) = (command.feature_level, feature_level());
-    if level == 0 || level > known {
-        let detail = format!("its feature level is {level}, expected 1 to {known}");
-        return Err(unknown(index, detail));
-    }
-    Ok(command)
 }
 
 /// The context in which a write or cancel is applied to a shard.

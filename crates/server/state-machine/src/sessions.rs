@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, VecDeque, btree_map::Entry};
 use bytes::Bytes;
 use quorate_bugs::{Bug, Bugs};
 use quorate_proto::{limits, raft::v1::CommandOperation};
-use quorate_storage::{RowKey, StorageError};
+use quorate_storage::RowKey;
 
 use super::{
     answer::{Full, Refusal},
@@ -174,30 +174,16 @@ impl SessionTable {
         SessionTable { limits, sessions: BTreeMap::new(), bytes: 0, clients: BTreeMap::new() }
     }
 
-    /// Loads the table from these rows, in any order.
-    ///
-    /// # Errors
-    /// A failed read, or a row that does not decode.
-    pub fn load(
-        limits: SessionLimits,
-        rows: impl IntoIterator<Item = Result<(RowKey, Bytes), StorageError>>,
-    ) -> Result<Self, ApplyError> {
-        let mut table = Self::new(limits);
-        for row in rows {
-            let (key, value) = row?;
-            let (id, sequence) = read_answer_row_key(&key)?;
-            let stub_bytes = row_cost(&key, &value);
-            let row = AnswerRow::decode(value)?;
-            let stub = RowStub {
-                sequence,
-                mark: row.mark,
-                bytes: stub_bytes,
-                barred: row.stored == Stored::Barred,
-            };
-            table.count(&stub);
-            table.sessions.entry(id).or_default().add(stub, row.answered_below, row.last);
-        }
-        Ok(table)
+    /// Indexes a stored row. Rows may be loaded in any order.
+    pub(crate) fn load_row(&mut self, key: &RowKey, value: Bytes) -> Result<(), Damaged> {
+        let (id, sequence) = read_answer_row_key(key)?;
+        let bytes = row_cost(key, &value);
+        let row = AnswerRow::decode(value)?;
+        let stub =
+            RowStub { sequence, mark: row.mark, bytes, barred: row.stored == Stored::Barred };
+        self.count(&stub);
+        self.sessions.entry(id).or_default().add(stub, row.answered_below, row.last);
+        Ok(())
     }
 
     /// Returns the number of sessions.

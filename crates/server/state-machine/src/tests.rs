@@ -5,6 +5,7 @@ mod determinism;
 mod formats;
 mod map;
 mod model;
+mod reshard;
 mod seal;
 mod sessions;
 mod storage;

@@ -167,3 +167,8 @@ impl StorageError {
         matches!(self, Self::Barrier { .. })
     }
 }
+
+/// Fails with [`StorageError::TooLarge`] if `len` exceeds `limit`.
+pub(crate) fn check_len(what: &'static str, len: usize, limit: usize) -> Result<()> {
+    if len > limit { Err(StorageError::TooLarge { what, len, limit }) } else { Ok(()) }
+}

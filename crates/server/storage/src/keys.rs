@@ -56,15 +56,13 @@ pub enum RowKind {
 }
 
 impl RowKind {
+    /// All kinds, in key order.
+    pub const ALL: &[RowKind] = &[RowKind::User, RowKind::Session, RowKind::Meta];
+
     /// Returns the kind with this number, if there is one.
     #[must_use]
     pub fn from_u8(number: u8) -> Option<RowKind> {
-        match number {
-            1 => Some(RowKind::User),
-            2 => Some(RowKind::Session),
-            3 => Some(RowKind::Meta),
-            _ => None,
-        }
+        Self::ALL.iter().copied().find(|kind| *kind as u8 == number)
     }
 }
 

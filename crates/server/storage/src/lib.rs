@@ -69,9 +69,10 @@ pub use node_records::NodeRecords;
 pub use space::{Disk, DiskLevel, Space, SpaceProbe};
 pub use state::snapshot::{Installed, Installer, SnapshotSource};
 pub use state::{
-    CheckpointJob, CleanJob, Counts, DeltaBudget, DeltaLevel, Finished, Frontier, HashRange,
-    Lookup, Offspring, RECORD_BYTES_MAX, Remains, SCAN_PINS_MAX, SNAPSHOT_PINS_MAX, Scan, ScanPin,
-    ScanRange, ShardHeader, ShardInit, ShardReader, ShardStatus, ShardStore, Transaction, Users,
+    CheckpointJob, CleanJob, Counts, DeltaBudget, DeltaLevel, Destination, Finished, Frontier,
+    HashRange, Lookup, Offspring, RECORD_BYTES_MAX, Remains, SCAN_PINS_MAX, SNAPSHOT_PINS_MAX,
+    Scan, ScanPin, ScanRange, ShardHeader, ShardInit, ShardReader, ShardStatus, ShardStore,
+    Transaction, Users,
 };
 
 /// Returns the name and version of each format. This build reads and writes only these versions.

@@ -46,10 +46,9 @@ pub use self::reading::{LogProblem, LogReading, log_backend, read_log};
 use self::book::{Book, SectionId};
 use self::file_store::FileStore;
 use self::record::{Change, Header, RecordBuilder};
-use self::recovery::{Recovered, recover};
+use self::recovery::{Recovered, open_record, recover};
 use self::store::LogStore;
 use self::tree_store::TreeStore;
-use crate::codec;
 use crate::database::Database;
 use crate::error::{Result, StorageError};
 use crate::mark::Mark;
@@ -512,9 +511,7 @@ impl RecordLog {
         moved: &mut Vec<(ReplicaKey, SectionKind)>,
     ) -> Result<()> {
         let bytes = self.store.read(sequence)?;
-        let frame = codec::open_frame(&bytes).map_err(|error| {
-            StorageError::damaged(format!("record {sequence} of the log {}", error.as_str()))
-        })?;
+        let frame = open_record(&bytes, sequence)?;
         for (number, decoded) in (0..).zip(record::decode_sections(frame, sequence)?) {
             let section = SectionId { sequence, number };
             let key = decoded.key();

@@ -12,7 +12,7 @@ use bincode::{BorrowDecode, Encode};
 use parking_lot::Mutex;
 
 use crate::database::{Database, Tree};
-use crate::error::{Result, StorageError};
+use crate::error::{Result, StorageError, check_len};
 use crate::{codec, pieces};
 
 const TREE: &[u8] = b"node";
@@ -119,10 +119,6 @@ impl NodeRecords {
         let Some(bytes) = self.tree.get(&pointer_key(name))? else { return Ok(None) };
         codec::decode(&bytes, FORMAT, &format!("the pointer to node record {name}")).map(Some)
     }
-}
-
-fn check_len(what: &'static str, len: usize, limit: usize) -> Result<()> {
-    if len > limit { Err(StorageError::TooLarge { what, len, limit }) } else { Ok(()) }
 }
 
 fn pointer_key(name: &str) -> Vec<u8> {

@@ -55,7 +55,7 @@ pub use budget::{DeltaBudget, DeltaLevel};
 pub use checkpoint::{CheckpointJob, Finished};
 pub use clean::CleanJob;
 pub use header::{Counts, Frontier, HashRange, ShardHeader};
-pub use offspring::Offspring;
+pub use offspring::{Destination, Offspring};
 pub use pins::{SCAN_PINS_MAX, SNAPSHOT_PINS_MAX};
 pub use reader::{ShardReader, ShardStatus};
 pub use removal::{Remains, Users};

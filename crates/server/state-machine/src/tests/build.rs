@@ -14,7 +14,7 @@ use quorate_raft::{Entry, EntryKind, Index, Term};
 use quorate_storage::RowKind;
 
 use crate::{
-    Applied, ApplyError, ClientTag, LogTime, MemoryRows, Ownership, Seal, SessionId, SessionLimits,
+    Applied, ApplyError, ClientTag, LogTime, MemoryRows, Ownership, SessionId, SessionLimits,
     StateMachine, WriteAnswer,
 };
 
@@ -179,11 +179,9 @@ impl Shard {
 
     pub fn reloaded(&self) -> StateMachine {
         let sessions = self.machine.sessions().unwrap();
-        let seal = self.rows.of_kind(RowKind::Meta).next();
-        let rows = self.rows.of_kind(RowKind::Session);
+        let rows = RowKind::ALL.iter().flat_map(|kind| self.rows.of_kind(*kind));
         StateMachine::load_shard(*self.machine.ownership().unwrap(), sessions.limits(), rows)
             .unwrap()
-            .with_seal(seal.map(|row| Seal::decode(row.unwrap().1).unwrap()))
     }
 }
 

@@ -11,7 +11,7 @@ use quorate_proto::{
 use super::build::{OWNERSHIP, START_MS};
 use crate::{
     Done, Full, LogTime, NotANumber, OperationResult, Previous, ReadValue, Refusal, SessionId,
-    SessionLimits, WriteAnswer, execute::parse_number,
+    SessionLimits, WriteAnswer, operation::increment::parse_number,
 };
 
 #[derive(Clone, Debug)]

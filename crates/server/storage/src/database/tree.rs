@@ -6,7 +6,7 @@ use std::ops::{Deref, RangeBounds};
 use super::Database;
 use super::call::{caught, read};
 use crate::crash;
-use crate::error::{Result, StorageError};
+use crate::error::{Result, check_len};
 
 /// The longest key that [`Tree::insert`] accepts.
 pub const SLED_KEY_BYTES_MAX: usize = 4_700;
@@ -64,7 +64,7 @@ impl Tree {
     /// too many unsynced bytes.
     ///
     /// # Errors
-    /// [`StorageError::TooLarge`], a failure to read the value back, or a write error, which
+    /// An oversized key or value, a failure to read the value back, or a write error, which
     /// poisons the database.
     pub fn insert(&self, key: &[u8], value: &[u8]) -> Result<()> {
         check_len("a key", key.len(), SLED_KEY_BYTES_MAX)?;
@@ -110,10 +110,6 @@ impl Tree {
 /// Performs the extra lookups for `bytes` bytes; see [`BYTES_PER_ACCESS`].
 fn access(tree: &sled::Tree, key: &[u8], bytes: usize) -> sled::Result<()> {
     (0..bytes / BYTES_PER_ACCESS).try_for_each(|_| tree.contains_key(key).map(drop))
-}
-
-fn check_len(what: &'static str, len: usize, limit: usize) -> Result<()> {
-    if len > limit { Err(StorageError::TooLarge { what, len, limit }) } else { Ok(()) }
 }
 
 /// An iterator over keys and values of a tree, in key order. An error ends it.

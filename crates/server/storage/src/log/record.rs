@@ -386,10 +386,7 @@ mod tests {
             "03 02 fbe803 01 63",
             "02 05 05 fb2c01 02", // g2 r5 RESET_MOVED
         ];
-        let expected = expected.concat().replace(' ', "");
-        let record = build();
-        let hex: String = record.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(hex, expected);
+        crate::golden::assert_golden(&build(), &expected.concat());
     }
 
     #[test]

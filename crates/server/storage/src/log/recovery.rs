@@ -164,7 +164,7 @@ fn sentence((first, last, why): BrokenRun, durable: u64) -> (Option<u64>, Storag
     (Some(first), StorageError::damaged(what))
 }
 
-fn open_record(bytes: &[u8], sequence: u64) -> Result<codec::Frame<'_>> {
+pub(super) fn open_record(bytes: &[u8], sequence: u64) -> Result<codec::Frame<'_>> {
     codec::open_frame(bytes).map_err(|error| {
         StorageError::damaged(format!("record {sequence} of the log {}", error.as_str()))
     })

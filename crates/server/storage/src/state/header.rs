@@ -107,20 +107,47 @@ pub struct ShardHeader {
 
 /// The stored form of the header. Adding a field requires a new format.
 #[derive(Encode, BorrowDecode)]
-struct Record {
+struct StoredHeader {
     group: u64,
     replica: u64,
     generation: u64,
     number: u64,
+    state: ReplicatedFields,
+    log_valid_from: u64,
+}
+
+/// The header fields that are equal on all replicas, as stored and as sent in a snapshot.
+#[derive(Encode, BorrowDecode)]
+pub(super) struct ReplicatedFields {
     applied_index: u64,
     applied_term: u64,
     log_time: u64,
     counts: Counts,
     digest: u128,
-    membership: Vec<u8>,
-    range: HashRange,
-    shard_epoch: u64,
-    log_valid_from: u64,
+    pub membership: Vec<u8>,
+    pub range: HashRange,
+    pub shard_epoch: u64,
+}
+
+impl ReplicatedFields {
+    pub fn of(header: &ShardHeader) -> Self {
+        let Frontier { applied, log_time, counts, digest } = header.frontier;
+        Self {
+            applied_index: applied.index.0,
+            applied_term: applied.term.0,
+            log_time,
+            counts,
+            digest,
+            membership: header.membership.encode().to_vec(),
+            range: header.range,
+            shard_epoch: header.shard_epoch,
+        }
+    }
+
+    pub fn applied_state(&self) -> Frontier {
+        let applied = LogId::new(Term(self.applied_term), Index(self.applied_index));
+        Frontier { applied, log_time: self.log_time, counts: self.counts, digest: self.digest }
+    }
 }
 
 impl ShardHeader {
@@ -138,19 +165,12 @@ impl ShardHeader {
 
     /// Encodes the header as a framed record.
     pub(crate) fn encode(&self) -> Result<Vec<u8>> {
-        let record = Record {
+        let record = StoredHeader {
             group: self.group.0,
             replica: self.replica.0,
             generation: self.generation,
             number: self.number,
-            applied_index: self.frontier.applied.index.0,
-            applied_term: self.frontier.applied.term.0,
-            log_time: self.frontier.log_time,
-            counts: self.frontier.counts,
-            digest: self.frontier.digest,
-            membership: self.membership.encode().to_vec(),
-            range: self.range,
-            shard_epoch: self.shard_epoch,
+            state: ReplicatedFields::of(self),
             log_valid_from: self.log_valid_from.0,
         };
         codec::encode(FORMAT, &record)
@@ -158,14 +178,14 @@ impl ShardHeader {
 
     /// Reads the header row of `group`.
     pub(crate) fn decode(group: GroupId, bytes: &[u8]) -> Result<ShardHeader> {
-        let record: Record = codec::decode(bytes, FORMAT, &format!("the header of {group}"))?;
+        let record: StoredHeader = codec::decode(bytes, FORMAT, &format!("the header of {group}"))?;
         if record.group != group.0 {
             return Err(StorageError::damaged(format!(
                 "found the header of shard {} in place of shard {}'s",
                 record.group, group.0
             )));
         }
-        let membership = Membership::decode(&record.membership).map_err(|error| {
+        let membership = Membership::decode(&record.state.membership).map_err(|error| {
             StorageError::damaged(format!("the membership in the header of {group}: {error}"))
         })?;
         Ok(ShardHeader {
@@ -173,18 +193,10 @@ impl ShardHeader {
             replica: ReplicaId(record.replica),
             generation: record.generation,
             number: record.number,
-            frontier: Frontier {
-                applied: LogId {
-                    term: Term(record.applied_term),
-                    index: Index(record.applied_index),
-                },
-                log_time: record.log_time,
-                counts: record.counts,
-                digest: record.digest,
-            },
+            frontier: record.state.applied_state(),
             membership,
-            range: record.range,
-            shard_epoch: record.shard_epoch,
+            range: record.state.range,
+            shard_epoch: record.state.shard_epoch,
             log_valid_from: Index(record.log_valid_from),
         })
     }

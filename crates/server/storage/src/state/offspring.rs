@@ -31,9 +31,20 @@ use crate::error::{Result, StorageError};
 use crate::keys::{self, RowKey, RowKind};
 
 /// The checkpoint number of the rows in a child's tree.
-const NUMBER: u64 = 1;
+const FIRST_CHECKPOINT: u64 = 1;
 /// The backlog at which the copy counts as caught up.
-const FEW_ROWS: usize = 256;
+const CAUGHT_UP_ROWS: usize = 256;
+
+/// Where a row goes in a split or merge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Destination<'k> {
+    /// To the child that owns this routing key.
+    OwnerOf(&'k [u8]),
+    /// To every child. These rows are held in memory during the copy.
+    Broadcast,
+    /// To no child. These rows are held in memory during the copy.
+    Discard,
+}
 
 /// A copy in progress. A shard can be the parent of only one at a time.
 #[derive(Debug)]
@@ -56,17 +67,20 @@ struct Parent {
     next: Option<RowKey>,
     /// Rows that were written after they were copied.
     outdated: BTreeSet<RowKey>,
+    /// The rows that no child gets, kept for the digest check.
+    discarded: BTreeMap<RowKey, Bytes>,
 }
 
 #[derive(Debug)]
 struct Children {
     all: Vec<Child>,
     hash: fn(&[u8]) -> u64,
+    route: fn(&RowKey) -> Destination<'_>,
     /// Whether every row so far had a child. After a crash, one of two children may already exist.
-    have_all: bool,
+    is_complete: bool,
     /// Each parent's broadcast rows. The trees hold their union, in which the first parent wins.
     /// Counts and digests do not include them yet.
-    sessions: Vec<BTreeMap<RowKey, Bytes>>,
+    broadcast: Vec<BTreeMap<RowKey, Bytes>>,
 }
 
 #[derive(Debug)]
@@ -79,22 +93,40 @@ struct Child {
 }
 
 impl Offspring {
-    /// Starts a copy. `route` chooses each row's destination, and `hash` hashes routing keys.
-    ///
-    /// # Errors
-    /// A database error.
+    // TEMPORARY: begin
+    /// Starts a copy with fixed destinations.
     pub fn begin(
         database: &Database,
         parents: Vec<ShardReader>,
         children: Vec<ShardInit>,
         hash: fn(&[u8]) -> u64,
     ) -> Result<Self> {
+        Self::start(database, parents, children, hash, |key| match key.kind() {
+            RowKind::User => Destination::OwnerOf(key.key()),
+            RowKind::Session => Destination::Broadcast,
+            RowKind::Meta => Destination::Discard,
+        })
+    }
+    // TEMPORARY: end
+
+    /// Starts a copy. `route` chooses each row's destination, and `hash` hashes routing keys.
+    ///
+    /// # Errors
+    /// A database error.
+    pub fn start(
+        database: &Database,
+        parents: Vec<ShardReader>,
+        children: Vec<ShardInit>,
+        hash: fn(&[u8]) -> u64,
+        route: fn(&RowKey) -> Destination<'_>,
+    ) -> Result<Self> {
         let all = children.into_iter().map(|init| Child::new(database, init));
         let children = Children {
             all: all.collect::<Result<_>>()?,
             hash,
-            have_all: true,
-            sessions: vec![BTreeMap::new(); parents.len()],
+            route,
+            is_complete: true,
+            broadcast: vec![BTreeMap::new(); parents.len()],
         };
         let parents = parents.into_iter().enumerate().map(Parent::new).collect();
         Ok(Self { database: database.clone(), parents, children, behind: usize::MAX })
@@ -109,7 +141,7 @@ impl Offspring {
     /// Returns each parent's broadcast rows as of the last [`copy`](Offspring::copy).
     #[must_use]
     pub fn sessions(&self) -> &[BTreeMap<RowKey, Bytes>] {
-        &self.children.sessions
+        &self.children.broadcast
     }
 
     /// Returns the number of rows that must be copied again.
@@ -134,7 +166,7 @@ impl Offspring {
     /// [`StorageError::TooManyPins`] may be retried. All other errors end the copy, including
     /// [`StorageError::Invalid`] if a parent has installed a snapshot.
     pub fn copy(&mut self, mut continues: impl FnMut(usize) -> bool) -> Result<bool> {
-        self.parents.iter_mut().for_each(Parent::note_writes);
+        self.parents.iter_mut().for_each(Parent::collect_writes);
         for parent in &mut self.parents {
             parent.copy_next(&mut self.children, &mut continues)?;
             if parent.next.is_some() {
@@ -142,9 +174,9 @@ impl Offspring {
             }
         }
         let behind = self.parents.iter().map(|parent| parent.outdated.len()).sum();
-        self.parents.iter_mut().try_for_each(|parent| parent.copy_again(&mut self.children))?;
+        self.parents.iter_mut().try_for_each(|parent| parent.copy_outdated(&mut self.children))?;
         let before = std::mem::replace(&mut self.behind, behind);
-        Ok(behind <= FEW_ROWS || behind >= before)
+        Ok(behind <= CAUGHT_UP_ROWS || behind >= before)
     }
 
     /// Durably turns the children into shards that have applied `at`. The parents must be sealed.
@@ -156,20 +188,20 @@ impl Offspring {
     pub fn finish(
         mut self,
         (at, log_time): (LogId, u64),
-        sessions: &[(RowKey, Bytes)],
+        inherited: &[(RowKey, Bytes)],
         budget: &Arc<DeltaBudget>,
     ) -> Result<Vec<ShardStore>> {
         self.copy(|_| true)?;
         self.check_digests()?;
         let (database, headers) = (&self.database, self.database.tree(HEADERS)?);
-        self.children.keep_sessions(sessions)?;
+        self.children.finish_broadcast(inherited)?;
         for child in &self.children.all {
             headers.remove(&aside_key(child.init.group, child.generation))?;
         }
         // A header may only reference durable rows.
         database.barrier()?;
         crash_point(Step::ChildrenWritten);
-        let born = self.children.all.into_iter().map(|child| {
+        let stores = self.children.all.into_iter().map(|child| {
             let ShardInit { group, replica, membership, range, shard_epoch } = child.init;
             let Child { generation, tree, counts, digest, .. } = child;
             let frontier = Frontier { applied: at, log_time, counts, digest: digest.sum() };
@@ -177,7 +209,7 @@ impl Offspring {
                 group,
                 replica,
                 generation,
-                number: NUMBER,
+                number: FIRST_CHECKPOINT,
                 frontier,
                 membership,
                 range,
@@ -197,24 +229,22 @@ impl Offspring {
                 budget.clone(),
             ))
         });
-        born.collect()
+        stores.collect()
     }
 
     /// Verifies the copy against the parents' digests, so that corrupt rows do not get a valid
     /// digest.
     fn check_digests(&self) -> Result<()> {
         let mut expected = 0_u128;
-        for (Parent { reader, .. }, sessions) in self.parents.iter().zip(self.sessions()) {
-            let mut digest = Digest::from_sum(reader.status().digest);
-            sessions.iter().for_each(|(key, record)| digest.subtract(key, record));
-            for row in reader.rows(RowKind::Meta)? {
-                let (key, record) = row?;
-                digest.subtract(&key, &record);
+        for (parent, broadcast) in self.parents.iter().zip(&self.children.broadcast) {
+            let mut digest = Digest::from_sum(parent.reader.status().digest);
+            for (key, record) in broadcast.iter().chain(&parent.discarded) {
+                digest.subtract(key, record);
             }
             expected = expected.wrapping_add(digest.sum());
         }
         let found = self.children.all.iter().map(|it| it.digest.sum()).fold(0, u128::wrapping_add);
-        if found == expected || !self.children.have_all {
+        if found == expected || !self.children.is_complete {
             return Ok(());
         }
         Err(StorageError::damaged(format!(
@@ -225,15 +255,22 @@ impl Offspring {
 
 impl Parent {
     fn new((number, reader): (usize, ShardReader)) -> Self {
-        let (generation, next) = (reader.header().generation, RowKey::new(RowKind::User, 0, b""));
+        let (generation, next) = (reader.header().generation, RowKey::new(RowKind::ALL[0], 0, b""));
         *reader.shared.written.lock() = Some(Vec::new());
-        Self { number, reader, generation, next: Some(next), outdated: BTreeSet::new() }
+        Self {
+            number,
+            reader,
+            generation,
+            next: Some(next),
+            outdated: BTreeSet::new(),
+            discarded: BTreeMap::new(),
+        }
     }
 
-    fn note_writes(&mut self) {
+    fn collect_writes(&mut self) {
         let written = self.reader.shared.written.lock().replace(Vec::new()).unwrap_or_default();
-        let end = self.next.clone().unwrap_or_else(|| RowKey::after_kind(RowKind::Session));
-        self.outdated.extend(written.into_iter().filter(|key| *key < end));
+        let is_copied = |key: &RowKey| self.next.as_ref().is_none_or(|next| key < next);
+        self.outdated.extend(written.into_iter().filter(is_copied));
     }
 
     /// Continues the first pass. Pins anew on each call, so that old deltas can be freed.
@@ -243,7 +280,7 @@ impl Parent {
         continues: &mut impl FnMut(usize) -> bool,
     ) -> Result<()> {
         let Some(next) = self.next.clone() else { return Ok(()) };
-        let span = Span::new(next, Some(RowKey::after_kind(RowKind::Session)));
+        let span = Span::new(next, None);
         let mut has_time = true;
         for row in Scan::over(self.reader.pin()?, &span, false) {
             let (key, record) = row?;
@@ -252,10 +289,16 @@ impl Parent {
                 return Ok(());
             }
             let bytes = key.key().len() + record.len();
-            if key.kind() == RowKind::Session {
-                children.set_session(self.number, &key, Some(record))?;
-            } else if let Some(child) = children.of(&key) {
-                child.add(&key, &record)?;
+            match (children.route)(&key) {
+                Destination::OwnerOf(routing_key) => {
+                    children
+                        .owner_of(routing_key)
+                        .map_or(Ok(()), |child| child.add(&key, &record))?;
+                }
+                Destination::Broadcast => {
+                    children.set_broadcast(self.number, &key, Some(record))?;
+                }
+                Destination::Discard => update(&mut self.discarded, &key, Some(record)),
             }
             has_time = continues(bytes);
         }
@@ -263,16 +306,21 @@ impl Parent {
         Ok(())
     }
 
-    fn copy_again(&mut self, children: &mut Children) -> Result<()> {
+    fn copy_outdated(&mut self, children: &mut Children) -> Result<()> {
         let bugs = self.reader.shared.database.bugs();
         for key in std::mem::take(&mut self.outdated) {
-            if key.kind() == RowKind::Session {
-                children.set_session(self.number, &key, self.reader.get(&key)?)?;
-            } else if let Some(child) = children.of(&key)
-                && !bugs.is(Bug::CopyMissesWrites)
-            {
-                child.remove(&key)?;
-                self.reader.get(&key)?.map_or(Ok(()), |record| child.add(&key, &record))?;
+            let read = || self.reader.get(&key);
+            match (children.route)(&key) {
+                Destination::OwnerOf(routing_key) => {
+                    if let Some(child) = children.owner_of(routing_key)
+                        && !bugs.is(Bug::CopyMissesWrites)
+                    {
+                        child.remove(&key)?;
+                        read()?.map_or(Ok(()), |record| child.add(&key, &record))?;
+                    }
+                }
+                Destination::Broadcast => children.set_broadcast(self.number, &key, read()?)?,
+                Destination::Discard => update(&mut self.discarded, &key, read()?),
             }
         }
         if self.reader.header().generation == self.generation {
@@ -283,6 +331,13 @@ impl Parent {
     }
 }
 
+fn update(rows: &mut BTreeMap<RowKey, Bytes>, key: &RowKey, record: Option<Bytes>) {
+    match record {
+        Some(record) => rows.insert(key.clone(), record),
+        None => rows.remove(key),
+    };
+}
+
 impl Drop for Parent {
     fn drop(&mut self) {
         *self.reader.shared.written.lock() = None;
@@ -290,33 +345,30 @@ impl Drop for Parent {
 }
 
 impl Children {
-    fn of(&mut self, key: &RowKey) -> Option<&mut Child> {
-        let hash = (self.hash)(key.key());
+    fn owner_of(&mut self, routing_key: &[u8]) -> Option<&mut Child> {
+        let hash = (self.hash)(routing_key);
         let child = self.all.iter_mut().find(|child| child.init.range.contains(hash));
-        self.have_all &= child.is_some();
+        self.is_complete &= child.is_some();
         child
     }
 
     /// Returns the broadcast row that is currently in the trees.
-    fn session(&self, key: &RowKey) -> Option<&Bytes> {
-        self.sessions.iter().find_map(|rows| rows.get(key))
+    fn broadcast_row(&self, key: &RowKey) -> Option<&Bytes> {
+        self.broadcast.iter().find_map(|rows| rows.get(key))
     }
 
     /// Updates or, for `None`, removes a parent's broadcast row.
-    fn set_session(&mut self, parent: usize, key: &RowKey, record: Option<Bytes>) -> Result<()> {
-        let before = self.session(key).cloned();
-        match record {
-            Some(record) => self.sessions[parent].insert(key.clone(), record),
-            None => self.sessions[parent].remove(key),
-        };
-        self.rewrite(key, before.as_ref(), self.session(key))
+    fn set_broadcast(&mut self, parent: usize, key: &RowKey, record: Option<Bytes>) -> Result<()> {
+        let before = self.broadcast_row(key).cloned();
+        update(&mut self.broadcast[parent], key, record);
+        self.rewrite(key, before.as_ref(), self.broadcast_row(key))
     }
 
     /// Replaces the broadcast rows with `kept`, and adds them to the counts and digests.
-    fn keep_sessions(&mut self, kept: &[(RowKey, Bytes)]) -> Result<()> {
-        assert!(kept.is_sorted_by(|(one, _), (next, _)| one < next), "session rows out of order");
+    fn finish_broadcast(&mut self, kept: &[(RowKey, Bytes)]) -> Result<()> {
+        assert!(kept.is_sorted_by(|(one, _), (next, _)| one < next), "inherited rows out of order");
         let mut written = BTreeMap::new();
-        self.sessions.iter_mut().rev().for_each(|rows| written.append(rows));
+        self.broadcast.iter_mut().rev().for_each(|rows| written.append(rows));
         let mut written = written.into_iter().peekable();
         for (key, record) in kept {
             while let Some((gone, old)) = written.next_if(|(other, _)| other < key) {
@@ -333,7 +385,9 @@ impl Children {
     fn rewrite(&self, key: &RowKey, old: Option<&Bytes>, new: Option<&Bytes>) -> Result<()> {
         for child in self.all.iter().filter(|_| old != new) {
             old.map_or(Ok(()), |_| child.erase(key))?;
-            new.map_or(Ok(()), |new| versions::write(&child.tree, key, NUMBER, Some(new)))?;
+            new.map_or(Ok(()), |new| {
+                versions::write(&child.tree, key, FIRST_CHECKPOINT, Some(new))
+            })?;
         }
         Ok(())
     }
@@ -354,11 +408,11 @@ impl Child {
 
     fn add(&mut self, key: &RowKey, record: &[u8]) -> Result<()> {
         self.count(key, record);
-        versions::write(&self.tree, key, NUMBER, Some(record))
+        versions::write(&self.tree, key, FIRST_CHECKPOINT, Some(record))
     }
 
     fn remove(&mut self, key: &RowKey) -> Result<()> {
-        let Some(record) = versions::read(&self.tree, key, NUMBER)?.flatten() else {
+        let Some(record) = versions::read(&self.tree, key, FIRST_CHECKPOINT)?.flatten() else {
             return Ok(());
         };
         self.counts.subtract(key, &record);

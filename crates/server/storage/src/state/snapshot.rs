@@ -27,9 +27,9 @@ use crate::codec;
 use crate::error::{Result, StorageError};
 use crate::keys::RowKey;
 use crate::state::digest::Digest;
+use crate::state::header::{ReplicatedFields, ShardHeader};
 use crate::state::versions::{self, Span};
 use crate::state::view::{PinGuard, View};
-use crate::state::{Counts, HashRange, ShardHeader};
 
 pub use install::{Installed, Installer};
 
@@ -60,33 +60,10 @@ impl Part {
 }
 
 /// The first chunk's payload. The receiver supplies its own generation, number and replica.
-#[derive(Debug, PartialEq, Eq, Encode, BorrowDecode)]
+#[derive(Encode, BorrowDecode)]
 struct Head {
     group: u64,
-    applied_index: u64,
-    applied_term: u64,
-    log_time: u64,
-    counts: Counts,
-    digest: u128,
-    membership: Vec<u8>,
-    range: HashRange,
-    shard_epoch: u64,
-}
-
-impl Head {
-    fn of(header: &ShardHeader) -> Head {
-        Head {
-            group: header.group.0,
-            applied_index: header.frontier.applied.index.0,
-            applied_term: header.frontier.applied.term.0,
-            log_time: header.frontier.log_time,
-            counts: header.frontier.counts,
-            digest: header.frontier.digest,
-            membership: header.membership.encode().to_vec(),
-            range: header.range,
-            shard_epoch: header.shard_epoch,
-        }
-    }
+    state: ReplicatedFields,
 }
 
 /// The last chunk's payload: the count and digest of the rows sent.
@@ -180,7 +157,9 @@ impl SnapshotSource {
             Stage::Head => {
                 self.stage = Stage::Rows;
                 let mut payload = Vec::new();
-                codec::encode_body(&mut payload, &Head::of(&self.view.header))?;
+                let header = &self.view.header;
+                let head = Head { group: header.group.0, state: ReplicatedFields::of(header) };
+                codec::encode_body(&mut payload, &head)?;
                 (Part::Head, Bytes::from(payload))
             }
             Stage::Rows => {
@@ -277,7 +256,7 @@ mod tests {
     use crate::database::{Database, DatabaseOptions};
     use crate::golden::assert_golden;
     use crate::keys::RowKind;
-    use crate::state::{DeltaBudget, ShardInit, ShardStore};
+    use crate::state::{DeltaBudget, HashRange, ShardInit, ShardStore};
 
     fn shard(database: &Database) -> ShardStore {
         let replica = Replica { id: ReplicaId(4), node: NodeId(1) };

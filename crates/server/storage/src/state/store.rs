@@ -369,8 +369,7 @@ impl ShardStore {
     /// See [`ShardReader::clean`].
     #[must_use]
     pub fn clean(&self) -> Option<CleanJob> {
-        let nothing = self.shared.garbage.lock().is_empty();
-        (!nothing).then(|| CleanJob { shared: Arc::clone(&self.shared) })
+        self.reader().clean()
     }
 
     /// Pins the last checkpoint to send it as a snapshot; at most two at the same time. Dropping

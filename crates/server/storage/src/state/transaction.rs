@@ -9,7 +9,7 @@ use super::delta::Write;
 use super::header::Frontier;
 use super::store::{ShardStore, Slot, Slots};
 use super::versions::RECORD_BYTES_MAX;
-use crate::error::{Result, StorageError};
+use crate::error::{Result, check_len};
 use crate::keys::{ROW_KEY_BYTES_MAX, RowKey};
 
 /// The application of one log entry: reads see its own writes, and [`commit`](Transaction::commit)
@@ -65,7 +65,7 @@ impl<'a> Transaction<'a> {
     /// Returns the row, including the writes of this transaction.
     ///
     /// # Errors
-    /// A failed read, or [`StorageError::Damaged`].
+    /// A failed read, or [`crate::StorageError::Damaged`].
     pub fn get(&mut self, key: &RowKey) -> Result<Option<Bytes>> {
         let slot = self.slot(key)?;
         Ok(slot.new.as_ref().unwrap_or(&slot.old).clone())
@@ -74,7 +74,7 @@ impl<'a> Transaction<'a> {
     /// Writes a row. A borrowed record is copied.
     ///
     /// # Errors
-    /// [`StorageError::TooLarge`], or a failed read of the row's old record.
+    /// [`crate::StorageError::TooLarge`], or a failed read of the row's old record.
     pub fn put(&mut self, key: &RowKey, record: impl Into<Vec<u8>>) -> Result<()> {
         let record = record.into();
         check_lengths(key, &record)?;
@@ -86,7 +86,7 @@ impl<'a> Transaction<'a> {
     /// verify this, because a mistake would corrupt the counts and digest.
     ///
     /// # Errors
-    /// [`StorageError::TooLarge`].
+    /// [`crate::StorageError::TooLarge`].
     pub fn insert_new(&mut self, key: &RowKey, record: &[u8]) -> Result<()> {
         check_lengths(key, record)?;
         let new = Some(Some(Bytes::copy_from_slice(record)));
@@ -153,13 +153,6 @@ impl<'a> Transaction<'a> {
 }
 
 fn check_lengths(key: &RowKey, record: &[u8]) -> Result<()> {
-    let (len, limit) = (key.key().len(), ROW_KEY_BYTES_MAX);
-    if len > limit {
-        return Err(StorageError::TooLarge { what: "a key", len, limit });
-    }
-    let (len, limit) = (record.len(), RECORD_BYTES_MAX);
-    if len > limit {
-        return Err(StorageError::TooLarge { what: "a record", len, limit });
-    }
-    Ok(())
+    check_len("a key", key.key().len(), ROW_KEY_BYTES_MAX)?;
+    check_len("a record", record.len(), RECORD_BYTES_MAX)
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_storage::testing::rot::flip_unnoticed;
 use quorate_storage::{
-    BARRIER_BYTES, Database, DeltaBudget, HashRange, Offspring, Remains, ShardInit, ShardStore,
-    StorageError,
+    BARRIER_BYTES, Database, DeltaBudget, Destination, HashRange, Offspring, Remains, ShardInit,
+    ShardStore, StorageError,
 };
 use tempfile::{TempDir, tempdir};
 
@@ -94,7 +94,13 @@ fn scrub_snapshot_and_split_report_a_bad_page_and_cleaning_discards_it() {
         range: HashRange::ALL,
         shard_epoch: 4,
     };
-    let split = Offspring::begin(&database, vec![store.reader()], vec![child], |_| 16);
+    let split = Offspring::start(
+        &database,
+        vec![store.reader()],
+        vec![child],
+        |_| 16,
+        |key| Destination::OwnerOf(key.key()),
+    );
     assert_damaged(split.unwrap().copy(|_| true));
 
     install_snapshot(&mut store);

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use quorate_raft::{GroupId, Index, LogId, Membership, ReplicaId, Term};
 use quorate_storage::{
-    Database, DatabaseOptions, HashRange, Offspring, RowKey, RowKind, ShardInit, ShardStore,
-    SyncHook,
+    Database, DatabaseOptions, Destination, HashRange, Offspring, RowKey, RowKind, ShardInit,
+    ShardStore, SyncHook,
 };
 
 fn init(group: u64, range: HashRange) -> ShardInit {
@@ -56,7 +56,9 @@ fn children_keep_the_given_session_rows_and_the_end_writes_only_what_differs() {
     let halves =
         [(3, 0, 9), (4, 10, u64::MAX)].map(|(id, first, last)| init(id, HashRange { first, last }));
     let parents = vec![first.reader(), second.reader()];
-    let mut copy = Offspring::begin(&database, parents, halves.into(), |_| 0).unwrap();
+    let mut copy =
+        Offspring::start(&database, parents, halves.into(), |_| 0, |_| Destination::Broadcast)
+            .unwrap();
     assert!(!copy.copy(|_| false).unwrap());
     assert!(copy.copy(|_| true).unwrap());
 

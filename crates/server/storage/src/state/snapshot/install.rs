@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use quorate_raft::{Index, LogId, Membership, SnapshotMeta, Term};
+use quorate_raft::{Membership, SnapshotMeta};
 
 use super::{CHUNK_BYTES, FORMAT, Head, PART_BYTES, Part, Tail, bad, take_row};
 use crate::codec;
@@ -17,7 +17,7 @@ use crate::state::generation::Generation;
 use crate::state::intent::header_key;
 use crate::state::versions;
 use crate::state::view::Shared;
-use crate::state::{Counts, Frontier, ShardHeader};
+use crate::state::{Counts, ShardHeader};
 
 /// The checkpoint number that the rows of a snapshot get in their new tree.
 const NUMBER: u64 = 1;
@@ -182,11 +182,12 @@ impl Installer {
     fn head(&self, payload: &[u8]) -> Result<ShardHeader> {
         let head: Head = codec::decode_body(payload, "the head of a snapshot")
             .map_err(|error| bad(format!("has a head that cannot be read: {error}")))?;
-        let applied = LogId { term: Term(head.applied_term), index: Index(head.applied_index) };
-        let membership = Membership::decode(&head.membership)
+        let state = head.state.applied_state();
+        let applied = state.applied;
+        let membership = Membership::decode(&head.state.membership)
             .map_err(|error| bad(format!("has a membership that cannot be read: {error}")))?;
         let SnapshotMeta { last, stamp, membership: announced } = &self.meta;
-        let theirs = (head.group, applied, head.log_time, &membership);
+        let theirs = (head.group, applied, state.log_time, &membership);
         if theirs != (self.shared.group.0, *last, *stamp, announced) {
             return Err(bad(format!(
                 "is of shard {} at {applied}, expected the announced one: \
@@ -199,15 +200,10 @@ impl Installer {
             replica: self.shared.view.load().header.replica,
             generation: self.generation.number,
             number: NUMBER,
-            frontier: Frontier {
-                applied,
-                log_time: head.log_time,
-                counts: head.counts,
-                digest: head.digest,
-            },
+            frontier: state,
             membership,
-            range: head.range,
-            shard_epoch: head.shard_epoch,
+            range: head.state.range,
+            shard_epoch: head.state.shard_epoch,
             log_valid_from: applied.index.next(),
         })
     }

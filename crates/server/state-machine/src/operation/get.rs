@@ -1,0 +1,22 @@
+//! Get: reads a key atomically with the rest of a write.
+
+use super::{EvalContext, Mutation, NotANumber, Operation, ReadValue};
+
+pub(super) struct Get;
+
+impl Operation for Get {
+    fn name(&self) -> &'static str {
+        "get"
+    }
+
+    fn is_read(&self) -> bool {
+        true
+    }
+
+    fn evaluate(&self, context: EvalContext<'_>) -> Result<Mutation, NotANumber> {
+        if let Some(value) = context.current.and_then(|record| context.budget.take(&record.value)) {
+            context.result.read = ReadValue::Value(value);
+        }
+        Ok(Mutation::None)
+    }
+}

@@ -1,0 +1,77 @@
+//! Meta rows. A shard's only meta row is its seal; see `map_state` for those of the meta group.
+
+use bytes::Bytes;
+use quorate_raft::{Index, LogId, Term};
+use quorate_storage::{Destination, RowKey, RowKind};
+
+use super::{LoadFrom, RowPolicy, ShardState};
+use crate::error::Damaged;
+use crate::reader::Reader;
+
+const FORMAT: u8 = 1;
+
+pub(super) struct MetaRows;
+
+impl RowPolicy for MetaRows {
+    fn destination<'k>(&self, _: &'k RowKey) -> Destination<'k> {
+        Destination::Discard
+    }
+
+    fn load_from(&self) -> Option<LoadFrom> {
+        Some(LoadFrom::Store)
+    }
+
+    fn load(&self, state: &mut ShardState, key: &RowKey, row: Bytes) -> Result<(), Damaged> {
+        if *key == Seal::key() {
+            state.seal = Some(Seal::decode(row)?);
+        }
+        Ok(())
+    }
+}
+
+/// The entry that closed a shard for a split or merge. Later entries change no rows, so every
+/// replica derives the same children.
+///
+/// Stored under the key `seal` as the format byte 1, followed by term, index and log time as
+/// little-endian `u64`s.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Seal {
+    /// The entry's position in the log.
+    pub at: LogId,
+    /// The entry's log time.
+    pub log_time: u64,
+}
+
+impl Seal {
+    /// Returns the key of the seal's row.
+    #[must_use]
+    pub fn key() -> RowKey {
+        RowKey::new(RowKind::Meta, 0, b"seal")
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let numbers = [self.at.term.0, self.at.index.0, self.log_time];
+        [FORMAT].into_iter().chain(numbers.into_iter().flat_map(u64::to_le_bytes)).collect()
+    }
+
+    /// Decodes the seal's row.
+    ///
+    /// # Errors
+    /// The row is corrupt.
+    pub fn decode(row: Bytes) -> Result<Self, Damaged> {
+        let mut reader = Reader::new(row, "the seal of a shard");
+        if reader.u8()? != FORMAT {
+            return Err(reader.damaged("its format is not 1"));
+        }
+        let at = LogId { term: Term(reader.u64()?), index: Index(reader.u64()?) };
+        let log_time = reader.u64()?;
+        reader.end().map(|()| Self { at, log_time })
+    }
+
+    /// Returns the starting point of a merged shard: the maximum of each field.
+    #[must_use]
+    pub fn join(self, other: Self) -> Self {
+        let (term, index) = (self.at.term.max(other.at.term), self.at.index.max(other.at.index));
+        Self { at: LogId { term, index }, log_time: self.log_time.max(other.log_time) }
+    }
+}

@@ -1,0 +1,115 @@
+//! Session rows: the cached responses that deduplicate writes.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_proto::limits::SESSION_ID_BYTES;
+use quorate_storage::{Destination, RowKey};
+
+use super::{LoadFrom, ParentRow, Row, RowPolicy, ShardState};
+use crate::answer_row::{AnswerRow, Stored, answer_row_key, read_answer_row_key};
+use crate::error::Damaged;
+use crate::session_id::SessionId;
+
+pub(super) struct SessionRows;
+
+impl RowPolicy for SessionRows {
+    /// A cached response does not record its keys, so a retry may reach any child.
+    fn destination<'k>(&self, _: &'k RowKey) -> Destination<'k> {
+        Destination::Broadcast
+    }
+
+    /// - A sequence that either parent saw acknowledged, or a session it saw closed, stays so.
+    /// - A session that used one sequence for different writes is closed, because neither response
+    ///   is valid for the other write. Its retries then report an unknown outcome.
+    /// - Limits drop nothing. A session or table over its limit keeps all its responses, and
+    ///   accepts no new sequences until it is below the limit again.
+    fn merge(&self, rows: &[ParentRow<'_>], merged: &mut Vec<Row>) -> Result<(), Damaged> {
+        for session in rows.chunk_by(|a, b| session_of(a.key) == session_of(b.key)) {
+            let rows = session.iter().map(ParentRow::to_row);
+            // Requests are waiting, so skip decoding in the common case of a single source.
+            if session.iter().all(|row| row.parent == session[0].parent) {
+                merged.extend(rows);
+                continue;
+            }
+            let (id, _) = read_answer_row_key(session[0].key)?;
+            for (sequence, row) in merge_session(rows)? {
+                merged.push((answer_row_key(&id, sequence), row.encode().into()));
+            }
+        }
+        Ok(())
+    }
+
+    fn load_from(&self) -> Option<LoadFrom> {
+        Some(LoadFrom::InheritedOrStore)
+    }
+
+    fn load(&self, state: &mut ShardState, key: &RowKey, row: Bytes) -> Result<(), Damaged> {
+        state.sessions.load_row(key, row)
+    }
+}
+
+fn session_of(key: &RowKey) -> Option<&[u8]> {
+    key.key().get(..SESSION_ID_BYTES)
+}
+
+/// Merges one session's rows from two parents, and returns them by sequence.
+fn merge_session(rows: impl Iterator<Item = Row>) -> Result<BTreeMap<u64, AnswerRow>, Damaged> {
+    let mut session = BTreeMap::new();
+    for (key, row) in rows {
+        let ((_, sequence), row) = (read_answer_row_key(&key)?, AnswerRow::decode(row)?);
+        let known = session.entry(sequence).or_insert_with(|| row.clone());
+        known.answered_below = known.answered_below.max(row.answered_below);
+        known.last |= row.last;
+        if (known.mark, &known.stored) != (row.mark, &row.stored) {
+            let (mark, stored) = (row.mark.barred(), Stored::Barred);
+            session
+                .insert(u64::MAX, AnswerRow { last: true, mark, answered_below: u64::MAX, stored });
+        }
+    }
+    let floor = session.values().map(|row| row.answered_below).max().unwrap_or(0);
+    let end = session.iter().rfind(|(_, row)| row.last).map(|(sequence, _)| *sequence);
+    let kept = end.map_or(floor..=u64::MAX, |end| end..=end);
+    session.retain(|sequence, _| kept.contains(sequence));
+    Ok(session)
+}
+
+/// A redacted description of a cached response, for log inspection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Remembered {
+    /// The write was applied.
+    Applied {
+        /// The index of its entry. Later entries with the same sequence are retries.
+        index: u64,
+    },
+    /// A condition failed, and nothing was changed.
+    ConditionFalse {
+        /// As in [`Remembered::Applied`].
+        index: u64,
+    },
+    /// An increment found a non-numeric value or would have overflowed.
+    NotANumber,
+    /// The write was cancelled before it arrived.
+    Barred,
+}
+
+impl Remembered {
+    /// Returns the key of the row that caches the response to a sequence.
+    #[must_use]
+    pub fn row_of(session: &SessionId, sequence: u64) -> RowKey {
+        answer_row_key(session, sequence)
+    }
+
+    /// Summarizes a session row.
+    ///
+    /// # Errors
+    /// The row is corrupt.
+    pub fn read(row: Bytes) -> Result<Remembered, Damaged> {
+        Ok(match AnswerRow::decode(row)?.stored {
+            Stored::Done(done) if done.applied => Self::Applied { index: done.index },
+            Stored::Done(done) => Self::ConditionFalse { index: done.index },
+            Stored::NotANumber(_) => Self::NotANumber,
+            Stored::Barred => Self::Barred,
+        })
+    }
+}

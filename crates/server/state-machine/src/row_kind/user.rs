@@ -1,0 +1,13 @@
+//! User rows: one [`Record`](crate::Record) per key.
+
+use quorate_storage::{Destination, RowKey};
+
+use super::RowPolicy;
+
+pub(super) struct UserRows;
+
+impl RowPolicy for UserRows {
+    fn destination<'k>(&self, key: &'k RowKey) -> Destination<'k> {
+        Destination::OwnerOf(key.key())
+    }
+}
