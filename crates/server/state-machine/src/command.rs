@@ -25,7 +25,7 @@ pub type PrincipalTag = [u8; PRINCIPAL_TAG_BYTES];
 pub const COMMAND_VERSION: u32 = 1;
 
 /// The feature level that every release supports.
-const PLAIN_LEVEL: u32 = 1;
+const BASE_LEVEL: u32 = 1;
 
 /// The feature level that added content digests and client quotas to sessions.
 pub(crate) const DIGEST_LEVEL: u32 = 2;
@@ -41,14 +41,14 @@ pub fn write(operations: Vec<CommandOperation>, session: Option<CommandSession>)
     let kinds = operations.iter().filter_map(|operation| operation.kind.as_ref());
     let level = kinds.map(|kind| dispatch(kind, |op| op.feature_level())).fold(0, u32::max);
     let write = Write { operations, content_digest, ..Write::default() };
-    let command = of(Action::Write(write), session);
+    let command = new_command(Action::Write(write), session);
     Command { feature_level: command.feature_level.max(level), ..command }
 }
 
 /// Creates a command that cancels the write identified by `session`.
 #[must_use]
 pub fn cancel(session: CommandSession) -> Command {
-    of(Action::Cancel(CancelWrite {}), Some(session))
+    new_command(Action::Cancel(CancelWrite {}), Some(session))
 }
 
 /// Encodes a command that replaces the cluster map if its epoch is `expected_epoch` (0 for the
@@ -56,7 +56,7 @@ pub fn cancel(session: CommandSession) -> Command {
 #[must_use]
 pub fn encode_change_map(expected_epoch: u64, map: ClusterMap) -> Bytes {
     let change = ChangeMap { expected_epoch, map: Some(map), changes: Vec::new() };
-    of(Action::ChangeMap(change), None).encode_to_vec().into()
+    new_command(Action::ChangeMap(change), None).encode_to_vec().into()
 }
 
 /// Encodes incremental changes to the map at `expected_epoch`. Requires cluster version
@@ -64,13 +64,13 @@ pub fn encode_change_map(expected_epoch: u64, map: ClusterMap) -> Bytes {
 #[must_use]
 pub fn encode_map_changes(expected_epoch: u64, changes: Vec<MapChange>) -> Bytes {
     let change = Action::ChangeMap(ChangeMap { expected_epoch, map: None, changes });
-    Command { feature_level: SHAPE_LEVEL, ..of(change, None) }.encode_to_vec().into()
+    Command { feature_level: SHAPE_LEVEL, ..new_command(change, None) }.encode_to_vec().into()
 }
 
 /// Encodes a command that seals a shard; see [`crate::Seal`].
 #[must_use]
 pub fn encode_seal(shard: u64) -> Bytes {
-    let seal = of(Action::Seal(SealShard {}), None);
+    let seal = new_command(Action::Seal(SealShard {}), None);
     Command { feature_level: SHAPE_LEVEL, shard, ..seal }.encode_to_vec().into()
 }
 
@@ -106,13 +106,13 @@ pub fn give_principal(command: &mut Command, principal: &PrincipalTag) {
 pub fn fit(command: &mut Command, cluster_version: u32) {
     let level = command.feature_level;
     // A principal proves the cluster version, even if this node's map is stale.
-    if level <= cluster_version.max(PLAIN_LEVEL)
+    if level <= cluster_version.max(BASE_LEVEL)
         || (level <= AUTH_LEVEL && !command.principal.is_empty())
     {
         return;
     }
-    assert!(level == DIGEST_LEVEL, "a command of level {level} has no form of an older one");
-    command.feature_level = PLAIN_LEVEL;
+    assert!(level == DIGEST_LEVEL, "a command of level {level} cannot be downgraded");
+    command.feature_level = BASE_LEVEL;
     if let Some(session) = &mut command.session {
         session.client = Bytes::new();
     }
@@ -147,10 +147,10 @@ pub(crate) fn decode(index: u64, payload: Bytes) -> Result<Command, ApplyError> 
     Ok(command)
 }
 
-fn of(action: Action, session: Option<CommandSession>) -> Command {
+fn new_command(action: Action, session: Option<CommandSession>) -> Command {
     Command {
         version: COMMAND_VERSION,
-        feature_level: if session.is_some() { DIGEST_LEVEL } else { PLAIN_LEVEL },
+        feature_level: if session.is_some() { DIGEST_LEVEL } else { BASE_LEVEL },
         shard: 0,
         shard_epoch: 0,
         session,

@@ -12,20 +12,20 @@ use quorate_proto::{
 use quorate_storage::{RowKey, RowKind};
 
 use super::{
-    answer::{Done, Refusal},
     error::ApplyError,
+    log_time::LogTime,
     operation::{
         EvalContext, Mutation, NotANumber, OperationResult, Previous, ReadValue, ResponseBudget,
         dispatch,
     },
     record::Record,
+    response::{Done, Refusal},
     rows::RowTransaction,
-    stamp::LogTime,
 };
 
 /// The position of the entry being applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EntryPlace {
+pub struct EntryPosition {
     /// The log index, which becomes the revision of the written keys.
     pub index: u64,
     /// The log time.
@@ -36,7 +36,7 @@ pub struct EntryPlace {
 ///
 /// # Errors
 /// [`ApplyError::UnknownFeature`] for a feature of a newer version, which this one must not skip.
-pub fn check(write: &Write, index: u64) -> Result<Result<(), Refusal>, ApplyError> {
+pub fn check_write(write: &Write, index: u64) -> Result<Result<(), Refusal>, ApplyError> {
     let unknown = |what: &str, at: usize| ApplyError::UnknownFeature {
         index,
         detail: format!("operation {at} of the write has an unknown {what}"),
@@ -70,10 +70,10 @@ pub fn check(write: &Write, index: u64) -> Result<Result<(), Refusal>, ApplyErro
     Ok(Ok(()))
 }
 
-/// Executes a write that has passed [`check`]. Changes nothing if it returns [`NotANumber`].
+/// Executes a write that has passed [`check_write`]. Changes nothing if it returns [`NotANumber`].
 pub fn execute(
     write: &Write,
-    place: EntryPlace,
+    entry: EntryPosition,
     rows: &mut impl RowTransaction,
     bugs: Bugs,
 ) -> Result<Result<Done, NotANumber>, ApplyError> {
@@ -81,7 +81,7 @@ pub fn execute(
     for operation in &write.operations {
         let mut step = PendingOperation::read(operation, rows)?;
         if !step.condition_held
-            && step.was_just_written(place.log_time)
+            && step.was_just_written(entry.log_time)
             && bugs.is(Bug::IgnoresCondition)
         {
             step.condition_held = true;
@@ -109,9 +109,9 @@ pub fn execute(
         results.push(result);
     }
     for (step, result) in steps.into_iter().zip(&mut results) {
-        step.apply(place, result, rows)?;
+        step.apply(entry, result, rows)?;
     }
-    Ok(Ok(Done { applied, replayed: false, index: place.index, log_time: place.log_time, results }))
+    Ok(Ok(Done { applied, replayed: false, index: entry.index, log_time: entry.log_time, results }))
 }
 
 /// An operation, the state of its key before the write, and the change to make.
@@ -164,11 +164,11 @@ impl<'a> PendingOperation<'a> {
     /// Writes the mutation and updates the revisions. All changes to user rows happen here.
     fn apply(
         self,
-        place: EntryPlace,
+        entry: EntryPosition,
         result: &mut OperationResult,
         rows: &mut impl RowTransaction,
     ) -> Result<(), ApplyError> {
-        let EntryPlace { index: revision, log_time } = place;
+        let EntryPosition { index: revision, log_time } = entry;
         result.create_revision = match (self.mutation, self.current) {
             (Mutation::None, _) | (Mutation::Delete, None) => return Ok(()),
             (Mutation::Delete, Some(_)) => {

@@ -22,41 +22,41 @@
 //! An [`ApplyError`] stops the replica, because continuing would make it diverge. Failures caused
 //! by the client or by the current state, including malformed commands, are returned as responses.
 
-mod answer;
-mod answer_row;
-mod brief;
+mod cached_response;
+mod codec;
 pub mod command;
 mod error;
 mod execute;
+mod log_time;
 mod machine;
 mod map;
 pub mod map_rules;
-mod meta;
+mod map_state;
 mod operation;
-mod reader;
 mod record;
+mod response;
 mod row_kind;
 mod rows;
 mod session_id;
 mod session_key;
 mod sessions;
-mod stamp;
+mod summary;
 
 #[cfg(test)]
 mod tests;
 
-pub use answer::{Done, Full, Refusal, WriteAnswer};
-pub use brief::{ActionBrief, CommandBrief, OperationBrief};
 pub use error::{ApplyError, Damaged};
-pub use execute::check as check_write;
+pub use execute::check_write;
+pub use log_time::{FROM_MEDIAN_MAX_MS, LogTime, median, next_stamp};
 pub use machine::{Applied, Ownership, StateMachine};
 pub use map::{Map, voters_of};
-pub use meta::rows_of as rows_of_map;
+pub use map_state::rows_of_map;
 pub use operation::{NotANumber, OperationResult, Previous, ReadValue};
 pub use record::Record;
+pub use response::{Done, Full, Refusal, WriteAnswer};
 pub use row_kind::{inherit_sessions, meta::Seal, row_destination, session::Remembered};
 pub use rows::{MemoryRows, RowTransaction};
 pub use session_id::{BirthWish, SessionId, SessionMint, WriteKey};
 pub use session_key::{ClientTag, SessionKey, WireSessionId};
 pub use sessions::SessionLimits;
-pub use stamp::{FROM_MEDIAN_MAX_MS, LogTime, median, next_stamp};
+pub use summary::{ActionBrief, CommandBrief, OperationBrief};

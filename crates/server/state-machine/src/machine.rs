@@ -15,16 +15,16 @@ use quorate_raft::{Entry, EntryKind, GroupId, Membership};
 use quorate_storage::{HashRange, RowKey, RowKind, ShardStore, StorageError};
 
 use super::{
-    answer::{Done, Refusal, WriteAnswer},
-    answer_row::{Mark, Stored},
+    cached_response::{CachedOutcome, Fingerprint},
     command::{self, DIGEST_LEVEL, PrincipalTag},
     error::{ApplyError, Damaged},
-    execute::{self, EntryPlace},
-    meta::MapState,
+    execute::{self, EntryPosition},
+    log_time::LogTime,
+    map_state::MapState,
+    response::{Done, Refusal, WriteAnswer},
     row_kind::{ShardState, meta::Seal, rows_to_load},
     rows::RowTransaction,
-    sessions::{Admission, SessionLimits, SessionTable, SessionUse},
-    stamp::LogTime,
+    sessions::{SessionCheck, SessionLimits, SessionRequest, SessionTable},
 };
 use crate::{session_id::SessionId, session_key::ClientTag};
 
@@ -43,10 +43,10 @@ pub struct Ownership {
 
 impl Ownership {
     fn sealed(&self) -> WriteAnswer {
-        WriteAnswer::Refused(self.refuse("the shard has ended in a split or a merge"))
+        WriteAnswer::Refused(self.wrong_shard("the shard is sealed for a split or merge"))
     }
 
-    fn refuse(&self, what: &str) -> Refusal {
+    fn wrong_shard(&self, what: &str) -> Refusal {
         let Ownership { shard, shard_epoch, first, last } = self;
         Refusal::WrongShard {
             detail: format!(
@@ -74,16 +74,16 @@ pub enum Applied {
 /// applied.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StateMachine {
-    owned: Owned,
+    group: GroupState,
     bugs: Bugs,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Owned {
+enum GroupState {
     /// A shard of keys.
-    Keys { ownership: Ownership, state: ShardState },
+    Shard { ownership: Ownership, state: ShardState },
     /// The meta group.
-    Map(MapState),
+    Meta(MapState),
 }
 
 impl StateMachine {
@@ -121,7 +121,7 @@ impl StateMachine {
         rows: impl IntoIterator<Item = Result<(RowKey, Bytes), StorageError>>,
     ) -> Result<Self, ApplyError> {
         let state = ShardState::load(limits, rows)?;
-        Ok(Self { owned: Owned::Keys { ownership, state }, bugs: Bugs::default() })
+        Ok(Self { group: GroupState::Shard { ownership, state }, bugs: Bugs::default() })
     }
 
     // TEMPORARY: begin
@@ -134,7 +134,7 @@ impl StateMachine {
     /// Sets the seal.
     #[must_use]
     pub fn with_seal(mut self, seal: Option<Seal>) -> Self {
-        if let Owned::Keys { state, .. } = &mut self.owned {
+        if let GroupState::Shard { state, .. } = &mut self.group {
             state.seal = seal;
         }
         self
@@ -144,9 +144,9 @@ impl StateMachine {
     /// Returns the seal, if the shard has been sealed.
     #[must_use]
     pub fn seal(&self) -> Option<Seal> {
-        match &self.owned {
-            Owned::Keys { state, .. } => state.seal,
-            Owned::Map(_) => None,
+        match &self.group {
+            GroupState::Shard { state, .. } => state.seal,
+            GroupState::Meta(_) => None,
         }
     }
 
@@ -157,33 +157,33 @@ impl StateMachine {
     pub fn load_meta(
         meta_rows: impl IntoIterator<Item = Result<(RowKey, Bytes), StorageError>>,
     ) -> Result<Self, ApplyError> {
-        Ok(Self { owned: Owned::Map(MapState::load(meta_rows)?), bugs: Bugs::default() })
+        Ok(Self { group: GroupState::Meta(MapState::load(meta_rows)?), bugs: Bugs::default() })
     }
 
     /// Returns the cluster map; `None` for a shard, and before the first map was committed.
     #[must_use]
     pub fn map(&self) -> Option<&Arc<ClusterMap>> {
-        match &self.owned {
-            Owned::Map(state) => state.map(),
-            Owned::Keys { .. } => None,
+        match &self.group {
+            GroupState::Meta(state) => state.map(),
+            GroupState::Shard { .. } => None,
         }
     }
 
     /// Returns the session table of a shard; `None` for group 0.
     #[must_use]
     pub fn sessions(&self) -> Option<&SessionTable> {
-        match &self.owned {
-            Owned::Keys { state, .. } => Some(&state.sessions),
-            Owned::Map(_) => None,
+        match &self.group {
+            GroupState::Shard { state, .. } => Some(&state.sessions),
+            GroupState::Meta(_) => None,
         }
     }
 
     /// Returns the ownership of a shard; `None` for group 0.
     #[must_use]
     pub fn ownership(&self) -> Option<&Ownership> {
-        match &self.owned {
-            Owned::Keys { ownership, .. } => Some(ownership),
-            Owned::Map(_) => None,
+        match &self.group {
+            GroupState::Shard { ownership, .. } => Some(ownership),
+            GroupState::Meta(_) => None,
         }
     }
 
@@ -197,11 +197,11 @@ impl StateMachine {
         entry: &Entry,
         rows: &mut impl RowTransaction,
     ) -> Result<Applied, ApplyError> {
-        let place = EntryPlace { index: entry.index.0, log_time: LogTime(entry.stamp) };
-        if let Owned::Keys { state, .. } = &mut self.owned
+        let position = EntryPosition { index: entry.index.0, log_time: LogTime(entry.stamp) };
+        if let GroupState::Shard { state, .. } = &mut self.group
             && state.seal.is_none()
         {
-            state.sessions.expire(place.log_time, rows, self.bugs)?;
+            state.sessions.expire(position.log_time, rows, self.bugs)?;
         }
         match entry.kind {
             EntryKind::Noop => Ok(Applied::Noop),
@@ -211,16 +211,16 @@ impl StateMachine {
                 Ok(Applied::Membership(membership))
             }
             EntryKind::Command => {
-                let command = command::decode(place.index, entry.payload.clone())?;
+                let command = command::decode(position.index, entry.payload.clone())?;
                 if let Some(Action::Seal(_)) = command.action
-                    && let Owned::Keys { ownership, state } = &mut self.owned
+                    && let GroupState::Shard { ownership, state } = &mut self.group
                     && ownership.shard == command.shard
                     && state.seal.is_none()
                 {
                     let seal = state.seal.insert(Seal { at: entry.id(), log_time: entry.stamp });
                     rows.put(&Seal::key(), seal.encode())?;
                 }
-                Ok(Applied::Command(self.apply_command(command, place, rows)?))
+                Ok(Applied::Command(self.apply_command(command, position, rows)?))
             }
         }
     }
@@ -228,46 +228,46 @@ impl StateMachine {
     fn apply_command(
         &mut self,
         command: Command,
-        place: EntryPlace,
+        position: EntryPosition,
         rows: &mut impl RowTransaction,
     ) -> Result<WriteAnswer, ApplyError> {
         let Command { shard, shard_epoch, session, action, feature_level: level, .. } = command;
         let bugs = self.bugs;
         let Some(action) = action else {
-            return Err(ApplyError::unknown(place.index, "its action is unknown"));
+            return Err(ApplyError::unknown(position.index, "its action is unknown"));
         };
         if let Action::ChangeMap(change) = &action
             && change.changes.iter().any(|part| level < SHAPE_LEVEL || part.change.is_none())
         {
             return Err(ApplyError::unknown(
-                place.index,
-                "it changes the map by parts that its level does not have",
+                position.index,
+                "its feature level does not support these incremental map changes",
             ));
         }
         if matches!(action, Action::Seal(_)) && level < SHAPE_LEVEL {
             return Err(ApplyError::unknown(
-                place.index,
-                "it is a seal, which its level does not have",
+                position.index,
+                "its feature level does not support seals",
             ));
         }
         let principal = PrincipalTag::try_from(&command.principal[..]).ok();
         if !command.principal.is_empty() && (level < AUTH_LEVEL || principal.is_none()) {
-            let detail = format!("it has a principal that level {level} does not know");
+            let detail = format!("its principal is invalid at feature level {level}");
             return Ok(WriteAnswer::Refused(Refusal::Malformed { detail }));
         }
-        let (ownership, state) = match &mut self.owned {
-            Owned::Keys { ownership, state } => (&*ownership, state),
-            Owned::Map(map) => {
+        let (ownership, state) = match &mut self.group {
+            GroupState::Shard { ownership, state } => (&*ownership, state),
+            GroupState::Meta(map) => {
                 return match action {
                     Action::ChangeMap(change) => map.change(change, rows),
                     Action::Write(write)
                         if level >= AUTH_LEVEL && shard == 0 && session.is_none() =>
                     {
-                        Ok(match execute::check(&write, place.index)? {
+                        Ok(match execute::check_write(&write, position.index)? {
                             Ok(()) => {
-                                answer_of(execute::execute(&write, place, rows, bugs)?.into())
+                                response_of(execute::execute(&write, position, rows, bugs)?.into())
                             }
-                            Err(refusal) => WriteAnswer::Refused(refusal),
+                            Err(rejection) => WriteAnswer::Refused(rejection),
                         })
                     }
                     Action::Write(_) | Action::Cancel(_) | Action::Seal(_) => {
@@ -277,12 +277,20 @@ impl StateMachine {
                 };
             }
         };
-        let wrong_shard = |why: &str| Ok(WriteAnswer::Refused(ownership.refuse(why)));
+        let wrong_shard = |why: &str| Ok(WriteAnswer::Refused(ownership.wrong_shard(why)));
         let sessions = &mut state.sessions;
-        let command =
-            ShardCommand { ownership, sessions, shard_epoch, level, principal, place, rows, bugs };
+        let command = ShardCommand {
+            ownership,
+            sessions,
+            shard_epoch,
+            level,
+            principal,
+            position,
+            rows,
+            bugs,
+        };
         match action {
-            Action::ChangeMap(_) => wrong_shard("the cluster map is not kept here"),
+            Action::ChangeMap(_) => wrong_shard("only the meta group stores the map"),
             _ if shard != ownership.shard => {
                 wrong_shard(&format!("the command is for shard {shard}"))
             }
@@ -302,7 +310,7 @@ struct ShardCommand<'a, R> {
     /// The command's feature level. It selects the rules, so that all versions agree on the result.
     level: u32,
     principal: Option<PrincipalTag>,
-    place: EntryPlace,
+    position: EntryPosition,
     rows: &'a mut R,
     bugs: Bugs,
 }
@@ -313,97 +321,100 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         write: &Write,
         session: Option<&CommandSession>,
     ) -> Result<WriteAnswer, ApplyError> {
-        if let Err(refusal) = execute::check(write, self.place.index)? {
-            return Ok(WriteAnswer::Refused(refusal));
+        if let Err(rejection) = execute::check_write(write, self.position.index)? {
+            return Ok(WriteAnswer::Refused(rejection));
         }
-        let session =
-            session.map(|session| session_use(self.level, self.principal, session, Some(write)));
+        let session = session
+            .map(|session| session_request(self.level, self.principal, session, Some(write)));
         let session = match session.transpose() {
             Ok(session) => session,
-            Err(refusal) => return Ok(WriteAnswer::Refused(refusal)),
+            Err(rejection) => return Ok(WriteAnswer::Refused(rejection)),
         };
         let Some(session) = session else {
-            return match self.owned(write) {
-                Err(refusal) => Ok(WriteAnswer::Refused(refusal)),
-                Ok(()) => Ok(answer_of(self.execute(write)?)),
+            return match self.check_ownership(write) {
+                Err(rejection) => Ok(WriteAnswer::Refused(rejection)),
+                Ok(()) => Ok(response_of(self.execute(write)?)),
             };
         };
         // Look up the cached response before checking ownership. Otherwise the retry of an applied
         // write could be reported as not applied.
-        let admission = self.sessions.admit(&session, self.place.log_time);
-        if admission == Admission::Duplicate {
+        let admission = self.sessions.admit(&session, self.position.log_time);
+        if admission == SessionCheck::Duplicate {
             if self.bugs.is(Bug::AppliesRetryAgain) {
-                return Ok(answer_of(self.execute(write)?));
+                return Ok(response_of(self.execute(write)?));
             }
-            return Ok(answer_of(self.sessions.replay(&session, self.rows)?));
+            return Ok(response_of(self.sessions.replay(&session, self.rows)?));
         }
-        if let Err(refusal) = self.owned(write) {
-            return Ok(WriteAnswer::Refused(refusal));
+        if let Err(rejection) = self.check_ownership(write) {
+            return Ok(WriteAnswer::Refused(rejection));
         }
-        if let Admission::Refused(refusal) = admission {
-            return Ok(WriteAnswer::Refused(refusal));
+        if let SessionCheck::Rejected(rejection) = admission {
+            return Ok(WriteAnswer::Refused(rejection));
         }
-        let decided = self.execute(write)?;
-        self.sessions.record(&session, &decided, self.rows)?;
-        Ok(answer_of(decided))
+        let outcome = self.execute(write)?;
+        self.sessions.record(&session, &outcome, self.rows)?;
+        Ok(response_of(outcome))
     }
 
-    fn execute(&mut self, write: &Write) -> Result<Stored, ApplyError> {
-        Ok(execute::execute(write, self.place, self.rows, self.bugs)?.into())
+    fn execute(&mut self, write: &Write) -> Result<CachedOutcome, ApplyError> {
+        Ok(execute::execute(write, self.position, self.rows, self.bugs)?.into())
     }
 
     fn cancel(self, session: Option<&CommandSession>) -> Result<WriteAnswer, ApplyError> {
-        let session =
-            match session.map(|session| session_use(self.level, self.principal, session, None)) {
-                Some(Ok(session)) => session,
-                Some(Err(refusal)) => return Ok(WriteAnswer::Refused(refusal)),
-                None => {
-                    let detail = "a Cancel names no session".to_owned();
-                    return Ok(WriteAnswer::Refused(Refusal::Malformed { detail }));
-                }
-            };
-        let admission = self.sessions.admit(&session, self.place.log_time);
-        if admission == Admission::Duplicate {
-            let decided = self.sessions.replay(&session, self.rows)?;
+        let session = match session
+            .map(|session| session_request(self.level, self.principal, session, None))
+        {
+            Some(Ok(session)) => session,
+            Some(Err(rejection)) => return Ok(WriteAnswer::Refused(rejection)),
+            None => {
+                let detail = "a Cancel names no session".to_owned();
+                return Ok(WriteAnswer::Refused(Refusal::Malformed { detail }));
+            }
+        };
+        let admission = self.sessions.admit(&session, self.position.log_time);
+        if admission == SessionCheck::Duplicate {
+            let outcome = self.sessions.replay(&session, self.rows)?;
             let just_now =
-                |done: &Done| self.place.log_time.millis() < done.log_time.millis() + 1_000;
-            if let Stored::Done(done) = &decided
+                |done: &Done| self.position.log_time.millis() < done.log_time.millis() + 1_000;
+            if let CachedOutcome::Completed(done) = &outcome
                 && just_now(done)
                 && self.bugs.is(Bug::CancelOverlooksWrite)
             {
                 return Ok(WriteAnswer::Barred);
             }
-            return Ok(answer_of(decided));
+            return Ok(response_of(outcome));
         }
-        if let Err(refusal) = self.epoch_owned() {
-            return Ok(WriteAnswer::Refused(refusal));
+        if let Err(rejection) = self.check_epoch() {
+            return Ok(WriteAnswer::Refused(rejection));
         }
-        if let Admission::Refused(refusal) = admission {
-            return Ok(WriteAnswer::Refused(refusal));
+        if let SessionCheck::Rejected(rejection) = admission {
+            return Ok(WriteAnswer::Refused(rejection));
         }
         if !self.bugs.is(Bug::CancelBarsNothing) {
-            self.sessions.record(&session, &Stored::Barred, self.rows)?;
+            self.sessions.record(&session, &CachedOutcome::Cancelled, self.rows)?;
         }
         Ok(WriteAnswer::Barred)
     }
 
-    fn epoch_owned(&self) -> Result<(), Refusal> {
+    fn check_epoch(&self) -> Result<(), Refusal> {
         if self.shard_epoch == self.ownership.shard_epoch {
             Ok(())
         } else {
-            Err(self.ownership.refuse(&format!("the command is for epoch {}", self.shard_epoch)))
+            Err(self
+                .ownership
+                .wrong_shard(&format!("the command is for epoch {}", self.shard_epoch)))
         }
     }
 
-    fn owned(&self, write: &Write) -> Result<(), Refusal> {
-        self.epoch_owned()?;
+    fn check_ownership(&self, write: &Write) -> Result<(), Refusal> {
+        self.check_epoch()?;
         let range = self.ownership.first..=self.ownership.last;
         for (at, operation) in write.operations.iter().enumerate() {
             let hash = key_hash(&operation.key);
             if !range.contains(&hash) {
                 return Err(self
                     .ownership
-                    .refuse(&format!("the key of operation {at} hashes to {hash:#018x}")));
+                    .wrong_shard(&format!("the key of operation {at} hashes to {hash:#018x}")));
             }
         }
         Ok(())
@@ -411,18 +422,18 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
 }
 
 /// Extracts the session fields of a command. `write` is `None` for a cancel.
-fn session_use<'a>(
+fn session_request<'a>(
     level: u32,
     principal: Option<PrincipalTag>,
     session: &CommandSession,
     write: Option<&'a Write>,
-) -> Result<SessionUse<'a>, Refusal> {
+) -> Result<SessionRequest<'a>, Refusal> {
     let bad = |what: &str, bytes: &[u8]| Refusal::Malformed {
         detail: format!("its {what} is {} bytes long", bytes.len()),
     };
     let id = SessionId::from_slice(&session.id).ok_or_else(|| bad("session id", &session.id))?;
-    let mark = if level < DIGEST_LEVEL {
-        Mark::Xxh3 { content: write.map_or(0, |write| write.content_hash) }
+    let fingerprint = if level < DIGEST_LEVEL {
+        Fingerprint::Xxh3 { content: write.map_or(0, |write| write.content_hash) }
     } else {
         let client = &session.client;
         let client = ClientTag::from_slice(client).ok_or_else(|| bad("client tag", client))?;
@@ -430,17 +441,17 @@ fn session_use<'a>(
             Some(digest) => (&digest[..]).try_into().map_err(|_| bad("content digest", digest))?,
             None => [0; CONTENT_DIGEST_BYTES],
         };
-        Mark::Sha256 { content, client, principal }
+        Fingerprint::Sha256 { content, client, principal }
     };
     let CommandSession { sequence, answered_below, last, .. } = *session;
     let operations = write.map(|write| &write.operations[..]);
-    Ok(SessionUse { id, sequence, answered_below, last, mark, operations })
+    Ok(SessionRequest { id, sequence, answered_below, last, fingerprint, operations })
 }
 
-fn answer_of(stored: Stored) -> WriteAnswer {
+fn response_of(stored: CachedOutcome) -> WriteAnswer {
     match stored {
-        Stored::Done(done) => WriteAnswer::Done(done),
-        Stored::NotANumber(why) => WriteAnswer::Refused(Refusal::NotANumber(why)),
-        Stored::Barred => WriteAnswer::Barred,
+        CachedOutcome::Completed(done) => WriteAnswer::Done(done),
+        CachedOutcome::NotANumber(why) => WriteAnswer::Refused(Refusal::NotANumber(why)),
+        CachedOutcome::Cancelled => WriteAnswer::Barred,
     }
 }

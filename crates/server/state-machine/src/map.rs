@@ -14,7 +14,7 @@ use quorate_raft::{GroupId, NodeId, Replica, ReplicaId};
 pub struct Map {
     proto: ClusterMap,
     /// The position of each shard in `proto.shards`, by id.
-    places: BTreeMap<u64, usize>,
+    positions: BTreeMap<u64, usize>,
 }
 
 impl Map {
@@ -22,8 +22,8 @@ impl Map {
     /// cover the hash space.
     #[must_use]
     pub fn new(proto: ClusterMap) -> Self {
-        let places = proto.shards.iter().map(|shard| shard.id).zip(0..).collect();
-        Self { proto, places }
+        let positions = proto.shards.iter().map(|shard| shard.id).zip(0..).collect();
+        Self { proto, positions }
     }
 
     /// Returns the map as it is stored and sent.
@@ -59,7 +59,7 @@ impl Map {
     /// Returns the shard with this id.
     #[must_use]
     pub fn shard(&self, id: GroupId) -> Option<&MapShard> {
-        self.places.get(&id.0).map(|at| &self.proto.shards[*at])
+        self.positions.get(&id.0).map(|at| &self.proto.shards[*at])
     }
 
     /// Returns the shards in the order of their ranges.

@@ -20,12 +20,12 @@ use thiserror::Error;
 /// The rule that a map violates.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{0}")]
-pub struct BrokenRule(String);
+pub struct InvalidMap(String);
 
 macro_rules! rule {
-    ($holds:expr, $($sentence:tt)+) => {
+    ($holds:expr, $($message:tt)+) => {
         if !$holds {
-            return Err(BrokenRule(format!($($sentence)+)));
+            return Err(InvalidMap(format!($($message)+)));
         }
     };
 }
@@ -34,7 +34,7 @@ macro_rules! rule {
 ///
 /// # Errors
 /// The first violated rule.
-pub fn check(map: &ClusterMap) -> Result<(), BrokenRule> {
+pub fn check(map: &ClusterMap) -> Result<(), InvalidMap> {
     rule!(map.epoch > 0, "its epoch is 0");
     rule!(
         map.cluster_id.len() == ID_BYTES,
@@ -60,27 +60,27 @@ pub fn check(map: &ClusterMap) -> Result<(), BrokenRule> {
 ///
 /// # Errors
 /// The first violated rule.
-pub fn check_change(old: Option<&ClusterMap>, new: &ClusterMap) -> Result<(), BrokenRule> {
+pub fn check_change(old: Option<&ClusterMap>, new: &ClusterMap) -> Result<(), InvalidMap> {
     check(new)?;
-    check_plain(new)?;
+    check_base_features(new)?;
     let Some(old) = old else {
         rule!(new.epoch == 1, "the first map has epoch {}", new.epoch);
         return Ok(());
     };
-    check_follows(old, new)
+    check_successor(old, new)
 }
 
 /// Validates an incremental change from `old` to `new` (level 3).
 ///
 /// # Errors
 /// The first violated rule.
-pub fn check_parts(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenRule> {
+pub fn check_parts(old: &ClusterMap, new: &ClusterMap) -> Result<(), InvalidMap> {
     let version = old.cluster_version;
-    rule!(version >= SHAPE_LEVEL, "the cluster has version {version}, whose maps change whole");
+    rule!(version >= SHAPE_LEVEL, "cluster version {version} has no incremental map changes");
     check(new)?;
-    check_follows(old, new)?;
+    check_successor(old, new)?;
     for node in old.nodes.iter().filter(|node| node.state() == MapNodeState::Removed) {
-        rule!(new.node(node.id) == Some(node), "node {} was removed for good", node.id);
+        rule!(new.node(node.id) == Some(node), "node {} was permanently removed", node.id);
     }
     // Nodes delete replicas that leave the map, so only a move may remove one.
     let stay: BTreeSet<u64> =
@@ -90,15 +90,15 @@ pub fn check_parts(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenRule>
             let ends = |one: &MapMove| {
                 one.remove_replica_id == id || one.cancelled && one.add_replica_id == id
             };
-            rule!(old.move_of(group).is_some_and(ends), "no move ends replica {id}");
+            rule!(old.move_of(group).is_some_and(ends), "replica {id} is removed without a move");
         }
     }
     Ok(())
 }
 
-fn check_follows(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenRule> {
+fn check_successor(old: &ClusterMap, new: &ClusterMap) -> Result<(), InvalidMap> {
     rule!(new.epoch == old.epoch + 1, "epoch {} does not follow epoch {}", new.epoch, old.epoch);
-    rule!(new.cluster_id == old.cluster_id, "it is of another cluster");
+    rule!(new.cluster_id == old.cluster_id, "it belongs to another cluster");
     rule!(
         new.cluster_version >= old.cluster_version,
         "its cluster version falls from {} to {}",
@@ -116,29 +116,29 @@ fn check_follows(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenRule> {
 }
 
 /// Checks that a map uses only features of levels 1 and 2.
-fn check_plain(map: &ClusterMap) -> Result<(), BrokenRule> {
+fn check_base_features(map: &ClusterMap) -> Result<(), InvalidMap> {
     let is_plain = map.moves.is_empty()
         && map.reshardings.is_empty()
         && map.events.is_empty()
         && map.policy.is_none();
-    rule!(is_plain, "it has moves, events or a policy, which only changes of parts may bring");
+    rule!(is_plain, "it has moves, events or a policy, which require an incremental change");
     for MapNode { id, state, .. } in &map.nodes {
-        rule!(*state == 0, "node {id} has state {state}, and this version sets none");
+        rule!(*state == 0, "node {id} has state {state}, which requires level 3");
     }
     for MapShard { id, state, .. } in &map.shards {
-        rule!(*state == 0, "shard {id} has state {state}, and this version sets none");
+        rule!(*state == 0, "shard {id} has state {state}, which requires level 3");
     }
     for MapReplica { replica_id: id, role, .. } in map.groups().flat_map(|(_, replicas)| replicas) {
-        rule!(*role == 0, "replica {id} has role {role}, and this version makes only voters");
+        rule!(*role == 0, "replica {id} has role {role}, which requires level 3");
     }
     for line in &map.lineage {
         let plain = line.second_parent == 0 && line.second_parent_index == 0;
-        rule!(plain, "shard {} has a second parent, and this version merges none", line.child);
+        rule!(plain, "shard {} has a second parent, which requires level 3", line.child);
     }
     Ok(())
 }
 
-fn check_nodes(nodes: &[MapNode]) -> Result<(), BrokenRule> {
+fn check_nodes(nodes: &[MapNode]) -> Result<(), InvalidMap> {
     rule!(!nodes.is_empty(), "it has no nodes");
     let mut incarnations = BTreeSet::new();
     let mut before = 0;
@@ -163,7 +163,7 @@ fn check_nodes(nodes: &[MapNode]) -> Result<(), BrokenRule> {
     Ok(())
 }
 
-fn check_ranges(map: &ClusterMap) -> Result<(), BrokenRule> {
+fn check_ranges(map: &ClusterMap) -> Result<(), InvalidMap> {
     rule!(!map.shards.is_empty(), "it has no shards");
     rule!(
         map.shards.len() as u64 <= SHARDS_MAX,
@@ -187,7 +187,7 @@ fn check_ranges(map: &ClusterMap) -> Result<(), BrokenRule> {
     Ok(())
 }
 
-fn check_replicas(map: &ClusterMap) -> Result<(), BrokenRule> {
+fn check_replicas(map: &ClusterMap) -> Result<(), InvalidMap> {
     let nodes: BTreeSet<u64> = map.nodes.iter().map(|node| node.id).collect();
     let mut ids = BTreeSet::new();
     for (group, replicas) in map.groups() {
@@ -212,10 +212,10 @@ fn check_replicas(map: &ClusterMap) -> Result<(), BrokenRule> {
     Ok(())
 }
 
-fn check_moves(map: &ClusterMap) -> Result<(), BrokenRule> {
+fn check_moves(map: &ClusterMap) -> Result<(), InvalidMap> {
     let mut before = None;
     for MapMove { shard, add_replica_id: add, remove_replica_id: remove, .. } in &map.moves {
-        rule!(before < Some(shard), "the move of group {shard} is a second one, or out of order");
+        rule!(before < Some(shard), "the move of group {shard} is duplicated or out of order");
         before = Some(shard);
         rule!(add != remove, "the move of group {shard} changes nothing");
         for id in [*add, *remove] {
@@ -231,12 +231,12 @@ fn all_groups(map: &ClusterMap) -> impl Iterator<Item = (u64, &[MapReplica])> {
     map.groups().chain(map.standby().map(|shard| (shard.id, &shard.replicas[..])))
 }
 
-fn check_reshardings(map: &ClusterMap) -> Result<(), BrokenRule> {
+fn check_reshardings(map: &ClusterMap) -> Result<(), InvalidMap> {
     let mut named = BTreeSet::new();
     for one in &map.reshardings {
         for id in one.shards() {
             rule!(named.insert(id), "shard {id} is in two splits or merges");
-            rule!(id < map.next_shard_id && map.shard(id).is_some(), "shard {id} is not there");
+            rule!(id < map.next_shard_id && map.shard(id).is_some(), "shard {id} does not exist");
             rule!(
                 !one.has_begun() || map.move_of(id).is_none(),
                 "shard {id} moves while it is split or merged"
@@ -250,7 +250,7 @@ fn check_reshardings(map: &ClusterMap) -> Result<(), BrokenRule> {
     Ok(())
 }
 
-fn check_lineage(map: &ClusterMap) -> Result<(), BrokenRule> {
+fn check_lineage(map: &ClusterMap) -> Result<(), InvalidMap> {
     let mut before = 0;
     for line in &map.lineage {
         let (child, parent) = (line.child, line.parent);
@@ -273,7 +273,7 @@ fn check_lineage(map: &ClusterMap) -> Result<(), BrokenRule> {
     Ok(())
 }
 
-fn check_shards_follow(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenRule> {
+fn check_shards_follow(old: &ClusterMap, new: &ClusterMap) -> Result<(), InvalidMap> {
     let known: BTreeMap<u64, &MapShard> =
         old.shards.iter().chain(old.standby()).map(|shard| (shard.id, shard)).collect();
     for shard in new.shards.iter().chain(new.standby()) {
@@ -292,7 +292,7 @@ fn check_shards_follow(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenR
     Ok(())
 }
 
-fn check_replicas_follow(old: &ClusterMap, new: &ClusterMap) -> Result<(), BrokenRule> {
+fn check_replicas_follow(old: &ClusterMap, new: &ClusterMap) -> Result<(), InvalidMap> {
     let known: BTreeMap<u64, (u64, u64)> = all_groups(old)
         .flat_map(|(group, replicas)| {
             replicas.iter().map(move |r| (r.replica_id, (group, r.node_id)))

@@ -12,10 +12,10 @@ mod put;
 use bytes::Bytes;
 use quorate_proto::raft::v1::command_operation::Kind;
 
+use crate::codec::{RowReader, put_bytes, put_varint};
 use crate::error::Damaged;
-use crate::reader::{Reader, put_bytes, put_varint};
+use crate::log_time::LogTime;
 use crate::record::Record;
-use crate::stamp::LogTime;
 
 /// Calls `f` with the implementation of an operation.
 pub(crate) fn dispatch<T>(kind: &Kind, f: impl FnOnce(&dyn Operation) -> T) -> T {
@@ -199,14 +199,14 @@ impl OperationResult {
 
     /// Decodes a result written by [`OperationResult::encode`].
     pub(crate) fn decode(
-        reader: &mut Reader,
+        reader: &mut RowReader,
         index: u64,
         log_time: LogTime,
     ) -> Result<Self, Damaged> {
         let flags = reader.u8()?;
         let is = |flag: u8| flags & flag != 0;
         if flags & !flag::ALL != 0 || (is(flag::PREVIOUS_VALUE) && !is(flag::PREVIOUS)) {
-            return Err(reader.damaged("an operation has flags that this version does not know"));
+            return Err(reader.damaged("an operation has unknown flags"));
         }
         let (revision, written_at) = if is(flag::WRITTEN_HERE) {
             (index, log_time)

@@ -16,7 +16,7 @@
 
 use bytes::Bytes;
 
-use super::{error::Damaged, reader::Reader};
+use super::{codec::RowReader, error::Damaged};
 
 const FORMAT: u8 = 1;
 const FLAG_EXPIRY: u8 = 1;
@@ -61,13 +61,13 @@ impl Record {
     /// # Errors
     /// The bytes are not a record.
     pub fn decode(row: Bytes) -> Result<Record, Damaged> {
-        let mut reader = Reader::new(row, "a value record");
+        let mut reader = RowReader::new(row, "a value record");
         if reader.u8()? != FORMAT {
             return Err(reader.damaged("its format is not 1"));
         }
         let flags = reader.u8()?;
         if flags & !FLAG_EXPIRY != 0 {
-            return Err(reader.damaged("it has flags that this version does not know"));
+            return Err(reader.damaged("it has unknown flags"));
         }
         let create_revision = reader.u64()?;
         let revision = reader.u64()?;

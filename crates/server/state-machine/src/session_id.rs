@@ -11,7 +11,7 @@ use std::{
 
 use quorate_proto::limits::SESSION_ID_BYTES;
 
-use crate::stamp::LogTime;
+use crate::log_time::LogTime;
 
 /// The key of a session's write; see [`SessionId::write_key`].
 pub type WriteKey = [u8; SESSION_ID_BYTES + 8];
@@ -90,12 +90,14 @@ impl SessionMint {
         SessionMint { node: node as u32, counter: AtomicU32::new(0) }
     }
 
-    /// Generates an id created at `clock`, the node's estimate of the log time, clamped to `wish`.
+    /// Generates an id created at `clock`, the node's estimate of the log time, clamped to
+    /// `bounds`.
     #[must_use]
-    pub fn mint(&self, clock: LogTime, wish: BirthWish, random: u64) -> SessionId {
-        let latest = if wish.not_after == LogTime(0) { clock } else { clock.min(wish.not_after) };
+    pub fn mint(&self, clock: LogTime, bounds: BirthWish, random: u64) -> SessionId {
+        let latest =
+            if bounds.not_after == LogTime(0) { clock } else { clock.min(bounds.not_after) };
         let counter = self.counter.fetch_add(1, Ordering::Relaxed);
-        SessionId::from_parts(latest.max(wish.not_before), self.node, counter, random)
+        SessionId::from_parts(latest.max(bounds.not_before), self.node, counter, random)
     }
 }
 

@@ -32,7 +32,7 @@ use quorate_proto::secret::{ClusterSecret, SESSION_LABEL, mac_128, verify_128};
 use crate::session_id::SessionId;
 
 /// The length of the signed part, which precedes the MAC.
-const SEALED_BYTES: usize = SESSION_ID_BYTES + CLIENT_TAG_BYTES;
+const SIGNED_BYTES: usize = SESSION_ID_BYTES + CLIENT_TAG_BYTES;
 
 /// The prefix of a client tag that names an owner.
 const OWNED: &[u8; 4] = b"OWN1";
@@ -119,16 +119,16 @@ impl SessionKey {
     pub fn seal(&self, id: &SessionId, client: &ClientTag) -> WireSessionId {
         let mut wire = [0; SESSION_WIRE_BYTES];
         wire[..SESSION_ID_BYTES].copy_from_slice(id.as_bytes());
-        wire[SESSION_ID_BYTES..SEALED_BYTES].copy_from_slice(client.as_bytes());
-        let mac = mac_128(&self.0, &[&wire[..SEALED_BYTES]]);
-        wire[SEALED_BYTES..].copy_from_slice(&mac);
+        wire[SESSION_ID_BYTES..SIGNED_BYTES].copy_from_slice(client.as_bytes());
+        let mac = mac_128(&self.0, &[&wire[..SIGNED_BYTES]]);
+        wire[SIGNED_BYTES..].copy_from_slice(&mac);
         wire
     }
 
     /// Verifies a signed id and returns its parts, or `None` if this cluster did not sign it.
     #[must_use]
     pub fn open(&self, wire: &[u8]) -> Option<(SessionId, ClientTag)> {
-        let (sealed, mac) = wire.split_at_checked(SEALED_BYTES)?;
+        let (sealed, mac) = wire.split_at_checked(SIGNED_BYTES)?;
         if !verify_128(&self.0, &[sealed], mac) {
             return None;
         }

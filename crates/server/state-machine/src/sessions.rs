@@ -27,11 +27,13 @@ use quorate_proto::{limits, raft::v1::CommandOperation};
 use quorate_storage::RowKey;
 
 use super::{
-    answer::{Full, Refusal},
-    answer_row::{AnswerRow, Mark, Stored, answer_row_key, encode_row, read_answer_row_key},
+    cached_response::{
+        CachedOutcome, CachedResponse, Fingerprint, decode_response_key, encode_row, response_key,
+    },
     error::{ApplyError, Damaged},
+    log_time::LogTime,
+    response::{Full, Refusal},
     rows::RowTransaction,
-    stamp::LogTime,
 };
 use crate::{session_id::SessionId, session_key::ClientTag};
 
@@ -70,7 +72,7 @@ impl SessionLimits {
 
 /// The session fields of a command.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct SessionUse<'a> {
+pub struct SessionRequest<'a> {
     /// The session.
     pub id: SessionId,
     /// The write's number in the session.
@@ -80,12 +82,12 @@ pub struct SessionUse<'a> {
     /// The session ends with this write.
     pub last: bool,
     /// Identifies the write and its owner.
-    pub mark: Mark,
+    pub fingerprint: Fingerprint,
     /// The operations; `None` means a Cancel.
     pub operations: Option<&'a [CommandOperation]>,
 }
 
-impl SessionUse<'_> {
+impl SessionRequest<'_> {
     fn floor(&self) -> u64 {
         self.answered_below.min(self.sequence)
     }
@@ -102,13 +104,13 @@ impl SessionUse<'_> {
 
 /// The result of checking a command against the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Admission {
+pub enum SessionCheck {
     /// A retry: [`SessionTable::replay`] returns the cached response.
     Duplicate,
     /// A new sequence: execute the command, then call [`SessionTable::record`].
     New,
     /// The command is rejected.
-    Refused(Refusal),
+    Rejected(Refusal),
 }
 
 /// The index of a shard's session rows.
@@ -129,17 +131,17 @@ struct Session {
     /// Whether the session ended; its one row is the tombstone.
     ended: bool,
     /// Ordered by sequence; never empty.
-    rows: VecDeque<RowStub>,
+    rows: VecDeque<IndexedRow>,
 }
 
 /// The part of a row that the next command is checked against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct RowStub {
+struct IndexedRow {
     sequence: u64,
-    mark: Mark,
+    fingerprint: Fingerprint,
     /// The bytes charged for the row.
     bytes: u32,
-    barred: bool,
+    cancelled: bool,
 }
 
 impl Session {
@@ -151,7 +153,7 @@ impl Session {
         }
     }
 
-    fn add(&mut self, row: RowStub, answered_below: u64, last: bool) {
+    fn add(&mut self, row: IndexedRow, answered_below: u64, last: bool) {
         match self.position(row.sequence) {
             Ok(at) => self.rows[at] = row,
             Err(at) => self.rows.insert(at, row),
@@ -161,7 +163,7 @@ impl Session {
     }
 
     /// Drops the rows below the floor.
-    fn past(&mut self) -> Vec<RowStub> {
+    fn drain_acknowledged(&mut self) -> Vec<IndexedRow> {
         let gone = self.rows.partition_point(|row| row.sequence < self.floor);
         self.rows.drain(..gone).collect()
     }
@@ -176,12 +178,16 @@ impl SessionTable {
 
     /// Indexes a stored row. Rows may be loaded in any order.
     pub(crate) fn load_row(&mut self, key: &RowKey, value: Bytes) -> Result<(), Damaged> {
-        let (id, sequence) = read_answer_row_key(key)?;
+        let (id, sequence) = decode_response_key(key)?;
         let bytes = row_cost(key, &value);
-        let row = AnswerRow::decode(value)?;
-        let stub =
-            RowStub { sequence, mark: row.mark, bytes, barred: row.stored == Stored::Barred };
-        self.count(&stub);
+        let row = CachedResponse::decode(value)?;
+        let stub = IndexedRow {
+            sequence,
+            fingerprint: row.fingerprint,
+            bytes,
+            cancelled: row.stored == CachedOutcome::Cancelled,
+        };
+        self.charge(&stub);
         self.sessions.entry(id).or_default().add(stub, row.answered_below, row.last);
         Ok(())
     }
@@ -238,8 +244,8 @@ impl SessionTable {
             let (id, session) = oldest.remove_entry();
             removed += session.rows.len();
             for row in session.rows {
-                rows.delete(&answer_row_key(&id, row.sequence))?;
-                self.uncount(&row);
+                rows.delete(&response_key(&id, row.sequence))?;
+                self.release(&row);
             }
         }
         Ok(())
@@ -247,68 +253,68 @@ impl SessionTable {
 
     /// Returns the bytes used by a client.
     #[must_use]
-    pub fn of_client(&self, client: &ClientTag) -> u64 {
+    pub fn client_bytes(&self, client: &ClientTag) -> u64 {
         self.clients.get(client).copied().unwrap_or_default()
     }
 
     /// Charges a new row to the table and its client.
-    fn count(&mut self, row: &RowStub) {
+    fn charge(&mut self, row: &IndexedRow) {
         self.bytes += u64::from(row.bytes);
-        if let Some(client) = row.mark.client() {
+        if let Some(client) = row.fingerprint.client() {
             *self.clients.entry(client).or_default() += u64::from(row.bytes);
         }
     }
 
     /// Releases the bytes of a removed row.
-    fn uncount(&mut self, row: &RowStub) {
+    fn release(&mut self, row: &IndexedRow) {
         self.bytes -= u64::from(row.bytes);
-        if let Some(client) = row.mark.client()
-            && let Entry::Occupied(mut of_client) = self.clients.entry(client)
+        if let Some(client) = row.fingerprint.client()
+            && let Entry::Occupied(mut client_bytes) = self.clients.entry(client)
         {
-            *of_client.get_mut() -= u64::from(row.bytes);
-            if *of_client.get() == 0 {
-                of_client.remove();
+            *client_bytes.get_mut() -= u64::from(row.bytes);
+            if *client_bytes.get() == 0 {
+                client_bytes.remove();
             }
         }
     }
 
     /// Checks a command at log time `now`, without changing the table.
     #[must_use]
-    pub fn admit(&self, command: &SessionUse<'_>, now: LogTime) -> Admission {
-        let SessionUse { id, sequence, .. } = *command;
-        let born_ahead = LogTime(now.0.saturating_add(self.limits.future_ms << 16)) < id.birth();
-        if born_ahead {
-            return Admission::Refused(Refusal::SessionFromFuture { log_time: now });
+    pub fn admit(&self, command: &SessionRequest<'_>, now: LogTime) -> SessionCheck {
+        let SessionRequest { id, sequence, .. } = *command;
+        let from_future = LogTime(now.0.saturating_add(self.limits.future_ms << 16)) < id.birth();
+        if from_future {
+            return SessionCheck::Rejected(Refusal::SessionFromFuture { log_time: now });
         }
         if expired(&id, now, self.limits.ttl_ms) {
-            return Admission::Refused(Refusal::SessionExpired { log_time: now });
+            return SessionCheck::Rejected(Refusal::SessionExpired { log_time: now });
         }
         let past = |floor: u64| {
-            Admission::Refused(Refusal::SequencePast { sequence, answered_below: floor.max(1) })
+            SessionCheck::Rejected(Refusal::SequencePast { sequence, answered_below: floor.max(1) })
         };
         if sequence == 0 {
             return past(1);
         }
         if let Some(session) = self.sessions.get(&id) {
-            let owner = session.rows.front().and_then(|row| row.mark.principal());
-            if owner != command.mark.principal() {
-                return Admission::Refused(Refusal::SessionForeign);
+            let owner = session.rows.front().and_then(|row| row.fingerprint.principal());
+            if owner != command.fingerprint.principal() {
+                return SessionCheck::Rejected(Refusal::SessionForeign);
             }
             if let Ok(at) = session.position(sequence) {
                 return duplicate(&session.rows[at], command);
             }
             if session.ended {
-                return Admission::Refused(Refusal::SessionEnded { sequence });
+                return SessionCheck::Rejected(Refusal::SessionEnded { sequence });
             }
             if sequence < session.floor {
                 return past(session.floor);
             }
         }
-        self.room(command)
+        self.check_capacity(command)
     }
 
     /// Checks the limits and the client's quota, not counting rows that the command acknowledges.
-    fn room(&self, command: &SessionUse<'_>) -> Admission {
+    fn check_capacity(&self, command: &SessionRequest<'_>) -> SessionCheck {
         let (mut kept, mut freed) = (0, 0);
         if let Some(session) = self.sessions.get(&command.id) {
             let gone = session.rows.partition_point(|row| row.sequence < command.floor());
@@ -316,7 +322,7 @@ impl SessionTable {
             freed = session.rows.range(..gone).map(|row| u64::from(row.bytes)).sum();
         }
         let SessionLimits { unanswered_max, bytes_max, .. } = self.limits;
-        let full = |full| Admission::Refused(Refusal::SessionsFull(full));
+        let full = |full| SessionCheck::Rejected(Refusal::SessionsFull(full));
         if kept >= unanswered_max {
             return full(Full::Session { sequences: unanswered_max });
         }
@@ -324,89 +330,90 @@ impl SessionTable {
             return full(Full::Table { bytes: bytes_max });
         }
         let replaces = freed > 0 && command.is_small();
-        if let Some(client) = command.mark.client().filter(|_| !replaces) {
-            let (own, free) = (self.of_client(&client), bytes_max.saturating_sub(self.bytes));
+        if let Some(client) = command.fingerprint.client().filter(|_| !replaces) {
+            let (own, free) = (self.client_bytes(&client), bytes_max.saturating_sub(self.bytes));
             // Saturating, because freed rows of level 1 were not charged to any client.
             if own.saturating_sub(freed) >= free + freed {
                 return full(Full::Share { own, free });
             }
         }
-        Admission::New
+        SessionCheck::New
     }
 
-    /// Caches the outcome of an [`Admission::New`] command, and removes the rows that it
+    /// Caches the outcome of an [`SessionCheck::New`] command, and removes the rows that it
     /// acknowledges.
     ///
     /// # Errors
     /// A failed read or write.
     pub fn record(
         &mut self,
-        command: &SessionUse<'_>,
-        stored: &Stored,
+        command: &SessionRequest<'_>,
+        stored: &CachedOutcome,
         rows: &mut impl RowTransaction,
     ) -> Result<(), ApplyError> {
-        let barred = matches!(stored, Stored::Barred);
-        let mark = if barred { command.mark.barred() } else { command.mark };
+        let cancelled = matches!(stored, CachedOutcome::Cancelled);
+        let fingerprint =
+            if cancelled { command.fingerprint.cancelled() } else { command.fingerprint };
         let floor = if command.last { command.sequence } else { command.floor() };
-        let key = answer_row_key(&command.id, command.sequence);
-        let value = encode_row(command.last, &mark, floor, stored);
+        let key = response_key(&command.id, command.sequence);
+        let value = encode_row(command.last, &fingerprint, floor, stored);
         let bytes = row_cost(&key, &value);
-        let stub = RowStub { sequence: command.sequence, mark, bytes, barred };
+        let stub = IndexedRow { sequence: command.sequence, fingerprint, bytes, cancelled };
         // The table indexes every row, so this one is known not to exist.
         rows.insert_new(&key, &value)?;
 
         let session = self.sessions.entry(command.id).or_default();
         session.add(stub, floor, command.last);
-        let mut gone = session.past();
+        let mut gone = session.drain_acknowledged();
         if command.last {
             // Rows above the tombstone are removed too: the client will not ask for them again.
             while let Some(row) = session.rows.pop_back_if(|row| row.sequence > command.sequence) {
                 gone.push(row);
             }
         }
-        self.count(&stub);
-        self.forget(&command.id, &gone, rows)
+        self.charge(&stub);
+        self.delete_rows(&command.id, &gone, rows)
     }
 
-    /// Returns the cached outcome of an [`Admission::Duplicate`] command, and removes the rows that
-    /// it acknowledges.
+    /// Returns the cached outcome of an [`SessionCheck::Duplicate`] command, and removes the rows
+    /// that it acknowledges.
     ///
     /// # Errors
     /// The row is missing or does not decode, or a failed read or write.
     pub fn replay(
         &mut self,
-        command: &SessionUse<'_>,
+        command: &SessionRequest<'_>,
         rows: &mut impl RowTransaction,
-    ) -> Result<Stored, ApplyError> {
-        let key = answer_row_key(&command.id, command.sequence);
+    ) -> Result<CachedOutcome, ApplyError> {
+        let key = response_key(&command.id, command.sequence);
         let missing = || {
             let what =
                 format!("sequence {} of session {} is missing", command.sequence, command.id);
             Damaged::new("the session table", what)
         };
-        let mut row = AnswerRow::decode(rows.get(&key)?.ok_or_else(missing)?)?;
+        let mut row = CachedResponse::decode(rows.get(&key)?.ok_or_else(missing)?)?;
         let session = self.sessions.get_mut(&command.id).ok_or_else(missing)?;
         if command.floor() > session.floor {
             session.floor = command.floor();
             // The row that held the old floor may be removed, so store the new one here.
             row.answered_below = session.floor;
             rows.put(&key, row.encode())?;
-            let gone = session.past();
-            self.forget(&command.id, &gone, rows)?;
+            let gone = session.drain_acknowledged();
+            self.delete_rows(&command.id, &gone, rows)?;
         }
         Ok(row.stored)
     }
 
     /// Deletes the rows that a session has dropped.
-    fn forget(
+    fn delete_rows(
         &mut self,
         id: &SessionId,
-        gone: &[RowStub],
+        gone: &[IndexedRow],
         rows: &mut impl RowTransaction,
     ) -> Result<(), ApplyError> {
         for row in gone {
-            rows.delete(&answer_row_key(id, row.sequence))?;
-            self.uncount(row);
+            rows.delete(&response_key(id, row.sequence))?;
+            self.release(row);
         }
         Ok(())
     }
@@ -416,16 +423,16 @@ fn expired(id: &SessionId, now: LogTime, ttl_ms: u64) -> bool {
     id.birth().0.saturating_add(ttl_ms << 16) <= now.0
 }
 
-fn duplicate(row: &RowStub, command: &SessionUse<'_>) -> Admission {
+fn duplicate(row: &IndexedRow, command: &SessionRequest<'_>) -> SessionCheck {
     let sequence = command.sequence;
     match command.operations {
         // A cancel returns the cached outcome regardless of content.
-        None => Admission::Duplicate,
-        Some(_) if row.barred => Admission::Refused(Refusal::SequenceBarred { sequence }),
-        Some(operations) if !row.mark.is_of(&command.mark, operations) => {
-            Admission::Refused(Refusal::SequenceReused { sequence })
+        None => SessionCheck::Duplicate,
+        Some(_) if row.cancelled => SessionCheck::Rejected(Refusal::SequenceBarred { sequence }),
+        Some(operations) if !row.fingerprint.matches(&command.fingerprint, operations) => {
+            SessionCheck::Rejected(Refusal::SequenceReused { sequence })
         }
-        Some(_) => Admission::Duplicate,
+        Some(_) => SessionCheck::Duplicate,
     }
 }
 

@@ -60,9 +60,9 @@ impl FrameError {
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
-            Self::Short => "is cut short",
-            Self::Trailing => "has bytes after its end",
-            Self::Length => "has an impossible length",
+            Self::Short => "is truncated",
+            Self::Trailing => "has trailing bytes",
+            Self::Length => "has an invalid length",
             Self::Checksum => "fails its checksum",
         }
     }
@@ -157,11 +157,11 @@ pub fn open_frame(bytes: &[u8]) -> Result<Frame<'_>, FrameError> {
 /// Decodes a body that [`open_frame`] has checked. `what` names the record in the error.
 ///
 /// # Errors
-/// [`StorageError::Damaged`] if the body does not decode or has bytes left over.
+/// [`StorageError::Damaged`] if the body does not decode or has trailing bytes.
 pub fn decode_body<'a, T: BorrowDecode<'a, ()>>(body: &'a [u8], what: &str) -> Result<T> {
     match bincode::borrow_decode_from_slice(body, CONFIG) {
         Ok((value, used)) if used == body.len() => Ok(value),
-        Ok(_) => Err(StorageError::damaged(format!("{what} has bytes left over"))),
+        Ok(_) => Err(StorageError::damaged(format!("{what} has trailing bytes"))),
         Err(error) => Err(StorageError::damaged(format!("{what} does not decode: {error}"))),
     }
 }

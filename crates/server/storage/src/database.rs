@@ -7,7 +7,7 @@
 //! - uses 8 MiB segments and limits keys and values, so that no page becomes a blob;
 //! - defines a *sync* as `flush` followed by `fdatasync` on a separate handle. A write is durable
 //!   only once a sync that started after it has completed;
-//! - allows at most [`BARRIER_BYTES`] of unsynced writes across all threads;
+//! - allows at most [`UNSYNCED_BYTES_MAX`] of unsynced writes across all threads;
 //! - offers only plain reads, inserts and removes, because after the first batch or transaction
 //!   sled takes a process-wide lock for every operation;
 //! - *poisons* the database at the first write error. The effect of a failed write or fsync is
@@ -16,7 +16,6 @@
 //!   leaves the consequence to the caller;
 //! - reports writes that sled silently drops from a corrupt file as a [`Loss`].
 
-mod barrier;
 mod call;
 mod discard;
 mod loss;
@@ -24,6 +23,7 @@ mod open;
 mod segments;
 mod space;
 mod sync;
+mod sync_monitor;
 mod tree;
 
 use std::fmt;
@@ -38,17 +38,17 @@ use crate::crash;
 use crate::error::{Result, StorageError};
 use crate::space::{Disk, Space, SpaceProbe};
 
-pub use self::barrier::BARRIER_BYTES;
 pub use self::call::panic_is_caught;
 pub use self::loss::Loss;
 pub use self::open::SEGMENT_BYTES;
-pub use self::sync::{SyncHook, Syncs};
+pub use self::sync::UNSYNCED_BYTES_MAX;
+pub use self::sync_monitor::{SyncHook, Syncs};
 pub use self::tree::{SLED_KEY_BYTES_MAX, SLED_VALUE_BYTES_MAX, Tree, TreeRange, Value};
 
-use self::barrier::Barriers;
 use self::call::{caught, failure, retrying};
-use self::loss::Watermark;
+use self::loss::SyncWatermark;
 use self::open::{find_blob, open_waiting, prepare_dir};
+use self::sync::GroupCommit;
 
 /// Called once with the error that poisoned the database. A node exits in this hook.
 pub type FatalHook = Arc<dyn Fn(&StorageError) + Send + Sync>;
@@ -103,8 +103,8 @@ struct Inner {
     disk: Arc<Disk>,
     poisoned: OnceLock<Arc<str>>,
     syncs: Arc<Syncs>,
-    barriers: Barriers,
-    watermark: Watermark,
+    group_commit: GroupCommit,
+    watermark: SyncWatermark,
     /// Total writes since opening. Each may leave a page fragment in some segment.
     writes: AtomicU64,
     /// Total pages moved by [`Database::collect`].
@@ -134,7 +134,7 @@ impl Database {
             Loss::Gap.record(dir, &syncs)?;
         }
         let db = open_waiting(dir, options.cache_bytes)?;
-        let watermark = Watermark::open(&db, dir, &syncs)?;
+        let watermark = SyncWatermark::open(&db, dir, &syncs)?;
         let file = File::options()
             .read(true)
             .write(true)
@@ -155,7 +155,7 @@ impl Database {
             disk: Arc::default(),
             poisoned: OnceLock::new(),
             syncs,
-            barriers: Barriers::default(),
+            group_commit: GroupCommit::default(),
             watermark,
             writes: AtomicU64::new(0),
             collected: AtomicU64::new(0),
@@ -197,8 +197,8 @@ impl Database {
     }
 
     /// Drops the tree `name`, if it exists. Its replacement must already be durable. Syncs
-    /// immediately, because freeing the pages causes many writes that [`BARRIER_BYTES`] does not
-    /// count.
+    /// immediately, because freeing the pages causes many writes that [`UNSYNCED_BYTES_MAX`] does
+    /// not count.
     ///
     /// # Errors
     /// A database error, which poisons it, or [`StorageError::Damaged`] if an unreadable page keeps

@@ -47,17 +47,18 @@ mod error;
 mod golden;
 pub mod keys;
 mod log;
-mod mark;
 mod node_records;
 mod pieces;
 mod space;
 mod state;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod watermark;
 
 pub use database::{
-    BARRIER_BYTES, Database, DatabaseOptions, FatalHook, Loss, SEGMENT_BYTES, SLED_KEY_BYTES_MAX,
-    SLED_VALUE_BYTES_MAX, SyncHook, Syncs, Tree, TreeRange, Value, panic_is_caught,
+    Database, DatabaseOptions, FatalHook, Loss, SEGMENT_BYTES, SLED_KEY_BYTES_MAX,
+    SLED_VALUE_BYTES_MAX, SyncHook, Syncs, Tree, TreeRange, UNSYNCED_BYTES_MAX, Value,
+    panic_is_caught,
 };
 pub use error::{Result, StorageError};
 pub use keys::{ROW_KEY_BYTES_MAX, RowKey, RowKind};
@@ -69,7 +70,7 @@ pub use node_records::NodeRecords;
 pub use space::{Disk, DiskLevel, Space, SpaceProbe};
 pub use state::snapshot::{Installed, Installer, SnapshotSource};
 pub use state::{
-    CheckpointJob, CleanJob, Counts, DeltaBudget, DeltaLevel, Destination, Finished, Frontier,
+    CheckpointJob, Counts, DeltaBudget, DeltaLevel, Destination, Finished, Frontier, GcJob,
     HashRange, Lookup, Offspring, RECORD_BYTES_MAX, Remains, SCAN_PINS_MAX, SNAPSHOT_PINS_MAX,
     Scan, ScanPin, ScanRange, ShardHeader, ShardInit, ShardReader, ShardStatus, ShardStore,
     Transaction, Users,
@@ -78,6 +79,6 @@ pub use state::{
 /// Returns the name and version of each format. This build reads and writes only these versions.
 #[must_use]
 pub fn formats() -> Vec<(&'static str, u8)> {
-    let of_files = [("mark", mark::FORMAT), ("node_record", node_records::FORMAT)];
+    let of_files = [("mark", watermark::FORMAT), ("node_record", node_records::FORMAT)];
     [of_files, log::FORMATS, state::FORMATS].concat()
 }

@@ -25,10 +25,10 @@
 //! surviving record, or `MARK`, shows that it was durable. Otherwise it is a torn tail, which is
 //! durably removed before the next write.
 
-mod book;
 mod file_store;
+mod inspect;
+mod live_bytes;
 mod migrate;
-mod reading;
 mod record;
 mod recovery;
 mod store;
@@ -40,18 +40,18 @@ use std::path::Path;
 
 use quorate_raft::{Entry, GroupId, HardState, Index, LogId, ReplicaId};
 
+pub use self::inspect::{LogProblem, LogReading, log_backend, read_log};
 pub use self::migrate::{Migrated, migrate_log};
-pub use self::reading::{LogProblem, LogReading, log_backend, read_log};
 
-use self::book::{Book, SectionId};
 use self::file_store::FileStore;
-use self::record::{Change, Header, RecordBuilder};
-use self::recovery::{Recovered, open_record, recover};
+use self::live_bytes::{LiveBytesIndex, SectionId};
+use self::record::{RecordBuilder, RecordHeader, SectionChange};
+use self::recovery::{RecoveredLog, open_record, recover};
 use self::store::LogStore;
 use self::tree_store::TreeStore;
 use crate::database::Database;
 use crate::error::{Result, StorageError};
-use crate::mark::Mark;
+use crate::watermark::LogWatermark;
 
 /// The formats of the log's files and records.
 pub(crate) const FORMATS: [(&str, u8); 2] =
@@ -174,10 +174,10 @@ impl Default for LogTuning {
 pub struct RecordLog {
     database: Database,
     tuning: LogTuning,
-    in_engine: bool,
+    in_database: bool,
     store: Box<dyn LogStore>,
-    mark: Mark,
-    book: Book,
+    watermark: LogWatermark,
+    liveness: LiveBytesIndex,
     builder: RecordBuilder,
     /// Checksum of the last record.
     last_crc: u32,
@@ -194,10 +194,10 @@ pub struct RecordLog {
 impl fmt::Debug for RecordLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RecordLog")
-            .field("head", &self.book.head())
-            .field("next", &self.book.next())
-            .field("bytes", &self.book.bytes())
-            .field("live_bytes", &self.book.live_bytes())
+            .field("head", &self.liveness.head())
+            .field("next", &self.liveness.next())
+            .field("bytes", &self.liveness.bytes())
+            .field("live_bytes", &self.liveness.live_bytes())
             .finish_non_exhaustive()
     }
 }
@@ -230,8 +230,8 @@ impl RecordLog {
         dir: &Path,
     ) -> Result<(Self, BTreeMap<ReplicaKey, RecoveredGroup>)> {
         let mut store = backend.open(tuning, database, dir)?;
-        let mark = Mark::open(dir, database.syncs().clone())?;
-        if let Some(recorded) = mark.as_ref().map(Mark::backend)
+        let watermark = LogWatermark::open(dir, database.syncs().clone())?;
+        if let Some(recorded) = watermark.as_ref().map(LogWatermark::backend)
             && recorded != backend.number()
         {
             return Err(StorageError::WrongBackend {
@@ -240,27 +240,28 @@ impl RecordLog {
                 asked: backend.name(),
             });
         }
-        let marked = mark.as_ref().map_or(0, Mark::sequence);
-        let Recovered { mut book, groups, last_crc, found } = recover(&mut *store, marked)?;
-        let mut mark = match mark {
-            Some(mark) => mark,
+        let known_durable = watermark.as_ref().map_or(0, LogWatermark::sequence);
+        let RecoveredLog { mut liveness, groups, last_crc, found } =
+            recover(&mut *store, known_durable)?;
+        let mut watermark = match watermark {
+            Some(watermark) => watermark,
             // The mark is created before the first record is written.
             None if found => {
                 let what = format!("{} holds a log but no file MARK", dir.display());
                 return Err(StorageError::damaged(what));
             }
-            None => Mark::create(dir, backend.number(), database.syncs().clone())?,
+            None => LogWatermark::create(dir, backend.number(), database.syncs().clone())?,
         };
-        mark.set(book.next() - 1).map_err(|error| database.fail(error))?;
-        let (durable_head, durable_bytes) = (book.head(), book.bytes());
-        book.advance_head();
+        watermark.set(liveness.next() - 1).map_err(|error| database.fail(error))?;
+        let (durable_head, durable_bytes) = (liveness.head(), liveness.bytes());
+        liveness.advance_head();
         let log = Self {
             database: database.clone(),
             tuning,
-            in_engine: backend == LogBackend::Sled,
+            in_database: backend == LogBackend::Sled,
             store,
-            mark,
-            book,
+            watermark,
+            liveness,
             builder: RecordBuilder::default(),
             last_crc,
             durable_head,
@@ -281,7 +282,7 @@ impl RecordLog {
         self.check(sections)?;
         self.builder.clear();
         for section in sections {
-            let change = Change::of(&section.kind);
+            let change = SectionChange::of(&section.kind);
             if !change.is_empty() {
                 self.builder.push((section.group, section.replica), &change)?;
             }
@@ -290,23 +291,23 @@ impl RecordLog {
             return Ok(());
         }
         self.appended += self.write_record()?;
-        let changes = sections.iter().map(|s| ((s.group, s.replica), Change::of(&s.kind)));
+        let changes = sections.iter().map(|s| ((s.group, s.replica), SectionChange::of(&s.kind)));
         let changes = changes.filter(|(_, change)| !change.is_empty());
         for ((key, change), (_, bytes)) in changes.zip(self.builder.sections()) {
-            self.book.note(key, &change, *bytes);
+            self.liveness.add_section(key, &change, *bytes);
         }
-        let last = self.book.next() - 1;
-        self.mark.refresh(last).map_err(|error| self.database.fail(error))
+        let last = self.liveness.next() - 1;
+        self.watermark.refresh(last).map_err(|error| self.database.fail(error))
     }
 
     /// Marks the entries up to `through` as dead. They may reappear after a restart.
     pub fn purge(&mut self, group: GroupId, replica: ReplicaId, through: Index) {
-        self.book.purge((group, replica), through);
+        self.liveness.purge((group, replica), through);
     }
 
     /// Marks all of a replica's sections as dead. They may reappear after a restart.
     pub fn forget(&mut self, group: GroupId, replica: ReplicaId) {
-        self.book.forget((group, replica));
+        self.liveness.forget((group, replica));
     }
 
     /// Runs one step of compaction, proportional to the bytes appended since the last call, and
@@ -324,33 +325,33 @@ impl RecordLog {
         }
         if self.appended == 0 {
             // Do not wait for an append: on a full disk, writes are rejected until this is freed.
-            if self.durable_bytes - self.book.bytes() > self.tuning.move_from_bytes {
+            if self.durable_bytes - self.liveness.bytes() > self.tuning.move_from_bytes {
                 self.builder.clear();
                 self.write_record()?;
             }
             // Only while idle, or a stream of large records would reallocate for each one.
-            self.builder.give_back();
+            self.builder.release_buffer();
         }
-        self.book.advance_head();
+        self.liveness.advance_head();
         // Rewrite only while at least half of the log is dead, which bounds write amplification.
         // Rewriting as much as was appended keeps the dead part from growing.
         let mut owed = self.tuning.move_bytes.max(std::mem::take(&mut self.appended));
         while owed > 0
-            && self.book.bytes() > self.tuning.move_from_bytes
-            && self.book.live_bytes() <= self.book.bytes() / 2
+            && self.liveness.bytes() > self.tuning.move_from_bytes
+            && self.liveness.live_bytes() <= self.liveness.bytes() / 2
         {
             let moved = self.move_head(owed.min(MOVED_RECORD_BYTES))?;
             owed = if moved == 0 { 0 } else { owed.saturating_sub(moved) };
         }
-        let last = self.book.next() - 1;
-        self.mark.refresh(last).map_err(|error| self.database.fail(error))
+        let last = self.liveness.next() - 1;
+        self.watermark.refresh(last).map_err(|error| self.database.fail(error))
     }
 
     /// Returns the bytes of all records from the head on.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.book.bytes()
+        self.liveness.bytes()
     }
 
     /// Returns whether dead records remain that could be removed now.
@@ -371,7 +372,7 @@ impl RecordLog {
     /// the file backend.
     #[must_use]
     pub fn engine_bytes(&self) -> u64 {
-        if self.in_engine { self.store.stored_bytes() } else { 0 }
+        if self.in_database { self.store.stored_bytes() } else { 0 }
     }
 
     /// Returns the database, which log failures also poison.
@@ -384,14 +385,14 @@ impl RecordLog {
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn live_bytes(&self) -> u64 {
-        self.book.live_bytes()
+        self.liveness.live_bytes()
     }
 
     /// Returns the bytes of one replica's live sections.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn group_bytes(&self, group: GroupId, replica: ReplicaId) -> u64 {
-        self.book.replica_bytes((group, replica))
+        self.liveness.replica_bytes((group, replica))
     }
 
     /// Returns the live entries of a replica, as runs of indexes: one run, unless something is
@@ -399,20 +400,20 @@ impl RecordLog {
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn live_runs(&self, key: ReplicaKey) -> Vec<(Index, Index)> {
-        self.book.live_runs(key)
+        self.liveness.live_runs(key)
     }
 
     /// Returns the sequence of the last record; 0 if there is none.
     #[must_use]
     pub fn last_sequence(&self) -> u64 {
-        self.book.next() - 1
+        self.liveness.next() - 1
     }
 
     /// Returns the sequence of the first record that is still needed.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn head(&self) -> u64 {
-        self.book.head()
+        self.liveness.head()
     }
 
     /// Closes the log, recording its last sequence in `MARK`.
@@ -421,7 +422,7 @@ impl RecordLog {
     /// `MARK` cannot be written.
     pub fn close(mut self) -> Result<()> {
         let last = self.last_sequence();
-        self.mark.set(last).map_err(|error| self.database.fail(error))
+        self.watermark.set(last).map_err(|error| self.database.fail(error))
     }
 
     fn check(&self, sections: &[Section]) -> Result<()> {
@@ -436,7 +437,8 @@ impl RecordLog {
                 }
                 SectionKind::Append(entries) => {
                     let Some(first) = entries.first() else { continue };
-                    let expected = next.get(&key).copied().or_else(|| self.book.next_index(key));
+                    let expected =
+                        next.get(&key).copied().or_else(|| self.liveness.next_index(key));
                     if expected.is_some_and(|expected| first.index > expected) {
                         let what = format!("{group} {replica}: {first} leaves a gap in the log");
                         return Err(StorageError::Invalid { what });
@@ -456,21 +458,21 @@ impl RecordLog {
     /// Writes the builder's content as the next record and returns its length. The caller must add
     /// its sections to the index.
     fn write_record(&mut self) -> Result<u64> {
-        let sequence = self.book.next();
-        let header = Header {
+        let sequence = self.liveness.next();
+        let header = RecordHeader {
             sequence,
             previous: self.last_crc,
             // Each append waits for its sync, and recovery ends with one.
             durable_upto: sequence - 1,
-            head: self.book.head(),
+            head: self.liveness.head(),
         };
         let (record, crc) = self.builder.finish(header)?;
         let bytes = record.len() as u64;
         self.store.write(sequence, record)?;
         self.last_crc = crc;
         self.durable_head = header.head;
-        self.book.add_record(bytes);
-        self.durable_bytes = self.book.bytes();
+        self.liveness.add_record(bytes);
+        self.durable_bytes = self.liveness.bytes();
         Ok(bytes)
     }
 
@@ -478,11 +480,11 @@ impl RecordLog {
     /// the head, and returns the record's length. The next record persists the new head.
     fn move_head(&mut self, at_least: u64) -> Result<u64> {
         self.builder.clear();
-        let end = self.book.next();
-        let mut sequence = self.book.head();
+        let end = self.liveness.next();
+        let mut sequence = self.liveness.head();
         let mut moved: Vec<(ReplicaKey, SectionKind)> = Vec::new();
         while sequence < end && self.builder.body_bytes() < at_least {
-            let live = self.book.live_in(sequence);
+            let live = self.liveness.live_in(sequence);
             // Move a large record on its own, to stay within the decode limit.
             if !moved.is_empty() && self.builder.body_bytes() + live > MOVED_RECORD_BYTES {
                 break;
@@ -497,10 +499,10 @@ impl RecordLog {
         }
         let written = self.write_record()?;
         for ((key, kind), (_, bytes)) in moved.iter().zip(self.builder.sections()) {
-            self.book.note(*key, &Change::of(kind).moved(), *bytes);
+            self.liveness.add_section(*key, &SectionChange::of(kind).moved(), *bytes);
         }
-        self.book.advance_head();
-        assert!(self.book.head() >= sequence, "record {} stays live", self.book.head());
+        self.liveness.advance_head();
+        assert!(self.liveness.head() >= sequence, "record {} stays live", self.liveness.head());
         Ok(written)
     }
 
@@ -517,17 +519,17 @@ impl RecordLog {
             let key = decoded.key();
             let parts: Vec<SectionKind> = match decoded.section.kind {
                 SectionKind::Append(entries) => {
-                    let live = self.book.live_entries(key, section, &entries);
+                    let live = self.liveness.live_entries(key, section, &entries);
                     live.into_iter().map(SectionKind::Append).collect()
                 }
-                kind @ SectionKind::HardState(_) if self.book.is_hard_state(key, section) => {
+                kind @ SectionKind::HardState(_) if self.liveness.is_hard_state(key, section) => {
                     vec![kind]
                 }
-                kind @ SectionKind::Reset(_) if self.book.is_reset(key, section) => vec![kind],
+                kind @ SectionKind::Reset(_) if self.liveness.is_reset(key, section) => vec![kind],
                 SectionKind::HardState(_) | SectionKind::Reset(_) => Vec::new(),
             };
             for kind in parts {
-                self.builder.push(key, &Change::of(&kind).moved())?;
+                self.builder.push(key, &SectionChange::of(&kind).moved())?;
                 moved.push((key, kind));
             }
         }

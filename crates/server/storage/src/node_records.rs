@@ -100,7 +100,7 @@ impl NodeRecords {
         let _writing = self.writing.lock();
         let Some(pointer) = self.pointer(name)? else { return Ok(None) };
         let stem = generation_key(name, pointer.generation);
-        let mut joiner = pieces::Joiner::default();
+        let mut joiner = pieces::PieceJoiner::default();
         for item in self.tree.range(piece_key(&stem, 0)..=piece_key(&stem, u16::MAX)) {
             let (key, piece) = item?;
             let (_, number) = pieces::split_key(&key).ok_or_else(|| {

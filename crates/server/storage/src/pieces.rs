@@ -32,13 +32,13 @@ pub fn split_key(key: &[u8]) -> Option<(&[u8], u16)> {
 
 /// Joins pieces that are read from a range in key order.
 #[derive(Debug, Default)]
-pub struct Joiner {
+pub struct PieceJoiner {
     bytes: Vec<u8>,
     next: u32,
     broken: bool,
 }
 
-impl Joiner {
+impl PieceJoiner {
     /// Preallocates for a record of `bytes` bytes.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Self {
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     fn join(pieces: &[(u16, &[u8])]) -> Option<Vec<u8>> {
-        let mut joiner = Joiner::default();
+        let mut joiner = PieceJoiner::default();
         pieces.iter().for_each(|(number, piece)| joiner.push(*number, piece));
         joiner.finish()
     }

@@ -98,33 +98,33 @@ impl Space {
 #[derive(Default)]
 pub struct Disk {
     level: AtomicU8,
-    seen: Mutex<Seen>,
+    usage: Mutex<DiskUsage>,
 }
 
 /// The figures of the last check.
 #[derive(Debug, Default)]
-struct Seen {
+struct DiskUsage {
     space: Option<Space>,
     /// Length of the database's file in bytes.
     file: u64,
     /// Live bytes in the database, if known.
     live: Option<u64>,
     /// Live bytes that the file has held, and so can hold again without growing.
-    held: u64,
+    capacity: u64,
 }
 
 /// A file can hold at least its length divided by this in live bytes. Segments are reused once half
 /// dead, and as many again are being drained or written.
-const HELD_PART: u64 = 4;
+const CAPACITY_DIVISOR: u64 = 4;
 
 /// Slack added to the live bytes, so that a small file never counts as sparse.
-const SPARSE_FROM: u64 = 16 << 20;
+const SPARSE_SLACK: u64 = 16 << 20;
 
 /// The free bytes needed for shrinking, which writes a few segments before it frees any.
 const SHRINK_FREE: u64 = 32 << 20;
 
 /// If the file grows by the reserve divided by this, none of it counts as reusable.
-const GROWTH_PART: u64 = 8;
+const GROWTH_DIVISOR: u64 = 8;
 
 /// Returns `bytes * part / whole`, capped at `bytes`.
 fn share(bytes: u64, part: u64, whole: u64) -> u64 {
@@ -132,22 +132,22 @@ fn share(bytes: u64, part: u64, whole: u64) -> u64 {
     share as u64
 }
 
-impl Seen {
-    fn room(&self) -> u64 {
-        self.live.map_or(0, |live| self.held.saturating_sub(live))
+impl DiskUsage {
+    fn reusable(&self) -> u64 {
+        self.live.map_or(0, |live| self.capacity.saturating_sub(live))
     }
 
-    fn look(&mut self, space: Space, file: u64) {
+    fn update(&mut self, space: Space, file: u64) {
         self.space = Some(space);
         if self.file == 0 {
-            self.held = file / HELD_PART;
+            self.capacity = file / CAPACITY_DIVISOR;
         } else if file < self.file {
             // Assume that truncation preserved the density.
-            self.held = share(self.held, file, self.file);
+            self.capacity = share(self.capacity, file, self.file);
         } else if file > self.file {
             // Growth shows that the reusable space was overestimated, so reduce it in proportion.
-            let grown = (file - self.file).saturating_mul(GROWTH_PART);
-            self.held -= share(self.room(), grown, space.reserve());
+            let grown = (file - self.file).saturating_mul(GROWTH_DIVISOR);
+            self.capacity -= share(self.reusable(), grown, space.reserve());
         }
         self.file = file;
     }
@@ -166,31 +166,31 @@ impl Disk {
 
     /// Updates the level from the file system's space and the length of the database's file.
     pub fn look(&self, space: Space, file: u64) -> DiskLevel {
-        let mut seen = self.seen.lock();
-        seen.look(space, file);
-        self.judge(&seen)
+        let mut usage = self.usage.lock();
+        usage.update(space, file);
+        self.update_level(&usage)
     }
 
     /// Updates the level from the database's live bytes. If they are unknown, no space counts as
     /// reusable.
     pub fn set_live(&self, live: Option<u64>) -> DiskLevel {
-        let mut seen = self.seen.lock();
-        seen.live = live;
-        seen.held = seen.held.max(live.unwrap_or(0));
-        self.judge(&seen)
+        let mut usage = self.usage.lock();
+        usage.live = live;
+        usage.capacity = usage.capacity.max(live.unwrap_or(0));
+        self.update_level(&usage)
     }
 
     /// Returns the bytes that can be written without growing the database's file, as an estimate.
     #[must_use]
     pub fn room(&self) -> u64 {
-        self.seen.lock().room()
+        self.usage.lock().reusable()
     }
 
     /// Returns whether the file has so little live data that it should be compacted.
     #[must_use]
     pub fn is_sparse(&self) -> bool {
-        let seen = self.seen.lock();
-        seen.live.is_some_and(|live| seen.file / HELD_PART > live + SPARSE_FROM)
+        let usage = self.usage.lock();
+        usage.live.is_some_and(|live| usage.file / CAPACITY_DIVISOR > live + SPARSE_SLACK)
     }
 
     /// Returns whether there is enough free space to shrink the file.
@@ -202,12 +202,12 @@ impl Disk {
     /// Returns the file system's space as of the last check.
     #[must_use]
     pub fn space(&self) -> Option<Space> {
-        self.seen.lock().space
+        self.usage.lock().space
     }
 
-    fn judge(&self, seen: &Seen) -> DiskLevel {
-        let Some(space) = seen.space else { return DiskLevel::Ok };
-        let level = space.level(seen.room(), self.level());
+    fn update_level(&self, usage: &DiskUsage) -> DiskLevel {
+        let Some(space) = usage.space else { return DiskLevel::Ok };
+        let level = space.level(usage.reusable(), self.level());
         self.level.store(level as u8, Ordering::Relaxed);
         level
     }
@@ -217,7 +217,7 @@ impl fmt::Debug for Disk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Disk")
             .field("level", &self.level())
-            .field("seen", &*self.seen.lock())
+            .field("usage", &*self.usage.lock())
             .finish()
     }
 }
@@ -286,7 +286,7 @@ mod tests {
         assert_eq!(disk.room(), 0);
         assert_eq!(disk.set_live(Some(50 * MIB)), DiskLevel::Low);
         assert_eq!(disk.room(), 50 * MIB);
-        // Whatever room there seems to be, the last quarter is measured.
+        // The last quarter ignores the estimate of reusable space.
         disk.set_live(Some(0));
         assert_eq!(look(&disk, 63, 740), DiskLevel::Critical);
     }

@@ -26,18 +26,18 @@
 mod budget;
 mod cache;
 mod checkpoint;
-mod clean;
 mod delta;
 mod digest;
 mod filter;
 mod garbage;
+mod gc;
 mod generation;
 mod header;
 mod intent;
-mod offspring;
 mod pins;
 mod reader;
 mod removal;
+mod reshard;
 mod scan;
 mod scan_pin;
 pub(crate) mod snapshot;
@@ -53,12 +53,12 @@ pub(crate) const FORMATS: [(&str, u8); 2] =
 
 pub use budget::{DeltaBudget, DeltaLevel};
 pub use checkpoint::{CheckpointJob, Finished};
-pub use clean::CleanJob;
+pub use gc::GcJob;
 pub use header::{Counts, Frontier, HashRange, ShardHeader};
-pub use offspring::{Destination, Offspring};
 pub use pins::{SCAN_PINS_MAX, SNAPSHOT_PINS_MAX};
 pub use reader::{ShardReader, ShardStatus};
 pub use removal::{Remains, Users};
+pub use reshard::{Destination, Offspring};
 pub use scan::{Scan, ScanRange};
 pub use scan_pin::ScanPin;
 pub use store::{ShardInit, ShardStore};

@@ -73,7 +73,7 @@ impl Log for RecordLog {
 }
 
 /// A fixture in which a log can be opened repeatedly.
-pub trait Home {
+pub trait LogFixture {
     /// Opens the log. The previous one must have been dropped or closed.
     ///
     /// # Errors
@@ -84,15 +84,15 @@ pub trait Home {
 /// A data directory with a real log. If the log is in files, the database stays open between
 /// openings of the log.
 #[derive(Debug)]
-pub struct DirHome {
+pub struct DirFixture {
     dir: PathBuf,
     backend: LogBackend,
     tuning: LogTuning,
     database: Option<Database>,
 }
 
-impl DirHome {
-    /// Creates the log of the data directory `dir`.
+impl DirFixture {
+    /// Creates a fixture in the data directory `dir`.
     #[must_use]
     pub fn new(dir: &Path, backend: LogBackend, tuning: LogTuning) -> Self {
         Self { dir: dir.to_owned(), backend, tuning, database: None }
@@ -105,7 +105,7 @@ impl DirHome {
     }
 }
 
-impl Home for DirHome {
+impl LogFixture for DirFixture {
     fn open(&mut self) -> Result<(Box<dyn Log>, Groups)> {
         if self.backend == LogBackend::Sled {
             self.database = None;
@@ -122,19 +122,19 @@ impl Home for DirHome {
 
 /// The model of one replica's log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct TwinGroup {
+struct ModelGroup {
     recovered: RecoveredGroup,
     purged: Index,
 }
 
 /// An in-memory reference model of the log, without compaction.
 #[derive(Debug, Clone, Default)]
-pub struct Twin {
-    groups: BTreeMap<ReplicaKey, TwinGroup>,
+pub struct LogModel {
+    groups: BTreeMap<ReplicaKey, ModelGroup>,
     forgotten: BTreeSet<ReplicaKey>,
 }
 
-impl TwinGroup {
+impl ModelGroup {
     fn next_index(&self) -> Option<Index> {
         let last = self.recovered.entries.last().map(|entry| entry.index);
         let reset = self.recovered.reset.map(|reset| reset.index);
@@ -172,7 +172,7 @@ impl TwinGroup {
     }
 }
 
-impl Twin {
+impl LogModel {
     /// Applies one record.
     ///
     /// # Errors
@@ -223,7 +223,7 @@ impl Twin {
             if !found.entries.windows(2).all(|w| w[0].index.next() == w[1].index) {
                 return Err(format!("{key:?} has a gap: {:?}", found.entries));
             }
-            let mut found = TwinGroup { recovered: found.clone(), purged: Index(0) };
+            let mut found = ModelGroup { recovered: found.clone(), purged: Index(0) };
             if group.purged.0 > 0 {
                 found.purge(group.purged);
             }
@@ -270,18 +270,18 @@ impl Twin {
 
 /// A fixture for the reference model.
 #[derive(Debug, Default)]
-pub struct TwinHome(Rc<RefCell<Twin>>);
+pub struct ModelFixture(Rc<RefCell<LogModel>>);
 
-struct TwinLog(Rc<RefCell<Twin>>);
+struct ModelLog(Rc<RefCell<LogModel>>);
 
-impl Home for TwinHome {
+impl LogFixture for ModelFixture {
     fn open(&mut self) -> Result<(Box<dyn Log>, Groups)> {
         let groups = self.0.borrow().groups();
-        Ok((Box::new(TwinLog(Rc::clone(&self.0))), groups))
+        Ok((Box::new(ModelLog(Rc::clone(&self.0))), groups))
     }
 }
 
-impl Log for TwinLog {
+impl Log for ModelLog {
     fn append(&mut self, sections: &[Section]) -> Result<()> {
         self.0.borrow_mut().append(sections)
     }

@@ -5,8 +5,8 @@ use quorate_raft::{Index, LogId, Term};
 use quorate_storage::{Destination, RowKey, RowKind};
 
 use super::{LoadFrom, RowPolicy, ShardState};
+use crate::codec::RowReader;
 use crate::error::Damaged;
-use crate::reader::Reader;
 
 const FORMAT: u8 = 1;
 
@@ -59,7 +59,7 @@ impl Seal {
     /// # Errors
     /// The row is corrupt.
     pub fn decode(row: Bytes) -> Result<Self, Damaged> {
-        let mut reader = Reader::new(row, "the seal of a shard");
+        let mut reader = RowReader::new(row, "the seal of a shard");
         if reader.u8()? != FORMAT {
             return Err(reader.damaged("its format is not 1"));
         }

@@ -7,7 +7,7 @@ use quorate_proto::limits::SESSION_ID_BYTES;
 use quorate_storage::{Destination, RowKey};
 
 use super::{LoadFrom, ParentRow, Row, RowPolicy, ShardState};
-use crate::answer_row::{AnswerRow, Stored, answer_row_key, read_answer_row_key};
+use crate::cached_response::{CachedOutcome, CachedResponse, decode_response_key, response_key};
 use crate::error::Damaged;
 use crate::session_id::SessionId;
 
@@ -32,9 +32,9 @@ impl RowPolicy for SessionRows {
                 merged.extend(rows);
                 continue;
             }
-            let (id, _) = read_answer_row_key(session[0].key)?;
+            let (id, _) = decode_response_key(session[0].key)?;
             for (sequence, row) in merge_session(rows)? {
-                merged.push((answer_row_key(&id, sequence), row.encode().into()));
+                merged.push((response_key(&id, sequence), row.encode().into()));
             }
         }
         Ok(())
@@ -54,17 +54,21 @@ fn session_of(key: &RowKey) -> Option<&[u8]> {
 }
 
 /// Merges one session's rows from two parents, and returns them by sequence.
-fn merge_session(rows: impl Iterator<Item = Row>) -> Result<BTreeMap<u64, AnswerRow>, Damaged> {
+fn merge_session(
+    rows: impl Iterator<Item = Row>,
+) -> Result<BTreeMap<u64, CachedResponse>, Damaged> {
     let mut session = BTreeMap::new();
     for (key, row) in rows {
-        let ((_, sequence), row) = (read_answer_row_key(&key)?, AnswerRow::decode(row)?);
+        let ((_, sequence), row) = (decode_response_key(&key)?, CachedResponse::decode(row)?);
         let known = session.entry(sequence).or_insert_with(|| row.clone());
         known.answered_below = known.answered_below.max(row.answered_below);
         known.last |= row.last;
-        if (known.mark, &known.stored) != (row.mark, &row.stored) {
-            let (mark, stored) = (row.mark.barred(), Stored::Barred);
-            session
-                .insert(u64::MAX, AnswerRow { last: true, mark, answered_below: u64::MAX, stored });
+        if (known.fingerprint, &known.stored) != (row.fingerprint, &row.stored) {
+            let (fingerprint, stored) = (row.fingerprint.cancelled(), CachedOutcome::Cancelled);
+            session.insert(
+                u64::MAX,
+                CachedResponse { last: true, fingerprint, answered_below: u64::MAX, stored },
+            );
         }
     }
     let floor = session.values().map(|row| row.answered_below).max().unwrap_or(0);
@@ -97,7 +101,7 @@ impl Remembered {
     /// Returns the key of the row that caches the response to a sequence.
     #[must_use]
     pub fn row_of(session: &SessionId, sequence: u64) -> RowKey {
-        answer_row_key(session, sequence)
+        response_key(session, sequence)
     }
 
     /// Summarizes a session row.
@@ -105,11 +109,11 @@ impl Remembered {
     /// # Errors
     /// The row is corrupt.
     pub fn read(row: Bytes) -> Result<Remembered, Damaged> {
-        Ok(match AnswerRow::decode(row)?.stored {
-            Stored::Done(done) if done.applied => Self::Applied { index: done.index },
-            Stored::Done(done) => Self::ConditionFalse { index: done.index },
-            Stored::NotANumber(_) => Self::NotANumber,
-            Stored::Barred => Self::Barred,
+        Ok(match CachedResponse::decode(row)?.stored {
+            CachedOutcome::Completed(done) if done.applied => Self::Applied { index: done.index },
+            CachedOutcome::Completed(done) => Self::ConditionFalse { index: done.index },
+            CachedOutcome::NotANumber(_) => Self::NotANumber,
+            CachedOutcome::Cancelled => Self::Barred,
         })
     }
 }

@@ -168,7 +168,7 @@ impl Shard {
         let applied = self.machine.apply_entry(&entry, &mut self.rows)?;
         assert_eq!(self.machine, self.reloaded(), "after {command:?}");
         match applied {
-            Applied::Command(answer) => Ok(answer),
+            Applied::Command(response) => Ok(response),
             other => panic!("a command applied as {other:?}"),
         }
     }

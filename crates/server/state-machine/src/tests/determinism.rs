@@ -68,7 +68,7 @@ fn replay(steps: &[Step], batches: &[(usize, bool)]) -> (MemoryRows, Vec<Option<
         now_ms += step.after_ms;
         let entry = step.entry(at as u64 + 1, now_ms);
         answers.push(match machine.apply_entry(&entry, &mut rows).unwrap() {
-            Applied::Command(answer) => Some(answer),
+            Applied::Command(response) => Some(response),
             Applied::Noop | Applied::Membership(_) => None,
         });
         left -= 1;

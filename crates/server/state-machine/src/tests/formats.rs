@@ -13,13 +13,15 @@ use super::build::{
 };
 use crate::{
     Done, LogTime, NotANumber, OperationResult, Previous, ReadValue,
-    answer_row::{AnswerRow, Mark, Stored, answer_row_key, read_answer_row_key},
+    cached_response::{
+        CachedOutcome, CachedResponse, Fingerprint, decode_response_key, response_key,
+    },
     command::{encode, encode_change_map},
 };
 
-const OF_LEVEL_1: Mark = Mark::Xxh3 { content: 0xabcd };
+const OF_LEVEL_1: Fingerprint = Fingerprint::Xxh3 { content: 0xabcd };
 
-fn golden(mark: Mark) -> AnswerRow {
+fn golden(fingerprint: Fingerprint) -> CachedResponse {
     let put = OperationResult {
         condition_held: true,
         found: true,
@@ -53,7 +55,12 @@ fn golden(mark: Mark) -> AnswerRow {
     };
     let results = vec![put, number, get];
     let done = Done { applied: true, replayed: true, index: 300, log_time: LogTime(9), results };
-    AnswerRow { last: true, mark, answered_below: 4, stored: Stored::Done(done) }
+    CachedResponse {
+        last: true,
+        fingerprint,
+        answered_below: 4,
+        stored: CachedOutcome::Completed(done),
+    }
 }
 
 /// Logs are full of them: another encoding of a field would change what a replay does.
@@ -119,11 +126,11 @@ fn the_bytes_of_commands_are_fixed() {
 
 #[test]
 fn the_key_of_a_session_row_is_fixed() {
-    let key = answer_row_key(&session(0), 300);
+    let key = response_key(&session(0), 300);
     let expected =
         "02 00000000 0000000f42400000 00000001 00000002 0000000000000003 000000000000012c";
     assert_eq!(hex::encode(key.as_bytes()), expected.replace(' ', ""));
-    assert_eq!(read_answer_row_key(&key), Ok((session(0), 300)));
+    assert_eq!(decode_response_key(&key), Ok((session(0), 300)));
 }
 
 #[test]
@@ -135,87 +142,95 @@ fn the_bytes_of_a_row_are_fixed() {
         "43 07 0500000000000000 06",
     ];
     assert_eq!(hex::encode(golden(OF_LEVEL_1).encode()), expected.concat().replace(' ', ""));
-    assert_eq!(AnswerRow::decode(golden(OF_LEVEL_1).encode().into()), Ok(golden(OF_LEVEL_1)));
+    assert_eq!(CachedResponse::decode(golden(OF_LEVEL_1).encode().into()), Ok(golden(OF_LEVEL_1)));
 
-    let barred = AnswerRow {
+    let cancelled = CachedResponse {
         last: false,
-        mark: OF_LEVEL_1.barred(),
+        fingerprint: OF_LEVEL_1.cancelled(),
         answered_below: 4,
-        stored: Stored::Barred,
+        stored: CachedOutcome::Cancelled,
     };
-    assert_eq!(hex::encode(barred.encode()), "010200000000000000000400000000000000");
-    assert_eq!(AnswerRow::decode(barred.encode().into()), Ok(barred));
+    assert_eq!(hex::encode(cancelled.encode()), "010200000000000000000400000000000000");
+    assert_eq!(CachedResponse::decode(cancelled.encode().into()), Ok(cancelled));
 
-    let stored = Stored::NotANumber(NotANumber { operation: 300, overflow: true });
-    let refused = AnswerRow { last: false, mark: OF_LEVEL_1, answered_below: 4, stored };
+    let stored = CachedOutcome::NotANumber(NotANumber { operation: 300, overflow: true });
+    let refused =
+        CachedResponse { last: false, fingerprint: OF_LEVEL_1, answered_below: 4, stored };
     assert_eq!(hex::encode(refused.encode()), "0108cdab0000000000000400000000000000ac0201");
-    assert_eq!(AnswerRow::decode(refused.encode().into()), Ok(refused));
+    assert_eq!(CachedResponse::decode(refused.encode().into()), Ok(refused));
 }
 
 /// Format 2 beside format 1: only what the row is known by is another.
 #[test]
 fn the_bytes_of_a_row_of_format_2_are_fixed() {
-    let mark = Mark::Sha256 { content: [0xab; 16], client: client(0xcd), principal: None };
+    let fingerprint =
+        Fingerprint::Sha256 { content: [0xab; 16], client: client(0xcd), principal: None };
     let (content, tag) = ("ab".repeat(16), "cd".repeat(16));
-    let rest_of = |row: &AnswerRow, from: usize| hex::encode(&row.encode()[from..]);
-    let row = golden(mark);
+    let rest_of = |row: &CachedResponse, from: usize| hex::encode(&row.encode()[from..]);
+    let row = golden(fingerprint);
     assert_eq!(
         hex::encode(row.encode()),
         format!("0205{content}{tag}{}", rest_of(&golden(OF_LEVEL_1), 10))
     );
-    assert_eq!(AnswerRow::decode(row.encode().into()), Ok(row));
+    assert_eq!(CachedResponse::decode(row.encode().into()), Ok(row));
 
-    let barred =
-        AnswerRow { last: false, mark: mark.barred(), answered_below: 4, stored: Stored::Barred };
+    let cancelled = CachedResponse {
+        last: false,
+        fingerprint: fingerprint.cancelled(),
+        answered_below: 4,
+        stored: CachedOutcome::Cancelled,
+    };
     let nothing = "00".repeat(16);
-    assert_eq!(hex::encode(barred.encode()), format!("0202{nothing}{tag}0400000000000000"));
-    assert_eq!(AnswerRow::decode(barred.encode().into()), Ok(barred));
+    assert_eq!(hex::encode(cancelled.encode()), format!("0202{nothing}{tag}0400000000000000"));
+    assert_eq!(CachedResponse::decode(cancelled.encode().into()), Ok(cancelled));
 
-    let stored = Stored::NotANumber(NotANumber { operation: 300, overflow: true });
-    let refused = AnswerRow { last: false, mark, answered_below: 4, stored };
+    let stored = CachedOutcome::NotANumber(NotANumber { operation: 300, overflow: true });
+    let refused = CachedResponse { last: false, fingerprint, answered_below: 4, stored };
     let expected = format!("0208{content}{tag}0400000000000000ac0201");
     assert_eq!(hex::encode(refused.encode()), expected);
-    assert_eq!(AnswerRow::decode(refused.encode().into()), Ok(refused));
+    assert_eq!(CachedResponse::decode(refused.encode().into()), Ok(refused));
 }
 
 #[test]
 fn rows_are_in_the_order_of_birth_session_and_sequence() {
     let keys = [(0, 1), (0, 2), (0, 256), (1, 1), (300, 0)];
-    let keys = keys.map(|(born, sequence)| answer_row_key(&session(born), sequence));
+    let keys = keys.map(|(born, sequence)| response_key(&session(born), sequence));
     assert!(keys.is_sorted());
-    assert_eq!(read_answer_row_key(&keys[2]), Ok((session(0), 256)));
+    assert_eq!(decode_response_key(&keys[2]), Ok((session(0), 256)));
     let short = RowKey::new(RowKind::Session, 0, &keys[0].key()[1..]);
-    assert!(read_answer_row_key(&short).is_err());
+    assert!(decode_response_key(&short).is_err());
 }
 
 #[test]
 fn an_answer_row_with_a_principal_has_its_tag_after_that_of_the_client() {
-    let row =
-        |principal| golden(Mark::Sha256 { content: [0xab; 16], client: client(0xcd), principal });
+    let row = |principal| {
+        golden(Fingerprint::Sha256 { content: [0xab; 16], client: client(0xcd), principal })
+    };
     let (without, with) = (row(None).encode(), row(Some([0xef; 16])));
     assert_eq!(with.encode(), [&[3], &without[1..34], &[0xef; 16], &without[34..]].concat());
-    assert_eq!(AnswerRow::decode(with.encode().into()).unwrap().mark, with.mark);
+    assert_eq!(CachedResponse::decode(with.encode().into()).unwrap().fingerprint, with.fingerprint);
 }
 
 #[test]
 fn a_cut_or_longer_row_is_damaged() {
-    for mark in
-        [OF_LEVEL_1, Mark::Sha256 { content: [0xab; 16], client: client(0xcd), principal: None }]
-    {
-        let row = golden(mark).encode();
+    for fingerprint in [
+        OF_LEVEL_1,
+        Fingerprint::Sha256 { content: [0xab; 16], client: client(0xcd), principal: None },
+    ] {
+        let row = golden(fingerprint).encode();
         for len in 0..row.len() {
-            let cut = AnswerRow::decode(Bytes::copy_from_slice(&row[..len]));
+            let cut = CachedResponse::decode(Bytes::copy_from_slice(&row[..len]));
             assert!(cut.is_err(), "cut at {len}");
         }
     }
     let row = golden(OF_LEVEL_1).encode();
     let mut longer = row.clone();
     longer.push(0);
-    assert!(AnswerRow::decode(longer.into()).is_err());
+    assert!(CachedResponse::decode(longer.into()).is_err());
     for (at, byte) in [(0, 0), (0, 4), (1, 16), (1, 7), (1, 13), (29, 0x80), (29, 0x10)] {
         let mut broken = row.clone();
         broken[at] = byte;
-        assert!(AnswerRow::decode(broken.into()).is_err(), "byte {at} = {byte:#x}");
+        assert!(CachedResponse::decode(broken.into()).is_err(), "byte {at} = {byte:#x}");
     }
 }
 
@@ -225,7 +240,7 @@ proptest! {
         if begin > 0 && bytes.len() > 2 {
             (bytes[0], bytes[1]) = (format, 1 << begin);
         }
-        let _ = AnswerRow::decode(bytes.into());
+        let _ = CachedResponse::decode(bytes.into());
     }
 
     #[test]
@@ -233,6 +248,6 @@ proptest! {
         let mut row = golden(OF_LEVEL_1).encode();
         let at = at % row.len();
         row[at] = byte;
-        let _ = AnswerRow::decode(row.into());
+        let _ = CachedResponse::decode(row.into());
     }
 }

@@ -109,7 +109,7 @@ impl Meta {
         let reloaded = StateMachine::load_meta(self.rows.of_kind(RowKind::Meta)).unwrap();
         assert_eq!(self.machine, reloaded);
         match applied {
-            Applied::Command(answer) => answer,
+            Applied::Command(response) => response,
             other => panic!("{other:?}"),
         }
     }
@@ -281,7 +281,7 @@ fn states_roles_and_second_parents_are_kept_and_never_proposed() {
         let refused = meta.change(0, &map);
         assert!(matches!(refused, WriteAnswer::Refused(Refusal::BadMap { .. })), "{refused:?}");
         // Rows that a newer version wrote are read, and nothing in them is lost.
-        let rows = crate::meta::rows_of(&map).into_iter().map(Ok);
+        let rows = crate::map_state::rows_of_map(&map).into_iter().map(Ok);
         let loaded = StateMachine::load_meta(rows).unwrap();
         assert_eq!(loaded.map().unwrap().as_ref(), &map);
     }
@@ -321,8 +321,8 @@ fn a_newer_map_with_learners_is_valid_and_they_are_no_voters() {
 
 #[test]
 fn the_meta_group_owns_no_keys() {
-    let answer = Meta::new().apply(&write(vec![put("k", "v")]));
-    assert!(matches!(answer, WriteAnswer::Refused(Refusal::WrongShard { .. })));
+    let response = Meta::new().apply(&write(vec![put("k", "v")]));
+    assert!(matches!(response, WriteAnswer::Refused(Refusal::WrongShard { .. })));
 }
 
 #[test]
@@ -410,7 +410,7 @@ fn every_rule_of_a_change_has_its_sentence() {
     type Break = fn(&mut ClusterMap);
     let breaks: &[(&str, Break)] = &[
         ("epoch 4 does not follow epoch 2", |map| map.epoch = 4),
-        ("of another cluster", |map| map.cluster_id = Bytes::from_static(&[1; 16])),
+        ("to another cluster", |map| map.cluster_id = Bytes::from_static(&[1; 16])),
         ("cluster version falls", |map| map.cluster_version = 1),
         ("next replica id falls", |map| {
             map.shards.iter_mut().for_each(|shard| shard.replicas.retain(|r| r.replica_id < 16));
@@ -504,7 +504,8 @@ fn only_the_end_of_its_move_takes_a_replica_out_of_the_map() {
         let command = Command { feature_level: 3, ..command(Action::ChangeMap(change)) };
         meta.machine.apply_entry(&entry(new.epoch, START_MS, &command), &mut meta.rows).unwrap();
         let now = meta.machine.map().unwrap();
-        let loaded = StateMachine::load_meta(crate::meta::rows_of(now).into_iter().map(Ok));
+        let loaded =
+            StateMachine::load_meta(crate::map_state::rows_of_map(now).into_iter().map(Ok));
         assert_eq!(loaded.unwrap(), meta.machine);
         **now == new
     };

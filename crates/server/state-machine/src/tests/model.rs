@@ -28,7 +28,7 @@ struct Said {
     sequence: u64,
     /// Of whichever level the command was: to compare by the contents is the rule of both.
     hash: [u8; 16],
-    answer: WriteAnswer,
+    response: WriteAnswer,
     /// Forgotten because the client reported it as answered.
     gone: bool,
 }
@@ -82,15 +82,15 @@ impl Model {
         };
         match self.lookup(id, session.sequence, hash) {
             // A decision, remembered like any other answer.
-            Some(answer @ WriteAnswer::Refused(Refusal::NotANumber(_))) => {
+            Some(response @ WriteAnswer::Refused(Refusal::NotANumber(_))) => {
                 self.forget(id, floor);
-                answer
+                response
             }
             Some(WriteAnswer::Refused(_)) if !right_epoch => wrong_shard,
             Some(refused @ WriteAnswer::Refused(_)) => refused,
-            Some(answer) => {
+            Some(response) => {
                 self.forget(id, floor);
-                answer
+                response
             }
             None if !right_epoch => wrong_shard,
             None => {
@@ -100,11 +100,11 @@ impl Model {
                     let full = Full::Session { sequences: self.limits.unanswered_max };
                     return WriteAnswer::Refused(Refusal::SessionsFull(full));
                 }
-                let answer = match &command.action {
+                let response = match &command.action {
                     Some(Action::Write(write)) => self.write(&write.operations),
                     _ => WriteAnswer::Barred,
                 };
-                let remembered = remembered(answer.clone());
+                let remembered = remembered(response.clone());
                 if session.last {
                     self.said
                         .iter_mut()
@@ -116,11 +116,11 @@ impl Model {
                     session: id,
                     sequence: session.sequence,
                     hash: hash.unwrap_or_default(),
-                    answer: remembered,
+                    response: remembered,
                     gone: false,
                 });
                 self.forget(id, if session.last { session.sequence } else { floor });
-                answer
+                response
             }
         }
     }
@@ -129,7 +129,7 @@ impl Model {
     fn lookup(&self, id: SessionId, sequence: u64, hash: Option<[u8; 16]>) -> Option<WriteAnswer> {
         let log_time = LogTime::from_millis(self.now_ms);
         let born_ms = id.birth().millis();
-        let refused = |refusal| Some(WriteAnswer::Refused(refusal));
+        let refused = |rejection| Some(WriteAnswer::Refused(rejection));
         if born_ms > self.now_ms + self.limits.future_ms {
             return refused(Refusal::SessionFromFuture { log_time });
         }
@@ -142,11 +142,11 @@ impl Model {
         let same = |said: &&Said| (said.session, said.sequence, said.gone) == (id, sequence, false);
         if let Some(said) = self.said.iter().find(same) {
             return match hash {
-                Some(_) if said.answer == WriteAnswer::Barred => {
+                Some(_) if said.response == WriteAnswer::Barred => {
                     refused(Refusal::SequenceBarred { sequence })
                 }
                 Some(hash) if hash != said.hash => refused(Refusal::SequenceReused { sequence }),
-                _ => Some(said.answer.clone()),
+                _ => Some(said.response.clone()),
             };
         }
         if self.ended.contains(&id) {
@@ -257,8 +257,8 @@ impl Model {
 }
 
 /// The remembered form of an answer.
-fn remembered(answer: WriteAnswer) -> WriteAnswer {
-    let WriteAnswer::Done(mut done) = answer else { return answer };
+fn remembered(response: WriteAnswer) -> WriteAnswer {
+    let WriteAnswer::Done(mut done) = response else { return response };
     done.replayed = true;
     let mut room = 1_024;
     for result in &mut done.results {

@@ -5,7 +5,7 @@ use quorate_proto::raft::v1::{Command, SealShard, command::Action};
 use quorate_storage::RowKind;
 
 use super::build::*;
-use super::sessions::{add_in, done, refusal};
+use super::sessions::{add_in, done, rejection};
 use crate::{Full, Refusal, RowTransaction, Seal, SessionLimits, inherit_sessions};
 
 fn shard_after(commands: impl IntoIterator<Item = Command>) -> Shard {
@@ -43,7 +43,7 @@ fn no_entry_after_a_seal_changes_a_row() {
     for command in
         [write(vec![put("a", "b")]), add_in(1, 1), within(cancel(), session(0), 2, 2), seal]
     {
-        assert!(matches!(refusal(shard.apply(&command)), Refusal::WrongShard { .. }));
+        assert!(matches!(rejection(shard.apply(&command)), Refusal::WrongShard { .. }));
     }
     assert_eq!(shard.rows, rows);
 }
@@ -55,7 +55,7 @@ fn halves_that_are_merged_again_remember_each_write_once() {
     upper.apply(&add_in(2, 2));
     upper.apply(&add_in(3, 2));
     let mut merged = child_of(&[&lower, &upper]);
-    assert!(matches!(refusal(merged.apply(&add_in(1, 0))), Refusal::SequencePast { .. }));
+    assert!(matches!(rejection(merged.apply(&add_in(1, 0))), Refusal::SequencePast { .. }));
     assert!([2, 3].iter().all(|sequence| done(merged.apply(&add_in(*sequence, 0))).replayed));
 }
 
@@ -64,7 +64,7 @@ fn a_session_with_two_writes_of_one_sequence_ends_in_a_merge() {
     let other = within(write(vec![put("other", "x")]), session(0), 1, 0);
     let mut merged = child_of(&[&shard_after([add_in(1, 0)]), &shard_after([other.clone()])]);
     for command in [add_in(1, 0), other, within(cancel(), session(0), 1, 0), add_in(2, 0)] {
-        assert!(matches!(refusal(merged.apply(&command)), Refusal::SessionEnded { .. }));
+        assert!(matches!(rejection(merged.apply(&command)), Refusal::SessionEnded { .. }));
     }
 }
 
@@ -78,7 +78,7 @@ fn a_merge_keeps_more_unanswered_writes_than_one_shard_takes() {
         [1, 2, 1_030].iter().all(|sequence| done(merged.apply(&add_in(*sequence, 0))).replayed)
     );
     let full = Refusal::SessionsFull(Full::Session { sequences: 1_024 });
-    assert_eq!(refusal(merged.apply(&add_in(1_031, 7))), full);
+    assert_eq!(rejection(merged.apply(&add_in(1_031, 7))), full);
     assert!(!done(merged.apply(&add_in(1_031, 8))).replayed);
 }
 

@@ -6,22 +6,22 @@ use crate::{Done, Full, LogTime, ReadValue, Refusal, WriteAnswer, sessions::Sess
 const LIMITS: SessionLimits = SessionLimits::LEVEL_1;
 const TTL_MS: u64 = LIMITS.ttl_ms;
 
-pub(super) fn refusal(answer: WriteAnswer) -> Refusal {
-    match answer {
-        WriteAnswer::Refused(refusal) => refusal,
+pub(super) fn rejection(response: WriteAnswer) -> Refusal {
+    match response {
+        WriteAnswer::Refused(rejection) => rejection,
         other => panic!("not refused: {other:?}"),
     }
 }
 
-pub(super) fn done(answer: WriteAnswer) -> Done {
-    match answer {
+pub(super) fn done(response: WriteAnswer) -> Done {
+    match response {
         WriteAnswer::Done(done) => done,
         other => panic!("not decided: {other:?}"),
     }
 }
 
-fn number(answer: WriteAnswer) -> i64 {
-    done(answer).results[0].number.unwrap()
+fn number(response: WriteAnswer) -> i64 {
+    done(response).results[0].number.unwrap()
 }
 
 pub(super) fn add_in(sequence: u64, answered_below: u64) -> quorate_proto::raft::v1::Command {
@@ -66,7 +66,7 @@ fn previous_values_are_remembered_up_to_1_kib() {
         let mut shard = Shard::new(LIMITS);
         shard.apply(&write(vec![put("k", vec![b'x'; len])]));
         let command = within(write(vec![and_previous(delete("k"))]), session(0), 1, 0);
-        let previous = |answer| done(answer).results.remove(0).previous.unwrap();
+        let previous = |response| done(response).results.remove(0).previous.unwrap();
         let first = previous(shard.apply(&command));
         assert_eq!(first.value.as_ref().unwrap().len(), len);
         let again = previous(shard.apply(&command));
@@ -95,7 +95,7 @@ fn other_operations_under_a_used_sequence_are_rejected() {
     let mut shard = Shard::new(LIMITS);
     shard.apply(&add_in(1, 0));
     let other = within(write(vec![add("n", 2)]), session(0), 1, 0);
-    assert_eq!(refusal(shard.apply(&other)), Refusal::SequenceReused { sequence: 1 });
+    assert_eq!(rejection(shard.apply(&other)), Refusal::SequenceReused { sequence: 1 });
     assert!(done(shard.apply(&add_in(1, 0))).replayed, "the answer is still there");
 }
 
@@ -134,7 +134,7 @@ fn a_chosen_collision_of_the_old_hash_is_another_write() {
     let mut shard = Shard::new(LIMITS);
     done(shard.apply(&proposed(one.clone())));
     let reused = Refusal::SequenceReused { sequence: 1 };
-    assert_eq!(refusal(shard.apply(&proposed(other))), reused);
+    assert_eq!(rejection(shard.apply(&proposed(other))), reused);
     assert!(done(shard.apply(&proposed(one))).replayed);
 }
 
@@ -148,7 +148,7 @@ fn a_retry_of_another_level_is_compared_with_the_hash_of_the_row() {
         shard.apply(&of_level(first, add_in(1, 0)));
         assert!(done(shard.apply(&of_level(again, add_in(1, 0)))).replayed);
         let reused = Refusal::SequenceReused { sequence: 1 };
-        assert_eq!(refusal(shard.apply(&of_level(again, other))), reused);
+        assert_eq!(rejection(shard.apply(&of_level(again, other))), reused);
         // The row keeps its format, also where the retry writes it anew.
         let third = of_level(first, add_in(3, 0));
         done(shard.apply(&third));
@@ -167,11 +167,11 @@ fn answered_sequences_are_forgotten_and_past() {
     shard.apply(&add_in(4, 3));
     for sequence in [1, 2] {
         let past = Refusal::SequencePast { sequence, answered_below: 3 };
-        assert_eq!(refusal(shard.apply(&add_in(sequence, 0))), past);
+        assert_eq!(rejection(shard.apply(&add_in(sequence, 0))), past);
     }
     assert!(done(shard.apply(&add_in(3, 0))).replayed);
     assert_eq!(number(shard.apply(&add_in(5, 0))), 5);
-    let zero = refusal(shard.apply(&add_in(0, 0)));
+    let zero = rejection(shard.apply(&add_in(0, 0)));
     assert_eq!(zero, Refusal::SequencePast { sequence: 0, answered_below: 1 });
 }
 
@@ -182,10 +182,10 @@ fn a_replay_removes_answered_sequences_and_the_rows_record_it() {
         shard.apply(&add_in(sequence, 0));
     }
     assert!(done(shard.apply(&add_in(3, 3))).replayed);
-    assert!(matches!(refusal(shard.apply(&add_in(2, 0))), Refusal::SequencePast { .. }));
+    assert!(matches!(rejection(shard.apply(&add_in(2, 0))), Refusal::SequencePast { .. }));
     // Also after a restart, which `apply` has compared.
     shard.machine = shard.reloaded();
-    assert!(matches!(refusal(shard.apply(&add_in(2, 0))), Refusal::SequencePast { .. }));
+    assert!(matches!(rejection(shard.apply(&add_in(2, 0))), Refusal::SequencePast { .. }));
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn a_session_lives_exactly_for_its_time_to_live_remembered_or_not() {
     let log_time = LogTime::from_millis(shard.now_ms);
     let unknown = within(write(vec![add("n", 1)]), session(0), 9, 0);
     for command in [add_in(1, 0), add_in(2, 0), unknown] {
-        assert_eq!(refusal(shard.apply(&command)), Refusal::SessionExpired { log_time });
+        assert_eq!(rejection(shard.apply(&command)), Refusal::SessionExpired { log_time });
     }
     let young = within(write(vec![add("n", 1)]), session(1), 1, 0);
     assert_eq!(number(shard.apply(&young)), 3);
@@ -211,7 +211,7 @@ fn a_birth_more_than_a_second_ahead_is_rejected() {
     let mut shard = Shard::new(LIMITS);
     let born_in = |ms| within(write(vec![add("n", 1)]), session(ms), 1, 0);
     let log_time = LogTime::from_millis(START_MS);
-    assert_eq!(refusal(shard.apply(&born_in(1_001))), Refusal::SessionFromFuture { log_time });
+    assert_eq!(rejection(shard.apply(&born_in(1_001))), Refusal::SessionFromFuture { log_time });
     assert_eq!(number(shard.apply(&born_in(1_000))), 1);
     shard.now_ms += 1;
     assert_eq!(number(shard.apply(&born_in(1_001))), 2);
@@ -249,8 +249,8 @@ fn a_session_holds_1024_unanswered_sequences() {
     }
     let rows = shard.rows.clone();
     let full = Refusal::SessionsFull(Full::Session { sequences: 1_024 });
-    assert_eq!(refusal(shard.apply(&add_in(1_025, 0))), full);
-    assert_eq!(refusal(shard.apply(&add_in(1_025, 1))), full, "nothing below 1 was remembered");
+    assert_eq!(rejection(shard.apply(&add_in(1_025, 0))), full);
+    assert_eq!(rejection(shard.apply(&add_in(1_025, 1))), full, "nothing below 1 was remembered");
     assert_eq!(shard.rows, rows);
     assert!(done(shard.apply(&add_in(1, 0))).replayed, "no live row was evicted");
     assert_eq!(number(shard.apply(&add_in(1_025, 2))), 1_025);
@@ -270,9 +270,9 @@ fn a_full_table_rejects_new_sequences_and_evicts_nothing() {
     }
     assert!((5..12).contains(&taken), "{taken} rows fill 1,000 bytes");
     let full = Refusal::SessionsFull(Full::Table { bytes: 1_000 });
-    assert_eq!(refusal(shard.apply(&in_session(taken, 1, 0))), full);
-    assert_eq!(refusal(shard.apply(&in_session(0, 2, 0))), full);
-    assert_eq!(refusal(shard.apply(&in_session(1, 2, 0))), full);
+    assert_eq!(rejection(shard.apply(&in_session(taken, 1, 0))), full);
+    assert_eq!(rejection(shard.apply(&in_session(0, 2, 0))), full);
+    assert_eq!(rejection(shard.apply(&in_session(1, 2, 0))), full);
     for born in 0..taken {
         assert!(done(shard.apply(&in_session(born, 1, 0))).replayed);
     }
@@ -287,7 +287,7 @@ fn a_full_table_rejects_new_sequences_and_evicts_nothing() {
 /// The bytes of the table, and of a client.
 fn bytes(shard: &Shard, number: u8) -> (u64, u64) {
     let sessions = shard.machine.sessions().unwrap();
-    (sessions.bytes(), sessions.of_client(&client(number)))
+    (sessions.bytes(), sessions.client_bytes(&client(number)))
 }
 
 #[test]
@@ -303,10 +303,10 @@ fn clients_that_take_all_they_can_leave_room_for_others() {
     let mut refused = 0;
     for born in 0..20 {
         for sequence in 1..=5 {
-            if let WriteAnswer::Refused(refusal) = shard.apply(&long(1, born, sequence)) {
+            if let WriteAnswer::Refused(rejection) = shard.apply(&long(1, born, sequence)) {
                 let (taken, own) = bytes(&shard, 1);
                 let full = Full::Share { own, free: max - taken };
-                assert_eq!(refusal, Refusal::SessionsFull(full));
+                assert_eq!(rejection, Refusal::SessionsFull(full));
                 refused += 1;
             }
         }
@@ -349,7 +349,8 @@ fn a_session_continues_when_its_client_has_its_share() {
     while let WriteAnswer::Done(_) = shard.apply(&add_of(2, born, 1, 0)) {
         born += 1;
     }
-    let is_share = |answer| matches!(refusal(answer), Refusal::SessionsFull(Full::Share { .. }));
+    let is_share =
+        |response| matches!(rejection(response), Refusal::SessionsFull(Full::Share { .. }));
     assert!(is_share(shard.apply(&add_of(1, 0, 2, 0))), "one row more");
     let before = bytes(&shard, 1);
     for sequence in 2..20 {
@@ -373,7 +374,7 @@ fn the_last_write_leaves_a_tombstone_with_its_answer() {
     assert_eq!(number(shard.apply(&last_one)), 4, "asked again it answers");
     for sequence in [1, 2, 4, 5] {
         let ended = Refusal::SessionEnded { sequence };
-        assert_eq!(refusal(shard.apply(&add_in(sequence, 0))), ended);
+        assert_eq!(rejection(shard.apply(&add_in(sequence, 0))), ended);
     }
 }
 
@@ -387,11 +388,11 @@ fn cancel_gives_the_answer_or_bars_the_sequence() {
 
     assert_eq!(shard.apply(&cancel_of(2)), WriteAnswer::Barred);
     assert_eq!(shard.apply(&cancel_of(2)), WriteAnswer::Barred, "asked again");
-    assert_eq!(refusal(shard.apply(&add_in(2, 0))), Refusal::SequenceBarred { sequence: 2 });
+    assert_eq!(rejection(shard.apply(&add_in(2, 0))), Refusal::SequenceBarred { sequence: 2 });
     assert_eq!(number(shard.apply(&add_in(3, 3))), 2);
-    assert!(matches!(refusal(shard.apply(&cancel_of(2))), Refusal::SequencePast { .. }));
+    assert!(matches!(rejection(shard.apply(&cancel_of(2))), Refusal::SequencePast { .. }));
     shard.now_ms += TTL_MS;
-    assert!(matches!(refusal(shard.apply(&cancel_of(3))), Refusal::SessionExpired { .. }));
+    assert!(matches!(rejection(shard.apply(&cancel_of(3))), Refusal::SessionExpired { .. }));
 }
 
 #[test]
@@ -399,7 +400,7 @@ fn a_rejected_increment_stays_rejected() {
     let mut shard = Shard::new(LIMITS);
     shard.apply(&write(vec![put("n", "text")]));
     let refused = shard.apply(&add_in(1, 0));
-    assert!(matches!(refusal(refused.clone()), Refusal::NotANumber(_)));
+    assert!(matches!(rejection(refused.clone()), Refusal::NotANumber(_)));
     // The answer was "not applied": a late attempt finds a number and must not contradict it.
     shard.apply(&write(vec![put("n", "1")]));
     assert_eq!(shard.apply(&add_in(1, 0)), refused);
@@ -414,9 +415,9 @@ fn a_decided_write_is_answered_also_under_an_old_epoch() {
     done(shard.apply(&command));
     let old = |command| quorate_proto::raft::v1::Command { shard_epoch: 1, ..command };
     assert!(done(shard.apply(&old(command))).replayed);
-    assert!(matches!(refusal(shard.apply(&old(add_in(2, 0)))), Refusal::WrongShard { .. }));
+    assert!(matches!(rejection(shard.apply(&old(add_in(2, 0)))), Refusal::WrongShard { .. }));
     let bar = within(cancel(), session(0), 3, 0);
-    assert!(matches!(refusal(shard.apply(&old(bar))), Refusal::WrongShard { .. }));
+    assert!(matches!(rejection(shard.apply(&old(bar))), Refusal::WrongShard { .. }));
 }
 
 #[test]

@@ -66,7 +66,7 @@ impl Replicated {
         let applied = self.machine.apply_entry(entry, &mut rows).unwrap();
         rows.commit();
         match applied {
-            Applied::Command(answer) => Some(answer),
+            Applied::Command(response) => Some(response),
             Applied::Noop | Applied::Membership(_) => None,
         }
     }
@@ -84,7 +84,7 @@ fn in_memory(entries: &[Entry]) -> (MemoryRows, Vec<Option<WriteAnswer>>) {
     let mut machine = StateMachine::load_shard(OWNERSHIP, SMALL, []).unwrap();
     let answers =
         entries.iter().map(|entry| match machine.apply_entry(entry, &mut rows).unwrap() {
-            Applied::Command(answer) => Some(answer),
+            Applied::Command(response) => Some(response),
             Applied::Noop | Applied::Membership(_) => None,
         });
     let answers = answers.collect();

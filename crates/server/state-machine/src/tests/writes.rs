@@ -18,22 +18,22 @@ fn shard() -> Shard {
     Shard::new(SessionLimits::LEVEL_1)
 }
 
-fn done(answer: WriteAnswer) -> Done {
-    match answer {
+fn done(response: WriteAnswer) -> Done {
+    match response {
         WriteAnswer::Done(done) => done,
         other => panic!("not decided: {other:?}"),
     }
 }
 
-fn one(answer: WriteAnswer) -> (bool, OperationResult) {
-    let mut done = done(answer);
+fn one(response: WriteAnswer) -> (bool, OperationResult) {
+    let mut done = done(response);
     assert_eq!(done.results.len(), 1);
     (done.applied, done.results.remove(0))
 }
 
-fn refusal(answer: WriteAnswer) -> Refusal {
-    match answer {
-        WriteAnswer::Refused(refusal) => refusal,
+fn rejection(response: WriteAnswer) -> Refusal {
+    match response {
+        WriteAnswer::Refused(rejection) => rejection,
         other => panic!("not refused: {other:?}"),
     }
 }
@@ -156,11 +156,14 @@ fn an_increment_that_cannot_be_changes_nothing_of_its_batch() {
     let before = shard.rows.clone();
     let not_a_number = shard.apply(&write(vec![put("a", "1"), add("text", 1)]));
     assert_eq!(
-        refusal(not_a_number),
+        rejection(not_a_number),
         Refusal::NotANumber(NotANumber { operation: 1, overflow: false })
     );
     let overflow = shard.apply(&write(vec![add("big", 1), put("a", "1")]));
-    assert_eq!(refusal(overflow), Refusal::NotANumber(NotANumber { operation: 0, overflow: true }));
+    assert_eq!(
+        rejection(overflow),
+        Refusal::NotANumber(NotANumber { operation: 0, overflow: true })
+    );
     assert_eq!(shard.rows, before);
     // A false condition decides before the numbers are read.
     let command = write(vec![add("text", 1), check("a", value("1"))]);
@@ -199,19 +202,19 @@ fn another_shard_epoch_or_range_is_rejected_at_apply() {
     let mut shard = shard();
     let put_k = || write(vec![put("k", "v")]);
     for wrong in [Command { shard: 6, ..put_k() }, Command { shard_epoch: 3, ..put_k() }] {
-        assert!(matches!(refusal(shard.apply(&wrong)), Refusal::WrongShard { .. }));
+        assert!(matches!(rejection(shard.apply(&wrong)), Refusal::WrongShard { .. }));
     }
     let hash = quorate_proto::hash::key_hash(b"k");
     let ownership = Ownership { first: 0, last: hash - 1, ..OWNERSHIP };
     shard.machine = StateMachine::load_shard(ownership, SessionLimits::LEVEL_1, []).unwrap();
-    assert!(matches!(refusal(shard.apply(&put_k())), Refusal::WrongShard { .. }));
+    assert!(matches!(rejection(shard.apply(&put_k())), Refusal::WrongShard { .. }));
     let ownership = Ownership { first: hash, last: hash, ..OWNERSHIP };
     shard.machine = StateMachine::load_shard(ownership, SessionLimits::LEVEL_1, []).unwrap();
     assert!(one(shard.apply(&put_k())).0, "both ends of the range are inclusive");
     let other_key = write(vec![put("k", "v"), put("l", "v")]);
-    assert!(matches!(refusal(shard.apply(&other_key)), Refusal::WrongShard { .. }));
+    assert!(matches!(rejection(shard.apply(&other_key)), Refusal::WrongShard { .. }));
     let map = command(Action::ChangeMap(ChangeMap::default()));
-    assert!(matches!(refusal(shard.apply(&map)), Refusal::WrongShard { .. }));
+    assert!(matches!(rejection(shard.apply(&map)), Refusal::WrongShard { .. }));
 }
 
 #[test]
@@ -268,7 +271,10 @@ fn a_malformed_command_is_rejected_and_a_broken_payload_stops_the_replica() {
         with_principal(within(cancel(), session(0), 1, 0)),
     ] {
         let mut shard = shard();
-        assert!(matches!(refusal(shard.apply(&command)), Refusal::Malformed { .. }), "{command:?}");
+        assert!(
+            matches!(rejection(shard.apply(&command)), Refusal::Malformed { .. }),
+            "{command:?}"
+        );
         assert_eq!(shard.rows, Default::default());
     }
     let mut shard = shard();
@@ -291,8 +297,8 @@ fn a_session_belongs_to_the_principal_of_its_first_write() {
         assert!(matches!(shard.apply(&by(owner, put(), 1)), WriteAnswer::Done(_)));
         let rows = shard.rows.clone();
         for (command, sequence) in [(put(), 1), (put(), 2), (cancel(), 1), (cancel(), 2)] {
-            let answer = shard.apply(&by(other, command, sequence));
-            assert_eq!(refusal(answer), Refusal::SessionForeign);
+            let response = shard.apply(&by(other, command, sequence));
+            assert_eq!(rejection(response), Refusal::SessionForeign);
         }
         assert_eq!(shard.rows, rows);
         let again = shard.apply(&by(owner, put(), 1));

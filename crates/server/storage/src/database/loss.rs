@@ -47,12 +47,12 @@ fn open_or_create(path: &Path) -> Result<File> {
 
 /// A count of syncs, written to the database before each one and to a file after it. The file is
 /// only a lower bound, so it needs no sync, and an unreadable one counts as zero.
-pub(super) struct Watermark {
+pub(super) struct SyncWatermark {
     file: File,
     count: AtomicU64,
 }
 
-impl Watermark {
+impl SyncWatermark {
     /// Compares the two counts, and records a lost tail.
     pub(super) fn open(db: &sled::Db, dir: &Path, syncs: &Syncs) -> Result<Self> {
         let path = dir.join(WATERMARK);

@@ -14,7 +14,7 @@ const COLLECT_TREE: &[u8] = b"collect";
 /// The number of writes to a page after which the database rewrites it, and then moves one other
 /// page out of a mostly dead segment.
 const WRITES_PER_PAGE: u64 = 10;
-/// Bytes of such a move that count towards [`BARRIER_BYTES`].
+/// Bytes of such a move that count towards [`UNSYNCED_BYTES_MAX`].
 const MOVED_PAGE_BYTES: u64 = 8 << 10;
 
 impl Database {
@@ -73,7 +73,7 @@ impl Database {
             });
             written?;
             crash::point("database.collected");
-            self.0.barriers.inserted.fetch_add(MOVED_PAGE_BYTES, Ordering::SeqCst);
+            self.0.group_commit.inserted.fetch_add(MOVED_PAGE_BYTES, Ordering::SeqCst);
             self.0.collected.fetch_add(1, Ordering::Relaxed);
         }
         Ok(pages)
@@ -94,7 +94,7 @@ impl Database {
             let bytes = value.len() as u64 + MOVED_PAGE_BYTES;
             self.reserve(bytes)?;
             self.write("insert a value into", COLLECT_TREE, || tree.insert_raw(&value))?;
-            self.0.barriers.inserted.fetch_add(bytes, Ordering::SeqCst);
+            self.0.group_commit.inserted.fetch_add(bytes, Ordering::SeqCst);
         }
         self.barrier()?;
         let file = self.0.file.metadata();
@@ -116,7 +116,7 @@ impl Database {
     }
 
     /// Calls [`Database::look_at_space`], keeping the previous figures if it fails.
-    pub(crate) fn see_space(&self) {
+    pub(crate) fn refresh_space_or_warn(&self) {
         if let Err(error) = self.look_at_space() {
             tracing::warn!(%error, "disk: free space unknown");
         }

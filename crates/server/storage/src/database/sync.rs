@@ -1,125 +1,149 @@
-//! Tracking of in-flight `fsync` and `fdatasync` calls, so that a watchdog can detect a hung disk.
-//!
-//! Durations are counted in watchdog ticks rather than wall time, so that a paused process
-//! (SIGSTOP, a suspended machine) is not mistaken for a slow disk.
+//! Group commit for the database, and the limit on unsynced writes.
 
-use std::collections::BTreeMap;
-use std::fmt;
-use std::fs::File;
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 
+use super::Database;
+use super::call::describe;
 use crate::crash;
 use crate::error::{Result, StorageError};
 
-/// Called on the syncing thread before each sync of a file or directory. Tests use it to make the
-/// sync fail or hang.
-pub type SyncHook = Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>;
+/// The maximum bytes inserted or removed between two syncs, across all threads.
+pub const UNSYNCED_BYTES_MAX: u64 = 512 << 10;
 
-/// The in-flight syncs and writes of one data directory.
-pub struct Syncs {
-    before: SyncHook,
-    running: Mutex<Running>,
-}
-
+/// Coordinates the syncs of one database and counts unsynced bytes.
 #[derive(Default)]
-struct Running {
+pub(super) struct GroupCommit {
+    /// Total bytes reserved by writers. `inserted <= reserved`.
+    reserved: AtomicU64,
+    /// Total bytes of completed writes. `durable <= inserted`.
+    pub(super) inserted: AtomicU64,
+    /// Value of `inserted` when the last completed sync began.
+    pub(super) durable: AtomicU64,
+    state: Mutex<SyncProgress>,
+    done: Condvar,
+}
+
+/// Syncs are numbered from 1 and run one at a time.
+#[derive(Default)]
+struct SyncProgress {
     begun: u64,
-    /// In starting order.
-    by_number: BTreeMap<u64, Begun>,
+    completed: u64,
+    is_running: bool,
 }
 
-struct Begun {
-    stage: &'static str,
-    path: PathBuf,
-    at: Instant,
-    /// Watchdog ticks since the operation started.
-    readings: u32,
-}
-
-/// Unregisters an operation when it returns or panics.
-struct Forget<'a> {
-    syncs: &'a Syncs,
-    number: u64,
-}
-
-impl Drop for Forget<'_> {
-    fn drop(&mut self) {
-        self.syncs.running.lock().by_number.remove(&self.number);
+#[cfg(test)]
+impl GroupCommit {
+    /// Returns the number of completed syncs.
+    pub(super) fn completed(&self) -> u64 {
+        self.state.lock().completed
     }
 }
 
-impl Default for Syncs {
-    fn default() -> Self {
-        Self::new(Arc::new(|_| Ok(())))
-    }
-}
-
-impl fmt::Debug for Syncs {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Syncs").field("running", &self.running.lock().by_number.len()).finish()
-    }
-}
-
-impl Syncs {
-    pub(super) fn new(before: SyncHook) -> Self {
-        Self { before, running: Mutex::default() }
+impl Database {
+    /// Makes all completed inserts and removes durable. Callers that arrive while a sync is running
+    /// share the next one.
+    ///
+    /// # Errors
+    /// [`StorageError::Barrier`] for the caller that ran the sync, and [`StorageError::Poisoned`]
+    /// for the others. A failed sync is never retried.
+    pub fn barrier(&self) -> Result<()> {
+        let result = self.run_or_await_sync();
+        self.give_back();
+        result
     }
 
-    /// Ages every in-flight operation by one tick, and returns the highest age.
-    #[must_use]
-    pub fn count_reading(&self) -> u32 {
-        let mut running = self.running.lock();
-        running.by_number.values_mut().for_each(|begun| begun.readings += 1);
-        running.by_number.values().map(|begun| begun.readings).max().unwrap_or(0)
+    fn run_or_await_sync(&self) -> Result<()> {
+        let group_commit = &self.0.group_commit;
+        let mut state = group_commit.state.lock();
+        // A running sync may have missed this caller's writes, so wait for the next one.
+        let mine = state.begun + 1;
+        loop {
+            self.check_poisoned()?;
+            if state.completed >= mine {
+                return Ok(());
+            }
+            if state.is_running {
+                group_commit.done.wait(&mut state);
+                continue;
+            }
+            state.begun += 1;
+            state.is_running = true;
+            drop(state);
+            let result = self.flush_and_sync();
+            state = group_commit.state.lock();
+            state.is_running = false;
+            if result.is_ok() {
+                state.completed = state.begun;
+            }
+            group_commit.done.notify_all();
+            result?;
+        }
     }
 
-    /// Returns an error if an operation is older than `max` ticks. Operations nest, so it reports
-    /// the one that started last.
-    #[must_use]
-    pub fn hanging(&self, max: u32) -> Option<StorageError> {
-        let running = self.running.lock();
-        let hanging = running.by_number.values().rfind(|begun| begun.readings > max)?;
-        Some(StorageError::Barrier {
-            stage: hanging.stage,
-            path: hanging.path.clone(),
-            message: format!("it has not returned for {} s", hanging.at.elapsed().as_secs()),
-        })
-    }
-
-    /// Runs a monitored `fdatasync`.
-    pub(crate) fn data(&self, path: &Path, file: &File) -> io::Result<()> {
-        self.watched("fdatasync", path, || (self.before)(path).and_then(|()| file.sync_data()))
-    }
-
-    /// Runs a monitored `fsync`.
-    pub(crate) fn all(&self, path: &Path, file: &File) -> io::Result<()> {
-        self.watched("fsync", path, || (self.before)(path).and_then(|()| file.sync_all()))
-    }
-
-    /// Opens and syncs a file or directory.
-    pub(crate) fn path(&self, path: &Path) -> Result<()> {
-        crash::point("path.sync");
-        File::open(path)
-            .and_then(|file| self.all(path, &file))
-            .map_err(|error| StorageError::io("sync", path, error))
-    }
-
-    /// Runs a blocking disk operation, which is visible to [`Syncs::hanging`] until it returns.
-    pub fn watched<T>(&self, stage: &'static str, path: &Path, step: impl FnOnce() -> T) -> T {
-        let number = {
-            let mut running = self.running.lock();
-            running.begun += 1;
-            let number = running.begun;
-            let begun = Begun { stage, path: path.to_owned(), at: Instant::now(), readings: 0 };
-            running.by_number.insert(number, begun);
-            number
+    fn flush_and_sync(&self) -> Result<()> {
+        let inner = &*self.0;
+        let inserted = inner.group_commit.inserted.load(Ordering::SeqCst);
+        crash::point("barrier.flush");
+        let has_writes = inserted > inner.group_commit.durable.load(Ordering::SeqCst);
+        let flush = || {
+            let watermark = has_writes.then(|| inner.watermark.advance(&inner.db)).flatten();
+            inner.db.flush().map(|_| watermark)
         };
-        let _forget = Forget { syncs: self, number };
-        step()
+        let watermark = inner.syncs.watched("flush", &inner.file_path, flush).map_err(|error| {
+            self.fail(StorageError::Barrier {
+                stage: "flush",
+                path: inner.file_path.clone(),
+                message: describe(&error),
+            })
+        })?;
+        crash::point("barrier.sync");
+        inner.syncs.data(&inner.file_path, &inner.file).map_err(|error| {
+            self.fail(StorageError::Barrier {
+                stage: "fdatasync",
+                path: inner.file_path.clone(),
+                message: error.to_string(),
+            })
+        })?;
+        crash::point("barrier.done");
+        if let Some(record) = watermark {
+            inner.syncs.watched("write", &inner.dir, || inner.watermark.publish(&record));
+        }
+        inner.group_commit.durable.fetch_max(inserted, Ordering::SeqCst);
+        self.refresh_space_or_warn();
+        Ok(())
+    }
+
+    /// Reserves `bytes` for a write, syncing first if that would exceed [`UNSYNCED_BYTES_MAX`].
+    pub(super) fn reserve(&self, bytes: u64) -> Result<()> {
+        debug_assert!(bytes <= UNSYNCED_BYTES_MAX);
+        self.check_poisoned()?;
+        let group_commit = &self.0.group_commit;
+        loop {
+            let reserved = group_commit.reserved.fetch_add(bytes, Ordering::SeqCst) + bytes;
+            let open = reserved.saturating_sub(group_commit.durable.load(Ordering::SeqCst));
+            if open <= UNSYNCED_BYTES_MAX {
+                return Ok(());
+            }
+            group_commit.reserved.fetch_sub(bytes, Ordering::SeqCst);
+            self.barrier()?;
+        }
+    }
+
+    /// Counts a completed write. Failed writes count too, or their reservation would leak.
+    pub(super) fn written(&self, bytes: u64) {
+        self.0.writes.fetch_add(1, Ordering::Relaxed);
+        self.0.group_commit.inserted.fetch_add(bytes, Ordering::SeqCst);
+    }
+
+    /// Frees replaced pages and buffers that no reader can still see.
+    ///
+    /// sled's epoch-based reclamation runs only at a thread's 64th replacement and 128th operation,
+    /// so an idle thread can retain 8 MiB segment buffers indefinitely. This flushes the calling
+    /// thread's garbage, which is freed within two or three calls from any thread. A call takes
+    /// about a microsecond.
+    pub fn give_back(&self) {
+        sled::pin().flush();
     }
 }

@@ -13,8 +13,8 @@ fn open(dir: &Path) -> Database {
 }
 
 /// The number of completed syncs.
-fn barriers(database: &Database) -> u64 {
-    database.0.barriers.completed()
+fn group_commit(database: &Database) -> u64 {
+    database.0.group_commit.completed()
 }
 
 #[test]
@@ -141,24 +141,24 @@ fn garbage_in_the_directory_is_an_error() {
 fn too_many_bytes_force_a_barrier() {
     let dir = tempfile::tempdir().unwrap();
     let database = open(dir.path());
-    let before = barriers(&database);
+    let before = group_commit(&database);
     let tree = database.tree(b"t").unwrap();
-    let per_barrier = BARRIER_BYTES as usize / (SLED_VALUE_BYTES_MAX + 4);
+    let per_barrier = UNSYNCED_BYTES_MAX as usize / (SLED_VALUE_BYTES_MAX + 4);
     for i in 0..per_barrier as u32 {
         tree.insert(&i.to_be_bytes(), &[1; SLED_VALUE_BYTES_MAX]).unwrap();
     }
-    assert_eq!(barriers(&database), before);
+    assert_eq!(group_commit(&database), before);
     for i in 0..2 * per_barrier as u32 {
         tree.insert(&i.to_be_bytes(), &[2; SLED_VALUE_BYTES_MAX]).unwrap();
     }
-    assert_eq!(barriers(&database), before + 2);
+    assert_eq!(group_commit(&database), before + 2);
 }
 
 #[test]
 fn barriers_are_shared_and_the_limit_holds_with_many_writers() {
     let dir = tempfile::tempdir().unwrap();
     let database = open(dir.path());
-    let before = barriers(&database);
+    let before = group_commit(&database);
     std::thread::scope(|scope| {
         for writer in 0..8u8 {
             let database = database.clone();
@@ -166,17 +166,17 @@ fn barriers_are_shared_and_the_limit_holds_with_many_writers() {
                 let tree = database.tree(b"t").unwrap();
                 for i in 0..100u8 {
                     tree.insert(&[writer, i], &[i; 2_000]).unwrap();
-                    let open = database.0.barriers.inserted.load(Ordering::SeqCst)
-                        - database.0.barriers.durable.load(Ordering::SeqCst);
-                    assert!(open <= BARRIER_BYTES, "{open}");
+                    let open = database.0.group_commit.inserted.load(Ordering::SeqCst)
+                        - database.0.group_commit.durable.load(Ordering::SeqCst);
+                    assert!(open <= UNSYNCED_BYTES_MAX, "{open}");
                     database.barrier().unwrap();
                 }
             });
         }
     });
-    let barriers = barriers(&database) - before;
+    let syncs = group_commit(&database) - before;
     // A sync serves up to eight threads; without sharing each call would need its own.
-    assert!((100..=800).contains(&barriers), "{barriers}");
+    assert!((100..=800).contains(&syncs), "{syncs}");
 }
 
 #[test]

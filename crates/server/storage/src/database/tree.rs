@@ -13,8 +13,8 @@ pub const SLED_KEY_BYTES_MAX: usize = 4_700;
 /// The longest value that [`Tree::insert`] accepts; longer records are split into pieces.
 pub const SLED_VALUE_BYTES_MAX: usize = 6_000;
 
-/// The bytes charged to [`super::BARRIER_BYTES`] for a remove, besides its key. A remove rewrites
-/// its leaf like an insert, so this allows at most 512 between syncs.
+/// The bytes charged to [`super::UNSYNCED_BYTES_MAX`] for a remove, besides its key. A remove
+/// rewrites its leaf like an insert, so this allows at most 512 between syncs.
 const REMOVE_BYTES: u64 = 1 << 10;
 
 /// One extra lookup is made per this many bytes read or inserted, to drive cache eviction. Each of
@@ -40,7 +40,7 @@ impl Tree {
         Self { database, tree }
     }
 
-    /// Writes the empty key without charging [`super::BARRIER_BYTES`].
+    /// Writes the empty key without charging [`super::UNSYNCED_BYTES_MAX`].
     pub(super) fn insert_raw(&self, value: &[u8]) -> sled::Result<Option<sled::IVec>> {
         self.tree.insert(b"", value)
     }

@@ -30,14 +30,14 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
-use super::store::{Found, LogStore};
+use super::store::{LogStore, ScannedRecord};
 use crate::codec;
 use crate::crash;
 use crate::database::Database;
 use crate::error::{Result, StorageError};
 
 /// The log's subdirectory in the data directory.
-pub(super) const FOLDER: &str = "log";
+pub(super) const DIRECTORY: &str = "log";
 
 const MAGIC: [u8; 7] = *b"QRTELOG";
 pub(super) const FORMAT: u8 = 1;
@@ -45,7 +45,7 @@ const FILE_HEADER_BYTES: usize = 32;
 const ENVELOPE_BYTES: usize = 16;
 
 /// The maximum bytes preallocated at a time.
-const AHEAD_BYTES: u64 = 1 << 20;
+const PREALLOCATE_BYTES: u64 = 1 << 20;
 /// Records of this size skip preallocation, which would double the bytes written for little gain.
 /// They are also written separately from their envelope, to avoid a copy.
 const LONG_RECORD_BYTES: usize = 256 << 10;
@@ -63,7 +63,7 @@ struct Segment {
 
 /// A record's segment (by first sequence), envelope offset and length.
 #[derive(Clone, Copy)]
-struct Place {
+struct RecordLocation {
     segment: u64,
     offset: u64,
     len: usize,
@@ -75,7 +75,7 @@ pub(super) struct FileStore {
     dir: PathBuf,
     /// By first sequence. Records are written to the last.
     segments: BTreeMap<u64, Segment>,
-    places: BTreeMap<u64, Place>,
+    locations: BTreeMap<u64, RecordLocation>,
     buffer: Vec<u8>,
     /// The size at which a file is rotated.
     file_bytes: u64,
@@ -94,7 +94,7 @@ impl FileStore {
         file_bytes: u64,
         broken: &mut dyn FnMut(StorageError) -> Result<()>,
     ) -> Result<Self> {
-        let dir = data_dir.join(FOLDER);
+        let dir = data_dir.join(DIRECTORY);
         if !dir.exists() {
             let mut builder = fs::DirBuilder::new();
             builder.mode(0o700).create(&dir).map_err(|e| StorageError::io("create", &dir, e))?;
@@ -104,7 +104,7 @@ impl FileStore {
             database: database.clone(),
             dir,
             segments: BTreeMap::new(),
-            places: BTreeMap::new(),
+            locations: BTreeMap::new(),
             buffer: Vec::new(),
             file_bytes,
         };
@@ -122,7 +122,7 @@ impl FileStore {
                 .file_name()
                 .and_then(|name| name.to_str()?.strip_suffix(".log")?.parse::<u64>().ok());
             let Some(first) = first else {
-                let what = format!("{} is not a file of the log", path.display());
+                let what = format!("{} is not a log file", path.display());
                 broken(StorageError::damaged(what))?;
                 continue;
             };
@@ -185,7 +185,7 @@ impl FileStore {
         self.database.fail(StorageError::io(action, path, error))
     }
 
-    fn barrier_failed(&self, path: &Path, error: &std::io::Error) -> StorageError {
+    fn sync_failed(&self, path: &Path, error: &std::io::Error) -> StorageError {
         self.database.fail(StorageError::Barrier {
             stage: "fdatasync",
             path: path.to_owned(),
@@ -250,13 +250,13 @@ fn scan_file(
     bytes: &[u8],
     salt: u64,
     first: u64,
-    visit: &mut dyn FnMut(u64, u64, Found<'_>) -> Result<()>,
+    visit: &mut dyn FnMut(u64, u64, ScannedRecord<'_>) -> Result<()>,
 ) -> Result<()> {
     let mut offset = FILE_HEADER_BYTES;
     let mut expected = first;
     while bytes.get(offset..).is_some_and(|rest| rest.iter().any(|byte| *byte != 0)) {
         let Some((sequence, len)) = open_envelope(&bytes[offset..], salt) else {
-            visit(offset as u64, expected, Err("has a broken envelope"))?;
+            visit(offset as u64, expected, Err("has an invalid envelope"))?;
             let next =
                 (offset + 1..bytes.len()).find(|at| open_envelope(&bytes[*at..], salt).is_some());
             match next {
@@ -267,7 +267,7 @@ fn scan_file(
         };
         let start = offset + ENVELOPE_BYTES;
         let found = match bytes.get(start..start + len) {
-            None => Err("is cut short"),
+            None => Err("is truncated"),
             Some(record) => codec::open_frame(record).map(|_| record).map_err(|e| e.as_str()),
         };
         visit(offset as u64, sequence, found)?;
@@ -278,17 +278,17 @@ fn scan_file(
 }
 
 impl LogStore for FileStore {
-    fn scan(&mut self, visit: &mut dyn FnMut(u64, Found<'_>) -> Result<()>) -> Result<()> {
+    fn scan(&mut self, visit: &mut dyn FnMut(u64, ScannedRecord<'_>) -> Result<()>) -> Result<()> {
         for (first, segment) in &mut self.segments {
             let bytes =
                 fs::read(&segment.path).map_err(|e| StorageError::io("read", &segment.path, e))?;
-            let places = &mut self.places;
+            let locations = &mut self.locations;
             let end = &mut segment.end;
             scan_file(&bytes, segment.salt, *first, &mut |offset, sequence, found| {
                 if let Ok(record) = found {
                     let len = record.len();
                     *end = offset + (ENVELOPE_BYTES + len) as u64;
-                    places.insert(sequence, Place { segment: *first, offset, len });
+                    locations.insert(sequence, RecordLocation { segment: *first, offset, len });
                 }
                 visit(sequence, found)
             })?;
@@ -298,23 +298,23 @@ impl LogStore for FileStore {
 
     fn read(&mut self, sequence: u64) -> Result<Vec<u8>> {
         let missing = || StorageError::damaged(format!("record {sequence} of the log is missing"));
-        let place = self.places.get(&sequence).ok_or_else(missing)?;
-        let segment = self.segments.get(&place.segment).ok_or_else(missing)?;
-        let mut record = vec![0; place.len];
+        let location = self.locations.get(&sequence).ok_or_else(missing)?;
+        let segment = self.segments.get(&location.segment).ok_or_else(missing)?;
+        let mut record = vec![0; location.len];
         segment
             .file
-            .read_exact_at(&mut record, place.offset + ENVELOPE_BYTES as u64)
+            .read_exact_at(&mut record, location.offset + ENVELOPE_BYTES as u64)
             .map_err(|e| StorageError::io("read", &segment.path, e))?;
         Ok(record)
     }
 
     fn remove_from(&mut self, sequence: u64) -> Result<()> {
-        self.places.split_off(&sequence);
-        let end = match self.places.last_key_value() {
-            Some((_, place)) => place.offset + (ENVELOPE_BYTES + place.len) as u64,
+        self.locations.split_off(&sequence);
+        let end = match self.locations.last_key_value() {
+            Some((_, location)) => location.offset + (ENVELOPE_BYTES + location.len) as u64,
             None => FILE_HEADER_BYTES as u64,
         };
-        let keep = self.places.last_key_value().map(|(_, place)| place.segment);
+        let keep = self.locations.last_key_value().map(|(_, location)| location.segment);
         let keep = keep.or_else(|| self.segments.first_key_value().map(|(first, _)| *first));
         let Some(keep) = keep else { return Ok(()) };
         for segment in self.segments.split_off(&(keep + 1)).into_values().rev() {
@@ -328,16 +328,16 @@ impl LogStore for FileStore {
         let sync = |()| self.database.syncs().all(&segment.path, &segment.file);
         let cut = segment.file.set_len(end).and_then(sync);
         let path = segment.path.clone();
-        cut.map_err(|e| self.failed("cut the tail of", &path, e))
+        cut.map_err(|e| self.failed("truncate", &path, e))
     }
 
-    fn settle(&mut self) -> Result<()> {
+    fn sync(&mut self) -> Result<()> {
         for segment in self.segments.values() {
             crash::point("file.sync");
             self.database
                 .syncs()
                 .all(&segment.path, &segment.file)
-                .map_err(|e| self.barrier_failed(&segment.path, &e))?;
+                .map_err(|e| self.sync_failed(&segment.path, &e))?;
         }
         self.database.syncs().path(&self.dir).map_err(|error| self.database.fail(error))
     }
@@ -351,7 +351,7 @@ impl LogStore for FileStore {
             return Err(StorageError::Invalid { what: "the log has no file".to_owned() });
         };
         let envelope = envelope(segment.salt, record.len(), sequence);
-        let place = Place { segment: *first, offset: segment.end, len: record.len() };
+        let location = RecordLocation { segment: *first, offset: segment.end, len: record.len() };
         let end = segment.end + (ENVELOPE_BYTES + record.len()) as u64;
         let mut len = segment.len.max(end);
         let written = if record.len() >= LONG_RECORD_BYTES {
@@ -362,13 +362,13 @@ impl LogStore for FileStore {
             self.buffer.extend_from_slice(&envelope);
             self.buffer.extend_from_slice(record);
             if end > segment.len {
-                len = end.max(self.file_bytes.min(end + AHEAD_BYTES));
+                len = end.max(self.file_bytes.min(end + PREALLOCATE_BYTES));
                 self.buffer.resize((len - segment.end) as usize, 0);
             }
             write_at(&segment.file, &self.buffer, segment.end)
         };
         written.map_err(|e| self.failed("write to", &segment.path, e))?;
-        self.places.insert(sequence, place);
+        self.locations.insert(sequence, location);
         if let Some(mut last) = self.segments.last_entry() {
             let segment = last.get_mut();
             (segment.end, segment.len) = (end, len);
@@ -380,16 +380,16 @@ impl LogStore for FileStore {
         self.add(sequence, record)?;
         if let Some((_, segment)) = self.segments.last_key_value() {
             let synced = self.database.syncs().data(&segment.path, &segment.file);
-            synced.map_err(|e| self.barrier_failed(&segment.path, &e))?;
+            synced.map_err(|e| self.sync_failed(&segment.path, &e))?;
         }
         crash::point("file.synced");
-        self.database.see_space();
+        self.database.refresh_space_or_warn();
         Ok(())
     }
 
     fn remove_below(&mut self, sequence: u64) -> Result<bool> {
-        while self.places.first_key_value().is_some_and(|(first, _)| *first < sequence) {
-            self.places.pop_first();
+        while self.locations.first_key_value().is_some_and(|(first, _)| *first < sequence) {
+            self.locations.pop_first();
         }
         // A file can be removed if the next one begins at or below the first record to keep.
         while let Some(second) = self.segments.keys().nth(1)
@@ -424,7 +424,9 @@ mod tests {
         let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
         let mut store = FileStore::open(&database, dir.path(), 16 << 20).unwrap();
         let mut end = FILE_HEADER_BYTES;
-        for (sequence, (bytes, zeros)) in (1..).zip([(LONG_RECORD_BYTES, 0), (9, AHEAD_BYTES)]) {
+        for (sequence, (bytes, zeros)) in
+            (1..).zip([(LONG_RECORD_BYTES, 0), (9, PREALLOCATE_BYTES)])
+        {
             let record = vec![7; bytes];
             store.write(sequence, &record).unwrap();
             end += ENVELOPE_BYTES + bytes;

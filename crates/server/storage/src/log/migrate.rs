@@ -45,7 +45,7 @@ fn remove(backend: LogBackend, database: &Database, dir: &Path) -> Result<()> {
     match backend {
         LogBackend::Sled => database.drop_tree(tree_store::TREE),
         LogBackend::File => {
-            let files = dir.join(file_store::FOLDER);
+            let files = dir.join(file_store::DIRECTORY);
             crash::point("log.remove_files");
             match fs::remove_dir_all(&files) {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
@@ -69,8 +69,8 @@ impl RecordLog {
             moved.records += 1;
             moved.bytes += record.len() as u64;
         }
-        store.settle()?;
-        self.mark.set_backend(last, to.number()).map_err(|error| self.database.fail(error))?;
+        store.sync()?;
+        self.watermark.set_backend(last, to.number()).map_err(|error| self.database.fail(error))?;
         Ok(moved)
     }
 }

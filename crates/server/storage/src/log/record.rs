@@ -1,7 +1,7 @@
 //! Encoding of the log's records, shared by all backends.
 //!
-//! A record is a frame of [`crate::codec`] whose body is [`Header`], the number of sections, and
-//! each section: group, replica, kind, and the fields of that kind. Only the first entry of a
+//! A record is a frame of [`crate::codec`] whose body is [`RecordHeader`], the number of sections,
+//! and each section: group, replica, kind, and the fields of that kind. Only the first entry of a
 //! section carries its index: the others are consecutive.
 
 use bincode::{BorrowDecode, Encode};
@@ -24,7 +24,7 @@ const RESET_MOVED: u8 = 5;
 
 /// The header of a record: its place in the log, and the state of the log when it was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
-pub(super) struct Header {
+pub(super) struct RecordHeader {
     /// The number of the record; the first record of a log is 1.
     pub sequence: u64,
     /// The checksum of the record before it (0 for the first).
@@ -71,7 +71,7 @@ struct ResetBody {
 
 /// The change that a section of a record makes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Change<'a> {
+pub(super) enum SectionChange<'a> {
     HardState(HardState),
     /// `moved`: rewritten from an older record; drops no other entries.
     Entries {
@@ -85,36 +85,38 @@ pub(super) enum Change<'a> {
     },
 }
 
-impl Change<'_> {
-    pub fn of(kind: &SectionKind) -> Change<'_> {
+impl SectionChange<'_> {
+    pub fn of(kind: &SectionKind) -> SectionChange<'_> {
         match kind {
-            SectionKind::HardState(state) => Change::HardState(*state),
-            SectionKind::Append(entries) => Change::Entries { moved: false, entries },
-            SectionKind::Reset(to) => Change::Reset { moved: false, to: *to },
+            SectionKind::HardState(state) => SectionChange::HardState(*state),
+            SectionKind::Append(entries) => SectionChange::Entries { moved: false, entries },
+            SectionKind::Reset(to) => SectionChange::Reset { moved: false, to: *to },
         }
     }
 
     /// Marks the change as rewritten from an older record.
     pub fn moved(self) -> Self {
         match self {
-            Change::HardState(state) => Change::HardState(state),
-            Change::Entries { entries, .. } => Change::Entries { moved: true, entries },
-            Change::Reset { to, .. } => Change::Reset { moved: true, to },
+            SectionChange::HardState(state) => SectionChange::HardState(state),
+            SectionChange::Entries { entries, .. } => {
+                SectionChange::Entries { moved: true, entries }
+            }
+            SectionChange::Reset { to, .. } => SectionChange::Reset { moved: true, to },
         }
     }
 
     /// Returns whether it changes nothing.
     pub fn is_empty(&self) -> bool {
-        matches!(self, Change::Entries { entries: [], .. })
+        matches!(self, SectionChange::Entries { entries: [], .. })
     }
 
     fn number(&self) -> u8 {
         match self {
-            Change::HardState(_) => HARD_STATE,
-            Change::Entries { moved: false, .. } => APPEND,
-            Change::Entries { moved: true, .. } => APPEND_MOVED,
-            Change::Reset { moved: false, .. } => RESET,
-            Change::Reset { moved: true, .. } => RESET_MOVED,
+            SectionChange::HardState(_) => HARD_STATE,
+            SectionChange::Entries { moved: false, .. } => APPEND,
+            SectionChange::Entries { moved: true, .. } => APPEND_MOVED,
+            SectionChange::Reset { moved: false, .. } => RESET,
+            SectionChange::Reset { moved: true, .. } => RESET_MOVED,
         }
     }
 }
@@ -132,11 +134,11 @@ impl DecodedSection {
         (self.section.group, self.section.replica)
     }
 
-    pub fn change(&self) -> Change<'_> {
+    pub fn change(&self) -> SectionChange<'_> {
         match &self.section.kind {
-            SectionKind::HardState(state) => Change::HardState(*state),
-            SectionKind::Append(entries) => Change::Entries { moved: self.moved, entries },
-            SectionKind::Reset(to) => Change::Reset { moved: self.moved, to: *to },
+            SectionKind::HardState(state) => SectionChange::HardState(*state),
+            SectionKind::Append(entries) => SectionChange::Entries { moved: self.moved, entries },
+            SectionKind::Reset(to) => SectionChange::Reset { moved: self.moved, to: *to },
         }
     }
 }
@@ -169,7 +171,7 @@ impl RecordBuilder {
     }
 
     /// Releases the buffer if a large record has grown it.
-    pub fn give_back(&mut self) {
+    pub fn release_buffer(&mut self) {
         if self.buffer.capacity() > KEPT_BYTES {
             *self = Self::default();
         }
@@ -185,19 +187,19 @@ impl RecordBuilder {
         (self.buffer.len() - HEAD_BYTES_MAX) as u64
     }
 
-    pub fn push(&mut self, key: ReplicaKey, change: &Change<'_>) -> Result<()> {
+    pub fn push(&mut self, key: ReplicaKey, change: &SectionChange<'_>) -> Result<()> {
         let before = self.buffer.len();
         let out = &mut self.buffer;
         let head = SectionHead { group: key.0.0, replica: key.1.0, kind: change.number() };
         codec::encode_body(out, &head)?;
         match change {
-            Change::HardState(state) => {
+            SectionChange::HardState(state) => {
                 let vote = state.vote.map(|replica| replica.0);
                 let body = HardStateBody { term: state.term.0, vote, commit: state.commit.0 };
                 codec::encode_body(out, &body)?;
             }
-            Change::Entries { entries, .. } => encode_entries(out, entries)?,
-            Change::Reset { to, .. } => {
+            SectionChange::Entries { entries, .. } => encode_entries(out, entries)?,
+            SectionChange::Reset { to, .. } => {
                 codec::encode_body(out, &ResetBody { index: to.index.0, term: to.term.0 })?;
             }
         }
@@ -206,7 +208,7 @@ impl RecordBuilder {
     }
 
     /// Completes the record, and returns it with its checksum.
-    pub fn finish(&mut self, header: Header) -> Result<(&[u8], u32)> {
+    pub fn finish(&mut self, header: RecordHeader) -> Result<(&[u8], u32)> {
         let mut head = Vec::with_capacity(HEAD_BYTES_MAX);
         codec::begin_frame(&mut head);
         codec::encode_body(&mut head, &header)?;
@@ -317,7 +319,7 @@ fn check_format(frame: Frame<'_>, sequence: u64) -> Result<()> {
 }
 
 /// Reads the header of a frame with a valid checksum. `sequence` is where it was found.
-pub(super) fn decode_header(frame: Frame<'_>, sequence: u64) -> Result<Header> {
+pub(super) fn decode_header(frame: Frame<'_>, sequence: u64) -> Result<RecordHeader> {
     check_format(frame, sequence)?;
     Cursor { rest: frame.body, sequence }.take()
 }
@@ -326,14 +328,14 @@ pub(super) fn decode_header(frame: Frame<'_>, sequence: u64) -> Result<Header> {
 pub(super) fn decode_sections(frame: Frame<'_>, sequence: u64) -> Result<Vec<DecodedSection>> {
     check_format(frame, sequence)?;
     let mut cursor = Cursor { rest: frame.body, sequence };
-    let _: Header = cursor.take()?;
+    let _: RecordHeader = cursor.take()?;
     let count: u64 = cursor.take()?;
     let mut sections = Vec::new();
     for _ in 0..count {
         sections.push(cursor.section()?);
     }
     if !cursor.rest.is_empty() {
-        return Err(cursor.damaged("has bytes left over"));
+        return Err(cursor.damaged("has trailing bytes"));
     }
     Ok(sections)
 }
@@ -359,12 +361,13 @@ mod tests {
         ]
     }
 
-    const HEADER: Header = Header { sequence: 9, previous: 0xdead_beef, durable_upto: 8, head: 4 };
+    const HEADER: RecordHeader =
+        RecordHeader { sequence: 9, previous: 0xdead_beef, durable_upto: 8, head: 4 };
 
     fn build() -> Vec<u8> {
         let mut builder = RecordBuilder::default();
         for (key, kind, is_moved) in sample() {
-            let change = Change::of(&kind);
+            let change = SectionChange::of(&kind);
             let change = if is_moved { change.moved() } else { change };
             builder.push(key, &change).unwrap();
         }

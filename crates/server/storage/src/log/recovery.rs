@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use quorate_raft::{Entry, HardState, Index, LogId};
 
-use super::book::Book;
-use super::record::{self, Change, DecodedSection, Header};
+use super::live_bytes::LiveBytesIndex;
+use super::record::{self, DecodedSection, RecordHeader, SectionChange};
 use super::store::LogStore;
 use super::{RecoveredGroup, ReplicaKey};
 use crate::codec;
 use crate::error::{Result, StorageError};
 
 /// A log after recovery.
-pub(super) struct Recovered {
-    pub book: Book,
+pub(super) struct RecoveredLog {
+    pub liveness: LiveBytesIndex,
     pub groups: BTreeMap<ReplicaKey, RecoveredGroup>,
     /// Checksum of the last record; 0 if there is none.
     pub last_crc: u32,
@@ -22,45 +22,46 @@ pub(super) struct Recovered {
 }
 
 /// The result of validating one record.
-enum Seen {
-    Whole { header: Header, crc: u32 },
-    Broken(&'static str),
+enum RecordStatus {
+    Valid { header: RecordHeader, crc: u32 },
+    Invalid(&'static str),
 }
 
 /// The valid records, `head..=last`. Anything above is a torn tail.
 #[derive(Debug, PartialEq, Eq)]
-struct Verdict {
+struct ValidRange {
     head: u64,
     last: u64,
     has_tail: bool,
 }
 
-/// Recovers the log in `store`. `marked` is the last sequence that `MARK` knows to be durable.
-pub(super) fn recover(store: &mut dyn LogStore, marked: u64) -> Result<Recovered> {
+/// Recovers the log in `store`. `known_durable` is the last sequence that `MARK` knows to be
+/// durable.
+pub(super) fn recover(store: &mut dyn LogStore, known_durable: u64) -> Result<RecoveredLog> {
     let mut seen = Vec::new();
-    survey(store, &mut seen)?;
-    let verdict = judge(&seen, marked)?;
-    if verdict.has_tail {
-        tracing::info!(from = verdict.last + 1, "log: removing the unfinished tail");
-        store.remove_from(verdict.last + 1)?;
+    scan_records(store, &mut seen)?;
+    let valid = valid_range(&seen, known_durable)?;
+    if valid.has_tail {
+        tracing::info!(from = valid.last + 1, "log: removing the unfinished tail");
+        store.remove_from(valid.last + 1)?;
     }
-    store.settle()?;
+    store.sync()?;
 
-    let mut book = Book::new(verdict.head);
+    let mut liveness = LiveBytesIndex::new(valid.head);
     let mut replay = Replay::default();
     let mut last_crc = 0;
-    for sequence in verdict.head..=verdict.last {
+    for sequence in valid.head..=valid.last {
         let bytes = store.read(sequence)?;
         let frame = open_record(&bytes, sequence)?;
         last_crc = frame.crc;
-        book.add_record(bytes.len() as u64);
+        liveness.add_record(bytes.len() as u64);
         for section in record::decode_sections(frame, sequence)? {
-            book.note(section.key(), &section.change(), section.bytes);
+            liveness.add_section(section.key(), &section.change(), section.bytes);
             replay.apply(&section);
         }
     }
-    let groups = replay.finish(|key, first| book.drop_below(key, first));
-    Ok(Recovered { book, groups, last_crc, found: !seen.is_empty() })
+    let groups = replay.finish(|key, first| liveness.drop_below(key, first));
+    Ok(RecoveredLog { liveness, groups, last_crc, found: !seen.is_empty() })
 }
 
 /// The readable part of a possibly corrupt log.
@@ -80,22 +81,24 @@ pub(super) struct Readable {
 /// Records missing at the start only make the result incomplete.
 ///
 /// `has_gaps` suppresses errors for missing records when their file was already reported.
-pub(super) fn read(store: &mut dyn LogStore, marked: u64, has_gaps: bool) -> Readable {
+pub(super) fn read(store: &mut dyn LogStore, known_durable: u64, has_gaps: bool) -> Readable {
     let mut seen = Vec::new();
     let mut problems = Vec::new();
-    if let Err(error) = survey(store, &mut seen) {
+    if let Err(error) = scan_records(store, &mut seen) {
         problems.push((seen.last().map(|(last, _)| last + 1), error));
     }
-    let (head, durable) = head_and_durable(&seen, marked);
+    let (head, durable) = head_and_durable(&seen, known_durable);
     // If the scan failed, nothing is known about later records.
     let known =
         if problems.is_empty() { durable } else { seen.last().map_or(0, |(last, _)| *last) };
     let runs = broken_runs(&seen, head, durable.min(known));
     let runs = runs.into_iter().filter(|(_, _, why)| !has_gaps || *why != MISSING);
-    problems.extend(runs.map(|run| sentence(run, durable)));
-    let is_whole = |item: &&(u64, Seen)| item.0 >= head && matches!(item.1, Seen::Whole { .. });
+    problems.extend(runs.map(|run| corruption_error(run, durable)));
+    let is_whole = |item: &&(u64, RecordStatus)| {
+        item.0 >= head && matches!(item.1, RecordStatus::Valid { .. })
+    };
     let first = seen.iter().find(is_whole).map_or(head, |(sequence, _)| *sequence);
-    let chain = follow(&seen, first);
+    let chain = follow_chain(&seen, first);
     let has_tail = chain.next > durable && chain.problem.is_some();
     let mut replay = Replay::default();
     let mut last = first.saturating_sub(1);
@@ -121,7 +124,7 @@ const MISSING: &str = "is missing";
 type BrokenRun = (u64, u64, &'static str);
 
 /// Returns the missing or invalid records in `head..=durable`.
-fn broken_runs(seen: &[(u64, Seen)], head: u64, durable: u64) -> Vec<BrokenRun> {
+fn broken_runs(seen: &[(u64, RecordStatus)], head: u64, durable: u64) -> Vec<BrokenRun> {
     let mut runs: Vec<BrokenRun> = Vec::new();
     let mut add = |first: u64, last: u64, why: &'static str| match runs.last_mut() {
         Some(run) if run.1 + 1 == first && run.2 == why => run.1 = last,
@@ -136,11 +139,11 @@ fn broken_runs(seen: &[(u64, Seen)], head: u64, durable: u64) -> Vec<BrokenRun> 
             previous = None;
         }
         previous = match item {
-            Seen::Broken(why) => {
+            RecordStatus::Invalid(why) => {
                 add(*sequence, *sequence, why);
                 None
             }
-            Seen::Whole { header, crc } => {
+            RecordStatus::Valid { header, crc } => {
                 if previous.is_some_and(|crc| crc != header.previous) {
                     add(*sequence, *sequence, "does not follow the record before it");
                 }
@@ -155,7 +158,7 @@ fn broken_runs(seen: &[(u64, Seen)], head: u64, durable: u64) -> Vec<BrokenRun> 
     runs
 }
 
-fn sentence((first, last, why): BrokenRun, durable: u64) -> (Option<u64>, StorageError) {
+fn corruption_error((first, last, why): BrokenRun, durable: u64) -> (Option<u64>, StorageError) {
     let range = if first == last { String::new() } else { format!(", and each up to {last},") };
     let what = format!(
         "record {first}{range} of the log {why}, though records up to {durable} had been made \
@@ -171,16 +174,16 @@ pub(super) fn open_record(bytes: &[u8], sequence: u64) -> Result<codec::Frame<'_
 }
 
 /// Adds every record of the store to `seen`; after an error, those before it.
-fn survey(store: &mut dyn LogStore, seen: &mut Vec<(u64, Seen)>) -> Result<()> {
+fn scan_records(store: &mut dyn LogStore, seen: &mut Vec<(u64, RecordStatus)>) -> Result<()> {
     store.scan(&mut |sequence, found| {
         let item = match found.and_then(|bytes| codec::open_frame(bytes).map_err(|e| e.as_str())) {
-            Err(why) => Seen::Broken(why),
+            Err(why) => RecordStatus::Invalid(why),
             Ok(frame) => {
                 let header = record::decode_header(frame, sequence)?;
                 if header.sequence == sequence {
-                    Seen::Whole { header, crc: frame.crc }
+                    RecordStatus::Valid { header, crc: frame.crc }
                 } else {
-                    Seen::Broken("carries the number of another record")
+                    RecordStatus::Invalid("has the wrong sequence number")
                 }
             }
         };
@@ -190,16 +193,16 @@ fn survey(store: &mut dyn LogStore, seen: &mut Vec<(u64, Seen)>) -> Result<()> {
 }
 
 /// Returns the first record that is needed, and the last that is known to have been durable.
-fn head_and_durable(seen: &[(u64, Seen)], marked: u64) -> (u64, u64) {
+fn head_and_durable(seen: &[(u64, RecordStatus)], known_durable: u64) -> (u64, u64) {
     let headers = || {
         seen.iter().filter_map(|(_, item)| match item {
-            Seen::Whole { header, .. } => Some(header),
-            Seen::Broken(_) => None,
+            RecordStatus::Valid { header, .. } => Some(header),
+            RecordStatus::Invalid(_) => None,
         })
     };
     // The highest head of any record: the replacements of the records below it are durable.
     let head = headers().map(|header| header.head).max().unwrap_or(1);
-    let durable = headers().map(|header| header.durable_upto).max().unwrap_or(0).max(marked);
+    let durable = headers().map(|header| header.durable_upto).max().unwrap_or(0).max(known_durable);
     (head, durable)
 }
 
@@ -211,18 +214,20 @@ struct Chain {
     problem: Option<&'static str>,
 }
 
-fn follow(seen: &[(u64, Seen)], head: u64) -> Chain {
+fn follow_chain(seen: &[(u64, RecordStatus)], head: u64) -> Chain {
     let mut next = head;
     let mut previous = None;
     let mut problem = None;
     for (sequence, item) in seen.iter().filter(|(sequence, _)| *sequence >= head) {
         let why = match item {
             _ if *sequence != next => Some(MISSING),
-            Seen::Broken(why) => Some(*why),
-            Seen::Whole { header, .. } if previous.is_some_and(|crc| crc != header.previous) => {
+            RecordStatus::Invalid(why) => Some(*why),
+            RecordStatus::Valid { header, .. }
+                if previous.is_some_and(|crc| crc != header.previous) =>
+            {
                 Some("does not follow the record before it")
             }
-            Seen::Whole { crc, .. } => {
+            RecordStatus::Valid { crc, .. } => {
                 previous = Some(*crc);
                 next += 1;
                 None
@@ -237,26 +242,26 @@ fn follow(seen: &[(u64, Seen)], head: u64) -> Chain {
 }
 
 /// Determines the valid records. Fails if a durable one is missing or invalid.
-fn judge(seen: &[(u64, Seen)], marked: u64) -> Result<Verdict> {
-    let (head, durable) = head_and_durable(seen, marked);
-    let Chain { next, problem } = follow(seen, head);
+fn valid_range(seen: &[(u64, RecordStatus)], known_durable: u64) -> Result<ValidRange> {
+    let (head, durable) = head_and_durable(seen, known_durable);
+    let Chain { next, problem } = follow_chain(seen, head);
     if durable >= next {
         let why = problem.unwrap_or(MISSING);
         return Err(StorageError::damaged(format!(
             "record {next} of the log {why}, though records up to {durable} had been made durable"
         )));
     }
-    Ok(Verdict { head, last: next - 1, has_tail: problem.is_some() })
+    Ok(ValidRange { head, last: next - 1, has_tail: problem.is_some() })
 }
 
 /// Builds the groups from sections in the order of their records.
 #[derive(Default)]
 struct Replay {
-    groups: BTreeMap<ReplicaKey, Group>,
+    groups: BTreeMap<ReplicaKey, ReplayedGroup>,
 }
 
 #[derive(Default)]
-struct Group {
+struct ReplayedGroup {
     hard_state: HardState,
     reset: Option<LogId>,
     entries: BTreeMap<u64, Entry>,
@@ -266,13 +271,13 @@ impl Replay {
     fn apply(&mut self, section: &DecodedSection) {
         let group = self.groups.entry(section.key()).or_default();
         match section.change() {
-            Change::HardState(state) => group.hard_state = state,
-            Change::Reset { moved, to } => {
+            SectionChange::HardState(state) => group.hard_state = state,
+            SectionChange::Reset { moved, to } => {
                 group.reset = Some(to);
                 let above = group.entries.split_off(&to.index.next().0);
                 group.entries = if moved { above } else { BTreeMap::new() };
             }
-            Change::Entries { moved, entries } => {
+            SectionChange::Entries { moved, entries } => {
                 if let (false, Some(first)) = (moved, entries.first()) {
                     group.entries.split_off(&first.index.0);
                 }
@@ -309,46 +314,46 @@ impl Replay {
 mod tests {
     use super::*;
 
-    fn whole(sequence: u64, durable_upto: u64, head: u64) -> (u64, Seen) {
-        let header = Header { sequence, previous: (sequence - 1) as u32, durable_upto, head };
-        (sequence, Seen::Whole { header, crc: sequence as u32 })
+    fn whole(sequence: u64, durable_upto: u64, head: u64) -> (u64, RecordStatus) {
+        let header = RecordHeader { sequence, previous: (sequence - 1) as u32, durable_upto, head };
+        (sequence, RecordStatus::Valid { header, crc: sequence as u32 })
     }
 
-    fn broken(sequence: u64) -> (u64, Seen) {
-        (sequence, Seen::Broken("fails its checksum"))
+    fn broken(sequence: u64) -> (u64, RecordStatus) {
+        (sequence, RecordStatus::Invalid("fails its checksum"))
     }
 
-    fn log(head: u64, last: u64) -> Vec<(u64, Seen)> {
+    fn log(head: u64, last: u64) -> Vec<(u64, RecordStatus)> {
         (head..=last).map(|sequence| whole(sequence, sequence - 1, head)).collect()
     }
 
-    fn ok(head: u64, last: u64, has_tail: bool) -> Verdict {
-        Verdict { head, last, has_tail }
+    fn ok(head: u64, last: u64, has_tail: bool) -> ValidRange {
+        ValidRange { head, last, has_tail }
     }
 
     #[test]
     fn a_whole_log_is_accepted_whole() {
-        assert_eq!(judge(&[], 0).unwrap(), ok(1, 0, false));
-        assert_eq!(judge(&log(1, 9), 9).unwrap(), ok(1, 9, false));
-        assert_eq!(judge(&log(5, 9), 0).unwrap(), ok(5, 9, false));
+        assert_eq!(valid_range(&[], 0).unwrap(), ok(1, 0, false));
+        assert_eq!(valid_range(&log(1, 9), 9).unwrap(), ok(1, 9, false));
+        assert_eq!(valid_range(&log(5, 9), 0).unwrap(), ok(5, 9, false));
     }
 
     #[test]
     fn a_broken_last_record_is_the_tail() {
         let mut seen = log(1, 9);
         seen.push(broken(10));
-        assert_eq!(judge(&seen, 9).unwrap(), ok(1, 9, true));
-        let error = judge(&seen, 10).unwrap_err().to_string();
+        assert_eq!(valid_range(&seen, 9).unwrap(), ok(1, 9, true));
+        let error = valid_range(&seen, 10).unwrap_err().to_string();
         assert!(error.contains("record 10 of the log fails its checksum"), "{error}");
     }
 
     #[test]
     fn a_log_that_ends_below_the_mark_is_damaged() {
-        for (seen, marked) in [(log(1, 9), 10), (Vec::new(), 1), (vec![broken(1)], 1)] {
-            let error = judge(&seen, marked).unwrap_err();
+        for (seen, known_durable) in [(log(1, 9), 10), (Vec::new(), 1), (vec![broken(1)], 1)] {
+            let error = valid_range(&seen, known_durable).unwrap_err();
             assert!(error.is_damage() && error.to_string().contains("record"), "{error}");
         }
-        assert_eq!(judge(&[broken(1)], 0).unwrap(), ok(1, 0, true));
+        assert_eq!(valid_range(&[broken(1)], 0).unwrap(), ok(1, 0, true));
     }
 
     #[test]
@@ -356,9 +361,11 @@ mod tests {
         for lost in 1..=8 {
             let mut seen = log(1, 9);
             seen[lost as usize - 1] = broken(lost);
-            assert!(judge(&seen, 0).unwrap_err().to_string().contains(&format!("record {lost} ")));
+            assert!(
+                valid_range(&seen, 0).unwrap_err().to_string().contains(&format!("record {lost} "))
+            );
             seen.remove(lost as usize - 1);
-            assert!(judge(&seen, 0).unwrap_err().to_string().contains("is missing"));
+            assert!(valid_range(&seen, 0).unwrap_err().to_string().contains("is missing"));
         }
     }
 
@@ -367,26 +374,26 @@ mod tests {
         // Record 9 was written without knowing that 8 is durable: both may be unfinished.
         let mut seen = log(1, 7);
         seen.extend([broken(8), whole(9, 7, 1)]);
-        assert_eq!(judge(&seen, 7).unwrap(), ok(1, 7, true));
+        assert_eq!(valid_range(&seen, 7).unwrap(), ok(1, 7, true));
         let mut seen = log(1, 7);
         seen.extend([whole(9, 7, 1)]);
-        assert_eq!(judge(&seen, 7).unwrap(), ok(1, 7, true));
+        assert_eq!(valid_range(&seen, 7).unwrap(), ok(1, 7, true));
     }
 
     #[test]
     fn below_the_head_anything_may_be_missing() {
         let mut seen = vec![whole(1, 0, 1), broken(3)];
         seen.extend(log(5, 9));
-        assert_eq!(judge(&seen, 9).unwrap(), ok(5, 9, false));
+        assert_eq!(valid_range(&seen, 9).unwrap(), ok(5, 9, false));
     }
 
     #[test]
     fn a_broken_chain_is_detected() {
         let mut seen = log(1, 9);
-        if let Seen::Whole { header, .. } = &mut seen[4].1 {
+        if let RecordStatus::Valid { header, .. } = &mut seen[4].1 {
             header.previous = 77;
         }
-        let error = judge(&seen, 0).unwrap_err().to_string();
+        let error = valid_range(&seen, 0).unwrap_err().to_string();
         assert!(error.contains("record 5 of the log does not follow"), "{error}");
     }
 }

@@ -5,12 +5,12 @@ use std::path::Path;
 use crate::error::Result;
 
 /// A scanned record: its bytes, or a description of why it is invalid.
-pub(super) type Found<'a> = std::result::Result<&'a [u8], &'static str>;
+pub(super) type ScannedRecord<'a> = std::result::Result<&'a [u8], &'static str>;
 
 /// A store of records. The caller assigns the sequences, which grow by one.
 pub(super) trait LogStore: Send {
     /// Visits every record, in sequence, broken ones included. A missing record is not visited.
-    fn scan(&mut self, visit: &mut dyn FnMut(u64, Found<'_>) -> Result<()>) -> Result<()>;
+    fn scan(&mut self, visit: &mut dyn FnMut(u64, ScannedRecord<'_>) -> Result<()>) -> Result<()>;
 
     /// Reads one record that a scan has visited or that was written since.
     fn read(&mut self, sequence: u64) -> Result<Vec<u8>>;
@@ -21,9 +21,9 @@ pub(super) trait LogStore: Send {
 
     /// Makes all records durable: those that were added, and those that a scan has visited, since a
     /// killed process may have left them in the page cache.
-    fn settle(&mut self) -> Result<()>;
+    fn sync(&mut self) -> Result<()>;
 
-    /// Adds a record, which is durable after [`LogStore::settle`].
+    /// Adds a record, which is durable after [`LogStore::sync`].
     fn add(&mut self, sequence: u64, record: &[u8]) -> Result<()>;
 
     /// Adds a record. Durable on return.

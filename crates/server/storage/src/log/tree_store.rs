@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::store::{Found, LogStore};
+use super::store::{LogStore, ScannedRecord};
 use crate::database::{Database, Tree};
 use crate::error::{Result, StorageError};
 use crate::{crash, pieces};
@@ -43,9 +43,9 @@ fn key_of(sequence: u64, piece: u16) -> [u8; 10] {
 }
 
 impl LogStore for TreeStore {
-    fn scan(&mut self, visit: &mut dyn FnMut(u64, Found<'_>) -> Result<()>) -> Result<()> {
-        let mut open: Option<(u64, pieces::Joiner)> = None;
-        let mut close = |open: Option<(u64, pieces::Joiner)>| match open {
+    fn scan(&mut self, visit: &mut dyn FnMut(u64, ScannedRecord<'_>) -> Result<()>) -> Result<()> {
+        let mut open: Option<(u64, pieces::PieceJoiner)> = None;
+        let mut close = |open: Option<(u64, pieces::PieceJoiner)>| match open {
             None => Ok(()),
             Some((sequence, joiner)) => match joiner.finish() {
                 Some(record) => visit(sequence, Ok(&record)),
@@ -60,13 +60,15 @@ impl LogStore for TreeStore {
             if open.as_ref().is_none_or(|(current, _)| *current != sequence) {
                 close(open.take())?;
             }
-            open.get_or_insert_with(|| (sequence, pieces::Joiner::default())).1.push(piece, &value);
+            open.get_or_insert_with(|| (sequence, pieces::PieceJoiner::default()))
+                .1
+                .push(piece, &value);
         }
         close(open)
     }
 
     fn read(&mut self, sequence: u64) -> Result<Vec<u8>> {
-        let mut joiner = pieces::Joiner::default();
+        let mut joiner = pieces::PieceJoiner::default();
         for item in self.tree.range(key_of(sequence, 0)..=key_of(sequence, u16::MAX)) {
             let (key, value) = item?;
             joiner.push(sequence_of(&key)?.1, &value);
@@ -85,7 +87,7 @@ impl LogStore for TreeStore {
         self.database.barrier()
     }
 
-    fn settle(&mut self) -> Result<()> {
+    fn sync(&mut self) -> Result<()> {
         self.database.barrier()
     }
 

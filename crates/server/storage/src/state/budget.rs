@@ -19,7 +19,7 @@ pub enum DeltaLevel {
 
 /// The change in a layer's size, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Grown {
+pub(crate) struct SizeChange {
     /// The total, including overhead.
     pub(crate) all: i64,
     /// Records of more than [`SMALL_BYTES`].
@@ -102,7 +102,7 @@ impl DeltaBudget {
     }
 
     /// Counts the growth of a layer.
-    pub(crate) fn grow(&self, grown: Grown) {
+    pub(crate) fn grow(&self, grown: SizeChange) {
         for (count, by) in [(&self.used, grown.all), (&self.large, grown.large)] {
             if by >= 0 {
                 count.fetch_add(by.unsigned_abs(), Ordering::Relaxed);
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn levels_begin_at_the_limit_and_at_twice_the_limit() {
         let budget = DeltaBudget::new(100);
-        let small = |all| budget.grow(Grown { all, large: 0 });
+        let small = |all| budget.grow(SizeChange { all, large: 0 });
         small(99);
         assert_eq!(budget.level(), DeltaLevel::Ok);
         small(1);
@@ -143,17 +143,17 @@ mod tests {
     #[test]
     fn a_quarter_is_for_small_writes_whatever_large_ones_fill() {
         let (budget, large) = (DeltaBudget::new(100), SMALL_BYTES + 1);
-        budget.grow(Grown { all: 60, large: 60 });
+        budget.grow(SizeChange { all: 60, large: 60 });
         assert!(budget.has_room(large, 14), "the last one may exceed its part");
         assert!(!budget.has_room(large, 15), "what is on its way counts");
         assert!(budget.has_room(1, 15));
-        budget.grow(Grown { all: 90, large: 90 });
+        budget.grow(SizeChange { all: 90, large: 90 });
         assert!(budget.has_room(1, 0), "no small one is in it yet");
-        budget.grow(Grown { all: 25, large: 0 });
+        budget.grow(SizeChange { all: 25, large: 0 });
         assert!(!budget.has_room(1, 0));
-        budget.grow(Grown { all: -150, large: -150 });
+        budget.grow(SizeChange { all: -150, large: -150 });
         assert!(budget.has_room(1, 0) && budget.has_room(large, 0));
-        budget.grow(Grown { all: 75, large: 0 });
+        budget.grow(SizeChange { all: 75, large: 0 });
         assert!(!budget.has_room(1, 0), "small ones have no more than all of it");
     }
 }

@@ -26,14 +26,14 @@ const RECORDS_MIN: u64 = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct CacheId(u64);
 
-type Rows = HashMap<(CacheId, RowKey), Option<Bytes>>;
+type CachedRows = HashMap<(CacheId, RowKey), Option<Bytes>>;
 
 /// A two-generation approximation of LRU. Hits move to `young`. When `young` exceeds half of the
 /// stripe's capacity, it replaces `old`.
 #[derive(Debug, Default)]
 struct Stripe {
-    young: Rows,
-    old: Rows,
+    young: CachedRows,
+    old: CachedRows,
     young_bytes: u64,
     old_bytes: u64,
 }
@@ -70,7 +70,7 @@ impl ValueCache {
     }
 
     /// Returns whether less than a quarter of it is used.
-    pub(crate) fn has_room_to_spare(&self) -> bool {
+    pub(crate) fn is_mostly_empty(&self) -> bool {
         self.used() < self.half * STRIPES as u64 / 2
     }
 
@@ -87,22 +87,22 @@ impl ValueCache {
         stripe.old_bytes -= cost;
         stripe.young_bytes += cost;
         stripe.young.insert(pair, record.clone());
-        self.turn(&mut stripe);
+        self.rotate(&mut stripe);
         Some(record)
     }
 
-    /// Caches the record of a row if `still_true` holds, which is checked under the row's cache
+    /// Caches the record of a row if `is_current` holds, which is checked under the row's cache
     /// lock.
     pub(crate) fn put(
         &self,
         id: CacheId,
         key: &RowKey,
         record: Option<&Bytes>,
-        still_true: impl FnOnce() -> bool,
+        is_current: impl FnOnce() -> bool,
     ) {
         let pair = (id, key.clone());
         let mut stripe = self.stripe(&pair).lock();
-        if !still_true() {
+        if !is_current() {
             return;
         }
         self.forget(&mut stripe, &pair);
@@ -113,7 +113,7 @@ impl ValueCache {
         stripe.young.insert(pair, record.cloned());
         stripe.young_bytes += cost;
         self.used.fetch_add(cost, Ordering::Relaxed);
-        self.turn(&mut stripe);
+        self.rotate(&mut stripe);
     }
 
     /// Drops a row, if it is cached.
@@ -135,7 +135,7 @@ impl ValueCache {
         }
     }
 
-    fn turn(&self, stripe: &mut Stripe) {
+    fn rotate(&self, stripe: &mut Stripe) {
         if stripe.young_bytes > self.half {
             self.used.fetch_sub(stripe.old_bytes, Ordering::Relaxed);
             stripe.old = mem::take(&mut stripe.young);

@@ -7,21 +7,21 @@ use std::sync::atomic::Ordering;
 use quorate_bugs::Bug;
 use quorate_raft::{GroupId, Index, LogId};
 
-use super::clean;
 use super::delta::Layer;
 use super::garbage::Garbage;
+use super::gc;
 use super::generation::Generation;
 use super::header::ShardHeader;
 use super::intent::header_key;
 use super::versions;
-use super::view::Shared;
+use super::view::SharedShard;
 use crate::error::Result;
 
 /// A frozen layer to be written to the tree, on any thread. Neither apply nor readers wait for it.
 #[derive(Debug)]
 #[must_use = "a frozen layer stays in memory until its checkpoint is written"]
 pub struct CheckpointJob {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedShard>,
     pub(crate) generation: Arc<Generation>,
     pub(crate) layer: Arc<Layer>,
     /// The header of the new checkpoint.
@@ -63,7 +63,7 @@ impl CheckpointJob {
     /// # Errors
     /// A write error, which poisons the database, or corruption.
     pub fn run(mut self) -> Result<Finished> {
-        clean::clean(&self.shared)?;
+        gc::collect(&self.shared)?;
         let garbage = self.write_versions()?;
         // Verify after writing: a row corrupted in memory before then has a valid checksum on disk.
         self.layer.audit()?;
@@ -117,7 +117,7 @@ impl CheckpointJob {
             }
             // The cache must be current before the frozen layer is dropped (see `view`). A bulk
             // load of new rows must not evict the working set.
-            if is_new && !cache.has_room_to_spare() {
+            if is_new && !cache.is_mostly_empty() {
                 cache.remove(*cache_id, key);
             } else {
                 cache.put(*cache_id, key, record, || true);

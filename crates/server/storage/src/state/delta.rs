@@ -14,9 +14,9 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use quorate_raft::SMALL_BYTES;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::budget::{DeltaBudget, Grown};
+use super::budget::{DeltaBudget, SizeChange};
 use super::header::Frontier;
-use super::versions::{PAGE_BYTES, PAGE_ROWS, Page, Span};
+use super::versions::{PAGE_BYTES, PAGE_ROWS, Page, RowSpan};
 use crate::error::{Result, StorageError};
 use crate::keys::RowKey;
 
@@ -31,7 +31,7 @@ const VISITED_MAX: usize = 512;
 
 /// An entry's change to one row.
 #[derive(Debug)]
-pub(crate) struct Write {
+pub(crate) struct RowWrite {
     pub(crate) key: RowKey,
     /// `None` deletes it.
     pub(crate) record: Option<Bytes>,
@@ -73,7 +73,7 @@ impl Version {
 
 /// The versions of one row in one layer.
 #[derive(Debug)]
-struct Chain {
+struct VersionChain {
     newest: Version,
     /// Versions that a pinned reader still needs, oldest first. Empty unless there are pins.
     older: Vec<Version>,
@@ -81,7 +81,7 @@ struct Chain {
     is_new: bool,
 }
 
-impl Chain {
+impl VersionChain {
     /// Returns the newest version that an entry at or before `index` wrote.
     fn at(&self, index: u64) -> Option<&Version> {
         if self.newest.index <= index {
@@ -92,7 +92,7 @@ impl Chain {
 
     /// Adds a version and drops those that no pin needs. A pin needs the newest version at or
     /// before its index. Returns the growth of the chain.
-    fn push(&mut self, next: Version, pins: &[u64]) -> Grown {
+    fn push(&mut self, next: Version, pins: &[u64]) -> SizeChange {
         let before = (self.bytes(), self.large());
         let top = next.index;
         assert!(top > self.newest.index, "version {top} written on top of {}", self.newest.index);
@@ -119,9 +119,9 @@ impl Chain {
     }
 
     /// Returns the size change since the given total and large byte counts.
-    fn grown(&self, (bytes, large): (u64, u64)) -> Grown {
+    fn grown(&self, (bytes, large): (u64, u64)) -> SizeChange {
         let all = self.bytes() as i64 - bytes as i64;
-        Grown { all, large: self.large() as i64 - large as i64 }
+        SizeChange { all, large: self.large() as i64 - large as i64 }
     }
 
     fn bytes(&self) -> u64 {
@@ -136,9 +136,9 @@ impl Chain {
 
 /// The rows of a layer, and the applied state that they represent.
 #[derive(Debug)]
-pub(crate) struct Rows {
+pub(crate) struct LayerRows {
     /// A hash map, because a B-tree lookup would miss the CPU cache at each level.
-    map: IndexMap<RowKey, Chain>,
+    map: IndexMap<RowKey, VersionChain>,
     /// The same keys, for scans and checkpoints.
     order: BTreeSet<RowKey>,
     /// The applied state after this layer's last entry, or at its creation if there is none.
@@ -148,7 +148,7 @@ pub(crate) struct Rows {
     large: u64,
 }
 
-impl Rows {
+impl LayerRows {
     pub(crate) fn frontier(&self) -> &Frontier {
         &self.frontier
     }
@@ -165,7 +165,7 @@ impl Rows {
     }
 
     /// Returns the next rows of `span` as of `index`.
-    pub(crate) fn page(&self, span: &Span, index: u64, reverse: bool) -> Page {
+    pub(crate) fn page(&self, span: &RowSpan, index: u64, reverse: bool) -> Page {
         let mut page = Page::default();
         if span.is_empty() {
             return page;
@@ -198,7 +198,7 @@ impl Rows {
             rows[start].newest.prefetch();
             bytes += rows[start].newest.bytes() + ROW_OVERHEAD;
         }
-        for (key, Chain { newest, .. }) in &rows[start..] {
+        for (key, VersionChain { newest, .. }) in &rows[start..] {
             if newest.sum != checksum(key, newest.record.as_deref()) {
                 let what = format!("a row that entry {} wrote has changed in memory", newest.index);
                 return Err(StorageError::damaged(what));
@@ -226,13 +226,13 @@ impl Rows {
     /// can pin this layer while its lock is held for writing.
     fn apply(
         &mut self,
-        writes: impl Iterator<Item = Write>,
+        writes: impl Iterator<Item = RowWrite>,
         frontier: Frontier,
         pins: &[u64],
-    ) -> Grown {
+    ) -> SizeChange {
         let index = frontier.applied.index.0;
-        let mut grown = Grown::default();
-        for Write { key, record, creates } in writes {
+        let mut grown = SizeChange::default();
+        for RowWrite { key, record, creates } in writes {
             let version = Version { index, sum: checksum(&key, record.as_deref()), record };
             let slot = (2 * key.as_bytes().len() as u64 + ROW_OVERHEAD) as i64;
             let by = match self.map.entry(key) {
@@ -243,14 +243,15 @@ impl Rows {
                 {
                     self.order.remove(row.key());
                     let chain = row.swap_remove();
-                    Grown { all: -slot - chain.bytes() as i64, large: -(chain.large() as i64) }
+                    SizeChange { all: -slot - chain.bytes() as i64, large: -(chain.large() as i64) }
                 }
                 Entry::Occupied(mut row) => row.get_mut().push(version, pins),
                 Entry::Vacant(row) => {
                     self.order.insert(row.key().clone());
-                    let chain = Chain { newest: version, older: Vec::new(), is_new: creates };
+                    let chain =
+                        VersionChain { newest: version, older: Vec::new(), is_new: creates };
                     let by = row.insert(chain).grown((0, 0));
-                    Grown { all: slot + by.all, ..by }
+                    SizeChange { all: slot + by.all, ..by }
                 }
             };
             grown.all += by.all;
@@ -269,19 +270,24 @@ impl Rows {
 /// A layer that counts its bytes against the node's budget until its last holder drops it.
 #[derive(Debug)]
 pub(crate) struct Layer {
-    rows: RwLock<Rows>,
+    rows: RwLock<LayerRows>,
     budget: Arc<DeltaBudget>,
 }
 
 impl Layer {
     /// Creates an empty layer on top of the state at `frontier`.
     pub(crate) fn new(frontier: Frontier, budget: Arc<DeltaBudget>) -> Layer {
-        let rows =
-            Rows { map: IndexMap::new(), order: BTreeSet::new(), frontier, bytes: 0, large: 0 };
+        let rows = LayerRows {
+            map: IndexMap::new(),
+            order: BTreeSet::new(),
+            frontier,
+            bytes: 0,
+            large: 0,
+        };
         Layer { rows: RwLock::new(rows), budget }
     }
 
-    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Rows> {
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, LayerRows> {
         self.rows.read()
     }
 
@@ -303,7 +309,7 @@ impl Layer {
     /// pinned indexes while no reader can pin this layer.
     pub(crate) fn apply(
         &self,
-        writes: impl Iterator<Item = Write>,
+        writes: impl Iterator<Item = RowWrite>,
         frontier: Frontier,
         pins: impl FnOnce() -> Vec<u64>,
     ) {
@@ -317,8 +323,8 @@ impl Layer {
 
 impl Drop for Layer {
     fn drop(&mut self) {
-        let Rows { bytes, large, .. } = *self.rows.get_mut();
-        self.budget.grow(Grown { all: -(bytes as i64), large: -(large as i64) });
+        let LayerRows { bytes, large, .. } = *self.rows.get_mut();
+        self.budget.grow(SizeChange { all: -(bytes as i64), large: -(large as i64) });
     }
 }
 
@@ -330,7 +336,7 @@ mod tests {
     #[test]
     fn an_audit_finds_any_row_whichever_other_is_removed_between_its_pages() {
         let key = |number: u8| RowKey::new(RowKind::User, 0, &[number]);
-        let write = |number, record| Write { key: key(number), record, creates: true };
+        let write = |number, record| RowWrite { key: key(number), record, creates: true };
         let pairs = (0..5).flat_map(|one| (1..5).map(move |step| (one, (one + step) % 5)));
         for (changed, removed) in pairs {
             let layer = Layer::new(Frontier::default(), Arc::default());

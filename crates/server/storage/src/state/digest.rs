@@ -62,24 +62,24 @@ impl Digest {
 }
 
 /// A digest is recorded at every index that is a multiple of this.
-pub(crate) const MARK_INTERVAL: u64 = 1_024;
+pub(crate) const HISTORY_INTERVAL: u64 = 1_024;
 /// The number of recent digests to keep.
-pub(crate) const MARKS_MAX: usize = 16;
+pub(crate) const HISTORY_MAX: usize = 16;
 
 /// Recent digests, oldest first. Running replicas are queried at different times, so they can only
 /// be compared at an index that both have passed.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Marks(VecDeque<(Index, u128)>);
+pub(crate) struct DigestHistory(VecDeque<(Index, u128)>);
 
-impl Marks {
+impl DigestHistory {
     /// Returns whether the digest after the entry at `index` is to be recorded.
     pub(crate) fn is_due(index: Index) -> bool {
-        index.0.is_multiple_of(MARK_INTERVAL)
+        index.0.is_multiple_of(HISTORY_INTERVAL)
     }
 
     /// Records the digest after the entry at `index`.
     pub(crate) fn note(&mut self, index: Index, digest: u128) {
-        if self.0.len() == MARKS_MAX {
+        if self.0.len() == HISTORY_MAX {
             self.0.pop_front();
         }
         self.0.push_back((index, digest));
@@ -137,11 +137,14 @@ mod tests {
 
     #[test]
     fn the_newest_marks_are_kept() {
-        let mut marks = Marks::default();
-        for index in (1..=20 * MARK_INTERVAL).filter(|index| Marks::is_due(Index(*index))) {
+        let mut marks = DigestHistory::default();
+        for index in
+            (1..=20 * HISTORY_INTERVAL).filter(|index| DigestHistory::is_due(Index(*index)))
+        {
             marks.note(Index(index), u128::from(index));
         }
-        let expected = (5..=20).map(|n| (Index(n * MARK_INTERVAL), u128::from(n * MARK_INTERVAL)));
+        let expected =
+            (5..=20).map(|n| (Index(n * HISTORY_INTERVAL), u128::from(n * HISTORY_INTERVAL)));
         assert_eq!(marks.all(), expected.collect::<Vec<_>>());
         marks.clear();
         assert_eq!(marks.all(), []);

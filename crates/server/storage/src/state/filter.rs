@@ -40,7 +40,7 @@ impl Bloom {
     }
 
     /// Returns a key's word, chosen by the high bits of its hash, and its mask, by the low bits.
-    fn place(&self, key: &RowKey) -> (&AtomicU64, u64) {
+    fn locate(&self, key: &RowKey) -> (&AtomicU64, u64) {
         let hash = xxh3_64(key.as_bytes());
         let word = (u128::from(hash) * self.0.len() as u128) >> 64;
         let bits = (0..BITS_PER_KEY).fold(0, |bits, n| bits | 1 << ((hash >> (6 * n)) & 63));
@@ -49,19 +49,19 @@ impl Bloom {
 
     // Relaxed: publishing the checkpoint, or the filter, orders this before the reads that need it.
     fn add(&self, key: &RowKey) {
-        let (word, bits) = self.place(key);
+        let (word, bits) = self.locate(key);
         word.fetch_or(bits, Ordering::Relaxed);
     }
 
-    fn may_have(&self, key: &RowKey) -> bool {
-        let (word, bits) = self.place(key);
+    fn may_contain(&self, key: &RowKey) -> bool {
+        let (word, bits) = self.locate(key);
         word.load(Ordering::Relaxed) & bits == bits
     }
 }
 
 /// A filter under construction. The scan resumes at the tree key `from`.
 #[derive(Debug)]
-struct Filling {
+struct PartialFilter {
     bloom: Bloom,
     from: Vec<u8>,
 }
@@ -70,20 +70,20 @@ struct Filling {
 #[derive(Debug, Default)]
 pub(crate) struct KeyFilter {
     complete: ArcSwapOption<Bloom>,
-    next: Mutex<Option<Filling>>,
+    next: Mutex<Option<PartialFilter>>,
     /// Lookups in the tree that found nothing, since the last filter was completed.
-    in_vain: AtomicU64,
+    misses: AtomicU64,
 }
 
 impl KeyFilter {
     /// Returns whether the tree certainly does not have the row at the published checkpoint.
     pub(crate) fn excludes(&self, key: &RowKey) -> bool {
-        self.complete.load().as_ref().is_some_and(|bloom| !bloom.may_have(key))
+        self.complete.load().as_ref().is_some_and(|bloom| !bloom.may_contain(key))
     }
 
     /// Counts a lookup in the tree that found nothing.
     pub(crate) fn missed(&self) {
-        self.in_vain.fetch_add(1, Ordering::Relaxed);
+        self.misses.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Adds a row that a checkpoint writes.
@@ -96,10 +96,11 @@ impl KeyFilter {
     /// `writes`. `rows` and `bytes` are the size of the tree after that checkpoint.
     pub(crate) fn fill(&self, tree: &Tree, rows: u64, bytes: u64, writes: usize) -> Result<()> {
         let cost = rows / ROWS_PER_LOOKUP + bytes / BYTES_PER_LOOKUP;
-        let is_due = self.in_vain.load(Ordering::Relaxed) > cost;
-        let begin = || Filling { bloom: Bloom::for_rows(rows), from: Vec::new() };
+        let is_due = self.misses.load(Ordering::Relaxed) > cost;
+        let begin = || PartialFilter { bloom: Bloom::for_rows(rows), from: Vec::new() };
         let mut next = self.next.lock();
-        let Some(Filling { bloom, mut from }) = next.take().or_else(|| is_due.then(begin)) else {
+        let Some(PartialFilter { bloom, mut from }) = next.take().or_else(|| is_due.then(begin))
+        else {
             return Ok(());
         };
         let mut read = 0;
@@ -110,12 +111,12 @@ impl KeyFilter {
             }
             let Some(rest) = rest else {
                 self.complete.store(Some(Arc::new(bloom)));
-                self.in_vain.store(0, Ordering::Relaxed);
+                self.misses.store(0, Ordering::Relaxed);
                 return Ok(());
             };
             (from, read) = (rest, read + page.len());
         }
-        *next = Some(Filling { bloom, from });
+        *next = Some(PartialFilter { bloom, from });
         Ok(())
     }
 }

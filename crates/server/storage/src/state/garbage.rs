@@ -7,7 +7,7 @@ use super::generation::Generation;
 use crate::keys::RowKey;
 
 /// Rows to be cleaned are listed up to this many bytes; beyond that the whole tree is swept.
-const REMEMBERED_BYTES_MAX: usize = 4 << 20;
+const LISTED_BYTES_MAX: usize = 4 << 20;
 
 /// The work of the next garbage collection.
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ impl Garbage {
     /// Adds a row of which a new version was written.
     pub(crate) fn note(&mut self, key: RowKey) {
         self.bytes += key.as_bytes().len() + mem::size_of::<RowKey>();
-        if self.sweep || self.bytes > REMEMBERED_BYTES_MAX {
+        if self.sweep || self.bytes > LISTED_BYTES_MAX {
             self.sweep_all();
         } else {
             self.rows.push(key);

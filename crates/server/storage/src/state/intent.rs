@@ -12,7 +12,7 @@ use crate::error::Result;
 pub(crate) const HEADERS: &[u8] = b"shards";
 
 /// Returns the key of the marker that keeps a tree without a header from being dropped at open.
-pub(crate) fn aside_key(group: GroupId, generation: u64) -> Vec<u8> {
+pub(crate) fn orphan_key(group: GroupId, generation: u64) -> Vec<u8> {
     [&header_key(group)[..], b"k", &generation.to_be_bytes()].concat()
 }
 

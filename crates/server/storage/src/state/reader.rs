@@ -6,15 +6,15 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use quorate_raft::{GroupId, Index, LogId, ReplicaId};
 
-use super::clean::CleanJob;
 use super::digest::Digest;
+use super::gc::GcJob;
 use super::header::{Counts, Frontier, ShardHeader};
 use super::pins::PinKind;
 use super::removal::Users;
 use super::scan::Scan;
 use super::scan_pin::ScanPin;
-use super::versions::{self, Span};
-use super::view::{Lookup, Shared};
+use super::versions::{self, RowSpan};
+use super::view::{Lookup, SharedShard};
 use crate::error::{Result, StorageError};
 use crate::keys::{RowKey, RowKind};
 
@@ -22,7 +22,7 @@ use crate::keys::{RowKey, RowKind};
 /// writes.
 #[derive(Clone, Debug)]
 pub struct ShardReader {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedShard>,
 }
 
 /// The status of a shard's state at one index.
@@ -43,7 +43,7 @@ pub struct ShardStatus {
 }
 
 impl ShardReader {
-    pub(super) fn new(shared: Arc<Shared>) -> ShardReader {
+    pub(super) fn new(shared: Arc<SharedShard>) -> ShardReader {
         ShardReader { shared }
     }
 
@@ -75,9 +75,9 @@ impl ShardReader {
     /// Returns a garbage collection job if there may be garbage. Every checkpoint collects too, so
     /// this is only needed if none follows soon.
     #[must_use]
-    pub fn clean(&self) -> Option<CleanJob> {
+    pub fn clean(&self) -> Option<GcJob> {
         let nothing = self.shared.garbage.lock().is_empty();
-        (!nothing).then(|| CleanJob { shared: Arc::clone(&self.shared) })
+        (!nothing).then(|| GcJob { shared: Arc::clone(&self.shared) })
     }
 
     /// Returns the last applied entry: a read that begins now sees all effects up to it, and maybe
@@ -134,7 +134,7 @@ impl ShardReader {
         let (view, Frontier { applied, digest: expected, .. }, guard) = self.shared.pin_index()?;
         let mut digest = Digest::default();
         for row in
-            Scan::over(ScanPin::new(view, applied.index.0, guard), &Span::everything(), false)
+            Scan::over(ScanPin::new(view, applied.index.0, guard), &RowSpan::everything(), false)
         {
             let (key, record) = row?;
             digest.add(&key, &record);
@@ -179,7 +179,7 @@ impl ShardReader {
     /// restarts when the shard is opened or installs a snapshot.
     #[must_use]
     pub fn marks(&self) -> Vec<(Index, u128)> {
-        self.shared.marks.lock().all()
+        self.shared.digest_history.lock().all()
     }
 
     /// Returns the header of the published checkpoint.
@@ -220,7 +220,7 @@ impl ShardReader {
         let header = Arc::clone(&view.header);
         let mut digest = Digest::default();
         let mut counts = Counts::default();
-        let mut rest = Some(Span::everything());
+        let mut rest = Some(RowSpan::everything());
         while let Some(span) = rest {
             let page = versions::page(&view.generation.tree, &span, header.number, false)?;
             let mut bytes = 0;

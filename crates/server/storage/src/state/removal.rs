@@ -7,14 +7,14 @@ use quorate_bugs::{Step, crash_point};
 use quorate_raft::GroupId;
 
 use super::generation::Generation;
-use super::intent::{HEADERS, aside_key, header_key, intent_key};
-use super::view::Shared;
+use super::intent::{HEADERS, header_key, intent_key, orphan_key};
+use super::view::SharedShard;
 use crate::database::Database;
 use crate::error::Result;
 
 /// A weak reference to a shard's store, readers, jobs and installers. The default has none.
 #[derive(Debug, Default)]
-pub struct Users(pub(super) Weak<Shared>);
+pub struct Users(pub(super) Weak<SharedShard>);
 
 impl Users {
     /// Returns whether all handles have been dropped. No new ones can be created after that.
@@ -40,7 +40,7 @@ impl Remains {
     }
 
     fn key(self) -> Vec<u8> {
-        aside_key(self.group, self.generation)
+        orphan_key(self.group, self.generation)
     }
 
     /// Durably detaches a group's trees by removing its header. Its [`Users`] must all be dropped.

@@ -8,7 +8,7 @@ use quorate_bugs::Bug;
 
 use super::delta::Layer;
 use super::scan_pin::ScanPin;
-use super::versions::{self, Page, Span};
+use super::versions::{self, Page, RowSpan};
 use crate::error::Result;
 use crate::keys::{RowKey, RowKind};
 
@@ -26,13 +26,13 @@ pub struct ScanRange {
 }
 
 impl ScanRange {
-    fn span(&self) -> Span {
+    fn span(&self) -> RowSpan {
         let low = RowKey::new(self.kind, self.keyspace, &self.start);
         let high = match &self.end {
             Some(end) => RowKey::new(self.kind, self.keyspace, end),
             None => RowKey::after_keyspace(self.kind, self.keyspace),
         };
-        Span::new(low, Some(high))
+        RowSpan::new(low, Some(high))
     }
 }
 
@@ -50,7 +50,7 @@ struct Source {
     origin: Origin,
     buffer: VecDeque<(RowKey, Option<Bytes>)>,
     /// The part of the range that has not been read yet.
-    rest: Option<Span>,
+    rest: Option<RowSpan>,
 }
 
 impl Source {
@@ -65,7 +65,7 @@ impl Source {
         Ok(())
     }
 
-    fn page(&self, pin: &ScanPin, span: &Span, reverse: bool) -> Result<Page> {
+    fn page(&self, pin: &ScanPin, span: &RowSpan, reverse: bool) -> Result<Page> {
         let of_layer = |layer: &Layer| {
             let rows = layer.read();
             let newest = rows.frontier().applied.index;
@@ -99,11 +99,11 @@ impl Scan {
 
     /// Returns all rows of a kind, over all keyspaces.
     pub(super) fn of_kind(pin: ScanPin, kind: RowKind) -> Scan {
-        let span = Span::new(RowKey::new(kind, 0, b""), Some(RowKey::after_kind(kind)));
+        let span = RowSpan::new(RowKey::new(kind, 0, b""), Some(RowKey::after_kind(kind)));
         Scan::over(pin, &span, false)
     }
 
-    pub(super) fn over(pin: ScanPin, span: &Span, reverse: bool) -> Scan {
+    pub(super) fn over(pin: ScanPin, span: &RowSpan, reverse: bool) -> Scan {
         let sources = [Origin::Active, Origin::Frozen, Origin::Tree].map(|origin| Source {
             origin,
             buffer: VecDeque::new(),

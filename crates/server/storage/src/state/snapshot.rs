@@ -28,7 +28,7 @@ use crate::error::{Result, StorageError};
 use crate::keys::RowKey;
 use crate::state::digest::Digest;
 use crate::state::header::{ReplicatedFields, ShardHeader};
-use crate::state::versions::{self, Span};
+use crate::state::versions::{self, RowSpan};
 use crate::state::view::{PinGuard, View};
 
 pub use install::{Installed, Installer};
@@ -92,7 +92,7 @@ pub struct SnapshotSource {
     /// Rows that are encoded and not yet sent.
     stream: BytesMut,
     page: VecDeque<(RowKey, Option<Bytes>)>,
-    rest: Option<Span>,
+    rest: Option<RowSpan>,
     rows: u64,
     digest: Digest,
 }
@@ -123,7 +123,7 @@ impl SnapshotSource {
             sequence: 0,
             stream: BytesMut::new(),
             page: VecDeque::new(),
-            rest: Some(Span::everything()),
+            rest: Some(RowSpan::everything()),
             rows: 0,
             digest: Digest::default(),
         }
@@ -354,6 +354,6 @@ mod tests {
         codec::finish_frame(&mut newer, FORMAT + 1).unwrap();
         let error = store.begin_install(meta).unwrap().write(&newer).unwrap_err();
         assert!(matches!(error, StorageError::BadSnapshot { .. }), "{error}");
-        assert!(error.to_string().contains("format 2, which is not known here"), "{error}");
+        assert!(error.to_string().contains("unknown format 2"), "{error}");
     }
 }

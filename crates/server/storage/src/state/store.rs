@@ -12,19 +12,19 @@ use quorate_raft::{GroupId, Index, LogId, Membership, ReplicaId, SnapshotMeta};
 
 use super::budget::DeltaBudget;
 use super::checkpoint::{CheckpointJob, Finished};
-use super::clean::CleanJob;
-use super::delta::{Layer, Write};
-use super::digest::{Digest, Marks};
+use super::delta::{Layer, RowWrite};
+use super::digest::{Digest, DigestHistory};
 use super::garbage::Garbage;
+use super::gc::GcJob;
 use super::generation::Generation;
 use super::header::{Frontier, HashRange, ShardHeader};
-use super::intent::{CheckpointIntent, HEADERS, aside_key, header_key, intent_key};
+use super::intent::{CheckpointIntent, HEADERS, header_key, intent_key, orphan_key};
 use super::pins::{PinKind, Pins};
 use super::reader::ShardReader;
 use super::scan::Scan;
 use super::snapshot::{Installed, Installer, SnapshotSource};
 use super::versions;
-use super::view::{Generations, Occupied, Shared, View};
+use super::view::{Generations, Occupied, SharedShard, View};
 use crate::database::{Database, Tree};
 use crate::error::{Result, StorageError};
 use crate::keys::{RowKey, RowKind};
@@ -51,7 +51,7 @@ pub struct ShardInit {
 /// from the log when the shard is opened.
 #[derive(Debug)]
 pub struct ShardStore {
-    shared: Arc<Shared>,
+    shared: Arc<SharedShard>,
     /// The published view; only this store replaces it.
     view: Arc<View>,
     pub(super) frontier: Frontier,
@@ -133,7 +133,7 @@ impl ShardStore {
                 Some(Ok(header)) => header.generation != number,
                 Some(Err(_)) => false,
             };
-            if leftover && headers.get(&aside_key(group, number))?.is_none() {
+            if leftover && headers.get(&orphan_key(group, number))?.is_none() {
                 tracing::info!(
                     shard = group.0,
                     generation = number,
@@ -195,14 +195,14 @@ impl ShardStore {
             frozen: None,
             active: Arc::new(Layer::new(frontier, Arc::clone(&budget))),
         });
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedShard {
             group: view.header.group,
             database: database.clone(),
             headers,
             budget,
             view: ArcSwap::new(Arc::clone(&view)),
             applied: AtomicU64::new(frontier.applied.index.0),
-            marks: Mutex::default(),
+            digest_history: Mutex::default(),
             written: Mutex::default(),
             pins: Mutex::new(Pins::default()),
             garbage: Mutex::new(garbage),
@@ -288,7 +288,7 @@ impl ShardStore {
     }
 
     #[cfg(test)]
-    pub(super) fn shared(&self) -> &Arc<Shared> {
+    pub(super) fn shared(&self) -> &Arc<SharedShard> {
         &self.shared
     }
 
@@ -303,7 +303,7 @@ impl ShardStore {
 
     pub(super) fn apply(
         &mut self,
-        writes: impl Iterator<Item = Write>,
+        writes: impl Iterator<Item = RowWrite>,
         frontier: Frontier,
         membership: Option<Membership>,
     ) {
@@ -315,8 +315,8 @@ impl ShardStore {
         self.view.active.apply(writes, frontier, || self.shared.pins.lock().indexes());
         drop(written);
         self.frontier = frontier;
-        if Marks::is_due(frontier.applied.index) {
-            self.shared.marks.lock().note(frontier.applied.index, frontier.digest);
+        if DigestHistory::is_due(frontier.applied.index) {
+            self.shared.digest_history.lock().note(frontier.applied.index, frontier.digest);
         }
         if let Some(membership) = membership {
             self.membership = membership;
@@ -368,7 +368,7 @@ impl ShardStore {
 
     /// See [`ShardReader::clean`].
     #[must_use]
-    pub fn clean(&self) -> Option<CleanJob> {
+    pub fn clean(&self) -> Option<GcJob> {
         self.reader().clean()
     }
 
@@ -418,7 +418,7 @@ impl ShardStore {
         self.membership = header.membership.clone();
         self.frontier = frontier;
         self.digest = Digest::from_sum(frontier.digest);
-        self.shared.marks.lock().clear();
+        self.shared.digest_history.lock().clear();
         self.replace(View { generation, header, frozen: None, active });
         self.shared.applied.store(frontier.applied.index.0, Ordering::Release);
         self.shared.occupied.add(frontier.counts.bytes);

@@ -17,21 +17,21 @@ const MISSES: u32 = 16;
 
 /// The last keys of a range, in order.
 #[derive(Debug)]
-pub(crate) struct Tail {
+pub(crate) struct RangeTail {
     pub(crate) keys: Vec<Vec<u8>>,
     /// Whether these are all keys of the range.
     pub(crate) whole: bool,
 }
 
 /// Returns the last keys in `[low, high)`; empty only if the range is empty.
-pub(crate) fn read(tree: &Tree, low: &[u8], high: &[u8]) -> Result<Tail> {
+pub(crate) fn read(tree: &Tree, low: &[u8], high: &[u8]) -> Result<RangeTail> {
     // There are too many keys from `below` on, and no keys from `above` on.
     let (mut below, mut above) = (low.to_vec(), high.to_vec());
     let mut from = low.to_vec();
     let mut misses = 0;
     loop {
         if from.as_slice() >= high {
-            return Ok(Tail { keys: Vec::new(), whole: true });
+            return Ok(RangeTail { keys: Vec::new(), whole: true });
         }
         let range = tree.range(&from[..]..high).take(KEYS);
         let mut keys = range.map(|e| Ok(e?.0.to_vec())).collect::<Result<Vec<Vec<u8>>>>()?;
@@ -47,9 +47,9 @@ pub(crate) fn read(tree: &Tree, low: &[u8], high: &[u8]) -> Result<Tail> {
             }
             Some(last) => {
                 keys.push(last);
-                return Ok(Tail { keys, whole });
+                return Ok(RangeTail { keys, whole });
             }
-            None if whole => return Ok(Tail { keys, whole }),
+            None if whole => return Ok(RangeTail { keys, whole }),
             // ... and a garbage collection may have removed the very key that was read.
             None if from == below => {
                 (below, above) = (low.to_vec(), high.to_vec());
@@ -136,7 +136,7 @@ mod tests {
         let mut all = Vec::new();
         let mut high = high.to_vec();
         loop {
-            let Tail { keys, whole } = read(tree, low, &high).unwrap();
+            let RangeTail { keys, whole } = read(tree, low, &high).unwrap();
             all.extend(keys.iter().rev().cloned());
             if whole {
                 return all;

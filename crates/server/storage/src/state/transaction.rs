@@ -5,7 +5,7 @@ use std::collections::btree_map;
 use bytes::Bytes;
 use quorate_raft::{LogId, Membership};
 
-use super::delta::Write;
+use super::delta::RowWrite;
 use super::header::Frontier;
 use super::store::{ShardStore, Slot, Slots};
 use super::versions::RECORD_BYTES_MAX;
@@ -134,7 +134,7 @@ impl<'a> Transaction<'a> {
         // Deleting a row that does not exist writes nothing.
         let writes = std::iter::from_fn(|| slots.pop_first()).filter_map(|(key, slot)| {
             let (record, creates) = (slot.new?, slot.old.is_none());
-            (record.is_some() || !creates).then_some(Write { key, record, creates })
+            (record.is_some() || !creates).then_some(RowWrite { key, record, creates })
         });
         store.apply(writes, frontier, membership);
         assert!(slots.is_empty(), "entry {at} was applied in part");

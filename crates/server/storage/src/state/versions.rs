@@ -2,7 +2,7 @@
 //!
 //! A version is one frame (see [`codec`]) whose body is `tag u8 ‖ CRC32C of the version's tree key
 //! without the piece, u32 little-endian ‖ record`. The tag distinguishes a record from a tombstone;
-//! the checksum of the key detects a version that is stored in place of another one.
+//! the checksum of the key detects a version that is stored under the wrong key.
 
 use std::ops::Bound;
 
@@ -13,7 +13,7 @@ use crate::codec;
 use crate::database::{Tree, Value};
 use crate::error::{Result, StorageError};
 use crate::keys::{self, RowKey};
-use crate::pieces::{self, Joiner};
+use crate::pieces::{self, PieceJoiner};
 
 /// The longest record, in bytes: a value of the largest size, with room for its metadata.
 pub const RECORD_BYTES_MAX: usize = 4 << 20;
@@ -58,7 +58,7 @@ fn read_prefix(tree: &Tree, prefix: &[u8], number: u64) -> Result<Option<Option<
     let from = keys::piece_key(prefix, number, 0);
     let mut entries = tree.range(from..keys::after_row(prefix));
     let Some(first) = entries.next().transpose()? else { return Ok(None) };
-    let mut version = Assembly::begin(prefix, &first)?;
+    let mut version = VersionAssembler::begin(prefix, &first)?;
     while version.is_short() {
         let Some(entry) = entries.next().transpose()? else { break };
         if !version.push(prefix, &entry)? {
@@ -86,23 +86,24 @@ fn damaged(what: &str) -> StorageError {
 
 /// Reassembles a version from its pieces.
 #[derive(Debug)]
-struct Assembly {
+struct VersionAssembler {
     number: u64,
-    joiner: Joiner,
+    joiner: PieceJoiner,
     /// Bytes read, and the length according to the frame.
     have: usize,
     total: usize,
 }
 
-impl Assembly {
-    fn begin(prefix: &[u8], (key, value): &(Value, Value)) -> Result<Assembly> {
+impl VersionAssembler {
+    fn begin(prefix: &[u8], (key, value): &(Value, Value)) -> Result<VersionAssembler> {
         let (number, piece) =
             keys::version_of(prefix, key).ok_or_else(|| damaged("has an unrecognised key"))?;
-        let total = codec::frame_len(value).ok_or_else(|| damaged("has no whole frame"))?;
+        let total =
+            codec::frame_len(value).ok_or_else(|| damaged("has an invalid frame header"))?;
         // No checksum has confirmed the length yet.
-        let mut joiner = Joiner::with_capacity(total.min(HEAD + RECORD_BYTES_MAX));
+        let mut joiner = PieceJoiner::with_capacity(total.min(HEAD + RECORD_BYTES_MAX));
         joiner.push(piece, value);
-        Ok(Assembly { number, joiner, have: value.len(), total })
+        Ok(VersionAssembler { number, joiner, have: value.len(), total })
     }
 
     fn is_short(&self) -> bool {
@@ -138,7 +139,7 @@ impl Assembly {
         let (tag, rest) = body.split_first().ok_or_else(|| damaged("is empty"))?;
         let (checksum, record) = rest.split_first_chunk().ok_or_else(|| damaged("is too short"))?;
         if u32::from_le_bytes(*checksum) != key_checksum(prefix, number) {
-            return Err(damaged("is stored in place of another one"));
+            return Err(damaged("is stored under the wrong key"));
         }
         match *tag {
             TOMBSTONE => Ok(None),
@@ -157,26 +158,26 @@ pub(crate) struct Page {
     /// Rows in scan order; `None` is a row that is deleted here.
     pub(crate) rows: Vec<(RowKey, Option<Bytes>)>,
     /// The rest of the range, if any.
-    pub(crate) rest: Option<Span>,
+    pub(crate) rest: Option<RowSpan>,
 }
 
 /// A range of row keys.
 #[derive(Clone, Debug)]
-pub(crate) struct Span {
+pub(crate) struct RowSpan {
     pub(crate) low: Bound<RowKey>,
     /// The first row after the range; `None` means unbounded.
     pub(crate) high: Option<RowKey>,
 }
 
-impl Span {
-    /// Creates the rows from `low` on that are below `high`.
-    pub(crate) fn new(low: RowKey, high: Option<RowKey>) -> Span {
-        Span { low: Bound::Included(low), high }
+impl RowSpan {
+    /// Creates the range `[low, high)`.
+    pub(crate) fn new(low: RowKey, high: Option<RowKey>) -> RowSpan {
+        RowSpan { low: Bound::Included(low), high }
     }
 
-    /// Returns all rows.
-    pub(crate) fn everything() -> Span {
-        Span { low: Bound::Unbounded, high: None }
+    /// Returns the unbounded range.
+    pub(crate) fn everything() -> RowSpan {
+        RowSpan { low: Bound::Unbounded, high: None }
     }
 
     /// Returns whether no key can be in it.
@@ -188,18 +189,18 @@ impl Span {
     }
 
     /// Returns the rest of the range after a row, in scan order.
-    pub(crate) fn after(&self, last: RowKey, reverse: bool) -> Option<Span> {
+    pub(crate) fn after(&self, last: RowKey, reverse: bool) -> Option<RowSpan> {
         let rest = if reverse {
-            Span { low: self.low.clone(), high: Some(last) }
+            RowSpan { low: self.low.clone(), high: Some(last) }
         } else {
-            Span { low: Bound::Excluded(last), high: self.high.clone() }
+            RowSpan { low: Bound::Excluded(last), high: self.high.clone() }
         };
         (!rest.is_empty()).then_some(rest)
     }
 }
 
 /// Returns the next rows of `span` in the tree at a checkpoint.
-pub(crate) fn page(tree: &Tree, span: &Span, number: u64, reverse: bool) -> Result<Page> {
+pub(crate) fn page(tree: &Tree, span: &RowSpan, number: u64, reverse: bool) -> Result<Page> {
     if span.is_empty() {
         return Ok(Page::default());
     }
@@ -252,10 +253,10 @@ fn raw_page(tree: &Tree, low: Vec<u8>, high: Option<Vec<u8>>, number: u64) -> Re
     // The row being visited, and its version while pieces of it are missing.
     let mut prefix: Vec<u8> = Vec::new();
     let mut found = false;
-    let mut open: Option<Assembly> = None;
+    let mut open: Option<VersionAssembler> = None;
     for entry in tree.range((Bound::Included(low), high)) {
         let entry = entry?;
-        let this = keys::prefix_of(&entry.0).ok_or_else(|| damaged("has a key too short"))?;
+        let this = keys::prefix_of(&entry.0).ok_or_else(|| damaged("has a truncated key"))?;
         if this != prefix {
             if let Some(version) = open.take() {
                 push_row(&mut rows, &mut bytes, &prefix, version)?;
@@ -278,7 +279,7 @@ fn raw_page(tree: &Tree, low: Vec<u8>, high: Option<Vec<u8>>, number: u64) -> Re
             .ok_or_else(|| damaged("has an unrecognised key"))?;
         if !found && at <= number {
             found = true;
-            open = Some(Assembly::begin(&prefix, &entry)?);
+            open = Some(VersionAssembler::begin(&prefix, &entry)?);
         }
     }
     if let Some(version) = open.take() {
@@ -291,7 +292,7 @@ fn push_row(
     rows: &mut Vec<(Vec<u8>, Option<Bytes>)>,
     bytes: &mut usize,
     prefix: &[u8],
-    version: Assembly,
+    version: VersionAssembler,
 ) -> Result<()> {
     let record = version.finish(prefix)?;
     *bytes += prefix.len() + record.as_ref().map_or(0, Bytes::len);
@@ -307,7 +308,7 @@ fn raw_page_reverse(tree: &Tree, low: &[u8], high: &[u8], number: u64) -> Result
     let tail = tail::read(tree, low, high)?;
     let mut prefixes = Vec::with_capacity(tail.keys.len());
     for key in &tail.keys {
-        prefixes.push(keys::prefix_of(key).ok_or_else(|| damaged("has a key too short"))?);
+        prefixes.push(keys::prefix_of(key).ok_or_else(|| damaged("has a truncated key"))?);
     }
     prefixes.dedup();
     let mut last = None;
@@ -368,7 +369,7 @@ pub(crate) fn remove_above(tree: &Tree, number: u64) -> Result<u64> {
     while let Some(at) = from {
         let (page, next) = key_page(tree, &at)?;
         for key in page {
-            let prefix = keys::prefix_of(&key).ok_or_else(|| damaged("has a key too short"))?;
+            let prefix = keys::prefix_of(&key).ok_or_else(|| damaged("has a truncated key"))?;
             let (this, _) =
                 keys::version_of(prefix, &key).ok_or_else(|| damaged("has an unrecognised key"))?;
             if this > number {

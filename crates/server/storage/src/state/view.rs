@@ -7,7 +7,7 @@
 //! **The cache** holds, for a row that is in neither layer, the row of the tree at the view's
 //! checkpoint. It is never stale, because
 //! - a checkpoint replaces or drops every row of the frozen layer in the cache, after freezing and
-//!   before the view without that layer; until then the layer itself answers for these rows;
+//!   before the view without that layer; until then the layer itself serves these rows;
 //! - a reader caches a row that it read from the tree only if, under the row's cache lock, the view
 //!   still has that checkpoint and its frozen layer does not have the row. (If the checkpoint had
 //!   already put a newer record, the layer would be frozen, or the checkpoint would be another.)
@@ -28,7 +28,7 @@ use quorate_raft::GroupId;
 
 use super::budget::DeltaBudget;
 use super::delta::Layer;
-use super::digest::Marks;
+use super::digest::DigestHistory;
 use super::garbage::Garbage;
 use super::generation::Generation;
 use super::header::{Frontier, ShardHeader};
@@ -74,7 +74,7 @@ impl View {
 
 /// The state shared by the writer, the readers and the jobs of a shard.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct SharedShard {
     pub(crate) group: GroupId,
     pub(crate) database: Database,
     /// The tree of all shard headers of the node.
@@ -84,7 +84,7 @@ pub(crate) struct Shared {
     /// The index of the last entry applied and visible.
     pub(crate) applied: AtomicU64,
     /// Recent digests, for comparing running replicas.
-    pub(crate) marks: Mutex<Marks>,
+    pub(crate) digest_history: Mutex<DigestHistory>,
     /// During a split or merge, the keys written since the copy last took this list.
     pub(crate) written: Mutex<Option<Vec<RowKey>>>,
     pub(crate) pins: Mutex<Pins>,
@@ -126,7 +126,7 @@ impl Occupied {
     }
 }
 
-/// See [`Shared::generations`].
+/// See [`SharedShard::generations`].
 #[derive(Debug)]
 pub(crate) struct Generations {
     pub(crate) durable: u64,
@@ -138,12 +138,12 @@ pub(crate) struct Generations {
 /// A held pin; dropping it releases the pin.
 #[derive(Debug)]
 pub(crate) struct PinGuard {
-    shared: Arc<Shared>,
+    shared: Arc<SharedShard>,
     id: u64,
 }
 
 impl PinGuard {
-    fn new(shared: Arc<Shared>, id: u64) -> PinGuard {
+    fn new(shared: Arc<SharedShard>, id: u64) -> PinGuard {
         PinGuard { shared, id }
     }
 
@@ -159,7 +159,7 @@ impl Drop for PinGuard {
     }
 }
 
-impl Shared {
+impl SharedShard {
     /// Records that the versions of a checkpoint are about to be written; a sync must follow before
     /// they are.
     pub(crate) fn write_intent(&self, header: &ShardHeader) -> Result<()> {

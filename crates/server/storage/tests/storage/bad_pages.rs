@@ -5,8 +5,8 @@ use std::sync::Arc;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_storage::testing::rot::flip_unnoticed;
 use quorate_storage::{
-    BARRIER_BYTES, Database, DeltaBudget, Destination, HashRange, Offspring, Remains, ShardInit,
-    ShardStore, StorageError,
+    Database, DeltaBudget, Destination, HashRange, Offspring, Remains, ShardInit, ShardStore,
+    StorageError, UNSYNCED_BYTES_MAX,
 };
 use tempfile::{TempDir, tempdir};
 
@@ -151,7 +151,7 @@ fn compaction_survives_a_bad_page_in_its_own_tree() {
 fn failed_writes_do_not_block_later_ones() {
     let (_dir, database) = rotten(|database| drop(write_shard(database, 0)));
     let tree = database.tree(TREE).unwrap();
-    for _ in 0..BARRIER_BYTES / 2_000 {
+    for _ in 0..UNSYNCED_BYTES_MAX / 2_000 {
         assert_damaged(tree.insert(b"", &[0; 4_000]));
         assert_damaged(tree.remove(&[0; 4_000]));
     }

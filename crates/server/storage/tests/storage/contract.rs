@@ -3,28 +3,28 @@
 
 use quorate_raft::Index;
 use quorate_storage::testing::{
-    DirHome, Home, Twin, TwinHome, append, entries, hard_state, key, reset, suite,
+    DirFixture, LogFixture, LogModel, ModelFixture, append, entries, hard_state, key, reset, suite,
 };
 use quorate_storage::{LogBackend, LogTuning, Section};
 
-fn run(name: &str, home: &mut dyn Home) {
+fn run(name: &str, fixture: &mut dyn LogFixture) {
     let rule = suite::RULES.iter().find(|(rule, _)| *rule == name);
-    rule.unwrap_or_else(|| panic!("no rule is called {name}")).1(home);
+    rule.unwrap_or_else(|| panic!("no rule is called {name}")).1(fixture);
 }
 
 fn run_in_dir(name: &str, backend: LogBackend) {
     let dir = tempfile::tempdir().unwrap();
     let tuning = LogTuning { file_bytes: 1 << 20, ..LogTuning::default() };
-    let mut home = DirHome::new(dir.path(), backend, tuning);
-    run(name, &mut home);
-    home.database().unwrap().check_blobs().unwrap();
+    let mut fixture = DirFixture::new(dir.path(), backend, tuning);
+    run(name, &mut fixture);
+    fixture.database().unwrap().check_blobs().unwrap();
 }
 
 macro_rules! contract {
     ($($rule:ident),* $(,)?) => {
-        mod twin {
-            use super::{TwinHome, run};
-            $(#[test] fn $rule() { run(stringify!($rule), &mut TwinHome::default()); })*
+        mod model {
+            use super::{ModelFixture, run};
+            $(#[test] fn $rule() { run(stringify!($rule), &mut ModelFixture::default()); })*
         }
         mod sled {
             use super::{LogBackend, run_in_dir};
@@ -122,16 +122,16 @@ mod random {
     fn run(backend: LogBackend, ops: Vec<Op>) -> Result<(), TestCaseError> {
         let dir = tempfile::tempdir().unwrap();
         let tuning = LogTuning { move_from_bytes: 2_000, move_bytes: 1_000, file_bytes: 3_000 };
-        let mut home = DirHome::new(dir.path(), backend, tuning);
-        let mut twin = Twin::default();
+        let mut fixture = DirFixture::new(dir.path(), backend, tuning);
+        let mut model = LogModel::default();
         let mut owners = [Owner::default(); 5];
-        let (mut log, _) = home.open().unwrap();
+        let (mut log, _) = fixture.open().unwrap();
         for op in ops.into_iter().chain([Op::Reopen { clean: true }]) {
             match op {
                 Op::Append(parts) => {
                     let sections = sections(&parts, &mut owners);
                     log.append(&sections).unwrap();
-                    twin.append(&sections).unwrap();
+                    model.append(&sections).unwrap();
                 }
                 Op::Reset(group, ahead) => {
                     let owner = &mut owners[group as usize];
@@ -140,13 +140,13 @@ mod random {
                     (owner.reset, owner.purged) = (owner.last, 0);
                     let sections = [reset(group, owner.term, owner.last)];
                     log.append(&sections).unwrap();
-                    twin.append(&sections).unwrap();
+                    model.append(&sections).unwrap();
                 }
                 Op::Purge(group, keep) => {
                     let owner = &mut owners[group as usize];
                     owner.purged = owner.purged.max(owner.last.saturating_sub(keep));
                     log.purge(key(group), Index(owner.purged));
-                    twin.purge(key(group), Index(owner.purged));
+                    model.purge(key(group), Index(owner.purged));
                 }
                 Op::Maintain => log.maintain().unwrap(),
                 Op::Reopen { clean } => {
@@ -155,13 +155,13 @@ mod random {
                     } else {
                         drop(log);
                     }
-                    let (again, groups) = home.open().unwrap();
-                    twin.compare(&groups).map_err(TestCaseError::fail)?;
+                    let (again, groups) = fixture.open().unwrap();
+                    model.compare(&groups).map_err(TestCaseError::fail)?;
                     log = again;
-                    twin.repeat_purges(&mut *log);
+                    model.repeat_purges(&mut *log);
                 }
             }
-            twin.compare_live(log.real().unwrap()).map_err(TestCaseError::fail)?;
+            model.compare_live(log.real().unwrap()).map_err(TestCaseError::fail)?;
         }
         Ok(())
     }

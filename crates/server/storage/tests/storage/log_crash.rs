@@ -14,7 +14,7 @@ use std::{env, fs};
 use crate::support::{at_each_point, copy_dir};
 use quorate_raft::Index;
 use quorate_storage::testing::{
-    DirHome, Groups, Home, Log, Twin, append, entries, entry, hard_state, key, reset,
+    DirFixture, Groups, Log, LogFixture, LogModel, append, entries, entry, hard_state, key, reset,
 };
 use quorate_storage::{
     Database, DatabaseOptions, LogBackend, LogTuning, Section, crash, log_backend, migrate_log,
@@ -71,16 +71,16 @@ fn run_step(log: &mut dyn Log, step: &Step) {
 }
 
 /// The model after the first `steps` steps.
-fn twin_after(steps: usize) -> Twin {
-    let mut twin = Twin::default();
+fn twin_after(steps: usize) -> LogModel {
+    let mut model = LogModel::default();
     for step in workload().iter().take(steps) {
         match step {
-            Step::Append(sections) => twin.append(sections).unwrap(),
-            Step::Purge(group, through) => twin.purge(key(*group), Index(*through)),
+            Step::Append(sections) => model.append(sections).unwrap(),
+            Step::Purge(group, through) => model.purge(key(*group), Index(*through)),
             Step::Maintain => {}
         }
     }
-    twin
+    model
 }
 
 /// Runs the workload in `dir`, dies at crash point `fatal`, and records each completed step in the
@@ -88,7 +88,7 @@ fn twin_after(steps: usize) -> Twin {
 fn run_workload(dir: &Path, backend: LogBackend, fatal: u64) -> u64 {
     crash::arm(fatal);
     let mut acks = Vec::new();
-    let (mut log, _) = DirHome::new(dir, backend, TUNING).open().unwrap();
+    let (mut log, _) = DirFixture::new(dir, backend, TUNING).open().unwrap();
     for step in &workload() {
         run_step(&mut *log, step);
         acks.push(b'.');
@@ -101,7 +101,7 @@ fn run_workload(dir: &Path, backend: LogBackend, fatal: u64) -> u64 {
 /// Opens the log in `dir` and dies at crash point `fatal`.
 fn run_recovery(dir: &Path, backend: LogBackend, fatal: u64) -> u64 {
     crash::arm(fatal);
-    let (log, _) = DirHome::new(dir, backend, TUNING).open().unwrap();
+    let (log, _) = DirFixture::new(dir, backend, TUNING).open().unwrap();
     log.close().unwrap();
     crash::passed()
 }
@@ -162,7 +162,7 @@ fn points_passed(what: &str, dir: &Path, backend: LogBackend) -> u64 {
 }
 
 fn open(dir: &Path, backend: LogBackend) -> (Box<dyn Log>, Groups) {
-    DirHome::new(dir, backend, TUNING).open().unwrap()
+    DirFixture::new(dir, backend, TUNING).open().unwrap()
 }
 
 /// Recovers a child's directory and compares it with the model; then continues with it.
@@ -171,23 +171,23 @@ fn verify(dir: &Path, backend: LogBackend, when: &str) {
     let acked = fs::read(dir.join("acks")).map_or(0, |acks| acks.len());
     let (mut log, groups) = open(dir, backend);
     let (exact, one_more) = (twin_after(acked), twin_after(acked + 1));
-    let mut twin = match (exact.compare(&groups), one_more.compare(&groups)) {
+    let mut model = match (exact.compare(&groups), one_more.compare(&groups)) {
         (Ok(()), _) => exact,
         (_, Ok(())) => one_more,
         (Err(a), Err(b)) => panic!("{backend:?}, {when}, {acked} steps done: {a}; or {b}"),
     };
     // The log must be usable, not only readable.
-    twin.repeat_purges(&mut *log);
-    let next = twin.groups().get(&key(1)).and_then(|g| g.entries.last()).map(|e| e.index.0 + 1);
+    model.repeat_purges(&mut *log);
+    let next = model.groups().get(&key(1)).and_then(|g| g.entries.last()).map(|e| e.index.0 + 1);
     for index in next.into_iter().flat_map(|next| next..next + 3) {
         let sections = [append(1, entries(9, index, index)), hard_state(2, 9, index)];
         log.append(&sections).unwrap();
-        twin.append(&sections).unwrap();
+        model.append(&sections).unwrap();
         log.maintain().unwrap();
     }
     drop(log);
     let (_, groups) = open(dir, backend);
-    if let Err(error) = twin.compare(&groups) {
+    if let Err(error) = model.compare(&groups) {
         panic!("{backend:?}, {when}, {acked} steps done, then three more: {error}");
     }
 }

@@ -151,6 +151,6 @@ fn a_file_of_the_log_is_named_where_its_record_is() {
     fs::write(log.dir.path().join("log/notes.txt"), "mine").unwrap();
     let read = log.read();
     let said = read.problems[0].error.to_string();
-    assert!(said.ends_with("notes.txt is not a file of the log"), "{said}");
+    assert!(said.ends_with("notes.txt is not a log file"), "{said}");
     assert_eq!((read.first, read.problems.len()), (1, 2));
 }

@@ -17,6 +17,6 @@ mod state_contract;
 mod state_crash;
 mod state_damage;
 mod state_new_rows;
-mod state_offspring;
 mod state_readers;
+mod state_reshard;
 mod support;

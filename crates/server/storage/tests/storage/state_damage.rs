@@ -172,7 +172,7 @@ fn a_damaged_header_affects_only_its_shard() {
     headers.insert(&key, &header[..header.len() - 1]).unwrap();
     let mut shards = ShardStore::open_all(&fixture.database, &fixture.budget).unwrap();
     let error = shards.remove(&GROUP).unwrap().unwrap_err();
-    assert_eq!(error.to_string(), "damaged: the header of g7 is cut short");
+    assert_eq!(error.to_string(), "damaged: the header of g7 is truncated");
     // Nothing of a damaged shard was removed: with its header it is intact again.
     headers.insert(&key, &header).unwrap();
     let mut shards = ShardStore::open_all(&fixture.database, &fixture.budget).unwrap();

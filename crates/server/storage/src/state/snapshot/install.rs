@@ -16,7 +16,7 @@ use crate::state::digest::Digest;
 use crate::state::generation::Generation;
 use crate::state::intent::header_key;
 use crate::state::versions;
-use crate::state::view::Shared;
+use crate::state::view::SharedShard;
 use crate::state::{Counts, ShardHeader};
 
 /// The checkpoint number that the rows of a snapshot get in their new tree.
@@ -27,7 +27,7 @@ const PACED_BYTES: usize = 32 << 10;
 /// Writes a snapshot's chunks on any thread, while the shard keeps its current state. Dropping an
 /// unfinished installer removes its tree.
 pub struct Installer {
-    shared: Arc<Shared>,
+    shared: Arc<SharedShard>,
     meta: SnapshotMeta,
     generation: Arc<Generation>,
     stage: Stage,
@@ -47,7 +47,7 @@ enum Stage {
     /// An error has occurred: the installer rejects further chunks.
     Failed,
     /// The header references the new tree.
-    Flipped,
+    Committed,
 }
 
 /// A finished install: durable, and waiting to be
@@ -78,7 +78,7 @@ impl fmt::Debug for Installer {
 }
 
 impl Installer {
-    pub(crate) fn new(shared: Arc<Shared>, meta: SnapshotMeta) -> Result<Installer> {
+    pub(crate) fn new(shared: Arc<SharedShard>, meta: SnapshotMeta) -> Result<Installer> {
         reject_older(&shared, &meta)?;
         let mut generations = shared.generations.lock();
         if generations.installing {
@@ -146,7 +146,7 @@ impl Installer {
         let frame = codec::open_frame(chunk)
             .map_err(|error| bad(format!("has a chunk that {}", error.as_str())))?;
         if frame.format != FORMAT {
-            return Err(bad(format!("has format {}, which is not known here", frame.format)));
+            return Err(bad(format!("has unknown format {}", frame.format)));
         }
         let (part, payload) =
             frame.body.split_at_checked(PART_BYTES).ok_or_else(|| bad("has an empty chunk"))?;
@@ -256,7 +256,7 @@ impl Installer {
         let key = header_key(self.shared.group);
         self.shared.headers.insert(&key, &header.encode()?)?;
         // From the insert on, the tree must not be dropped, even after a failure.
-        self.stage = Stage::Flipped;
+        self.stage = Stage::Committed;
         self.shared.database.barrier()?;
         generations.durable = header.generation;
         drop(generations);
@@ -265,7 +265,7 @@ impl Installer {
 }
 
 /// Rejects a snapshot behind the applied state: it would undo acknowledged entries.
-fn reject_older(shared: &Shared, meta: &SnapshotMeta) -> Result<()> {
+fn reject_older(shared: &SharedShard, meta: &SnapshotMeta) -> Result<()> {
     let applied = shared.applied.load(Ordering::Acquire);
     if meta.last.index.0 < applied {
         return Err(StorageError::Invalid {
@@ -281,7 +281,7 @@ fn reject_older(shared: &Shared, meta: &SnapshotMeta) -> Result<()> {
 impl Drop for Installer {
     fn drop(&mut self) {
         self.shared.generations.lock().installing = false;
-        if !matches!(self.stage, Stage::Flipped) {
+        if !matches!(self.stage, Stage::Committed) {
             let name = Generation::tree_name(self.shared.group, self.generation.number);
             // A failure has already poisoned the database, and the next open removes the tree.
             if let Err(error) = self.shared.database.discard_tree(&name) {

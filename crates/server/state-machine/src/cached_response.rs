@@ -42,12 +42,12 @@ use quorate_proto::{
 use quorate_storage::{RowKey, RowKind};
 
 use super::{
-    answer::Done,
+    codec::{RowReader, put_varint},
     command::PrincipalTag,
     error::Damaged,
+    log_time::LogTime,
     operation::{NotANumber, OperationResult},
-    reader::{Reader, put_varint},
-    stamp::LogTime,
+    response::Done,
 };
 use crate::{session_id::SessionId, session_key::ClientTag};
 
@@ -57,29 +57,29 @@ const FORMAT_3: u8 = 3;
 
 mod row_flag {
     pub const LAST: u8 = 1;
-    pub const BARRED: u8 = 2;
+    pub const CANCELLED: u8 = 2;
     pub const APPLIED: u8 = 4;
-    pub const REFUSED: u8 = 8;
+    pub const REJECTED: u8 = 8;
     pub const ALL: u8 = 15;
 }
 
 /// A row of the session table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AnswerRow {
+pub struct CachedResponse {
     /// Whether the session ended with this write.
     pub last: bool,
     /// Identifies the write and its owner.
-    pub mark: Mark,
+    pub fingerprint: Fingerprint,
     /// The client has acknowledged all lower sequences.
     pub answered_below: u64,
     /// The outcome of the write.
-    pub stored: Stored,
+    pub stored: CachedOutcome,
 }
 
 /// Identifies a write's content and owner, to tell a retry from a reused sequence. The variant
 /// depends on the command's feature level and selects the row format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mark {
+pub enum Fingerprint {
     /// Level 1, which does not track clients.
     Xxh3 {
         /// The [`content_hash`] of the operations; 0 for a Cancel.
@@ -96,44 +96,48 @@ pub enum Mark {
     },
 }
 
-impl Mark {
+impl Fingerprint {
     /// Returns the client, or `None` if it is not known.
     pub fn client(&self) -> Option<ClientTag> {
         match self {
-            Mark::Xxh3 { .. } => None,
-            Mark::Sha256 { client, .. } => Some(*client),
+            Fingerprint::Xxh3 { .. } => None,
+            Fingerprint::Sha256 { client, .. } => Some(*client),
         }
     }
 
     /// Returns the principal, or `None` if the write had none.
     pub fn principal(&self) -> Option<PrincipalTag> {
         match self {
-            Mark::Xxh3 { .. } => None,
-            Mark::Sha256 { principal, .. } => *principal,
+            Fingerprint::Xxh3 { .. } => None,
+            Fingerprint::Sha256 { principal, .. } => *principal,
         }
     }
 
     /// Returns whether this identifies the write with these `operations`, whose own fingerprint is
-    /// `of_write`. If the levels differ, the operations are rehashed at the row's level.
-    pub fn is_of(&self, of_write: &Mark, operations: &[CommandOperation]) -> bool {
-        match (self, of_write) {
-            (Mark::Xxh3 { content }, Mark::Xxh3 { content: of_write }) => content == of_write,
-            (Mark::Xxh3 { content }, Mark::Sha256 { .. }) => *content == content_hash(operations),
-            (Mark::Sha256 { content, .. }, Mark::Sha256 { content: of_write, .. }) => {
-                content == of_write
+    /// `other`. If the levels differ, the operations are rehashed at the row's level.
+    pub fn matches(&self, other: &Fingerprint, operations: &[CommandOperation]) -> bool {
+        match (self, other) {
+            (Fingerprint::Xxh3 { content }, Fingerprint::Xxh3 { content: other }) => {
+                content == other
             }
-            (Mark::Sha256 { content, .. }, Mark::Xxh3 { .. }) => {
+            (Fingerprint::Xxh3 { content }, Fingerprint::Sha256 { .. }) => {
+                *content == content_hash(operations)
+            }
+            (Fingerprint::Sha256 { content, .. }, Fingerprint::Sha256 { content: other, .. }) => {
+                content == other
+            }
+            (Fingerprint::Sha256 { content, .. }, Fingerprint::Xxh3 { .. }) => {
                 *content == content_digest(operations, None)
             }
         }
     }
 
     /// Returns the fingerprint of a cancelled sequence: the same owner and no content.
-    pub fn barred(self) -> Mark {
+    pub fn cancelled(self) -> Fingerprint {
         match self {
-            Mark::Xxh3 { .. } => Mark::Xxh3 { content: 0 },
-            Mark::Sha256 { client, principal, .. } => {
-                Mark::Sha256 { content: [0; CONTENT_DIGEST_BYTES], client, principal }
+            Fingerprint::Xxh3 { .. } => Fingerprint::Xxh3 { content: 0 },
+            Fingerprint::Sha256 { client, principal, .. } => {
+                Fingerprint::Sha256 { content: [0; CONTENT_DIGEST_BYTES], client, principal }
             }
         }
     }
@@ -141,31 +145,31 @@ impl Mark {
 
 /// The cached outcome of a sequence.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Stored {
+pub enum CachedOutcome {
     /// The write was not applied and never will be.
-    Barred,
+    Cancelled,
     /// The write was rejected and changed nothing.
     NotANumber(NotANumber),
     /// The write was evaluated.
-    Done(Done),
+    Completed(Done),
 }
 
-impl From<Result<Done, NotANumber>> for Stored {
+impl From<Result<Done, NotANumber>> for CachedOutcome {
     fn from(decided: Result<Done, NotANumber>) -> Self {
         match decided {
-            Ok(done) => Self::Done(done),
+            Ok(done) => Self::Completed(done),
             Err(why) => Self::NotANumber(why),
         }
     }
 }
 
 /// Returns the key of the row of a session's sequence.
-pub fn answer_row_key(session: &SessionId, sequence: u64) -> RowKey {
+pub fn response_key(session: &SessionId, sequence: u64) -> RowKey {
     RowKey::new(RowKind::Session, 0, &session.write_key(sequence))
 }
 
 /// Decodes the session and sequence from a row key.
-pub fn read_answer_row_key(key: &RowKey) -> Result<(SessionId, u64), Damaged> {
+pub fn decode_response_key(key: &RowKey) -> Result<(SessionId, u64), Damaged> {
     let parts = || {
         let (id, sequence) = key.key().split_at_checked(SESSION_ID_BYTES)?;
         Some((SessionId::from_slice(id)?, u64::from_be_bytes(sequence.try_into().ok()?)))
@@ -175,27 +179,27 @@ pub fn read_answer_row_key(key: &RowKey) -> Result<(SessionId, u64), Damaged> {
     })
 }
 
-impl AnswerRow {
+impl CachedResponse {
     /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
-        encode_row(self.last, &self.mark, self.answered_below, &self.stored)
+        encode_row(self.last, &self.fingerprint, self.answered_below, &self.stored)
     }
 
     /// Decodes a row. Never panics on arbitrary input.
     pub fn decode(row: Bytes) -> Result<Self, Damaged> {
-        let mut reader = Reader::new(row, "a session row");
+        let mut reader = RowReader::new(row, "a session row");
         let format = reader.u8()?;
         if !(FORMAT_1..=FORMAT_3).contains(&format) {
             return Err(reader.damaged("its format is not 1, 2 or 3"));
         }
         let flags = reader.u8()?;
-        let decision = flags & (row_flag::BARRED | row_flag::APPLIED | row_flag::REFUSED);
+        let decision = flags & (row_flag::CANCELLED | row_flag::APPLIED | row_flag::REJECTED);
         if flags & !row_flag::ALL != 0 || decision.count_ones() > 1 {
-            return Err(reader.damaged("it has flags that this version does not know"));
+            return Err(reader.damaged("it has unknown flags"));
         }
-        let mark = match format {
-            FORMAT_1 => Mark::Xxh3 { content: reader.u64()? },
-            _ => Mark::Sha256 {
+        let fingerprint = match format {
+            FORMAT_1 => Fingerprint::Xxh3 { content: reader.u64()? },
+            _ => Fingerprint::Sha256 {
                 content: reader.array()?,
                 client: ClientTag::from_bytes(reader.array()?),
                 principal: (format == FORMAT_3).then(|| reader.array()).transpose()?,
@@ -203,31 +207,39 @@ impl AnswerRow {
         };
         let answered_below = reader.u64()?;
         let stored = match decision {
-            row_flag::BARRED => Stored::Barred,
-            row_flag::REFUSED => Stored::NotANumber(decode_not_a_number(&mut reader)?),
-            decision => Stored::Done(decode_done(&mut reader, decision == row_flag::APPLIED)?),
+            row_flag::CANCELLED => CachedOutcome::Cancelled,
+            row_flag::REJECTED => CachedOutcome::NotANumber(decode_not_a_number(&mut reader)?),
+            decision => CachedOutcome::Completed(decode_write_result(
+                &mut reader,
+                decision == row_flag::APPLIED,
+            )?),
         };
         reader.end()?;
-        Ok(Self { last: flags & row_flag::LAST != 0, mark, answered_below, stored })
+        Ok(Self { last: flags & row_flag::LAST != 0, fingerprint, answered_below, stored })
     }
 }
 
 /// Encodes a row from borrowed fields.
-pub(super) fn encode_row(last: bool, mark: &Mark, answered_below: u64, stored: &Stored) -> Vec<u8> {
+pub(super) fn encode_row(
+    last: bool,
+    fingerprint: &Fingerprint,
+    answered_below: u64,
+    stored: &CachedOutcome,
+) -> Vec<u8> {
     let mut out = Vec::with_capacity(72);
     let mut flags = if last { row_flag::LAST } else { 0 };
     flags |= match stored {
-        Stored::Barred => row_flag::BARRED,
-        Stored::NotANumber(_) => row_flag::REFUSED,
-        Stored::Done(done) if done.applied => row_flag::APPLIED,
-        Stored::Done(_) => 0,
+        CachedOutcome::Cancelled => row_flag::CANCELLED,
+        CachedOutcome::NotANumber(_) => row_flag::REJECTED,
+        CachedOutcome::Completed(done) if done.applied => row_flag::APPLIED,
+        CachedOutcome::Completed(_) => 0,
     };
-    match mark {
-        Mark::Xxh3 { content } => {
+    match fingerprint {
+        Fingerprint::Xxh3 { content } => {
             out.extend_from_slice(&[FORMAT_1, flags]);
             out.extend_from_slice(&content.to_le_bytes());
         }
-        Mark::Sha256 { content, client, principal } => {
+        Fingerprint::Sha256 { content, client, principal } => {
             out.extend_from_slice(&[if principal.is_some() { FORMAT_3 } else { FORMAT_2 }, flags]);
             out.extend_from_slice(content);
             out.extend_from_slice(client.as_bytes());
@@ -236,12 +248,12 @@ pub(super) fn encode_row(last: bool, mark: &Mark, answered_below: u64, stored: &
     }
     out.extend_from_slice(&answered_below.to_le_bytes());
     match stored {
-        Stored::Barred => {}
-        Stored::NotANumber(NotANumber { operation, overflow }) => {
+        CachedOutcome::Cancelled => {}
+        CachedOutcome::NotANumber(NotANumber { operation, overflow }) => {
             put_varint(&mut out, *operation as u64);
             out.push(u8::from(*overflow));
         }
-        Stored::Done(done) => {
+        CachedOutcome::Completed(done) => {
             put_varint(&mut out, done.index);
             out.extend_from_slice(&done.log_time.0.to_le_bytes());
             put_varint(&mut out, done.results.len() as u64);
@@ -254,17 +266,17 @@ pub(super) fn encode_row(last: bool, mark: &Mark, answered_below: u64, stored: &
     out
 }
 
-fn decode_not_a_number(reader: &mut Reader) -> Result<NotANumber, Damaged> {
+fn decode_not_a_number(reader: &mut RowReader) -> Result<NotANumber, Damaged> {
     let operation = reader.varint()? as usize;
     let overflow = match reader.u8()? {
         0 => false,
         1 => true,
-        _ => return Err(reader.damaged("its refusal is of a kind that this version does not know")),
+        _ => return Err(reader.damaged("it has an unknown kind of rejection")),
     };
     Ok(NotANumber { operation, overflow })
 }
 
-fn decode_done(reader: &mut Reader, applied: bool) -> Result<Done, Damaged> {
+fn decode_write_result(reader: &mut RowReader, applied: bool) -> Result<Done, Damaged> {
     let index = reader.varint()?;
     let log_time = LogTime(reader.u64()?);
     let count = reader.varint()?;

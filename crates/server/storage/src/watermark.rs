@@ -22,7 +22,7 @@ pub(crate) const FORMAT: u8 = 1;
 const SLOT_BYTES: usize = 4096;
 
 /// How often the watermark is written while the log grows.
-pub const MARK_INTERVAL: Duration = Duration::from_secs(1);
+pub const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The content of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
@@ -37,7 +37,7 @@ struct Slot {
 
 /// An open `MARK` file.
 #[derive(Debug)]
-pub(crate) struct Mark {
+pub(crate) struct LogWatermark {
     file: File,
     path: PathBuf,
     newest: Slot,
@@ -45,7 +45,7 @@ pub(crate) struct Mark {
     syncs: Arc<Syncs>,
 }
 
-impl Mark {
+impl LogWatermark {
     /// Opens the watermark in the data directory `dir`, if it exists.
     pub fn open(dir: &Path, syncs: Arc<Syncs>) -> Result<Option<Self>> {
         let path = dir.join("MARK");
@@ -127,9 +127,9 @@ impl Mark {
         Ok(())
     }
 
-    /// Writes `sequence` if the last write is older than [`MARK_INTERVAL`].
+    /// Writes `sequence` if the last write is older than [`WRITE_INTERVAL`].
     pub fn refresh(&mut self, sequence: u64) -> Result<()> {
-        if sequence == self.newest.sequence || self.written_at.elapsed() < MARK_INTERVAL {
+        if sequence == self.newest.sequence || self.written_at.elapsed() < WRITE_INTERVAL {
             return Ok(());
         }
         self.set(sequence)
@@ -169,11 +169,11 @@ mod tests {
     use super::*;
     use crate::golden::assert_golden;
 
-    fn open(dir: &Path) -> Result<Option<Mark>> {
-        Mark::open(dir, Arc::default())
+    fn open(dir: &Path) -> Result<Option<LogWatermark>> {
+        LogWatermark::open(dir, Arc::default())
     }
 
-    fn reopen(dir: &Path) -> Mark {
+    fn reopen(dir: &Path) -> LogWatermark {
         open(dir).unwrap().unwrap()
     }
 
@@ -181,7 +181,7 @@ mod tests {
     fn the_newest_slot_counts() {
         let dir = tempfile::tempdir().unwrap();
         assert!(open(dir.path()).unwrap().is_none());
-        let mut mark = Mark::create(dir.path(), 2, Arc::default()).unwrap();
+        let mut mark = LogWatermark::create(dir.path(), 2, Arc::default()).unwrap();
         assert_eq!((reopen(dir.path()).sequence(), mark.backend()), (0, 2));
         for sequence in [3, 5, 900, 901] {
             mark.set(sequence).unwrap();
@@ -202,7 +202,7 @@ mod tests {
             (SLOT_BYTES, "01 7c586b39 03000000 01 00 02"),
         ];
         let dir = tempfile::tempdir().unwrap();
-        let mut mark = Mark::create(dir.path(), 2, Arc::default()).unwrap();
+        let mut mark = LogWatermark::create(dir.path(), 2, Arc::default()).unwrap();
         mark.set(300).unwrap();
         let path = dir.path().join("MARK");
         let file = fs::read(&path).unwrap();
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn a_newer_format_is_called_newer() {
         let dir = tempfile::tempdir().unwrap();
-        Mark::create(dir.path(), 1, Arc::default()).unwrap();
+        LogWatermark::create(dir.path(), 1, Arc::default()).unwrap();
         let path = dir.path().join("MARK");
         let mut file = fs::read(&path).unwrap();
         let newer = codec::encode(FORMAT + 1, &(2u64, 0u64, 1u8, 0u8)).unwrap();
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn a_torn_slot_leaves_the_one_before() {
         let dir = tempfile::tempdir().unwrap();
-        let mut mark = Mark::create(dir.path(), 1, Arc::default()).unwrap();
+        let mut mark = LogWatermark::create(dir.path(), 1, Arc::default()).unwrap();
         mark.set(7).unwrap();
         mark.set(8).unwrap();
         let path = dir.path().join("MARK");

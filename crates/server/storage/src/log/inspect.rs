@@ -10,7 +10,7 @@ use super::tree_store::TreeStore;
 use super::{LogBackend, LogTuning, RecoveredGroup, ReplicaKey};
 use crate::database::Database;
 use crate::error::{Result, StorageError};
-use crate::mark::Mark;
+use crate::watermark::LogWatermark;
 
 /// A problem found in a log.
 #[derive(Debug, Clone)]
@@ -46,12 +46,12 @@ pub struct LogReading {
 /// # Errors
 /// `MARK`, which names the backend, cannot be read or names one that this version does not know.
 pub fn log_backend(dir: &Path) -> Result<Option<LogBackend>> {
-    let Some(mark) = open_mark(dir)? else { return Ok(None) };
+    let Some(watermark) = open_watermark(dir)? else { return Ok(None) };
     let known = [LogBackend::Sled, LogBackend::File];
-    let named = known.into_iter().find(|backend| backend.number() == mark.backend());
+    let named = known.into_iter().find(|backend| backend.number() == watermark.backend());
     named.map(Some).ok_or_else(|| {
-        let (path, number) = (dir.join("MARK"), mark.backend());
-        let what = format!("{} names the unknown back end {number} of the log", path.display());
+        let (path, number) = (dir.join("MARK"), watermark.backend());
+        let what = format!("{} names the unknown backend {number} of the log", path.display());
         StorageError::damaged(what)
     })
 }
@@ -75,9 +75,10 @@ pub fn read_log(backend: LogBackend, database: &Database, dir: &Path) -> Result<
         }
     };
     // `log_backend` reports an unreadable `MARK`.
-    let marked = open_mark(dir).ok().flatten().map_or(0, |mark| mark.sequence());
+    let known_durable =
+        open_watermark(dir).ok().flatten().map_or(0, |watermark| watermark.sequence());
     let Readable { first, last, has_tail, groups, problems: found } =
-        recovery::read(&mut *store, marked, !problems.is_empty());
+        recovery::read(&mut *store, known_durable, !problems.is_empty());
     problems.extend(found.into_iter().map(|(record, error)| {
         let file = record.and_then(|record| store.file_of(record)).map(Path::to_owned);
         LogProblem { file, record, error }
@@ -86,6 +87,6 @@ pub fn read_log(backend: LogBackend, database: &Database, dir: &Path) -> Result<
     Ok(LogReading { first, last, bytes, has_tail, groups, problems })
 }
 
-fn open_mark(dir: &Path) -> Result<Option<Mark>> {
-    Mark::open(dir, std::sync::Arc::default())
+fn open_watermark(dir: &Path) -> Result<Option<LogWatermark>> {
+    LogWatermark::open(dir, std::sync::Arc::default())
 }

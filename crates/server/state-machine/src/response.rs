@@ -4,8 +4,8 @@ use std::fmt;
 
 use quorate_proto::v1::{Outcome, Reason};
 
+use crate::log_time::LogTime;
 use crate::operation::{NotANumber, OperationResult};
-use crate::stamp::LogTime;
 
 /// The response to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,7 +103,7 @@ pub enum Refusal {
         /// The sequence.
         sequence: u64,
     },
-    /// The sequence was used before for other operations.
+    /// The sequence was already used for different operations.
     SequenceReused {
         /// The sequence.
         sequence: u64,
@@ -187,48 +187,45 @@ impl fmt::Display for Refusal {
         match self {
             Refusal::WrongShard { detail } => write!(f, "{detail}; fetch the cluster map again"),
             Refusal::SessionForeign => {
-                write!(f, "the session was begun by another principal, or by none; open a new one")
+                write!(f, "the session does not belong to this principal; open a new one")
             }
-            Refusal::SessionExpired { log_time } => write!(
-                f,
-                "the session is past its time to live by the shard's log time, {log_time}; open \
-                 a new one"
-            ),
+            Refusal::SessionExpired { log_time } => {
+                write!(f, "the session has expired (shard log time {log_time}); open a new one")
+            }
             Refusal::SessionFromFuture { log_time } => write!(
                 f,
-                "the session was born more than a second ahead of the shard's log time, \
-                 {log_time}; the clocks known to the node that opened it are fast: open another \
-                 session that is not born after that time, or at another node"
+                "the session was created more than a second ahead of the shard's log time, \
+                 {log_time}, by a node with a fast clock; open a new one with that time as the \
+                 upper bound, or use another node"
             ),
             Refusal::SequencePast { sequence, answered_below } => write!(
                 f,
-                "sequence {sequence} is not remembered: the client reported all below \
-                 {answered_below} as answered"
+                "sequence {sequence} is no longer cached: the client acknowledged all sequences \
+                 below {answered_below}"
             ),
             Refusal::SessionEnded { sequence } => {
-                write!(f, "sequence {sequence} is past: the session has ended with another write")
+                write!(f, "sequence {sequence} is invalid: another write closed the session")
             }
             Refusal::SequenceBarred { sequence } => {
-                write!(f, "sequence {sequence} was barred by Cancel and is never applied")
+                write!(f, "sequence {sequence} was cancelled and will never be applied")
             }
             Refusal::SequenceReused { sequence } => {
-                write!(f, "sequence {sequence} was used before for other operations")
+                write!(f, "sequence {sequence} was already used for different operations")
             }
             Refusal::SessionsFull(Full::Session { sequences }) => write!(
                 f,
-                "the session has {sequences} sequences that the client has not reported as \
-                 answered, the limit"
+                "the session has reached its limit of {sequences} unacknowledged sequences"
             ),
             Refusal::SessionsFull(Full::Table { bytes }) => write!(
                 f,
-                "the shard's session table has reached its limit of {bytes} bytes; sessions leave \
-                 it when they expire"
+                "the shard's session table has reached its limit of {bytes} bytes; space is freed \
+                 when sessions expire"
             ),
             Refusal::SessionsFull(Full::Share { own, free }) => write!(
                 f,
-                "the sessions of this client's address take {own} bytes of the shard's session \
-                 table, of which {free} are free; so that there is room for others, no client may \
-                 take more than it leaves free. Sessions leave the table when they expire"
+                "session quota exceeded: this client address uses {own} bytes of the shard's \
+                 session table, and may not use more than the {free} bytes that are free; space is \
+                 freed when sessions expire"
             ),
             Refusal::NotANumber(NotANumber { overflow: false, .. }) => {
                 f.write_str("the value is not a decimal signed 64-bit number")
@@ -237,7 +234,7 @@ impl fmt::Display for Refusal {
                 f.write_str("the sum does not fit a signed 64-bit number")
             }
             Refusal::Malformed { detail } => write!(f, "the command is malformed: {detail}"),
-            Refusal::BadMap { detail } => write!(f, "the cluster map breaks a rule: {detail}"),
+            Refusal::BadMap { detail } => write!(f, "invalid cluster map: {detail}"),
         }
     }
 }

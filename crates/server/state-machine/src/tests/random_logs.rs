@@ -9,8 +9,8 @@ use super::{
 };
 use crate::{Record, Refusal, WriteAnswer};
 
-fn without_sentence(answer: WriteAnswer) -> WriteAnswer {
-    match answer {
+fn without_message(response: WriteAnswer) -> WriteAnswer {
+    match response {
         WriteAnswer::Refused(Refusal::WrongShard { .. }) => {
             WriteAnswer::Refused(Refusal::WrongShard { detail: String::new() })
         }
@@ -24,9 +24,9 @@ fn run(steps: &[Step]) -> Result<(), TestCaseError> {
     for step in steps {
         shard.now_ms += step.after_ms;
         let Some(command) = &step.command else { continue };
-        let answer = without_sentence(shard.apply(command));
+        let response = without_message(shard.apply(command));
         (model.index, model.now_ms) = (shard.index, shard.now_ms);
-        prop_assert_eq!(&answer, &model.apply(command), "at {} to {:?}", shard.index, command);
+        prop_assert_eq!(&response, &model.apply(command), "at {} to {:?}", shard.index, command);
 
         let rows = shard.rows.of_kind(RowKind::User).map(Result::unwrap);
         let rows: Vec<_> =

@@ -6,29 +6,29 @@ use std::sync::Arc;
 use super::garbage::Garbage;
 use super::generation::Generation;
 use super::versions::{self, Piece};
-use super::view::{Shared, View};
+use super::view::{SharedShard, View};
 use crate::error::{Result, StorageError};
 use crate::keys::{self, RowKey};
 
 /// Collects one shard's garbage. May run concurrently with apply, readers and checkpoints.
 #[derive(Debug)]
 #[must_use = "a job does nothing until it is run"]
-pub struct CleanJob {
-    pub(crate) shared: Arc<Shared>,
+pub struct GcJob {
+    pub(crate) shared: Arc<SharedShard>,
 }
 
-impl CleanJob {
+impl GcJob {
     /// Removes all garbage that no reader still needs.
     ///
     /// # Errors
     /// A write error, which poisons the database, or corruption.
     pub fn run(self) -> Result<()> {
-        clean(&self.shared)
+        collect(&self.shared)
     }
 }
 
-/// See [`CleanJob::run`].
-pub(crate) fn clean(shared: &Arc<Shared>) -> Result<()> {
+/// See [`GcJob::run`].
+pub(crate) fn collect(shared: &Arc<SharedShard>) -> Result<()> {
     // Load the view after taking the garbage: a row is noted once its version is published.
     let mut garbage = mem::take(&mut *shared.garbage.lock());
     let mut left = Garbage::default();
@@ -42,14 +42,14 @@ pub(crate) fn clean(shared: &Arc<Shared>) -> Result<()> {
         }
     }
     let view = shared.view.load_full();
-    let mut cleaning = Cleaning::new(shared, &view);
+    let mut pass = GcPass::new(shared, &view);
     if garbage.sweep {
-        cleaning.sweep(&mut left)?;
+        pass.sweep(&mut left)?;
     }
     for row in garbage.rows {
-        cleaning.row(&keys::row_prefix(&row), &mut left)?;
+        pass.row(&keys::row_prefix(&row), &mut left)?;
     }
-    cleaning.tombstones()?;
+    pass.tombstones()?;
     let done = left.is_empty();
     shared.garbage.lock().merge(left);
     if done {
@@ -60,20 +60,20 @@ pub(crate) fn clean(shared: &Arc<Shared>) -> Result<()> {
 }
 
 /// One garbage collection pass.
-struct Cleaning<'a> {
-    shared: &'a Shared,
+struct GcPass<'a> {
+    shared: &'a SharedShard,
     view: &'a View,
     /// The checkpoints that must stay readable, in addition to the published one.
     pinned: Vec<u64>,
     /// The keys of tombstones that this pass makes obsolete.
-    bare: Vec<Vec<u8>>,
+    obsolete: Vec<Vec<u8>>,
 }
 
-impl<'a> Cleaning<'a> {
-    fn new(shared: &'a Shared, view: &'a View) -> Cleaning<'a> {
+impl<'a> GcPass<'a> {
+    fn new(shared: &'a SharedShard, view: &'a View) -> GcPass<'a> {
         // A reader that pins from now on pins this checkpoint or a later one.
         let pinned = shared.pins.lock().numbers(view.header.generation);
-        Cleaning { shared, view, pinned, bare: Vec::new() }
+        GcPass { shared, view, pinned, obsolete: Vec::new() }
     }
 
     fn row(&mut self, prefix: &[u8], left: &mut Garbage) -> Result<()> {
@@ -83,7 +83,7 @@ impl<'a> Cleaning<'a> {
         // A checkpoint may be in progress; its versions are not published yet.
         pieces.retain(|piece| piece.number <= published);
         let Some(newest) = pieces.first() else { return Ok(()) };
-        let (newest, bare) = (newest.number, newest.tombstone.then(|| newest.key.clone()));
+        let (newest, obsolete) = (newest.number, newest.tombstone.then(|| newest.key.clone()));
         let kept = self.kept(&pieces);
         // Oldest first, so that at any time the remaining versions include the newest.
         for piece in pieces.iter().rev().filter(|piece| !kept.contains(&piece.number)) {
@@ -95,7 +95,7 @@ impl<'a> Cleaning<'a> {
             })?;
             left.rows.extend(RowKey::from_bytes(&plain));
         } else {
-            self.bare.extend(bare);
+            self.obsolete.extend(obsolete);
         }
         Ok(())
     }
@@ -110,10 +110,10 @@ impl<'a> Cleaning<'a> {
 
     /// Removes obsolete tombstones, after making the removal of the versions below them durable.
     fn tombstones(self) -> Result<()> {
-        if !self.bare.is_empty() {
+        if !self.obsolete.is_empty() {
             self.shared.database.barrier()?;
         }
-        for key in self.bare {
+        for key in self.obsolete {
             self.view.generation.tree.remove(&key)?;
         }
         Ok(())

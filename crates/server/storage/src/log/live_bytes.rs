@@ -10,11 +10,11 @@ use fnv::FnvHashMap;
 use quorate_raft::{Entry, Index};
 
 use super::ReplicaKey;
-use super::record::Change;
+use super::record::SectionChange;
 
 /// The total and live size of one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Record {
+struct RecordBytes {
     bytes: u64,
     live: u64,
     sections: u32,
@@ -29,47 +29,47 @@ pub(super) struct SectionId {
 
 /// The location and size of a piece of live data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Place {
+struct SectionBytes {
     section: SectionId,
     bytes: u64,
 }
 
 /// Live entries `first..=last`, all in one section of one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Span {
+struct EntryRun {
     first: u64,
     last: u64,
-    place: Place,
+    location: SectionBytes,
 }
 
 /// One replica's live sections.
 #[derive(Debug, Default)]
-struct Replica {
-    hard_state: Option<Place>,
+struct ReplicaSections {
+    hard_state: Option<SectionBytes>,
     /// The index and location of the newest reset.
-    reset: Option<(u64, Place)>,
+    reset: Option<(u64, SectionBytes)>,
     /// Entries at or below this index are dead.
     purged: u64,
     /// By index, without overlaps.
-    spans: VecDeque<Span>,
+    spans: VecDeque<EntryRun>,
     bytes: u64,
 }
 
 /// The live bytes of a log, by record and by replica.
 #[derive(Debug)]
-pub(super) struct Book {
+pub(super) struct LiveBytesIndex {
     /// Sequence of the first record in `records`.
     head: u64,
-    records: VecDeque<Record>,
-    replicas: FnvHashMap<ReplicaKey, Replica>,
+    records: VecDeque<RecordBytes>,
+    replicas: FnvHashMap<ReplicaKey, ReplicaSections>,
     bytes: u64,
     live: u64,
 }
 
 /// Live bytes that became dead: the record that holds them, and their number.
-type Freed = Place;
+type Freed = SectionBytes;
 
-impl Replica {
+impl ReplicaSections {
     /// Drops the entries `first..=last` and returns the position in `spans` for a new span of them.
     fn drop_entries(&mut self, first: u64, last: u64, freed: &mut Vec<Freed>) -> usize {
         if self.spans.back().is_none_or(|span| span.last < first) {
@@ -80,40 +80,40 @@ impl Replica {
         if start >= end {
             return start;
         }
-        let dropped: Vec<Span> = self.spans.drain(start..end).collect();
+        let dropped: Vec<EntryRun> = self.spans.drain(start..end).collect();
         let mut at = start;
         for span in dropped {
-            let mut dead = span.place.bytes;
+            let mut dead = span.location.bytes;
             if span.first < first {
                 let below = span.part(span.first, first - 1);
-                dead -= below.place.bytes;
+                dead -= below.location.bytes;
                 self.spans.insert(at, below);
                 at += 1;
             }
             if span.last > last {
                 let above = span.part(last + 1, span.last);
-                dead -= above.place.bytes;
+                dead -= above.location.bytes;
                 self.spans.insert(at, above);
             }
-            freed.push(Place { bytes: dead, ..span.place });
+            freed.push(SectionBytes { bytes: dead, ..span.location });
         }
         at
     }
 }
 
-impl Span {
+impl EntryRun {
     /// Returns a sub-range, estimating its size as if all entries were equally long. Rounding up
     /// keeps live parts non-empty; entries have at least four bytes, so the parts never exceed the
     /// whole.
-    fn part(&self, first: u64, last: u64) -> Span {
+    fn part(&self, first: u64, last: u64) -> EntryRun {
         let count = u128::from(self.last - self.first + 1);
-        let bytes = u128::from(self.place.bytes) * u128::from(last - first + 1);
+        let bytes = u128::from(self.location.bytes) * u128::from(last - first + 1);
         let bytes = bytes.div_ceil(count) as u64;
-        Span { first, last, place: Place { bytes, ..self.place } }
+        EntryRun { first, last, location: SectionBytes { bytes, ..self.location } }
     }
 }
 
-impl Book {
+impl LiveBytesIndex {
     /// Creates an empty index whose first record will be `head`.
     pub fn new(head: u64) -> Self {
         Self { head, records: VecDeque::new(), replicas: FnvHashMap::default(), bytes: 0, live: 0 }
@@ -151,36 +151,39 @@ impl Book {
         at.flatten().map_or(0, |record| record.live)
     }
 
-    /// Adds the next record. Add its sections with [`Book::note`].
+    /// Adds the next record. Add its sections with [`LiveBytesIndex::add_section`].
     pub fn add_record(&mut self, bytes: u64) -> u64 {
         let sequence = self.next();
-        self.records.push_back(Record { bytes, live: 0, sections: 0 });
+        self.records.push_back(RecordBytes { bytes, live: 0, sections: 0 });
         self.bytes += bytes;
         sequence
     }
 
     /// Adds the next section of the newest record.
-    pub fn note(&mut self, key: ReplicaKey, change: &Change<'_>, bytes: u64) {
+    pub fn add_section(&mut self, key: ReplicaKey, change: &SectionChange<'_>, bytes: u64) {
         let sequence = self.next() - 1;
         let Some(record) = self.records.back_mut() else { return };
-        let place = Place { section: SectionId { sequence, number: record.sections }, bytes };
+        let location =
+            SectionBytes { section: SectionId { sequence, number: record.sections }, bytes };
         record.sections += 1;
         record.live += bytes;
         let replica = self.replicas.entry(key).or_default();
         let mut freed = Vec::new();
         match change {
-            Change::HardState(_) => freed.extend(replica.hard_state.replace(place)),
-            Change::Reset { moved, to } => {
+            SectionChange::HardState(_) => freed.extend(replica.hard_state.replace(location)),
+            SectionChange::Reset { moved, to } => {
                 let through = if *moved { to.index.0 } else { u64::MAX };
                 replica.drop_entries(0, through, &mut freed);
-                freed.extend(replica.reset.replace((to.index.0, place)).map(|(_, place)| place));
+                freed.extend(
+                    replica.reset.replace((to.index.0, location)).map(|(_, location)| location),
+                );
                 if !moved {
                     replica.purged = 0;
                 }
             }
-            Change::Entries { moved, entries } => {
+            SectionChange::Entries { moved, entries } => {
                 let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
-                let span = Span { first: first.index.0, last: last.index.0, place };
+                let span = EntryRun { first: first.index.0, last: last.index.0, location };
                 let through = if *moved { span.last } else { u64::MAX };
                 // A gap below an append is kept: while a log is read back, the missing entries may
                 // follow in a record that moved them.
@@ -199,10 +202,10 @@ impl Book {
         let mut freed = Vec::new();
         replica.purged = replica.purged.max(through.0);
         replica.drop_entries(0, through.0, &mut freed);
-        if let Some((index, place)) = replica.reset
+        if let Some((index, location)) = replica.reset
             && index <= through.0
         {
-            freed.push(place);
+            freed.push(location);
             replica.reset = None;
         }
         self.free(key, &freed);
@@ -219,9 +222,9 @@ impl Book {
     /// Marks everything of this replica as dead.
     pub fn forget(&mut self, key: ReplicaKey) {
         let Some(replica) = self.replicas.get_mut(&key) else { return };
-        let mut freed: Vec<Freed> = replica.spans.drain(..).map(|span| span.place).collect();
+        let mut freed: Vec<Freed> = replica.spans.drain(..).map(|span| span.location).collect();
         freed.extend(replica.hard_state.take());
-        freed.extend(replica.reset.take().map(|(_, place)| place));
+        freed.extend(replica.reset.take().map(|(_, location)| location));
         self.free(key, &freed);
         self.replicas.remove(&key);
     }
@@ -250,7 +253,7 @@ impl Book {
         let spans = replica.spans.range(start..);
         let spans = spans.take_while(|span| span.first < first + entries.len() as u64);
         spans
-            .filter(|span| span.place.section == section)
+            .filter(|span| span.location.section == section)
             .map(|span| {
                 let from = span.first.saturating_sub(first) as usize;
                 let upto = ((span.last - first + 1) as usize).min(entries.len());
@@ -275,13 +278,13 @@ impl Book {
     /// Returns whether the section is the replica's newest hard state.
     pub fn is_hard_state(&self, key: ReplicaKey, section: SectionId) -> bool {
         let replica = self.replicas.get(&key);
-        replica.and_then(|r| r.hard_state).is_some_and(|place| place.section == section)
+        replica.and_then(|r| r.hard_state).is_some_and(|location| location.section == section)
     }
 
     /// Returns whether the section is the replica's newest reset and not purged.
     pub fn is_reset(&self, key: ReplicaKey, section: SectionId) -> bool {
         let replica = self.replicas.get(&key);
-        replica.and_then(|r| r.reset).is_some_and(|(_, place)| place.section == section)
+        replica.and_then(|r| r.reset).is_some_and(|(_, location)| location.section == section)
     }
 
     /// Moves the head over records without live bytes.
@@ -297,24 +300,28 @@ impl Book {
 
     fn free(&mut self, key: ReplicaKey, freed: &[Freed]) {
         let mut sum = 0;
-        for place in freed {
+        for location in freed {
             // Records below the head have no live bytes, so this record is not below it.
-            let at = place
+            let at = location
                 .section
                 .sequence
                 .checked_sub(self.head)
                 .map(|at| self.records.get_mut(at as usize));
             let Some(Some(record)) = at else {
                 assert!(
-                    place.bytes == 0,
+                    location.bytes == 0,
                     "live bytes in record {} below the head",
-                    place.section.sequence
+                    location.section.sequence
                 );
                 continue;
             };
-            assert!(record.live >= place.bytes, "record {} freed twice", place.section.sequence);
-            record.live -= place.bytes;
-            sum += place.bytes;
+            assert!(
+                record.live >= location.bytes,
+                "record {} freed twice",
+                location.section.sequence
+            );
+            record.live -= location.bytes;
+            sum += location.bytes;
         }
         self.live -= sum;
         if let Some(replica) = self.replicas.get_mut(&key) {
@@ -332,47 +339,51 @@ mod tests {
 
     const KEY: ReplicaKey = (GroupId(1), ReplicaId(1));
 
-    fn note(book: &mut Book, moved: bool, first: u64, last: u64) {
-        book.add_record(600);
+    fn add_section(liveness: &mut LiveBytesIndex, moved: bool, first: u64, last: u64) {
+        liveness.add_record(600);
         let entries = entries(1, first, last);
-        let change = Change::Entries { moved, entries: &entries };
-        book.note(KEY, &change, 5 * (last - first + 1));
+        let change = SectionChange::Entries { moved, entries: &entries };
+        liveness.add_section(KEY, &change, 5 * (last - first + 1));
     }
 
-    fn runs(book: &Book) -> Vec<(u64, u64)> {
-        book.live_runs(KEY).iter().map(|(first, last)| (first.0, last.0)).collect()
+    fn runs(liveness: &LiveBytesIndex) -> Vec<(u64, u64)> {
+        liveness.live_runs(KEY).iter().map(|(first, last)| (first.0, last.0)).collect()
     }
 
     /// Entries read back from a head above their first copies arrive in any order.
     #[test]
     fn a_gap_below_an_append_may_be_filled_by_moved_entries() {
-        let mut book = Book::new(15);
-        note(&mut book, true, 6, 15);
-        note(&mut book, false, 18, 18);
-        assert_eq!(runs(&book), [(6, 15), (18, 18)]);
-        note(&mut book, true, 16, 17);
-        assert_eq!(runs(&book), [(6, 18)]);
-        note(&mut book, true, 7, 9);
-        note(&mut book, false, 12, 12);
-        assert_eq!(runs(&book), [(6, 12)]);
-        book.purge(KEY, Index(8));
-        assert_eq!(runs(&book), [(9, 12)]);
-        assert_eq!(book.live_bytes(), book.replica_bytes(KEY));
+        let mut liveness = LiveBytesIndex::new(15);
+        add_section(&mut liveness, true, 6, 15);
+        add_section(&mut liveness, false, 18, 18);
+        assert_eq!(runs(&liveness), [(6, 15), (18, 18)]);
+        add_section(&mut liveness, true, 16, 17);
+        assert_eq!(runs(&liveness), [(6, 18)]);
+        add_section(&mut liveness, true, 7, 9);
+        add_section(&mut liveness, false, 12, 12);
+        assert_eq!(runs(&liveness), [(6, 12)]);
+        liveness.purge(KEY, Index(8));
+        assert_eq!(runs(&liveness), [(9, 12)]);
+        assert_eq!(liveness.live_bytes(), liveness.replica_bytes(KEY));
     }
 
     /// However often a section is cut, the rest of it keeps its record at the head.
     #[test]
     fn a_live_entry_always_counts() {
-        let mut book = Book::new(1);
-        note(&mut book, false, 1, 500);
+        let mut liveness = LiveBytesIndex::new(1);
+        add_section(&mut liveness, false, 1, 500);
         for through in 1..500 {
-            book.purge(KEY, Index(through));
-            book.advance_head();
-            assert_eq!((book.head(), book.live_in(1) >= 500 - through), (1, true), "{through}");
+            liveness.purge(KEY, Index(through));
+            liveness.advance_head();
+            assert_eq!(
+                (liveness.head(), liveness.live_in(1) >= 500 - through),
+                (1, true),
+                "{through}"
+            );
         }
-        book.purge(KEY, Index(500));
-        assert_eq!((book.live_bytes(), book.live_in(1)), (0, 0));
-        book.advance_head();
-        assert_eq!((book.head(), book.bytes()), (2, 0));
+        liveness.purge(KEY, Index(500));
+        assert_eq!((liveness.live_bytes(), liveness.live_in(1)), (0, 0));
+        liveness.advance_head();
+        assert_eq!((liveness.head(), liveness.bytes()), (2, 0));
     }
 }

@@ -23,15 +23,15 @@ pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// A bounds-checked cursor over a stored row.
-pub(super) struct Reader {
+pub(super) struct RowReader {
     rest: Bytes,
     what: &'static str,
 }
 
-impl Reader {
+impl RowReader {
     /// Creates a cursor. `what` names the row in errors.
-    pub(super) fn new(row: Bytes, what: &'static str) -> Reader {
-        Reader { rest: row, what }
+    pub(super) fn new(row: Bytes, what: &'static str) -> RowReader {
+        RowReader { rest: row, what }
     }
 
     /// Returns a corruption error for this row.
@@ -41,7 +41,7 @@ impl Reader {
 
     fn take(&mut self, len: usize) -> Result<Bytes, Damaged> {
         if self.rest.len() < len {
-            return Err(self.damaged("it ends too early"));
+            return Err(self.damaged("it is truncated"));
         }
         Ok(self.rest.split_to(len))
     }
@@ -75,7 +75,7 @@ impl Reader {
             value |= bits << shift;
             if byte & 0x80 == 0 {
                 if bits == 0 && shift > 0 {
-                    return Err(self.damaged("an integer is longer than it must be"));
+                    return Err(self.damaged("an integer is not in its shortest form"));
                 }
                 return Ok(value);
             }
@@ -86,7 +86,7 @@ impl Reader {
     /// Reads a length-prefixed byte string without copying it.
     pub(super) fn bytes(&mut self) -> Result<Bytes, Damaged> {
         let len = self.varint()?;
-        let len = usize::try_from(len).map_err(|_| self.damaged("a length is beyond memory"))?;
+        let len = usize::try_from(len).map_err(|_| self.damaged("a length is too large"))?;
         self.take(len)
     }
 
@@ -97,11 +97,7 @@ impl Reader {
 
     /// Succeeds if no bytes remain.
     pub(super) fn end(self) -> Result<(), Damaged> {
-        if self.rest.is_empty() {
-            Ok(())
-        } else {
-            Err(self.damaged("it is longer than its content"))
-        }
+        if self.rest.is_empty() { Ok(()) } else { Err(self.damaged("it has trailing bytes")) }
     }
 }
 
@@ -117,36 +113,36 @@ mod tests {
             let mut out = Vec::new();
             put_varint(&mut out, value);
             prop_assert!(out.len() <= 10);
-            let mut reader = Reader::new(Bytes::from(out), "test");
+            let mut reader = RowReader::new(Bytes::from(out), "test");
             prop_assert_eq!(reader.varint().unwrap(), value);
             prop_assert!(reader.end().is_ok());
         }
 
         #[test]
         fn any_bytes_are_an_error_or_a_value_never_a_panic(bytes: Vec<u8>) {
-            let mut reader = Reader::new(Bytes::from(bytes.clone()), "test");
+            let mut reader = RowReader::new(Bytes::from(bytes.clone()), "test");
             if let Ok(value) = reader.varint() {
                 let mut out = Vec::new();
                 put_varint(&mut out, value);
                 prop_assert_eq!(&bytes[..out.len()], &out[..], "one value has one form");
             }
-            let _ = Reader::new(Bytes::from(bytes), "test").bytes();
+            let _ = RowReader::new(Bytes::from(bytes), "test").bytes();
         }
     }
 
     #[test]
     fn each_broken_form_says_what_is_wrong() {
         let read = |bytes: &'static [u8]| {
-            Reader::new(Bytes::from_static(bytes), "the row").varint().unwrap_err().to_string()
+            RowReader::new(Bytes::from_static(bytes), "the row").varint().unwrap_err().to_string()
         };
-        assert_eq!(read(b""), "the row is damaged: it ends too early");
-        assert_eq!(read(b"\x80\x00"), "the row is damaged: an integer is longer than it must be");
+        assert_eq!(read(b""), "the row is damaged: it is truncated");
+        assert_eq!(read(b"\x80\x00"), "the row is damaged: an integer is not in its shortest form");
         assert_eq!(
             read(b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x02"),
             "the row is damaged: an integer is larger than 64 bits"
         );
-        let mut short = Reader::new(Bytes::from_static(b"\x05abc"), "the row");
+        let mut short = RowReader::new(Bytes::from_static(b"\x05abc"), "the row");
         assert!(short.bytes().is_err());
-        assert!(Reader::new(Bytes::from_static(b"x"), "the row").end().is_err());
+        assert!(RowReader::new(Bytes::from_static(b"x"), "the row").end().is_err());
     }
 }

@@ -20,12 +20,12 @@ use super::budget::DeltaBudget;
 use super::digest::Digest;
 use super::generation::Generation;
 use super::header::{Counts, Frontier, ShardHeader};
-use super::intent::{CheckpointIntent, HEADERS, aside_key, header_key};
+use super::intent::{CheckpointIntent, HEADERS, header_key, orphan_key};
 use super::reader::ShardReader;
 use super::removal::Remains;
 use super::scan::Scan;
 use super::store::{ShardInit, ShardStore};
-use super::versions::{self, Span};
+use super::versions::{self, RowSpan};
 use crate::database::{Database, Tree};
 use crate::error::{Result, StorageError};
 use crate::keys::{self, RowKey, RowKind};
@@ -196,7 +196,7 @@ impl Offspring {
         let (database, headers) = (&self.database, self.database.tree(HEADERS)?);
         self.children.finish_broadcast(inherited)?;
         for child in &self.children.all {
-            headers.remove(&aside_key(child.init.group, child.generation))?;
+            headers.remove(&orphan_key(child.init.group, child.generation))?;
         }
         // A header may only reference durable rows.
         database.barrier()?;
@@ -280,7 +280,7 @@ impl Parent {
         continues: &mut impl FnMut(usize) -> bool,
     ) -> Result<()> {
         let Some(next) = self.next.clone() else { return Ok(()) };
-        let span = Span::new(next, None);
+        let span = RowSpan::new(next, None);
         let mut has_time = true;
         for row in Scan::over(self.reader.pin()?, &span, false) {
             let (key, record) = row?;
@@ -397,7 +397,7 @@ impl Child {
     fn new(database: &Database, init: ShardInit) -> Result<Self> {
         let generation = Generation::unused(database, init.group);
         let tree = database.tree(&Generation::tree_name(init.group, generation))?;
-        database.tree(HEADERS)?.insert(&aside_key(init.group, generation), b"")?;
+        database.tree(HEADERS)?.insert(&orphan_key(init.group, generation), b"")?;
         Ok(Self { init, generation, tree, counts: Counts::default(), digest: Digest::default() })
     }
 

@@ -24,9 +24,9 @@ use quorate_proto::{
 use quorate_storage::{RowKey, RowKind, StorageError};
 
 use super::{
-    answer::{Refusal, WriteAnswer},
     error::{ApplyError, Damaged},
     map_rules,
+    response::{Refusal, WriteAnswer},
     rows::RowTransaction,
 };
 
@@ -115,8 +115,8 @@ impl MapState {
     }
 
     fn write(&mut self, map: ClusterMap, rows: &mut impl RowTransaction) -> Result<(), ApplyError> {
-        let mut before = self.map.as_deref().map(rows_of).unwrap_or_default();
-        for (key, row) in rows_of(&map) {
+        let mut before = self.map.as_deref().map(rows_of_map).unwrap_or_default();
+        for (key, row) in rows_of_map(&map) {
             if before.remove(&key).as_ref() != Some(&row) {
                 rows.put(&key, row.into())?;
             }
@@ -131,7 +131,7 @@ impl MapState {
 
 /// Encodes a map as rows of the meta group.
 #[must_use]
-pub fn rows_of(map: &ClusterMap) -> BTreeMap<RowKey, Bytes> {
+pub fn rows_of_map(map: &ClusterMap) -> BTreeMap<RowKey, Bytes> {
     let numbered = |kind: u8, id: u64| {
         let mut key = [kind; 9];
         key[1..].copy_from_slice(&id.to_be_bytes());
