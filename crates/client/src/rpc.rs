@@ -9,11 +9,8 @@ use quorate_proto::hash::key_hash;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{
-    BatchRequest, BatchResponse, CancelRequest, CancelResponse, CompareAndSetRequest,
-    CompareAndSetResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse,
-    IncrementRequest, IncrementResponse, MultiGetRequest, MultiGetResponse, OpenSessionRequest,
-    OpenSessionResponse, PutRequest, PutResponse, Receipt, RouteHint, ScanRequest, ScanResponse,
-    SessionToken, WriteSession,
+    self, MultiGetRequest, MultiGetResponse, OpenSessionRequest, OpenSessionResponse, Receipt,
+    RouteHint, ScanRequest, ScanResponse, SessionToken, WriteSession,
 };
 use tonic::body::Body;
 use tonic::client::GrpcService;
@@ -73,8 +70,19 @@ where
     KvClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
 }
 
+/// The key by which a request is routed.
+macro_rules! routing_key {
+    (batch, $request:ident) => {
+        $request.operations.first().map(|operation| &operation.key)
+    };
+    ($_method:ident, $request:ident) => {
+        Some(&$request.key)
+    };
+}
+
+/// Implements [`Rpc`] for a unary method. `[Kind]` names its Pipeline operation, if it has one.
 macro_rules! rpc {
-    ($request:ty, $answer:ty, $method:ident $([$kind:ident])?, $key:expr $(, $session:ident)?) => {
+    ($request:ty, $answer:ty, $method:ident $([$kind:ident])? $(, $session:ident)?) => {
         impl Rpc for $request {
             type Answer = $answer;
 
@@ -86,8 +94,7 @@ macro_rules! rpc {
             }
 
             fn key(&self) -> Option<&Bytes> {
-                let key: fn(&$request) -> Option<&Bytes> = $key;
-                key(self)
+                routing_key!($method, self)
             }
 
             fn set_route(&mut self, route: Option<RouteHint>) {
@@ -122,19 +129,21 @@ macro_rules! rpc {
     };
 }
 
-rpc!(GetRequest, GetResponse, get[Get], |r| Some(&r.key));
-rpc!(PutRequest, PutResponse, put[Put], |r| Some(&r.key), session);
-rpc!(DeleteRequest, DeleteResponse, delete[Delete], |r| Some(&r.key), session);
-rpc!(
-    CompareAndSetRequest,
-    CompareAndSetResponse,
-    compare_and_set[CompareAndSet],
-    |r| Some(&r.key),
-    session
-);
-rpc!(IncrementRequest, IncrementResponse, increment[Increment], |r| Some(&r.key), session);
-rpc!(BatchRequest, BatchResponse, batch[Batch], |r| r.operations.first().map(|o| &o.key), session);
-rpc!(CancelRequest, CancelResponse, cancel, |r| Some(&r.key));
+macro_rules! pipelined_writes {
+    ($($method:ident: $function:ident($request:ident) -> $response:ident;)+) => {
+        $(rpc!(v1::$request, v1::$response, $function[$method], session);)+
+    };
+}
+
+macro_rules! unary_writes {
+    ($($_method:ident: $function:ident($request:ident) -> $response:ident;)+) => {
+        $(rpc!(v1::$request, v1::$response, $function);)+
+    };
+}
+
+rpc!(v1::GetRequest, v1::GetResponse, get[Get]);
+quorate_proto::methods!(pipelined_writes => pipelined_writes);
+quorate_proto::methods!(unary_writes => unary_writes);
 
 impl Rpc for OpenSessionRequest {
     type Answer = OpenSessionResponse;

@@ -14,6 +14,8 @@ pub mod ids;
 pub mod level;
 pub mod limits;
 pub mod map;
+#[doc(hidden)]
+pub mod method;
 pub mod order;
 pub mod reason;
 pub mod secret;

@@ -1,7 +1,8 @@
 //! What each request needs beside the rule of its method. A condition, a previous value and a sum
 //! show what a key holds, so they are reads.
 
-use quorate_proto::v1::batch_operation::Action;
+use quorate_proto::raft::v1::CommandOperation;
+use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{self as wire, Grant, Right};
 
@@ -28,10 +29,22 @@ pub trait Needs {
 /// A request that is not read yet.
 impl Needs for () {}
 
-fn write(key: &[u8], reads: bool, each: &mut dyn FnMut(Need<'_>)) {
-    each(Need::Key(Right::Write, key));
-    if reads {
-        each(Need::Key(Right::Read, key));
+impl Needs for CommandOperation {
+    fn needs(&self, each: &mut dyn FnMut(Need<'_>)) {
+        let (writes, reads) = match self.kind {
+            Some(Kind::Get(_) | Kind::Check(_)) => (false, true),
+            Some(Kind::Put(_) | Kind::Delete(_)) => {
+                (true, self.condition.is_some() || self.return_previous)
+            }
+            // Any other kind is a read-modify-write, whose result can reveal the value.
+            _ => (true, true),
+        };
+        if writes {
+            each(Need::Key(Right::Write, &self.key));
+        }
+        if reads {
+            each(Need::Key(Right::Read, &self.key));
+        }
     }
 }
 
@@ -47,35 +60,22 @@ pub fn scanned(request: &wire::ScanRequest) -> Grant {
     }
 }
 
-macro_rules! needs {
-    ($($request:ident => |$it:ident, $each:ident| $needs:expr;)+) => {$(
-        impl Needs for wire::$request {
-            fn needs(&self, $each: &mut dyn FnMut(Need<'_>)) {
-                let $it = self;
-                $needs;
-            }
-        }
-    )+};
+impl Needs for wire::GetRequest {
+    fn needs(&self, each: &mut dyn FnMut(Need<'_>)) {
+        each(Need::Key(Right::Read, &self.key));
+    }
 }
 
-needs! {
-    GetRequest => |it, each| each(Need::Key(Right::Read, &it.key));
-    MultiGetRequest => |it, each| it.keys.iter().for_each(|key| each(Need::Key(Right::Read, key)));
-    ScanRequest => |it, each| each(Need::Range(scanned(it)));
-    PutRequest => |it, each| write(&it.key, it.condition.is_some() || it.return_previous, each);
-    DeleteRequest => |it, each| write(&it.key, it.condition.is_some() || it.return_previous, each);
-    CompareAndSetRequest => |it, each| write(&it.key, true, each);
-    IncrementRequest => |it, each| write(&it.key, true, each);
-    // Its answer is that of a write of the same principal.
-    CancelRequest => |it, each| write(&it.key, false, each);
-    BatchRequest => |it, each| for one in &it.operations {
-        let reads = one.condition.is_some() || one.return_previous;
-        match one.action {
-            Some(Action::Get(_) | Action::Check(_)) => each(Need::Key(Right::Read, &one.key)),
-            Some(Action::Put(_) | Action::Delete(_)) => write(&one.key, reads, each),
-            Some(Action::Increment(_)) | None => write(&one.key, true, each),
-        }
-    };
+impl Needs for wire::MultiGetRequest {
+    fn needs(&self, each: &mut dyn FnMut(Need<'_>)) {
+        self.keys.iter().for_each(|key| each(Need::Key(Right::Read, key)));
+    }
+}
+
+impl Needs for wire::ScanRequest {
+    fn needs(&self, each: &mut dyn FnMut(Need<'_>)) {
+        each(Need::Range(scanned(self)));
+    }
 }
 
 impl Needs for wire::ChangeGrantRequest {
@@ -190,5 +190,5 @@ about! {
     CancelMoveRequest => |it| change!(it, "shard {}", it.shard);
     VerifyShardRequest => |it| Some(format!("shard {}", it.shard));
     OpenSessionRequest | GetInfoRequest | GetMapRequest | GetStatusRequest | ListMovesRequest
-        | WhoAmIRequest | GetAuthRequest | GetAuditAnchorRequest => |_it| None;
+        | WhoAmIRequest | GetAuthRequest | GetAuditAnchorRequest | PipelineRequest => |_it| None;
 }

@@ -1,5 +1,6 @@
 //! The table of rules: one row for each method that any listener serves.
 
+use quorate_proto::method::Method;
 use quorate_proto::v1::Right;
 
 /// Who may call a method.
@@ -44,60 +45,47 @@ pub struct Rule {
     pub verb: Verb,
 }
 
+/// Expands to the rules of the client API, from its method table, and of all other services.
 macro_rules! rules {
-    ($($service:literal { $($($method:ident)|+ => $access:expr, $verb:ident;)+ })+) => {{
-        use self::Access::{Everyone, Facts, Keys, Nodes, Password};
-        &[$($($(Rule {
+    ($(($service:ident, $_class:ident, $verb:ident, $access:expr) {
+        $($method:ident: $_function:ident($_request:ident) -> $_response:ident;)+
+    })+) => {
+        rules! {
+            @list
+            $(concat!("quorate.v1.", stringify!($service)), $verb, $access => $($method)|+;)+
+            "grpc.health.v1.Health", Read, Everyone => Check | Watch;
+            "grpc.reflection.v1.ServerReflection", Read, Facts(Discover) => ServerReflectionInfo;
+            "grpc.reflection.v1alpha.ServerReflection", Read, Facts(Discover)
+                => ServerReflectionInfo;
+            "quorate.raft.v1.Peer", Admin, Nodes => Ask | Link | Snapshot;
+            "quorate.raft.v1.Shape", Admin, Nodes
+                => Survey | Reshape | Order | Audit | Outvote | Seal;
+            "quorate.raft.v1.Records", Admin, Nodes => ReadRecord | SwapRecord | ConfirmAuth;
+        }
+    };
+    (@list $($service:expr, $verb:ident, $access:expr => $($method:ident)|+;)+) => {
+        &[$($(Rule {
             path: concat!("/", $service, "/", stringify!($method)),
             access: $access,
             verb: Verb::$verb,
-        },)+)+)+]
-    }};
+        },)+)+]
+    };
 }
 
-/// All rules, those of the most frequent calls first.
-pub static RULES: &[Rule] = rules! {
-    "quorate.v1.Kv" {
-        Get => Keys, Read;
-        Put | Delete | CompareAndSet | Increment | Batch | Cancel => Keys, Write;
-        MultiGet | Scan | Pipeline | OpenSession => Keys, Read;
-    }
-    "quorate.v1.Cluster" {
-        GetInfo | GetMap => Facts(Right::Discover), Read;
-        GetStatus => Facts(Right::Monitor), Read;
-        ListMoves => Access::Right(Right::Monitor), Read;
-        TransferLeader | AddNode | Decommission | RemoveNode | ReplaceNode | LabelNode | SetReplicas
-            | SetZones | SetBalance | SplitShard | MergeShards | CancelMove | VerifyShard
-            => Access::Right(Right::Cluster), Admin;
-    }
-    "quorate.v1.Auth" {
-        Login | ChangePassword => Password, Login;
-        WhoAmI => Access::Right(Right::Discover), Read;
-        GetAuth | GetAuditAnchor => Access::Right(Right::Security), Read;
-        ChangeAuth => Access::Right(Right::Security), Admin;
-        ChangeGrant => Keys, Admin;
-    }
-    "grpc.health.v1.Health" {
-        Check | Watch => Everyone, Read;
-    }
-    "grpc.reflection.v1.ServerReflection" {
-        ServerReflectionInfo => Facts(Right::Discover), Read;
-    }
-    "grpc.reflection.v1alpha.ServerReflection" {
-        ServerReflectionInfo => Facts(Right::Discover), Read;
-    }
-    "quorate.raft.v1.Peer" {
-        Ask | Link | Snapshot => Nodes, Admin;
-    }
-    "quorate.raft.v1.Shape" {
-        Survey | Reshape | Order | Audit | Outvote | Seal => Nodes, Admin;
-    }
-    "quorate.raft.v1.Records" {
-        ReadRecord | SwapRecord | ConfirmAuth => Nodes, Admin;
-    }
+/// All rules. Those of the client API come first, in the order of [`Method`].
+pub static RULES: &[Rule] = {
+    use Access::{Everyone, Facts, Keys, Nodes, Password, Right};
+    use quorate_proto::v1::Right::{Cluster, Discover, Monitor, Security};
+    quorate_proto::methods!(all => rules)
 };
 
 impl Rule {
+    /// Returns the rule of a client API method.
+    #[must_use]
+    pub fn of(method: Method) -> &'static Rule {
+        &RULES[method as usize]
+    }
+
     /// The rule of the method with this path.
     #[must_use]
     pub fn of_path(path: &str) -> Option<&'static Rule> {

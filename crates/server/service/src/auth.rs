@@ -7,7 +7,7 @@
 //! is about to happen, and so serves on a lease, are callers checked anywhere.
 
 pub mod anchor;
-pub mod confirm;
+pub mod cache;
 pub mod records;
 
 use std::sync::Arc;
@@ -19,15 +19,15 @@ use quorate_proto::v1::auth_server::Auth;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{self as wire, AuthMode, AuthReport, AuthState, Failure, Reason, Right};
 use quorate_proto::version::AUTH_LEVEL;
+use quorate_store::context::Context;
+use quorate_store::node_context::{Shared, duration};
 use tonic::{Request, Response, Status};
 
-use self::confirm::AuthCopy;
+use self::cache::AuthCopy;
 use self::records::AUTH_KEY;
-use crate::call::Calls;
-use crate::context::Context;
-use crate::metrics::Method;
-use crate::operation::Kind;
-use crate::shared::{Shared, duration};
+use crate::middleware::Calls;
+
+pub use cache as confirm; // TEMPORARY
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -178,7 +178,7 @@ impl Auth for AuthService {
             let ttl = shared.config.login_ttl;
             Ok(wire::LoginResponse { token: guard.sign(&user, ttl)?, ttl: Some(duration(ttl)) })
         };
-        self.calls.unary(Kind::of(Method::Login), call, run).await
+        self.calls.unary(call, run).await
     }
 
     async fn change_password(
@@ -199,7 +199,7 @@ impl Auth for AuthService {
             let report = Some(self.publish(&shared, &context, replace).await?.0);
             Ok(wire::ChangePasswordResponse { report })
         };
-        self.calls.unary(Kind::of(Method::ChangePassword), call, run).await
+        self.calls.unary(call, run).await
     }
 
     async fn who_am_i(&self, call: Request<wire::WhoAmIRequest>) -> Answer<wire::WhoAmIResponse> {
@@ -214,7 +214,7 @@ impl Auth for AuthService {
                 mode: guard.state().unwrap_or_default().mode,
             })
         };
-        self.calls.unary(Kind::of(Method::WhoAmI), call, run).await
+        self.calls.unary(call, run).await
     }
 
     async fn get_auth(&self, call: Request<wire::GetAuthRequest>) -> Answer<wire::GetAuthResponse> {
@@ -222,7 +222,7 @@ impl Auth for AuthService {
             let (_, state) = records::read(&shared, &context, AUTH_KEY, 0).await?;
             Ok(wire::GetAuthResponse { state: Some(change::without_secrets(state)) })
         };
-        self.calls.unary(Kind::of(Method::GetAuth), call, run).await
+        self.calls.unary(call, run).await
     }
 
     async fn change_auth(
@@ -232,7 +232,7 @@ impl Auth for AuthService {
         let run = async |shared: Arc<Shared>, context: Context, it: wire::ChangeAuthRequest| {
             self.change(&shared, &context, it.change).await
         };
-        self.calls.unary(Kind::of(Method::ChangeAuth), call, run).await
+        self.calls.unary(call, run).await
     }
 
     async fn change_grant(
@@ -247,7 +247,7 @@ impl Auth for AuthService {
             let (report, ()) = self.publish(&shared, &context, grant).await?;
             Ok(wire::ChangeGrantResponse { report: Some(report) })
         };
-        self.calls.unary(Kind::of(Method::ChangeGrant), call, run).await
+        self.calls.unary(call, run).await
     }
 
     async fn get_audit_anchor(
@@ -258,6 +258,6 @@ impl Auth for AuthService {
             let (_, anchor) = records::read(&shared, &context, &anchor::key(it.node_id), 0).await?;
             Ok(wire::GetAuditAnchorResponse { anchor: Some(anchor) })
         };
-        self.calls.unary(Kind::of(Method::GetAuditAnchor), call, run).await
+        self.calls.unary(call, run).await
     }
 }

@@ -1,6 +1,8 @@
 //! The Cluster service: facts that each node reports about itself, without a quorum, the
 //! transfer of leaderships, and orders about the cluster's shape.
 
+mod transfer;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -16,28 +18,22 @@ use quorate_proto::map::CHANGES_KNOWN;
 use quorate_proto::order::Order;
 use quorate_proto::v1::cluster_server::Cluster;
 use quorate_proto::v1::{
-    self as wire, Defaults, DigestMark, DiskStatus, Failure, GetInfoRequest, GetInfoResponse,
-    GetMapRequest, GetMapResponse, GetStatusRequest, GetStatusResponse, Limits, MapReplica,
-    MemoryStatus, NodePhase, QueueStatus, ReadLevel, ReplicaHealth, ReplicaProgress, ReplicaRole,
-    ReplicaStatus, ShapeReport, ShardLeader, TransferLeaderRequest, TransferLeaderResponse,
+    self as wire, Defaults, DigestMark, DiskStatus, GetInfoRequest, GetInfoResponse, GetMapRequest,
+    GetMapResponse, GetStatusRequest, GetStatusResponse, Limits, MapReplica, MemoryStatus,
+    NodePhase, QueueStatus, ReadLevel, ReplicaHealth, ReplicaProgress, ReplicaRole, ReplicaStatus,
+    ShardLeader, TransferLeaderRequest, TransferLeaderResponse,
 };
 use quorate_proto::version::{VERSION, build};
 use quorate_raft::{GroupId, NodeId, ProgressKind, RoleKind, Status as RaftStatus};
 use quorate_storage::{Disk, DiskLevel, Space};
+use quorate_store::admin;
+use quorate_store::node_context::{Shared, duration};
 use tonic::{Request, Response, Status};
 
-use crate::call::Calls;
-use crate::context::Context;
 use crate::health::Health;
-use crate::metrics::Method;
-use crate::operation::Kind;
-use crate::outcome::HasOutcome;
-use crate::shared::{Shared, duration};
-use crate::transfer;
+use crate::middleware::Calls;
 
-/// Carries out an order about the cluster's shape, wherever the meta group is led.
-pub type Orders =
-    Arc<dyn Fn(Context, Order) -> BoxFuture<'static, Result<ShapeReport, Failure>> + Send + Sync>;
+pub use quorate_store::admin::Orders; // TEMPORARY
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -47,24 +43,14 @@ pub struct ClusterService {
     calls: Calls,
     config: Arc<Config>,
     health: Health,
-    orders: Orders,
+    orders: admin::Orders,
 }
 
 impl ClusterService {
     /// The service of these calls.
     #[must_use]
-    pub fn new(calls: Calls, config: Arc<Config>, health: Health, orders: Orders) -> Self {
+    pub fn new(calls: Calls, config: Arc<Config>, health: Health, orders: admin::Orders) -> Self {
         Self { calls, config, health, orders }
-    }
-
-    async fn order<R: HasOutcome>(
-        &self,
-        method: Method,
-        request: Request<R>,
-        order: fn(R) -> Order,
-    ) -> Answer<Option<ShapeReport>> {
-        let run = |_, context, request| (self.orders)(context, order(request));
-        Ok(self.calls.unary(Kind::of(method), request, run).await?.map(Some))
     }
 
     fn info(&self, shared: Option<&Shared>) -> GetInfoResponse {
@@ -139,19 +125,30 @@ impl ClusterService {
     }
 }
 
+/// Generates the handlers of administrative methods, in the form to which `async_trait` expands.
+macro_rules! admin_handlers {
+    ($($method:ident: $function:ident($request:ident) -> $response:ident;)+) => {$(
+        fn $function<'a: 'future, 'future>(
+            &'a self,
+            request: Request<wire::$request>,
+        ) -> BoxFuture<'future, Answer<wire::$response>> {
+            Box::pin(async move {
+                let run = |_, context, request| (self.orders)(context, Order::$method(request));
+                let response = self.calls.unary(request, run).await?;
+                Ok(response.map(|report| wire::$response { report: Some(report) }))
+            })
+        }
+    )+};
+}
+
 #[tonic::async_trait]
 impl Cluster for ClusterService {
     async fn get_info(
         &self,
         request: Request<GetInfoRequest>,
     ) -> Result<Response<GetInfoResponse>, Status> {
-        let kind = Kind::of(Method::GetInfo);
         self.calls
-            .in_any_phase(
-                kind,
-                request,
-                |shared, _| async move { Ok(self.info(shared.as_deref())) },
-            )
+            .in_any_phase(request, |shared, _| async move { Ok(self.info(shared.as_deref())) })
             .await
     }
 
@@ -159,9 +156,8 @@ impl Cluster for ClusterService {
         &self,
         request: Request<GetMapRequest>,
     ) -> Result<Response<GetMapResponse>, Status> {
-        let kind = Kind::of(Method::GetMap);
         self.calls
-            .in_any_phase(kind, request, |shared, request| async move {
+            .in_any_phase(request, |shared, request| async move {
                 Ok(self.map(shared.as_deref(), &request))
             })
             .await
@@ -171,9 +167,8 @@ impl Cluster for ClusterService {
         &self,
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
-        let kind = Kind::of(Method::GetStatus);
         self.calls
-            .in_any_phase(kind, request, |shared, request| async move {
+            .in_any_phase(request, |shared, request| async move {
                 Ok(self.status(shared.as_deref(), request.omit_replicas).await)
             })
             .await
@@ -184,116 +179,13 @@ impl Cluster for ClusterService {
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderResponse>, Status> {
         self.calls
-            .unary(
-                Kind::of(Method::TransferLeader),
-                request,
-                |shared, context, request| async move {
-                    transfer::transfer(&shared, &context, request).await
-                },
-            )
+            .unary(request, |shared, context, request| async move {
+                transfer::transfer(&shared, &context, request).await
+            })
             .await
     }
 
-    async fn add_node(&self, call: Request<wire::AddNodeRequest>) -> Answer<wire::AddNodeResponse> {
-        let answer = self.order(Method::AddNode, call, Order::AddNode).await?;
-        Ok(answer.map(|report| wire::AddNodeResponse { report }))
-    }
-
-    async fn decommission(
-        &self,
-        call: Request<wire::DecommissionRequest>,
-    ) -> Answer<wire::DecommissionResponse> {
-        let answer = self.order(Method::Decommission, call, Order::Decommission).await?;
-        Ok(answer.map(|report| wire::DecommissionResponse { report }))
-    }
-
-    async fn remove_node(
-        &self,
-        call: Request<wire::RemoveNodeRequest>,
-    ) -> Answer<wire::RemoveNodeResponse> {
-        let answer = self.order(Method::RemoveNode, call, Order::RemoveNode).await?;
-        Ok(answer.map(|report| wire::RemoveNodeResponse { report }))
-    }
-
-    async fn replace_node(
-        &self,
-        call: Request<wire::ReplaceNodeRequest>,
-    ) -> Answer<wire::ReplaceNodeResponse> {
-        let answer = self.order(Method::ReplaceNode, call, Order::ReplaceNode).await?;
-        Ok(answer.map(|report| wire::ReplaceNodeResponse { report }))
-    }
-
-    async fn label_node(
-        &self,
-        call: Request<wire::LabelNodeRequest>,
-    ) -> Answer<wire::LabelNodeResponse> {
-        let answer = self.order(Method::LabelNode, call, Order::LabelNode).await?;
-        Ok(answer.map(|report| wire::LabelNodeResponse { report }))
-    }
-
-    async fn set_replicas(
-        &self,
-        call: Request<wire::SetReplicasRequest>,
-    ) -> Answer<wire::SetReplicasResponse> {
-        let answer = self.order(Method::SetReplicas, call, Order::SetReplicas).await?;
-        Ok(answer.map(|report| wire::SetReplicasResponse { report }))
-    }
-
-    async fn set_zones(
-        &self,
-        call: Request<wire::SetZonesRequest>,
-    ) -> Answer<wire::SetZonesResponse> {
-        let answer = self.order(Method::SetZones, call, Order::SetZones).await?;
-        Ok(answer.map(|report| wire::SetZonesResponse { report }))
-    }
-
-    async fn set_balance(
-        &self,
-        call: Request<wire::SetBalanceRequest>,
-    ) -> Answer<wire::SetBalanceResponse> {
-        let answer = self.order(Method::SetBalance, call, Order::SetBalance).await?;
-        Ok(answer.map(|report| wire::SetBalanceResponse { report }))
-    }
-
-    async fn split_shard(
-        &self,
-        call: Request<wire::SplitShardRequest>,
-    ) -> Answer<wire::SplitShardResponse> {
-        let answer = self.order(Method::SplitShard, call, Order::SplitShard).await?;
-        Ok(answer.map(|report| wire::SplitShardResponse { report }))
-    }
-
-    async fn merge_shards(
-        &self,
-        call: Request<wire::MergeShardsRequest>,
-    ) -> Answer<wire::MergeShardsResponse> {
-        let answer = self.order(Method::MergeShards, call, Order::MergeShards).await?;
-        Ok(answer.map(|report| wire::MergeShardsResponse { report }))
-    }
-
-    async fn cancel_move(
-        &self,
-        call: Request<wire::CancelMoveRequest>,
-    ) -> Answer<wire::CancelMoveResponse> {
-        let answer = self.order(Method::CancelMove, call, Order::CancelMove).await?;
-        Ok(answer.map(|report| wire::CancelMoveResponse { report }))
-    }
-
-    async fn list_moves(
-        &self,
-        call: Request<wire::ListMovesRequest>,
-    ) -> Answer<wire::ListMovesResponse> {
-        let answer = self.order(Method::ListMoves, call, Order::ListMoves).await?;
-        Ok(answer.map(|report| wire::ListMovesResponse { report }))
-    }
-
-    async fn verify_shard(
-        &self,
-        call: Request<wire::VerifyShardRequest>,
-    ) -> Answer<wire::VerifyShardResponse> {
-        let answer = self.order(Method::VerifyShard, call, Order::VerifyShard).await?;
-        Ok(answer.map(|report| wire::VerifyShardResponse { report }))
-    }
+    quorate_proto::methods!(admin => admin_handlers);
 }
 
 fn limits_of(config: &Config) -> Limits {

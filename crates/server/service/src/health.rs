@@ -6,10 +6,9 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::v1::{DiskStatus, NodePhase, PeerStatus};
+use quorate_store::node_context::{Lifecycle, SharedCell};
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
-
-use crate::shared::{Lifecycle, SharedCell};
 
 /// An event loop that has not iterated for this long counts as stuck.
 const STANDSTILL: Duration = Duration::from_secs(5);

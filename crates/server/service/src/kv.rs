@@ -1,31 +1,31 @@
 //! The Kv service.
 
-use std::sync::Arc;
+pub mod direct;
+mod pipeline;
+pub mod writes;
+
+use std::str::FromStr;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use quorate_proto::limits::SESSION_TTL;
 use quorate_proto::v1::kv_server::Kv;
 use quorate_proto::v1::{
-    BatchRequest, BatchResponse, CancelRequest, CancelResponse, CompareAndSetRequest,
-    CompareAndSetResponse, DeleteRequest, DeleteResponse, Failure, GetRequest, GetResponse,
-    IncrementRequest, IncrementResponse, MultiGetRequest, MultiGetResponse, OpenSessionRequest,
-    OpenSessionResponse, PipelineRequest, PipelineResponse, PutRequest, PutResponse, ScanRequest,
+    self, Failure, GetRequest, GetResponse, MultiGetRequest, MultiGetResponse, OpenSessionRequest,
+    OpenSessionResponse, PipelineRequest, PipelineResponse, ReadLevel, ReadOptions, ScanRequest,
     ScanResponse,
 };
 use quorate_raft::GroupId;
-use quorate_state_machine::BirthWish;
-use quorate_state_machine::{LogTime, Refusal, WriteAnswer};
+use quorate_state_machine::{BirthWish, LogTime};
+use quorate_store::Store;
+use quorate_store::context::{Answers, Context};
+use quorate_store::forward::PIECE;
+use quorate_store::node_context::{Shared, duration};
+use quorate_store::scan::ONLY_SHARD;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::call::{CallerConnection, Calls};
-use super::context::{Answers, Context};
-use super::operation::{Kind, level, refused};
-use super::write::{Written, write};
-use super::{multi_get, pipeline, scan};
-use crate::draft::CommandDraft;
-use crate::metrics::Method;
-use crate::reply;
-use crate::shared::{Shared, duration};
+use crate::middleware::{CallerConnection, Calls, KvOperation};
+use writes::ConvertedWrite;
 
 /// The Kv service of a node. Before the node is ready every call answers STARTING.
 #[derive(Clone)]
@@ -47,62 +47,33 @@ impl KvService {
     }
 }
 
+/// Generates the handlers of write methods, in the form to which `async_trait` expands.
+macro_rules! write_handlers {
+    ($($_method:ident: $function:ident($request:ident) -> $response:ident;)+) => {$(
+        fn $function<'a: 'future, 'future>(
+            &'a self,
+            request: Request<v1::$request>,
+        ) -> BoxFuture<'future, Result<Response<v1::$response>, Status>> {
+            Box::pin(self.calls.operation::<ConvertedWrite<v1::$request>>(request))
+        }
+    )+};
+}
+
 #[tonic::async_trait]
 impl Kv for KvService {
+    quorate_proto::methods!(pipelined_writes => write_handlers);
+    quorate_proto::methods!(unary_writes => write_handlers);
+
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        self.calls.operation(request).await
-    }
-
-    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        self.calls.operation(request).await
-    }
-
-    async fn delete(
-        &self,
-        request: Request<DeleteRequest>,
-    ) -> Result<Response<DeleteResponse>, Status> {
-        self.calls.operation(request).await
-    }
-
-    async fn compare_and_set(
-        &self,
-        request: Request<CompareAndSetRequest>,
-    ) -> Result<Response<CompareAndSetResponse>, Status> {
-        self.calls.operation(request).await
-    }
-
-    async fn increment(
-        &self,
-        request: Request<IncrementRequest>,
-    ) -> Result<Response<IncrementResponse>, Status> {
-        self.calls.operation(request).await
-    }
-
-    async fn batch(
-        &self,
-        request: Request<BatchRequest>,
-    ) -> Result<Response<BatchResponse>, Status> {
-        self.calls.operation(request).await
-    }
-
-    async fn cancel(
-        &self,
-        request: Request<CancelRequest>,
-    ) -> Result<Response<CancelResponse>, Status> {
-        self.calls
-            .unary(Kind::of(Method::Cancel), request, |shared, context, request| async move {
-                cancel(&shared, &context, request).await
-            })
-            .await
+        self.calls.operation::<GetRequest>(request).await
     }
 
     async fn open_session(
         &self,
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
-        let kind = Kind::of(Method::OpenSession);
         self.calls
-            .unary(kind, request, |shared, context, request| async move {
+            .unary(request, |shared, context, request| async move {
                 Ok(open_session(&shared, &context, &request))
             })
             .await
@@ -114,11 +85,11 @@ impl Kv for KvService {
         &self,
         request: Request<MultiGetRequest>,
     ) -> Result<Response<Self::MultiGetStream>, Status> {
-        let kind = Kind::reads(Method::MultiGet, level(request.get_ref().read.as_ref()));
-        let most = multi_get::piece_bytes(request.metadata());
+        let level = requested_level(request.get_ref().read.as_ref());
+        let chunk_bytes = header(&request, PIECE);
         self.calls
-            .stream(kind, request, |shared, context, place, request| async move {
-                multi_get::multi_get(&shared, &context, place, request, most)
+            .stream(level, request, |shared, context, place, request| async move {
+                Store::new(shared).read_many(&context, place, request, chunk_bytes)
             })
             .await
     }
@@ -129,12 +100,11 @@ impl Kv for KvService {
         &self,
         request: Request<ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
-        let kind = Kind::reads(Method::Scan, level(request.get_ref().read.as_ref()));
-        let metadata = request.metadata().clone();
+        let level = requested_level(request.get_ref().read.as_ref());
+        let only_shard = header(&request, ONLY_SHARD).map(GroupId);
         self.calls
-            .stream(kind, request, |shared, context, _, request| async move {
-                let only = scan::only_shard(&metadata);
-                scan::scan(&shared, &context, request, only).await
+            .stream(level, request, |shared, context, _, request| async move {
+                Store::new(shared).scan(&context, request, only_shard).await
             })
             .await
     }
@@ -148,36 +118,32 @@ impl Kv for KvService {
         let connection = request.extensions().get::<CallerConnection>().cloned();
         let calls = self.calls.clone();
         self.calls
-            .lasting(Kind::of(Method::Pipeline), request, |context, operations| {
+            .lasting(request, |context, operations| {
                 pipeline::serve(calls, context, connection, operations)
             })
             .await
     }
 }
 
-async fn cancel(
-    shared: &Arc<Shared>,
-    context: &Context,
-    request: CancelRequest,
-) -> Result<CancelResponse, Failure> {
-    let mut draft =
-        CommandDraft::cancel(&request, &shared.rules).map_err(|invalid| invalid.failure())?;
-    let hint = request.route.clone();
-    // A Cancel frees what its sequence held, so it is let in like a delete.
-    match write(shared, context, &request, hint.as_ref(), &mut draft, true).await? {
-        Written::Elsewhere(answer) => Ok(answer),
-        Written::Here(receipt, answer) => {
-            let mut answer = match answer {
-                WriteAnswer::Barred => reply::cancel_barred(),
-                WriteAnswer::Done(done) => reply::cancel_answered(done),
-                WriteAnswer::Refused(Refusal::NotANumber(why)) => reply::cancel_refused(why),
-                other => return Err(refused(other, false)),
-            };
-            answer.token = Some(shared.token(&receipt));
-            answer.receipt = Some(receipt);
-            Ok(answer)
-        }
+impl KvOperation for GetRequest {
+    type Request = Self;
+    type Response = GetResponse;
+
+    fn read_level(&self) -> Option<ReadLevel> {
+        Some(requested_level(self.read.as_ref()))
     }
+
+    async fn execute(self, store: &Store, context: &Context) -> Result<GetResponse, Failure> {
+        store.read(context, &self).await
+    }
+}
+
+fn requested_level(options: Option<&ReadOptions>) -> ReadLevel {
+    options.map_or(ReadLevel::Linearizable, ReadOptions::level)
+}
+
+fn header<T: FromStr, R>(request: &Request<R>, name: &str) -> Option<T> {
+    request.metadata().get(name)?.to_str().ok()?.parse().ok()
 }
 
 /// Mints a session without asking anybody: born at the median of the clocks that this node knows,

@@ -11,6 +11,7 @@ mod reasons;
 mod routes;
 mod session_owner;
 mod sessions;
+mod store;
 mod transfers;
 mod ways;
 
@@ -39,6 +40,16 @@ use quorate_proto::version::FEATURE_LEVEL;
 use quorate_raft::{GroupId, NodeId};
 use quorate_state_machine::{LogTime, Map, SessionId, SessionKey, SessionMint, voters_of};
 use quorate_storage::{Database, DatabaseOptions, DeltaBudget, HashRange, LogBackend, RecordLog};
+use quorate_store::Store;
+use quorate_store::admission::Admissions;
+use quorate_store::context::{Context, HOPS_MAX};
+use quorate_store::forward::Forwarder;
+use quorate_store::metrics::ServiceMetrics;
+use quorate_store::node_context::{AnswerBudget, Shared, SharedCell};
+use quorate_store::pinned_leaders::Transfers;
+use quorate_store::routing;
+use quorate_store::scan::merge_scripted;
+use quorate_store::validate::RequestRules;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -46,17 +57,8 @@ use tonic::Request;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Server;
 
-use super::admission::Admissions;
-use super::call::Calls;
-use super::context::{Context, HOPS_MAX};
-use super::forward::Forwarder;
-use super::kept::Transfers;
 use super::kv::KvService;
-use super::route;
-use super::scan::{self, Plan, Source, There, answers};
-use crate::draft::RequestRules;
-use crate::metrics::ServiceMetrics;
-use crate::shared::{AnswerBudget, Shared, SharedCell};
+use crate::middleware::Calls;
 
 const CLUSTER: [u8; 16] = [7; 16];
 const SESSION_KEY: SessionKey = SessionKey::from_bytes([7; 32]);
@@ -221,8 +223,12 @@ impl Node {
     }
 
     async fn scan(&self, timeout: &str, request: ScanRequest) -> Messages {
-        let scan = scan::scan(&self.shared, &context(timeout), request, None).await;
+        let scan = self.store().scan(&context(timeout), request, None).await;
         Box::pin(scan.expect("it begins"))
+    }
+
+    fn store(&self) -> Store {
+        Store::new(self.shared.clone())
     }
 
     fn stop(self) {
@@ -381,8 +387,8 @@ fn last_message(shard: u64, keys: &[&'static str], next_page_token: &'static [u8
     }
 }
 
-fn there(messages: Vec<ScanResponse>) -> Source {
-    Source::There(There::new(Box::pin(stream::iter(messages.into_iter().map(Ok))), None))
+fn there(messages: Vec<ScanResponse>) -> BoxStream<'static, Result<ScanResponse, tonic::Status>> {
+    stream::iter(messages.into_iter().map(Ok)).boxed()
 }
 
 #[test]
@@ -390,12 +396,11 @@ fn a_page_ends_where_another_node_ended_its_own() {
     run(|node| async {
         for (count_only, rows) in [(false, 3), (true, 0)] {
             let request = ScanRequest { count_only, ..ScanRequest::default() };
-            let plan = Plan::of(&node.shared, &request).expect("a plan");
             let sources = vec![
                 there(vec![message(&["a"]), last_message(1, &["c"], b"more")]),
                 there(vec![last_message(2, &["b", "d", "e"], b"")]),
             ];
-            let scan = answers(&node.shared, &context("2S"), plan, sources, false);
+            let scan = merge_scripted(&node.shared, &context("2S"), &request, sources);
             let (keys, last) = page(Box::pin(scan)).await;
             // Whether the first node has a row before "d" is not known.
             assert_eq!(keys, ["a", "b", "c"][..rows]);
@@ -412,11 +417,10 @@ fn a_node_that_falls_silent_ends_the_page_or_fails_the_scan() {
     run(|node| async {
         let silent = |messages: Vec<ScanResponse>| {
             let rows = stream::iter(messages.into_iter().map(Ok)).chain(stream::pending());
-            vec![Source::There(There::new(Box::pin(rows), None))]
+            vec![rows.boxed()]
         };
         let begin = |sources| {
-            let plan = Plan::of(&node.shared, &ScanRequest::default()).expect("a plan");
-            Box::pin(answers(&node.shared, &context("300m"), plan, sources, false))
+            Box::pin(merge_scripted(&node.shared, &context("300m"), &Default::default(), sources))
         };
         let with_receipts = ScanResponse {
             receipts: vec![Receipt { shard: 1, ..Receipt::default() }],
@@ -486,7 +490,7 @@ fn a_scan_through_another_node_is_the_same_scan() {
 
         let mut too_far = context("5S");
         too_far.hops = HOPS_MAX;
-        let refused = scan::scan(&asked.shared, &too_far, all(), None).await.err();
+        let refused = asked.store().scan(&too_far, all(), None).await.err();
         assert_eq!(refused.expect("it goes no further").reason(), Reason::NoLeader);
         server.abort();
         asked.stop();
@@ -521,10 +525,10 @@ fn a_node_without_a_replica_goes_round_a_node_that_does_not_answer() {
         let owner = asked.shared.map().expect("a map").shards()[0].clone();
         let mut with_learner = owner.clone();
         with_learner.replicas[0].role = 1;
-        let order = route::other_replicas(&asked.shared, &with_learner);
+        let order = routing::other_replicas(&asked.shared, &with_learner);
         let nodes = owner.replicas.iter().map(|replica| NodeId(replica.node_id));
         assert_eq!(order, nodes.rev().collect::<Vec<_>>(), "a learner is asked after the voter");
-        if route::other_replicas(&asked.shared, &owner)[0] == NodeId(4) {
+        if routing::other_replicas(&asked.shared, &owner)[0] == NodeId(4) {
             asked.stop();
             asked = Node::with(9, holders(&address, &silent), |_| {});
         }
@@ -544,12 +548,12 @@ fn a_node_without_a_replica_goes_round_a_node_that_does_not_answer() {
         };
         // It waits for a stream to the silent node, and is certainly not written.
         let (long, short) = (Duration::from_secs(4), Duration::from_secs(1));
-        let silent_id = route::other_replicas(&asked.shared, &owner)[0];
+        let silent_id = routing::other_replicas(&asked.shared, &owner)[0];
         let waited = put("a", short, None).await.expect_err("it is for the silent node");
         let (failure, _) = Failure::from_details(waited.details()).expect("a failure of ours");
         assert_eq!((failure.reason(), failure.outcome()), (Reason::NoLeader, Outcome::NotApplied));
         // From now on that node is asked last.
-        assert_eq!(route::other_replicas(&asked.shared, &owner).last(), Some(&silent_id));
+        assert_eq!(routing::other_replicas(&asked.shared, &owner).last(), Some(&silent_id));
         put("b", long, None).await.expect("it is written");
         // Without that memory, a read and a write of a session go on after their share of the time.
         asked.shared.forward.known.answered(NodeId(3), None);

@@ -7,12 +7,11 @@ use prost::Message;
 use quorate_auth::audit::{self, Audit};
 use quorate_proto::v1::{AuditAnchor, Failure};
 use quorate_proto::version::AUTH_LEVEL;
-use tonic::metadata::MetadataMap;
+use quorate_store::context::Context;
+use quorate_store::node_context::Shared;
 use tracing::error;
 
 use super::records;
-use crate::context::Context;
-use crate::shared::Shared;
 
 /// How often a log that has grown is anchored. Lines that are younger can be cut off unseen.
 const ANCHOR_INTERVAL: Duration = Duration::from_secs(2);
@@ -47,8 +46,9 @@ async fn advance(
     durable: AuditAnchor,
     is_first: bool,
 ) -> Result<bool, Failure> {
-    let (key, context) = (key(shared.node.0), || Context::of(&MetadataMap::new()));
-    let (revision, old) = records::read::<AuditAnchor>(shared, &context(), &key, 0).await?;
+    let key = key(shared.node.0);
+    let (revision, old) =
+        records::read::<AuditAnchor>(shared, &Context::internal(), &key, 0).await?;
     let mut faults = old.faults.clone();
     if is_first {
         let directory = log.directory().to_owned();
@@ -61,5 +61,5 @@ async fn advance(
         }
     }
     let anchor = AuditAnchor { faults, ..durable }.encode_to_vec();
-    records::swap(shared, &context(), &key, revision, anchor.into()).await
+    records::swap(shared, &Context::internal(), &key, revision, anchor.into()).await
 }

@@ -16,16 +16,15 @@ use quorate_raft::{GroupId, NodeId};
 use quorate_state_machine::WriteAnswer;
 use quorate_state_machine::command::encode_swap;
 use quorate_storage::{RowKey, RowKind};
+use quorate_store::context::Context;
+use quorate_store::forward::Purpose;
+use quorate_store::node_context::Shared;
+use quorate_store::read::{self, Level, Ready};
+use quorate_store::routing::{self, ATTEMPT_PAUSE, LeaderLocation};
+use quorate_store::write::{propose_local, rejected};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
-
-use crate::context::Context;
-use crate::forward::Purpose;
-use crate::read::{self, Level, Ready};
-use crate::route::{self, ATTEMPT_PAUSE, LeaderLocation};
-use crate::shared::Shared;
-use crate::write::propose;
 
 /// The key of the auth state.
 pub const AUTH_KEY: &str = "auth";
@@ -156,12 +155,12 @@ pub(super) async fn swap_here(
     request: &SwapRecordRequest,
 ) -> Result<bool, Failure> {
     let meta = shared.engine.shards().get(META);
-    let meta = meta.filter(|it| route::leader_of(it, it.leadership()) == LeaderLocation::Here);
+    let meta = meta.filter(|it| routing::leader_of(it, it.leadership()) == LeaderLocation::Here);
     let SwapRecordRequest { key, revision, value } = request.clone();
     let command = encode_swap(key.into(), revision, value);
-    match propose(shared, context, &*meta.ok_or_else(no_leader)?, command, None).await? {
+    match propose_local(shared, context, &*meta.ok_or_else(no_leader)?, command, None).await? {
         Some((_, WriteAnswer::Done(done))) => Ok(done.applied),
-        Some((_, other)) => Err(crate::operation::refused(other, false)),
+        Some((_, other)) => Err(rejected(other, false)),
         None => Err(no_leader()),
     }
 }

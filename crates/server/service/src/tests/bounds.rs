@@ -10,11 +10,12 @@ use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{
     AuthMode, AuthState, Condition, PipelineOperation, PrincipalLimits, ReadOptions, User,
 };
+use quorate_store::context::TRACEPARENT;
+use quorate_store::stream::InStream;
 use quorate_tls::{Name, Standing};
 
 use super::*;
-use crate::context::TRACEPARENT;
-use crate::in_stream::InStream;
+use crate::kv::writes::ConvertedWrite;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -43,8 +44,8 @@ fn an_oversized_traceparent_is_not_forwarded() {
         let (calls, stream) = (asked.kv.calls(), context("30S"));
         let traced = |bytes| pipelined(&stream, traced(bytes));
         let (long, other) = tokio::join!(
-            calls.in_pipeline(traced(DECODE_BYTES_MAX - 20), small_put()),
-            calls.in_pipeline(traced(55), small_put()),
+            calls.in_pipeline(traced(DECODE_BYTES_MAX - 20), ConvertedWrite::from(small_put())),
+            calls.in_pipeline(traced(55), ConvertedWrite::from(small_put())),
         );
         other.0.expect("a put on the same stream between the nodes");
         long.0.expect("the put with the long value");

@@ -4,12 +4,12 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use quorate_proto::v1::cluster_server::Cluster;
 use quorate_proto::v1::{GetInfoRequest, MultiGetRequest, NodePhase};
+use quorate_store::node_context::Lifecycle;
+use quorate_store::read::{self, Level};
 
 use super::*;
 use crate::cluster::ClusterService;
 use crate::health::Health;
-use crate::read::{self, Level};
-use crate::shared::Lifecycle;
 
 /// The services of a node that has only begun, and what they count.
 struct Young {

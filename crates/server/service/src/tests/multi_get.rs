@@ -8,7 +8,6 @@ use quorate_raft::Index;
 use tonic::Status;
 
 use super::*;
-use crate::multi_get::multi_get;
 
 fn keys<K: Into<Bytes>>(keys: impl IntoIterator<Item = K>) -> MultiGetRequest {
     let keys = keys.into_iter().map(Into::into).collect();
@@ -22,7 +21,7 @@ fn at(level: ReadLevel, token: Option<SessionToken>) -> Option<ReadOptions> {
 async fn begin(
     kv: &KvService,
     request: MultiGetRequest,
-) -> Result<crate::context::Answers<MultiGetResponse>, Status> {
+) -> Result<quorate_store::context::Answers<MultiGetResponse>, Status> {
     let mut request = Request::new(request);
     request.set_timeout(Duration::from_secs(5));
     kv.multi_get(request).await.map(tonic::Response::into_inner)
@@ -109,7 +108,7 @@ fn keys_are_answered_in_their_order_at_each_level_here_and_through_another_node(
         assert_eq!((results.len(), last.receipts.len()), (0, 0), "no keys are no error");
 
         let too_far = Context { hops: HOPS_MAX, ..context("5S") };
-        let far = multi_get(&asked.shared, &too_far, None, keys(["key0"]), None);
+        let far = asked.store().read_many(&too_far, None, keys(["key0"]), None);
         let (results, _, last) = whole(Box::pin(far.expect("it begins"))).await;
         let failure = results[0].failure.as_ref().expect("it goes no further");
         assert_eq!((failure.reason(), failure.shard), (Reason::NoLeader, 1), "{failure:?}");

@@ -1,6 +1,10 @@
 //! Streams of operations, over a connection to a node that is the leader, or passes them on.
 
+use std::collections::VecDeque;
+
+use prost::Message;
 use quorate_proto::hash::key_hash;
+use quorate_proto::method::Method;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::pipeline_answer::Result as Answer;
 use quorate_proto::v1::pipeline_operation::Operation;
@@ -11,12 +15,7 @@ use quorate_proto::v1::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use std::collections::VecDeque;
-
-use prost::Message;
-
 use super::*;
-use crate::metrics::Method;
 
 const CREDIT: PipelineCredit = PipelineCredit { operations: 256, bytes: 4 << 20 };
 

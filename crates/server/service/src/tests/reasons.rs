@@ -18,13 +18,13 @@ use quorate_proto::v1::{
 };
 use quorate_raft::{Envelope, Index, Message};
 use quorate_storage::{DiskLevel, Space};
+use quorate_store::outcome::Subject;
 use tonic::Code;
 
 use super::ways::{
     Asked, Common, Ended, Sent, Way, directly, everything, one, session, session_born, writes,
 };
 use super::*;
-use crate::outcome::Subject;
 
 /// What the table says of a reason.
 enum Row {

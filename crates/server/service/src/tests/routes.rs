@@ -4,10 +4,10 @@
 use futures::FutureExt;
 use quorate_proto::v1::{DeleteRequest, ReadLevel, ReadOptions, RouteHint};
 use quorate_storage::{RowKey, RowKind};
+use quorate_store::context::{HOPS, REQUEST_ID, TRACEPARENT};
+use quorate_store::read::{self, Level, Ready};
 
 use super::*;
-use crate::context::{HOPS, REQUEST_ID, TRACEPARENT};
-use crate::read::{self, Level, Ready};
 
 fn get(route: Option<RouteHint>, read: Option<ReadOptions>) -> Request<GetRequest> {
     let key = Bytes::from_static(b"key");

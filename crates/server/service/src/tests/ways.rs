@@ -9,13 +9,13 @@ use quorate_proto::v1::{
     BatchOperation, BatchRequest, CancelRequest, CompareAndSetRequest, Condition, DeleteAction,
     DeleteRequest, IncrementRequest, PipelineOperation, PipelineRequest, RouteHint,
 };
+use quorate_store::context::{HOPS, REQUEST_ID};
+use quorate_store::outcome::Subject;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 use super::*;
-use crate::context::{HOPS, REQUEST_ID};
-use crate::outcome::Subject;
 
 /// A request, and what a failure of it is about.
 #[derive(Clone, Debug)]

@@ -1,0 +1,194 @@
+//! The table of the client API's methods.
+//!
+//! The server's dispatch, access rules, admission and metric labels, and the client's stubs are all
+//! derived from it. This module is shared by Quorate's own crates and is not a stable interface.
+
+use crate::v1;
+
+/// The method table. `methods!(SELECTION => callback)` invokes `callback!` with the selected rows.
+///
+/// A group starts with `DISPATCH (service, class, audit verb, access)`. The class is a
+/// [`MethodClass`]; verb and access are defined by `quorate-auth`. The dispatch is one of:
+///
+/// - `pipelined_reads`, `pipelined_writes`: a unary RPC that is also an operation of `Pipeline`;
+/// - `unary_writes`: a write that `Pipeline` does not carry;
+/// - `admin`: executed by the meta group's leader;
+/// - `custom`: has a hand-written handler.
+///
+/// The selections `pipelined_writes`, `unary_writes` and `admin` yield only rows. `all` yields
+/// every group, as `(attributes) { rows }`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! methods {
+    ($selection:ident => $callback:ident) => {
+        $crate::select_methods! {
+            $selection => $callback;
+            pipelined_reads (Kv, KeyRead, Read, Keys) {
+                Get: get(GetRequest) -> GetResponse;
+            }
+            pipelined_writes (Kv, KeyWrite, Write, Keys) {
+                Put: put(PutRequest) -> PutResponse;
+                Delete: delete(DeleteRequest) -> DeleteResponse;
+                CompareAndSet: compare_and_set(CompareAndSetRequest) -> CompareAndSetResponse;
+                Increment: increment(IncrementRequest) -> IncrementResponse;
+                Batch: batch(BatchRequest) -> BatchResponse;
+            }
+            unary_writes (Kv, KeyWrite, Write, Keys) {
+                Cancel: cancel(CancelRequest) -> CancelResponse;
+            }
+            custom (Kv, KeyRead, Read, Keys) {
+                MultiGet: multi_get(MultiGetRequest) -> MultiGetResponse;
+            }
+            custom (Kv, Idempotent, Read, Keys) {
+                Scan: scan(ScanRequest) -> ScanResponse;
+                OpenSession: open_session(OpenSessionRequest) -> OpenSessionResponse;
+            }
+            custom (Kv, Multiplexed, Read, Keys) {
+                Pipeline: pipeline(PipelineRequest) -> PipelineResponse;
+            }
+            custom (Cluster, Idempotent, Read, Facts(Discover)) {
+                GetInfo: get_info(GetInfoRequest) -> GetInfoResponse;
+                GetMap: get_map(GetMapRequest) -> GetMapResponse;
+            }
+            custom (Cluster, Idempotent, Read, Facts(Monitor)) {
+                GetStatus: get_status(GetStatusRequest) -> GetStatusResponse;
+            }
+            custom (Cluster, Idempotent, Admin, Right(Cluster)) {
+                TransferLeader: transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse;
+            }
+            custom (Auth, Idempotent, Login, Password) {
+                Login: login(LoginRequest) -> LoginResponse;
+            }
+            custom (Auth, MetaWrite, Login, Password) {
+                ChangePassword: change_password(ChangePasswordRequest) -> ChangePasswordResponse;
+            }
+            custom (Auth, Idempotent, Read, Right(Discover)) {
+                WhoAmI: who_am_i(WhoAmIRequest) -> WhoAmIResponse;
+            }
+            custom (Auth, Idempotent, Read, Right(Security)) {
+                GetAuth: get_auth(GetAuthRequest) -> GetAuthResponse;
+                GetAuditAnchor: get_audit_anchor(GetAuditAnchorRequest) -> GetAuditAnchorResponse;
+            }
+            custom (Auth, MetaWrite, Admin, Right(Security)) {
+                ChangeAuth: change_auth(ChangeAuthRequest) -> ChangeAuthResponse;
+            }
+            custom (Auth, MetaWrite, Admin, Keys) {
+                ChangeGrant: change_grant(ChangeGrantRequest) -> ChangeGrantResponse;
+            }
+            admin (Cluster, Idempotent, Read, Right(Monitor)) {
+                ListMoves: list_moves(ListMovesRequest) -> ListMovesResponse;
+            }
+            admin (Cluster, MetaWrite, Admin, Right(Cluster)) {
+                AddNode: add_node(AddNodeRequest) -> AddNodeResponse;
+                Decommission: decommission(DecommissionRequest) -> DecommissionResponse;
+                RemoveNode: remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
+                ReplaceNode: replace_node(ReplaceNodeRequest) -> ReplaceNodeResponse;
+                LabelNode: label_node(LabelNodeRequest) -> LabelNodeResponse;
+                SetReplicas: set_replicas(SetReplicasRequest) -> SetReplicasResponse;
+                SetZones: set_zones(SetZonesRequest) -> SetZonesResponse;
+                SetBalance: set_balance(SetBalanceRequest) -> SetBalanceResponse;
+                SplitShard: split_shard(SplitShardRequest) -> SplitShardResponse;
+                MergeShards: merge_shards(MergeShardsRequest) -> MergeShardsResponse;
+                CancelMove: cancel_move(CancelMoveRequest) -> CancelMoveResponse;
+            }
+            admin (Cluster, Idempotent, Admin, Right(Cluster)) {
+                VerifyShard: verify_shard(VerifyShardRequest) -> VerifyShardResponse;
+            }
+        }
+    };
+}
+
+/// Implements the selections of [`methods!`].
+#[doc(hidden)]
+#[macro_export]
+macro_rules! select_methods {
+    (all => $callback:ident; $($_dispatch:ident $attributes:tt $rows:tt)*) => {
+        $callback! { $($attributes $rows)* }
+    };
+    (pipelined_writes => $callback:ident; pipelined_writes $_:tt $rows:tt $($_rest:tt)*) => {
+        $callback! $rows
+    };
+    (unary_writes => $callback:ident; unary_writes $_:tt $rows:tt $($_rest:tt)*) => {
+        $callback! $rows
+    };
+    (admin => $callback:ident; $(admin $_:tt { $($rows:tt)* })+) => {
+        $callback! { $($($rows)*)+ }
+    };
+    ($selection:ident => $callback:ident; $_skipped:ident $_:tt $_rows:tt $($rest:tt)*) => {
+        $crate::select_methods! { $selection => $callback; $($rest)* }
+    };
+}
+
+/// The effect of a method, which decides how it is admitted and what outcome its failures report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MethodClass {
+    /// Reads the keys that it names.
+    KeyRead,
+    /// Proposes a command to a shard.
+    KeyWrite,
+    /// Carries reads and writes, each of which is admitted separately.
+    Multiplexed,
+    /// Changes the cluster map or the auth state.
+    MetaWrite,
+    /// Any other method. It is safe to repeat, so its failures report no outcome.
+    Idempotent,
+}
+
+/// The request message of a method.
+pub trait MethodRequest: prost::Message + Default + 'static {
+    /// The method.
+    const METHOD: Method;
+
+    /// The method's response message.
+    type Response: prost::Message + 'static;
+
+    /// The features that a node must support to execute the request.
+    fn required_features(&self) -> &[u32];
+}
+
+macro_rules! define_methods {
+    ($(($_service:ident, $class:ident, $($_rule:tt)+) {
+        $($method:ident: $_function:ident($request:ident) -> $response:ident;)+
+    })+) => {
+        /// A method of the client API. Its discriminant is its position in the table.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Method { $($($method,)+)+ }
+
+        impl Method {
+            /// All methods, in table order.
+            pub const ALL: &[Self] = &[$($(Self::$method,)+)+];
+
+            /// Looks up a method by its name, such as `Get`.
+            #[must_use]
+            pub fn named(name: &str) -> Option<Self> {
+                match name {
+                    $($(stringify!($method) => Some(Self::$method),)+)+
+                    _ => None,
+                }
+            }
+
+            /// The method's name, without its service.
+            #[must_use]
+            pub const fn name(self) -> &'static str {
+                match self { $($(Self::$method => stringify!($method),)+)+ }
+            }
+
+            /// The method's class.
+            #[must_use]
+            pub const fn class(self) -> MethodClass {
+                match self { $($(Self::$method)|+ => MethodClass::$class,)+ }
+            }
+        }
+
+        $($(impl MethodRequest for v1::$request {
+            const METHOD: Method = Method::$method;
+            type Response = v1::$response;
+
+            fn required_features(&self) -> &[u32] {
+                &self.required_features
+            }
+        })+)+
+    };
+}
+
+methods!(all => define_methods);

@@ -1,0 +1,230 @@
+//! The write methods. Each converts its request to a command, and the result to its response.
+//! Everything in between works on the command.
+
+use std::marker::PhantomData;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use prost::Message;
+use quorate_auth::Needs;
+use quorate_proto::method::{Method, MethodRequest};
+use quorate_proto::raft::v1::command_operation::Kind;
+use quorate_proto::raft::v1::{CommandOperation, DeleteKey};
+use quorate_proto::v1::{self, Failure, Reason, StoredValue, WriteSession};
+use quorate_store::Store;
+use quorate_store::context::Context;
+use quorate_store::outcome::Subject;
+use quorate_store::validate::invalid;
+use quorate_store::write::{
+    WriteAction, WriteCommand, WriteOptions, WriteOutput, from_batch_operation,
+};
+
+use crate::middleware::{KvOperation, RequestInfo};
+
+/// The conversions that define a write method.
+pub trait WriteRequest: MethodRequest {
+    /// Converts the request to a command, without validating it.
+    fn into_command(self) -> WriteCommand;
+
+    /// Converts the command's result. Returns `None` if it is the result of another action.
+    fn response(output: WriteOutput) -> Option<Self::Response>;
+
+    /// Removes the stored values from a response that the node has no memory to buffer.
+    fn omit_values(response: &mut Self::Response);
+}
+
+/// Moves the fields that all write requests have into [`WriteOptions`].
+macro_rules! options {
+    ($request:ident, $session:expr) => {
+        WriteOptions {
+            method: Self::METHOD,
+            request_bytes: $request.encoded_len(),
+            keyspace: $request.keyspace,
+            session: $session,
+            route: $request.route,
+            required_features: $request.required_features,
+        }
+    };
+}
+
+/// Builds the command of a request with one key.
+macro_rules! single_key_command {
+    ($request:ident, $condition:expr, $kind:expr) => {{
+        let options = options!($request, $request.session);
+        let operation = CommandOperation {
+            keyspace: 0,
+            key: $request.key,
+            condition: $condition,
+            return_previous: $request.return_previous,
+            kind: Some($kind),
+        };
+        WriteCommand::new(WriteAction::Operations(vec![operation]), options)
+    }};
+}
+
+/// Implements the response side of a method with one key. The arguments name further fields to copy
+/// from the operation's result.
+macro_rules! single_key_response {
+    ($($extra:ident),*) => {
+        fn response(output: WriteOutput) -> Option<Self::Response> {
+            let WriteOutput::Operations(mut batch) = output else { return None };
+            let result = batch.results.pop()?;
+            Some(Self::Response {
+                applied: batch.applied,
+                found: result.found,
+                revision: result.revision,
+                create_revision: result.create_revision,
+                log_time: result.log_time,
+                previous: result.previous,
+                $($extra: result.$extra,)*
+                replayed: batch.replayed,
+                receipt: batch.receipt,
+                token: batch.token,
+            })
+        }
+
+        fn omit_values(response: &mut Self::Response) {
+            omit_previous(&mut response.previous);
+        }
+    };
+}
+
+impl WriteRequest for v1::PutRequest {
+    fn into_command(self) -> WriteCommand {
+        single_key_command!(self, self.condition, Kind::Put(self.value))
+    }
+
+    single_key_response!();
+}
+
+impl WriteRequest for v1::DeleteRequest {
+    fn into_command(self) -> WriteCommand {
+        single_key_command!(self, self.condition, Kind::Delete(DeleteKey {}))
+    }
+
+    single_key_response!();
+}
+
+impl WriteRequest for v1::CompareAndSetRequest {
+    fn into_command(self) -> WriteCommand {
+        let invalid = self.expect.is_none().then(|| {
+            let message = "CompareAndSet needs what is expected; Put writes without a condition";
+            Box::new(invalid(Reason::BadCondition, "expect", message))
+        });
+        // Always conditional, so that it always requires the read permission.
+        let command =
+            single_key_command!(self, Some(self.expect.unwrap_or_default()), Kind::Put(self.value));
+        WriteCommand { invalid, ..command }
+    }
+
+    single_key_response!();
+}
+
+impl WriteRequest for v1::IncrementRequest {
+    fn into_command(self) -> WriteCommand {
+        single_key_command!(self, self.condition, Kind::Increment(self.delta))
+    }
+
+    single_key_response!(number);
+}
+
+impl WriteRequest for v1::BatchRequest {
+    fn into_command(self) -> WriteCommand {
+        let options = options!(self, self.session);
+        let operations = self.operations.into_iter().map(from_batch_operation).collect();
+        WriteCommand::new(WriteAction::Operations(operations), options)
+    }
+
+    fn response(output: WriteOutput) -> Option<Self::Response> {
+        let WriteOutput::Operations(response) = output else { return None };
+        Some(response)
+    }
+
+    fn omit_values(response: &mut Self::Response) {
+        for result in &mut response.results {
+            omit_previous(&mut result.previous);
+            result.value_omitted |= !result.value.is_empty();
+            result.value = Bytes::new();
+        }
+    }
+}
+
+impl WriteRequest for v1::CancelRequest {
+    fn into_command(self) -> WriteCommand {
+        let (id, sequence) = (self.session_id.clone(), self.sequence);
+        let options = options!(self, Some(WriteSession { id, sequence, ..Default::default() }));
+        WriteCommand::new(WriteAction::Cancel(self.key), options)
+    }
+
+    fn response(output: WriteOutput) -> Option<Self::Response> {
+        let WriteOutput::Cancel(response) = output else { return None };
+        Some(*response)
+    }
+
+    fn omit_values(response: &mut Self::Response) {
+        omit_previous(&mut response.previous);
+    }
+}
+
+fn omit_previous(previous: &mut Option<StoredValue>) {
+    if let Some(previous) = previous {
+        previous.value = Bytes::new();
+        previous.value_omitted = true;
+    }
+}
+
+/// A request of type `R` after its conversion to a command.
+pub(crate) struct ConvertedWrite<R>(WriteCommand, PhantomData<R>);
+
+impl<R: WriteRequest> From<R> for ConvertedWrite<R> {
+    fn from(request: R) -> Self {
+        Self(request.into_command(), PhantomData)
+    }
+}
+
+impl<R: WriteRequest> RequestInfo for ConvertedWrite<R> {
+    const METHOD: Method = R::METHOD;
+
+    fn outcome_scope(&self) -> Subject {
+        self.0.outcome_scope()
+    }
+
+    fn held_bytes(&self) -> u64 {
+        self.0.options.held_bytes()
+    }
+
+    fn charged_bytes(&self) -> usize {
+        self.0.options.request_bytes
+    }
+
+    fn required_features(&self) -> &[u32] {
+        &self.0.options.required_features
+    }
+
+    fn permissions(&self) -> &dyn Needs {
+        &self.0
+    }
+}
+
+impl<R: WriteRequest> KvOperation for ConvertedWrite<R> {
+    type Request = R;
+    type Response = R::Response;
+
+    fn command(&self) -> Option<&WriteCommand> {
+        Some(&self.0)
+    }
+
+    fn execute(
+        self,
+        store: &Store,
+        context: &Context,
+    ) -> impl Future<Output = Result<R::Response, Failure>> + Send {
+        store.propose(context, self.0).map(|output| {
+            let mismatch = || Failure::of(Reason::Internal, "the result does not fit the method");
+            R::response(output?).ok_or_else(mismatch)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

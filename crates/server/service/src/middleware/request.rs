@@ -1,0 +1,109 @@
+//! What the middleware needs to know about a request.
+
+use quorate_auth::Needs;
+use quorate_proto::limits::REQUEST_BYTES_MAX;
+use quorate_proto::method::{Method, MethodRequest};
+use quorate_proto::v1::{Failure, Feature, ReadLevel, Reason};
+use quorate_store::Store;
+use quorate_store::context::Context;
+use quorate_store::outcome::Subject;
+use quorate_store::write::WriteCommand;
+use tonic::{Code, Status};
+
+/// The inputs of authorization and admission.
+///
+/// Write requests do not implement this trait: they must be converted to a command first.
+pub trait RequestInfo {
+    /// The method that was called.
+    const METHOD: Method;
+
+    /// What the outcome of a failure refers to.
+    fn outcome_scope(&self) -> Subject;
+
+    /// The bytes that count towards the node's memory limit while the request is in flight.
+    fn held_bytes(&self) -> u64;
+
+    /// The size of the whole request, which counts towards the caller's rate limit.
+    fn charged_bytes(&self) -> usize;
+
+    /// The features that the node must support.
+    fn required_features(&self) -> &[u32];
+
+    /// The permissions that the caller must have.
+    fn permissions(&self) -> &dyn Needs;
+}
+
+impl<R: MethodRequest + Needs> RequestInfo for R {
+    const METHOD: Method = <R as MethodRequest>::METHOD;
+
+    fn outcome_scope(&self) -> Subject {
+        Subject::of_unread(<R as MethodRequest>::METHOD)
+    }
+
+    fn held_bytes(&self) -> u64 {
+        // The other requests carry neither values nor many keys.
+        if <R as MethodRequest>::METHOD == Method::MultiGet { self.encoded_len() as u64 } else { 0 }
+    }
+
+    fn charged_bytes(&self) -> usize {
+        self.encoded_len()
+    }
+
+    fn required_features(&self) -> &[u32] {
+        MethodRequest::required_features(self)
+    }
+
+    fn permissions(&self) -> &dyn Needs {
+        self
+    }
+}
+
+/// A Get or a write. It executes in the same way as a separate RPC and inside a Pipeline.
+pub trait KvOperation: RequestInfo + From<Self::Request> + Send + Sync + 'static {
+    /// The request message.
+    type Request: prost::Message + Default;
+    /// The response message.
+    type Response: prost::Message + 'static;
+
+    /// The read level, if this is a read.
+    fn read_level(&self) -> Option<ReadLevel> {
+        None
+    }
+
+    /// The command, if this is a write.
+    fn command(&self) -> Option<&WriteCommand> {
+        None
+    }
+
+    /// Executes the operation.
+    fn execute(
+        self,
+        store: &Store,
+        context: &Context,
+    ) -> impl Future<Output = Result<Self::Response, Failure>> + Send;
+}
+
+/// Checks that this node supports all required features.
+///
+/// # Errors
+/// NOT_OFFERED with the first missing feature.
+pub fn check_features(required: &[u32]) -> Result<(), Failure> {
+    let Some((number, feature)) = Feature::first_lacking(required) else { return Ok(()) };
+    let name = feature.map_or_else(String::new, |feature| format!(" ({})", feature.name()));
+    let message = format!("the request requires feature {number}{name}, which this node lacks");
+    Err(Failure {
+        field: "required_features".to_owned(),
+        ..Failure::of(Reason::NotOffered, message)
+    })
+}
+
+/// Converts the OUT_OF_RANGE with which tonic rejects a message above its decoding limit.
+#[must_use]
+pub fn oversized(status: &Status) -> Failure {
+    // Only the text has the size and the limit, which differs between services.
+    let mut numbers = status.message().split(' ').filter_map(|word| word.parse::<u64>().ok());
+    let bytes = numbers.next().map_or_else(|| "too".to_owned(), |bytes| format!("{bytes} bytes"));
+    let limit = numbers.next().unwrap_or(u64::MAX).min(REQUEST_BYTES_MAX as u64);
+    let message = format!("the request is {bytes} long; the limit is {limit} bytes");
+    Failure { code: Code::OutOfRange as i32, limit, ..Failure::of(Reason::TooLarge, message) }
+}

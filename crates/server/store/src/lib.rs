@@ -1,0 +1,39 @@
+//! The key-value store as seen from one node, below the gRPC services.
+//!
+//! [`Store`] proposes commands, reads keys and scans ranges anywhere in the cluster. It finds the
+//! owning shard, waits for a leader, forwards to other nodes and follows splits and merges, so its
+//! callers need no routing or retry logic of their own.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`write`](mod@write) | The write command, its validation, and its path to the leader |
+//! | [`read`], `multi_get`, [`scan`] | Reads at each consistency level |
+//! | [`validate`] | Checks of keys, values, conditions and sessions |
+//! | [`routing`], [`forward`] | Locating a leader, and sending requests to other nodes |
+//! | [`context`], [`stream`] | Per-request state: deadline, identity, position in a Pipeline |
+//! | [`outcome`] | What a failure says about whether a write was applied |
+//! | [`admission`] | Adaptive concurrency limits |
+//! | [`node_context`], [`admin`], [`pinned_leaders`] | What the services and the controller share |
+//! | [`metrics`] | Request and load-shedding metrics |
+//!
+//! This crate serves no RPC. It uses gRPC only as a client of other nodes, and to carry a request
+//! context in headers. What a command does is decided by the state machine.
+
+pub mod admin;
+pub mod admission;
+pub mod context;
+pub mod forward;
+pub mod metrics;
+mod multi_get;
+pub mod node_context;
+pub mod outcome;
+pub mod pinned_leaders;
+pub mod read;
+pub mod routing;
+pub mod scan;
+mod store;
+pub mod stream;
+pub mod validate;
+pub mod write;
+
+pub use store::Store;

@@ -1,0 +1,98 @@
+//! The plan of a scan: a checked request, and how far the scan has come.
+
+use bytes::Bytes;
+use quorate_proto::limits::{KEY_BYTES_MAX, SCAN_ROWS_MAX};
+use quorate_proto::v1::{Failure, Grant, Reason, ScanRequest};
+use quorate_storage::{RowKind, ScanRange};
+
+use super::page_token::{PageToken, TokenOrigin};
+use crate::node_context::Shared;
+use crate::validate::keyspace_id;
+
+/// A checked request, and how far the scan has come.
+#[derive(Clone, Debug)]
+pub(crate) struct Plan {
+    pub(crate) range: ScanRange,
+    pub(crate) reverse: bool,
+    pub(crate) keys_only: bool,
+    pub(crate) count_only: bool,
+    /// How many rows may still come; `u64::MAX` = no limit.
+    pub(crate) rows_left: u64,
+    /// The most rows of this call; `u64::MAX` = no limit but that of its time.
+    pub(crate) page_rows: u64,
+    pub(crate) token: PageToken,
+}
+
+impl Plan {
+    pub(crate) fn of(shared: &Shared, request: &ScanRequest) -> Result<Self, Failure> {
+        let keyspace = keyspace_id(&request.keyspace)?;
+        let bad = |message: &str| Err(Failure::of(Reason::BadRequest, message));
+        let bounded = !request.start.is_empty() || !request.end.is_empty();
+        if !request.prefix.is_empty() && bounded {
+            return bad("a scan takes a prefix, or start and end, not both");
+        }
+        let Grant { start, end, .. } = quorate_auth::scanned(request);
+        let end = (!end.is_empty()).then_some(end);
+        let mut range = ScanRange { kind: RowKind::User, keyspace, start, end };
+        if range.end.as_ref().is_some_and(|end| *end <= range.start) {
+            return bad(
+                "the scan's end is not after its start; start is the lesser also in reverse",
+            );
+        }
+        let mut token = PageToken::first(origin(shared), request);
+        let mut rows_left = if request.limit == 0 { u64::MAX } else { request.limit };
+        if !request.page_token.is_empty() {
+            let bad = |message: String| Failure {
+                field: "page_token".to_owned(),
+                ..Failure::of(Reason::BadPageToken, message)
+            };
+            token = token.resume(&request.page_token).map_err(bad)?;
+            rows_left = token.rows_left;
+            // Anyone can make a token, and rights were checked for the range of the request.
+            match &token.last_key {
+                last if last.is_empty() => {}
+                last if *last < range.start
+                    || range.end.as_ref().is_some_and(|end| last >= end) =>
+                {
+                    return Err(bad("the page token is outside the range of the scan".to_owned()));
+                }
+                last if request.reverse => range.end = Some(last.clone()),
+                last => range.start = after_key(last),
+            }
+        }
+        // The bounds are sent to every remote shard. Further bytes change no comparison with a key;
+        // the end keeps one more, so that it stays after the start.
+        range.start.truncate(KEY_BYTES_MAX + 1);
+        range.end.iter_mut().for_each(|end| end.truncate(KEY_BYTES_MAX + 2));
+        token.map_epoch = shared.map.epoch();
+        Ok(Plan {
+            range,
+            reverse: request.reverse,
+            keys_only: request.keys_only || request.count_only,
+            count_only: request.count_only,
+            rows_left,
+            page_rows: match request.page_size {
+                // Counting sends nothing, so only time bounds it by itself.
+                0 if request.count_only => u64::MAX,
+                0 => SCAN_ROWS_MAX,
+                rows => rows.min(SCAN_ROWS_MAX),
+            },
+            token,
+        })
+    }
+}
+
+/// The cluster and history of this node. Their ids are checked to be of 16 bytes where they come
+/// into being.
+fn origin(shared: &Shared) -> TokenOrigin {
+    let history = shared.map.get().map(|map| map.proto().history.clone());
+    let id = |bytes: &[u8]| bytes.try_into().unwrap_or_default();
+    TokenOrigin { cluster_id: id(&shared.cluster_id), history: id(&history.unwrap_or_default()) }
+}
+
+/// The first key after this one.
+fn after_key(key: &[u8]) -> Bytes {
+    let mut next = key.to_vec();
+    next.push(0);
+    next.into()
+}

@@ -1,0 +1,95 @@
+//! The entry point for reads and writes.
+
+use std::sync::Arc;
+
+use futures::Stream;
+use quorate_proto::v1::{
+    Failure, GetRequest, GetResponse, MultiGetRequest, MultiGetResponse, ScanRequest, ScanResponse,
+};
+use quorate_raft::GroupId;
+
+use crate::admission::Admitted;
+use crate::context::Context;
+use crate::node_context::Shared;
+use crate::write::{self, ValidatedWrite, WriteCommand, WriteOutput};
+use crate::{multi_get, read, scan};
+
+/// A handle to all keys of the cluster, whichever nodes hold them. Cheap to clone.
+///
+/// Every method validates its input. Authorization and admission are up to the caller: the services
+/// apply them to client requests, and the node's own work is exempt on this node.
+#[derive(Clone)]
+pub struct Store {
+    shared: Arc<Shared>,
+}
+
+impl Store {
+    /// Creates a handle that works through this node.
+    #[must_use]
+    pub fn new(shared: Arc<Shared>) -> Self {
+        Self { shared }
+    }
+
+    /// Proposes a command on the leader of its shard and waits until it is applied.
+    ///
+    /// A command without a session is proposed at most once.
+    ///
+    /// # Errors
+    /// The failure's outcome says whether this attempt may have been applied.
+    pub fn propose(
+        &self,
+        context: &Context,
+        command: WriteCommand,
+    ) -> impl Future<Output = Result<WriteOutput, Failure>> + Send {
+        // Validated outside the future, which then holds only one copy of the command.
+        let mut validated = ValidatedWrite::new(command, &self.shared.rules);
+        async move {
+            let validated = validated.as_mut().map_err(std::mem::take)?;
+            write::write(&self.shared, context, validated).await
+        }
+    }
+
+    /// Reads one key at the requested level.
+    ///
+    /// # Errors
+    /// The request is invalid, or no replica can serve that level before the deadline.
+    pub fn read(
+        &self,
+        context: &Context,
+        request: &GetRequest,
+    ) -> impl Future<Output = Result<GetResponse, Failure>> + Send {
+        read::get(&self.shared, context, request)
+    }
+
+    /// Reads keys from any shards, and returns the results in request order.
+    ///
+    /// `permit` is released once the first message is built, because later ones wait for the
+    /// consumer. With `chunk_bytes`, the response is cut to one message of about that size.
+    ///
+    /// # Errors
+    /// The request is invalid. A key that cannot be read has a failure in its own result.
+    pub fn read_many(
+        &self,
+        context: &Context,
+        permit: Option<Admitted>,
+        request: MultiGetRequest,
+        chunk_bytes: Option<usize>,
+    ) -> Result<impl Stream<Item = Result<MultiGetResponse, Failure>> + Send + use<>, Failure> {
+        multi_get::multi_get(&self.shared, context, permit, request, chunk_bytes)
+    }
+
+    /// Scans one page of a range in key order. Every local shard is pinned when this returns.
+    ///
+    /// `only_shard` is set when another node merges this scan with those of other shards.
+    ///
+    /// # Errors
+    /// The request is invalid, or a shard cannot be read at the requested level.
+    pub async fn scan(
+        &self,
+        context: &Context,
+        request: ScanRequest,
+        only_shard: Option<GroupId>,
+    ) -> Result<impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<>, Failure> {
+        scan::scan(&self.shared, context, request, only_shard).await
+    }
+}

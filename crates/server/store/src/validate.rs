@@ -1,0 +1,180 @@
+//! The checks of the parts of a request: keys, keyspaces, values, conditions, sessions.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_config::Key;
+use quorate_proto::{
+    grant::ShownKey,
+    limits::{KEY_BYTES_MAX, SESSION_UNANSWERED_MAX, SESSION_WIRE_BYTES},
+    raft::v1::{CommandOperation, CommandSession},
+    v1::{Condition, Failure, Reason, WriteSession, condition::Expect},
+};
+use quorate_state_machine::SessionKey;
+
+use crate::outcome::retry_after;
+
+/// The setting that moves the value limit.
+const VALUE_KEY: Key = Key::MaxValueSize;
+
+/// The settings against which requests are validated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestRules {
+    /// The maximum size of a value, in bytes.
+    pub value_bytes_max: usize,
+    /// The key that authenticates this cluster's session ids.
+    pub session_key: SessionKey,
+}
+
+/// Creates the failure for an invalid field, such as `operations[3].key`.
+pub fn invalid(reason: Reason, field: &str, message: impl Into<String>) -> Failure {
+    Failure { field: field.to_owned(), ..Failure::of(reason, message) }
+}
+
+/// Creates the failure for a field that exceeds a limit.
+pub fn over_limit(reason: Reason, field: &str, message: String, limit: usize) -> Failure {
+    Failure { limit: limit as u64, ..invalid(reason, field, message) }
+}
+
+/// Checks a key of any request: 1 byte to 4 KiB.
+pub fn check_key(field: &str, key: &[u8]) -> Result<(), Failure> {
+    if key.is_empty() {
+        return Err(invalid(
+            Reason::BadKey,
+            field,
+            format!("{field} is empty; a key has at least one byte"),
+        ));
+    }
+    if key.len() > KEY_BYTES_MAX {
+        let message =
+            format!("{field} is {} bytes long; the limit is {KEY_BYTES_MAX} bytes", key.len());
+        return Err(over_limit(Reason::BadKey, field, message, KEY_BYTES_MAX));
+    }
+    Ok(())
+}
+
+/// The id of a keyspace by its name. Only the default one, with the empty name, exists for now.
+pub fn keyspace_id(name: &str) -> Result<u32, Failure> {
+    if name.is_empty() {
+        return Ok(0);
+    }
+    let shown = ShownKey(name.as_bytes());
+    let message = format!(
+        "the keyspace {shown} does not exist; this version has the default one alone, named \"\""
+    );
+    Err(invalid(Reason::BadKeyspace, "keyspace", message))
+}
+
+pub(crate) fn check_value(field: &str, value: &[u8], rules: &RequestRules) -> Result<(), Failure> {
+    too_long(Reason::BadValue, field, value, rules)
+}
+
+fn too_long(
+    reason: Reason,
+    field: &str,
+    value: &[u8],
+    rules: &RequestRules,
+) -> Result<(), Failure> {
+    let limit = rules.value_bytes_max;
+    if value.len() <= limit {
+        return Ok(());
+    }
+    let message = format!(
+        "{field} is {} bytes long; the limit is {limit} bytes, set by {VALUE_KEY}",
+        value.len()
+    );
+    Err(Failure {
+        config_key: VALUE_KEY.name().to_owned(),
+        ..over_limit(reason, field, message, limit)
+    })
+}
+
+pub(crate) fn check_condition(
+    field: &str,
+    condition: &Condition,
+    rules: &RequestRules,
+) -> Result<(), Failure> {
+    let bad = |message: String| Err(invalid(Reason::BadCondition, field, message));
+    match &condition.expect {
+        None => bad(format!("{field} says neither absent, revision nor value")),
+        Some(Expect::Absent(false)) => {
+            bad(format!("{field}.absent is false; \"present with any value\" is not a condition"))
+        }
+        Some(Expect::Absent(true) | Expect::Revision(_)) => Ok(()),
+        Some(Expect::Value(value)) => {
+            too_long(Reason::BadCondition, &format!("{field}.value"), value, rules)
+        }
+    }
+}
+
+pub(crate) fn check_session(
+    session: &WriteSession,
+    rules: &RequestRules,
+) -> Result<CommandSession, Failure> {
+    let (id, client) = check_session_id("session.id", &session.id, rules)?;
+    check_sequence("session.sequence", session.sequence)?;
+    let WriteSession { sequence, answered_below, last, .. } = *session;
+    let field = "session.answered_below";
+    if answered_below > sequence {
+        let message = format!(
+            "session.answered_below is {answered_below}, above the sequence {sequence} \
+             itself, which is not answered yet"
+        );
+        return Err(invalid(Reason::BadToken, field, message));
+    }
+    // The sequence itself is one of those that are not answered.
+    if sequence - answered_below.max(1) >= SESSION_UNANSWERED_MAX {
+        let message = format!(
+            "with sequence {sequence} more than {SESSION_UNANSWERED_MAX} writes of the session \
+             would be unanswered, the limit: session.answered_below is {answered_below}"
+        );
+        let full =
+            over_limit(Reason::SessionsFull, field, message, SESSION_UNANSWERED_MAX as usize);
+        return Err(retry_after(full, 1_000));
+    }
+    Ok(CommandSession { id, sequence, answered_below, last, client })
+}
+
+/// The session id as shards store it, and the tag of the client that it was opened for.
+pub(crate) fn check_session_id(
+    field: &str,
+    id: &Bytes,
+    rules: &RequestRules,
+) -> Result<(Bytes, Bytes), Failure> {
+    if let Some((stored, client)) = rules.session_key.open(id) {
+        let stored = Bytes::copy_from_slice(stored.as_bytes());
+        return Ok((stored, Bytes::copy_from_slice(client.as_bytes())));
+    }
+    let message = match id.len() {
+        SESSION_WIRE_BYTES => {
+            format!("{field} is not one that OpenSession of this cluster has given")
+        }
+        length => format!(
+            "{field} is {length} bytes long; a session id has {SESSION_WIRE_BYTES}, as OpenSession \
+             gives it"
+        ),
+    };
+    Err(invalid(Reason::BadToken, field, message))
+}
+
+pub(crate) fn check_sequence(field: &str, sequence: u64) -> Result<(), Failure> {
+    if sequence > 0 {
+        return Ok(());
+    }
+    Err(invalid(Reason::BadToken, field, format!("{field} is 0; sequences begin with 1")))
+}
+
+pub(crate) fn check_keys_once(operations: &[CommandOperation]) -> Result<(), Failure> {
+    let mut seen = BTreeMap::new();
+    for (at, operation) in operations.iter().enumerate() {
+        if let Some(first) = seen.insert(&operation.key, at) {
+            let key = ShownKey(&operation.key);
+            let message = format!(
+                "operations[{first}] and operations[{at}] both name the key {key}; a Batch names \
+                 each key once"
+            );
+            return Err(invalid(Reason::BadKey, &format!("operations[{at}].key"), message));
+        }
+    }
+    Ok(())
+}

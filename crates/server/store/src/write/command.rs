@@ -1,0 +1,126 @@
+//! The common form of all writes.
+//!
+//! A request is converted on arrival and validated only when it is proposed. Conversion cannot
+//! fail, so that authorization and admission errors take precedence over validation errors, and an
+//! invalid request is audited with its keys.
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_auth::{Need, Needs};
+use quorate_proto::limits::BATCH_ANSWER_BYTES_MAX;
+use quorate_proto::method::Method;
+use quorate_proto::raft::v1::CommandOperation;
+use quorate_proto::v1::{Failure, Right, RouteHint, WriteSession};
+
+use super::operation::returns_value;
+use crate::outcome::Subject;
+
+/// A write to one shard, not yet validated.
+#[derive(Clone, Debug)]
+pub struct WriteCommand {
+    /// What the write does.
+    pub action: WriteAction,
+    /// What accompanies the action.
+    pub options: WriteOptions,
+    /// An error that was found during conversion. Validation reports it before any other.
+    pub invalid: Option<Box<Failure>>,
+}
+
+/// The effect of a [`WriteCommand`].
+#[derive(Clone, Debug)]
+pub enum WriteAction {
+    /// Applies all operations or none. Validation fills in their keyspace ids.
+    Operations(Vec<CommandOperation>),
+    /// Settles the write of this key that has the command's session and sequence.
+    Cancel(Bytes),
+}
+
+/// The parts of a [`WriteCommand`] that do not depend on its action.
+#[derive(Clone, Debug)]
+pub struct WriteOptions {
+    /// The method that produced the command; `Batch` for the node's own writes. It selects the
+    /// field names in errors and the request in which the command is forwarded.
+    pub method: Method,
+    /// The name of the keyspace.
+    pub keyspace: String,
+    /// The exactly-once session, as the client knows it.
+    pub session: Option<WriteSession>,
+    /// Where the caller believes the keys to be.
+    pub route: Option<RouteHint>,
+    /// The features that every node on the way must support.
+    pub required_features: Vec<u32>,
+    /// The encoded size of the request.
+    pub request_bytes: usize,
+}
+
+impl WriteOptions {
+    /// The bytes that count towards the node's memory limits while the write is in flight.
+    #[must_use]
+    pub fn held_bytes(&self) -> u64 {
+        if self.method == Method::Cancel { 0 } else { self.request_bytes as u64 }
+    }
+
+    /// Whether the write may use the disk reserve, because it frees space.
+    pub(super) fn frees_space(&self) -> bool {
+        matches!(self.method, Method::Delete | Method::Cancel)
+    }
+}
+
+impl WriteCommand {
+    /// Creates a command.
+    #[must_use]
+    pub fn new(action: WriteAction, options: WriteOptions) -> Self {
+        Self { action, options, invalid: None }
+    }
+
+    /// Creates a command of the node itself, in the default keyspace and without a session.
+    #[must_use]
+    pub fn batch(operations: Vec<CommandOperation>) -> Self {
+        let options = WriteOptions {
+            method: Method::Batch,
+            keyspace: String::new(),
+            session: None,
+            route: None,
+            required_features: Vec::new(),
+            request_bytes: operations.iter().map(Message::encoded_len).sum(),
+        };
+        Self::new(WriteAction::Operations(operations), options)
+    }
+
+    /// The first key, which selects the shard. Only an invalid command has none.
+    #[must_use]
+    pub fn routing_key(&self) -> Option<&Bytes> {
+        match &self.action {
+            WriteAction::Operations(operations) => Some(&operations.first()?.key),
+            WriteAction::Cancel(key) => Some(key),
+        }
+    }
+
+    /// What the outcome of a failure refers to.
+    #[must_use]
+    pub fn outcome_scope(&self) -> Subject {
+        if self.options.session.is_some() { Subject::Attempt } else { Subject::Write }
+    }
+
+    /// An upper bound on the value bytes that the operations return.
+    #[must_use]
+    pub fn response_bytes_max(&self, value_bytes_max: usize) -> usize {
+        match &self.action {
+            WriteAction::Operations(operations) if operations.iter().any(returns_value) => {
+                let is_batch = self.options.method == Method::Batch || operations.len() > 1;
+                if is_batch { BATCH_ANSWER_BYTES_MAX } else { value_bytes_max }
+            }
+            _ => 0,
+        }
+    }
+}
+
+impl Needs for WriteCommand {
+    fn needs(&self, each: &mut dyn FnMut(Need<'_>)) {
+        match &self.action {
+            WriteAction::Operations(operations) => operations.iter().for_each(|it| it.needs(each)),
+            // It reveals only the result of a write by the same principal.
+            WriteAction::Cancel(key) => each(Need::Key(Right::Write, key)),
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Forwarding of a command to another node.
+//!
+//! A command is re-encoded as a request of the released client API, which nodes of every version
+//! accept. Batch can express any operations, so new methods and the node's own writes need nothing
+//! here. The four single-key methods keep their own requests, because a Batch is treated
+//! differently: it has a lower size limit, cannot use the disk reserve, and has its own metrics.
+
+use quorate_pipeline::{Answer, Operation};
+use quorate_proto::method::Method;
+use quorate_proto::raft::v1::command_operation::Kind;
+use quorate_proto::v1::{
+    BatchRequest, BatchResponse, BatchResult, CancelRequest, CompareAndSetRequest, DeleteRequest,
+    IncrementRequest, PutRequest, Receipt, WriteSession,
+};
+use quorate_raft::SMALL_BYTES;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+
+use super::command::WriteOptions;
+use super::operation::to_batch_operation;
+use super::output::WriteOutput;
+use super::validated::ValidatedWrite;
+use crate::forward::{Forward, Loss, kv};
+
+impl ValidatedWrite {
+    /// Encodes the operations as a request. Returns `None` for a Cancel, which has none.
+    fn to_request(&self) -> Option<Operation> {
+        let operations = self.operations();
+        let first = operations.first()?;
+        let WriteOptions { method, keyspace, session, route, required_features, request_bytes: _ } =
+            self.options.clone();
+        macro_rules! single_key {
+            ($request:ident { $condition:ident $(, $argument:ident)? }) => {
+                $request {
+                    key: first.key.clone(),
+                    $condition: first.condition.clone(),
+                    return_previous: first.return_previous,
+                    keyspace, session, route, required_features, $($argument)?
+                }
+            };
+        }
+        Some(match (method, first.kind.clone().filter(|_| operations.len() == 1)) {
+            (Method::Put, Some(Kind::Put(value))) => {
+                Operation::Put(single_key!(PutRequest { condition, value }))
+            }
+            (Method::CompareAndSet, Some(Kind::Put(value))) => {
+                Operation::CompareAndSet(single_key!(CompareAndSetRequest { expect, value }))
+            }
+            (Method::Delete, Some(Kind::Delete(_))) => {
+                Operation::Delete(single_key!(DeleteRequest { condition }))
+            }
+            (Method::Increment, Some(Kind::Increment(delta))) => {
+                Operation::Increment(single_key!(IncrementRequest { condition, delta }))
+            }
+            _ => {
+                let operations = operations.iter().cloned().map(to_batch_operation).collect();
+                let batch =
+                    BatchRequest { operations, keyspace, session, route, required_features };
+                Operation::Batch(batch)
+            }
+        })
+    }
+
+    fn to_cancel_request(&self) -> CancelRequest {
+        let WriteOptions { keyspace, session, route, required_features, .. } = self.options.clone();
+        let WriteSession { id: session_id, sequence, .. } = session.unwrap_or_default();
+        let key = self.key.clone();
+        CancelRequest { key, session_id, sequence, keyspace, route, required_features }
+    }
+}
+
+/// Converts the response of a single-key method to the general form.
+macro_rules! from_single_key {
+    ($response:ident $(, $extra:ident)?) => {
+        BatchResponse {
+            applied: $response.applied,
+            results: vec![BatchResult {
+                condition_held: $response.applied,
+                found: $response.found,
+                revision: $response.revision,
+                create_revision: $response.create_revision,
+                log_time: $response.log_time,
+                previous: $response.previous,
+                $($extra: $response.$extra,)?
+                ..BatchResult::default()
+            }],
+            replayed: $response.replayed,
+            receipt: $response.receipt,
+            token: $response.token,
+            ..BatchResponse::default()
+        }
+    };
+}
+
+impl Forward for ValidatedWrite {
+    type Response = WriteOutput;
+    const LOSS: Loss = Loss::Write;
+
+    fn is_idempotent(&self) -> bool {
+        self.options.session.is_some()
+    }
+
+    fn receipt(output: &WriteOutput) -> Option<&Receipt> {
+        match output {
+            WriteOutput::Operations(response) => response.receipt.as_ref(),
+            WriteOutput::Cancel(response) => response.receipt.as_ref(),
+        }
+    }
+
+    fn to_pipelined(&self, is_ordered: bool) -> Option<Operation> {
+        // The stream is much cheaper than an RPC per write, and preserves order. A large write that
+        // needs no order gets its own RPC, so that it does not block small ones.
+        let is_small = self.options.held_bytes() <= SMALL_BYTES;
+        if is_ordered || is_small { self.to_request() } else { None }
+    }
+
+    fn decode_answer(&self, answer: Answer) -> Option<WriteOutput> {
+        let response = match (self.options.method, answer) {
+            (Method::Put, Answer::Put(it)) => from_single_key!(it),
+            (Method::CompareAndSet, Answer::CompareAndSet(it)) => from_single_key!(it),
+            (Method::Delete, Answer::Delete(it)) => from_single_key!(it),
+            (Method::Increment, Answer::Increment(it)) => from_single_key!(it, number),
+            (_, Answer::Batch(it)) if it.results.len() == self.operations().len() => it,
+            _ => return None,
+        };
+        Some(WriteOutput::Operations(response))
+    }
+
+    async fn call(&self, channel: Channel, head: Request<()>) -> Result<WriteOutput, Status> {
+        let mut client = kv(channel);
+        let Some(request) = self.to_request() else {
+            let response = client.cancel(head.map(|()| self.to_cancel_request())).await?;
+            return Ok(WriteOutput::Cancel(Box::new(response.into_inner())));
+        };
+        macro_rules! send {
+            ($($method:ident: $function:ident($_request:ident) -> $_response:ident;)+) => {
+                match request {
+                    $(Operation::$method(it) => {
+                        Answer::$method(client.$function(head.map(|()| it)).await?.into_inner())
+                    })+
+                    Operation::Get(_) => unreachable!("a write is never encoded as a Get"),
+                }
+            };
+        }
+        let answer = quorate_proto::methods!(pipelined_writes => send);
+        self.decode_answer(answer).ok_or_else(|| Status::internal("unexpected response type"))
+    }
+}

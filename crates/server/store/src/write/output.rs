@@ -1,0 +1,366 @@
+//! Replies: conversion of the state machine's answers to the messages of the API. The service adds
+//! receipt and token.
+
+use quorate_proto::method::Method;
+use quorate_proto::v1::{
+    BatchResponse, BatchResult, CancelResponse, CancelResult, Failure, Outcome, Reason, Receipt,
+    SessionToken, StoredValue,
+};
+use quorate_state_machine::{
+    Done, LogTime, NotANumber, OperationResult, Previous, ReadValue, Refusal, WriteAnswer,
+};
+
+use super::validated::ValidatedWrite;
+use crate::outcome::retry_after;
+
+/// The result of a command, whether it was proposed on this node or forwarded.
+#[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "the common case must not allocate")]
+pub enum WriteOutput {
+    /// One result per operation. The top-level revision and log time are 0 if the command was
+    /// forwarded as a single-key request, whose response lacks them.
+    Operations(BatchResponse),
+    /// The fate of the write that a Cancel named.
+    Cancel(Box<CancelResponse>),
+}
+
+impl WriteOutput {
+    /// Converts the state machine's result for `write`.
+    pub(super) fn new(
+        write: &ValidatedWrite,
+        answer: WriteAnswer,
+        token: SessionToken,
+        receipt: Receipt,
+    ) -> Result<Self, Failure> {
+        let (operations, token, receipt) = (write.operations().len(), Some(token), Some(receipt));
+        let cancel = match (answer, operations) {
+            (WriteAnswer::Done(done), 1..) => {
+                check_shape(&done, write.options.method, operations)?;
+                return Ok(Self::Operations(BatchResponse { token, receipt, ..batch(done) }));
+            }
+            (WriteAnswer::Done(done), 0) => cancel_answered(done),
+            (WriteAnswer::Barred, 0) => cancel_barred(),
+            (WriteAnswer::Refused(Refusal::NotANumber(why)), 0) => cancel_refused(why),
+            (other, _) => return Err(rejected(other, operations > 1)),
+        };
+        Ok(Self::Cancel(Box::new(CancelResponse { token, receipt, ..cancel })))
+    }
+}
+
+/// Converts an unsuccessful result. If the command has `several` operations, the failure names the
+/// one at fault.
+pub fn rejected(answer: WriteAnswer, several: bool) -> Failure {
+    let WriteAnswer::Refused(refusal) = answer else {
+        let message = "the state machine returned the wrong kind of result";
+        return Failure::of(Reason::Internal, message);
+    };
+    match failure(&refusal, several) {
+        // Acknowledgements and expiry free space in the session table.
+        full if full.reason() == Reason::SessionsFull => retry_after(full, 1_000),
+        other => other,
+    }
+}
+
+/// The failure of a refused command; of `several` operations it names the one.
+/// The service adds shard, leader and epochs.
+pub(super) fn failure(refusal: &Refusal, several: bool) -> Failure {
+    let (field, message) = match refusal {
+        Refusal::NotANumber(why) if several => {
+            let field = format!("operations[{}]", why.operation);
+            let message = format!("{field}: {refusal}");
+            (field, message)
+        }
+        refusal => (String::new(), refusal.to_string()),
+    };
+    Failure {
+        outcome: refusal.outcome() as i32,
+        log_time: refusal.log_time().unwrap_or_default().0,
+        limit: refusal.limit().unwrap_or_default(),
+        field,
+        ..Failure::of(refusal.reason(), message)
+    }
+}
+
+/// Rejects a cached result that cannot belong to the write. That happens if the client reused the
+/// sequence for another write with the same content hash.
+fn check_shape(done: &Done, method: Method, operations: usize) -> Result<(), Failure> {
+    let lacks_number = || method == Method::Increment && done.results[0].number.is_none();
+    if done.results.len() == operations && !lacks_number() {
+        return Ok(());
+    }
+    let message = "this sequence of the session was used by another write";
+    let outcome = Outcome::AttemptNotApplied as i32;
+    Err(Failure { outcome, ..Failure::of(Reason::SequenceReused, message) })
+}
+
+fn stored_value(previous: Previous) -> StoredValue {
+    let Previous { value, revision, create_revision, log_time } = previous;
+    let value_omitted = value.is_none();
+    let value = value.unwrap_or_default();
+    StoredValue { value, value_omitted, revision, create_revision, log_time: log_time.0 }
+}
+
+fn batch(done: Done) -> BatchResponse {
+    let Done { applied, replayed, index, log_time, results } = done;
+    let (revision, log_time) = if applied { (index, log_time) } else { (0, LogTime(0)) };
+    let results = results.into_iter().map(batch_result).collect();
+    let log_time = log_time.0;
+    BatchResponse { applied, results, revision, log_time, replayed, receipt: None, token: None }
+}
+
+fn batch_result(result: OperationResult) -> BatchResult {
+    let (value, value_omitted) = match result.read {
+        ReadValue::Value(value) => (value, false),
+        ReadValue::Omitted => (Default::default(), true),
+        ReadValue::None => (Default::default(), false),
+    };
+    BatchResult {
+        condition_held: result.condition_held,
+        found: result.found,
+        revision: result.revision,
+        create_revision: result.create_revision,
+        log_time: result.log_time.0,
+        previous: result.previous.map(stored_value),
+        number: result.number.unwrap_or_default(),
+        value,
+        value_omitted,
+    }
+}
+
+/// The answer to a Cancel that found the sequence undecided, now or when it was cancelled before.
+fn cancel_barred() -> CancelResponse {
+    CancelResponse { result: CancelResult::Barred as i32, ..CancelResponse::default() }
+}
+
+/// The answer to a Cancel that found the write refused for good.
+fn cancel_refused(why: NotANumber) -> CancelResponse {
+    CancelResponse {
+        result: CancelResult::Answered as i32,
+        failure: Some(failure(&Refusal::NotANumber(why), false)),
+        ..CancelResponse::default()
+    }
+}
+
+/// The answer to a Cancel that found the write decided. Of a Batch of several operations it says
+/// whether and at which revision it was applied; its results are had by sending the Batch again.
+fn cancel_answered(done: Done) -> CancelResponse {
+    let Done { applied, index, log_time, mut results, .. } = done;
+    let answered = CancelResponse {
+        result: CancelResult::Answered as i32,
+        applied,
+        log_time: log_time.0,
+        ..CancelResponse::default()
+    };
+    match (results.len(), results.pop()) {
+        (1, Some(result)) => CancelResponse {
+            revision: result.revision,
+            found: result.found,
+            previous: result.previous.map(stored_value),
+            number: result.number.unwrap_or_default(),
+            create_revision: result.create_revision,
+            ..answered
+        },
+        _ => CancelResponse { revision: if applied { index } else { 0 }, ..answered },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use quorate_state_machine::Full;
+
+    use super::*;
+
+    fn result() -> OperationResult {
+        OperationResult {
+            condition_held: true,
+            found: true,
+            revision: 9,
+            create_revision: 3,
+            log_time: LogTime(70),
+            previous: Some(Previous {
+                value: Some(Bytes::from_static(b"old")),
+                revision: 8,
+                create_revision: 3,
+                log_time: LogTime(60),
+            }),
+            number: Some(-5),
+            read: ReadValue::None,
+        }
+    }
+
+    fn done(applied: bool, results: Vec<OperationResult>) -> Done {
+        Done { applied, replayed: true, index: 9, log_time: LogTime(70), results }
+    }
+
+    fn old() -> StoredValue {
+        StoredValue {
+            value: Bytes::from_static(b"old"),
+            value_omitted: false,
+            revision: 8,
+            create_revision: 3,
+            log_time: 60,
+        }
+    }
+
+    #[test]
+    fn a_result_carries_all_fields() {
+        let expected = BatchResult {
+            condition_held: true,
+            found: true,
+            revision: 9,
+            create_revision: 3,
+            log_time: 70,
+            previous: Some(old()),
+            number: -5,
+            ..BatchResult::default()
+        };
+        let response = batch(done(true, vec![result()]));
+        assert_eq!((response.results, response.replayed), (vec![expected], true));
+    }
+
+    #[test]
+    fn an_answer_to_another_write_is_never_given() {
+        let none = OperationResult { number: None, ..result() };
+        let refused = [
+            check_shape(&done(true, vec![result(), result()]), Method::Put, 1),
+            check_shape(&done(true, vec![result()]), Method::Batch, 2),
+            check_shape(&done(true, vec![]), Method::Increment, 1),
+            check_shape(&done(true, vec![none]), Method::Increment, 1),
+        ];
+        for refused in refused {
+            let failure = refused.expect_err("it is the answer to another write");
+            assert_eq!(failure.reason(), Reason::SequenceReused);
+            assert_eq!(failure.outcome(), Outcome::AttemptNotApplied);
+        }
+        let one = done(true, vec![result()]);
+        assert_eq!(check_shape(&one, Method::Increment, 1), Ok(()));
+    }
+
+    #[test]
+    fn a_batch_that_was_not_applied_has_no_revision() {
+        let get = OperationResult { read: ReadValue::Value(Bytes::from_static(b"v")), ..result() };
+        let omitted =
+            OperationResult { read: ReadValue::Omitted, condition_held: false, ..result() };
+        let applied = batch(done(true, vec![get.clone(), omitted.clone()]));
+        assert_eq!((applied.revision, applied.log_time), (9, 70));
+        assert_eq!(
+            (&applied.results[0].value[..], applied.results[0].value_omitted),
+            (&b"v"[..], false)
+        );
+        assert_eq!(
+            (&applied.results[1].value[..], applied.results[1].value_omitted),
+            (&b""[..], true)
+        );
+        assert!(applied.results[0].condition_held && !applied.results[1].condition_held);
+        let failed = batch(done(false, vec![get]));
+        assert_eq!((failed.applied, failed.revision, failed.log_time), (false, 0, 0));
+        assert_eq!(failed.results[0].revision, 9);
+    }
+
+    #[test]
+    fn a_value_left_out_is_said_to_be() {
+        let previous =
+            Some(Previous { value: None, revision: 8, create_revision: 3, log_time: LogTime(60) });
+        let put = batch(done(true, vec![OperationResult { previous, ..result() }]));
+
+        assert_eq!(
+            put.results[0].previous,
+            Some(StoredValue { value: Bytes::new(), value_omitted: true, ..old() })
+        );
+    }
+
+    #[test]
+    fn a_cancel_is_barred_or_tells_the_answer() {
+        assert_eq!(cancel_barred().result(), CancelResult::Barred);
+        let single = cancel_answered(done(true, vec![result()]));
+        assert_eq!(single.result(), CancelResult::Answered);
+        assert_eq!((single.applied, single.found, single.revision), (true, true, 9));
+        assert_eq!((single.number, single.create_revision, single.previous), (-5, 3, Some(old())));
+        let batch = cancel_answered(done(true, vec![result(), result()]));
+        assert_eq!((batch.applied, batch.found, batch.revision), (true, false, 9));
+        assert_eq!(cancel_answered(done(false, vec![result(), result()])).revision, 0);
+    }
+
+    #[test]
+    fn a_cancelled_write_that_was_refused_tells_why() {
+        let answer = cancel_refused(NotANumber { operation: 0, overflow: false });
+        assert_eq!((answer.result(), answer.applied), (CancelResult::Answered, false));
+        assert_eq!(answer.failure.expect("why").reason(), Reason::NotANumber);
+    }
+
+    #[test]
+    fn a_refusal_becomes_the_row_of_the_error_table() {
+        let log_time = LogTime(5);
+        let rows = [
+            (
+                Refusal::WrongShard { detail: "x".to_owned() },
+                Reason::WrongShard,
+                Outcome::NotApplied,
+            ),
+            (
+                Refusal::SessionExpired { log_time },
+                Reason::SessionExpired,
+                Outcome::AttemptNotApplied,
+            ),
+            (
+                Refusal::SessionFromFuture { log_time },
+                Reason::SessionFromFuture,
+                Outcome::NotApplied,
+            ),
+            (
+                Refusal::SequencePast { sequence: 1, answered_below: 2 },
+                Reason::SequencePast,
+                Outcome::AttemptNotApplied,
+            ),
+            (
+                Refusal::SessionEnded { sequence: 1 },
+                Reason::SequencePast,
+                Outcome::AttemptNotApplied,
+            ),
+            (Refusal::SequenceBarred { sequence: 1 }, Reason::SequencePast, Outcome::NotApplied),
+            (
+                Refusal::SequenceReused { sequence: 1 },
+                Reason::SequenceReused,
+                Outcome::AttemptNotApplied,
+            ),
+            (
+                Refusal::SessionsFull(Full::Session { sequences: 5 }),
+                Reason::SessionsFull,
+                Outcome::NotApplied,
+            ),
+            (
+                Refusal::SessionsFull(Full::Table { bytes: 5 }),
+                Reason::SessionsFull,
+                Outcome::NotApplied,
+            ),
+            (
+                Refusal::SessionsFull(Full::Share { own: 6, free: 5 }),
+                Reason::SessionsFull,
+                Outcome::NotApplied,
+            ),
+            (
+                Refusal::NotANumber(NotANumber { operation: 1, overflow: true }),
+                Reason::NotANumber,
+                Outcome::NotApplied,
+            ),
+        ];
+        for (refusal, reason, outcome) in rows {
+            let failure = failure(&refusal, false);
+            assert_eq!((failure.reason(), failure.outcome()), (reason, outcome), "{refusal}");
+            assert_eq!(failure.code, reason.code() as i32);
+            assert_eq!(failure.message, refusal.to_string());
+            let expected = if refusal.log_time().is_some() { 5 } else { 0 };
+            assert_eq!(failure.log_time, expected, "{refusal}");
+            let expected = if failure.reason() == Reason::SessionsFull { 5 } else { 0 };
+            assert_eq!(failure.limit, expected, "{refusal}");
+        }
+        let second = Refusal::NotANumber(NotANumber { operation: 1, overflow: false });
+        let failure = failure(&second, true);
+        assert_eq!(failure.field, "operations[1]");
+        assert_eq!(
+            failure.message,
+            "operations[1]: the value is not a decimal signed 64-bit number"
+        );
+    }
+}
