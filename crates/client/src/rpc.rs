@@ -1,5 +1,5 @@
-//! Common interface of the calls: all have a route, some a session; answers have receipts and a
-//! token.
+//! A common interface to the `Kv` methods, for routing, sessions and retries. The implementations
+//! for writes are generated from the method table.
 
 use std::future::Future;
 
@@ -22,7 +22,7 @@ use crate::channel::Channel;
 pub(crate) trait Rpc: prost::Message + Clone {
     type Answer: Answer;
 
-    /// Whether it is work for the node, which takes no more of it than it can do.
+    /// Whether the request is subject to the node's admission control.
     const IS_WORK: bool = true;
 
     fn send(
@@ -35,12 +35,12 @@ pub(crate) trait Rpc: prost::Message + Clone {
 
     fn set_route(&mut self, route: Option<RouteHint>);
 
-    /// The request as an operation of a stream; none for what is always a call of its own.
+    /// The request as a Pipeline operation, or `None` if it always needs a separate RPC.
     fn operation(&self) -> Option<Operation> {
         None
     }
 
-    /// The answer in this answer of a stream, if it is of this kind.
+    /// Extracts the response from a Pipeline answer, unless that belongs to another method.
     fn in_answer(_answer: StreamAnswer) -> Option<Self::Answer> {
         None
     }
@@ -49,7 +49,7 @@ pub(crate) trait Rpc: prost::Message + Clone {
     fn set_session(&mut self, _session: Option<WriteSession>) {}
 }
 
-/// Parts of an answer that the client itself uses.
+/// The parts of a response that the client itself uses.
 pub(crate) trait Answer: Send {
     fn receipt(&self) -> Option<&Receipt> {
         None
@@ -60,13 +60,13 @@ pub(crate) trait Answer: Send {
     }
 }
 
-/// A `Kv` client of one connection with this crate's limits.
+/// Creates a `Kv` stub with this crate's limits.
 pub(crate) fn kv<C>(channel: C) -> KvClient<C>
 where
     C: GrpcService<Body, ResponseBody = Body, Error = tonic::transport::Error>,
 {
-    // The size of requests is checked before a call begins: if the library rejected one while
-    // sending, the broken stream would look like a lost answer.
+    // Request sizes are checked before sending. If tonic rejected a request while encoding it, the
+    // broken stream would look like a lost response.
     KvClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
 }
 
@@ -148,7 +148,7 @@ quorate_proto::methods!(unary_writes => unary_writes);
 impl Rpc for OpenSessionRequest {
     type Answer = OpenSessionResponse;
 
-    /// The node answers at once, and many writes wait for it.
+    /// It is cheap for the node, and many writes wait for it.
     const IS_WORK: bool = false;
 
     async fn send(
@@ -170,7 +170,7 @@ impl Answer for OpenSessionResponse {}
 impl Rpc for ScanRequest {
     type Answer = Streaming<ScanResponse>;
 
-    /// Scans have bounds of their own.
+    /// Scans are limited separately.
     const IS_WORK: bool = false;
 
     async fn send(
@@ -201,7 +201,7 @@ impl Rpc for MultiGetRequest {
         client.multi_get(request).await
     }
 
-    /// One of keys with the same hash: only these are in one shard in every map.
+    /// The first key, if all have the same hash. Only then do they share a shard in every map.
     fn key(&self) -> Option<&Bytes> {
         let first = self.keys.first()?;
         let hash = key_hash(first);

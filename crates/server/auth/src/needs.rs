@@ -1,12 +1,15 @@
-//! What each request needs beside the rule of its method. A condition, a previous value and a sum
-//! show what a key holds, so they are reads.
+//! The permissions that a request requires in addition to its method's rule, and its description in
+//! the audit log.
+//!
+//! Writes are checked by the operations of their command. A condition, a previous value or a sum
+//! reveals the stored value, so each also requires the read permission.
 
 use quorate_proto::raft::v1::CommandOperation;
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{self as wire, Grant, Right};
 
-/// A right that a request needs.
+/// One required permission.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Need<'a> {
     /// For one key.
@@ -15,18 +18,18 @@ pub enum Need<'a> {
     Range(Grant),
 }
 
-/// A request, as far as rights and the audit log go.
+/// A request as seen by authorization and the audit log.
 pub trait Needs {
-    /// Calls `each` with all that it needs.
+    /// Calls `each` with every required permission.
     fn needs(&self, _each: &mut dyn FnMut(Need<'_>)) {}
 
-    /// What it asks for, where keys do not say that; never a secret.
+    /// Describes a request that its keys do not explain. Must never include a secret.
     fn about(&self) -> Option<String> {
         None
     }
 }
 
-/// A request that is not read yet.
+/// A request that has not been decoded.
 impl Needs for () {}
 
 impl Needs for CommandOperation {

@@ -1,4 +1,4 @@
-//! The table of rules: one row for each method that any listener serves.
+//! The access rule of every method that any listener serves.
 
 use quorate_proto::method::Method;
 use quorate_proto::v1::Right;
@@ -6,42 +6,43 @@ use quorate_proto::v1::Right;
 /// Who may call a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Everyone, also without TLS.
+    /// Anyone, even without TLS.
     Everyone,
-    /// Who knows a password, which is in the request.
+    /// A caller whose request contains a valid password.
     Password,
-    /// A principal with this right, by the state that the node has, however old: these calls show
-    /// what is wrong when there is no quorum.
+    /// A principal with this permission, even if the node's auth state is stale. These methods are
+    /// needed to diagnose a lost quorum.
     Facts(Right),
-    /// A principal with this right.
+    /// A principal with this permission.
     Right(Right),
-    /// A principal with the rights that its request [needs](crate::Needs), and with some right.
+    /// A principal with at least one permission, and with all that the request
+    /// [requires](crate::Needs).
     Keys,
-    /// Nodes alone, on their own listener.
+    /// Only other nodes, on the peer listener.
     Nodes,
 }
 
-/// The kinds of calls that the audit log has a level for.
+/// The category of a request, which decides the audit level at which it is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
-    /// It changes nothing.
+    /// Changes nothing.
     Read,
-    /// It changes keys.
+    /// Changes keys.
     Write,
-    /// It changes the cluster or its users.
+    /// Changes the cluster or its users.
     Admin,
-    /// It has a password.
+    /// Contains a password.
     Login,
 }
 
 /// The rule of a method.
 #[derive(Debug)]
 pub struct Rule {
-    /// The method, as in a request: `/quorate.v1.Kv/Get`.
+    /// The request path, such as `/quorate.v1.Kv/Get`.
     pub path: &'static str,
     /// Who may call it.
     pub access: Access,
-    /// Its kind in the audit log.
+    /// Its audit category.
     pub verb: Verb,
 }
 
@@ -54,7 +55,8 @@ macro_rules! rules {
             @list
             $(concat!("quorate.v1.", stringify!($service)), $verb, $access => $($method)|+;)+
             "grpc.health.v1.Health", Read, Everyone => Check | Watch;
-            "grpc.reflection.v1.ServerReflection", Read, Facts(Discover) => ServerReflectionInfo;
+            "grpc.reflection.v1.ServerReflection", Read, Facts(Discover)
+                => ServerReflectionInfo;
             "grpc.reflection.v1alpha.ServerReflection", Read, Facts(Discover)
                 => ServerReflectionInfo;
             "quorate.raft.v1.Peer", Admin, Nodes => Ask | Link | Snapshot;

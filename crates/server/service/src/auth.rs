@@ -1,10 +1,10 @@
-//! The Auth service, and the copy of the auth state that each node has.
+//! The Auth service.
 //!
-//! The state is one key of the meta group. The node that a client calls reads it, edits it and
-//! swaps it ([`records`]), and then has every node [`confirm`] its copy before it answers.
+//! The auth state is a single key in the meta group. To change it, a node reads, edits and swaps
+//! the [record](records), and then asks every node to refresh its [`cache`] before responding.
 //!
-//! Enabling takes two such steps, so that no node is left open: only when every node knows that it
-//! is about to happen, and so serves on a lease, are callers checked anywhere.
+//! Enabling authentication takes two such rounds, so that no node is left open. It is enforced only
+//! after every node has seen the first round and therefore serves under a lease.
 
 pub mod anchor;
 pub mod cache;
@@ -29,22 +29,21 @@ use crate::middleware::Calls;
 
 pub use cache as confirm; // TEMPORARY
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The Auth service of a node.
 #[derive(Clone)]
 pub struct AuthService {
-    calls: Calls,
-    copy: AuthCopy,
+    middleware: Calls,
+    cache: AuthCopy,
     has_secret: bool,
 }
 
 impl AuthService {
-    /// The service of these calls, at the node with this copy. It refuses to enable authentication
-    /// unless the cluster has a secret.
+    /// Creates the service. Authentication can be enabled only if the cluster has a secret.
     #[must_use]
-    pub fn new(calls: Calls, copy: AuthCopy, has_secret: bool) -> Self {
-        Self { calls, copy, has_secret }
+    pub fn new(middleware: Calls, cache: AuthCopy, has_secret: bool) -> Self {
+        Self { middleware, cache, has_secret }
     }
 
     fn check(
@@ -55,10 +54,10 @@ impl AuthService {
         request: &dyn Needs,
     ) -> Result<Option<Arc<Principal>>, Failure> {
         let caller = context.caller.clone().unwrap_or_default();
-        self.calls.guard().check_by(state, &caller, right, request)
+        self.middleware.guard().check_by(state, &caller, right, request)
     }
 
-    /// Commits an edit, and has every node take it.
+    /// Commits an edit and propagates it to every node.
     async fn publish<T>(
         &self,
         shared: &Arc<Shared>,
@@ -66,7 +65,7 @@ impl AuthService {
         edit: impl FnMut(&mut AuthState) -> Result<T, Failure>,
     ) -> Result<(AuthReport, T), Failure> {
         let (revision, result) = commit(shared, context, edit).await?;
-        let silent_node_ids = self.copy.spread(shared, context, revision).await;
+        let silent_node_ids = self.cache.propagate(shared, context, revision).await;
         Ok((AuthReport { revision, silent_node_ids }, result))
     }
 
@@ -76,8 +75,8 @@ impl AuthService {
         context: &Context,
         change: Option<Change>,
     ) -> Result<wire::ChangeAuthResponse, Failure> {
-        let unknown = || Failure::of(Reason::BadRequest, "the change is none that this node knows");
-        let (change, guard) = (change.ok_or_else(unknown)?, self.calls.guard());
+        let unknown = || Failure::of(Reason::BadRequest, "the change is missing or unknown");
+        let (change, guard) = (change.ok_or_else(unknown)?, self.middleware.guard());
         let password = match &change {
             Change::AddUser(wire::AddUser { password, .. })
             | Change::SetPassword(wire::SetPassword { password, .. })
@@ -110,7 +109,7 @@ impl AuthService {
                     .to_owned(),
             ));
         }
-        let caller = self.calls.guard().identify(&context.caller.clone().unwrap_or_default());
+        let caller = self.middleware.guard().identify(&context.caller.clone().unwrap_or_default());
         if !caller.is_ok_and(|principal| principal.has(Right::Security)) {
             return Err(refused(
                 "you would be locked out: call as a user with the right `security` (kvctl user add \
@@ -137,15 +136,15 @@ impl AuthService {
             }
             _ if silent.is_empty() => Err(refused("another call has changed the mode".to_owned())),
             _ => Err(refused(format!(
-                "callers are not checked: no response from {}, which would let anyone in; start or \
-                 remove these nodes first",
+                "cannot enable authentication: no response from {}, which would let anyone in; \
+                 start or remove these nodes first",
                 silent.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(", ")
             ))),
         }
     }
 }
 
-/// Commits an edit of the newest state; returns its revision. The edit may be called again.
+/// Commits an edit of the latest state and returns the new revision. `edit` is rerun on a conflict.
 pub(crate) async fn commit<T>(
     shared: &Arc<Shared>,
     context: &Context,
@@ -170,28 +169,28 @@ pub(crate) async fn commit<T>(
 
 #[tonic::async_trait]
 impl Auth for AuthService {
-    async fn login(&self, call: Request<wire::LoginRequest>) -> Answer<wire::LoginResponse> {
-        let guard = self.calls.guard();
+    async fn login(&self, call: Request<wire::LoginRequest>) -> RpcResult<wire::LoginResponse> {
+        let guard = self.middleware.guard();
         let run = async |shared: Arc<Shared>, context: Context, it: wire::LoginRequest| {
             let caller = context.caller.unwrap_or_default();
             let user = guard.verify(&caller, &it.user, &it.password).await?;
             let ttl = shared.config.login_ttl;
             Ok(wire::LoginResponse { token: guard.sign(&user, ttl)?, ttl: Some(duration(ttl)) })
         };
-        self.calls.unary(call, run).await
+        self.middleware.unary(call, run).await
     }
 
     async fn change_password(
         &self,
         call: Request<wire::ChangePasswordRequest>,
-    ) -> Answer<wire::ChangePasswordResponse> {
-        let guard = self.calls.guard();
+    ) -> RpcResult<wire::ChangePasswordResponse> {
+        let guard = self.middleware.guard();
         let run = async |shared: Arc<Shared>, context: Context, it: wire::ChangePasswordRequest| {
             let caller = context.caller.clone().unwrap_or_default();
             let known = guard.verify_slowly(&caller, &it.user, &it.password).await?;
             let new = guard.hash(&it.new_password).await?;
             let replace = |state: &mut AuthState| {
-                // The copy that it was verified by may be older than this state.
+                // The password was verified against the cache, which may be older than this state.
                 let user = state.users.iter_mut().find(|user| user.password == known.password);
                 let changed = || Failure::of(Reason::Unauthenticated, "the password has changed");
                 user.map(|user| user.password = Some(new.clone())).ok_or_else(changed)
@@ -199,11 +198,14 @@ impl Auth for AuthService {
             let report = Some(self.publish(&shared, &context, replace).await?.0);
             Ok(wire::ChangePasswordResponse { report })
         };
-        self.calls.unary(call, run).await
+        self.middleware.unary(call, run).await
     }
 
-    async fn who_am_i(&self, call: Request<wire::WhoAmIRequest>) -> Answer<wire::WhoAmIResponse> {
-        let guard = self.calls.guard();
+    async fn who_am_i(
+        &self,
+        call: Request<wire::WhoAmIRequest>,
+    ) -> RpcResult<wire::WhoAmIResponse> {
+        let guard = self.middleware.guard();
         let run = async |_, context: Context, _| {
             let known = guard.identify(&context.caller.unwrap_or_default());
             let (principal, grants) =
@@ -214,31 +216,34 @@ impl Auth for AuthService {
                 mode: guard.state().unwrap_or_default().mode,
             })
         };
-        self.calls.unary(call, run).await
+        self.middleware.unary(call, run).await
     }
 
-    async fn get_auth(&self, call: Request<wire::GetAuthRequest>) -> Answer<wire::GetAuthResponse> {
+    async fn get_auth(
+        &self,
+        call: Request<wire::GetAuthRequest>,
+    ) -> RpcResult<wire::GetAuthResponse> {
         let run = async |shared: Arc<Shared>, context: Context, _| {
             let (_, state) = records::read(&shared, &context, AUTH_KEY, 0).await?;
             Ok(wire::GetAuthResponse { state: Some(change::without_secrets(state)) })
         };
-        self.calls.unary(call, run).await
+        self.middleware.unary(call, run).await
     }
 
     async fn change_auth(
         &self,
         call: Request<wire::ChangeAuthRequest>,
-    ) -> Answer<wire::ChangeAuthResponse> {
+    ) -> RpcResult<wire::ChangeAuthResponse> {
         let run = async |shared: Arc<Shared>, context: Context, it: wire::ChangeAuthRequest| {
             self.change(&shared, &context, it.change).await
         };
-        self.calls.unary(call, run).await
+        self.middleware.unary(call, run).await
     }
 
     async fn change_grant(
         &self,
         call: Request<wire::ChangeGrantRequest>,
-    ) -> Answer<wire::ChangeGrantResponse> {
+    ) -> RpcResult<wire::ChangeGrantResponse> {
         let run = async |shared: Arc<Shared>, context: Context, it: wire::ChangeGrantRequest| {
             let grant = |state: &mut AuthState| {
                 let caller = self.check(state, &context, Right::Discover, &it)?;
@@ -247,17 +252,17 @@ impl Auth for AuthService {
             let (report, ()) = self.publish(&shared, &context, grant).await?;
             Ok(wire::ChangeGrantResponse { report: Some(report) })
         };
-        self.calls.unary(call, run).await
+        self.middleware.unary(call, run).await
     }
 
     async fn get_audit_anchor(
         &self,
         call: Request<wire::GetAuditAnchorRequest>,
-    ) -> Answer<wire::GetAuditAnchorResponse> {
+    ) -> RpcResult<wire::GetAuditAnchorResponse> {
         let run = async |shared: Arc<Shared>, context: Context, it: wire::GetAuditAnchorRequest| {
             let (_, anchor) = records::read(&shared, &context, &anchor::key(it.node_id), 0).await?;
             Ok(wire::GetAuditAnchorResponse { anchor: Some(anchor) })
         };
-        self.calls.unary(call, run).await
+        self.middleware.unary(call, run).await
     }
 }

@@ -1,5 +1,5 @@
-//! The Cluster service: facts that each node reports about itself, without a quorum, the
-//! transfer of leaderships, and orders about the cluster's shape.
+//! The Cluster service: node status, which needs no quorum, leader transfer, and administrative
+//! requests, which the controller executes.
 
 mod transfer;
 
@@ -35,22 +35,27 @@ use crate::middleware::Calls;
 
 pub use quorate_store::admin::Orders; // TEMPORARY
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
-/// The Cluster service of a node. Facts are answered in every phase.
+/// The Cluster service. GetInfo, GetMap and GetStatus are served in every phase.
 #[derive(Clone)]
 pub struct ClusterService {
-    calls: Calls,
+    middleware: Calls,
     config: Arc<Config>,
     health: Health,
-    orders: admin::Orders,
+    admin: admin::Orders,
 }
 
 impl ClusterService {
-    /// The service of these calls.
+    /// Creates the service.
     #[must_use]
-    pub fn new(calls: Calls, config: Arc<Config>, health: Health, orders: admin::Orders) -> Self {
-        Self { calls, config, health, orders }
+    pub fn new(
+        middleware: Calls,
+        config: Arc<Config>,
+        health: Health,
+        admin: admin::Orders,
+    ) -> Self {
+        Self { middleware, config, health, admin }
     }
 
     fn info(&self, shared: Option<&Shared>) -> GetInfoResponse {
@@ -98,7 +103,7 @@ impl ClusterService {
     }
 
     async fn status(&self, shared: Option<&Shared>, omit_replicas: bool) -> GetStatusResponse {
-        let life = self.calls.life();
+        let life = self.middleware.life();
         let mut status = GetStatusResponse {
             node_id: self.config.node_id.0,
             phase: life.phase() as i32,
@@ -131,10 +136,10 @@ macro_rules! admin_handlers {
         fn $function<'a: 'future, 'future>(
             &'a self,
             request: Request<wire::$request>,
-        ) -> BoxFuture<'future, Answer<wire::$response>> {
+        ) -> BoxFuture<'future, RpcResult<wire::$response>> {
             Box::pin(async move {
-                let run = |_, context, request| (self.orders)(context, Order::$method(request));
-                let response = self.calls.unary(request, run).await?;
+                let run = |_, context, request| (self.admin)(context, Order::$method(request));
+                let response = self.middleware.unary(request, run).await?;
                 Ok(response.map(|report| wire::$response { report: Some(report) }))
             })
         }
@@ -147,7 +152,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<GetInfoRequest>,
     ) -> Result<Response<GetInfoResponse>, Status> {
-        self.calls
+        self.middleware
             .in_any_phase(request, |shared, _| async move { Ok(self.info(shared.as_deref())) })
             .await
     }
@@ -156,7 +161,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<GetMapRequest>,
     ) -> Result<Response<GetMapResponse>, Status> {
-        self.calls
+        self.middleware
             .in_any_phase(request, |shared, request| async move {
                 Ok(self.map(shared.as_deref(), &request))
             })
@@ -167,7 +172,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
-        self.calls
+        self.middleware
             .in_any_phase(request, |shared, request| async move {
                 Ok(self.status(shared.as_deref(), request.omit_replicas).await)
             })
@@ -178,7 +183,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderResponse>, Status> {
-        self.calls
+        self.middleware
             .unary(request, |shared, context, request| async move {
                 transfer::transfer(&shared, &context, request).await
             })
@@ -322,8 +327,8 @@ fn replica(shard: &Shard, raft: &RaftStatus) -> ReplicaStatus {
     }
 }
 
-/// The disk as the node last saw it: `used` bytes are its data directory's, `space` is its file
-/// system's.
+/// Builds the disk status from the size of the data directory (`used`) and the file system's
+/// `space`.
 #[must_use]
 pub fn disk_status(used: u64, space: &Space, disk: &Disk) -> DiskStatus {
     let level = disk.level();

@@ -1,4 +1,4 @@
-//! Whether the node is well: live when its threads move, ready when it takes requests.
+//! Health checks. A node is live while its threads make progress, and ready while it serves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,17 +11,17 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 /// An event loop that has not iterated for this long counts as stuck.
-const STANDSTILL: Duration = Duration::from_secs(5);
-/// How often the health service learns of a change.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval between updates of the gRPC health service.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What knows how the other nodes stand.
+/// A source of peer status.
 pub trait PeerSource: Send + Sync {
-    /// How each of them stands, as this node sees it.
+    /// The status of each peer, as seen from this node.
     fn peers(&self) -> Vec<PeerStatus>;
 }
 
-/// What is known of the node's condition. Cheap to clone.
+/// The node's health. Cheap to clone.
 #[derive(Clone)]
 pub struct Health {
     cell: SharedCell,
@@ -32,67 +32,67 @@ pub struct Health {
 }
 
 impl Health {
-    /// The health of a node that has just begun.
+    /// Creates the health state of a starting node.
     #[must_use]
     pub fn new(cell: SharedCell) -> Self {
         let life = cell.life.clone();
         Self { cell, life, peers: Arc::default(), disk: Arc::default(), warnings: Arc::default() }
     }
 
-    /// From now on the peers are known.
+    /// Sets the source of peer status.
     pub fn set_peers(&self, peers: Box<dyn PeerSource>) {
         self.peers.store(Some(Arc::new(peers)));
     }
 
-    /// How the other nodes stand, as this one sees them; empty while it knows none.
+    /// The status of each peer; empty until [`Self::set_peers`] is called.
     #[must_use]
     pub fn peers(&self) -> Vec<PeerStatus> {
         self.peers.load().as_ref().map_or_else(Vec::new, |peers| peers.peers())
     }
 
-    /// Notes how the disk stands.
+    /// Records the disk status.
     pub fn set_disk(&self, disk: DiskStatus) {
         self.disk.store(Arc::new(Some(disk)));
     }
 
-    /// The disk as it was last seen.
+    /// The last recorded disk status.
     #[must_use]
     pub fn disk(&self) -> Option<DiskStatus> {
         *self.disk.load_full()
     }
 
-    /// Notes what the operator should see to, as sentences.
+    /// Replaces the warnings for the operator.
     pub fn set_warnings(&self, warnings: Vec<String>) {
         self.warnings.store(Arc::new(warnings));
     }
 
-    /// What was last noted of that.
+    /// The current warnings for the operator.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         self.warnings.load().to_vec()
     }
 
-    /// Whether the engine's loops and the disk move.
+    /// Checks that the event loops and the disk are making progress.
     ///
     /// # Errors
-    /// What stands still.
+    /// A description of what is stuck.
     pub fn check_live(&self) -> Result<(), String> {
         let Some(shared) = self.cell.get() else { return Ok(()) };
         let idle = shared.engine.idle_for();
-        if idle > STANDSTILL {
-            return Err(format!("an engine loop has not turned for {} s", idle.as_secs()));
+        if idle > STALL_TIMEOUT {
+            return Err(format!("an event loop has been stuck for {} s", idle.as_secs()));
         }
         let busy = shared.engine.disk_busy_for();
-        if busy > STANDSTILL {
-            return Err(format!("a write to the disk has been under way for {} s", busy.as_secs()));
+        if busy > STALL_TIMEOUT {
+            return Err(format!("a disk write has been blocked for {} s", busy.as_secs()));
         }
         Ok(())
     }
 
-    /// Whether the node takes requests.
+    /// Checks that the node is serving.
     ///
     /// # Errors
-    /// What it waits for.
+    /// The node's phase, and what it is waiting for.
     pub fn check_ready(&self) -> Result<(), String> {
         match self.life.phase() {
             NodePhase::Ready => Ok(()),
@@ -104,24 +104,24 @@ impl Health {
         }
     }
 
-    /// Keeps the gRPC health service true until the node ends.
+    /// Updates the gRPC health service until the node shuts down.
     pub async fn report(self, reporter: HealthReporter) {
-        let status = |well: bool| match well {
+        let status = |healthy: bool| match healthy {
             true => ServingStatus::Serving,
             false => ServingStatus::NotServing,
         };
-        let mut told = (None, None);
+        let mut reported = (None, None);
         let mut interval = tokio::time::interval(REPORT_INTERVAL);
         loop {
             interval.tick().await;
             let now = (Some(self.check_ready().is_ok()), Some(self.check_live().is_ok()));
-            if let (true, Some(ready)) = (told.0 != now.0, now.0) {
+            if let (true, Some(ready)) = (reported.0 != now.0, now.0) {
                 reporter.set_service_status(READY_SERVICE, status(ready)).await;
             }
-            if let (true, Some(live)) = (told.1 != now.1, now.1) {
+            if let (true, Some(live)) = (reported.1 != now.1, now.1) {
                 reporter.set_service_status(LIVE_SERVICE, status(live)).await;
             }
-            told = now;
+            reported = now;
         }
     }
 }

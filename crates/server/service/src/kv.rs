@@ -18,32 +18,32 @@ use quorate_proto::v1::{
 use quorate_raft::GroupId;
 use quorate_state_machine::{BirthWish, LogTime};
 use quorate_store::Store;
-use quorate_store::context::{Answers, Context};
-use quorate_store::forward::PIECE;
+use quorate_store::context::{Context, ResponseStream};
+use quorate_store::forward::CHUNK_HEADER;
 use quorate_store::node_context::{Shared, duration};
-use quorate_store::scan::ONLY_SHARD;
+use quorate_store::scan::ONLY_SHARD_HEADER;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::middleware::{CallerConnection, Calls, KvOperation};
 use writes::ConvertedWrite;
 
-/// The Kv service of a node. Before the node is ready every call answers STARTING.
+/// The Kv service. Requests fail with STARTING until the node is ready.
 #[derive(Clone)]
 pub struct KvService {
-    calls: Calls,
+    middleware: Calls,
 }
 
 impl KvService {
-    /// The service of these calls.
+    /// Creates the service.
     #[must_use]
-    pub fn new(calls: Calls) -> Self {
-        Self { calls }
+    pub fn new(middleware: Calls) -> Self {
+        Self { middleware }
     }
 
-    /// Its calls, for those that come [directly](crate::direct).
+    /// The service's middleware, for the [`direct`] fast path.
     #[must_use]
     pub fn calls(&self) -> &Calls {
-        &self.calls
+        &self.middleware
     }
 }
 
@@ -54,7 +54,7 @@ macro_rules! write_handlers {
             &'a self,
             request: Request<v1::$request>,
         ) -> BoxFuture<'future, Result<Response<v1::$response>, Status>> {
-            Box::pin(self.calls.operation::<ConvertedWrite<v1::$request>>(request))
+            Box::pin(self.middleware.operation::<ConvertedWrite<v1::$request>>(request))
         }
     )+};
 }
@@ -65,61 +65,61 @@ impl Kv for KvService {
     quorate_proto::methods!(unary_writes => write_handlers);
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        self.calls.operation::<GetRequest>(request).await
+        self.middleware.operation::<GetRequest>(request).await
     }
 
     async fn open_session(
         &self,
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
-        self.calls
+        self.middleware
             .unary(request, |shared, context, request| async move {
                 Ok(open_session(&shared, &context, &request))
             })
             .await
     }
 
-    type MultiGetStream = Answers<MultiGetResponse>;
+    type MultiGetStream = ResponseStream<MultiGetResponse>;
 
     async fn multi_get(
         &self,
         request: Request<MultiGetRequest>,
     ) -> Result<Response<Self::MultiGetStream>, Status> {
         let level = requested_level(request.get_ref().read.as_ref());
-        let chunk_bytes = header(&request, PIECE);
-        self.calls
-            .stream(level, request, |shared, context, place, request| async move {
-                Store::new(shared).read_many(&context, place, request, chunk_bytes)
+        let chunk_bytes = header(&request, CHUNK_HEADER);
+        self.middleware
+            .stream(level, request, |shared, context, permit, request| async move {
+                Store::new(shared).read_many(&context, permit, request, chunk_bytes)
             })
             .await
     }
 
-    type ScanStream = Answers<ScanResponse>;
+    type ScanStream = ResponseStream<ScanResponse>;
 
     async fn scan(
         &self,
         request: Request<ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
         let level = requested_level(request.get_ref().read.as_ref());
-        let only_shard = header(&request, ONLY_SHARD).map(GroupId);
-        self.calls
+        let only_shard = header(&request, ONLY_SHARD_HEADER).map(GroupId);
+        self.middleware
             .stream(level, request, |shared, context, _, request| async move {
                 Store::new(shared).scan(&context, request, only_shard).await
             })
             .await
     }
 
-    type PipelineStream = Answers<PipelineResponse>;
+    type PipelineStream = ResponseStream<PipelineResponse>;
 
     async fn pipeline(
         &self,
         request: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let connection = request.extensions().get::<CallerConnection>().cloned();
-        let calls = self.calls.clone();
-        self.calls
-            .lasting(request, |context, operations| {
-                pipeline::serve(calls, context, connection, operations)
+        let middleware = self.middleware.clone();
+        self.middleware
+            .bidi_stream(request, |context, operations| {
+                pipeline::serve(middleware, context, connection, operations)
             })
             .await
     }
@@ -146,16 +146,15 @@ fn header<T: FromStr, R>(request: &Request<R>, name: &str) -> Option<T> {
     request.metadata().get(name)?.to_str().ok()?.parse().ok()
 }
 
-/// Mints a session without asking anybody: born at the median of the clocks that this node knows,
-/// never at its own alone. Leaders hold the log time near the same median, so that shards take the
-/// session though one clock is wrong.
+/// Creates a session id without contacting other nodes.
 ///
-/// A log that is ahead of the clocks, because they were once, waits for them: a session for such a
-/// shard is born no earlier than what its replica here has applied. For that shard alone, because
-/// the others would refuse it as born in their future.
+/// Its creation time is the median of the known clocks. Leaders keep log time near the same median,
+/// so shards accept the session even if one clock is wrong. A shard's log time can still be ahead
+/// after the clocks were set back. If the request names that shard, the session is created no
+/// earlier than its applied log time; other shards would reject such a session as from the future.
 ///
-/// The id names the client by the address that it called from, for its share of the shards'
-/// session tables, and is bound to the authenticated principal.
+/// The id identifies the client by its address, for the session table's quotas, and is bound to the
+/// authenticated principal.
 fn open_session(
     shared: &Shared,
     context: &Context,

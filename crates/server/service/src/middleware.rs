@@ -1,11 +1,9 @@
-//! Calls: the one wrapper that every call of every service goes through, in every phase of the
-//! node.
+//! The middleware that wraps every request of every service.
 //!
-//! It reads the call's context, asks the guard whether its caller may make it, the lifecycle
-//! whether calls are served and the admission whether there is room for one more, counts the call
-//! once when it ends (however it ends, a caller that leaves included), logs slow ones, completes
-//! failures, states what a failure means for a write, and makes the gRPC status. Handlers return
-//! bare failures.
+//! In order, it reads the request context, authorizes the caller, checks the node's phase and the
+//! required features, and applies admission control. When the request ends, even by cancellation,
+//! it is counted once and logged if slow. Handlers return plain failures; the middleware adds
+//! routing details and the write's outcome, and converts them to a gRPC status.
 
 mod request;
 
@@ -25,11 +23,11 @@ use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, ReadLevel, Reason};
 use quorate_state_machine::Map;
 use quorate_store::Store;
-use quorate_store::admission::Admitted;
-use quorate_store::context::{Answers, Context, UNKNOWN};
-use quorate_store::metrics::{ServiceMetrics, Shed};
+use quorate_store::admission::AdmissionPermit;
+use quorate_store::context::{ANONYMOUS, Context, ResponseStream};
+use quorate_store::metrics::{ServiceMetrics, ShedReason};
 use quorate_store::node_context::{
-    AnswerBudget, CallGuard, Lifecycle, Shared, SharedCell, duration,
+    AnswerBudget, DrainGuard, Lifecycle, Shared, SharedCell, duration,
 };
 use quorate_store::outcome::Subject;
 use tokio_util::sync::CancellationToken;
@@ -39,45 +37,45 @@ use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 pub use request::{KvOperation, RequestInfo, check_features, oversized};
 
 /// Calls that take longer than this are logged.
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// How long a refusal at a limit of a principal, or of the audit log, is held back. Meanwhile the
-/// call keeps its place in its connection, so a flood stops itself. Buckets hold a second, so
-/// nothing of a rate is lost by it.
-const REFUSAL_DELAY: Duration = Duration::from_millis(100);
+/// How long a rejection by a principal's limit or by the audit log is delayed. The request occupies
+/// a stream meanwhile, which throttles a flood. Token buckets hold one second's worth, so the delay
+/// does not reduce the permitted rate.
+const REJECTION_DELAY: Duration = Duration::from_millis(100);
 
-/// The shared state of the calls of all services.
+/// The middleware, shared by all services. Cheap to clone.
 #[derive(Clone)]
 pub struct Calls {
     cell: Arc<SharedCell>,
     metrics: Arc<ServiceMetrics>,
 }
 
-/// The connection that a call came on, as its listener knows it.
+/// The listener's view of the connection on which a request arrived.
 pub trait Connection: Send + Sync {
-    /// Counts the connection as used for as long as the guard lives. A stream of operations does so
-    /// while one of them is under way, and is idle between them.
+    /// Marks the connection as busy until the guard is dropped. A Pipeline holds one only while it
+    /// has operations in flight.
     fn begin(&self) -> Box<dyn Send>;
 
-    /// Whether the other end has proved to be a node of the cluster.
+    /// Whether the other end has authenticated as a node of the cluster.
     fn is_of_node(&self) -> bool;
 
-    /// Cancelled when the connection is to be closed: a stream ends then.
+    /// Cancelled when the connection should close, which asks its Pipelines to end.
     fn leaving(&self) -> &CancellationToken;
 }
 
-/// The connection of a call, which its listener puts into the extensions of the request.
+/// The request extension in which the listener passes the connection.
 #[derive(Clone)]
 pub struct CallerConnection(pub Arc<dyn Connection>);
 
-/// What a listener knows of a call beside its request.
+/// What the listener knows about a request besides its message.
 #[derive(Clone, Copy)]
 pub struct Origin<'a> {
-    /// Its headers.
+    /// The request headers.
     pub metadata: &'a MetadataMap,
-    /// Who has made it; `None` = a node passes it on.
+    /// The caller, or `None` if another node forwarded the request.
     pub caller: Option<&'a Arc<Caller>>,
-    /// What counts it unless a handler does.
+    /// Counts the request if no handler does.
     pub arrival: Option<&'a Arrival>,
 }
 
@@ -88,13 +86,13 @@ impl<'a> Origin<'a> {
 
     fn of_parts(metadata: &'a MetadataMap, extensions: &'a Extensions) -> Self {
         let is_of_node = extensions.get().is_some_and(|it: &CallerConnection| it.0.is_of_node());
-        let caller = (!is_of_node).then(|| extensions.get::<Arc<Caller>>().unwrap_or(&UNKNOWN));
+        let caller = (!is_of_node).then(|| extensions.get::<Arc<Caller>>().unwrap_or(&ANONYMOUS));
         Self { metadata, caller, arrival: extensions.get::<Arc<Arrival>>().map(Arc::as_ref) }
     }
 }
 
 impl Calls {
-    /// The calls of a node, from the start of the process on.
+    /// Creates the middleware. It is usable before the node has opened its storage.
     #[must_use]
     pub fn new(cell: SharedCell, metrics: Arc<ServiceMetrics>) -> Self {
         Self { cell: Arc::new(cell), metrics }
@@ -106,17 +104,16 @@ impl Calls {
         &self.cell.life
     }
 
-    /// What checks its calls.
+    /// The authorizer.
     #[must_use]
     pub fn guard(&self) -> &Arc<Guard> {
         &self.cell.guard
     }
 
-    /// A call with one answer, served once the node is ready; stale reads as soon as the storage is
-    /// open.
+    /// Runs a unary handler, once the node is ready.
     ///
     /// # Errors
-    /// The status of the failure.
+    /// The request was rejected, or the handler failed.
     pub async fn unary<R, T, F>(
         &self,
         request: Request<R>,
@@ -129,9 +126,9 @@ impl Calls {
     {
         let origin = Origin::of(&request);
         let mut call = self.begin(None, origin, request.get_ref());
-        let (shared, _under_way) = match self.admit(&mut call, origin, request.get_ref()) {
+        let (shared, _in_flight) = match self.admit(&mut call, origin, request.get_ref()) {
             Ok(admitted) => admitted,
-            Err(failure) => return Err(call.refuse(request, failure).await),
+            Err(failure) => return Err(call.reject(request, failure).await),
         };
         match run(shared, call.context.clone(), request.into_inner()).await {
             Ok(answer) => Ok(call.answer(answer)),
@@ -139,28 +136,29 @@ impl Calls {
         }
     }
 
-    /// A call that is one operation: as [`Self::unary`], without a copy of the context.
+    /// Executes a Get or a write. Unlike [`Self::unary`], it does not clone the context, and serves
+    /// stale reads as soon as storage is open.
     ///
     /// # Errors
-    /// The status of the failure.
+    /// The request was rejected, or the operation failed.
     pub async fn operation<R: KvOperation>(
         &self,
         request: Request<R::Request>,
     ) -> Result<Response<R::Response>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        self.operation_of(Origin::of_parts(&metadata, &extensions), R::from(request)).await
+        self.execute(Origin::of_parts(&metadata, &extensions), R::from(request)).await
     }
 
-    /// The same from its parts.
-    pub(crate) async fn operation_of<R: KvOperation>(
+    /// Like [`Self::operation`], for a request that is already converted.
+    pub(crate) async fn execute<R: KvOperation>(
         &self,
         origin: Origin<'_>,
         request: R,
     ) -> Result<Response<R::Response>, Status> {
         let mut call = self.begin(request.read_level(), origin, &request);
-        let (shared, _under_way) = match self.admit(&mut call, origin, &request) {
+        let (shared, _in_flight) = match self.admit(&mut call, origin, &request) {
             Ok(admitted) => admitted,
-            Err(failure) => return Err(Box::pin(call.refuse(request, failure)).await),
+            Err(failure) => return Err(Box::pin(call.reject(request, failure)).await),
         };
         match request.execute(&Store::new(shared), &call.context).await {
             Ok(answer) => Ok(call.answer(answer)),
@@ -168,25 +166,26 @@ impl Calls {
         }
     }
 
-    /// An operation of a Pipeline, with what a drain waits for until its answer is sent.
-    pub async fn in_pipeline<R: KvOperation>(
+    /// Executes a pipelined operation. The returned guard delays a drain until the response is
+    /// sent.
+    pub async fn pipelined<R: KvOperation>(
         &self,
         context: Context,
         request: R,
-    ) -> (Result<R::Response, Failure>, Option<Arc<CallGuard>>) {
+    ) -> (Result<R::Response, Failure>, Option<Arc<DrainGuard>>) {
         let mut call = self.call(request.read_level(), context, &request);
-        let (shared, (guard, place)) = match self.enter(&mut call, &request) {
+        let (shared, (guard, permit)) = match self.enter(&mut call, &request) {
             Ok(entered) => entered,
             Err(failure) => {
-                call.context.in_stream.iter().for_each(|stream| stream.handed_over());
+                call.context.stream_slot.iter().for_each(|stream| stream.mark_dispatched());
                 let failure = Box::pin(call.delayed(request, failure)).await;
                 return (Err(call.report(failure)), None);
             }
         };
-        // It may be given back before the end.
-        match &call.context.in_stream {
-            Some(stream) => stream.keep_place(place),
-            None => drop(place),
+        // The slot may release the permit early.
+        match &call.context.stream_slot {
+            Some(stream) => stream.hold_permit(permit),
+            None => drop(permit),
         }
         let result = match request.execute(&Store::new(shared), &call.context).await {
             Ok(answer) => {
@@ -199,8 +198,8 @@ impl Calls {
         (result, Some(guard))
     }
 
-    /// The failure of an operation of a Pipeline that is refused before it is looked at.
-    pub fn refused_in_pipeline<R: KvOperation>(
+    /// Counts and reports a pipelined operation that its stream has rejected.
+    pub fn reject_pipelined<R: KvOperation>(
         &self,
         context: &Context,
         request: &R,
@@ -209,13 +208,13 @@ impl Calls {
         self.call(request.read_level(), context.clone(), request).report(failure)
     }
 
-    /// The room for answers that are not taken; `None` while the node has no storage.
+    /// The budget for unread responses; `None` until storage is open.
     #[must_use]
     pub fn answers(&self) -> Option<Arc<dyn AnswerBudget>> {
         Some(self.cell.get()?.answers.clone())
     }
 
-    /// The mistake to make, in a build that has them.
+    /// The active seeded bugs.
     #[must_use]
     pub fn bugs(&self) -> Bugs {
         self.cell.get().map_or_else(Bugs::default, |shared| shared.config.bugs)
@@ -227,22 +226,22 @@ impl Calls {
         self.cell.get()?.map.get()
     }
 
-    /// The longest value that the node takes, in bytes.
+    /// The maximum size of a value, in bytes.
     #[must_use]
     pub fn value_bytes_max(&self) -> usize {
         self.cell.get().map_or(VALUE_BYTES_CEILING, |shared| shared.rules.value_bytes_max)
     }
 
-    /// A call that lasts as long as its stream, which a drain does not wait for: what comes on it
-    /// is counted by itself.
+    /// Runs a bidirectional streaming handler. A drain waits for the stream's operations, but not
+    /// for the stream itself.
     ///
     /// # Errors
-    /// The status of a failure before the first message.
-    pub async fn lasting<R, T, S>(
+    /// The stream was rejected.
+    pub async fn bidi_stream<R, T, S>(
         &self,
         request: Request<Streaming<R>>,
         run: impl FnOnce(Context, Streaming<R>) -> S,
-    ) -> Result<Response<Answers<T>>, Status>
+    ) -> Result<Response<ResponseStream<T>>, Status>
     where
         R: RequestInfo + Default,
         T: Message + 'static,
@@ -251,25 +250,25 @@ impl Calls {
         // No message has arrived yet, so the stream is checked like an empty one.
         let mut call = self.begin(None, Origin::of(&request), &R::default());
         if let Err(failure) = self.enter(&mut call, &R::default()) {
-            return Err(call.refuse(request, failure).await);
+            return Err(call.reject(request, failure).await);
         }
-        // What comes on it has passes of its own.
+        // Each operation is authorized separately.
         std::mem::take(&mut call.pass).end(Code::Ok as i32, Reason::Unspecified);
         let answers = run(call.context.clone(), request.into_inner());
         Ok(counted(call, answers, None))
     }
 
-    /// A call that is answered with a stream. It ends when the stream does, or when its reader
-    /// leaves. `run` has its place among the calls under way, which must not wait for a reader.
+    /// Runs a server-streaming read, which lasts until the stream ends or the client disconnects.
+    /// `run` receives the admission permit, and must not hold it while waiting for the client.
     ///
     /// # Errors
-    /// The status of a failure before the first message.
+    /// The request failed before its first message.
     pub async fn stream<R, T, S, F>(
         &self,
         level: ReadLevel,
         request: Request<R>,
-        run: impl FnOnce(Arc<Shared>, Context, Option<Admitted>, R) -> F,
-    ) -> Result<Response<Answers<T>>, Status>
+        run: impl FnOnce(Arc<Shared>, Context, Option<AdmissionPermit>, R) -> F,
+    ) -> Result<Response<ResponseStream<T>>, Status>
     where
         R: RequestInfo,
         T: Message + 'static,
@@ -278,21 +277,20 @@ impl Calls {
     {
         let origin = Origin::of(&request);
         let mut call = self.begin(Some(level), origin, request.get_ref());
-        let (shared, (guard, place)) = match self.admit(&mut call, origin, request.get_ref()) {
+        let (shared, (guard, permit)) = match self.admit(&mut call, origin, request.get_ref()) {
             Ok(admitted) => admitted,
-            Err(failure) => return Err(call.refuse(request, failure).await),
+            Err(failure) => return Err(call.reject(request, failure).await),
         };
-        match run(shared, call.context.clone(), place, request.into_inner()).await {
+        match run(shared, call.context.clone(), permit, request.into_inner()).await {
             Ok(answers) => Ok(counted(call, answers, Some(guard))),
             Err(failure) => Err(call.fail(failure)),
         }
     }
 
-    /// A call that is answered in every phase of the node, with the shared state where there is one
-    /// already.
+    /// Runs a unary handler in any phase of the node, passing the node context if it exists yet.
     ///
     /// # Errors
-    /// The status of the failure.
+    /// The request was rejected, or the handler failed.
     pub async fn in_any_phase<R, T, F>(
         &self,
         request: Request<R>,
@@ -307,7 +305,7 @@ impl Calls {
         let allowed = self.authorize(&mut call, request.get_ref());
         let features = request.get_ref().required_features();
         if let Err(failure) = allowed.and_then(|()| check_features(features)) {
-            return Err(call.refuse(request, failure).await);
+            return Err(call.reject(request, failure).await);
         }
         match run(self.cell.get(), request.into_inner()).await {
             Ok(answer) => Ok(call.answer(answer)),
@@ -320,7 +318,7 @@ impl Calls {
         level: Option<ReadLevel>,
         origin: Origin<'_>,
         request: &R,
-    ) -> Call {
+    ) -> ActiveRequest {
         if let Some(arrival) = origin.arrival {
             arrival.handled.store(true, Ordering::Relaxed);
         }
@@ -332,14 +330,28 @@ impl Calls {
         level: Option<ReadLevel>,
         context: Context,
         request: &R,
-    ) -> Call {
-        let (method, scope, calls) = (R::METHOD, request.outcome_scope(), self.clone());
+    ) -> ActiveRequest {
+        let (method, scope, middleware) = (R::METHOD, request.outcome_scope(), self.clone());
         let (code, reason, pass) = (Code::Cancelled as i32, Reason::Unspecified, Pass::default());
-        Call { context, method, level, scope, calls, code, reason, pass, is_limited: false }
+        ActiveRequest {
+            context,
+            method,
+            level,
+            scope,
+            middleware,
+            code,
+            reason,
+            pass,
+            is_limited: false,
+        }
     }
 
-    /// Has the guard let a call in, unless that of the node which passes it on has.
-    fn authorize<R: RequestInfo>(&self, call: &mut Call, request: &R) -> Result<(), Failure> {
+    /// Authorizes a request, unless the forwarding node already has.
+    fn authorize<R: RequestInfo>(
+        &self,
+        call: &mut ActiveRequest,
+        request: &R,
+    ) -> Result<(), Failure> {
         let Some(caller) = &call.context.caller else { return Ok(()) };
         let pass = self.cell.guard.admit(Ask {
             caller,
@@ -354,77 +366,71 @@ impl Calls {
         Ok(())
     }
 
-    /// As [`Self::enter`], for a call whose listener makes the drain wait until its answer is sent.
+    /// Like [`Self::enter`], and also delays a drain until the listener has sent the response.
     fn admit<R: RequestInfo>(
         &self,
-        call: &mut Call,
+        call: &mut ActiveRequest,
         origin: Origin<'_>,
         request: &R,
-    ) -> Result<(Arc<Shared>, UnderWay), Failure> {
-        let (shared, under_way) = self.enter(call, request)?;
+    ) -> Result<(Arc<Shared>, InFlightGuards), Failure> {
+        let (shared, in_flight) = self.enter(call, request)?;
         if let Some(arrival) = origin.arrival {
-            // It is given once; a second one would only be dropped earlier.
-            let _ = arrival.guard.set(under_way.0.clone());
+            // A request is admitted only once, so the cell is empty.
+            let _ = arrival.guard.set(in_flight.0.clone());
         }
-        Ok((shared, under_way))
+        Ok((shared, in_flight))
     }
 
-    /// Whether the node takes the request: with what a drain waits for, and the request's place.
-    /// The guard is taken before the phase is read, so that a drain that begins later sees it.
-    ///
-    /// # Errors
-    /// The failure of a request that is not allowed, comes before the node is ready or while it
-    /// drains, requires more than this version has, or comes when there is too much to do.
+    /// Checks permissions, phase, features and admission, in that order. The request is counted
+    /// before the phase is read, so that a drain that starts later waits for it.
     fn enter<R: RequestInfo>(
         &self,
-        call: &mut Call,
+        call: &mut ActiveRequest,
         request: &R,
-    ) -> Result<(Arc<Shared>, UnderWay), Failure> {
+    ) -> Result<(Arc<Shared>, InFlightGuards), Failure> {
         self.authorize(call, request)?;
-        let Call { method, level, ref context, .. } = *call;
+        let ActiveRequest { method, level, ref context, .. } = *call;
         let guard = Arc::new(self.cell.life.call());
-        let shared = self.admitted(level)?;
+        let shared = self.check_phase(level)?;
         check_features(request.required_features())?;
         match shared.admission.admit(method, context, request.held_bytes()) {
-            Ok(place) => Ok((shared, (guard, place))),
+            Ok(permit) => Ok((shared, (guard, permit))),
             Err(failure) => {
-                shared.metrics.shed(Shed::Calls).inc();
+                shared.metrics.shed(ShedReason::Calls).inc();
                 Err(failure)
             }
         }
     }
 
-    fn admitted(&self, level: Option<ReadLevel>) -> Result<Arc<Shared>, Failure> {
+    fn check_phase(&self, level: Option<ReadLevel>) -> Result<Arc<Shared>, Failure> {
         match level {
-            // A draining node rejects these too: they would keep it, and be cut off.
+            // A draining node rejects even stale reads, which would delay it and then be cut off.
             Some(ReadLevel::Stale) if !self.cell.life.refuses() => self.cell.open(),
             _ => self.cell.serving(),
         }
     }
 }
 
-/// What a call holds until its end: what the drain waits for, and its place.
-type UnderWay = (Arc<CallGuard>, Option<Admitted>);
+/// What an admitted request holds: its drain guard and its admission permit.
+type InFlightGuards = (Arc<DrainGuard>, Option<AdmissionPermit>);
 
-/// A call of the client API from its arrival on. One that no handler ever has is counted when this
-/// is dropped: refused at the door, not readable, of a method that is not there, or given up before
-/// its request was whole.
+/// Tracks a client request from its arrival. If no handler ever sees the request, because it is
+/// rejected by the listener, malformed, unknown or abandoned, it is counted when this is dropped.
 pub struct Arrival {
     metrics: Arc<ServiceMetrics>,
-    /// `None` = this version does not know it.
+    /// `None` if the method is unknown.
     method: Option<Method>,
     began: Instant,
     code: AtomicI32,
-    /// Whether a handler has it, and with it a [`Call`] that counts it.
+    /// Whether a handler has created a [`ActiveRequest`], which then counts the request.
     handled: AtomicBool,
-    /// What the drain waits for, of a call that was admitted: not for its handler alone, but until
-    /// its answer is sent, which is as long as the listener keeps this.
-    guard: OnceLock<Arc<CallGuard>>,
+    /// The drain guard of an admitted request. The listener holds it until the response is sent.
+    guard: OnceLock<Arc<DrainGuard>>,
 }
 
 impl Arrival {
-    /// The call of this path; `None` if it is not of the client API. Goes into the extensions of
-    /// the request.
+    /// Starts tracking a request, or returns `None` if `path` is not in the client API. The result
+    /// belongs in the request's extensions.
     #[must_use]
     pub fn of(path: &str, metrics: &Arc<ServiceMetrics>) -> Option<Arc<Self>> {
         let (_, method) = path.strip_prefix("/quorate.v1.")?.split_once('/')?;
@@ -438,13 +444,13 @@ impl Arrival {
         }))
     }
 
-    /// Whether a handler has the call.
+    /// Whether a handler has received the request.
     #[must_use]
     pub fn is_handled(&self) -> bool {
         self.handled.load(Ordering::Relaxed)
     }
 
-    /// Takes the code that the call was answered with, should no handler have had it.
+    /// Records the status code, for a request that no handler counts.
     pub fn answered(&self, code: i32) {
         self.code.store(code, Ordering::Relaxed);
     }
@@ -463,37 +469,36 @@ impl Drop for Arrival {
     }
 }
 
-/// One call under way. It is counted when it is dropped, with the code that it has then: CANCELLED,
-/// if its caller left before the end.
-struct Call {
+/// A request in flight. It is counted on drop, as CANCELLED unless it has finished.
+struct ActiveRequest {
     context: Context,
     method: Method,
     level: Option<ReadLevel>,
     scope: Subject,
-    calls: Calls,
+    middleware: Calls,
     code: i32,
     reason: Reason,
     pass: Pass,
-    /// Whether the guard has refused it as too much.
+    /// Whether a principal's limit or the audit log rejected the request.
     is_limited: bool,
 }
 
-impl Call {
-    /// The status of a call that is not let in.
-    async fn refuse<R>(self, request: R, failure: Failure) -> Status {
+impl ActiveRequest {
+    /// Rejects a request that was not admitted.
+    async fn reject<R>(self, request: R, failure: Failure) -> Status {
         let failure = self.delayed(request, failure).await;
         self.fail(failure)
     }
 
-    /// A refusal, when it is due: that of a limit after [`REFUSAL_DELAY`], but in time for the
-    /// caller, which would otherwise not know that its write was not applied.
+    /// Delays a rate-limit rejection by [`REJECTION_DELAY`], but well within the deadline, so that
+    /// the caller still learns that its write was not applied.
     async fn delayed<R>(&self, request: R, failure: Failure) -> Failure {
         drop(request);
         if !self.is_limited {
             return failure;
         }
         let left = self.context.deadline.saturating_duration_since(tokio::time::Instant::now());
-        let delay = REFUSAL_DELAY.min(left / 2);
+        let delay = REJECTION_DELAY.min(left / 2);
         tokio::time::sleep(delay).await;
         let wait = failure.retry_after.and_then(|wait| Duration::try_from(wait).ok());
         Failure { retry_after: wait.map(|wait| duration(wait.saturating_sub(delay))), ..failure }
@@ -503,7 +508,7 @@ impl Call {
         self.pass.charge(|| answer.encoded_len());
         self.code = Code::Ok as i32;
         let mut response = Response::new(answer);
-        self.context.sign(response.metadata_mut());
+        self.context.echo_request_id(response.metadata_mut());
         response
     }
 
@@ -512,9 +517,9 @@ impl Call {
         self.context.status(&failure)
     }
 
-    /// The failure as it is sent; the call ends with it.
+    /// Completes a failure for the caller, and records it as the request's result.
     fn report(&mut self, failure: Failure) -> Failure {
-        let failure = match self.calls.cell.get() {
+        let failure = match self.middleware.cell.get() {
             Some(shared) => shared.complete(failure),
             None => failure,
         };
@@ -523,14 +528,14 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl Drop for ActiveRequest {
     fn drop(&mut self) {
         std::mem::take(&mut self.pass).end(self.code, self.reason);
         let took = self.context.started.elapsed();
         let Self { method, level, .. } = *self;
-        self.calls.metrics.requests.observe(method, self.code, level, took);
-        // A stream of operations lives as long as its client.
-        if took >= SLOW && method != Method::Pipeline {
+        self.middleware.metrics.requests.observe(method, self.code, level, took);
+        // A Pipeline lives as long as its client.
+        if took >= SLOW_THRESHOLD && method != Method::Pipeline {
             let (method, code, hops) = (method.name(), self.code, self.context.hops);
             let request_id = escape::controls(&self.context.request_id);
             let stages = self.context.stages.lock();
@@ -541,27 +546,27 @@ impl Drop for Call {
     }
 }
 
-/// The response of a call that is answered with a stream; its end is that of the call.
+/// Wraps a response stream so that the request is counted when the stream ends.
 fn counted<T: Message + 'static>(
-    call: Call,
+    call: ActiveRequest,
     answers: impl Stream<Item = Result<T, Failure>> + Send + 'static,
-    under_way: Option<Arc<CallGuard>>,
-) -> Response<Answers<T>> {
+    in_flight: Option<Arc<DrainGuard>>,
+) -> Response<ResponseStream<T>> {
     let context = call.context.clone();
-    let answers = Counted { answers: Box::pin(answers), call: Some((call, under_way)) };
-    let mut response = Response::new(Box::pin(answers) as Answers<T>);
-    context.sign(response.metadata_mut());
+    let answers = CountedStream { answers: Box::pin(answers), call: Some((call, in_flight)) };
+    let mut response = Response::new(Box::pin(answers) as ResponseStream<T>);
+    context.echo_request_id(response.metadata_mut());
     response
 }
 
-/// The answers of a call, counted at their end.
-struct Counted<S> {
+/// A response stream that owns its request's accounting.
+struct CountedStream<S> {
     answers: Pin<Box<S>>,
-    /// With what a drain waits for; `None` once the end was counted.
-    call: Option<(Call, Option<Arc<CallGuard>>)>,
+    /// The request and its drain guard; `None` once the stream has ended.
+    call: Option<(ActiveRequest, Option<Arc<DrainGuard>>)>,
 }
 
-impl<T: Message, S: Stream<Item = Result<T, Failure>>> Stream for Counted<S> {
+impl<T: Message, S: Stream<Item = Result<T, Failure>>> Stream for CountedStream<S> {
     type Item = Result<T, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Self::Item>> {
@@ -573,10 +578,10 @@ impl<T: Message, S: Stream<Item = Result<T, Failure>>> Stream for Counted<S> {
             }
             Poll::Ready(Some(Err(failure))) => {
                 let call = self.call.take();
-                Poll::Ready(call.map(|(call, _under_way)| Err(call.fail(failure))))
+                Poll::Ready(call.map(|(call, _in_flight)| Err(call.fail(failure))))
             }
             Poll::Ready(None) => {
-                if let Some((mut call, _under_way)) = self.call.take() {
+                if let Some((mut call, _in_flight)) = self.call.take() {
                     call.code = Code::Ok as i32;
                 }
                 Poll::Ready(None)

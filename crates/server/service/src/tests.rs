@@ -1,10 +1,11 @@
-//! Reads and refused writes over the services of a node alone, without listeners and peers.
+//! Tests of the services and the store on real engines, without listeners or Raft peers.
 
 mod bounds;
 mod calls;
 mod corpus;
 mod multi_get;
 mod pages;
+mod paths;
 mod pipeline;
 mod pressure;
 mod reasons;
@@ -13,7 +14,6 @@ mod session_owner;
 mod sessions;
 mod store;
 mod transfers;
-mod ways;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,18 +67,18 @@ const READER_THREADS: usize = 4;
 const SCAN_THREADS: usize = 2;
 
 /// The bytes of answers that are held, and their bound.
-struct Answers {
+struct TestBudget {
     used: AtomicU64,
     limit: AtomicU64,
 }
 
-impl Default for Answers {
+impl Default for TestBudget {
     fn default() -> Self {
         Self { used: AtomicU64::new(0), limit: AtomicU64::new(u64::MAX) }
     }
 }
 
-impl AnswerBudget for Answers {
+impl AnswerBudget for TestBudget {
     fn take(&self, bytes: u64) -> bool {
         let used = self.used.fetch_add(bytes, Ordering::SeqCst) + bytes;
         let fits = used <= self.limit.load(Ordering::SeqCst);
@@ -201,7 +201,7 @@ impl Node {
             },
             metrics,
             admission: Admissions::new(config.memory.requests_held()),
-            answers: Arc::new(Answers::default()),
+            answers: Arc::new(TestBudget::default()),
             life: cell.life.clone(),
             transfers: Transfers::default(),
             disk: Arc::default(),
@@ -556,11 +556,11 @@ fn a_node_without_a_replica_goes_round_a_node_that_does_not_answer() {
         assert_eq!(routing::other_replicas(&asked.shared, &owner).last(), Some(&silent_id));
         put("b", long, None).await.expect("it is written");
         // Without that memory, a read and a write of a session go on after their share of the time.
-        asked.shared.forward.known.answered(NodeId(3), None);
-        asked.shared.forward.known.answered(NodeId(4), None);
+        asked.shared.forward.leaders.record_success(NodeId(3), None);
+        asked.shared.forward.leaders.record_success(NodeId(4), None);
         put("c", long, Some(1)).await.expect("it is written");
-        asked.shared.forward.known.answered(NodeId(3), None);
-        asked.shared.forward.known.answered(NodeId(4), None);
+        asked.shared.forward.leaders.record_success(NodeId(3), None);
+        asked.shared.forward.leaders.record_success(NodeId(4), None);
         let get = GetRequest { key: Bytes::from_static(b"c"), ..GetRequest::default() };
         assert!(asked.kv.get(Request::new(get)).await.expect("an answer").get_ref().found);
         server.abort();

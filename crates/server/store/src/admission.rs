@@ -1,14 +1,13 @@
-//! Admission: calls beyond what a node does in time are refused before work is done for them.
+//! Admission control: an adaptive concurrency limit that sheds requests before any work is done.
 //!
-//! More calls under way than keep the node busy make nothing faster: each only waits longer, until
-//! callers give up what was nearly done, and all work is for callers who have left. The number that
-//! keeps it busy differs with the machine and the calls, so it is measured: when even the shortest
-//! delay of a window is above `TARGET`, calls queue, and the limit goes down in proportion
-//! (Little's law); while it is below and the limit was reached, the limit goes up. One slow call
-//! among fast ones changes nothing, as in CoDel.
+//! Concurrency beyond what saturates the node only adds queueing delay, until clients time out and
+//! all work is wasted. The saturation point depends on the machine and the workload, so it is
+//! measured. If the minimum delay in a window exceeds `TARGET`, the limit shrinks in proportion
+//! (Little's law). If it does not and the limit was reached, the limit grows. As in CoDel, using
+//! the minimum ignores isolated slow requests.
 //!
-//! Up to `FLOOR` calls are always taken: on a slow disk the delay is not of a queue, and calls
-//! that share a barrier are what makes such a disk fast.
+//! The limit never falls below `FLOOR`. On a slow disk the delay is not caused by queueing, and
+//! throughput depends on many writes sharing each sync.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,64 +21,64 @@ use tokio::time::Instant;
 
 use crate::context::Context;
 
-/// The delay that a queue may add.
+/// The acceptable queueing delay.
 const TARGET: Duration = Duration::from_millis(50);
-/// How long delays are measured before the limit follows them.
+/// The interval between adjustments of the limit.
 const WINDOW: Duration = Duration::from_millis(100);
-/// The least limit, and the first: what one connection may have under way by default.
+/// The minimum and initial limit, equal to one connection's default concurrency.
 const FLOOR: usize = 256;
-/// The greatest limit.
+/// The maximum limit.
 const CEILING: usize = 4_096;
-/// What a refused caller is asked to wait.
+/// The retry delay suggested to a rejected caller.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// The calls of one sort under way, and how many may be.
+/// The concurrency limit for one class of requests.
 #[derive(Debug)]
-pub struct Admission {
-    /// The sort, for sentences.
+pub struct ConcurrencyLimiter {
+    /// The name of the class, for error messages.
     what: &'static str,
-    under_way: AtomicUsize,
+    in_flight: AtomicUsize,
     limit: AtomicUsize,
-    /// Bytes of their requests, and the bound of these.
+    /// The bytes of the requests in flight.
     held: Mutex<Taken>,
     held_max: u64,
-    window: Mutex<Window>,
+    window: Mutex<DelayWindow>,
 }
 
-/// The delays of a window of time.
+/// The measurements of one interval.
 #[derive(Debug)]
-struct Window {
+struct DelayWindow {
     ends: Instant,
-    /// The shortest delay that ended in it.
-    shortest: Option<Duration>,
-    /// The shortest one of the window before.
-    shortest_before: Option<Duration>,
-    /// The most calls that were under way, refused ones not counted.
-    most: usize,
+    /// The minimum delay observed.
+    min_delay: Option<Duration>,
+    /// The minimum delay of the previous window.
+    previous_min_delay: Option<Duration>,
+    /// The peak number of admitted requests in flight.
+    peak: usize,
 }
 
-/// The admissions of a node's calls. Writes and reads wait for different things, and neither is
-/// refused because of the other.
+/// A node's concurrency limits. Reads and writes wait for different resources, so they are limited
+/// independently.
 #[derive(Debug)]
 pub struct Admissions {
-    /// Of writes.
-    pub writes: Arc<Admission>,
-    /// Of reads of keys that are named. Scans have bounds of their own.
-    pub reads: Arc<Admission>,
+    /// The limit for writes.
+    pub writes: Arc<ConcurrencyLimiter>,
+    /// The limit for point reads. Scans are limited separately.
+    pub reads: Arc<ConcurrencyLimiter>,
 }
 
 impl Admissions {
-    /// The admissions of a node that holds up to `held_max` bytes of the requests of writes, and of
-    /// the keys of reads a quarter of that. A Get is small, and counts by its number alone.
+    /// Allows `held_max` bytes of write requests in flight, and a quarter of that for MultiGet. A
+    /// Get is small and counts only towards the concurrency.
     #[must_use]
     pub fn new(held_max: u64) -> Self {
-        let reads = Admission::of("reads", held_max / 4);
-        Self { writes: Admission::of("writes", held_max), reads }
+        let reads = ConcurrencyLimiter::of("reads", held_max / 4);
+        Self { writes: ConcurrencyLimiter::of("writes", held_max), reads }
     }
 
-    /// The admission of a method; `None` for calls that are always taken: they cost little, have
-    /// bounds of their own, or show how the node is.
-    fn of(&self, method: Method) -> Option<&Arc<Admission>> {
+    /// The limit for a method. Those without one are cheap, limited elsewhere, or needed to
+    /// diagnose the node.
+    fn of(&self, method: Method) -> Option<&Arc<ConcurrencyLimiter>> {
         match method.class() {
             MethodClass::KeyWrite => Some(&self.writes),
             MethodClass::KeyRead => Some(&self.reads),
@@ -87,51 +86,50 @@ impl Admissions {
         }
     }
 
-    /// A place for a call whose request has `bytes`, which it holds until its end.
+    /// Admits a request of `bytes`. Returns `None` if its method is not limited.
     ///
     /// # Errors
-    /// OVERLOADED: a limit is reached, or the call's time is shorter than the shortest delay.
+    /// OVERLOADED if a limit is reached, or the deadline is nearer than the minimum delay.
     pub fn admit(
         &self,
         method: Method,
         context: &Context,
         bytes: u64,
-    ) -> Result<Option<Admitted>, Failure> {
+    ) -> Result<Option<AdmissionPermit>, Failure> {
         self.of(method).map(|admission| admission.admit(context, bytes)).transpose()
     }
 }
 
-/// The place of one call under way.
+/// The permit of one request in flight, released on drop.
 #[derive(Debug)]
-pub struct Admitted {
-    admission: Arc<Admission>,
-    /// The bytes that it holds.
+pub struct AdmissionPermit {
+    admission: Arc<ConcurrencyLimiter>,
+    /// The request bytes charged to the limit.
     bytes: u64,
 }
 
-impl Drop for Admitted {
+impl Drop for AdmissionPermit {
     fn drop(&mut self) {
         let admission = &self.admission;
-        admission.under_way.fetch_sub(1, Ordering::AcqRel);
+        admission.in_flight.fetch_sub(1, Ordering::AcqRel);
         let mut held = admission.held.lock();
         *held = held.without(self.bytes);
     }
 }
 
-impl Admission {
-    /// The admission of calls of a sort, named in the plural, with up to `held_max` bytes of
-    /// requests.
+impl ConcurrencyLimiter {
+    /// Creates a limit for `what` (a plural noun), with up to `held_max` request bytes in flight.
     #[must_use]
     pub fn of(what: &'static str, held_max: u64) -> Arc<Self> {
-        let window = Window {
+        let window = DelayWindow {
             ends: Instant::now() + WINDOW,
-            shortest: None,
-            shortest_before: None,
-            most: 0,
+            min_delay: None,
+            previous_min_delay: None,
+            peak: 0,
         };
         Arc::new(Self {
             what,
-            under_way: AtomicUsize::new(0),
+            in_flight: AtomicUsize::new(0),
             limit: AtomicUsize::new(FLOOR),
             held: Mutex::default(),
             held_max,
@@ -139,117 +137,120 @@ impl Admission {
         })
     }
 
-    /// A place for a call whose request has `bytes`. Calls with large requests leave a quarter of
-    /// the places and of the bytes to small ones.
+    /// Admits a request of `bytes`. A quarter of both limits is reserved for small requests.
     ///
     /// # Errors
-    /// OVERLOADED: a limit is reached, or the call's time is shorter than the shortest delay.
-    pub fn admit(self: &Arc<Self>, context: &Context, bytes: u64) -> Result<Admitted, Failure> {
-        let under_way = self.under_way.fetch_add(1, Ordering::AcqRel) + 1;
-        // From here on it is given back, whatever comes.
-        let mut place = Admitted { admission: self.clone(), bytes: 0 };
+    /// OVERLOADED if a limit is reached, or the deadline is nearer than the minimum delay.
+    pub fn admit(
+        self: &Arc<Self>,
+        context: &Context,
+        bytes: u64,
+    ) -> Result<AdmissionPermit, Failure> {
+        let in_flight = self.in_flight.fetch_add(1, Ordering::AcqRel) + 1;
+        // Created first, so that every early return undoes the increment.
+        let mut permit = AdmissionPermit { admission: self.clone(), bytes: 0 };
         let limit = room_for(bytes, self.limit.load(Ordering::Acquire) as u64) as usize;
         let what = self.what;
-        if under_way > limit {
+        if in_flight > limit {
             let message = format!(
-                "this node has {limit} {what} under way and takes no more, because each waits \
-                 longer than {TARGET:?}; try again later"
+                "this node has {limit} {what} in flight, the limit while each waits longer than \
+                 {TARGET:?}; try again later"
             );
             return Err(overloaded(message));
         }
-        if !self.hold(&mut place, bytes) {
+        if !self.hold(&mut permit, bytes) {
             let message = format!(
-                "this node holds too many bytes of {what} under way for one of {bytes} bytes; the \
-                 limit is {} bytes, a share of --memory; try again later",
+                "this node holds too many bytes of {what} in flight to admit another of {bytes} \
+                 bytes; the limit is {} bytes, a share of --memory; try again later",
                 self.held_max
             );
             return Err(overloaded(message));
         }
         let now = Instant::now();
         let mut window = self.window.lock();
-        self.turn(&mut window, now);
-        window.most = window.most.max(under_way);
+        self.roll_window(&mut window, now);
+        window.peak = window.peak.max(in_flight);
         let left = context.deadline.saturating_duration_since(now);
         match window.delay() {
             Some(delay) if delay > left => {
                 let message = format!(
-                    "the call has {left:.1?} left, and {what} now take {delay:.1?} at least; give \
-                     it more time"
+                    "the call has {left:.1?} left, and {what} now take {delay:.1?} at least; \
+                     increase the timeout"
                 );
                 Err(overloaded(message))
             }
-            _ => Ok(place),
+            _ => Ok(permit),
         }
     }
 
-    /// Counts the bytes of a call, if they have room.
-    fn hold(&self, place: &mut Admitted, bytes: u64) -> bool {
+    /// Charges `bytes` to the permit, and returns whether they fit.
+    fn hold(&self, permit: &mut AdmissionPermit, bytes: u64) -> bool {
         let mut held = self.held.lock();
         let fits = held.has_room(bytes, self.held_max);
         if fits {
             *held = held.with(bytes);
-            place.bytes = bytes;
+            permit.bytes = bytes;
         }
         fits
     }
 
-    /// The bytes of large requests of calls under way.
+    /// The bytes of large requests in flight.
     #[must_use]
     pub fn large_bytes(&self) -> u64 {
         self.held.lock().large
     }
 
-    /// Notes how long a call waited for the engine: from its offer to its answer.
+    /// Records how long a request waited for the engine.
     pub fn observe(&self, delay: Duration) {
         let now = Instant::now();
         let mut window = self.window.lock();
-        self.turn(&mut window, now);
-        window.shortest = Some(window.shortest.map_or(delay, |shortest| shortest.min(delay)));
+        self.roll_window(&mut window, now);
+        window.min_delay = Some(window.min_delay.map_or(delay, |min_delay| min_delay.min(delay)));
     }
 
-    /// Ends the window if its time is over, and lets the limit follow its delays.
-    fn turn(&self, window: &mut Window, now: Instant) {
+    /// If the window has expired, adjusts the limit and starts a new window.
+    fn roll_window(&self, window: &mut DelayWindow, now: Instant) {
         if now < window.ends {
             return;
         }
         let limit = self.limit.load(Ordering::Acquire);
-        let next = match window.shortest {
-            Some(shortest) if shortest > TARGET => {
-                let fits = window.most as f64 * TARGET.as_secs_f64() / shortest.as_secs_f64();
+        let next = match window.min_delay {
+            Some(min_delay) if min_delay > TARGET => {
+                let fits = window.peak as f64 * TARGET.as_secs_f64() / min_delay.as_secs_f64();
                 (fits as usize).clamp(FLOOR, limit)
             }
-            // Not reached, the limit says nothing of what the node could do.
-            Some(_) if window.most >= limit => limit + limit / 8,
+            // Grow only a limit that was actually reached.
+            Some(_) if window.peak >= limit => limit + limit / 8,
             _ => limit,
         };
         self.limit.store(next.min(CEILING), Ordering::Release);
-        // After a pause the delays before it say nothing any more.
+        // Delays from before an idle period are obsolete.
         let recent = now < window.ends + WINDOW;
-        *window = Window {
+        *window = DelayWindow {
             ends: now + WINDOW,
-            shortest: None,
-            shortest_before: window.shortest.filter(|_| recent),
-            most: self.under_way.load(Ordering::Acquire).min(limit),
+            min_delay: None,
+            previous_min_delay: window.min_delay.filter(|_| recent),
+            peak: self.in_flight.load(Ordering::Acquire).min(limit),
         };
     }
 
-    /// How many calls are under way.
+    /// The number of requests in flight.
     #[cfg(feature = "testing")]
-    pub fn under_way(&self) -> usize {
-        self.under_way.load(Ordering::Acquire)
+    pub fn in_flight(&self) -> usize {
+        self.in_flight.load(Ordering::Acquire)
     }
 
-    /// How many calls may be under way now.
+    /// The current concurrency limit.
     #[must_use]
     pub fn limit(&self) -> usize {
         self.limit.load(Ordering::Acquire)
     }
 }
 
-impl Window {
-    /// The shortest delay lately.
+impl DelayWindow {
+    /// The minimum delay over this window and the previous one.
     fn delay(&self) -> Option<Duration> {
-        match (self.shortest, self.shortest_before) {
+        match (self.min_delay, self.previous_min_delay) {
             (Some(now), Some(before)) => Some(now.min(before)),
             (now, before) => now.or(before),
         }
@@ -276,8 +277,8 @@ mod tests {
         Context::of(&metadata)
     }
 
-    /// A node that does `rate` calls per second, each of which takes at least `least`, and is
-    /// offered others as often: what it took, what it refused, and the longest delay.
+    /// The result of offering load to a simulated node that completes `rate` requests per second,
+    /// each taking at least `least`.
     #[derive(Debug, Default)]
     struct Load {
         done: usize,
@@ -286,18 +287,19 @@ mod tests {
     }
 
     async fn offer(
-        admission: &Arc<Admission>,
+        admission: &Arc<ConcurrencyLimiter>,
         (rate, least): (usize, Duration),
         offered: usize,
         seconds: usize,
     ) -> Load {
         const STEP: Duration = Duration::from_millis(10);
         let steps = 100;
-        let (mut load, mut queue) = (Load::default(), VecDeque::<(Instant, Admitted)>::new());
+        let (mut load, mut queue) =
+            (Load::default(), VecDeque::<(Instant, AdmissionPermit)>::new());
         for _ in 0..seconds * steps {
             for _ in 0..offered / steps {
                 match admission.admit(&context("5S"), 0) {
-                    Ok(place) => queue.push_back((Instant::now(), place)),
+                    Ok(permit) => queue.push_back((Instant::now(), permit)),
                     Err(failure) => {
                         assert_eq!(failure.reason(), Reason::Overloaded);
                         assert!(failure.retry_after.is_some());
@@ -310,11 +312,11 @@ mod tests {
                 if queue.front().is_none_or(|(begun, _)| begun.elapsed() < least) {
                     break;
                 }
-                let Some((begun, place)) = queue.pop_front() else { break };
+                let Some((begun, permit)) = queue.pop_front() else { break };
                 admission.observe(begun.elapsed());
                 load.done += 1;
                 load.longest = load.longest.max(begun.elapsed());
-                drop(place);
+                drop(permit);
             }
         }
         load
@@ -324,7 +326,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn at_three_times_the_load_the_node_does_what_it_can_and_refuses_the_rest() {
-        let admission = Admission::of("writes", u64::MAX);
+        let admission = ConcurrencyLimiter::of("writes", u64::MAX);
         let (rate, offered) = (7_000, 21_000);
         // The first calls fill the queue before a delay shows it.
         offer(&admission, (rate, FAST), offered, 1).await;
@@ -332,7 +334,7 @@ mod tests {
         assert!(load.done >= 5 * rate * 95 / 100, "{load:?}");
         assert!(load.refused >= 5 * rate, "{load:?}");
         assert!(load.longest <= 3 * TARGET, "{load:?}");
-        // Below what it can do nothing is refused, as soon as the queue is gone.
+        // Below capacity nothing is rejected once the queue has drained.
         offer(&admission, (rate, FAST), rate / 2, 1).await;
         let load = offer(&admission, (rate, FAST), rate / 2, 5).await;
         assert_eq!(load.refused, 0, "{load:?}");
@@ -340,7 +342,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_limit_follows_a_node_that_becomes_faster() {
-        let admission = Admission::of("writes", u64::MAX);
+        let admission = ConcurrencyLimiter::of("writes", u64::MAX);
         offer(&admission, (6_000, FAST), 20_000, 3).await;
         let slow = admission.limit();
         assert!(slow <= 600, "{slow} calls take 100 ms");
@@ -351,8 +353,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_disk_is_no_overload() {
-        let admission = Admission::of("writes", u64::MAX);
-        // All that fits under the floor shares barriers of 200 ms.
+        let admission = ConcurrencyLimiter::of("writes", u64::MAX);
+        // All requests under the floor share syncs of 200 ms.
         let disk = (100_000, Duration::from_millis(200));
         let load = offer(&admission, disk, 1_000, 10).await;
         assert_eq!((load.refused, load.done / 900), (0, 10), "{load:?}");
@@ -360,7 +362,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_call_without_enough_time_is_refused_at_once() {
-        let admission = Admission::of("reads", u64::MAX);
+        let admission = ConcurrencyLimiter::of("reads", u64::MAX);
         admission.observe(Duration::from_millis(30));
         assert!(admission.admit(&context("100m"), 0).is_ok());
         let refused = admission.admit(&context("20m"), 0).expect_err("30 ms are more");
@@ -368,30 +370,30 @@ mod tests {
         assert!(refused.message.starts_with("the call has 18.0ms left, and reads now take 30.0ms"));
         tokio::time::advance(3 * WINDOW).await;
         assert!(admission.admit(&context("20m"), 0).is_ok(), "the delay was long ago");
-        assert_eq!(admission.under_way.load(Ordering::Acquire), 0, "each place was given back");
+        assert_eq!(admission.in_flight.load(Ordering::Acquire), 0, "each place was given back");
     }
 
     #[tokio::test(start_paused = true)]
     async fn large_requests_leave_places_and_bytes_to_small_ones() {
         let (large, time) = (SMALL_BYTES + 1, context("5S"));
-        let admitted = |admission: &Arc<Admission>, bytes: u64| -> Vec<Admitted> {
+        let admitted = |admission: &Arc<ConcurrencyLimiter>, bytes: u64| -> Vec<AdmissionPermit> {
             (0..1_000).map_while(|_| admission.admit(&time, bytes).ok()).collect()
         };
-        // Few bytes: the bytes end first.
-        let admission = Admission::of("writes", 16 * large);
-        let mut places = admitted(&admission, large);
-        assert_eq!((places.len() as u64, admission.large_bytes()), (12, 12 * large));
+        // The byte limit is reached first.
+        let admission = ConcurrencyLimiter::of("writes", 16 * large);
+        let mut permits = admitted(&admission, large);
+        assert_eq!((permits.len() as u64, admission.large_bytes()), (12, 12 * large));
         let small = admitted(&admission, 1_000);
         assert_eq!(small.len(), FLOOR - 12, "all other places");
         drop(small);
-        places.pop();
+        permits.pop();
         assert_eq!(admitted(&admission, large).len(), 1, "what is given back is taken again");
-        drop(places);
+        drop(permits);
         assert_eq!(admission.large_bytes(), 0);
-        // Many bytes: the places end first.
-        let admission = Admission::of("writes", u64::MAX);
-        let places = admitted(&admission, large);
-        assert_eq!(places.len(), FLOOR / 4 * 3);
+        // The concurrency limit is reached first.
+        let admission = ConcurrencyLimiter::of("writes", u64::MAX);
+        let permits = admitted(&admission, large);
+        assert_eq!(permits.len(), FLOOR / 4 * 3);
         assert_eq!(admitted(&admission, 1).len(), FLOOR / 4);
     }
 }

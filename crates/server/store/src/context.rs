@@ -1,4 +1,4 @@
-//! The context of a call: its deadline, its request id, its hops, and its status at the end.
+//! The context of a request (deadline, id, caller and hop count), and its encoding in gRPC headers.
 
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
@@ -14,23 +14,22 @@ use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
-use crate::stream::InStream;
+use crate::stream::StreamSlot;
 
-/// A stream of answers.
-pub type Answers<T> = Pin<Box<dyn futures::Stream<Item = Result<T, Status>> + Send>>;
+/// A stream of gRPC responses.
+pub type ResponseStream<T> = Pin<Box<dyn futures::Stream<Item = Result<T, Status>> + Send>>;
 
-/// The header with the id of a request: the caller's or ours; returned, logged and forwarded.
+/// The header with the request id, which is returned, logged and forwarded. Generated if absent.
 pub const REQUEST_ID: &str = "x-request-id";
 /// W3C trace context, forwarded unchanged.
 pub const TRACEPARENT: &str = "traceparent";
-/// The number of nodes that have forwarded the call. Only nodes set it.
+/// The header with the number of times that a request has been forwarded.
 pub const HOPS: &str = "quorate-hops";
-/// The tag of the principal that a forwarded call was let in for, in hexadecimal. It counts only
-/// from a node.
+/// The header with the principal's tag, in hexadecimal. It is trusted only from another node.
 pub const PRINCIPAL: &str = "quorate-principal";
-/// The greatest number of times that a call is forwarded.
+/// The maximum number of times that a request is forwarded.
 pub const HOPS_MAX: u32 = 2;
-/// The part of the client's time that is reserved for sending the answer back.
+/// The part of the client's timeout that is reserved for returning the response.
 const MARGIN: Duration = Duration::from_millis(20);
 /// The longest request id that is kept; a longer one is replaced.
 pub const REQUEST_ID_MAX: usize = 128;
@@ -38,16 +37,16 @@ pub const REQUEST_ID_MAX: usize = 128;
 /// and is ignored, so that it cannot exceed a limit of a connection that other calls share.
 const TRACEPARENT_MAX: usize = 256;
 
-/// Stages of a call that are kept; a call over many shards passes more.
+/// The maximum number of stages recorded. A request over many shards passes more.
 const STAGES_MAX: usize = 8;
 
 /// Stages with their times. Most calls pass two.
 pub type Stages = SmallVec<[(&'static str, Duration); 2]>;
 
-/// A caller that has shown nothing.
-pub static UNKNOWN: LazyLock<Arc<Caller>> = LazyLock::new(Arc::default);
+/// A caller without credentials.
+pub static ANONYMOUS: LazyLock<Arc<Caller>> = LazyLock::new(Arc::default);
 
-/// A call as its handlers see it.
+/// The state that accompanies a request through the node.
 #[derive(Clone, Debug)]
 pub struct Context {
     /// The request's id.
@@ -57,20 +56,19 @@ pub struct Context {
     /// The bytes that the caller sent beside the request message, including ignored ones. They
     /// count towards its byte limit.
     pub metadata_bytes: usize,
-    /// When the call must have been answered.
+    /// When the response is due.
     pub deadline: Instant,
-    /// When it arrived.
+    /// When the request arrived.
     pub started: Instant,
-    /// How often it was forwarded before it arrived here, at most [`HOPS_MAX`]. Clients can set it
-    /// as well, to any number.
+    /// How often the request has been forwarded, capped at [`HOPS_MAX`]. Clients can forge it.
     pub hops: u32,
-    /// Who has made it, if that is to be checked here; `None` = a node has, and passes it on.
+    /// The caller to authorize, or `None` if the forwarding node has already done so.
     pub caller: Option<Arc<Caller>>,
-    /// Whose sessions it may use; `None` = callers are not checked.
+    /// The principal whose sessions the request may use; `None` if authentication is disabled.
     pub principal: Option<PrincipalTag>,
-    /// What it has as an operation of a Pipeline; `None` = it is a call of its own.
-    pub in_stream: Option<Arc<InStream>>,
-    /// What it has passed here, and how long after its arrival: shown if it is slow.
+    /// The operation's share of its Pipeline; `None` for a separate RPC.
+    pub stream_slot: Option<Arc<StreamSlot>>,
+    /// The stages passed so far and their times since arrival, for the slow-request log.
     pub stages: Arc<Mutex<Stages>>,
 }
 
@@ -81,12 +79,11 @@ impl Context {
         Self::of(&MetadataMap::new())
     }
 
-    /// Reads the call's metadata. The deadline is the client's less a margin, capped at 30 s; 5 s
-    /// where it gave none.
+    /// Reads the context from request headers.
     #[must_use]
     pub fn of(metadata: &MetadataMap) -> Self {
         let text = |name: &str| metadata.get(name).and_then(|value| value.to_str().ok());
-        let timeout = time_for(text("grpc-timeout").and_then(parse_timeout));
+        let timeout = effective_timeout(text("grpc-timeout").and_then(parse_timeout));
         let (request_id, traceparent) = (text(REQUEST_ID), text(TRACEPARENT));
         let metadata_bytes = request_id.map_or(0, str::len) + traceparent.map_or(0, str::len);
         let request_id = request_id
@@ -100,14 +97,14 @@ impl Context {
             deadline: started + timeout,
             started,
             hops: text(HOPS).and_then(|hops| hops.parse().ok()).unwrap_or(0).min(HOPS_MAX),
-            caller: Some(UNKNOWN.clone()),
+            caller: Some(ANONYMOUS.clone()),
             principal: None,
-            in_stream: None,
+            stream_slot: None,
             stages: Arc::default(),
         }
     }
 
-    /// The context of a call from this caller; `None` = from a node.
+    /// Reads the context of a request from `caller`, or from another node if that is `None`.
     #[must_use]
     pub fn of_caller(metadata: &MetadataMap, caller: Option<Arc<Caller>>) -> Self {
         let tag = metadata.get(PRINCIPAL).filter(|_| caller.is_none());
@@ -115,13 +112,13 @@ impl Context {
         Self { caller, principal, ..Self::of(metadata) }
     }
 
-    /// The context of an operation that came on the stream with this one, just now. It takes
-    /// the request id out of it.
+    /// Derives the context of a pipelined operation from that of its stream. Moves the request id
+    /// out of `operation`.
     #[must_use]
     pub fn of_operation(
         &self,
         operation: &mut PipelineOperation,
-        in_stream: Arc<InStream>,
+        stream_slot: Arc<StreamSlot>,
     ) -> Self {
         let started = Instant::now();
         let given = operation.timeout.and_then(|timeout| Duration::try_from(timeout).ok());
@@ -138,43 +135,42 @@ impl Context {
             request_id,
             traceparent,
             metadata_bytes,
-            deadline: started + time_for(given.filter(|given| !given.is_zero())),
+            deadline: started + effective_timeout(given.filter(|given| !given.is_zero())),
             started,
             hops: self.hops,
             caller: self.caller.clone(),
             principal: operation.principal[..].try_into().ok().filter(|_| self.caller.is_none()),
-            in_stream: Some(in_stream),
+            stream_slot: Some(stream_slot),
             stages: Arc::default(),
         }
     }
 
-    /// Notes that the call has passed a stage.
-    pub fn passed(&self, stage: &'static str) {
+    /// Records that the request has passed a stage.
+    pub fn record_stage(&self, stage: &'static str) {
         let mut stages = self.stages.lock();
         if stages.len() < STAGES_MAX {
             stages.push((stage, self.started.elapsed()));
         }
     }
 
-    /// Notes that a write was proposed or passed on: the next one of its stream may follow.
-    pub fn handed_over(&self) {
-        self.passed("handed over");
-        if let Some(stream) = &self.in_stream {
-            stream.handed_over();
+    /// Records that a write was proposed or forwarded, which lets its stream's next write proceed.
+    pub fn mark_dispatched(&self) {
+        self.record_stage("handed over");
+        if let Some(stream) = &self.stream_slot {
+            stream.mark_dispatched();
         }
     }
 
     /// The time that is left until the deadline.
     #[must_use]
-    pub fn left(&self) -> Duration {
+    pub fn remaining(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// Writes the metadata of the same call to another node. Every way to another node leads
-    /// through here, so no call goes round in circles.
+    /// Writes the headers for forwarding the request. The hop count prevents forwarding loops.
     ///
     /// # Errors
-    /// NO_LEADER when the call was forwarded [`HOPS_MAX`] times before.
+    /// NO_LEADER if the request has already been forwarded [`HOPS_MAX`] times.
     pub fn forward_into(&self, metadata: &mut MetadataMap) -> Result<(), Failure> {
         if self.hops >= HOPS_MAX {
             let message =
@@ -192,18 +188,18 @@ impl Context {
         Ok(())
     }
 
-    /// The status that carries a failure: standard details, and the failure itself beside them.
+    /// Converts a failure to a gRPC status, with both the standard details and the failure itself.
     #[must_use]
     pub fn status(&self, failure: &Failure) -> Status {
         let code = Code::from_i32(failure.code);
         let details = failure.to_details(&self.request_id);
         let mut status = Status::with_details(code, failure.message.clone(), details);
-        self.sign(status.metadata_mut());
+        self.echo_request_id(status.metadata_mut());
         status
     }
 
-    /// Returns the request's id to the caller.
-    pub fn sign(&self, metadata: &mut MetadataMap) {
+    /// Adds the request id to response headers.
+    pub fn echo_request_id(&self, metadata: &mut MetadataMap) {
         insert_unique(metadata, REQUEST_ID, &self.request_id);
     }
 }
@@ -212,7 +208,7 @@ fn bounded_traceparent(given: &str) -> Option<String> {
     (1..=TRACEPARENT_MAX).contains(&given.len()).then(|| given.to_owned())
 }
 
-/// Sets a value that no other call has, so that HTTP/2 does not remember it for later headers.
+/// Inserts a per-request header, marked as sensitive to keep it out of the HPACK table.
 fn insert_unique(metadata: &mut MetadataMap, name: &'static str, value: &str) {
     if let Ok(mut value) = MetadataValue::try_from(value) {
         value.set_sensitive(true);
@@ -220,7 +216,7 @@ fn insert_unique(metadata: &mut MetadataMap, name: &'static str, value: &str) {
     }
 }
 
-/// The failure of a read that ran out of time; `waited_for` ends the sentence.
+/// The failure of a read that timed out while waiting for `waited_for`.
 #[must_use]
 pub fn read_timeout(waited_for: &str) -> Failure {
     Failure::of(
@@ -229,15 +225,15 @@ pub fn read_timeout(waited_for: &str) -> Failure {
     )
 }
 
-/// The time of a call: what its caller gave less a margin, capped at 30 s; 5 s where it gave none.
-fn time_for(given: Option<Duration>) -> Duration {
+/// The caller's timeout, capped at 30 s and reduced by a margin; 5 s if there is none.
+fn effective_timeout(given: Option<Duration>) -> Duration {
     given.map_or(TIMEOUT_DEFAULT, |given| {
         let given = given.min(TIMEOUT_MAX);
         given.saturating_sub(MARGIN.min(given / 10))
     })
 }
 
-/// The gRPC wire form of a timeout: at most eight digits and a unit.
+/// Parses `grpc-timeout`: at most eight digits and a unit.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let unit_at = text.len().checked_sub(1)?;
     let (digits, unit) = (text.get(..unit_at)?, text.get(unit_at..)?);
@@ -313,7 +309,7 @@ mod tests {
         let operation = PipelineOperation { principal: vec![8; 16].into(), ..Default::default() };
         let tags = |caller| {
             let call = Context::of_caller(&metadata, caller);
-            let stream = InStream::new(Arc::new(tokio::sync::Semaphore::new(1)));
+            let stream = StreamSlot::new(Arc::new(tokio::sync::Semaphore::new(1)));
             (call.principal, call.of_operation(&mut operation.clone(), stream.into()).principal)
         };
         assert_eq!(tags(None), (Some([7; 16]), Some([8; 16])));
@@ -326,7 +322,7 @@ mod tests {
         metadata.insert(REQUEST_ID, "mine".parse().expect("ascii"));
         assert_eq!(Context::of(&metadata).request_id, "mine");
         let mut signed = MetadataMap::new();
-        Context::of(&metadata).sign(&mut signed);
+        Context::of(&metadata).echo_request_id(&mut signed);
         let returned = signed.get(REQUEST_ID).expect("it is returned");
         assert_eq!((returned, returned.is_sensitive()), (&"mine".parse().expect("ascii"), true));
         metadata.insert(REQUEST_ID, "x".repeat(129).parse().expect("ascii"));

@@ -1,4 +1,4 @@
-//! Calls that this node passes on: to the leader of a shard, or to a node with a replica.
+//! Forwarding of requests to other nodes, and the connections used for it.
 
 mod leader_cache;
 
@@ -24,19 +24,19 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 use crate::context::{Context, PRINCIPAL, REQUEST_ID, TRACEPARENT};
-use leader_cache::KnownNodes;
+use leader_cache::LeaderCache;
 
-/// How often a connection to another node without traffic is pinged.
+/// The interval between pings on an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a call is worth whose answer was lost on the way.
+/// How to report a forwarded request whose response was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
-    /// It changed nothing.
+pub enum LostResponse {
+    /// The request changed nothing.
     Read,
-    /// Its outcome is unknown.
+    /// The outcome is unknown.
     Write,
-    /// The leadership may have moved, which asking again shows.
+    /// The leadership may have moved; a retry will show whether it did.
     Transfer,
 }
 
@@ -45,7 +45,7 @@ pub trait Forward: Sync {
     /// The response.
     type Response: Send;
     /// How a lost response is reported.
-    const LOSS: Loss;
+    const ON_LOSS: LostResponse;
 
     /// Whether the request may be sent again after its response was lost.
     fn is_idempotent(&self) -> bool {
@@ -78,7 +78,7 @@ pub trait Forward: Sync {
 
 impl Forward for GetRequest {
     type Response = GetResponse;
-    const LOSS: Loss = Loss::Read;
+    const ON_LOSS: LostResponse = LostResponse::Read;
 
     fn receipt(response: &GetResponse) -> Option<&Receipt> {
         response.receipt.as_ref()
@@ -93,7 +93,7 @@ impl Forward for GetRequest {
 /// for a prefix of the keys; the caller requests the rest when it needs them.
 impl Forward for MultiGetRequest {
     type Response = MultiGetResponse;
-    const LOSS: Loss = Loss::Read;
+    const ON_LOSS: LostResponse = LostResponse::Read;
 
     fn receipt(response: &MultiGetResponse) -> Option<&Receipt> {
         response.receipts.first()
@@ -101,7 +101,7 @@ impl Forward for MultiGetRequest {
 
     async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
         let mut request = head.map(|()| self.clone());
-        request.metadata_mut().insert(PIECE, PIECE_BYTES.into());
+        request.metadata_mut().insert(CHUNK_HEADER, CHUNK_BYTES.into());
         let mut responses = kv(channel).multi_get(request).await?.into_inner();
         responses.message().await?.ok_or_else(|| Status::unavailable("the response is empty"))
     }
@@ -109,7 +109,7 @@ impl Forward for MultiGetRequest {
 
 impl Forward for TransferLeaderRequest {
     type Response = TransferLeaderResponse;
-    const LOSS: Loss = Loss::Transfer;
+    const ON_LOSS: LostResponse = LostResponse::Transfer;
 
     async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
         let request = head.map(|()| self.clone());
@@ -123,100 +123,99 @@ pub(crate) fn kv(channel: Channel) -> KvClient<Channel> {
         .max_encoding_message_size(DECODE_BYTES_MAX)
 }
 
-/// Connections to the other nodes' peer listeners, opened when they are first needed.
+/// Lazily opened connections to the other nodes' peer listeners.
 pub struct Forwarder {
     channels: Mutex<BTreeMap<(NodeId, Purpose), (String, Channel)>>,
-    /// The streams of operations, by node and by how often these were passed on before.
-    lanes: Mutex<BTreeMap<(NodeId, u32), (String, Lane)>>,
-    /// What their answers have shown of them.
-    pub known: KnownNodes,
-    /// The places of scans with shards on other nodes.
+    /// Pipelines to other nodes, keyed by node and hop count.
+    pipelines: Mutex<BTreeMap<(NodeId, u32), (String, Lane)>>,
+    /// What responses have revealed about leaders and unreachable nodes.
+    pub leaders: LeaderCache,
+    /// Limits the scans that read remote shards.
     pub scans: Arc<Semaphore>,
-    prove: Prove,
+    credentials: AddCredentials,
     dialer: Dialer,
 }
 
-/// Puts into the metadata of a call to a node the proof that a node of the cluster passes it on.
-/// `false` = this node was never connected to that one, so that there is none.
-pub type Prove = Box<dyn Fn(NodeId, &mut MetadataMap) -> bool + Send + Sync>;
+/// Adds peer credentials to a request for a node. Returns `false` if there are none, because this
+/// node has never been connected to that one.
+pub type AddCredentials = Box<dyn Fn(NodeId, &mut MetadataMap) -> bool + Send + Sync>;
 
-/// What a connection is for. A scan that is read slowly fills the windows of its streams, and then
-/// of its connection: no other call may be behind them.
+/// The traffic that a connection carries. A slowly read scan fills the flow-control windows of its
+/// connection, so no other request may share it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
-    /// Calls with one answer.
+    /// Unary RPCs.
     Calls,
-    /// Operations of Pipelines.
+    /// Pipelines.
     Operations,
-    /// Scans of single shards: [`SCANS_PER_CONNECTION`] of each scan.
+    /// The nth connection for shard scans, each with [`SCANS_PER_CONNECTION`] streams per scan.
     Scans(u32),
 }
 
-/// Scans with shards on other nodes that run at the same time; see [`Forwarder::scans`].
+/// The limit on concurrent scans that read remote shards.
 pub const SCANS_MAX: usize = 8;
-/// Streams of one scan on one connection. With those of the other scans they are fewer than the
-/// calls that the other node takes on a connection, so that no stream waits for another's end.
+/// The streams of one scan on one connection. The streams of all scans together stay below the
+/// peer's concurrency limit, so that none waits for another to finish.
 pub const SCANS_PER_CONNECTION: usize = 25;
-/// Bytes of a scan's stream that may be under way unread. The window of the connection is as large
-/// as those of all its streams, so that one that is not read holds up no other.
+/// The flow-control window of a scan stream. The connection's window is the sum over all its
+/// streams, so that an unread stream blocks no other.
 const SCAN_WINDOW_BYTES: u32 = 64 << 10;
 
-/// Between nodes, on a MultiGet: the answer is to be one message about the first of the keys, of at
-/// most this number of bytes or one result, with the receipts.
-pub const PIECE: &str = "quorate-piece-bytes";
-/// Bytes of such a message: what a node holds of a shard elsewhere for a reader of its own. It
-/// shares a connection with all other calls, so it must not be one that waits for a reader.
-pub const PIECE_BYTES: u32 = 128 << 10;
+/// The header of a forwarded MultiGet. It requests a single message, with receipts, for a prefix of
+/// the keys: at most this many bytes, but at least one result.
+pub const CHUNK_HEADER: &str = "quorate-piece-bytes";
+/// The size of that message, which the forwarding node buffers per remote shard. A streamed
+/// response could stall on a slow client and block the shared connection.
+pub const CHUNK_BYTES: u32 = 128 << 10;
 
-/// Why a call could not be passed on, or what the other node answered.
+/// The result of forwarding a request.
 #[derive(Debug)]
 pub enum Forwarded<T> {
-    /// The answer of the other node.
-    Answered(T),
-    /// It failed there; final.
+    /// The other node's response.
+    Ok(T),
+    /// The other node's failure, which is final.
     Failed(Failure),
-    /// No answer came, and the call may have arrived.
+    /// No response arrived, but the request may have.
     Lost(Failure),
-    /// It never left this node, or the other one serves nothing now: another way may be tried.
+    /// The request was never sent, or the other node is not serving. Another node may be tried.
     NotSent(Failure),
 }
 
 impl<T> Forwarded<T> {
-    /// What the failure of another node means for a call that was passed on to it.
+    /// Classifies a failure that the other node returned.
     fn of_failure(failure: Failure) -> Self {
-        match serves_nothing(&failure) {
+        match is_not_serving(&failure) {
             true => Self::NotSent(failure),
             false => Self::Failed(failure),
         }
     }
 }
 
-/// Whether the node that gave this failure serves nothing now, while others may.
-pub fn serves_nothing(failure: &Failure) -> bool {
+/// Whether the failure means that its node is not serving, although others may be.
+pub fn is_not_serving(failure: &Failure) -> bool {
     matches!(failure.reason(), Reason::Starting | Reason::Draining | Reason::StorageFailed)
 }
 
 impl Forwarder {
-    /// Without connections so far.
+    /// Creates a forwarder with no open connections.
     #[must_use]
-    pub fn new(prove: Prove, dialer: Dialer) -> Self {
+    pub fn new(credentials: AddCredentials, dialer: Dialer) -> Self {
         Self {
             channels: Mutex::default(),
-            lanes: Mutex::default(),
-            known: KnownNodes::default(),
+            pipelines: Mutex::default(),
+            leaders: LeaderCache::default(),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
-            prove,
+            credentials,
             dialer,
         }
     }
 
-    /// Puts into the metadata of a call to `node` the proof that it comes from a node of the
-    /// cluster.
+    /// Adds peer credentials to a request for `node`.
     ///
     /// # Errors
-    /// NO_LEADER when this node was never connected to that one, which would refuse the call.
+    /// NO_LEADER if this node has never been connected to `node`, which would reject the request.
     pub fn prove(&self, node: NodeId, metadata: &mut MetadataMap) -> Result<(), Failure> {
-        match (self.prove)(node, metadata) {
+        match (self.credentials)(node, metadata) {
             true => Ok(()),
             false => {
                 let message = format!("this node was never connected to node {}", node.0);
@@ -261,31 +260,33 @@ impl Forwarder {
         Ok(channel)
     }
 
-    /// Passes a call on to `node`.
-    pub async fn pass<R: Forward>(
+    /// Forwards a request to `node`.
+    pub async fn forward<R: Forward>(
         &self,
         context: &Context,
         node: NodeId,
         address: &str,
         message: &R,
     ) -> Forwarded<R::Response> {
-        let left = context.left();
-        let forwarded = match message.to_pipelined(context.in_stream.is_some()) {
-            Some(operation) => self.pass_in_lane(context, node, address, message, operation).await,
-            // Boxed, or every write would have room for all that a call needs.
+        let left = context.remaining();
+        let forwarded = match message.to_pipelined(context.stream_slot.is_some()) {
+            Some(operation) => {
+                self.forward_pipelined(context, node, address, message, operation).await
+            }
+            // Boxed to keep the future of every write small.
             None => Box::pin(self.call(context, node, address, message)).await,
         };
         let forwarded = forwarded.unwrap_or_else(|refused| refused);
         match &forwarded {
-            Forwarded::Answered(answer) => self.known.answered(node, R::receipt(answer)),
-            Forwarded::Failed(failure) => self.known.failed(node, failure),
-            Forwarded::Lost(_) => self.known.did_not_answer(node, Some(left)),
-            Forwarded::NotSent(_) => self.known.did_not_answer(node, None),
+            Forwarded::Ok(answer) => self.leaders.record_success(node, R::receipt(answer)),
+            Forwarded::Failed(failure) => self.leaders.record_failure(node, failure),
+            Forwarded::Lost(_) => self.leaders.record_unreachable(node, Some(left)),
+            Forwarded::NotSent(_) => self.leaders.record_unreachable(node, None),
         }
         forwarded
     }
 
-    /// Passes a call on as a call.
+    /// Forwards a request as a separate RPC.
     async fn call<R: Forward>(
         &self,
         context: &Context,
@@ -297,18 +298,18 @@ impl Forwarder {
         context.forward_into(request.metadata_mut()).map_err(Forwarded::Failed)?;
         self.prove(node, request.metadata_mut()).map_err(Forwarded::NotSent)?;
         let channel = self.channel(node, Purpose::Calls, address).map_err(Forwarded::NotSent)?;
-        let left = context.left();
+        let left = context.remaining();
         request.set_timeout(left);
-        // The time-out is ours as well: a node that is stopped answers nothing.
+        // Also enforce the timeout locally, because a paused node never responds.
         Ok(match tokio::time::timeout(left, message.call(channel, request)).await {
-            Ok(Ok(response)) => Forwarded::Answered(response),
-            Ok(Err(status)) => failed::<R>(node, &status),
-            Err(_) => Forwarded::Lost(lost(R::LOSS, true, node, "its time was up")),
+            Ok(Ok(response)) => Forwarded::Ok(response),
+            Ok(Err(status)) => classify_status::<R>(node, &status),
+            Err(_) => Forwarded::Lost(lost(R::ON_LOSS, true, node, "deadline exceeded")),
         })
     }
 
-    /// Passes an operation on behind those before it.
-    async fn pass_in_lane<R: Forward>(
+    /// Forwards a request on the Pipeline to `node`, after those already sent.
+    async fn forward_pipelined<R: Forward>(
         &self,
         context: &Context,
         node: NodeId,
@@ -316,7 +317,7 @@ impl Forwarder {
         message: &R,
         operation: Operation,
     ) -> Result<Forwarded<R::Response>, Forwarded<R::Response>> {
-        let lane = self.lane(context, node, address)?;
+        let pipeline = self.pipeline(context, node, address)?;
         let operation = PipelineOperation {
             request_id: context.request_id.clone(),
             traceparent: context.traceparent.clone().unwrap_or_default(),
@@ -324,52 +325,50 @@ impl Forwarder {
             operation: Some(operation),
             ..PipelineOperation::default()
         };
-        let mut pending = lane.send(operation, context.deadline.into_std());
-        context.handed_over();
+        let mut pending = pipeline.send(operation, context.deadline.into_std());
+        context.mark_dispatched();
         Ok(match tokio::time::timeout_at(context.deadline, &mut pending).await {
             Ok(Ok(Answer::Failure(failure))) => Forwarded::of_failure(failure),
             Ok(Ok(answer)) => match message.decode_answer(answer) {
-                Some(answer) => Forwarded::Answered(answer),
-                None => {
-                    Forwarded::Lost(lost(R::LOSS, false, node, "the answer is of another kind"))
-                }
+                Some(answer) => Forwarded::Ok(answer),
+                None => Forwarded::Lost(lost(R::ON_LOSS, false, node, "unexpected response type")),
             },
-            Ok(Err(Unanswered::NotSent(status))) => not_begun(node, &status),
+            Ok(Err(Unanswered::NotSent(status))) => stream_rejected(node, &status),
             Ok(Err(Unanswered::Lost(status))) => {
-                Forwarded::Lost(lost(R::LOSS, false, node, status.message()))
+                Forwarded::Lost(lost(R::ON_LOSS, false, node, status.message()))
             }
             Err(_) if pending.was_sent() => {
-                Forwarded::Lost(lost(R::LOSS, true, node, "its time was up"))
+                Forwarded::Lost(lost(R::ON_LOSS, true, node, "deadline exceeded"))
             }
-            Err(_) => not_sent(node, "its time was up before it could be sent"),
+            Err(_) => not_sent(node, "the deadline passed before the request was sent"),
         })
     }
 
-    /// The stream of operations to a node, opened if there is none.
-    fn lane<T>(
+    /// Returns the Pipeline to a node, opening it if necessary.
+    fn pipeline<T>(
         &self,
         context: &Context,
         node: NodeId,
         address: &str,
     ) -> Result<Lane, Forwarded<T>> {
-        let mut lanes = self.lanes.lock();
-        if let Some((known, lane)) = lanes.get(&(node, context.hops))
+        let mut pipelines = self.pipelines.lock();
+        if let Some((known, pipeline)) = pipelines.get(&(node, context.hops))
             && known == address
-            && lane.is_open()
+            && pipeline.is_open()
         {
-            return Ok(lane.clone());
+            return Ok(pipeline.clone());
         }
         let mut metadata = MetadataMap::new();
         context.forward_into(&mut metadata).map_err(Forwarded::Failed)?;
-        // Each operation has its own.
+        // These are sent with each operation.
         metadata.remove(REQUEST_ID);
         metadata.remove(TRACEPARENT);
         metadata.remove(PRINCIPAL);
         self.prove(node, &mut metadata).map_err(Forwarded::NotSent)?;
         let client = self.client(node, Purpose::Operations, address);
-        let lane = Lane::open(client.map_err(Forwarded::NotSent)?, metadata);
-        lanes.insert((node, context.hops), (address.to_owned(), lane.clone()));
-        Ok(lane)
+        let pipeline = Lane::open(client.map_err(Forwarded::NotSent)?, metadata);
+        pipelines.insert((node, context.hops), (address.to_owned(), pipeline.clone()));
+        Ok(pipeline)
     }
 }
 
@@ -378,48 +377,49 @@ fn not_sent<T>(node: NodeId, why: &str) -> Forwarded<T> {
     Forwarded::NotSent(Failure::of(Reason::NoLeader, message))
 }
 
-/// The end of an operation that did not go out, because its stream was refused or has ended.
-fn not_begun<T>(node: NodeId, status: &Status) -> Forwarded<T> {
+/// The result of an operation that was not sent, because its stream was rejected or closed.
+fn stream_rejected<T>(node: NodeId, status: &Status) -> Forwarded<T> {
     match Failure::from_details(status.details()) {
         Some((failure, _)) => Forwarded::of_failure(failure),
         None => not_sent(node, status.message()),
     }
 }
 
-fn failed<R: Forward>(node: NodeId, status: &Status) -> Forwarded<R::Response> {
+fn classify_status<R: Forward>(node: NodeId, status: &Status) -> Forwarded<R::Response> {
     if let Some((failure, _)) = Failure::from_details(status.details()) {
         return Forwarded::of_failure(failure);
     }
     if never_left(status) {
         return not_sent(node, status.message());
     }
-    // A node gives this code at its door alone, before it looks at the call.
+    // Only the listener returns this code without details, before any handler runs.
     if status.code() == Code::Unauthenticated {
-        let message = format!("node {} takes no call of this one: {}", node.0, status.message());
+        let message =
+            format!("node {} rejected this node's credentials: {}", node.0, status.message());
         return Forwarded::NotSent(Failure::of(Reason::NoLeader, message));
     }
     let timed_out = matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled);
-    Forwarded::Lost(lost(R::LOSS, timed_out, node, status.message()))
+    Forwarded::Lost(lost(R::ON_LOSS, timed_out, node, status.message()))
 }
 
-fn lost(loss: Loss, timed_out: bool, node: NodeId, why: &str) -> Failure {
+fn lost(loss: LostResponse, timed_out: bool, node: NodeId, why: &str) -> Failure {
     match loss {
-        Loss::Read => {
+        LostResponse::Read => {
             let message =
-                format!("the read was passed on to node {node}, and no answer came: {why}");
+                format!("the read was forwarded to node {node}, which did not respond: {why}");
             let reason = if timed_out { Reason::ReadTimeout } else { Reason::NoLeader };
             Failure { outcome: Outcome::Unspecified as i32, ..Failure::of(reason, message) }
         }
-        Loss::Write => {
+        LostResponse::Write => {
             let message =
-                format!("the write was passed on to node {node}, and its answer is lost: {why}");
+                format!("the write was forwarded to node {node}, and the response was lost: {why}");
             let code = if timed_out { Code::DeadlineExceeded } else { Code::Unknown };
             Failure { code: code as i32, ..Failure::of(Reason::OutcomeUnknown, message) }
         }
-        Loss::Transfer => {
+        LostResponse::Transfer => {
             let message = format!(
-                "the transfer was passed on to node {node}, and its answer is lost: {why}; the \
-                 leadership may have moved"
+                "the transfer was forwarded to node {node}, and the response was lost: {why}; \
+                 the leadership may have moved"
             );
             Failure::of(Reason::NotTransferred, message)
         }
@@ -442,8 +442,8 @@ fn endpoint(purpose: Purpose, address: &str) -> Result<Endpoint, Failure> {
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(Duration::from_secs(5))
         .keep_alive_while_idle(true)
-        // h2 can count an answer that crosses the cancellation of its call as a protocol error, and
-        // by default closes the connection after 1,024 of them in its lifetime.
+        // h2 can count a response that races with its request's cancellation as a protocol error,
+        // and by default closes the connection after 1,024 of them in its lifetime.
         .http2_max_local_error_reset_streams(None)
         .initial_stream_window_size(stream_window)
         .initial_connection_window_size(connection_window);
@@ -482,33 +482,34 @@ mod tests {
     #[tokio::test]
     async fn a_write_that_a_node_does_not_take_from_this_one_was_not_sent() {
         let refused = Status::unauthenticated("it has not proved the secret");
-        let Forwarded::NotSent(failure) = failed::<ValidatedWrite>(NodeId(2), &refused) else {
+        let Forwarded::NotSent(failure) = classify_status::<ValidatedWrite>(NodeId(2), &refused)
+        else {
             panic!("another replica may be asked");
         };
         assert!(failure.message.contains("has not proved the secret"), "{failure:?}");
         let forwarder = Forwarder::new(Box::new(|_, _| false), Default::default());
         let context = Context::of(&MetadataMap::new());
-        let passed = forwarder.pass(&context, NodeId(2), "127.0.0.1:1", &put(0)).await;
+        let passed = forwarder.forward(&context, NodeId(2), "127.0.0.1:1", &put(0)).await;
         let Forwarded::NotSent(failure) = passed else { panic!("{passed:?}") };
         assert!(failure.message.contains("never connected to node 2"), "{failure:?}");
     }
 
-    /// A node that takes one call at a time has one, and ends. What waited behind it never left.
+    /// The peer allows one stream, accepts one request and closes. Those queued were never sent.
     #[tokio::test]
     async fn a_write_that_waited_to_be_sent_when_its_connection_ended_was_not_sent() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("its address").to_string();
         let forwarder = Arc::new(Forwarder::new(Box::new(|_, _| true), Default::default()));
-        let pass = || {
+        let forward = || {
             let (forwarder, address) = (forwarder.clone(), address.clone());
             tokio::spawn(async move {
                 let context = Context::of(&MetadataMap::new());
-                // Large ones are calls of their own.
+                // Large writes use separate RPCs.
                 let put = put(quorate_raft::SMALL_BYTES as usize + 1);
-                forwarder.pass(&context, NodeId(2), &address, &put).await
+                forwarder.forward(&context, NodeId(2), &address, &put).await
             })
         };
-        let first = pass();
+        let first = forward();
         let (mut stream, _) = listener.accept().await.expect("a connection");
         let mut preface = [0; 24];
         stream.read_exact(&mut preface).await.expect("the preface of HTTP/2");
@@ -523,18 +524,18 @@ mod tests {
                 _ => {}
             }
         }
-        let behind: Vec<_> = (0..10).map(|_| pass()).collect();
-        // There is one thread, so that each of them has got as far as it can.
+        let behind: Vec<_> = (0..10).map(|_| forward()).collect();
+        // The runtime has one thread, so this lets every task run until it blocks.
         for _ in 0..1_000 {
             tokio::task::yield_now().await;
         }
         drop(stream);
         assert!(matches!(first.await, Ok(Forwarded::Lost(_))), "it may have arrived");
         let mut not_sent = 0;
-        for pass in behind {
-            not_sent += u32::from(matches!(pass.await, Ok(Forwarded::NotSent(_))));
+        for forward in behind {
+            not_sent += u32::from(matches!(forward.await, Ok(Forwarded::NotSent(_))));
         }
-        // The library takes one more before it looks at the limit, and cannot say that of it.
+        // The library dequeues one more request before checking the limit; its fate is unknown.
         assert!(not_sent >= 9, "{not_sent} of 10 are known not to have left");
     }
 }

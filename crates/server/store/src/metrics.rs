@@ -1,4 +1,4 @@
-//! Metrics of the services.
+//! Request and load-shedding metrics.
 
 mod requests;
 
@@ -13,7 +13,7 @@ use quorate_metrics::{metrics, registered};
 pub use requests::Requests;
 
 metrics! {
-    /// Metrics of calls, whatever their method.
+    /// Metrics without a method label.
     pub struct CallMetrics {
         /// Time from proposing a write to its answer.
         proposal_seconds: latency,
@@ -22,33 +22,33 @@ metrics! {
     }
 }
 
-/// Why a request is refused to protect the node.
+/// The reason for shedding a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shed {
-    /// More calls are under way than the node takes.
+pub enum ShedReason {
+    /// Admission control rejected it.
     Calls,
-    /// A write waited to be proposed until its time was up.
+    /// A write's deadline passed before it was proposed.
     Deadline,
     /// The delta is full: checkpoints are falling behind.
     Delta,
     /// The reserve of the disk is in use.
     Disk,
-    /// The queue of what waits to be proposed is full.
+    /// The proposal queue is full.
     Proposals,
-    /// The same queue, for a linearizable read.
+    /// The same queue is full, for a linearizable read.
     Reads,
     /// All pins of a shard are held by scans.
     ScanPins,
-    /// All threads of scans are busy.
+    /// All scan threads are busy.
     ScanThreads,
-    /// More scans over other nodes are under way than the node takes.
-    ScansElsewhere,
-    /// Too much is proposed to the group and not yet committed.
+    /// Too many scans are reading remote shards.
+    RemoteScans,
+    /// The group has too many uncommitted entries.
     Uncommitted,
 }
 
-impl Shed {
-    /// All of them.
+impl ShedReason {
+    /// All reasons.
     const ALL: [Self; 10] = [
         Self::Calls,
         Self::Deadline,
@@ -58,7 +58,7 @@ impl Shed {
         Self::Reads,
         Self::ScanPins,
         Self::ScanThreads,
-        Self::ScansElsewhere,
+        Self::RemoteScans,
         Self::Uncommitted,
     ];
 
@@ -73,7 +73,7 @@ impl Shed {
             Self::Reads => "reads",
             Self::ScanPins => "scan pins",
             Self::ScanThreads => "scan threads",
-            Self::ScansElsewhere => "scans elsewhere",
+            Self::RemoteScans => "scans elsewhere",
             Self::Uncommitted => "uncommitted",
         }
     }
@@ -86,21 +86,21 @@ struct ReasonLabel {
 
 /// Metrics of the services.
 pub struct ServiceMetrics {
-    /// Requests of clients.
+    /// Request counts and latencies by method.
     pub requests: Requests,
-    /// Calls, whatever their method.
+    /// Metrics without a method label.
     pub calls: CallMetrics,
     shed: Family<ReasonLabel, Counter>,
 }
 
 impl ServiceMetrics {
-    /// All of them, at zero, in this registry.
+    /// Registers all metrics.
     #[must_use]
     pub fn register(registry: &mut Registry) -> Self {
         let help = "Requests refused to protect the node, by reason";
         let shed = registered(registry, "shed", help, Family::default());
-        // A series that begins above zero has no rate at its first step, so an alert would miss it.
-        for reason in Shed::ALL {
+        // Export zeros, or `rate()` and its alerts would miss a series' first increment.
+        for reason in ShedReason::ALL {
             let _ = of_reason(&shed, reason);
         }
         Self {
@@ -119,12 +119,12 @@ impl ServiceMetrics {
 
     /// The counter of requests refused for this reason.
     #[must_use]
-    pub fn shed(&self, reason: Shed) -> Counter {
+    pub fn shed(&self, reason: ShedReason) -> Counter {
         of_reason(&self.shed, reason)
     }
 }
 
-fn of_reason(family: &Family<ReasonLabel, Counter>, reason: Shed) -> Counter {
+fn of_reason(family: &Family<ReasonLabel, Counter>, reason: ShedReason) -> Counter {
     family.get_or_create_owned(&ReasonLabel { reason: reason.label() })
 }
 

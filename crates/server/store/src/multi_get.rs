@@ -1,9 +1,8 @@
-//! MultiGet: keys of any shards, read in the order of the request, each shard at one index.
+//! MultiGet: reads keys from any shards, in request order.
 //!
-//! The shards are made ready together and once; then the rows are read as the messages are put
-//! together, and these as their reader takes them. While it takes none, the call holds what it has
-//! read and nothing that another call waits for: no place among the reads under way, no thread, no
-//! stream to another node. What is elsewhere comes in pieces, each an answer of its own.
+//! The read level is established once, for all local shards concurrently. Rows are then read as the
+//! client consumes messages. A stalled client holds only buffered results: no admission permit,
+//! thread or stream to another node. Remote shards are fetched in chunks, one RPC each.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -26,60 +25,56 @@ use quorate_storage::{Lookup, RowKey, RowKind};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use crate::admission::Admitted;
+use crate::admission::AdmissionPermit;
 use crate::context::{Context, read_timeout};
 use crate::node_context::Shared;
 use crate::outcome::Subject;
-use crate::read::{Level, Ready, damaged_failure, from_disk, ready, storage_failure};
+use crate::read::{Consistency, ReadRoute, damaged_failure, from_disk, ready, storage_failure};
 use crate::routing::{self, LEADER_TIMEOUT};
 use crate::validate::{check_key, keyspace_id, over_limit};
 
-/// The bytes of a message, unless a single result has more.
+/// The maximum size of a message, unless a single result is larger.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// The least that a result counts in a message: about what it takes in memory, so that many absent
-/// keys are several messages too.
+/// The minimum size charged for a result, roughly its size in memory. This bounds the number of
+/// absent keys in a message.
 const RESULT_BYTES_MIN: usize = 256;
-/// The most that the number and the length of a result take in a message.
+/// The maximum size of a result's protobuf tag and length.
 const FIELD_BYTES: usize = 8;
-/// Shards elsewhere that are asked at the same time, and of which a call holds answers.
+/// The number of remote shards that are queried or buffered at once.
 const SHARDS_AT_ONCE: usize = 8;
-/// The keys that a shard elsewhere is asked for at once: an answer has no more results.
+/// The maximum number of keys in one forwarded request.
 const KEYS_AT_ONCE: usize = 1_024;
-/// Rows that are read from the disk with one thread before others may have it.
+/// The number of rows read from disk before the thread is released.
 const ROWS_AT_ONCE: usize = 32;
 
-/// Begins a MultiGet. It keeps its place among the reads under way until its first message is put
-/// together: what comes after waits for the reader.
-///
-/// # Errors
-/// What is wrong with the request. A key that cannot be read has a failure in its result.
+/// Implements [`Store::read_many`](crate::Store::read_many).
 pub fn multi_get(
     shared: &Arc<Shared>,
     context: &Context,
-    place: Option<Admitted>,
+    permit: Option<AdmissionPermit>,
     request: MultiGetRequest,
-    piece: Option<usize>,
+    chunk_bytes: Option<usize>,
 ) -> Result<impl Stream<Item = Result<MultiGetResponse, Failure>> + Send + use<>, Failure> {
-    let mut reading = Reading::of(shared, context, request, piece)?;
+    let mut state = MultiGetState::of(shared, context, request, chunk_bytes)?;
     let (made, first) = oneshot::channel();
     let guard = shared.life.call();
     tokio::spawn(async move {
-        let _held = (place, guard);
+        let _held = (permit, guard);
         let mut made = made;
         let message = tokio::select! {
-            message = reading.first() => message,
-            // Its reader has left.
+            message = state.first() => message,
+            // The client has disconnected.
             () = made.closed() => return,
         };
-        let _ = made.send(message.map(|message| (message, reading)));
+        let _ = made.send(message.map(|message| (message, state)));
     });
     let first = first.map(|made| {
         made.unwrap_or_else(|_| Err(Failure::of(Reason::Internal, "the read was stopped")))
     });
     Ok(stream::once(first).flat_map(|made| match made {
-        Ok((message, reading)) => {
-            let rest = stream::try_unfold(reading, |mut reading| async {
-                Ok(reading.next().await?.map(|message| (message, reading)))
+        Ok((message, state)) => {
+            let rest = stream::try_unfold(state, |mut state| async {
+                Ok(state.next().await?.map(|message| (message, state)))
             });
             stream::once(async { Ok(message) }).chain(rest).left_stream()
         }
@@ -87,24 +82,24 @@ pub fn multi_get(
     }))
 }
 
-/// A shard with keys of the request.
-struct Part {
+/// The requested keys of one shard.
+struct ShardKeys {
     owner: MapShard,
-    /// The places of its keys in the request, in order.
+    /// The positions of the keys in the request, ascending.
     keys: Vec<u32>,
-    /// How many of them another node was asked for and has answered.
-    asked: usize,
-    place: Place,
+    /// How many of the keys have been fetched from another node.
+    fetched: usize,
+    source: KeySource,
 }
 
-/// The shards of these keys, and the position of each key's among them.
-fn divide(
+/// Groups keys by shard. Also returns the index of each key's group.
+fn group_by_shard(
     shared: &Shared,
     map: &Map,
     keys: &[Bytes],
     hint: Option<&RouteHint>,
-) -> Result<(Vec<Part>, Vec<u32>), Failure> {
-    let (mut parts, mut part_of) = (Vec::<Part>::new(), Vec::with_capacity(keys.len()));
+) -> Result<(Vec<ShardKeys>, Vec<u32>), Failure> {
+    let (mut parts, mut part_of) = (Vec::<ShardKeys>::new(), Vec::with_capacity(keys.len()));
     let mut known = BTreeMap::new();
     for (at, key) in keys.iter().enumerate() {
         let owner = map.shard_of(key_hash(key));
@@ -113,7 +108,12 @@ fn divide(
             // A hint that names a shard is wrong unless all keys are in it.
             routing::check_hint(shared, hint, owner)?;
             let owner = owner.clone();
-            parts.push(Part { owner, keys: Vec::new(), asked: 0, place: Place::Open });
+            parts.push(ShardKeys {
+                owner,
+                keys: Vec::new(),
+                fetched: 0,
+                source: KeySource::Unresolved,
+            });
         }
         parts[part].keys.push(at as u32);
         part_of.push(part as u32);
@@ -122,50 +122,50 @@ fn divide(
 }
 
 /// Where the keys of a shard are read.
-enum Place {
+enum KeySource {
     /// Not known yet.
-    Open,
-    /// At the replica of this node, which includes what the level asks for.
-    Here(Arc<Shard>),
-    /// At another node, with the results that came and are not in a message yet.
-    There(VecDeque<MultiGetResult>),
-    /// Nowhere.
+    Unresolved,
+    /// On the local replica, which satisfies the read level.
+    Local(Arc<Shard>),
+    /// On another node. Holds the results that are fetched but not yet consumed.
+    Remote(VecDeque<MultiGetResult>),
+    /// The shard cannot be read.
     Failed(Failure),
 }
 
-/// A MultiGet under way.
-struct Reading {
+/// A MultiGet in progress.
+struct MultiGetState {
     shared: Arc<Shared>,
     context: Context,
-    level: Level,
+    level: Consistency,
     keyspace: u32,
-    /// The request without its keys, for other nodes.
-    asks: MultiGetRequest,
+    /// The request without its keys, as a template for forwarding.
+    template: MultiGetRequest,
     keys: Vec<Bytes>,
-    /// The part of each key.
+    /// For each key, its index in `parts`.
     part_of: Vec<u32>,
-    parts: Vec<Part>,
+    parts: Vec<ShardKeys>,
     /// The first key that has no result yet.
     at: usize,
-    /// The results before it that are not in a message yet.
+    /// Results that are not yet in a message.
     pending: VecDeque<MultiGetResult>,
     /// The first receipt of each shard: all of its rows are at least as new.
     receipts: BTreeMap<u64, Receipt>,
-    /// What was seen.
+    /// Covers every row read so far.
     token: SessionToken,
-    /// Bytes of a message, unless a single result has more.
+    /// The maximum size of a message, unless a single result is larger.
     bytes_max: usize,
     /// Whether the first message is the last one.
-    is_piece: bool,
+    is_chunk: bool,
     ended: bool,
 }
 
-impl Reading {
+impl MultiGetState {
     fn of(
         shared: &Arc<Shared>,
         context: &Context,
         mut request: MultiGetRequest,
-        piece: Option<usize>,
+        chunk_bytes: Option<usize>,
     ) -> Result<Self, Failure> {
         let keyspace = keyspace_id(&request.keyspace)?;
         let bytes = request.encoded_len();
@@ -175,10 +175,10 @@ impl Reading {
         for (at, key) in request.keys.iter().enumerate() {
             check_key(&format!("keys[{at}]"), key)?;
         }
-        let level = Level::of(shared, request.read.as_ref())?;
+        let level = Consistency::of(shared, request.read.as_ref())?;
         let map = shared.map()?;
         let keys = std::mem::take(&mut request.keys);
-        let (parts, part_of) = divide(shared, &map, &keys, request.route.as_ref())?;
+        let (parts, part_of) = group_by_shard(shared, &map, &keys, request.route.as_ref())?;
         let token = SessionToken {
             cluster_id: shared.cluster_id.clone(),
             history: map.proto().history.clone(),
@@ -190,7 +190,7 @@ impl Reading {
             context: context.clone(),
             level,
             keyspace,
-            asks: MultiGetRequest { route: None, ..request },
+            template: MultiGetRequest { route: None, ..request },
             keys,
             part_of,
             parts,
@@ -198,19 +198,19 @@ impl Reading {
             pending: VecDeque::new(),
             receipts: BTreeMap::new(),
             token,
-            bytes_max: piece.map_or(MESSAGE_BYTES_MAX, |bytes| bytes.min(MESSAGE_BYTES_MAX)),
-            is_piece: piece.is_some(),
+            bytes_max: chunk_bytes.map_or(MESSAGE_BYTES_MAX, |bytes| bytes.min(MESSAGE_BYTES_MAX)),
+            is_chunk: chunk_bytes.is_some(),
             ended: false,
         })
     }
 
-    /// Makes the shards ready and puts the first message together.
+    /// Establishes the read level and builds the first message.
     async fn first(&mut self) -> Result<MultiGetResponse, Failure> {
         let deadline = self.context.deadline;
         let message = async {
             while !self.open().await {
                 (self.parts, self.part_of) =
-                    divide(&self.shared, &*self.shared.map()?, &self.keys, None)?;
+                    group_by_shard(&self.shared, &*self.shared.map()?, &self.keys, None)?;
                 self.receipts.clear();
             }
             self.message().await
@@ -229,20 +229,20 @@ impl Reading {
         let deadline = self.context.deadline;
         match timeout_at(deadline, self.message()).await {
             Ok(message) => message.map(Some),
-            Err(_) => Err(read_timeout("its answers to be taken, and the keys after them")),
+            Err(_) => Err(read_timeout("the client or the remaining keys")),
         }
     }
 
-    /// The call with most of what is left of its time: what waits for one shard must leave some to
-    /// the keys of the others.
-    fn share(&self) -> Context {
-        let deadline = Instant::now() + self.context.left() / 4 * 3;
+    /// A context with three quarters of the remaining time, so that one slow shard leaves time for
+    /// the others.
+    fn shard_context(&self) -> Context {
+        let deadline = Instant::now() + self.context.remaining() / 4 * 3;
         Context { deadline, ..self.context.clone() }
     }
 
-    /// Waits for each shard of this node, once for all of its keys; false if one has ended.
+    /// Establishes the read level on each local shard. Returns `false` if one was split or merged.
     async fn open(&mut self) -> bool {
-        let (shared, context, level) = (&self.shared, self.share(), &self.level);
+        let (shared, context, level) = (&self.shared, self.shard_context(), &self.level);
         let opened = join_all(self.parts.iter().map(|part| {
             let shard = shared.engine.shards().get(GroupId(part.owner.id));
             let context = &context;
@@ -254,22 +254,22 @@ impl Reading {
         }))
         .await;
         for (at, opened) in opened.into_iter().enumerate() {
-            let place = match opened {
-                Some((shard, Ok(Ready::Here(receipt)))) => {
+            let source = match opened {
+                Some((shard, Ok(ReadRoute::Local(receipt)))) => {
                     self.receipts.insert(receipt.shard, receipt);
-                    Place::Here(shard)
+                    KeySource::Local(shard)
                 }
-                None | Some((_, Ok(Ready::AskLeader))) => Place::There(VecDeque::new()),
-                Some((_, Ok(Ready::AskChildren))) => return false,
-                Some((_, Err(failure))) => Place::Failed(self.of_shard(at, failure)),
+                None | Some((_, Ok(ReadRoute::Forward))) => KeySource::Remote(VecDeque::new()),
+                Some((_, Ok(ReadRoute::Reroute))) => return false,
+                Some((_, Err(failure))) => KeySource::Failed(self.shard_failure(at, failure)),
             };
-            self.parts[at].place = place;
+            self.parts[at].source = source;
         }
         true
     }
 
     /// The failure of all keys of a shard.
-    fn of_shard(&self, part: usize, failure: Failure) -> Failure {
+    fn shard_failure(&self, part: usize, failure: Failure) -> Failure {
         let failure = match failure.shard {
             0 => Failure { shard: self.parts[part].owner.id, ..failure },
             _ => failure,
@@ -277,33 +277,33 @@ impl Reading {
         Subject::Read.report(self.shared.complete(failure))
     }
 
-    /// Puts into the token what the rows of this node have shown.
-    fn note_rows(&mut self) {
+    /// Extends the token to cover the rows read locally.
+    fn extend_token(&mut self) {
         for part in &self.parts {
-            if let Place::Here(shard) = &part.place
+            if let KeySource::Local(shard) = &part.source
                 && let Some(receipt) = self.receipts.get(&part.owner.id)
             {
-                // One of another history adds nothing to the token; the receipt shows it.
+                // A token from another history is not merged; the receipt reveals the mismatch.
                 let _ = self.token.merge(&self.shared.token_of_rows(shard, receipt));
             }
         }
     }
 
-    /// Puts a message together.
+    /// Builds the next message.
     async fn message(&mut self) -> Result<MultiGetResponse, Failure> {
         let (mut message, mut bytes) = (MultiGetResponse::default(), 0);
         loop {
             while let Some(result) = self.pending.front() {
-                let length = counted(result);
+                let length = charged_bytes(result);
                 let fits = bytes == 0 || bytes + length <= self.bytes_max;
                 let Some(result) = self.pending.pop_front_if(|_| fits) else { break };
                 bytes += length;
                 message.results.push(result);
             }
             let is_full = !self.pending.is_empty();
-            self.ended = (self.at == self.keys.len() && !is_full) || (is_full && self.is_piece);
+            self.ended = (self.at == self.keys.len() && !is_full) || (is_full && self.is_chunk);
             if self.ended {
-                self.note_rows();
+                self.extend_token();
                 message.receipts = std::mem::take(&mut self.receipts).into_values().collect();
                 message.token = Some(std::mem::take(&mut self.token));
             }
@@ -314,40 +314,39 @@ impl Reading {
         }
     }
 
-    /// Finds the result of the next key, or comes nearer to it.
+    /// Produces at least the next key's result, or fetches the chunk that contains it.
     async fn advance(&mut self) -> Result<(), Failure> {
         let part = &mut self.parts[self.part_of[self.at] as usize];
-        let result = match &mut part.place {
-            Place::Here(_) => return self.read_here().await,
-            Place::There(came) => came.pop_front(),
-            Place::Failed(failure) => Some(failed(failure.clone())),
-            Place::Open => None,
+        let result = match &mut part.source {
+            KeySource::Local(_) => return self.read_local().await,
+            KeySource::Remote(buffered) => buffered.pop_front(),
+            KeySource::Failed(failure) => Some(failed(failure.clone())),
+            KeySource::Unresolved => None,
         };
         match result {
             Some(result) => {
                 self.pending.push_back(result);
                 self.at += 1;
             }
-            None => self.ask().await,
+            None => self.fetch_remote().await,
         }
         Ok(())
     }
 
     /// The shard of a key, if it is read here.
-    fn here(&self, key: usize) -> Option<&Arc<Shard>> {
-        match &self.parts[*self.part_of.get(key)? as usize].place {
-            Place::Here(shard) => Some(shard),
-            Place::Open | Place::There(_) | Place::Failed(_) => None,
+    fn local_shard(&self, key: usize) -> Option<&Arc<Shard>> {
+        match &self.parts[*self.part_of.get(key)? as usize].source {
+            KeySource::Local(shard) => Some(shard),
+            KeySource::Unresolved | KeySource::Remote(_) | KeySource::Failed(_) => None,
         }
     }
 
-    /// Reads the next keys as long as they are of this node: from memory as far as that goes, and
-    /// else several with one thread.
-    async fn read_here(&mut self) -> Result<(), Failure> {
+    /// Reads a run of local keys: from memory while possible, then as a batch on a blocking thread.
+    async fn read_local(&mut self) -> Result<(), Failure> {
         let (mut bytes, mut on_disk) = (0, Vec::new());
         while bytes <= self.bytes_max && on_disk.len() < ROWS_AT_ONCE {
             let at = self.at + on_disk.len();
-            let Some(shard) = self.here(at) else { break };
+            let Some(shard) = self.local_shard(at) else { break };
             let key = RowKey::new(RowKind::User, self.keyspace, &self.keys[at]);
             let row = match shard.reader.try_get(&key) {
                 Lookup::Found(row)
@@ -363,7 +362,7 @@ impl Reading {
                 }
             };
             let result = self.result(&shard.clone(), row);
-            bytes += counted(&result);
+            bytes += charged_bytes(&result);
             self.pending.push_back(result);
             self.at += 1;
         }
@@ -416,25 +415,27 @@ impl Reading {
         }
     }
 
-    /// Asks other nodes for the shard of the next key, and for those that are needed next, up to
-    /// [`SHARDS_AT_ONCE`] with those whose results wait here.
-    async fn ask(&mut self) {
+    /// Fetches chunks for the remote shards that are needed soonest, keeping at most
+    /// [`SHARDS_AT_ONCE`] buffered.
+    async fn fetch_remote(&mut self) {
         let (mut wanted, mut waiting) = (Vec::new(), 0);
         for (at, part) in self.parts.iter().enumerate() {
-            match &part.place {
-                Place::There(came) if !came.is_empty() => waiting += 1,
-                Place::There(_) => wanted.extend(part.keys.get(part.asked).map(|key| (*key, at))),
-                Place::Open | Place::Here(_) | Place::Failed(_) => {}
+            match &part.source {
+                KeySource::Remote(buffered) if !buffered.is_empty() => waiting += 1,
+                KeySource::Remote(_) => {
+                    wanted.extend(part.keys.get(part.fetched).map(|key| (*key, at)));
+                }
+                KeySource::Unresolved | KeySource::Local(_) | KeySource::Failed(_) => {}
             }
         }
         wanted.sort_unstable();
-        // The first one is that of the next key.
+        // The first is the shard of the next key, which is always fetched.
         wanted.truncate(SHARDS_AT_ONCE.saturating_sub(waiting).max(1));
-        let context = self.share();
-        let answers = join_all(wanted.iter().map(|(_, at)| self.piece(&context, *at))).await;
+        let context = self.shard_context();
+        let answers = join_all(wanted.iter().map(|(_, at)| self.fetch_chunk(&context, *at))).await;
         for ((_, at), answer) in wanted.into_iter().zip(answers) {
             let part = &mut self.parts[at];
-            let left = part.keys.len() - part.asked;
+            let left = part.keys.len() - part.fetched;
             let answer = answer.and_then(|answer| match answer.results.len() {
                 results if (1..=left).contains(&results) => Ok(answer),
                 results => {
@@ -444,33 +445,40 @@ impl Reading {
             });
             match answer {
                 Ok(answer) => {
-                    part.asked += answer.results.len();
-                    part.place = Place::There(answer.results.into());
+                    part.fetched += answer.results.len();
+                    part.source = KeySource::Remote(answer.results.into());
                     let _ = self.token.merge(&answer.token.unwrap_or_default());
                     for receipt in answer.receipts {
                         self.receipts.entry(receipt.shard).or_insert(receipt);
                     }
                 }
-                Err(failure) => self.parts[at].place = Place::Failed(self.of_shard(at, failure)),
+                Err(failure) => {
+                    self.parts[at].source = KeySource::Failed(self.shard_failure(at, failure));
+                }
             }
         }
     }
 
-    /// The next results of a shard, by another node.
-    async fn piece(&self, context: &Context, part: usize) -> Result<MultiGetResponse, Failure> {
+    /// Fetches the next chunk of a remote shard.
+    async fn fetch_chunk(
+        &self,
+        context: &Context,
+        part: usize,
+    ) -> Result<MultiGetResponse, Failure> {
         let part = &self.parts[part];
-        let keys = part.keys[part.asked..].iter().take(KEYS_AT_ONCE);
+        let keys = part.keys[part.fetched..].iter().take(KEYS_AT_ONCE);
         let request = MultiGetRequest {
             keys: keys.map(|key| self.keys[*key as usize].clone()).collect(),
-            ..self.asks.clone()
+            ..self.template.clone()
         };
-        let give_up = context.deadline.min(Instant::now() + LEADER_TIMEOUT);
-        routing::pass_to_replicas(&self.shared, context, &part.owner, &request, give_up).await
+        let leader_deadline = context.deadline.min(Instant::now() + LEADER_TIMEOUT);
+        routing::forward_to_replicas(&self.shared, context, &part.owner, &request, leader_deadline)
+            .await
     }
 }
 
-/// What a result counts in a message.
-fn counted(result: &MultiGetResult) -> usize {
+/// The bytes that a result counts towards the size of a message.
+fn charged_bytes(result: &MultiGetResult) -> usize {
     (result.encoded_len() + FIELD_BYTES).max(RESULT_BYTES_MIN)
 }
 

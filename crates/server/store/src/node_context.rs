@@ -1,4 +1,4 @@
-//! Shared state of all services of a formed node.
+//! The node's lifecycle, and the state that its services and background tasks share.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,88 +26,88 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::admission::Admissions;
 use crate::forward::Forwarder;
-use crate::metrics::{ServiceMetrics, Shed};
+use crate::metrics::{ServiceMetrics, ShedReason};
 use crate::outcome::retry_after;
 use crate::pinned_leaders::Transfers;
 use crate::validate::RequestRules;
 
-/// The node as its services see it.
+/// The shared state of a node that has opened its storage.
 pub struct Shared {
     /// The settings.
     pub config: Config,
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
     /// The cluster id, 16 bytes.
     pub cluster_id: Bytes,
-    /// The engine.
+    /// Drives the local Raft groups.
     pub engine: Arc<Engine>,
     /// The newest cluster map.
     pub map: MapCell,
-    /// Calls that go on to another node.
+    /// Forwards requests to other nodes.
     pub forward: Forwarder,
-    /// Whether another node goes down, or did and is not back.
-    pub departs: Departs,
-    /// The threads that reads of single rows may wait for the disk with. A number of its own: what
-    /// else needs a thread, above all the resolution of names, may hang as long as it likes.
+    /// Whether another node is draining, or has drained and not yet returned.
+    pub departs: IsDraining,
+    /// Limits the blocking threads of point reads. They have their own quota, because other
+    /// blocking work, notably DNS resolution, can hang indefinitely.
     pub read_threads: Arc<Semaphore>,
-    /// The threads that scans may read the disk with, all together.
+    /// Limits the blocking threads of all scans.
     pub scan_threads: Arc<Semaphore>,
     /// Mints session ids.
     pub sessions: SessionMint,
-    /// What the deltas take.
+    /// The memory budget of the deltas.
     pub budget: Arc<DeltaBudget>,
-    /// What requests are checked against.
+    /// The settings for request validation.
     pub rules: RequestRules,
     /// Metrics.
     pub metrics: Arc<ServiceMetrics>,
-    /// Which calls are taken while there are more than the node can do.
+    /// The concurrency limits for reads and writes.
     pub admission: Admissions,
-    /// The room for answers that their readers have not taken.
+    /// The memory budget of unread responses.
     pub answers: Arc<dyn AnswerBudget>,
     /// The lifecycle of the node.
     pub life: Arc<Lifecycle>,
-    /// Leaderships that clients have placed.
+    /// Leaderships that an operator has pinned.
     pub transfers: Transfers,
     /// How much of the disk's reserve is left.
     pub disk: Arc<Disk>,
-    /// Replicas whose state is there and did not open; they serve nothing.
+    /// Replicas whose stored state failed to open. They serve no requests.
     pub damaged: Mutex<BTreeMap<GroupId, ReplicaId>>,
     /// This node's clocks.
     pub clock: Clock,
-    /// What the wall clocks of the other nodes show.
+    /// The offsets of the other nodes' wall clocks.
     pub clocks: Arc<ClockOffsets>,
 }
 
-/// Whether a node goes down.
-pub type Departs = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
+/// Returns whether a node is draining.
+pub type IsDraining = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
 
-/// The room for answers that their readers have not taken, over all connections of a node.
+/// The node-wide memory budget for responses that clients have not yet read.
 pub trait AnswerBudget: Send + Sync {
-    /// Takes the room of an answer; whether it fits.
+    /// Reserves `bytes`, and returns whether they fit.
     fn take(&self, bytes: u64) -> bool;
 
-    /// Gives back what was taken.
+    /// Releases a reservation.
     fn give_back(&self, bytes: u64);
 
-    /// Counts an answer that is refused, or left without its values, because it did not fit.
+    /// Counts a response that was rejected or stripped of its values because it did not fit.
     fn refused(&self);
 }
 
-/// An answer's part of the room, until it is dropped.
-pub struct HeldAnswer {
+/// A reservation in the response budget, released on drop.
+pub struct ResponseReservation {
     budget: Arc<dyn AnswerBudget>,
     bytes: u64,
 }
 
-impl HeldAnswer {
-    /// Takes the room of an answer; `None` if it does not fit.
+impl ResponseReservation {
+    /// Reserves `bytes`, or returns `None` if they do not fit.
     #[must_use]
     pub fn take(budget: &Arc<dyn AnswerBudget>, bytes: u64) -> Option<Self> {
         budget.take(bytes).then(|| Self { budget: budget.clone(), bytes })
     }
 }
 
-impl Drop for HeldAnswer {
+impl Drop for ResponseReservation {
     fn drop(&mut self) {
         self.budget.give_back(self.bytes);
     }
@@ -119,12 +119,12 @@ pub struct Lifecycle {
     phase: AtomicU8,
     detail: Mutex<String>,
     /// Client calls being served.
-    calls: AtomicUsize,
+    in_flight: AtomicUsize,
     /// Set when a draining node rejects new calls.
     refusing: AtomicBool,
-    /// Notified when it is set.
+    /// Notified when `refusing` is set.
     refuses: Notify,
-    /// When the process began.
+    /// When the process started.
     pub started: Instant,
 }
 
@@ -133,7 +133,7 @@ impl Default for Lifecycle {
         Self {
             phase: AtomicU8::new(NodePhase::Forming as u8),
             detail: Mutex::default(),
-            calls: AtomicUsize::new(0),
+            in_flight: AtomicUsize::new(0),
             refusing: AtomicBool::new(false),
             refuses: Notify::new(),
             started: Instant::now(),
@@ -142,21 +142,21 @@ impl Default for Lifecycle {
 }
 
 impl Lifecycle {
-    /// The phase now.
+    /// The current phase.
     #[must_use]
     pub fn phase(&self) -> NodePhase {
         NodePhase::try_from(i32::from(self.phase.load(Ordering::Acquire)))
             .unwrap_or(NodePhase::Unspecified)
     }
 
-    /// Enters a phase; `detail` says what it waits for or failed at, in a sentence.
+    /// Enters a phase. `detail` describes what the node is waiting for, or what failed.
     pub fn enter(&self, phase: NodePhase, detail: impl Into<String>) {
         let mut now = self.detail.lock();
         *now = detail.into();
         self.phase.store(phase as u8, Ordering::Release);
     }
 
-    /// Enters a phase if the node is in this one still; another thread may have ended it.
+    /// Enters `to` only if the node is still in `from`, and returns whether it was.
     pub fn advance(&self, from: NodePhase, to: NodePhase, detail: impl Into<String>) -> bool {
         let mut now = self.detail.lock();
         let (from, to) = (from as u8, to as u8);
@@ -169,16 +169,17 @@ impl Lifecycle {
         advanced
     }
 
-    /// Rejects new calls from now on. Until then a draining node keeps serving. A call that is
-    /// counted before it looks is then either rejected or seen by [`Self::calls`]: hence one order
-    /// of all.
+    /// Starts rejecting new requests; until then a draining node keeps serving.
+    ///
+    /// A request is counted before it checks this flag, and both use `SeqCst`. It is therefore
+    /// either rejected or visible to [`Self::calls`].
     pub fn refuse(&self) {
         self.refusing.store(true, Ordering::SeqCst);
         self.refuses.notify_waiters();
     }
 
     /// Waits until new calls are rejected.
-    pub async fn until_refusing(&self) {
+    pub async fn wait_until_rejecting(&self) {
         let refuses = self.refuses.notified();
         if !self.refuses() {
             refuses.await;
@@ -191,13 +192,13 @@ impl Lifecycle {
         self.refusing.load(Ordering::SeqCst)
     }
 
-    /// What the phase waits for or failed at.
+    /// What the node is waiting for, or what failed.
     #[must_use]
     pub fn detail(&self) -> String {
         self.detail.lock().clone()
     }
 
-    /// Holds up everyone who reads the detail, as a call does that is about to be rejected.
+    /// Locks the detail, which blocks a request that is about to be rejected.
     #[cfg(feature = "testing")]
     pub fn hold_detail(&self) -> parking_lot::MutexGuard<'_, String> {
         self.detail.lock()
@@ -205,25 +206,25 @@ impl Lifecycle {
 
     /// Counts a client call for as long as the guard lives.
     #[must_use]
-    pub fn call(self: &Arc<Self>) -> CallGuard {
-        self.calls.fetch_add(1, Ordering::SeqCst);
-        CallGuard(self.clone())
+    pub fn call(self: &Arc<Self>) -> DrainGuard {
+        self.in_flight.fetch_add(1, Ordering::SeqCst);
+        DrainGuard(self.clone())
     }
 
     /// How many client calls are being served.
     #[must_use]
     pub fn calls(&self) -> usize {
-        self.calls.load(Ordering::SeqCst)
+        self.in_flight.load(Ordering::SeqCst)
     }
 }
 
 /// Counts one client call.
 #[derive(Debug)]
-pub struct CallGuard(Arc<Lifecycle>);
+pub struct DrainGuard(Arc<Lifecycle>);
 
-impl Drop for CallGuard {
+impl Drop for DrainGuard {
     fn drop(&mut self) {
-        self.0.calls.fetch_sub(1, Ordering::SeqCst);
+        self.0.in_flight.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -238,13 +239,13 @@ impl Shared {
         })
     }
 
-    /// A failure that names this node and its map.
+    /// Creates a failure with this node's id and map epoch.
     #[must_use]
     pub fn failure(&self, reason: Reason, message: impl Into<String>) -> Failure {
         self.complete(Failure::of(reason, message))
     }
 
-    /// Fills in what this node knows.
+    /// Adds the map epoch to a failure, and the node and leader ids if they are missing.
     #[must_use]
     pub fn complete(&self, mut failure: Failure) -> Failure {
         failure.map_epoch = self.map.epoch();
@@ -259,7 +260,7 @@ impl Shared {
         failure
     }
 
-    /// Whether new requests are taken at all.
+    /// Checks that the node accepts new requests.
     ///
     /// # Errors
     /// STARTING or DRAINING.
@@ -268,37 +269,37 @@ impl Shared {
             NodePhase::Ready => Ok(()),
             NodePhase::Draining if !self.life.refuses() => Ok(()),
             NodePhase::Draining => {
-                Err(self.failure(Reason::Draining, "the node is going down; ask another one"))
+                Err(self.failure(Reason::Draining, "the node is shutting down; try another node"))
             }
             _ => Err(self.complete(starting(&self.life.detail()))),
         }
     }
 
-    /// Whether there is room for a write whose request, of `bytes`, is under way. A delete needs no
-    /// more disk than it gives back, in time.
+    /// Checks that memory and disk can take an admitted write of `bytes`. A delete may use the disk
+    /// reserve, because it eventually frees at least as much as it needs.
     ///
     /// # Errors
-    /// DISK_FULL or OVERLOADED, with the time after which trying again may help.
-    pub fn check_room(&self, is_delete: bool, bytes: u64) -> Result<(), Failure> {
-        // Those ahead will be in the delta before this one.
+    /// DISK_FULL or OVERLOADED, with a retry delay.
+    pub fn check_capacity(&self, frees_space: bool, bytes: u64) -> Result<(), Failure> {
+        // Other large writes in flight may reach the delta first.
         let ahead = self.admission.writes.large_bytes().saturating_sub(bytes);
         if !self.budget.has_room(bytes, ahead) {
-            self.metrics.shed(Shed::Delta).inc();
+            self.metrics.shed(ShedReason::Delta).inc();
             let message = "checkpoints are falling behind; retry later";
             return Err(retry_after(self.failure(Reason::Overloaded, message), 100));
         }
         let message = match self.disk.level() {
             DiskLevel::Ok => return Ok(()),
-            DiskLevel::Low if is_delete => return Ok(()),
+            DiskLevel::Low if frees_space => return Ok(()),
             DiskLevel::Low => "disk reserve in use: only deletes are accepted",
             DiskLevel::Critical => "disk reserve nearly exhausted: all writes are rejected",
         };
-        self.metrics.shed(Shed::Disk).inc();
+        self.metrics.shed(ShedReason::Disk).inc();
         Err(retry_after(self.failure(Reason::DiskFull, message), 1_000))
     }
 
-    /// Whether enough replicas of a shard stay to commit a write that begins now. Those on nodes
-    /// that go down still vote for the writes before it.
+    /// Checks that a quorum will remain to commit a new write. Draining nodes only acknowledge
+    /// writes that are already in flight.
     ///
     /// # Errors
     /// NO_QUORUM.
@@ -311,14 +312,14 @@ impl Shared {
         }
         let shard = owner.id;
         let message = format!(
-            "{depart} of the {voters} nodes with a replica of shard {shard} go down, which leaves \
-             no quorum"
+            "{depart} of the {voters} nodes with a replica of shard {shard} are draining, which \
+             leaves no quorum"
         );
         let failure = Failure { shard, ..self.failure(Reason::NoQuorum, message) };
         Err(retry_after(failure, 1_000))
     }
 
-    /// The receipt of an answer from a replica of this node.
+    /// Creates the receipt for a response from a local replica.
     #[must_use]
     pub fn receipt(&self, shard: &Shard, level: ReadLevel, term: Term, index: Index) -> Receipt {
         let leader = shard.leadership().leader;
@@ -342,39 +343,38 @@ impl Shared {
         SessionToken::of_receipt(self.cluster_id.clone(), receipt)
     }
 
-    /// The session token of rows that were read one by one until now: they may be newer than their
-    /// receipt says.
+    /// The session token for rows just read without a pin, which may be newer than their receipt.
     #[must_use]
     pub fn token_of_rows(&self, shard: &Shard, receipt: &Receipt) -> SessionToken {
         self.token(&Receipt { index: shard.claim(shard.reader.seen()).0, ..receipt.clone() })
     }
 }
 
-/// A duration as it travels.
+/// Converts a duration to its protobuf form.
 #[must_use]
 pub fn duration(of: Duration) -> prost_types::Duration {
     prost_types::Duration { seconds: of.as_secs() as i64, nanos: of.subsec_nanos() as i32 }
 }
 
-/// The services' state once the node has it: before that, listeners answer STARTING or
+/// Holds the node context once storage is open. Until then, requests fail with STARTING or
 /// STORAGE_FAILED.
 #[derive(Clone, Default)]
 pub struct SharedCell {
     shared: Arc<ArcSwap<Option<Arc<Shared>>>>,
-    /// The lifecycle of the node, from the start of the process on.
+    /// The node's lifecycle, available from process start.
     pub life: Arc<Lifecycle>,
-    /// What checks its calls, from then on too.
+    /// Authorizes requests, also from process start.
     pub guard: Arc<Guard>,
 }
 
 impl SharedCell {
-    /// The cell of a node that has just begun.
+    /// Creates an empty cell.
     #[must_use]
     pub fn new(guard: Arc<Guard>) -> Self {
         Self { shared: Arc::default(), life: Arc::default(), guard }
     }
 
-    /// The epoch of the node's map; 0 = it has none.
+    /// The epoch of the node's map, or 0 if it has none.
     #[must_use]
     pub fn map_epoch(&self) -> u64 {
         Option::as_ref(&self.shared.load()).map_or(0, |shared| shared.map.epoch())
@@ -391,7 +391,7 @@ impl SharedCell {
         self.shared.load().as_ref().clone()
     }
 
-    /// The shared state, or the phase that the node is in instead.
+    /// The shared state, if the node is serving.
     ///
     /// # Errors
     /// STARTING, DRAINING or STORAGE_FAILED.
@@ -403,11 +403,10 @@ impl SharedCell {
         self.open()
     }
 
-    /// The shared state as soon as the storage is open: enough for a stale read, which always
-    /// answers.
+    /// The shared state, if storage is open. That is enough for a stale read.
     ///
     /// # Errors
-    /// STARTING, or STORAGE_FAILED where it never will be.
+    /// STARTING, or STORAGE_FAILED if it will never open.
     pub fn open(&self) -> Result<Arc<Shared>, Failure> {
         if let Some(shared) = self.get() {
             return Ok(shared);
@@ -416,14 +415,14 @@ impl SharedCell {
         Err(match self.life.phase() {
             NodePhase::StorageFailed => Failure::of(
                 Reason::StorageFailed,
-                format!("the node could not open its storage; ask another one: {detail}"),
+                format!("the node could not open its storage; try another node: {detail}"),
             ),
             _ => starting(&detail),
         })
     }
 }
 
-/// The failure of a node that does not serve yet, with what it waits for if that is known.
+/// The failure of a node that is not ready yet.
 fn starting(detail: &str) -> Failure {
     let colon = if detail.is_empty() { "" } else { ": " };
     Failure::of(Reason::Starting, format!("the node is starting{colon}{detail}"))

@@ -1,31 +1,30 @@
-//! The outcome that a failed call reports to its caller. All failures of the services pass through
-//! here, so that no place that refuses a write has to think of sessions.
+//! The outcome that a failure reports: whether the write may have been applied.
 //!
-//! A write with a session may be sent again with the same sequence, and of an earlier attempt the
-//! node that refuses this one knows nothing: it may be applied, or be on its way. So a refusal says
-//! "not applied" of such a write only where the session itself remembers it; otherwise it speaks of
-//! this attempt alone. A write without a session has one attempt, and what is true of that is true
-//! of it.
+//! A write with a session can be retried under the same sequence, and a node that rejects one
+//! attempt cannot know whether an earlier one was applied or is still in flight. Such a failure
+//! therefore says "not applied" only if the session records that, and otherwise "this attempt not
+//! applied". A write without a session has only one attempt. Every failure passes through
+//! [`Subject::report`], so the code that rejects a write can ignore the difference.
 
 use std::time::Duration;
 
 use quorate_proto::method::{Method, MethodClass};
 use quorate_proto::v1::{Failure, Outcome};
 
-/// The subject of an outcome.
+/// What the outcome of a failure refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// Nothing: the call changes nothing.
+    /// Nothing, because the request is not a write.
     Read,
     /// A write that is sent once.
     Write,
-    /// One attempt of a write that may be sent more than once, or a question about such a write.
+    /// One attempt of a write that may be retried, or a Cancel of such a write.
     Attempt,
 }
 
 impl Subject {
-    /// The subject of a call whose message was not read: whether a write has a session is not
-    /// known, and what is said of an attempt is true of every write.
+    /// The scope of a request that has not been decoded. A write may have a session, so it gets the
+    /// weaker scope of an attempt.
     #[must_use]
     pub fn of_unread(method: Method) -> Self {
         match method.class() {
@@ -35,7 +34,7 @@ impl Subject {
         }
     }
 
-    /// The failure as it is reported to the caller.
+    /// Adjusts the failure's outcome to this scope.
     #[must_use]
     pub fn report(self, failure: Failure) -> Failure {
         let outcome = match (self, failure.outcome()) {
@@ -63,8 +62,8 @@ mod tests {
 
     use super::*;
 
-    /// Every reason of the error table: no write of a session is called "not applied" unless the
-    /// session remembers it, and a write without one is never left half said.
+    /// For every reason, a session's write is "not applied" only if the session records that, and a
+    /// write without a session is never reported as a mere attempt.
     #[test]
     fn an_attempt_is_not_the_write() {
         let said = |subject: Subject, failure: &Failure| subject.report(failure.clone()).outcome();

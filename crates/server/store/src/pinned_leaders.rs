@@ -1,4 +1,4 @@
-//! Leaderships that a client has placed, which are not moved to the preferred node.
+//! Leaderships that an operator placed on this node. Leader balancing leaves them alone.
 
 use std::collections::BTreeMap;
 
@@ -6,35 +6,35 @@ use parking_lot::Mutex;
 use quorate_raft::{GroupId, Term};
 use tokio::sync::Semaphore;
 
-/// Transfers that a node prepares at the same time. Each looks at the engine's status meanwhile.
-const TURNS: usize = 16;
+/// The limit on transfers being prepared at once. Each one polls the engine's status.
+const TRANSFERS_MAX: usize = 16;
 
-/// The transfers that clients have asked this node for.
+/// The state of operator-requested leader transfers.
 #[derive(Debug)]
 pub struct Transfers {
-    /// Places of transfers that this node prepares as the leader.
-    pub turns: Semaphore,
-    /// The terms in which this node leads by a client's wish.
-    kept: Mutex<BTreeMap<GroupId, Term>>,
+    /// Limits the transfers that this node prepares as leader.
+    pub permits: Semaphore,
+    /// The term for which each leadership is pinned.
+    pinned: Mutex<BTreeMap<GroupId, Term>>,
 }
 
 impl Default for Transfers {
     fn default() -> Self {
-        Self { turns: Semaphore::new(TURNS), kept: Mutex::default() }
+        Self { permits: Semaphore::new(TRANSFERS_MAX), pinned: Mutex::default() }
     }
 }
 
 impl Transfers {
-    /// Notes that this node leads the group in this term by a client's wish. Memory alone holds it:
-    /// with the leadership the wish ends.
-    pub fn keep(&self, group: GroupId, term: Term) {
-        self.kept.lock().insert(group, term);
+    /// Pins the group's leadership to this node. The pin ends with the term, so it is not
+    /// persisted.
+    pub fn pin(&self, group: GroupId, term: Term) {
+        self.pinned.lock().insert(group, term);
     }
 
-    /// Whether this node leads the group in this term by a client's wish.
+    /// Whether the group's leadership is pinned to this node in this term.
     #[must_use]
     pub fn keeps(&self, group: GroupId, term: Term) -> bool {
-        self.kept.lock().get(&group) == Some(&term)
+        self.pinned.lock().get(&group) == Some(&term)
     }
 }
 
@@ -43,13 +43,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wish_ends_with_its_term() {
+    fn a_pin_ends_with_its_term() {
         let transfers = Transfers::default();
         let (group, term) = (GroupId(2), Term(5));
-        transfers.keep(group, term);
+        transfers.pin(group, term);
         assert!(transfers.keeps(group, term));
         assert!(!transfers.keeps(group, Term(6)) && !transfers.keeps(GroupId(1), term));
-        transfers.keep(group, Term(6));
+        transfers.pin(group, Term(6));
         assert!(!transfers.keeps(group, term));
     }
 }

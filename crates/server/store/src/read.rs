@@ -1,4 +1,4 @@
-//! Reads at the level that the caller chose, from the replica of this node where it can answer.
+//! Point reads, and the waits that establish each read level. The local replica is preferred.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,34 +20,34 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::context::{Context, read_timeout};
-use crate::metrics::Shed;
+use crate::metrics::ShedReason;
 use crate::node_context::{Shared, duration};
 use crate::outcome::retry_after;
 use crate::routing::{self, LEADER_TIMEOUT, LeaderLocation, no_leader, wait_for_change};
 use crate::validate::{check_key, keyspace_id};
 
-/// Why a wait ends at a replica that will hear of no further entry.
-const LEFT: &str = "the replica of this node has left it";
+/// The error detail for a replica that has left its group.
+const LEFT_GROUP: &str = "this node's replica has left the group";
 
-/// More than any valid session token takes: a part is at most 24 bytes long.
+/// An upper bound on the size of a valid session token, whose parts take at most 24 bytes each.
 const TOKEN_BYTES_MAX: usize = 32 * TOKEN_PARTS_MAX;
 
-/// A read level with what it needs.
+/// A validated read level with its parameters.
 #[derive(Clone, Debug)]
-pub enum Level {
-    /// Everything that was answered before the read began is seen.
+pub enum Consistency {
+    /// Sees every write acknowledged before the read began.
     Linearizable,
-    /// As linearizable, as long as the clocks of the nodes run alike.
+    /// Linearizable, provided that clock drift is bounded.
     Lease,
-    /// At least what the token names is seen.
+    /// Sees at least the writes that the token covers.
     Session(SessionToken),
-    /// Everything that was answered this long before the read, or longer, is seen.
+    /// Sees every write acknowledged at least this long before the read began.
     Bounded(Duration),
-    /// What this replica holds.
+    /// Sees whatever this replica has applied.
     Stale,
 }
 
-impl Level {
+impl Consistency {
     /// Reads and checks the options of a request.
     ///
     /// # Errors
@@ -59,10 +59,7 @@ impl Level {
             Err(Failure { field, ..Failure::of(Reason::BadLevel, message) })
         };
         let Ok(level) = ReadLevel::try_from(options.level) else {
-            return bad(
-                "read.level",
-                format!("read level {} is not one of this API", options.level),
-            );
+            return bad("read.level", format!("read level {} is unknown", options.level));
         };
         if let Some(token) = options.token.as_ref().filter(|_| level != ReadLevel::Session) {
             check_unused_token(token)?;
@@ -76,9 +73,9 @@ impl Level {
                 Ok(Self::Session(token))
             }
             ReadLevel::Bounded => {
-                let most = options.max_staleness.and_then(|most| Duration::try_from(most).ok());
-                match most.filter(|most| !most.is_zero()) {
-                    Some(most) => Ok(Self::Bounded(most)),
+                let bound = options.max_staleness.and_then(|bound| Duration::try_from(bound).ok());
+                match bound.filter(|bound| !bound.is_zero()) {
+                    Some(bound) => Ok(Self::Bounded(bound)),
                     None => bad(
                         "read.max_staleness",
                         "a bounded read needs a max_staleness above zero".to_owned(),
@@ -134,27 +131,24 @@ fn check_token(shared: &Shared, token: &SessionToken) -> Result<(), Failure> {
     let history = shared.map.get().map_or_else(Bytes::new, |map| map.proto().history.clone());
     let foreign = |ours: &Bytes, theirs: &Bytes| !theirs.is_empty() && theirs != ours;
     if foreign(&shared.cluster_id, &token.cluster_id) || foreign(&history, &token.history) {
-        let message = "the token is of another cluster, or of another history of this one";
+        let message = "the token belongs to another cluster, or to another history of this one";
         return Err(Failure::of(Reason::TokenForeign, message));
     }
     shared.map.heard_of(token.map_epoch);
     Ok(())
 }
 
-/// Whether the replica of this node may answer.
-pub enum Ready {
-    /// It may: what it has applied now includes what the level asks for.
-    Here(Receipt),
-    /// It is behind what the level asks for: the leader should answer.
-    AskLeader,
-    /// Its shard has ended in a split or a merge, and the map has those that answer now.
-    AskChildren,
+/// Whether the local replica can serve a read.
+pub enum ReadRoute {
+    /// It has applied everything that the level requires.
+    Local(Receipt),
+    /// It is behind or is not a voter, so the read must be forwarded.
+    Forward,
+    /// The shard was split or merged, so the read must be routed again with the new map.
+    Reroute,
 }
 
-/// Answers a Get, here or by another node.
-///
-/// # Errors
-/// The failure, for the caller to send.
+/// Serves a Get from the local replica, or forwards it.
 pub(crate) async fn get(
     shared: &Arc<Shared>,
     context: &Context,
@@ -162,49 +156,51 @@ pub(crate) async fn get(
 ) -> Result<GetResponse, Failure> {
     check_key("key", &request.key)?;
     let keyspace = keyspace_id(&request.keyspace)?;
-    let level = Level::of(shared, request.read.as_ref())?;
+    let level = Consistency::of(shared, request.read.as_ref())?;
     loop {
         let map = shared.map()?;
         let owner = map.shard_of(quorate_proto::hash::key_hash(&request.key));
         routing::check_hint(shared, request.route.as_ref(), owner)?;
-        let give_up = context.deadline.min(context.started + LEADER_TIMEOUT);
+        let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
         let shard = shared.engine.shards().get(GroupId(owner.id)).filter(|shard| shard.serves());
         let Some(shard) = shard else {
-            room_for_value(shared, context).await?;
-            return routing::pass_to_replicas(shared, context, owner, request, give_up).await;
+            reserve_response(shared, context).await?;
+            return routing::forward_to_replicas(shared, context, owner, request, leader_deadline)
+                .await;
         };
         return match ready(shared, context, &shard, &level).await? {
-            Ready::AskChildren => continue,
-            Ready::Here(receipt) => {
-                room_for_value(shared, context).await?;
+            ReadRoute::Reroute => continue,
+            ReadRoute::Local(receipt) => {
+                reserve_response(shared, context).await?;
                 let key = RowKey::new(RowKind::User, keyspace, &request.key);
                 let row = row(shared, context, &shard, key).await?;
                 respond(shared, &shard, receipt, row)
             }
             // This replica is behind and the leader is not. If the leader is unknown here, another
             // replica forwards the call.
-            Ready::AskLeader => {
-                room_for_value(shared, context).await?;
-                routing::pass_to_replicas(shared, context, owner, request, context.deadline).await
+            ReadRoute::Forward => {
+                reserve_response(shared, context).await?;
+                routing::forward_to_replicas(shared, context, owner, request, context.deadline)
+                    .await
             }
         };
     }
 }
 
-/// Waits, in a Pipeline, until the answers before leave room for a value.
-async fn room_for_value(shared: &Shared, context: &Context) -> Result<(), Failure> {
-    let Some(stream) = &context.in_stream else { return Ok(()) };
+/// In a Pipeline, reserves response buffer space for a value.
+async fn reserve_response(shared: &Shared, context: &Context) -> Result<(), Failure> {
+    let Some(stream) = &context.stream_slot else { return Ok(()) };
     let bytes = shared.rules.value_bytes_max;
-    if stream.try_take_room(bytes) {
+    if stream.try_reserve(bytes) {
         return Ok(());
     }
-    match Box::pin(timeout_at(context.deadline, stream.take_room(bytes))).await {
+    match Box::pin(timeout_at(context.deadline, stream.reserve(bytes))).await {
         Ok(()) => Ok(()),
-        Err(_) => Err(read_timeout("the answers before it to be read")),
+        Err(_) => Err(read_timeout("the client to read earlier responses")),
     }
 }
 
-/// The answer with a row that was read after its receipt was made.
+/// Builds the response for a row that was read after `receipt` was created.
 pub fn respond(
     shared: &Shared,
     shard: &Shard,
@@ -231,7 +227,7 @@ pub fn respond(
     })
 }
 
-/// Waits until the replica of this node may answer at the level.
+/// Waits until the local replica can serve a read at `level`.
 ///
 /// # Errors
 /// NO_LEADER, READ_TIMEOUT, TOKEN_AHEAD or TOO_STALE.
@@ -239,24 +235,24 @@ pub async fn ready(
     shared: &Arc<Shared>,
     context: &Context,
     shard: &Shard,
-    level: &Level,
-) -> Result<Ready, Failure> {
-    // A replica without a vote may lack anything, and may lose its vote while the read waits.
+    level: &Consistency,
+) -> Result<ReadRoute, Failure> {
+    // A non-voter can be arbitrarily far behind, and a voter can be demoted while the read waits.
     if shard.leadership().is_outside {
-        return Ok(Ready::AskLeader);
+        return Ok(ReadRoute::Forward);
     }
-    match reach(shared, context, shard, level).await {
-        Err(_) if shard.leadership().is_outside => Ok(Ready::AskLeader),
+    match establish_level(shared, context, shard, level).await {
+        Err(_) if shard.leadership().is_outside => Ok(ReadRoute::Forward),
         ready => ready,
     }
 }
 
-async fn reach(
+async fn establish_level(
     shared: &Shared,
     context: &Context,
     shard: &Shard,
-    level: &Level,
-) -> Result<Ready, Failure> {
+    level: &Consistency,
+) -> Result<ReadRoute, Failure> {
     shard.stats.reads.fetch_add(1, Ordering::Relaxed);
     if shard.gate.applied() < shard.reads_from() {
         wait_applied(context, shard, shard.reads_from()).await?;
@@ -264,26 +260,28 @@ async fn reach(
     let is_sealed = || shard.seal().is_some() && !shared.config.bugs.is(Bug::SealedAnswersReads);
     let mut age = None;
     match level {
-        Level::Stale => age = age_here(shard),
+        Consistency::Stale => age = local_staleness(shard),
         _ if is_sealed() => {}
-        Level::Linearizable => confirm(shared, context, shard, false).await?,
-        Level::Lease => confirm(shared, context, shard, true).await?,
-        Level::Bounded(most) => age = Some(Box::pin(within(shared, context, shard, *most)).await?),
-        Level::Session(token) if names_newer_shard(shared, token, shard) => {
-            confirm(shared, context, shard, false).await?;
+        Consistency::Linearizable => wait_for_read_index(shared, context, shard, false).await?,
+        Consistency::Lease => wait_for_read_index(shared, context, shard, true).await?,
+        Consistency::Bounded(bound) => {
+            age = Some(Box::pin(wait_until_fresh(shared, context, shard, *bound)).await?);
         }
-        Level::Session(token) => {
+        Consistency::Session(token) if names_newer_shard(shared, token, shard) => {
+            wait_for_read_index(shared, context, shard, false).await?;
+        }
+        Consistency::Session(token) => {
             let wanted = Index(token.index_of(shard.group.0));
             if !Box::pin(wait_for_token(shared, context, shard, wanted)).await? {
-                return Ok(Ready::AskLeader);
+                return Ok(ReadRoute::Forward);
             }
-            age = age_here(shard);
+            age = local_staleness(shard);
         }
     }
     if is_sealed() {
-        if !matches!(level, Level::Stale) {
+        if !matches!(level, Consistency::Stale) {
             Box::pin(routing::wait_for_children(shared, context, shard.group.0)).await?;
-            return Ok(Ready::AskChildren);
+            return Ok(ReadRoute::Reroute);
         }
         age = None;
     }
@@ -292,11 +290,11 @@ async fn reach(
     // token is taken after it.
     let index = shard.claim(shard.reader.applied());
     let receipt = shared.receipt(shard, level.delivered(), term, index);
-    Ok(Ready::Here(Receipt { age_bound: age.map(duration), ..receipt }))
+    Ok(ReadRoute::Local(Receipt { age_bound: age.map(duration), ..receipt }))
 }
 
-/// Whether a token may name a child of this shard, which only its leader can rule out. The other
-/// way round needs no care: a child begins with all that its parents ever had.
+/// Whether the token may name a child of this shard, which only the leader can rule out. A token
+/// that names a parent is always satisfied, because a child starts with all its parents' writes.
 fn names_newer_shard(shared: &Shared, token: &SessionToken, shard: &Shard) -> bool {
     let Some(map) = shared.map.get() else { return false };
     let is_unknown = |id| map.shard(GroupId(id)).is_none();
@@ -307,8 +305,8 @@ fn names_newer_shard(shared: &Shared, token: &SessionToken, shard: &Shard) -> bo
     may && !shared.config.bugs.is(Bug::ParentIgnoresToken)
 }
 
-/// Waits until this replica has applied all that was answered before.
-async fn confirm(
+/// Waits until this replica has applied every write acknowledged so far.
+async fn wait_for_read_index(
     shared: &Shared,
     context: &Context,
     shard: &Shard,
@@ -319,35 +317,35 @@ async fn confirm(
         Err(_) if shared.config.bugs.is(Bug::ReadsWithoutLeader) => shard.reader.applied(),
         index => index?,
     };
-    context.passed("leader confirmed");
+    context.record_stage("leader confirmed");
     wait_applied(context, shard, index).await?;
-    context.passed("applied");
+    context.record_stage("applied");
     shared.admission.reads.observe(started.elapsed());
     Ok(())
 }
 
-/// How old the applied state of this replica is at most, if that is known.
-fn age_here(shard: &Shard) -> Option<Duration> {
+/// An upper bound on the staleness of the applied state, if known.
+fn local_staleness(shard: &Shard) -> Option<Duration> {
     shard.age().filter(|(_, index)| shard.gate.applied() >= *index).map(|(age, _)| age)
 }
 
-/// Waits until this replica's state is at most this old; returns how old it is. As in a receipt,
-/// that counts from the beginning of the read.
-async fn within(
+/// Waits until the replica's staleness is within the bound, and returns it. As in a receipt,
+/// staleness is measured from the start of the read.
+async fn wait_until_fresh(
     shared: &Shared,
     context: &Context,
     shard: &Shard,
-    most: Duration,
+    bound: Duration,
 ) -> Result<Duration, Failure> {
-    if let Some((age, index)) = shard.age().filter(|(age, _)| *age <= most) {
-        // What is missing was committed before, and is on its way.
-        let until = context.deadline.min(Instant::now() + most.saturating_sub(age));
+    if let Some((age, index)) = shard.age().filter(|(age, _)| *age <= bound) {
+        // The missing entries are committed and should be applied soon.
+        let until = context.deadline.min(Instant::now() + bound.saturating_sub(age));
         let _ = timeout_at(until, shard.gate.wait(index)).await;
     }
-    if let Some(age) = age_here(shard).filter(|age| *age <= most) {
+    if let Some(age) = local_staleness(shard).filter(|age| *age <= bound) {
         return Ok(age);
     }
-    confirm(shared, context, shard, false).await.map_err(|why| {
+    wait_for_read_index(shared, context, shard, false).await.map_err(|why| {
         let known = shard.age().map_or("of unknown age".to_owned(), |(age, _)| {
             format!("up to {} ms old", age.as_millis())
         });
@@ -358,7 +356,7 @@ async fn within(
         );
         Failure { shard: shard.group.0, ..Failure::of(Reason::TooStale, message) }
     })?;
-    // All that was answered before the read began is there.
+    // Every write acknowledged before the read began is now applied.
     Ok(Duration::ZERO)
 }
 
@@ -369,19 +367,19 @@ async fn read_index(
     shard: &Shard,
     by_lease: bool,
 ) -> Result<Index, Failure> {
-    let give_up = context.deadline.min(context.started + LEADER_TIMEOUT);
+    let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
     let mut leadership = shard.watch_leadership();
     loop {
         let now = *leadership.borrow_and_update();
         if now.is_outside {
-            return Err(no_leader(shard, LEFT));
+            return Err(no_leader(shard, LEFT_GROUP));
         }
         let place = routing::leader_of(shard, now);
         if place != LeaderLocation::Unknown {
             let (grant, granted) = oneshot::channel();
             if !shared.engine.read(ReadRequest { group: shard.group, by_lease, grant }) {
-                shared.metrics.shed(Shed::Reads).inc();
-                let message = "too many requests wait in this node; try again";
+                shared.metrics.shed(ShedReason::Reads).inc();
+                let message = "the read queue is full; retry later";
                 return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
             }
             match timeout_at(context.deadline, granted).await {
@@ -393,9 +391,9 @@ async fn read_index(
                 }
             }
         }
-        Box::pin(wait_for_change(&mut leadership, place, give_up)).await;
-        if Instant::now() >= give_up {
-            return Err(no_leader(shard, "it has no leader that this node knows of"));
+        Box::pin(wait_for_change(&mut leadership, place, leader_deadline)).await;
+        if Instant::now() >= leader_deadline {
+            return Err(no_leader(shard, "it has no known leader"));
         }
     }
 }
@@ -409,7 +407,7 @@ async fn wait_applied(context: &Context, shard: &Shard, index: Index) -> Result<
         tokio::select! {
             biased;
             () = shard.gate.wait(index) => Ok(()),
-            _ = left => Err(no_leader(shard, LEFT)),
+            _ = left => Err(no_leader(shard, LEFT_GROUP)),
         }
     };
     Box::pin(timeout_at(context.deadline, applied)).await.map_err(|_| {
@@ -418,8 +416,8 @@ async fn wait_applied(context: &Context, shard: &Shard, index: Index) -> Result<
     })?
 }
 
-/// Waits up to half of the time for the token's index; false = this replica is behind, and the
-/// leader should be asked.
+/// Waits for the token's index. A follower returns `false` after half of the remaining time, so
+/// that the read can still be forwarded.
 async fn wait_for_token(
     shared: &Shared,
     context: &Context,
@@ -444,16 +442,15 @@ async fn wait_for_token(
         wait_applied(context, shard, wanted).await?;
         return Ok(true);
     }
-    let half = Instant::now() + context.left() / 2;
+    let half = Instant::now() + context.remaining() / 2;
     let reached = timeout_at(half, shard.gate.wait(wanted)).await.is_ok();
     Ok(reached || shared.config.bugs.is(Bug::AnswersBehindToken))
 }
 
-/// The newest row: from memory at once, else from the tree on the reader pool.
+/// Reads the latest version of a row, from memory if possible and otherwise on a blocking thread.
 ///
 /// # Errors
-/// READ_TIMEOUT when the disk takes too long, REPLICA_DAMAGED for a row that does not decode; a
-/// failed disk ends the process.
+/// READ_TIMEOUT if the disk is too slow, or REPLICA_DAMAGED. A disk failure terminates the process.
 pub async fn row(
     shared: &Shared,
     context: &Context,
@@ -473,10 +470,10 @@ pub async fn row(
     }
 }
 
-/// Reads on a thread that may wait for the disk, for as long as the call has time.
+/// Runs `read` on a blocking thread.
 ///
 /// # Errors
-/// READ_TIMEOUT when no thread is free or the disk does not answer until then.
+/// READ_TIMEOUT if it does not start and finish before the deadline.
 pub async fn from_disk<T: Send + 'static>(
     context: &Context,
     threads: &Arc<Semaphore>,
@@ -484,7 +481,7 @@ pub async fn from_disk<T: Send + 'static>(
 ) -> Result<T, Failure> {
     let on_a_thread = async {
         let permit = threads.clone().acquire_owned().await.ok()?;
-        // The permit ends with the read, which may outlast its call.
+        // The read can outlive the request, so it owns the permit.
         let work = tokio::task::spawn_blocking(move || (read(), permit));
         work.await.ok().map(|(read, _)| read)
     };
@@ -495,7 +492,7 @@ pub async fn from_disk<T: Send + 'static>(
     }
 }
 
-/// What a failed read of the storage means for its call.
+/// Handles a storage error during a read: marks the replica as damaged, or stops the node if fatal.
 pub fn storage_failure(shared: &Shared, shard: &Shard, error: &StorageError) -> Failure {
     if error.is_fatal() {
         shared.engine.fail(error);

@@ -1,5 +1,4 @@
-//! Routing: where the leader of a shard is, the wait for one, and the nodes that may answer
-//! instead.
+//! Routing: locating a shard's leader, waiting for one, and choosing replicas to forward to.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,32 +10,31 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use crate::context::Context;
-use crate::forward::{Forward, Forwarded, Loss, serves_nothing};
+use crate::forward::{Forward, Forwarded, LostResponse, is_not_serving};
 use crate::node_context::Shared;
 use crate::outcome::retry_after;
 
-/// How long a call waits for a shard to get a leader: the longest election timeout twice. A client
-/// learns more by asking another node than by waiting longer.
+/// How long a request waits for a leader: twice the longest election timeout. After that, the
+/// client is better off trying another node.
 pub const LEADER_TIMEOUT: Duration = Duration::from_millis(2_400);
-/// After a failed attempt to reach a leader the next one waits at least this long, unless the
-/// leadership changes before.
-pub const ATTEMPT_PAUSE: Duration = Duration::from_millis(50);
+/// The delay between attempts to reach a leader. A change of leadership cuts it short.
+pub const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Where the leader of a shard is, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderLocation {
     /// On this node.
     Here,
-    /// On this node, which takes no writes now: it has just been elected, or its replica cannot
-    /// apply and is handing leadership on.
+    /// On this node, but not accepting writes: it has just been elected, or it cannot apply entries
+    /// and is transferring the leadership.
     LocalNotReady,
     /// On another node.
     At(NodeId),
-    /// Nowhere that this node knows of.
+    /// No leader is known.
     Unknown,
 }
 
-/// Where the leader is.
+/// Locates the leader of a shard that has a local replica.
 #[must_use]
 pub fn leader_of(shard: &Shard, leadership: Leadership) -> LeaderLocation {
     match leadership.leader {
@@ -47,11 +45,11 @@ pub fn leader_of(shard: &Shard, leadership: Leadership) -> LeaderLocation {
     }
 }
 
-/// Checks what the caller believes of the place of its key, part by part. If it knows a newer map,
-/// this node asks for that too.
+/// Checks the fields that the caller set in its routing hint. A hint with a newer map epoch also
+/// triggers a map refresh.
 ///
 /// # Errors
-/// WRONG_SHARD when a part that is given is not so.
+/// WRONG_SHARD if the cluster, the shard or its epoch does not match.
 pub fn check_hint(
     shared: &Shared,
     hint: Option<&RouteHint>,
@@ -86,27 +84,27 @@ pub fn check_hint(
     Ok(())
 }
 
-/// The failure of a call that found no leader in time; nothing was proposed.
+/// The failure of a request that found no leader in time. Nothing was proposed.
 pub fn no_leader(shard: &Shard, why: &str) -> Failure {
-    let message = format!("shard {} cannot take the call now: {why}", shard.group.0);
+    let message = format!("shard {} is unavailable: {why}", shard.group.0);
     let failure = Failure { shard: shard.group.0, ..Failure::of(Reason::NoLeader, message) };
     retry_after(failure, 100)
 }
 
-/// Waits until the map has the shards that take the place of a sealed one.
+/// Waits until the map replaces a sealed shard with its children.
 ///
 /// # Errors
-/// NO_LEADER when that takes longer than an election may.
+/// NO_LEADER after [`LEADER_TIMEOUT`] or at the deadline.
 pub async fn wait_for_children(
     shared: &Shared,
     context: &Context,
     shard: u64,
 ) -> Result<(), Failure> {
-    let (mut maps, give_up) =
+    let (mut maps, leader_deadline) =
         (shared.map.watch(), context.deadline.min(context.started + LEADER_TIMEOUT));
     let has_ended =
         maps.wait_for(|map| map.as_ref().is_some_and(|map| map.shard(GroupId(shard)).is_none()));
-    if timeout_at(give_up, has_ended).await.is_ok() {
+    if timeout_at(leader_deadline, has_ended).await.is_ok() {
         return Ok(());
     }
     let message =
@@ -114,30 +112,29 @@ pub async fn wait_for_children(
     Err(retry_after(Failure { shard, ..Failure::of(Reason::NoLeader, message) }, 100))
 }
 
-/// Waits until the leadership changes, a moment has passed, or the time is up.
+/// Waits until the leadership changes, the next attempt is due, or `leader_deadline` is reached.
 pub async fn wait_for_change(
     leadership: &mut watch::Receiver<Leadership>,
-    place: LeaderLocation,
-    give_up: Instant,
+    location: LeaderLocation,
+    leader_deadline: Instant,
 ) {
-    let until = match place {
-        // Nothing but a change helps.
-        LeaderLocation::Unknown => give_up,
+    let until = match location {
+        // There is no leader to retry.
+        LeaderLocation::Unknown => leader_deadline,
         LeaderLocation::Here | LeaderLocation::LocalNotReady | LeaderLocation::At(_) => {
-            give_up.min(Instant::now() + ATTEMPT_PAUSE)
+            leader_deadline.min(Instant::now() + RETRY_DELAY)
         }
     };
-    // Whether it changed or the time passed, the caller looks again.
+    // The caller checks again in either case.
     let _ = timeout_at(until, leadership.changed()).await;
 }
 
-/// The other nodes with a replica of a shard: the leader first where it is known, by this node's
-/// replica or from the last answer, then in the order of the map, which begins with the preferred
-/// leader. Replicas without a vote come after those, nodes that lately did not answer last.
+/// The other nodes with a replica of the shard, in the order in which to try them: the known
+/// leader, voters in map order (preferred leader first), learners, and recently unreachable nodes.
 #[must_use]
 pub fn other_replicas(shared: &Shared, owner: &MapShard) -> Vec<NodeId> {
     let shard = shared.engine.shards().get(GroupId(owner.id));
-    let known = &shared.forward.known;
+    let known = &shared.forward.leaders;
     let leader = match shard {
         Some(shard) => shard.leadership().leader,
         None => known.leader(owner.id),
@@ -146,27 +143,26 @@ pub fn other_replicas(shared: &Shared, owner: &MapShard) -> Vec<NodeId> {
         owner.replicas.iter().filter(|r| !r.is_lost()).map(|r| NodeId(r.node_id)).collect();
     nodes.retain(|node| *node != shared.node);
     nodes.sort_by_key(|node| {
-        (known.is_silent(*node), Some(*node) != leader, !owner.has_voter_on(node.0))
+        (known.is_unreachable(*node), Some(*node) != leader, !owner.has_voter_on(node.0))
     });
     nodes
 }
 
-/// Passes a call to another node with a replica of the shard, trying them until one is reached. A
-/// call that may safely be made twice (a read, or a write of a session) has a share of the time at
-/// each, and continues with the next when no answer came.
+/// Forwards a request to the shard's other replicas until one is reached. An idempotent request
+/// divides its time among them, and moves on when a response is lost.
 ///
 /// # Errors
-/// The failure of the node that was reached, or NO_LEADER when none was. Of nodes that serve
-/// nothing now, that of the last one.
-pub async fn pass_to_replicas<R: Forward>(
+/// The failure from the node that was reached, or NO_LEADER if none was. If the last node tried is
+/// not serving, its failure is returned.
+pub async fn forward_to_replicas<R: Forward>(
     shared: &Arc<Shared>,
     context: &Context,
     owner: &MapShard,
     request: &R,
-    give_up: Instant,
+    leader_deadline: Instant,
 ) -> Result<R::Response, Failure> {
-    // Boxed, because most calls are not passed on so, and each would be that much larger.
-    Box::pin(try_replicas(shared, context, owner, request, give_up)).await
+    // Boxed to keep the futures of local requests small.
+    Box::pin(try_replicas(shared, context, owner, request, leader_deadline)).await
 }
 
 async fn try_replicas<R: Forward>(
@@ -174,24 +170,26 @@ async fn try_replicas<R: Forward>(
     context: &Context,
     owner: &MapShard,
     request: &R,
-    give_up: Instant,
+    leader_deadline: Instant,
 ) -> Result<R::Response, Failure> {
     let mut last = None;
     let may_repeat = request.is_idempotent();
     let mut lost = None;
     let nodes = other_replicas(shared, owner);
     for (at, node) in nodes.iter().enumerate() {
-        let left = give_up.min(context.deadline).saturating_duration_since(Instant::now());
+        let left = leader_deadline.min(context.deadline).saturating_duration_since(Instant::now());
         let share = left / (nodes.len() - at) as u32;
-        // The last one has all that is left.
+        // The last node gets all the remaining time.
         let attempt = match may_repeat && at + 1 < nodes.len() {
             true => Context { deadline: Instant::now() + share, ..context.clone() },
             false => context.clone(),
         };
-        match pass(shared, &attempt, *node, request).await {
-            Forwarded::Answered(answer) => return Ok(answer),
-            // An attempt before may be applied yet, whatever is said of this one.
-            Forwarded::Failed(failure) if R::LOSS == Loss::Write && !failure.is_remembered() => {
+        match forward_to(shared, &attempt, *node, request).await {
+            Forwarded::Ok(answer) => return Ok(answer),
+            // An earlier attempt may still be applied, whatever happened to this one.
+            Forwarded::Failed(failure)
+                if R::ON_LOSS == LostResponse::Write && !failure.is_remembered() =>
+            {
                 return Err(lost.unwrap_or(failure));
             }
             Forwarded::Failed(failure) => return Err(failure),
@@ -199,11 +197,11 @@ async fn try_replicas<R: Forward>(
             Forwarded::Lost(failure) => lost = Some(failure),
             Forwarded::NotSent(failure) => last = Some(failure),
         }
-        if Instant::now() >= give_up {
+        if Instant::now() >= leader_deadline {
             break;
         }
     }
-    if let Some(failure) = lost.or(last.take_if(|last| serves_nothing(last))) {
+    if let Some(failure) = lost.or(last.take_if(|last| is_not_serving(last))) {
         return Err(failure);
     }
     let why = last.map_or("no other node holds a replica".to_owned(), |last| last.message);
@@ -212,8 +210,8 @@ async fn try_replicas<R: Forward>(
     Err(retry_after(failure, 100))
 }
 
-/// Passes a call on to a node that the map names.
-pub async fn pass<R: Forward>(
+/// Forwards a request to a node in the map.
+pub async fn forward_to<R: Forward>(
     shared: &Shared,
     context: &Context,
     node: NodeId,
@@ -222,9 +220,9 @@ pub async fn pass<R: Forward>(
     let map = shared.map.get();
     let Some(address) = map.as_ref().and_then(|map| map.node(node)).filter(|node| !node.is_gone())
     else {
-        let message = format!("the map does not know node {node}");
+        let message = format!("the cluster map has no node {node}");
         return Forwarded::NotSent(Failure::of(Reason::NoLeader, message));
     };
     shared.metrics.calls.forwarded.inc();
-    shared.forward.pass(context, node, &address.peer_address, request).await
+    shared.forward.forward(context, node, &address.peer_address, request).await
 }

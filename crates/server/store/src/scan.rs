@@ -1,4 +1,4 @@
-//! Scans: every shard pinned at one index, merged in byte order by the serving node.
+//! Range scans. Each shard is pinned at one index, and the serving node merges them in key order.
 
 mod merge;
 mod page_token;
@@ -22,91 +22,90 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Request;
 
 use crate::context::Context;
-use crate::forward::{Purpose, SCANS_PER_CONNECTION, serves_nothing};
-use crate::metrics::Shed;
+use crate::forward::{Purpose, SCANS_PER_CONNECTION, is_not_serving};
+use crate::metrics::ShedReason;
 use crate::node_context::Shared;
 use crate::outcome::retry_after;
-use crate::read::{Level, Ready, ready, storage_failure};
+use crate::read::{Consistency, ReadRoute, ready, storage_failure};
 use crate::routing;
-use merge::Merge;
-use plan::Plan;
-use source::{Source, There};
+use merge::ScanMerge;
+use source::{RemoteScan, RowSource};
 
 pub use page_token::{PageToken, TokenOrigin};
+pub use plan::ScanPlan;
 
-/// Between nodes: the one shard that a passed-on scan is about. Each of its messages has the
-/// receipt.
-pub const ONLY_SHARD: &str = "quorate-scan-shard";
+/// The header that restricts a forwarded scan to one shard. Every response then has the receipt.
+pub const ONLY_SHARD_HEADER: &str = "quorate-scan-shard";
 
-/// Answers that wait for a slow reader; the scan waits then, until the time of its pins is up.
-const ANSWERS_WAITING: usize = 2;
+/// The messages buffered for a slow client. The scan then blocks until its pins expire.
+const RESPONSES_BUFFERED: usize = 2;
 
-/// Begins a scan. When this returns, every shard it reads here is pinned; the rows follow.
-///
-/// # Errors
-/// What is wrong with the request, or the failure of a shard that cannot be read at the level.
+/// Implements [`Store::scan`](crate::Store::scan).
 pub(crate) async fn scan(
     shared: &Arc<Shared>,
     context: &Context,
     request: ScanRequest,
     only: Option<GroupId>,
 ) -> Result<impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<>, Failure> {
-    // A page token is checked against it.
+    // Required first, because the page token is checked against the map's history.
     let map = shared.map()?;
-    let plan = Plan::of(shared, &request)?;
-    let level = Level::of(shared, request.read.as_ref())?;
+    let plan = ScanPlan::of(shared, &request)?;
+    let level = Consistency::of(shared, request.read.as_ref())?;
     if let Some(route) = &request.route {
         let route = quorate_proto::v1::RouteHint { shard: 0, ..route.clone() };
-        // Only the cluster is checked: a scan is of all shards.
+        // A scan covers all shards, so only the cluster id is checked.
         if let Some(first) = map.shards().first() {
             routing::check_hint(shared, Some(&route), first)?;
         }
     }
-    let between_nodes = only.is_some();
+    let is_forwarded = only.is_some();
     let scan =
-        Scan { shared, context, level: &level, request: &request, plan: &plan, between_nodes };
-    let give_up = context.deadline.min(context.started + routing::LEADER_TIMEOUT);
+        ScanOpener { shared, context, level: &level, request: &request, plan: &plan, is_forwarded };
+    let leader_deadline = context.deadline.min(context.started + routing::LEADER_TIMEOUT);
     let opened = loop {
         match scan.open_all(only).await {
             // A shard was split or merged, and this node or another has yet to get that map.
             Err(failure)
                 if failure.reason() == Reason::WrongShard
-                    && !between_nodes
-                    && Instant::now() + routing::ATTEMPT_PAUSE < give_up =>
+                    && !is_forwarded
+                    && Instant::now() + routing::RETRY_DELAY < leader_deadline =>
             {
-                sleep(routing::ATTEMPT_PAUSE).await;
+                sleep(routing::RETRY_DELAY).await;
             }
             opened => break opened?,
         }
     };
-    // Only when all can be read: a pin does not wait for another shard.
+    // Pin only once all shards are ready, so that no pin is held while waiting.
     let sources = opened.into_iter().map(|opened| opened.pin(shared, &plan));
     let sources = sources.collect::<Result<_, _>>()?;
-    Ok(answers(shared, context, plan, sources, between_nodes))
+    Ok(spawn_merge(shared, context, plan, sources, is_forwarded))
 }
 
-/// Begins the merge; its messages follow. The last one has a place of its own, so that the merge
-/// can end when it must, however slowly it is read.
-fn answers(
+/// Spawns the merge and returns its messages. The last one has its own channel, so that a slow
+/// client cannot keep the merge from ending.
+fn spawn_merge(
     shared: &Arc<Shared>,
     context: &Context,
-    plan: Plan,
-    sources: Vec<Source>,
-    between_nodes: bool,
+    plan: ScanPlan,
+    sources: Vec<RowSource>,
+    is_forwarded: bool,
 ) -> impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<> {
-    let (sender, waiting) = mpsc::channel(ANSWERS_WAITING);
+    let (sender, waiting) = mpsc::channel(RESPONSES_BUFFERED);
     let (end, ended) = oneshot::channel();
-    let merge = Merge::new(shared.clone(), context.clone(), plan, sources, sender, between_nodes);
+    let merge =
+        ScanMerge::new(shared.clone(), context.clone(), plan, sources, sender, is_forwarded);
     let call = shared.life.call();
     tokio::spawn(async move {
         let _call = call;
-        // A reader that is gone wants no end.
+        // There is no last message if the client has disconnected.
         if let Some(last) = merge.run().await.transpose() {
             let _ = end.send(last);
         }
     });
     let last = async {
-        ended.await.unwrap_or_else(|_| Err(Failure::of(Reason::Draining, "the node ends")))
+        ended
+            .await
+            .unwrap_or_else(|_| Err(Failure::of(Reason::Draining, "the node is shutting down")))
     };
     ReceiverStream::new(waiting).map(Ok).chain(stream::once(last))
 }
@@ -117,59 +116,60 @@ pub fn merge_scripted(
     shared: &Arc<Shared>,
     context: &Context,
     request: &ScanRequest,
-    shards: Vec<crate::context::Answers<ScanResponse>>,
+    shards: Vec<crate::context::ResponseStream<ScanResponse>>,
 ) -> impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<> {
-    let plan = Plan::of(shared, request).expect("the request is valid");
-    let sources = shards.into_iter().map(|it| Source::There(There::new(it, None))).collect();
-    answers(shared, context, plan, sources, false)
+    let plan = ScanPlan::of(shared, request).expect("the request is valid");
+    let sources =
+        shards.into_iter().map(|it| RowSource::Remote(RemoteScan::new(it, None))).collect();
+    spawn_merge(shared, context, plan, sources, false)
 }
 
 /// A shard that can be read at the level of the scan.
-enum Opened {
-    /// Here, with what a receipt says of it but for the index.
-    Here(Arc<Shard>, Receipt),
-    There(There),
+enum OpenedShard {
+    /// A local shard, and its receipt without the final index.
+    Local(Arc<Shard>, Receipt),
+    Remote(RemoteScan),
 }
 
-impl Opened {
-    /// Pins the shard, if it is of this node: another node has pinned its own.
-    fn pin(self, shared: &Shared, plan: &Plan) -> Result<Source, Failure> {
+impl OpenedShard {
+    /// Pins a local shard. A remote one is already pinned by its node.
+    fn pin(self, shared: &Shared, plan: &ScanPlan) -> Result<RowSource, Failure> {
         let (shard, receipt) = match self {
-            Self::Here(shard, receipt) => (shard, receipt),
-            Self::There(there) => return Ok(Source::There(there)),
+            Self::Local(shard, receipt) => (shard, receipt),
+            Self::Remote(remote) => return Ok(RowSource::Remote(remote)),
         };
         let group = shard.group.0;
         let pin = shard.reader.pin().map_err(|error| match error {
             quorate_storage::StorageError::TooManyPins { .. } => {
-                shared.metrics.shed(Shed::ScanPins).inc();
-                let message = format!("too many scans of shard {group} are under way; try again");
+                shared.metrics.shed(ShedReason::ScanPins).inc();
+                let message =
+                    format!("too many scans of shard {group} are in progress; retry later");
                 retry_after(Failure::of(Reason::Overloaded, message), 1_000)
             }
             error => storage_failure(shared, &shard, &error),
         })?;
         let receipt = Receipt { index: shard.claim(pin.index()).0, ..receipt };
         let rows = Box::new(pin.scan(&plan.range, plan.reverse));
-        Ok(Source::Here { shard, rows, receipt })
+        Ok(RowSource::Local { shard, rows, receipt })
     }
 }
 
-/// What the streams of one scan on other nodes share.
+/// The state that a scan's remote streams share.
 #[derive(Default)]
-struct Elsewhere {
-    /// The scan's place among those that have such streams; taken once, for all of its streams, so
-    /// that no two scans each hold what the other waits for.
-    place: OnceCell<Arc<OwnedSemaphorePermit>>,
-    /// Streams that were begun, by node.
-    begun: Mutex<BTreeMap<NodeId, usize>>,
+struct RemoteStreams {
+    /// One permit for all of the scan's streams. Permits per stream could deadlock two scans.
+    permit: OnceCell<Arc<OwnedSemaphorePermit>>,
+    /// The number of streams opened to each node.
+    opened: Mutex<BTreeMap<NodeId, usize>>,
 }
 
-impl Elsewhere {
+impl RemoteStreams {
     /// The connection to a node for one more stream.
     fn connection(&self, node: NodeId) -> Purpose {
-        let mut begun = self.begun.lock();
-        let begun = begun.entry(node).or_default();
-        *begun += 1;
-        Purpose::Scans(((*begun - 1) / SCANS_PER_CONNECTION) as u32)
+        let mut opened = self.opened.lock();
+        let opened = opened.entry(node).or_default();
+        *opened += 1;
+        Purpose::Scans(((*opened - 1) / SCANS_PER_CONNECTION) as u32)
     }
 }
 
@@ -178,18 +178,18 @@ fn not_in_map(shard: u64) -> Failure {
 }
 
 /// A scan whose shards are being opened.
-struct Scan<'a> {
+struct ScanOpener<'a> {
     shared: &'a Arc<Shared>,
     context: &'a Context,
-    level: &'a Level,
+    level: &'a Consistency,
     request: &'a ScanRequest,
-    plan: &'a Plan,
-    /// Another node's scan has its place there. One here too would wait for it in a circle.
-    between_nodes: bool,
+    plan: &'a ScanPlan,
+    /// Whether the scan was forwarded. Its origin holds the permit; a second one could deadlock.
+    is_forwarded: bool,
 }
 
-impl Scan<'_> {
-    async fn open_all(&self, only: Option<GroupId>) -> Result<Vec<Opened>, Failure> {
+impl ScanOpener<'_> {
+    async fn open_all(&self, only: Option<GroupId>) -> Result<Vec<OpenedShard>, Failure> {
         let (shared, map) = (self.shared, self.shared.map()?);
         let owners = map.shards().iter().filter(|shard| only.is_none_or(|only| only.0 == shard.id));
         let has_no_leader = |shard: &MapShard| {
@@ -200,47 +200,51 @@ impl Scan<'_> {
             shared.config.bugs.when(Bug::ScanSkipsShard, || has_no_leader(shard))
         };
         let owners = owners.filter(|shard| !skips(shard));
-        let elsewhere = Elsewhere::default();
-        let opened = try_join_all(owners.map(|owner| self.open(&elsewhere, owner))).await?;
+        let remote = RemoteStreams::default();
+        let opened = try_join_all(owners.map(|owner| self.open(&remote, owner))).await?;
         only.filter(|_| opened.is_empty()).map_or(Ok(opened), |only| Err(not_in_map(only.0)))
     }
 
-    async fn open(&self, elsewhere: &Elsewhere, owner: &MapShard) -> Result<Opened, Failure> {
+    async fn open(&self, remote: &RemoteStreams, owner: &MapShard) -> Result<OpenedShard, Failure> {
         let shards = self.shared.engine.shards();
         if let Some(shard) = shards.get(GroupId(owner.id)).filter(|shard| shard.serves()) {
             match ready(self.shared, self.context, &shard, self.level).await? {
-                Ready::Here(receipt) => return Ok(Opened::Here(shard, receipt)),
-                Ready::AskChildren => return Err(not_in_map(owner.id)),
-                Ready::AskLeader => {}
+                ReadRoute::Local(receipt) => return Ok(OpenedShard::Local(shard, receipt)),
+                ReadRoute::Reroute => return Err(not_in_map(owner.id)),
+                ReadRoute::Forward => {}
             }
         }
-        self.open_there(elsewhere, owner).await
+        self.open_remote(remote, owner).await
     }
 
-    async fn place(&self, elsewhere: &Elsewhere) -> Result<Arc<OwnedSemaphorePermit>, Failure> {
+    async fn permit(&self, remote: &RemoteStreams) -> Result<Arc<OwnedSemaphorePermit>, Failure> {
         let take = async {
-            let places = self.shared.forward.scans.clone();
-            // It is never closed.
-            places.acquire_owned().await.map(Arc::new).map_err(|_| ())
+            let permits = self.shared.forward.scans.clone();
+            // The semaphore is never closed.
+            permits.acquire_owned().await.map(Arc::new).map_err(|_| ())
         };
-        let place = elsewhere.place.get_or_try_init(|| take);
-        match timeout_at(self.context.deadline, place).await {
-            Ok(Ok(place)) => Ok(place.clone()),
+        let permit = remote.permit.get_or_try_init(|| take);
+        match timeout_at(self.context.deadline, permit).await {
+            Ok(Ok(permit)) => Ok(permit.clone()),
             Ok(Err(())) | Err(_) => {
-                self.shared.metrics.shed(Shed::ScansElsewhere).inc();
-                let message = "too many scans over other nodes are under way; try again";
+                self.shared.metrics.shed(ShedReason::RemoteScans).inc();
+                let message = "too many scans over other nodes are in progress; retry later";
                 Err(retry_after(Failure::of(Reason::Overloaded, message), 1_000))
             }
         }
     }
 
-    /// A scan of one shard on another node, at the same level and over what is left of the range.
-    /// The size of the page goes with it: that many rows of one shard are a whole page here.
-    async fn open_there(&self, elsewhere: &Elsewhere, owner: &MapShard) -> Result<Opened, Failure> {
-        let Scan { shared, context, request, plan, .. } = *self;
-        let place = match self.between_nodes {
+    /// Opens a remote scan of one shard over the remaining range. It keeps the page size, because
+    /// one shard may fill the whole page.
+    async fn open_remote(
+        &self,
+        remote: &RemoteStreams,
+        owner: &MapShard,
+    ) -> Result<OpenedShard, Failure> {
+        let ScanOpener { shared, context, request, plan, .. } = *self;
+        let permit = match self.is_forwarded {
             true => None,
-            false => Some(self.place(elsewhere).await?),
+            false => Some(self.permit(remote).await?),
         };
         let mut last = format!("no node with a replica of shard {} can be reached", owner.id);
         for node in routing::other_replicas(shared, owner) {
@@ -248,12 +252,12 @@ impl Scan<'_> {
             let Some(address) = map.node(node).map(|node| node.peer_address.clone()) else {
                 continue;
             };
-            let mut client = shared.forward.client(node, elsewhere.connection(node), &address)?;
+            let mut client = shared.forward.client(node, remote.connection(node), &address)?;
             let message = ScanRequest {
                 prefix: Bytes::new(),
                 start: plan.range.start.clone(),
                 end: plan.range.end.clone().unwrap_or_default(),
-                // Counting needs the rows' number alone, but the merged pages need their order.
+                // Even a count needs the keys, to merge them and find where the page ends.
                 keys_only: plan.keys_only,
                 count_only: false,
                 limit: if plan.rows_left == u64::MAX { 0 } else { plan.rows_left },
@@ -270,18 +274,18 @@ impl Scan<'_> {
                 continue;
             }
             if let Ok(shard) = owner.id.to_string().parse() {
-                call.metadata_mut().insert(ONLY_SHARD, shard);
+                call.metadata_mut().insert(ONLY_SHARD_HEADER, shard);
             }
-            call.set_timeout(context.left());
+            call.set_timeout(context.remaining());
             match client.scan(call).await {
                 Ok(response) => {
-                    let answers = Box::pin(response.into_inner());
-                    return Ok(Opened::There(There::new(answers, place)));
+                    let responses = Box::pin(response.into_inner());
+                    return Ok(OpenedShard::Remote(RemoteScan::new(responses, permit)));
                 }
                 Err(status) => match Failure::from_details(status.details()) {
-                    Some((failure, _)) if serves_nothing(&failure) => last = failure.message,
+                    Some((failure, _)) if is_not_serving(&failure) => last = failure.message,
                     Some((failure, _)) => return Err(failure),
-                    None => last = format!("node {node} cannot be asked: {}", status.message()),
+                    None => last = format!("node {node} cannot be reached: {}", status.message()),
                 },
             }
         }

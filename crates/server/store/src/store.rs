@@ -8,7 +8,7 @@ use quorate_proto::v1::{
 };
 use quorate_raft::GroupId;
 
-use crate::admission::Admitted;
+use crate::admission::AdmissionPermit;
 use crate::context::Context;
 use crate::node_context::Shared;
 use crate::write::{self, ValidatedWrite, WriteCommand, WriteOutput};
@@ -71,7 +71,7 @@ impl Store {
     pub fn read_many(
         &self,
         context: &Context,
-        permit: Option<Admitted>,
+        permit: Option<AdmissionPermit>,
         request: MultiGetRequest,
         chunk_bytes: Option<usize>,
     ) -> Result<impl Stream<Item = Result<MultiGetResponse, Failure>> + Send + use<>, Failure> {

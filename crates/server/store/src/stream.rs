@@ -1,5 +1,4 @@
-//! What an operation of a Pipeline holds while it is carried out, and gives back as early as it
-//! can.
+//! The resources that a pipelined operation holds. Each is released as early as possible.
 
 pub mod sequencer;
 
@@ -9,84 +8,90 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use sequencer::HeldTurn;
+use sequencer::ShardLockGuard;
 
-/// Bytes of answers of one stream that may be held while their reader takes none.
-pub const ROOM_BYTES: usize = 4 << 20;
+/// The bytes of responses that one stream may buffer for a slow client.
+pub const STREAM_BUFFER_BYTES: usize = 4 << 20;
 
-/// Bytes of a unit of room.
+/// The bytes that one permit of the response buffer stands for.
 const UNIT_BYTES: usize = 1 << 10;
 
-/// The state of one operation in its stream.
+/// One operation's share of its stream.
 #[derive(Debug)]
-pub struct InStream {
-    /// The turn of a write among those on its shard, until it is handed over.
-    turn: Mutex<Option<HeldTurn>>,
-    /// Its place among the calls under way, which is only dropped here.
-    place: Mutex<Option<Box<dyn Any + Send>>>,
-    /// The room for its answer.
-    taken: Mutex<Option<OwnedSemaphorePermit>>,
-    /// The room of its stream, in units.
-    room: Arc<Semaphore>,
+pub struct StreamSlot {
+    /// A write's shard lock, held until it is proposed or forwarded.
+    shard_lock: Mutex<Option<ShardLockGuard>>,
+    /// The admission permit. It is only ever dropped here, so its type is erased.
+    permit: Mutex<Option<Box<dyn Any + Send>>>,
+    /// The buffer space reserved for the response.
+    reserved: Mutex<Option<OwnedSemaphorePermit>>,
+    /// The stream's response buffer.
+    buffer: Arc<Semaphore>,
 }
 
-impl InStream {
-    /// An operation of the stream with this room.
+impl StreamSlot {
+    /// Creates a slot in the stream that has this response buffer.
     #[must_use]
-    pub fn new(room: Arc<Semaphore>) -> Self {
-        Self { turn: Mutex::default(), place: Mutex::default(), taken: Mutex::default(), room }
+    pub fn new(buffer: Arc<Semaphore>) -> Self {
+        Self {
+            shard_lock: Mutex::default(),
+            permit: Mutex::default(),
+            reserved: Mutex::default(),
+            buffer,
+        }
     }
 
-    /// The units of room for a number of bytes, at least one.
+    /// The number of buffer permits for `bytes`; at least one.
     #[must_use]
     pub fn units(bytes: usize) -> u32 {
         u32::try_from(bytes.div_ceil(UNIT_BYTES).max(1)).unwrap_or(u32::MAX)
     }
 
-    /// Holds the turn until the write is handed over.
-    pub fn keep_turn(&self, turn: HeldTurn) {
-        *self.turn.lock() = Some(turn);
+    /// Holds a shard lock until [`Self::mark_dispatched`].
+    pub fn hold_shard_lock(&self, shard_lock: ShardLockGuard) {
+        *self.shard_lock.lock() = Some(shard_lock);
     }
 
-    /// Lets the next write on the shard have its turn.
-    pub fn handed_over(&self) {
-        self.turn.lock().take();
+    /// Releases the shard lock to the stream's next write.
+    pub fn mark_dispatched(&self) {
+        self.shard_lock.lock().take();
     }
 
-    /// Holds a place among the calls under way until the operation ends, or waits for room.
-    pub fn keep_place(&self, place: impl Any + Send) {
-        *self.place.lock() = Some(Box::new(place));
+    /// Holds an admission permit until the operation ends or has to wait for buffer space.
+    pub fn hold_permit(&self, permit: impl Any + Send) {
+        *self.permit.lock() = Some(Box::new(permit));
     }
 
-    /// Takes room for an answer of up to `bytes` if there is some; whether it has it now.
-    pub fn try_take_room(&self, bytes: usize) -> bool {
-        let mut taken = self.taken.lock();
-        if taken.is_none() {
-            *taken = self.room.clone().try_acquire_many_owned(Self::units_within(bytes)).ok();
+    /// Reserves buffer space for a response without waiting. Returns whether a reservation is held.
+    pub fn try_reserve(&self, bytes: usize) -> bool {
+        let mut reserved = self.reserved.lock();
+        if reserved.is_none() {
+            *reserved = self.buffer.clone().try_acquire_many_owned(Self::units_within(bytes)).ok();
         }
-        taken.is_some()
+        reserved.is_some()
     }
 
-    /// Waits for room for an answer of up to `bytes`. If that takes long, it is the reader who
-    /// makes it wait: the place among the calls under way is given back.
-    pub async fn take_room(&self, bytes: usize) {
-        if !self.try_take_room(bytes) {
-            self.place.lock().take();
-            // It is never closed.
-            let room = self.room.clone().acquire_many_owned(Self::units_within(bytes)).await.ok();
-            *self.taken.lock() = room;
+    /// Reserves buffer space for a response. A wait is caused by a slow client, so the admission
+    /// permit is released first.
+    pub async fn reserve(&self, bytes: usize) {
+        if !self.try_reserve(bytes) {
+            self.permit.lock().take();
+            // The semaphore is never closed.
+            let buffer =
+                self.buffer.clone().acquire_many_owned(Self::units_within(bytes)).await.ok();
+            *self.reserved.lock() = buffer;
         }
     }
 
-    /// The units for a number of bytes, but no more than a stream has.
+    /// The permits for `bytes`, capped at the whole buffer.
     fn units_within(bytes: usize) -> u32 {
-        Self::units(bytes.min(ROOM_BYTES))
+        Self::units(bytes.min(STREAM_BUFFER_BYTES))
     }
 
-    /// The room that an answer of `bytes` takes of what was held for it; the rest is given back.
-    pub fn room_of_answer(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let mut taken = self.taken.lock().take()?;
-        let kept = (Self::units(bytes) as usize).min(taken.num_permits());
-        taken.split(kept)
+    /// Takes the part of the reservation that a response of `bytes` needs, and releases the rest.
+    pub fn take_reservation(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let mut reserved = self.reserved.lock().take()?;
+        let kept = (Self::units(bytes) as usize).min(reserved.num_permits());
+        reserved.split(kept)
     }
 }

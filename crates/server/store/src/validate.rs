@@ -1,4 +1,5 @@
-//! The checks of the parts of a request: keys, keyspaces, values, conditions, sessions.
+//! Validation of keys, keyspaces, values, conditions and sessions. An error names the field, the
+//! limit, and the setting that changes the limit.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use quorate_state_machine::SessionKey;
 
 use crate::outcome::retry_after;
 
-/// The setting that moves the value limit.
+/// The setting that limits the size of a value.
 const VALUE_KEY: Key = Key::MaxValueSize;
 
 /// The settings against which requests are validated.
@@ -36,7 +37,7 @@ pub fn over_limit(reason: Reason, field: &str, message: String, limit: usize) ->
     Failure { limit: limit as u64, ..invalid(reason, field, message) }
 }
 
-/// Checks a key of any request: 1 byte to 4 KiB.
+/// Checks that a key is 1 byte to 4 KiB long.
 pub fn check_key(field: &str, key: &[u8]) -> Result<(), Failure> {
     if key.is_empty() {
         return Err(invalid(
@@ -53,14 +54,14 @@ pub fn check_key(field: &str, key: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The id of a keyspace by its name. Only the default one, with the empty name, exists for now.
+/// Resolves a keyspace name. Only the default keyspace, whose name is empty, exists.
 pub fn keyspace_id(name: &str) -> Result<u32, Failure> {
     if name.is_empty() {
         return Ok(0);
     }
     let shown = ShownKey(name.as_bytes());
     let message = format!(
-        "the keyspace {shown} does not exist; this version has the default one alone, named \"\""
+        "the keyspace {shown} does not exist; this version has only the default keyspace, \"\""
     );
     Err(invalid(Reason::BadKeyspace, "keyspace", message))
 }
@@ -96,7 +97,7 @@ pub(crate) fn check_condition(
 ) -> Result<(), Failure> {
     let bad = |message: String| Err(invalid(Reason::BadCondition, field, message));
     match &condition.expect {
-        None => bad(format!("{field} says neither absent, revision nor value")),
+        None => bad(format!("{field} must set one of absent, revision or value")),
         Some(Expect::Absent(false)) => {
             bad(format!("{field}.absent is false; \"present with any value\" is not a condition"))
         }
@@ -122,7 +123,7 @@ pub(crate) fn check_session(
         );
         return Err(invalid(Reason::BadToken, field, message));
     }
-    // The sequence itself is one of those that are not answered.
+    // The sequence itself also counts as unanswered.
     if sequence - answered_below.max(1) >= SESSION_UNANSWERED_MAX {
         let message = format!(
             "with sequence {sequence} more than {SESSION_UNANSWERED_MAX} writes of the session \
@@ -135,7 +136,7 @@ pub(crate) fn check_session(
     Ok(CommandSession { id, sequence, answered_below, last, client })
 }
 
-/// The session id as shards store it, and the tag of the client that it was opened for.
+/// Verifies a session id. Returns the id as shards store it, and the tag of its client.
 pub(crate) fn check_session_id(
     field: &str,
     id: &Bytes,
@@ -147,11 +148,11 @@ pub(crate) fn check_session_id(
     }
     let message = match id.len() {
         SESSION_WIRE_BYTES => {
-            format!("{field} is not one that OpenSession of this cluster has given")
+            format!("{field} was not issued by this cluster's OpenSession")
         }
         length => format!(
-            "{field} is {length} bytes long; a session id has {SESSION_WIRE_BYTES}, as OpenSession \
-             gives it"
+            "{field} is {length} bytes long; a session id has {SESSION_WIRE_BYTES}, as issued by \
+             OpenSession"
         ),
     };
     Err(invalid(Reason::BadToken, field, message))

@@ -1,4 +1,5 @@
-//! Writes: to the leader, wherever it is, and proposed at most once by this node.
+//! The write path: a [`WriteCommand`] is validated, routed to the leader of its shard, and either
+//! proposed on this node or forwarded.
 
 mod command;
 mod forward;
@@ -19,10 +20,12 @@ use tonic::Code;
 
 use crate::context::Context;
 use crate::forward::Forwarded;
-use crate::metrics::Shed;
+use crate::metrics::ShedReason;
 use crate::node_context::Shared;
 use crate::outcome::retry_after;
-use crate::routing::{self, LEADER_TIMEOUT, LeaderLocation, no_leader, pass, wait_for_change};
+use crate::routing::{
+    self, LEADER_TIMEOUT, LeaderLocation, forward_to, no_leader, wait_for_change,
+};
 
 pub use command::{WriteAction, WriteCommand, WriteOptions};
 pub use operation::from_batch_operation;
@@ -30,11 +33,11 @@ pub use output::{WriteOutput, rejected};
 pub use validated::ValidatedWrite;
 
 /// The result of one attempt to write.
-enum Written {
+enum WriteAttempt {
     /// This node proposed the command.
-    Here(Receipt, WriteAnswer),
+    Local(Receipt, WriteAnswer),
     /// This node forwarded the command.
-    Elsewhere(WriteOutput),
+    Remote(WriteOutput),
 }
 
 /// Routes a write to the leader of its shard, following splits and merges, and awaits the result.
@@ -53,36 +56,41 @@ pub(crate) async fn write(
     loop {
         let map = shared.map()?;
         let owner = map.shard_of(command.key_hash());
-        let crossing = command.shard_in(map.shards()).err();
-        // The keys of a retry may have been in one shard, whose children all remember the answer.
+        let cross_shard = command.shard_in(map.shards()).err();
+        // A retry may span shards that were one when it was first applied. Every child has the
+        // cached response, so the retry is let through.
         let is_child = || map.proto().lineage.iter().any(|line| line.child == owner.id);
-        if let Some(crossing) = &crossing
+        if let Some(cross_shard) = &cross_shard
             && !(command.write_key().is_some() && is_child())
         {
-            return Err(crossing.clone());
+            return Err(cross_shard.clone());
         }
         routing::check_hint(shared, command.options.route.as_ref(), owner)?;
         let shard = shared.engine.shards().get(GroupId(owner.id));
         let is_sealed = || shard.as_ref().is_some_and(|shard| shard.seal().is_some());
         if !is_sealed() || shared.config.bugs.is(Bug::SealedTakesWrites) {
-            let target =
-                Target { owner, shard: shard.as_deref(), cluster_version: map.cluster_version() };
+            let target = WriteTarget {
+                owner,
+                shard: shard.as_deref(),
+                cluster_version: map.cluster_version(),
+            };
             let written = write_to(shared, context, target, command).await;
-            if let (Some(crossing), Ok(_)) = (crossing, &written)
+            if let (Some(cross_shard), Ok(_)) = (cross_shard, &written)
                 && is_misplaced(&written)
                 && !is_sealed()
             {
-                return Err(crossing);
+                return Err(cross_shard);
             }
-            // In a stream later writes are on their way already, and this one must not follow them.
+            // Do not reroute a pipelined write: later writes of its stream are already in flight.
             let hint = command.options.route.as_ref();
-            let may_follow = context.in_stream.is_none() && hint.is_none_or(|hint| hint.shard == 0);
-            if !(may_follow && is_misplaced(&written)) {
+            let may_reroute =
+                context.stream_slot.is_none() && hint.is_none_or(|hint| hint.shard == 0);
+            if !(may_reroute && is_misplaced(&written)) {
                 return match written? {
-                    Written::Here(receipt, answer) => {
+                    WriteAttempt::Local(receipt, answer) => {
                         WriteOutput::new(command, answer, shared.token(&receipt), receipt)
                     }
-                    Written::Elsewhere(output) => Ok(output),
+                    WriteAttempt::Remote(output) => Ok(output),
                 };
             }
         }
@@ -90,19 +98,19 @@ pub(crate) async fn write(
     }
 }
 
-/// Whether the shard of a write has ended, or does not own all its keys; it changed nothing.
-fn is_misplaced(written: &Result<Written, Failure>) -> bool {
+/// Whether the shard rejected the write because it is sealed or does not own all the keys.
+fn is_misplaced(written: &Result<WriteAttempt, Failure>) -> bool {
     match written {
-        Ok(Written::Here(_, WriteAnswer::Refused(Refusal::WrongShard { .. }))) => true,
+        Ok(WriteAttempt::Local(_, WriteAnswer::Refused(Refusal::WrongShard { .. }))) => true,
         Ok(_) => false,
         Err(failure) => failure.reason() == Reason::WrongShard,
     }
 }
 
-/// Where a write goes, by one map.
-struct Target<'a> {
+/// The destination of a write according to one version of the map.
+struct WriteTarget<'a> {
     owner: &'a MapShard,
-    /// Its replica on this node.
+    /// The shard's local replica.
     shard: Option<&'a Shard>,
     cluster_version: u32,
 }
@@ -110,34 +118,37 @@ struct Target<'a> {
 async fn write_to(
     shared: &Arc<Shared>,
     context: &Context,
-    Target { owner, shard, cluster_version }: Target<'_>,
+    WriteTarget { owner, shard, cluster_version }: WriteTarget<'_>,
     command: &mut ValidatedWrite,
-) -> Result<Written, Failure> {
-    let give_up = context.deadline.min(context.started + LEADER_TIMEOUT);
+) -> Result<WriteAttempt, Failure> {
+    let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
     let Some(shard) = shard else {
-        let answer = routing::pass_to_replicas(shared, context, owner, command, give_up).await?;
-        return Ok(Written::Elsewhere(answer));
+        let answer =
+            routing::forward_to_replicas(shared, context, owner, command, leader_deadline).await?;
+        return Ok(WriteAttempt::Remote(answer));
     };
     let mut leadership = shard.watch_leadership();
     loop {
         let now = *leadership.borrow_and_update();
         if now.is_outside {
-            let passed = routing::pass_to_replicas(shared, context, owner, command, give_up);
-            return passed.await.map(Written::Elsewhere);
+            let forwarded =
+                routing::forward_to_replicas(shared, context, owner, command, leader_deadline);
+            return forwarded.await.map(WriteAttempt::Remote);
         }
-        let place = routing::leader_of(shard, now);
-        let missing = match place {
+        let location = routing::leader_of(shard, now);
+        let cause = match location {
             LeaderLocation::Here => {
                 shared.check_quorum(owner)?;
-                shared.check_room(command.options.frees_space(), command.options.held_bytes())?;
+                shared
+                    .check_capacity(command.options.frees_space(), command.options.held_bytes())?;
                 let payload = command.encode(shard.group.0, shard.epoch, cluster_version);
                 match propose_local(shared, context, shard, payload, command.write_key()).await? {
-                    Some((receipt, answer)) => return Ok(Written::Here(receipt, answer)),
+                    Some((receipt, answer)) => return Ok(WriteAttempt::Local(receipt, answer)),
                     None => "its leader has just changed".to_owned(),
                 }
             }
-            LeaderLocation::At(node) => match pass(shared, context, node, command).await {
-                Forwarded::Answered(answer) => return Ok(Written::Elsewhere(answer)),
+            LeaderLocation::At(node) => match forward_to(shared, context, node, command).await {
+                Forwarded::Ok(answer) => return Ok(WriteAttempt::Remote(answer)),
                 Forwarded::Lost(failure) if shared.config.bugs.is(Bug::RetriesAsNewWrite) => {
                     command.forget_session();
                     failure.message
@@ -146,28 +157,32 @@ async fn write_to(
                 Forwarded::NotSent(failure) => failure.message,
             },
             LeaderLocation::LocalNotReady => {
-                "its leader, this node, takes no writes now".to_owned()
+                "its leader, this node, is not accepting writes".to_owned()
             }
-            LeaderLocation::Unknown => "it has no leader that this node knows of".to_owned(),
+            LeaderLocation::Unknown => "it has no known leader".to_owned(),
         };
-        Box::pin(wait_for_change(&mut leadership, place, give_up)).await;
-        if Instant::now() >= give_up {
-            return Err(no_leader(shard, &missing));
+        Box::pin(wait_for_change(&mut leadership, location, leader_deadline)).await;
+        if Instant::now() >= leader_deadline {
+            return Err(no_leader(shard, &cause));
         }
     }
 }
 
-/// Withdraws a proposal when it is dropped, unless it was proposed.
-struct Withdraws(Claim);
+/// Cancels a proposal on drop, if it is still queued.
+struct CancelOnDrop(Claim);
 
-impl Drop for Withdraws {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
-        // If it is not the first, the proposal is no longer queued.
+        // This fails harmlessly if the event loop has already taken the proposal.
         let _ = self.0.decides();
     }
 }
 
-/// Proposes once; `None` = it was certainly not proposed, and asking the new leader is safe.
+/// Proposes an encoded command once on a local replica. Returns `None` if it was definitely not
+/// proposed, so that it is safe to try the new leader.
+///
+/// # Errors
+/// The failure's outcome says whether the command may have been applied.
 pub async fn propose_local(
     shared: &Shared,
     context: &Context,
@@ -177,26 +192,25 @@ pub async fn propose_local(
 ) -> Result<Option<(Receipt, WriteAnswer)>, Failure> {
     let (sender, receiver) = oneshot::channel();
     let started = Instant::now();
-    // A caller that leaves drops this future, and with it withdraws.
-    let claim = Withdraws(Claim::default());
+    // Dropping this future, as a disconnecting client does, cancels the proposal.
+    let claim = CancelOnDrop(Claim::default());
     let proposal =
         Proposal { group: shard.group, payload, write, answer: sender, claim: claim.0.clone() };
     let proposed = shared.engine.propose(proposal);
-    context.handed_over();
+    context.mark_dispatched();
     if proposed.is_err() {
-        shared.metrics.shed(Shed::Proposals).inc();
-        let message = "too many requests wait to be proposed; try again";
+        shared.metrics.shed(ShedReason::Proposals).inc();
+        let message = "the proposal queue is full; retry later";
         return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
     }
     let answer = match timeout_at(context.deadline, receiver).await {
         Ok(Ok(answer)) => answer,
-        // The replica stopped, or the node is ending.
+        // The replica stopped, or the node is shutting down.
         Ok(Err(_)) => Answer::Unknown,
         Err(_) if claim.0.decides() || shared.config.bugs.is(Bug::SaysNotProposed) => {
-            shared.metrics.shed(Shed::Deadline).inc();
+            shared.metrics.shed(ShedReason::Deadline).inc();
             shared.admission.writes.observe(started.elapsed());
-            let message = "the write waited to be proposed until its time was up; it was not \
-                           proposed";
+            let message = "the deadline passed while the write was queued; it was not proposed";
             return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
         }
         Err(_) => return Err(unknown(shard, Code::DeadlineExceeded, "before it committed")),
@@ -215,12 +229,12 @@ pub async fn propose_local(
             | RefusedProposal::NoReplica,
         ) => Ok(None),
         Answer::Refused(RefusedProposal::Full) => {
-            shared.metrics.shed(Shed::Uncommitted).inc();
-            let message = "too much is proposed and not yet committed; try again";
+            shared.metrics.shed(ShedReason::Uncommitted).inc();
+            let message = "the shard has too many uncommitted entries; retry later";
             Err(retry_after(Failure::of(Reason::Overloaded, message), 100))
         }
         Answer::Refused(RefusedProposal::TooLarge) => {
-            Err(Failure::of(Reason::TooLarge, "the write is larger than a log entry may be"))
+            Err(Failure::of(Reason::TooLarge, "the write exceeds the maximum size of a log entry"))
         }
         Answer::Lost => {
             let message = format!(

@@ -1,4 +1,4 @@
-//! The anchor of a node's audit log: its last durable line, as a record of the meta group.
+//! Anchors a node's audit log by recording its last durable line in the meta group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tracing::error;
 
 use super::records;
 
-/// How often a log that has grown is anchored. Lines that are younger can be cut off unseen.
+/// The interval between anchors. Truncation of newer lines cannot be detected.
 const ANCHOR_INTERVAL: Duration = Duration::from_secs(2);
 const FAULTS_MAX: usize = 16;
 
@@ -22,7 +22,7 @@ pub(super) fn key(node: u64) -> String {
     format!("audit/{node}")
 }
 
-/// Anchors the log until the node ends.
+/// Anchors the log periodically until the node shuts down.
 pub async fn keep(shared: Arc<Shared>, log: Audit) {
     let mut anchored = None;
     loop {
@@ -38,8 +38,8 @@ pub async fn keep(shared: Arc<Shared>, log: Audit) {
     }
 }
 
-/// Replaces the anchor. The first of a process would hide what was done to the log while the node
-/// was stopped, so the log is verified by the old one, and what is wrong with it stays in the new.
+/// Replaces the anchor. The first one after a restart would hide offline tampering, so the log is
+/// first verified against the old anchor, and any fault is recorded in the new one.
 async fn advance(
     shared: &Arc<Shared>,
     log: &Audit,

@@ -1,8 +1,8 @@
-//! A node's copy of the auth state: fetched from the meta group, kept on the disk, and confirmed
-//! again before its lease ends.
+//! A node's cache of the auth state: fetched from the meta group, persisted, and refreshed before
+//! its lease expires.
 //!
-//! While callers are not checked a node asks once, and again when another node says so: such a
-//! cluster serves without its meta group, and leaves it at rest.
+//! While authentication is disabled, a node fetches the state at startup and when another node asks
+//! it to. Such a cluster can serve without its meta group, and lets that group quiesce.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,48 +25,48 @@ use tonic::{Request, Response, Status};
 use tracing::{debug, info, warn};
 
 use super::records::{self, AUTH_KEY, META};
-use super::{Answer, commit};
+use super::{RpcResult, commit};
 
-/// The pause after a confirmation has failed.
+/// The delay after a failed refresh.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// A lease is renewed this often in its time.
+/// The number of refreshes per lease period.
 const RENEWALS: u32 = 5;
-/// How long a change waits for a node to take it.
-const SPREAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a change waits for each node to adopt it.
+const PROPAGATE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Makes a copy durable, or ends the process. It may wait for the disk.
-pub type Keep = Box<dyn Fn(&StoredAuth) + Send + Sync>;
+/// Persists the state, or terminates the process. May block.
+pub type PersistAuth = Box<dyn Fn(&StoredAuth) + Send + Sync>;
 
-/// The copy of a node, and what other nodes ask of it about records.
+/// The node's cache of the auth state. Also implements the Records service for other nodes.
 #[derive(Clone)]
-pub struct AuthCopy(Arc<Inner>);
+pub struct AuthCopy(Arc<AuthCacheState>);
 
-struct Inner {
+struct AuthCacheState {
     cell: SharedCell,
-    keep: Keep,
+    persist: PersistAuth,
     /// As in [`StoredAuth`].
     reset_of: u64,
-    /// Held while a state is taken.
-    taking: Mutex<()>,
-    /// The revision of the record that it was taken of; 0 = not known.
+    /// Serializes installations.
+    installing: Mutex<()>,
+    /// The revision of the record that is cached, or 0 if unknown.
     record: AtomicU64,
 }
 
 impl AuthCopy {
-    /// The copy that the guard of this cell has begun with.
+    /// Creates the cache for the state that the cell's guard was started with.
     #[must_use]
-    pub fn new(cell: SharedCell, reset_of: u64, keep: Keep) -> Self {
-        let (taking, record) = Default::default();
-        Self(Arc::new(Inner { cell, keep, reset_of, taking, record }))
+    pub fn new(cell: SharedCell, reset_of: u64, persist: PersistAuth) -> Self {
+        let (installing, record) = Default::default();
+        Self(Arc::new(AuthCacheState { cell, persist, reset_of, installing, record }))
     }
 
-    /// The gRPC service for other nodes; their listener checks their proofs.
+    /// Returns the Records service. The peer listener authenticates its callers.
     #[must_use]
     pub fn into_server(self) -> RecordsServer<Self> {
         RecordsServer::new(self)
     }
 
-    /// Keeps the copy confirmed, until the node ends.
+    /// Refreshes the cache until the node shuts down.
     pub async fn keep(self, shared: Arc<Shared>) {
         let (guard, mut maps) = (&self.0.cell.guard, shared.map.watch());
         let version = || shared.map.get().map(|map| map.cluster_version());
@@ -74,47 +74,50 @@ impl AuthCopy {
         while version().is_none_or(|version| version < AUTH_LEVEL) {
             // There are no users yet, and enabling will wait for this node.
             if version().is_some() && guard.state().is_none() {
-                self.take(0, AuthState::default()).await;
+                self.install(0, AuthState::default()).await;
             }
             if maps.changed().await.is_err() {
                 return;
             }
         }
         loop {
-            let is_checked = guard.state().is_none_or(|it| it.mode() != AuthMode::Unspecified);
-            if is_checked || !has_asked {
+            let is_enforced = guard.state().is_none_or(|it| it.mode() != AuthMode::Unspecified);
+            if is_enforced || !has_asked {
                 let context = Context::internal();
-                if let Err(failure) = self.confirm(&shared, &context).await {
+                if let Err(failure) = self.refresh(&shared, &context).await {
                     debug!(why = failure.message, "auth state: not confirmed");
                     sleep(RETRY_INTERVAL).await;
                     continue;
                 }
                 has_asked = true;
-                // Beside the next confirmation, which must not wait for it.
-                tokio::spawn(self.clone().tend(shared.clone()));
+                // Spawned so that it cannot delay the next refresh.
+                tokio::spawn(self.clone().maintain(shared.clone()));
             }
             sleep(shared.config.auth_lease / RENEWALS).await;
         }
     }
 
-    async fn confirm(&self, shared: &Arc<Shared>, context: &Context) -> Result<(), Failure> {
+    async fn refresh(&self, shared: &Arc<Shared>, context: &Context) -> Result<(), Failure> {
         let (asked, known) = (Instant::now(), self.0.record.load(Ordering::Acquire));
         let (record, state) = records::read(shared, context, AUTH_KEY, known).await?;
-        if self.take(record, state).await {
+        if self.install(record, state).await {
             self.0.cell.guard.confirm(asked);
         }
         Ok(())
     }
 
-    /// Keeps and adopts the state of a record, unless a newer one is here; whether that was done.
-    /// It continues when its caller leaves.
-    async fn take(&self, record: u64, state: AuthState) -> bool {
+    /// Persists and adopts a state if it is newer than the cached one, even if the caller is
+    /// cancelled. Returns `false` if the blocking task did not complete.
+    async fn install(&self, record: u64, state: AuthState) -> bool {
         let inner = self.0.clone();
-        let take = move || {
-            let (_taking, guard) = (inner.taking.lock(), &inner.cell.guard);
+        let install = move || {
+            let (_installing, guard) = (inner.installing.lock(), &inner.cell.guard);
             if guard.state().is_none_or(|own| own.revision < state.revision) {
                 let (revision, mode) = (state.revision, state.mode());
-                (inner.keep)(&StoredAuth { state: Some(state.clone()), reset_of: inner.reset_of });
+                (inner.persist)(&StoredAuth {
+                    state: Some(state.clone()),
+                    reset_of: inner.reset_of,
+                });
                 guard.adopt(state);
                 let mode = match mode {
                     AuthMode::Unspecified => "disabled",
@@ -125,30 +128,31 @@ impl AuthCopy {
             }
             inner.record.fetch_max(record, Ordering::Release);
         };
-        tokio::task::spawn_blocking(take).await.is_ok()
+        tokio::task::spawn_blocking(install).await.is_ok()
     }
 
-    /// Has every node take a revision that is committed; returns those that have not.
-    pub(super) async fn spread(
+    /// Asks every node to adopt a committed revision, and returns those that have not.
+    pub(super) async fn propagate(
         &self,
         shared: &Arc<Shared>,
         context: &Context,
         revision: u64,
     ) -> Vec<u64> {
-        let mut is_here = self.confirm(shared, context).await.is_ok();
+        let mut is_here = self.refresh(shared, context).await.is_ok();
         loop {
             let (epoch, map) = (shared.map.epoch(), shared.map.get());
             let nodes = map.iter().flat_map(|map| &map.proto().nodes).filter(|it| !it.is_gone());
             let others: Vec<u64> =
                 nodes.map(|it| it.id).filter(|id| *id != shared.node.0).collect();
-            let answers = join_all(others.iter().map(|node| ask(shared, *node, revision))).await;
+            let answers =
+                join_all(others.iter().map(|node| request_refresh(shared, *node, revision))).await;
             let newest = answers.iter().flatten().map(|it| it.map_epoch).fold(epoch, u64::max);
-            if newest > epoch && context.left() > RETRY_INTERVAL {
+            if newest > epoch && context.remaining() > RETRY_INTERVAL {
                 shared.map.heard_of(newest);
                 sleep(RETRY_INTERVAL).await;
                 continue;
             }
-            // A node that does not know all others cannot speak for them.
+            // With an outdated map, this node may have missed some nodes.
             is_here &= newest == epoch;
             let has_it = answers.iter().map(|it| it.is_some_and(|it| it.revision >= revision));
             let all = others.into_iter().zip(has_it).chain([(shared.node.0, is_here)]);
@@ -156,17 +160,17 @@ impl AuthCopy {
         }
     }
 
-    /// What the cluster does by itself: a new signing key when it is due, and the reset that a
-    /// majority of the meta group was stopped for.
-    async fn tend(self, shared: Arc<Shared>) {
+    /// Rotates the signing key when it is due, and disables authentication if `kvnode auth reset`
+    /// was run on a majority of the meta group.
+    async fn maintain(self, shared: Arc<Shared>) {
         let state = self.0.cell.guard.state().unwrap_or_default();
         let context = Context::internal();
         let leads = shared.engine.shards().get(META).is_some_and(|it| it.leadership().is_leader);
-        let is_checked = state.mode() != AuthMode::Unspecified;
-        let resets = is_checked
+        let is_enforced = state.mode() != AuthMode::Unspecified;
+        let resets = is_enforced
             && self.0.reset_of == state.enabled_at
             && is_reset(&shared, state.enabled_at).await;
-        let rotates = leads && is_checked && change::is_key_due(&state, SystemTime::now());
+        let rotates = leads && is_enforced && change::is_key_due(&state, SystemTime::now());
         if !resets && !rotates {
             return;
         }
@@ -177,43 +181,43 @@ impl AuthCopy {
             }
             Ok(())
         };
-        // After a failure it is due next time too.
+        // A failure is retried after the next refresh.
         if let Ok((revision, ())) = commit(&shared, &context, edit).await {
-            self.spread(&shared, &context, revision).await;
+            self.propagate(&shared, &context, revision).await;
         }
     }
 }
 
-/// Whether a majority of the meta group's voters has the mark of a reset, which this node has.
+/// Whether a majority of the meta group's voters has the same reset marker as this node.
 async fn is_reset(shared: &Shared, enabled_at: u64) -> bool {
     let voters = records::meta_voters(shared);
     let has_mark = async |node: &u64| {
         *node == shared.node.0
-            || ask(shared, *node, 0).await.is_some_and(|it| it.reset_of == enabled_at)
+            || request_refresh(shared, *node, 0).await.is_some_and(|it| it.reset_of == enabled_at)
     };
     let marked = join_all(voters.iter().map(has_mark)).await.into_iter().filter(|it| *it).count();
     marked * 2 > voters.len()
 }
 
-async fn ask(shared: &Shared, node: u64, revision: u64) -> Option<ConfirmAuthResponse> {
+async fn request_refresh(shared: &Shared, node: u64, revision: u64) -> Option<ConfirmAuthResponse> {
     let (mut client, request) = records::call(shared, node, ConfirmAuthRequest { revision })?;
-    Some(timeout(SPREAD_TIMEOUT, client.confirm_auth(request)).await.ok()?.ok()?.into_inner())
+    Some(timeout(PROPAGATE_TIMEOUT, client.confirm_auth(request)).await.ok()?.ok()?.into_inner())
 }
 
 #[tonic::async_trait]
 impl Records for AuthCopy {
-    async fn read_record(&self, call: Request<ReadRecordRequest>) -> Answer<ReadRecordResponse> {
+    async fn read_record(&self, call: Request<ReadRecordRequest>) -> RpcResult<ReadRecordResponse> {
         let context = Context::of(call.metadata());
         let read =
-            async { records::read_here(&self.0.cell.open()?, &context, call.get_ref()).await };
+            async { records::read_local(&self.0.cell.open()?, &context, call.get_ref()).await };
         let failed = |failure| ReadRecordResponse { failure: Some(failure), ..Default::default() };
         Ok(Response::new(read.await.unwrap_or_else(failed)))
     }
 
-    async fn swap_record(&self, call: Request<SwapRecordRequest>) -> Answer<SwapRecordResponse> {
+    async fn swap_record(&self, call: Request<SwapRecordRequest>) -> RpcResult<SwapRecordResponse> {
         let swapped = match self.0.cell.get() {
             Some(it) => {
-                records::swap_here(&it, &Context::of(call.metadata()), call.get_ref()).await
+                records::swap_local(&it, &Context::of(call.metadata()), call.get_ref()).await
             }
             None => Err(Failure::of(Reason::NoLeader, "the node is starting")),
         };
@@ -223,12 +227,15 @@ impl Records for AuthCopy {
         }))
     }
 
-    async fn confirm_auth(&self, call: Request<ConfirmAuthRequest>) -> Answer<ConfirmAuthResponse> {
+    async fn confirm_auth(
+        &self,
+        call: Request<ConfirmAuthRequest>,
+    ) -> RpcResult<ConfirmAuthResponse> {
         let revision = || self.0.cell.guard.state().map_or(0, |state| state.revision);
         if revision() < call.get_ref().revision {
             let shared = self.0.cell.get().ok_or_else(|| Status::unavailable("it is starting"))?;
-            // The revision says whether it has worked.
-            let _ = self.confirm(&shared, &Context::of(call.metadata())).await;
+            // The returned revision shows whether this succeeded.
+            let _ = self.refresh(&shared, &Context::of(call.metadata())).await;
         }
         let (reset_of, map_epoch) = (self.0.reset_of, self.0.cell.map_epoch());
         Ok(Response::new(ConfirmAuthResponse { revision: revision(), reset_of, map_epoch }))

@@ -1,4 +1,4 @@
-//! The cluster's own records: keys of the meta group, which any node reads and swaps.
+//! Internal records: keys in the meta group that any node can read and compare-and-swap.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +19,8 @@ use quorate_storage::{RowKey, RowKind};
 use quorate_store::context::Context;
 use quorate_store::forward::Purpose;
 use quorate_store::node_context::Shared;
-use quorate_store::read::{self, Level, Ready};
-use quorate_store::routing::{self, ATTEMPT_PAUSE, LeaderLocation};
+use quorate_store::read::{self, Consistency, ReadRoute};
+use quorate_store::routing::{self, LeaderLocation, RETRY_DELAY};
 use quorate_store::write::{propose_local, rejected};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
@@ -32,7 +32,7 @@ pub(super) const META: GroupId = GroupId(0);
 /// How long one voter may take to read, before another is asked.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A call to a node of the map, with its proof.
+/// Prepares an authenticated request to a node in the map.
 pub(super) fn call<T>(
     shared: &Shared,
     node: u64,
@@ -44,8 +44,8 @@ pub(super) fn call<T>(
     Some((RecordsClient::new(channel.ok()?), request))
 }
 
-/// The nodes with a voter of the meta group: this one first, the others in any order, so that one
-/// which is silent does not delay every call.
+/// The nodes of the meta group's voters: this node first, the others shuffled so that an
+/// unreachable one does not delay every request.
 pub(super) fn meta_voters(shared: &Shared) -> Vec<u64> {
     let Some(map) = shared.map.get() else { return Vec::new() };
     let mut nodes: Vec<u64> = voters(&map.proto().meta_replicas).map(|it| it.node_id).collect();
@@ -59,15 +59,15 @@ fn no_leader() -> Failure {
 
 /// Waits for the next round of attempts.
 async fn pause(context: &Context) -> Result<(), Failure> {
-    if Instant::now() + ATTEMPT_PAUSE >= context.deadline {
+    if Instant::now() + RETRY_DELAY >= context.deadline {
         return Err(no_leader());
     }
-    sleep(ATTEMPT_PAUSE).await;
+    sleep(RETRY_DELAY).await;
     Ok(())
 }
 
-/// The revision and the value of a record, with all that was committed before this call. One that
-/// is absent, or has the `known` revision, has the default value.
+/// Reads a record's revision and value linearizably. The value is the default if the record is
+/// absent or has the `known` revision.
 pub(super) async fn read<T: Message + Default>(
     shared: &Arc<Shared>,
     context: &Context,
@@ -77,7 +77,7 @@ pub(super) async fn read<T: Message + Default>(
     let request = ReadRecordRequest { key: key.to_owned(), known };
     let at = async |node: u64| {
         if node == shared.node.0 {
-            return read_here(shared, context, &request).await.ok();
+            return read_local(shared, context, &request).await.ok();
         }
         let (mut client, request) = call(shared, node, request.clone())?;
         let answer = client.read_record(request).await.ok()?.into_inner();
@@ -85,7 +85,8 @@ pub(super) async fn read<T: Message + Default>(
     };
     loop {
         for node in meta_voters(shared) {
-            if let Ok(Some(answer)) = timeout(READ_TIMEOUT.min(context.left()), at(node)).await {
+            if let Ok(Some(answer)) = timeout(READ_TIMEOUT.min(context.remaining()), at(node)).await
+            {
                 let damaged =
                     |error| Failure::of(Reason::Internal, format!("record {key}: {error}"));
                 return Ok((answer.revision, T::decode(answer.value).map_err(damaged)?));
@@ -95,13 +96,14 @@ pub(super) async fn read<T: Message + Default>(
     }
 }
 
-pub(super) async fn read_here(
+pub(super) async fn read_local(
     shared: &Arc<Shared>,
     context: &Context,
     request: &ReadRecordRequest,
 ) -> Result<ReadRecordResponse, Failure> {
     let meta = shared.engine.shards().get(META).filter(|it| it.serves()).ok_or_else(no_leader)?;
-    let Ready::Here(receipt) = read::ready(shared, context, &meta, &Level::Linearizable).await?
+    let ReadRoute::Local(receipt) =
+        read::ready(shared, context, &meta, &Consistency::Linearizable).await?
     else {
         return Err(no_leader());
     };
@@ -112,7 +114,7 @@ pub(super) async fn read_here(
     Ok(ReadRecordResponse { revision: found.revision, value, failure: None })
 }
 
-/// Replaces a record if it has this revision; whether it had.
+/// Replaces a record if it has this revision, and returns whether it did.
 pub(super) async fn swap(
     shared: &Shared,
     context: &Context,
@@ -123,7 +125,7 @@ pub(super) async fn swap(
     let request = SwapRecordRequest { key: key.to_owned(), revision, value };
     let at = async |node: u64| {
         if node == shared.node.0 {
-            return swap_here(shared, context, &request).await;
+            return swap_local(shared, context, &request).await;
         }
         let (mut client, request) = call(shared, node, request.clone()).ok_or_else(no_leader)?;
         match timeout_at(context.deadline, client.swap_record(request)).await {
@@ -149,7 +151,7 @@ pub(super) async fn swap(
     }
 }
 
-pub(super) async fn swap_here(
+pub(super) async fn swap_local(
     shared: &Shared,
     context: &Context,
     request: &SwapRecordRequest,

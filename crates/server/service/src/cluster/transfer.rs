@@ -1,9 +1,8 @@
-//! Transfer of a leadership on request: by the node that leads, whichever was asked, and answered
-//! by the node that leads then.
+//! Operator-requested leader transfer. The request is forwarded to the current leader, and then to
+//! the new leader, which responds.
 //!
-//! From the start of a transfer the leader takes no calls until the target has taken over, or an
-//! election timeout has passed. So it is started only when the target has the log but for what is
-//! on its way.
+//! During a transfer the leader accepts no writes until the target takes over or an election
+//! timeout passes. A transfer therefore starts only once the whole log has been sent to the target.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -18,65 +17,64 @@ use quorate_store::forward::Forwarded;
 use quorate_store::node_context::Shared;
 use quorate_store::outcome::retry_after;
 use quorate_store::routing::{
-    LEADER_TIMEOUT, LeaderLocation, no_leader, pass, pass_to_replicas, wait_for_change,
+    LEADER_TIMEOUT, LeaderLocation, forward_to, forward_to_replicas, no_leader, wait_for_change,
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// The part of the caller's time that is kept for the answer, at each node that the call passes: a
-/// transfer that failed says why.
-const ANSWER_MARGIN: Duration = Duration::from_millis(100);
-/// Interval of the looks at a target that does not have the log yet.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a node may still answer after another one was seen to lead: it may be the one that
-/// handed over, and knows more.
-const ANSWER_GRACE: Duration = Duration::from_millis(500);
-/// The time beyond an election timeout until the end of a transfer is known here.
+/// The time that each hop reserves for its response, so that a failed transfer can report why.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
+/// How often a lagging target's progress is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long to keep waiting for a node's response after another has become leader. The node may
+/// have made the transfer itself and be about to report it.
+const RESPONSE_GRACE: Duration = Duration::from_millis(500);
+/// The time allowed beyond an election timeout for learning the result of a transfer.
 const END_MARGIN: Duration = Duration::from_millis(200);
 
-/// Makes the leader of a shard hand over, and answers when the target leads.
+/// Transfers a shard's leadership, and returns once the target is leader.
 ///
 /// # Errors
-/// BAD_REQUEST for a shard that is not there or a node without a replica of it, NO_LEADER, or
-/// NOT_TRANSFERRED when the target does not answer, lacks entries or does not take over in time.
+/// BAD_REQUEST for an unknown shard or a target that is not a voter, NO_LEADER, or NOT_TRANSFERRED
+/// if the target is unreachable, lags, or does not take over in time.
 pub async fn transfer(
     shared: &Arc<Shared>,
     context: &Context,
     request: TransferLeaderRequest,
 ) -> Result<TransferLeaderResponse, Failure> {
-    let margin = ANSWER_MARGIN.min(context.left() / 10);
+    let margin = RESPONSE_MARGIN.min(context.remaining() / 10);
     let context = &Context { deadline: context.deadline - margin, ..context.clone() };
     let map = shared.map()?;
     let owner = group_of(&map, request.shard)?;
     let target = target_of(&owner, request.to_node_id)?;
     let shard = shared.engine.shards().get(GroupId(owner.id));
     let Some(shard) = shard.filter(|shard| !shard.leadership().is_outside) else {
-        return pass_to_replicas(shared, context, &owner, &request, context.deadline).await;
+        return forward_to_replicas(shared, context, &owner, &request, context.deadline).await;
     };
     let me = shared.node;
-    let mut give_up = context.deadline.min(context.started + LEADER_TIMEOUT);
+    let mut leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
     let mut handed_over = false;
     let mut leadership = shard.watch_leadership();
     loop {
         let now = *leadership.borrow_and_update();
-        let (place, missing) = match now.leader {
+        let (location, cause) = match now.leader {
             Some(leader) if leader == me && !now.is_leader => {
                 (LeaderLocation::LocalNotReady, "its leader has just been elected".to_owned())
             }
             Some(leader) if leader == me && target.node == me => {
-                shared.transfers.keep(shard.group, now.term);
+                shared.transfers.pin(shard.group, now.term);
                 return Ok(led_by(me, now.term));
             }
             Some(leader) if leader == me => {
                 hand_over(shared, context, &shard, target, now.term).await?;
                 handed_over = true;
-                give_up = context.deadline.min(Instant::now() + LEADER_TIMEOUT);
+                leader_deadline = context.deadline.min(Instant::now() + LEADER_TIMEOUT);
                 continue;
             }
             Some(leader) => {
-                // The target is asked too: it then knows that a client wants it to lead.
+                // Forward even to the target, so that it pins the leadership.
                 let seen = handed_over && leader == target.node;
-                match pass_unless_replaced(shared, context, leader, &request, &shard).await {
-                    Some(Forwarded::Answered(answer)) => return Ok(answer),
+                match forward_unless_replaced(shared, context, leader, &request, &shard).await {
+                    Some(Forwarded::Ok(answer)) => return Ok(answer),
                     Some(_) if seen => return Ok(led_by(leader, now.term)),
                     Some(Forwarded::Failed(failure) | Forwarded::Lost(failure)) => {
                         return Err(failure);
@@ -87,13 +85,11 @@ pub async fn transfer(
                     None => continue,
                 }
             }
-            None => {
-                (LeaderLocation::Unknown, "it has no leader that this node knows of".to_owned())
-            }
+            None => (LeaderLocation::Unknown, "it has no known leader".to_owned()),
         };
-        wait_for_change(&mut leadership, place, give_up).await;
-        if Instant::now() >= give_up {
-            return Err(no_leader(&shard, &missing));
+        wait_for_change(&mut leadership, location, leader_deadline).await;
+        if Instant::now() >= leader_deadline {
+            return Err(no_leader(&shard, &cause));
         }
     }
 }
@@ -111,7 +107,7 @@ fn not_transferred(shard: u64, message: String) -> Failure {
     retry_after(failure, 500)
 }
 
-/// The shard of the map, or what the map says of the meta group.
+/// Looks up a shard in the map. Shard 0 is the meta group.
 fn group_of(map: &Map, shard: u64) -> Result<MapShard, Failure> {
     if shard == 0 {
         let replicas = map.proto().meta_replicas.clone();
@@ -127,7 +123,7 @@ fn group_of(map: &Map, shard: u64) -> Result<MapShard, Failure> {
     })
 }
 
-/// The replica on a node; 0 is the preferred leader.
+/// Finds the voter on `node`, or the preferred leader if `node` is 0.
 fn target_of(owner: &MapShard, node: u64) -> Result<Replica, Failure> {
     let voters = voters_of(&owner.replicas);
     let found = match node {
@@ -145,9 +141,9 @@ fn target_of(owner: &MapShard, node: u64) -> Result<Replica, Failure> {
     })
 }
 
-/// Passes the request to the node that leads; `None` = another one leads meanwhile, and this one
-/// did not answer: a stopped node never does.
-async fn pass_unless_replaced(
+/// Forwards the request to the leader. Returns `None` if it is replaced without responding, as a
+/// paused node would be.
+async fn forward_unless_replaced(
     shared: &Shared,
     context: &Context,
     leader: NodeId,
@@ -158,20 +154,20 @@ async fn pass_unless_replaced(
     let replaced = async {
         let other = |now: &Leadership| now.leader.is_some_and(|node| node != leader);
         if leadership.wait_for(other).await.is_err() {
-            // The replica is gone, and nothing will be known here.
+            // The local replica is gone, so no change of leader will be seen.
             pending::<()>().await;
         }
-        sleep(ANSWER_GRACE).await;
+        sleep(RESPONSE_GRACE).await;
     };
     tokio::select! {
         biased;
-        passed = pass(shared, context, leader, request) => Some(passed),
+        passed = forward_to(shared, context, leader, request) => Some(passed),
         () = replaced => None,
     }
 }
 
-/// Hands over the leadership that this node has in `term`. Returns once it has it no longer, which
-/// does not say who has.
+/// Transfers the leadership that this node holds in `term`. Returns once it has stepped down; the
+/// new leader need not be the target.
 async fn hand_over(
     shared: &Shared,
     context: &Context,
@@ -181,39 +177,39 @@ async fn hand_over(
 ) -> Result<(), Failure> {
     let (group, to) = (shard.group, target.node.0);
     let failed = |message: String| Err(not_transferred(group.0, message));
-    let Ok(_turn) = timeout_at(context.deadline, shared.transfers.turns.acquire()).await else {
-        return failed(format!("node {} prepares too many other transfers", shared.node.0));
+    let Ok(_permit) = timeout_at(context.deadline, shared.transfers.permits.acquire()).await else {
+        return failed(format!("node {} has too many transfers in progress", shared.node.0));
     };
     let silent_until = context.deadline.min(Instant::now() + LEADER_TIMEOUT);
     let mut leadership = shard.watch_leadership();
     while leads(*leadership.borrow_and_update(), shared.node, term) {
         let status = shared.engine.status().await;
         let status = status.iter().find(|(id, _)| *id == group);
-        let (until, why) = match status.and_then(|(_, status)| lack(status, group, target)) {
+        let (until, why) = match status.and_then(|(_, status)| blocker(status, group, target)) {
             None => match shared.engine.transfer(group, target.id).await {
                 Ok(Ok(())) => {
-                    return until_it_took_over(shared, context, shard, target, term).await;
+                    return wait_for_step_down(shared, context, shard, target, term).await;
                 }
                 Ok(Err(TransferError::NotVoter(_))) => {
                     let message = format!("node {to} has no vote in shard {}", group.0);
                     return Err(bad_request("to_node_id", message));
                 }
-                // It has just lost the leadership, or ends.
+                // This node has just lost the leadership, or is shutting down.
                 Ok(Err(TransferError::NotLeader { .. } | TransferError::AlreadyLeader(_)))
                 | Err(_) => (context.deadline, "the leader has just changed".to_owned()),
             },
-            Some(Lack::Answers) => {
+            Some(TransferBlocker::Unreachable) => {
                 let message = format!("node {to} does not answer node {}", shared.node.0);
                 (silent_until, message)
             }
-            Some(Lack::Entries(message)) => (context.deadline, message),
+            Some(TransferBlocker::Lagging(message)) => (context.deadline, message),
         };
         if Instant::now() >= until {
             return failed(still_led(&why, shared, shard));
         }
-        let look = until.min(Instant::now() + LOOK_INTERVAL);
-        // Whether it changed or the time passed, the loop looks again.
-        let _ = timeout_at(look, leadership.changed()).await;
+        let next_poll = until.min(Instant::now() + POLL_INTERVAL);
+        // The loop checks again in either case.
+        let _ = timeout_at(next_poll, leadership.changed()).await;
     }
     Ok(())
 }
@@ -222,8 +218,8 @@ fn leads(now: Leadership, node: NodeId, term: Term) -> bool {
     now.term == term && now.leader == Some(node)
 }
 
-/// Waits for the end of a transfer that has begun.
-async fn until_it_took_over(
+/// Waits for this node to step down after a transfer has started.
+async fn wait_for_step_down(
     shared: &Shared,
     context: &Context,
     shard: &Shard,
@@ -246,31 +242,34 @@ fn still_led(why: &str, shared: &Shared, shard: &Shard) -> String {
     format!("{why}; node {} still leads shard {}", shared.node.0, shard.group.0)
 }
 
-/// What keeps a transfer from being started.
+/// Why a transfer cannot start yet.
 #[derive(Debug, PartialEq, Eq)]
-enum Lack {
-    /// The target has not answered within an election timeout.
-    Answers,
-    /// It lacks entries that are not on their way to it.
-    Entries(String),
+enum TransferBlocker {
+    /// The target has not responded within an election timeout.
+    Unreachable,
+    /// The target needs a snapshot, or entries that have not been sent.
+    Lagging(String),
 }
 
-/// What the target lacks before it could take over at once. One that the group does not know is
-/// left to the core.
-fn lack(status: &Status, group: GroupId, target: Replica) -> Option<Lack> {
+/// Why the target could not take over immediately. The Raft core rejects an unknown target.
+fn blocker(status: &Status, group: GroupId, target: Replica) -> Option<TransferBlocker> {
     let other = status.progress.iter().find(|other| other.replica == target.id)?;
     let (node, shard) = (target.node.0, group.0);
     if !other.active {
-        return Some(Lack::Answers);
+        return Some(TransferBlocker::Unreachable);
     }
     if other.state == ProgressKind::Snapshot {
-        return Some(Lack::Entries(format!("node {node} receives a snapshot of shard {shard}")));
+        return Some(TransferBlocker::Lagging(format!(
+            "node {node} is receiving a snapshot of shard {shard}"
+        )));
     }
     let lacks = status.last.index.0.saturating_sub(other.matched.0);
     let all_sent = other.state == ProgressKind::Replicate && other.next > status.last.index;
     match all_sent || lacks == 0 {
         true => None,
-        false => Some(Lack::Entries(format!("node {node} lacks {lacks} entries of shard {shard}"))),
+        false => Some(TransferBlocker::Lagging(format!(
+            "node {node} lacks {lacks} entries of shard {shard}"
+        ))),
     }
 }
 
@@ -321,17 +320,17 @@ mod tests {
                 installing: false,
                 progress: vec![progress],
             };
-            lack(&status, GroupId(4), target)
+            blocker(&status, GroupId(4), target)
         };
-        let entries = |text: &str| Some(Lack::Entries(text.to_owned()));
+        let entries = |text: &str| Some(TransferBlocker::Lagging(text.to_owned()));
         use ProgressKind::{Probe, Replicate, Snapshot};
         assert_eq!(lacks(true, Replicate, 80, 101), None, "all is on its way");
         assert_eq!(lacks(true, Probe, 100, 101), None);
-        assert_eq!(lacks(false, Replicate, 100, 101), Some(Lack::Answers));
+        assert_eq!(lacks(false, Replicate, 100, 101), Some(TransferBlocker::Unreachable));
         let behind = "node 3 lacks 20 entries of shard 4";
         assert_eq!(lacks(true, Replicate, 80, 95), entries(behind));
         assert_eq!(lacks(true, Probe, 80, 101), entries(behind));
-        let installs = "node 3 receives a snapshot of shard 4";
+        let installs = "node 3 is receiving a snapshot of shard 4";
         assert_eq!(lacks(true, Snapshot, 80, 101), entries(installs));
     }
 }

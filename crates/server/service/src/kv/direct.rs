@@ -1,7 +1,7 @@
-//! Calls of one operation whose request has come whole: from its bytes to those of the answer.
+//! A fast path for unary Kv requests whose body has fully arrived: bytes in, bytes out.
 //!
-//! The routes and streams of the gRPC library cost more than a read of a key does. What is at all
-//! unusual about a call is still theirs: this way has no refusal of its own.
+//! tonic's routing and streaming cost more than reading a key. Anything unusual falls back to
+//! tonic, so this path has no errors of its own.
 
 use bytes::{BufMut, Bytes};
 use futures::future::BoxFuture;
@@ -12,19 +12,19 @@ use tonic::{Response, Status};
 use super::writes::ConvertedWrite;
 use crate::middleware::{Calls, KvOperation, Origin};
 
-/// The bytes before a message of gRPC: whether it is compressed, and its length.
+/// The size of a gRPC message's prefix: a compression flag and a length.
 pub const PREFIX_BYTES: usize = 5;
 
-/// A call under way; it gives the whole body of its answer.
-pub type Answering<'a> = BoxFuture<'a, Result<Response<Bytes>, Status>>;
+/// A request in flight, which resolves to the whole response body.
+pub type DirectResponse<'a> = BoxFuture<'a, Result<Response<Bytes>, Status>>;
 
-/// Begins a call with the whole body of its request; `None` = that is not one plain message of its
-/// method, and nothing was done.
-pub type Begin = for<'a> fn(&'a Calls, Origin<'a>, &Bytes) -> Option<Answering<'a>>;
+/// Starts a request from its whole body. Returns `None`, having done nothing, unless the body is
+/// exactly one valid, uncompressed message.
+pub type DirectHandler = for<'a> fn(&'a Calls, Origin<'a>, &Bytes) -> Option<DirectResponse<'a>>;
 
-/// How calls of this path begin; `None` if they are not single operations.
+/// Returns the fast-path handler for a request path, if it has one.
 #[must_use]
-pub fn of_path(path: &str) -> Option<Begin> {
+pub fn of_path(path: &str) -> Option<DirectHandler> {
     macro_rules! dispatch {
         ($($method:ident: $_function:ident($request:ident) -> $_response:ident;)+) => {
             match path.strip_prefix("/quorate.v1.Kv/")? {
@@ -38,13 +38,13 @@ pub fn of_path(path: &str) -> Option<Begin> {
 }
 
 fn begin<'a, R: KvOperation>(
-    calls: &'a Calls,
+    middleware: &'a Calls,
     origin: Origin<'a>,
     body: &Bytes,
-) -> Option<Answering<'a>> {
+) -> Option<DirectResponse<'a>> {
     let request = R::from(decode::<R::Request>(body)?);
     Some(Box::pin(async move {
-        Ok(calls.operation_of(origin, request).await?.map(|answer| encode(&answer)))
+        Ok(middleware.execute(origin, request).await?.map(|answer| encode(&answer)))
     }))
 }
 

@@ -1,16 +1,17 @@
-//! Pipeline: many operations over one stream.
+//! The Pipeline RPC, which multiplexes many operations over one stream.
 //!
-//! Each stream has a task that takes frames, carries their operations out together, and puts the
-//! answers into frames as they come. Writes on one shard are handed to its leader in the order in
-//! which they were sent: each has its [turn](crate::turns), which passes to the next one when the
-//! write was proposed or passed on.
+//! A task per stream receives frames, executes their operations concurrently, and batches the
+//! responses into frames. The [`sequencer`] ensures that writes to one shard reach its leader in
+//! the order in which they were sent.
 //!
-//! What a stream holds is bounded: by credit for what was sent and is not answered, and by *room*
-//! for answers that its reader has not taken. With the room used up reads and writes that may
-//! answer with values wait, and no further frame is taken; what was proposed before is answered, so
-//! that a reader that stands still holds nothing that other calls need. Over all streams, answers
-//! that are not taken have the same budget as those of calls. Of an answer that does not fit the
-//! values are left out; short ones wait, and go out a few at a time. So the budget ends no stream.
+//! Memory is bounded in three ways:
+//!
+//! - Credit limits the operations that are sent but unanswered.
+//! - A per-stream buffer limits unread responses. When it is full, operations that can return
+//!   values wait. Writes already proposed still complete, so a stalled client holds no shared
+//!   resource.
+//! - The node's response budget covers all streams and RPCs. A large response that exceeds it loses
+//!   its values, and small ones are sent a few at a time, so the budget never ends a stream.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -24,16 +25,16 @@ use quorate_bugs::{Bug, Bugs};
 use quorate_multiraft::bell::with_bell;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1::pipeline_answer::Result as Answer;
-use quorate_proto::v1::pipeline_operation::Operation as Asked;
+use quorate_proto::v1::pipeline_operation::Operation;
 use quorate_proto::v1::{
     self, Failure, PipelineAnswer, PipelineCredit, PipelineOperation, PipelineRequest,
     PipelineResponse, Reason,
 };
 use quorate_store::context::Context;
-use quorate_store::node_context::{CallGuard, HeldAnswer};
+use quorate_store::node_context::{DrainGuard, ResponseReservation};
 use quorate_store::outcome::{Subject, retry_after};
-use quorate_store::stream::sequencer::{self, Turn, Turns};
-use quorate_store::stream::{InStream, ROOM_BYTES};
+use quorate_store::stream::sequencer::{self, ShardLock, WriteSequencer};
+use quorate_store::stream::{STREAM_BUFFER_BYTES, StreamSlot};
 use quorate_store::validate::over_limit;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::coop::unconstrained;
@@ -44,97 +45,96 @@ use tonic::{Code, Status, Streaming};
 use super::writes::{ConvertedWrite, WriteRequest};
 use crate::middleware::{CallerConnection, Calls, KvOperation, check_features, oversized};
 
-/// Operations that a client may have sent and not seen answered: as many as a connection may have
-/// calls, which a node that is not busy always takes.
+/// A client's credit in operations. It equals a connection's concurrency limit, which an otherwise
+/// idle node always admits.
 const OPERATIONS_MAX: u64 = 256;
-/// Bytes of these operations: two of the largest, so that one is under way while another comes.
+/// A client's credit in bytes: two maximal requests, so that one can arrive while another runs.
 const BYTES_MAX: u64 = 2 * REQUEST_BYTES_MAX as u64;
-/// The share of a stream on which another node passes operations on: that of several clients.
-const FROM_NODES: u64 = 8;
-/// A frame of answers with this many bytes takes no further answer, and with as many bytes waiting
-/// to be read no further operation is taken.
+/// The credit multiplier for a stream from another node, which carries several clients' writes.
+const PEER_CREDIT_FACTOR: u64 = 8;
+/// The maximum size of a response frame. No more frames are received while this much is unsent.
 const FRAME_BYTES: usize = 1 << 20;
-/// Credit is given back in a frame of its own when this part of it has been used.
+/// Credit is returned in an otherwise empty frame once 1/N of it has accumulated.
 const CREDIT_PARTS: u64 = 4;
-/// Answers of up to this many bytes are short: they are not counted before they are in a frame,
-/// because the credit bounds their number, and a frame may have as many bytes of them in any case.
+/// Responses up to this size are not charged to the budget until they are framed, because credit
+/// bounds their number. A frame may always carry this many bytes of them.
 const TINY_BYTES: usize = 1 << 10;
 
-/// Carries out the operations of a stream.
+/// Spawns the task for a stream, and returns its response frames.
 pub fn serve(
-    calls: Calls,
+    middleware: Calls,
     context: Context,
     connection: Option<CallerConnection>,
     operations: Streaming<PipelineRequest>,
 ) -> impl Stream<Item = Result<PipelineResponse, Failure>> + Send + 'static {
-    let (frames, answers) = mpsc::channel::<Frame>(1);
-    let driver = Driver::new(calls, context, connection);
+    let (frames, answers) = mpsc::channel::<ResponseFrame>(1);
+    let driver = PipelineDriver::new(middleware, context, connection);
     tokio::spawn(with_bell(driver.run(operations, frames)));
-    // The listener asks for a frame when there is room for it, and counts it from then on.
+    // The listener polls only when it can take a frame, and charges it to the budget from then on.
     ReceiverStream::new(answers).map(|(frame, _held)| frame)
 }
 
-/// An answered operation.
-struct Done {
+/// A completed operation.
+struct Completed {
     answer: PipelineAnswer,
-    /// The bytes of the answer.
+    /// The encoded size of the response.
     length: usize,
-    /// The bytes of the operation, which are given back as credit.
+    /// The size of the request, which is returned as credit.
     credit: u64,
-    /// What a drain waits for until the listener has the answer.
-    guard: Option<Arc<CallGuard>>,
-    held: Held,
+    /// Delays a drain until the response is framed.
+    guard: Option<Arc<DrainGuard>>,
+    held: Reservations,
 }
 
-/// What an answer holds until the connection has room for it.
-type Held = (Option<OwnedSemaphorePermit>, Option<HeldAnswer>);
+/// A response's reservations in the stream's buffer and in the node's budget.
+type Reservations = (Option<OwnedSemaphorePermit>, Option<ResponseReservation>);
 
-/// A frame with what its answers hold.
-type Frame = (Result<PipelineResponse, Failure>, Vec<Held>);
+/// A frame and the reservations of its responses.
+type ResponseFrame = (Result<PipelineResponse, Failure>, Vec<Reservations>);
 
 /// The state of one stream.
-struct Driver {
-    calls: Calls,
+struct PipelineDriver {
+    middleware: Calls,
     /// The context of the stream.
     context: Context,
     connection: Option<CallerConnection>,
-    /// Counts the connection as used while an operation is under way.
-    used: Option<Box<dyn Send>>,
-    running: FuturesUnordered<BoxFuture<'static, Done>>,
-    /// The numbers of the operations without an answer.
+    /// Marks the connection as busy while any operation is in flight.
+    busy_guard: Option<Box<dyn Send>>,
+    running: FuturesUnordered<BoxFuture<'static, Completed>>,
+    /// The ids of unanswered operations.
     ids: HashSet<u64>,
-    /// What is answered and not in a frame yet.
-    done: VecDeque<Done>,
+    /// Completed operations that are not yet in a frame.
+    done: VecDeque<Completed>,
     done_bytes: usize,
-    /// What the client may still send.
+    /// The client's remaining credit.
     credit: PipelineCredit,
-    /// What it may send in addition, which it does not know yet.
+    /// Credit to return in the next frame.
     earned: PipelineCredit,
     granted: PipelineCredit,
-    turns: Turns,
-    room: Arc<Semaphore>,
-    /// How the stream ends when everything before is answered; `None` = it takes frames.
+    sequencer: WriteSequencer,
+    buffer: Arc<Semaphore>,
+    /// The stream's final result, sent after all responses; `None` while it still receives frames.
     end: Option<Result<(), Failure>>,
-    /// Whether the client is asked to end the stream; and whether it knows.
+    /// Whether the client should close the stream, and whether it has been told.
     ending: bool,
-    ending_said: bool,
-    /// The mistake to make, in a stream of another node.
+    ending_sent: bool,
+    /// The active seeded bugs; only for a stream from another node.
     bugs: Bugs,
 }
 
-impl Driver {
-    fn new(calls: Calls, context: Context, connection: Option<CallerConnection>) -> Self {
+impl PipelineDriver {
+    fn new(middleware: Calls, context: Context, connection: Option<CallerConnection>) -> Self {
         let of_node = connection.as_ref().is_some_and(|connection| connection.0.is_of_node());
-        let times = if of_node { FROM_NODES } else { 1 };
+        let times = if of_node { PEER_CREDIT_FACTOR } else { 1 };
         let granted =
             PipelineCredit { operations: OPERATIONS_MAX * times, bytes: BYTES_MAX * times };
-        let bugs = if of_node { calls.bugs() } else { Bugs::default() };
+        let bugs = if of_node { middleware.bugs() } else { Bugs::default() };
         Self {
             bugs,
-            calls,
+            middleware,
             context,
             connection,
-            used: None,
+            busy_guard: None,
             running: FuturesUnordered::new(),
             ids: HashSet::new(),
             done: VecDeque::new(),
@@ -142,22 +142,22 @@ impl Driver {
             credit: PipelineCredit::default(),
             earned: granted,
             granted,
-            turns: Turns::default(),
-            room: Arc::new(Semaphore::new(InStream::units(ROOM_BYTES) as usize)),
+            sequencer: WriteSequencer::default(),
+            buffer: Arc::new(Semaphore::new(StreamSlot::units(STREAM_BUFFER_BYTES) as usize)),
             end: None,
             ending: false,
-            ending_said: false,
+            ending_sent: false,
         }
     }
 
-    /// Runs until the client has ended its side, or sent what cannot be taken, and everything
-    /// before is answered; or until it has left.
+    /// Runs until the client disconnects, or until its input ends or fails and every operation is
+    /// answered.
     async fn run(
         mut self,
         mut operations: Streaming<PipelineRequest>,
-        frames: mpsc::Sender<Frame>,
+        frames: mpsc::Sender<ResponseFrame>,
     ) {
-        let life = self.calls.life().clone();
+        let life = self.middleware.life().clone();
         let connection = self.connection.clone();
         let ends = async {
             let leaves = async {
@@ -167,7 +167,7 @@ impl Driver {
                 }
             };
             tokio::select! {
-                () = life.until_refusing() => {}
+                () = life.wait_until_rejecting() => {}
                 () = leaves => {}
             }
         };
@@ -175,14 +175,14 @@ impl Driver {
         loop {
             let idle = self.running.is_empty();
             if idle {
-                self.used = None;
+                self.busy_guard = None;
             }
             if idle
                 && self.done.is_empty()
                 && let Some(end) = self.end
             {
                 if let Err(failure) = end {
-                    // Its reader may have left.
+                    // The client may have disconnected.
                     let _ = frames.send((Err(failure), Vec::new())).await;
                 }
                 return;
@@ -192,25 +192,25 @@ impl Driver {
             tokio::select! {
                 biased;
                 () = &mut ends, if !self.ending => self.ending = true,
-                // Before frames are made, so that one holds all that is answered by then.
+                // Polled before framing, so that a frame holds every available response.
                 Some(done) = unconstrained(self.running.next()), if !idle => {
                     self.finish(done);
                     while let Poll::Ready(Some(done)) = poll!(unconstrained(self.running.next())) {
                         self.finish(done);
                     }
                 }
-                room = frames.reserve(), if has_frame => match room {
-                    Ok(room) => {
+                buffer = frames.reserve(), if has_frame => match buffer {
+                    Ok(buffer) => {
                         let (frame, held) = self.frame();
-                        room.send((Ok(frame), held));
+                        buffer.send((Ok(frame), held));
                     }
                     Err(_) => return,
                 },
-                // A client that has left takes no frame.
+                // Notice a disconnect even with nothing to send.
                 () = frames.closed(), if !has_frame => return,
                 frame = operations.message(), if takes => {
                     self.end = match frame {
-                        Ok(Some(frame)) => self.take(frame).await.err().map(Err),
+                        Ok(Some(frame)) => self.receive(frame).await.err().map(Err),
                         Ok(None) => Some(Ok(())),
                         Err(status) => Some(Err(broken(&status))),
                     };
@@ -219,18 +219,15 @@ impl Driver {
         }
     }
 
-    /// Begins the operations of a frame.
-    ///
-    /// # Errors
-    /// The failure with which the stream ends.
-    async fn take(&mut self, frame: PipelineRequest) -> Result<(), Failure> {
+    /// Starts the operations of a frame. An error ends the stream.
+    async fn receive(&mut self, frame: PipelineRequest) -> Result<(), Failure> {
         let PipelineRequest { operations, required_features } = frame;
         let lengths: Vec<usize> = operations.iter().map(Message::encoded_len).collect();
         let whole: usize = lengths.iter().sum();
-        let mut refusal = check_features(&required_features).err();
-        // One alone has its own limit.
+        let mut rejection = check_features(&required_features).err();
+        // A single operation is subject to its own limits.
         if operations.len() > 1 && whole > REQUEST_BYTES_MAX {
-            refusal = Some(too_large(whole));
+            rejection = Some(too_large(whole));
         }
         for (operation, length) in operations.into_iter().zip(lengths) {
             let (id, length) = (operation.id, length as u64);
@@ -240,45 +237,55 @@ impl Driver {
                 return Err(Failure { field, ..Failure::of(Reason::BadRequest, message) });
             }
             let covered = self.credit.operations > 0 && self.credit.bytes >= length;
-            let refusal = match &refusal {
-                Some(refusal) => Some(refusal.clone()),
+            let rejection = match &rejection {
+                Some(rejection) => Some(rejection.clone()),
                 None if !covered => Some(beyond_credit()),
                 None => None,
             };
-            // What came beyond the credit gives none back.
+            // An operation that exceeded the credit returns none.
             let credit = if covered { length } else { 0 };
             if covered {
                 self.credit.operations -= 1;
                 self.credit.bytes -= length;
             }
-            if self.used.is_none() {
-                self.used = self.connection.as_ref().map(|connection| connection.0.begin());
+            if self.busy_guard.is_none() {
+                self.busy_guard = self.connection.as_ref().map(|connection| connection.0.begin());
             }
-            self.begin(operation, credit, refusal).await;
+            self.begin(operation, credit, rejection).await;
         }
         Ok(())
     }
 
-    /// Begins an operation: it has come as far as it can without waiting when this returns.
+    /// Starts an operation and polls it once, so that writes queue for their shard in order.
     async fn begin(
         &mut self,
         mut operation: PipelineOperation,
         credit: u64,
-        refusal: Option<Failure>,
+        rejection: Option<Failure>,
     ) {
         let id = operation.id;
-        let stream = Arc::new(InStream::new(self.room.clone()));
+        let stream = Arc::new(StreamSlot::new(self.buffer.clone()));
         let context = self.context.of_operation(&mut operation, stream.clone());
-        let job = Job { calls: self.calls.clone(), stream, id, credit, turn: None };
+        let job = PipelinedOperation {
+            middleware: self.middleware.clone(),
+            stream,
+            id,
+            credit,
+            shard_lock: None,
+        };
         macro_rules! dispatch {
             ($($method:ident: $_function:ident($_request:ident) -> $_response:ident;)+) => {
                 match operation.operation {
-                    Some(Asked::Get(get)) => self.prepare(job, context, get, Answer::Get, refusal),
-                    $(Some(Asked::$method(request)) => {
+                    Some(Operation::Get(get)) => {
+                        self.prepare(job, context, get, Answer::Get, rejection)
+                    }
+                    $(Some(Operation::$method(request)) => {
                         let write = ConvertedWrite::from(request);
-                        self.prepare(job, context, write, Answer::$method, refusal)
+                        self.prepare(job, context, write, Answer::$method, rejection)
                     })+
-                    None => return self.finish(job.done(Answer::Failure(of_no_kind()), None)),
+                    None => {
+                        return self.finish(job.done(Answer::Failure(unknown_operation()), None));
+                    }
                 }
             };
         }
@@ -293,22 +300,22 @@ impl Driver {
     /// allocate as much as a write.
     fn prepare<R: KvOperation>(
         &mut self,
-        mut job: Job,
+        mut job: PipelinedOperation,
         context: Context,
         request: R,
         answer: fn(R::Response) -> Answer,
-        refusal: Option<Failure>,
-    ) -> BoxFuture<'static, Done> {
-        if let Some(failure) = refusal {
-            return Box::pin(std::future::ready(job.refuse(&context, &request, failure)));
+        rejection: Option<Failure>,
+    ) -> BoxFuture<'static, Completed> {
+        if let Some(failure) = rejection {
+            return Box::pin(std::future::ready(job.reject(&context, &request, failure)));
         }
         if let Some(key) = request.command().and_then(|command| command.routing_key()) {
-            job.turn = self.calls.map().map(|map| self.turns.of(&map, key));
+            job.shard_lock = self.middleware.map().map(|map| self.sequencer.lock_for(&map, key));
         }
-        Box::pin(job.carry_out(context, request, answer))
+        Box::pin(job.execute(context, request, answer))
     }
 
-    fn finish(&mut self, mut done: Done) {
+    fn finish(&mut self, mut done: Completed) {
         let other = || self.ids.iter().filter(|id| **id != done.answer.id).min().copied();
         if self.bugs.when(Bug::AnswersWrongCaller, || other().is_some()) {
             done.answer.id = other().unwrap_or(done.answer.id);
@@ -327,41 +334,42 @@ impl Driver {
         !self.done.is_empty()
             || uses(self.earned.operations, self.granted.operations)
             || uses(self.earned.bytes, self.granted.bytes)
-            || (self.ending && !self.ending_said)
+            || (self.ending && !self.ending_sent)
     }
 
-    /// The room for the short answers of the next frame, which they share, and its bytes. While the
-    /// node has none left the frame carries a few of them.
-    fn room_of_short(&self) -> (Option<HeldAnswer>, usize) {
-        let short = self.done.iter().filter(|done| !done.has_room());
+    /// Reserves budget for the small responses of the next frame, and returns how many bytes of
+    /// them it may carry. A few are allowed even if the budget is exhausted.
+    fn reserve_for_small(&self) -> (Option<ResponseReservation>, usize) {
+        let short = self.done.iter().filter(|done| !done.is_reserved());
         let bytes = short.map(|done| done.length).sum::<usize>().min(FRAME_BYTES);
         if bytes <= TINY_BYTES {
             return (None, TINY_BYTES);
         }
-        let share = self.calls.answers().and_then(|all| HeldAnswer::take(&all, bytes as u64));
+        let share =
+            self.middleware.answers().and_then(|all| ResponseReservation::take(&all, bytes as u64));
         let free = if share.is_some() { bytes } else { TINY_BYTES };
         (share, free)
     }
 
-    /// The next frame: answers, the credit that was earned, and whether the stream is to end.
-    fn frame(&mut self) -> (PipelineResponse, Vec<Held>) {
-        let (share, mut free) = self.room_of_short();
-        // Without a share few answers may fit, and nothing would count the room of the others.
+    /// Builds the next frame from responses, returned credit and the request to close.
+    fn frame(&mut self) -> (PipelineResponse, Vec<Reservations>) {
+        let (share, mut free) = self.reserve_for_small();
+        // Without a reservation few responses fit, and spare capacity would not be accounted for.
         let expected = if share.is_some() { self.done.len() } else { 0 };
         let mut answers = Vec::with_capacity(expected.min(OPERATIONS_MAX as usize));
         let (mut all_held, mut bytes) = (vec![(None, share)], 0);
         while bytes < FRAME_BYTES {
             let is_first = answers.is_empty();
-            let fits = |done: &mut Done| {
-                let has_room = done.has_room() || done.length <= free;
-                is_first || (has_room && bytes + done.length <= FRAME_BYTES)
+            let fits = |done: &mut Completed| {
+                let is_reserved = done.is_reserved() || done.length <= free;
+                is_first || (is_reserved && bytes + done.length <= FRAME_BYTES)
             };
             let Some(done) = self.done.pop_front_if(fits) else { break };
-            if !done.has_room() {
+            if !done.is_reserved() {
                 free = free.saturating_sub(done.length);
             }
-            let Done { answer, length, guard, held, .. } = done;
-            // Until now its client could not know that it may use the number again.
+            let Completed { answer, length, guard, held, .. } = done;
+            // The client can reuse the id only after it has seen the response.
             self.ids.remove(&answer.id);
             bytes += length;
             answers.push(answer);
@@ -374,86 +382,91 @@ impl Driver {
         let earned = std::mem::take(&mut self.earned);
         self.credit.operations += earned.operations;
         self.credit.bytes += earned.bytes;
-        self.ending_said = self.ending;
+        self.ending_sent = self.ending;
         let credit = (earned != PipelineCredit::default()).then_some(earned);
         (PipelineResponse { answers, credit, ending: self.ending }, all_held)
     }
 }
 
-impl Done {
-    /// Whether it has a share of the room for unread answers to itself.
-    fn has_room(&self) -> bool {
+impl Completed {
+    /// Whether the response has its own reservation in the node's budget.
+    fn is_reserved(&self) -> bool {
         self.held.1.is_some()
     }
 }
 
-/// An operation that has begun.
-struct Job {
-    calls: Calls,
-    stream: Arc<InStream>,
+/// An operation in flight.
+struct PipelinedOperation {
+    middleware: Calls,
+    stream: Arc<StreamSlot>,
     id: u64,
     credit: u64,
-    turn: Option<Arc<Mutex<Turn>>>,
+    shard_lock: Option<Arc<Mutex<ShardLock>>>,
 }
 
-impl Job {
-    async fn carry_out<R: KvOperation>(
+impl PipelinedOperation {
+    async fn execute<R: KvOperation>(
         mut self,
         context: Context,
         request: R,
         answer: fn(R::Response) -> Answer,
-    ) -> Done {
-        if let Some(turn) = self.turn.take() {
-            let value_bytes_max = self.calls.value_bytes_max();
+    ) -> Completed {
+        if let Some(shard_lock) = self.shard_lock.take() {
+            let value_bytes_max = self.middleware.value_bytes_max();
             let largest = request.command().map_or(0, |it| it.response_bytes_max(value_bytes_max));
             let waits = async {
-                self.stream.keep_turn(sequencer::take(turn).await);
+                self.stream.hold_shard_lock(sequencer::acquire(shard_lock).await);
                 if largest > 0 {
-                    self.stream.take_room(largest).await;
+                    self.stream.reserve(largest).await;
                 }
             };
             if timeout_at(context.deadline, waits).await.is_err() {
-                let message = "the write waited behind others of its stream until its time was \
-                               up; it was not proposed";
+                let message = "the deadline passed while the write was queued in its stream; it \
+                               was not proposed";
                 let failure = retry_after(Failure::of(Reason::Overloaded, message), 100);
-                return self.refuse(&context, &request, failure);
+                return self.reject(&context, &request, failure);
             }
         }
-        let (result, guard) = self.calls.in_pipeline(context, request).await;
+        let (result, guard) = self.middleware.pipelined(context, request).await;
         self.done(result.map_or_else(Answer::Failure, answer), guard)
     }
 
-    fn refuse<R: KvOperation>(&self, context: &Context, request: &R, failure: Failure) -> Done {
-        let failure = self.calls.refused_in_pipeline(context, request, failure);
+    fn reject<R: KvOperation>(
+        &self,
+        context: &Context,
+        request: &R,
+        failure: Failure,
+    ) -> Completed {
+        let failure = self.middleware.reject_pipelined(context, request, failure);
         self.done(Answer::Failure(failure), None)
     }
 
-    /// The answer, with the room that it holds.
-    fn done(&self, answer: Answer, guard: Option<Arc<CallGuard>>) -> Done {
+    /// Completes the operation and charges its response to the budget.
+    fn done(&self, answer: Answer, guard: Option<Arc<DrainGuard>>) -> Completed {
         let mut answer = PipelineAnswer { id: self.id, result: Some(answer) };
         let mut length = answer.encoded_len();
         let mut share = None;
         if length > TINY_BYTES
-            && let Some(all) = self.calls.answers()
+            && let Some(all) = self.middleware.answers()
         {
-            share = HeldAnswer::take(&all, length as u64);
+            share = ResponseReservation::take(&all, length as u64);
             if share.is_none() {
                 all.refused();
                 answer.result = answer.result.map(without_values);
                 length = answer.encoded_len();
             }
         }
-        let room = self.stream.room_of_answer(length);
-        Done { answer, length, credit: self.credit, guard, held: (room, share) }
+        let buffer = self.stream.take_reservation(length);
+        Completed { answer, length, credit: self.credit, guard, held: (buffer, share) }
     }
 }
 
-fn of_no_kind() -> Failure {
-    let message = "the operation is of no kind that this version knows";
+fn unknown_operation() -> Failure {
+    let message = "the operation type is missing or unknown";
     Failure { field: "operations.operation".to_owned(), ..Failure::of(Reason::BadRequest, message) }
 }
 
-/// An answer for which there is no room: a read is refused, a write keeps its values back.
+/// Shrinks a response that exceeds the budget: a read fails, and a write omits its values.
 fn without_values(mut answer: Answer) -> Answer {
     macro_rules! omit {
         ($($method:ident: $_function:ident($request:ident) -> $_response:ident;)+) => {
@@ -469,8 +482,8 @@ fn without_values(mut answer: Answer) -> Answer {
 }
 
 fn over_response_budget() -> Failure {
-    let message = "this node holds too many bytes of unread answers for this one; the limit is a \
-                   share of --memory; retry later";
+    let message = "this node has no memory left for unread responses; the limit is a share of \
+                   --memory; retry later";
     Subject::Read.report(retry_after(Failure::of(Reason::Overloaded, message), 100))
 }
 
@@ -482,7 +495,7 @@ fn too_large(bytes: usize) -> Failure {
 }
 
 fn beyond_credit() -> Failure {
-    let message = "the operation was sent beyond the credit of its stream; wait for more";
+    let message = "the operation exceeds its stream's credit; wait for more credit";
     retry_after(Failure::of(Reason::Overloaded, message), 100)
 }
 

@@ -108,7 +108,7 @@ impl WriteRequest for v1::DeleteRequest {
 impl WriteRequest for v1::CompareAndSetRequest {
     fn into_command(self) -> WriteCommand {
         let invalid = self.expect.is_none().then(|| {
-            let message = "CompareAndSet needs what is expected; Put writes without a condition";
+            let message = "CompareAndSet requires expect; use Put for an unconditional write";
             Box::new(invalid(Reason::BadCondition, "expect", message))
         });
         // Always conditional, so that it always requires the read permission.

@@ -11,7 +11,7 @@ use quorate_proto::v1::{
     AuthMode, AuthState, Condition, PipelineOperation, PrincipalLimits, ReadOptions, User,
 };
 use quorate_store::context::TRACEPARENT;
-use quorate_store::stream::InStream;
+use quorate_store::stream::StreamSlot;
 use quorate_tls::{Name, Standing};
 
 use super::*;
@@ -30,7 +30,7 @@ fn small_get() -> GetRequest {
 /// The context of an operation on a stream with the context `stream`.
 fn pipelined(stream: &Context, mut operation: PipelineOperation) -> Context {
     operation.timeout = TIMEOUT.try_into().ok();
-    stream.of_operation(&mut operation, InStream::new(Arc::new(Semaphore::new(1 << 20))).into())
+    stream.of_operation(&mut operation, StreamSlot::new(Arc::new(Semaphore::new(1 << 20))).into())
 }
 
 fn traced(bytes: usize) -> PipelineOperation {
@@ -44,13 +44,13 @@ fn an_oversized_traceparent_is_not_forwarded() {
         let (calls, stream) = (asked.kv.calls(), context("30S"));
         let traced = |bytes| pipelined(&stream, traced(bytes));
         let (long, other) = tokio::join!(
-            calls.in_pipeline(traced(DECODE_BYTES_MAX - 20), ConvertedWrite::from(small_put())),
-            calls.in_pipeline(traced(55), ConvertedWrite::from(small_put())),
+            calls.pipelined(traced(DECODE_BYTES_MAX - 20), ConvertedWrite::from(small_put())),
+            calls.pipelined(traced(55), ConvertedWrite::from(small_put())),
         );
         other.0.expect("a put on the same stream between the nodes");
         long.0.expect("the put with the long value");
         // For a read it would be a header.
-        calls.in_pipeline(traced(1 << 20), small_get()).await.0.expect("a pipelined get");
+        calls.pipelined(traced(1 << 20), small_get()).await.0.expect("a pipelined get");
         let mut get = Request::new(small_get());
         get.metadata_mut().insert(TRACEPARENT, "t".repeat(16_300).parse().expect("ascii"));
         asked.kv.get(get).await.expect("a unary get");
@@ -126,8 +126,8 @@ fn every_field_counts_towards_the_byte_limit() {
             ("key", traced(0), GetRequest { key: long().into(), ..small_get() }),
         ] {
             let (calls, stream) = limited(&node);
-            calls.in_pipeline(pipelined(&stream, operation), get).await.0.expect(field);
-            let next = calls.in_pipeline(pipelined(&stream, traced(0)), small_get()).await.0;
+            calls.pipelined(pipelined(&stream, operation), get).await.0.expect(field);
+            let next = calls.pipelined(pipelined(&stream, traced(0)), small_get()).await.0;
             let wait = next.expect_err(field).retry_after.expect("a time to wait");
             assert!(wait.seconds > 10, "{field}: {wait}");
         }

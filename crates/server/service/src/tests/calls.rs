@@ -1,11 +1,11 @@
-//! The wrapper of calls: each is counted once, with the code that its caller got.
+//! The middleware counts each request once, with the code that its caller received.
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use quorate_proto::v1::cluster_server::Cluster;
 use quorate_proto::v1::{GetInfoRequest, MultiGetRequest, NodePhase};
 use quorate_store::node_context::Lifecycle;
-use quorate_store::read::{self, Level};
+use quorate_store::read::{self, Consistency};
 
 use super::*;
 use crate::cluster::ClusterService;
@@ -171,7 +171,7 @@ fn a_call_notes_the_stages_that_it_has_passed() {
         node.put("k", vec![1]).await;
         let shard = node.shared.engine.shards().get(GroupId(1)).expect("its shard");
         let context = context("5S");
-        let ready = read::ready(&node.shared, &context, &shard, &Level::Linearizable).await;
+        let ready = read::ready(&node.shared, &context, &shard, &Consistency::Linearizable).await;
         assert!(ready.is_ok());
         let stages: Vec<_> = context.stages.lock().iter().map(|(stage, _)| *stage).collect();
         assert_eq!(stages, ["leader confirmed", "applied"]);

@@ -1,4 +1,4 @@
-//! MultiGet over the services of a node alone, and of one that passes it on.
+//! MultiGet, served locally and forwarded.
 
 use quorate_proto::hash::key_hash;
 use quorate_proto::v1::{
@@ -21,7 +21,7 @@ fn at(level: ReadLevel, token: Option<SessionToken>) -> Option<ReadOptions> {
 async fn begin(
     kv: &KvService,
     request: MultiGetRequest,
-) -> Result<quorate_store::context::Answers<MultiGetResponse>, Status> {
+) -> Result<quorate_store::context::ResponseStream<MultiGetResponse>, Status> {
     let mut request = Request::new(request);
     request.set_timeout(Duration::from_secs(5));
     kv.multi_get(request).await.map(tonic::Response::into_inner)
@@ -166,7 +166,7 @@ fn a_reader_that_stands_still_holds_no_place_and_no_thread() {
                 unread.push(begin(&node.kv, keys(order.clone())).await.expect("there is a place"));
                 // It has one until its first message is there.
                 let begun = std::time::Instant::now();
-                while reads.under_way() > 0 {
+                while reads.in_flight() > 0 {
                     assert!(begun.elapsed() < Duration::from_secs(10), "its place is kept");
                     tokio::task::yield_now().await;
                 }

@@ -1,6 +1,7 @@
-//! The pages of scans: their size, and the tokens between them.
+//! Scan pagination: page sizes and page tokens.
 
 use quorate_proto::v1::{ReadLevel, ReadOptions, SessionTokenPart};
+use quorate_store::scan::ScanPlan;
 
 use super::*;
 
@@ -72,7 +73,7 @@ fn the_cap_of_the_node_holds_whatever_page_is_asked_for() {
     run(|node| async {
         let plan = |page_size, count_only| {
             let request = ScanRequest { page_size, count_only, ..ScanRequest::default() };
-            Plan::of(&node.shared, &request).expect("a plan").page_rows
+            ScanPlan::of(&node.shared, &request).expect("a plan").page_rows
         };
         assert_eq!([plan(0, false), plan(7, false), plan(1 << 40, false)], [100_000, 7, 100_000]);
         assert_eq!([plan(0, true), plan(7, true), plan(1 << 40, true)], [u64::MAX, 7, 100_000]);
@@ -93,9 +94,9 @@ fn messages_have_a_mebibyte_and_pages_64() {
         let mut messages: Vec<_> =
             rows.map(|row| ScanResponse { rows: vec![row], ..ScanResponse::default() }).collect();
         messages.push(last_message(1, &[], b""));
-        let plan = Plan::of(&node.shared, &ScanRequest::default()).expect("a plan");
+        let request = ScanRequest::default();
         let sources = vec![there(messages)];
-        let mut scan = Box::pin(answers(&node.shared, &context("9S"), plan, sources, false));
+        let mut scan = Box::pin(merge_scripted(&node.shared, &context("9S"), &request, sources));
         let (mut bytes, mut last) = (0, None);
         while let Some(message) = scan.next().await {
             let message = message.expect("a message");
@@ -134,8 +135,8 @@ fn a_token_of_another_history_is_refused_by_its_field() {
         damaged[20] ^= 1;
         let rows = [
             (&kv, last.next_page_token.clone(), "another history"),
-            (&elsewhere, last.next_page_token, "of cluster 0707"),
-            (&node.kv, damaged.into(), "not one that a scan returned"),
+            (&elsewhere, last.next_page_token, "from cluster 0707"),
+            (&node.kv, damaged.into(), "is malformed"),
         ];
         for (kv, page_token, sentence) in rows {
             let refused = kv.scan(Request::new(next(page_token))).await.err().expect(sentence);
@@ -157,10 +158,10 @@ fn a_forged_token_does_not_lead_out_of_the_range() {
         }
         for (reverse, outside) in [(false, "0"), (true, "d"), (false, "")] {
             let scan = ScanRequest { prefix: "b".into(), reverse, ..ScanRequest::default() };
-            let mut token = Plan::of(&node.shared, &scan).expect("a plan").token;
+            let mut token = ScanPlan::of(&node.shared, &scan).expect("a plan").token;
             token.last_key = outside.into();
             let forged = ScanRequest { page_token: token.encode(), ..scan };
-            match Plan::of(&node.shared, &forged) {
+            match ScanPlan::of(&node.shared, &forged) {
                 Ok(plan) => assert_eq!((&plan.range.start[..], outside), (&b"b"[..], "")),
                 Err(failure) => assert_eq!(failure.reason(), Reason::BadPageToken),
             }

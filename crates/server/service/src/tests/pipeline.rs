@@ -1,4 +1,4 @@
-//! Streams of operations, over a connection to a node that is the leader, or passes them on.
+//! Pipelines to a leader and to a forwarding node.
 
 use std::collections::VecDeque;
 
@@ -80,7 +80,7 @@ impl Stream {
     }
 
     /// Sends operations in frames of a few, as far as the credit goes, and takes their answers.
-    async fn carry_out(&mut self, operations: Vec<PipelineOperation>) -> BTreeMap<u64, Answer> {
+    async fn execute(&mut self, operations: Vec<PipelineOperation>) -> BTreeMap<u64, Answer> {
         let count = operations.len();
         let (mut waiting, mut answers) = (VecDeque::from(operations), BTreeMap::new());
         while answers.len() < count {
@@ -162,7 +162,7 @@ fn add(id: u64, key: &str) -> PipelineOperation {
 /// Increments of one key, whose sums show the order in which they were proposed.
 async fn in_order(served: &Served) {
     let mut stream = served.stream().await;
-    for (id, answer) in stream.carry_out((1..=600).map(|id| add(id, "counter")).collect()).await {
+    for (id, answer) in stream.execute((1..=600).map(|id| add(id, "counter")).collect()).await {
         let Answer::Increment(answer) = answer else { panic!("{answer:?}") };
         assert_eq!(answer.number, id as i64, "operation {id} was not proposed in its turn");
         assert_eq!(answer.receipt.expect("a receipt").node_id, 1);
@@ -281,7 +281,7 @@ fn a_frame_that_is_too_large_and_what_is_beyond_the_credit_is_refused() {
         });
         assert_eq!(refused.count() as u64, sent - CREDIT.operations);
         let Answer::Failure(last) = &answers[&sent] else { panic!("{:?}", answers[&sent]) };
-        assert!(last.message.contains("beyond the credit"), "{last:?}");
+        assert!(last.message.contains("exceeds its stream's credit"), "{last:?}");
         assert!(last.retry_after.is_some());
         assert_eq!(stream.credit, CREDIT, "what was beyond it gives none back");
         served.stop();
@@ -414,7 +414,7 @@ fn a_reader_that_stands_still_stalls_its_own_stream_only() {
             let life = &served.node.shared.life;
             let reads = &served.node.shared.admission.reads;
             let calls = 190 * (slow.len() + 1);
-            until("its reads wait", || life.calls() >= calls && reads.under_way() == 0).await;
+            until("its reads wait", || life.calls() >= calls && reads.in_flight() == 0).await;
             slow.push(stream);
         }
         let mut other = served.stream().await;
@@ -440,7 +440,7 @@ fn a_reader_that_stands_still_stalls_its_own_stream_only() {
 fn answers_beyond_the_nodes_budget_lose_their_values() {
     run(|node| async {
         node.put("large", vec![7; 100_000]).await;
-        let answers = Arc::new(Answers::default());
+        let answers = Arc::new(TestBudget::default());
         answers.limit.store(50_000, Ordering::SeqCst);
         let kv = changed(&node, |shared| shared.answers = answers.clone());
         let served = Served::of(Node { kv, ..node }).await;
@@ -478,7 +478,7 @@ fn answers_beyond_the_nodes_budget_lose_their_values() {
 #[test]
 fn short_answers_need_no_room_in_the_nodes_budget() {
     run(|node| async {
-        let answers = Arc::new(Answers::default());
+        let answers = Arc::new(TestBudget::default());
         answers.limit.store(0, Ordering::SeqCst);
         let kv = changed(&node, |shared| shared.answers = answers);
         let served = Served::of(Node { kv, ..node }).await;

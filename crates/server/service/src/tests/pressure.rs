@@ -1,4 +1,4 @@
-//! Writes beside scans that are not read, and small ones beside large ones.
+//! Memory pressure on writes, from unread scans and from large writes.
 
 use super::*;
 

@@ -1,6 +1,5 @@
-//! The error table: every reason is provoked, over every way on which it can occur, and says the
-//! same on each: its code, and the outcome of a write without a session, of one with, and of a
-//! read.
+//! Provokes every error reason on every path, and checks its code and its outcome for reads and for
+//! writes with and without a session.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,7 +20,7 @@ use quorate_storage::{DiskLevel, Space};
 use quorate_store::outcome::Subject;
 use tonic::Code;
 
-use super::ways::{
+use super::paths::{
     Asked, Common, Ended, Sent, Way, directly, everything, one, session, session_born, writes,
 };
 use super::*;
@@ -124,7 +123,7 @@ struct Table {
 
 impl Table {
     /// Asks all of this over each way, and expects to be refused for this reason.
-    async fn at(&mut self, place: &str, ways: &[Way], reason: Reason, asked: &[Asked]) {
+    async fn at(&mut self, place: &str, paths: &[Way], reason: Reason, asked: &[Asked]) {
         let Row::Here(code, outcomes) = row(reason) else { panic!("{reason:?} is held elsewhere") };
         self.provoked.insert(reason as i32);
         let timeout = match reason {
@@ -132,7 +131,7 @@ impl Table {
             Reason::ReadTimeout | Reason::OutcomeUnknown => Duration::from_millis(300),
             _ => Duration::from_secs(10),
         };
-        let each = ways.iter().flat_map(|way| asked.iter().map(move |asked| (way, asked)));
+        let each = paths.iter().flat_map(|way| asked.iter().map(move |asked| (way, asked)));
         let ended = each.map(async |(way, asked)| (way, asked, way.ask(asked, timeout).await));
         for (way, asked, ended) in join_all(ended).await {
             let expected = match asked.subject {
@@ -221,31 +220,31 @@ async fn whole_nodes(table: &mut Table, asked: &Node) {
         ("while it goes down", in_phase(NodePhase::Draining), Reason::Draining),
         ("without a map", mapless, Reason::Starting),
     ] {
-        table.at(place, &ways::all(&kv, asked).await, reason, &everything).await;
+        table.at(place, &paths::all(&kv, asked).await, reason, &everything).await;
     }
 
     let writes = writes(&common("key"));
     let full = changed(&node, |shared| shared.budget = Arc::new(DeltaBudget::new(0)));
-    let ways = ways::all(&full, asked).await;
-    table.at("behind the checkpoints", &ways, Reason::Overloaded, &writes).await;
+    let paths = paths::all(&full, asked).await;
+    table.at("behind the checkpoints", &paths, Reason::Overloaded, &writes).await;
     let left_alone = changed(&node, |shared| shared.departs = Box::new(|_| true));
-    let ways = ways::all(&left_alone, asked).await;
-    table.at("while its quorum goes down", &ways, Reason::NoQuorum, &writes).await;
+    let paths = paths::all(&left_alone, asked).await;
+    table.at("while its quorum goes down", &paths, Reason::NoQuorum, &writes).await;
     let low = changed(&node, |shared| set_disk(shared, DiskLevel::Low));
     let mut not_freeing = writes.clone();
     not_freeing.retain(|asked| {
         !matches!(asked.request, Sent::Cancel(_) | Sent::Operation(Operation::Delete(_)))
     });
-    let ways = ways::all(&low, asked).await;
-    table.at("on a low disk", &ways, Reason::DiskFull, &not_freeing).await;
+    let paths = paths::all(&low, asked).await;
+    table.at("on a low disk", &paths, Reason::DiskFull, &not_freeing).await;
     let critical = changed(&node, |shared| set_disk(shared, DiskLevel::Critical));
-    let ways = ways::all(&critical, asked).await;
-    table.at("on a full disk", &ways, Reason::DiskFull, &writes).await;
+    let paths = paths::all(&critical, asked).await;
+    table.at("on a full disk", &paths, Reason::DiskFull, &writes).await;
     node.stop();
 
     let busy = Node::with(1, vec![holder("")], |parts| parts.limits.request_queue = 0);
-    let ways = ways::all(&busy.kv, asked).await;
-    table.at("before a full queue", &ways, Reason::Overloaded, &everything).await;
+    let paths = paths::all(&busy.kv, asked).await;
+    table.at("before a full queue", &paths, Reason::Overloaded, &everything).await;
     busy.stop();
 }
 
@@ -272,7 +271,7 @@ fn both(write: impl Fn(Option<WriteSession>) -> Operation) -> [Asked; 2] {
 /// What is wrong with requests.
 async fn requests(table: &mut Table, asked: &Node) {
     let node = Node::of_shards(1, vec![holder("")], SHARDS, |_| {});
-    let ways = ways::all(&node.kv, asked).await;
+    let paths = paths::all(&node.kv, asked).await;
     let lacks = everything(&Common { required_features: vec![4_000], ..common("key") });
     let applied = || {
         let shards = node.shared.engine.shards().all();
@@ -280,24 +279,24 @@ async fn requests(table: &mut Table, asked: &Node) {
     };
     let first = |applied: &[Index]| applied.iter().all(|index| *index == Index(1));
     until("the first entries of the leaders", || first(&applied())).await;
-    table.at("without a required feature", &ways, Reason::NotOffered, &lacks).await;
+    table.at("without a required feature", &paths, Reason::NotOffered, &lacks).await;
     assert!(first(&applied()), "nothing was proposed");
     let route = Some(RouteHint { shard: 99, ..RouteHint::default() });
     let elsewhere = everything(&Common { route, ..common("key") });
-    table.at("for another shard", &ways, Reason::WrongShard, &elsewhere).await;
-    table.at("without a key", &ways, Reason::BadKey, &everything(&common(""))).await;
+    table.at("for another shard", &paths, Reason::WrongShard, &elsewhere).await;
+    table.at("without a key", &paths, Reason::BadKey, &everything(&common(""))).await;
     let nowhere = everything(&Common { keyspace: "other".to_owned(), ..common("key") });
-    table.at("in no keyspace", &ways, Reason::BadKeyspace, &nowhere).await;
+    table.at("in no keyspace", &paths, Reason::BadKeyspace, &nowhere).await;
 
     let large = both(|session| {
         Operation::Put(PutRequest { session, ..put("key", vec![1; (1 << 20) + 1]) })
     });
-    table.at("with a long value", &ways, Reason::BadValue, &large).await;
+    table.at("with a long value", &paths, Reason::BadValue, &large).await;
     let empty = Some(Condition { expect: None });
     let conditional = both(|session| {
         Operation::Put(PutRequest { condition: empty.clone(), session, ..put("key", vec![1]) })
     });
-    table.at("with an empty condition", &ways, Reason::BadCondition, &conditional).await;
+    table.at("with an empty condition", &paths, Reason::BadCondition, &conditional).await;
     let batch = |keys: Vec<Bytes>| {
         let delete = |key| {
             let action = Some(Action::Delete(DeleteAction {}));
@@ -309,29 +308,29 @@ async fn requests(table: &mut Table, asked: &Node) {
             Operation::Batch(BatchRequest { operations, session, ..BatchRequest::default() })
         })
     };
-    table.at("without operations", &ways, Reason::BadRequest, &batch(Vec::new())).await;
+    table.at("without operations", &paths, Reason::BadRequest, &batch(Vec::new())).await;
     let many = batch((0..4_097).map(|number| format!("{{b}}{number}").into()).collect());
-    table.at("with too many operations", &ways, Reason::TooLarge, &many).await;
+    table.at("with too many operations", &paths, Reason::TooLarge, &many).await;
     let map = node.shared.map().expect("a map");
     let in_shard = |shard| {
         let mut keys = (0..).map(|number| Bytes::from(format!("key{number}")));
         keys.find(|key| map.shard_of(key_hash(key)).id == shard).expect("there is one")
     };
     let crossing = batch(vec![in_shard(1), in_shard(2)]);
-    table.at("over two shards", &ways, Reason::CrossShard, &crossing).await;
+    table.at("over two shards", &paths, Reason::CrossShard, &crossing).await;
 
     node.put("text", b"no number".to_vec()).await;
     let add = both(|session| {
         let key = Bytes::from_static(b"text");
         Operation::Increment(IncrementRequest { key, delta: 1, session, ..Default::default() })
     });
-    table.at("to a text", &ways, Reason::NotANumber, &add).await;
+    table.at("to a text", &paths, Reason::NotANumber, &add).await;
     // An entry of the log has a limit of its own.
     let lenient = changed(&node, |shared| shared.rules.value_bytes_max = 4 << 20);
-    let ways = directly(&lenient).await;
+    let paths = directly(&lenient).await;
     let large =
         both(|session| Operation::Put(PutRequest { session, ..put("key", vec![1; 3 << 20]) }));
-    table.at("larger than an entry", &ways, Reason::TooLarge, &large).await;
+    table.at("larger than an entry", &paths, Reason::TooLarge, &large).await;
     node.stop();
 }
 
@@ -339,13 +338,13 @@ async fn requests(table: &mut Table, asked: &Node) {
 async fn reads(table: &mut Table, asked: &Node) {
     let node = Node::of_shards(1, vec![holder("")], SHARDS, |_| {});
     node.put("key", vec![1]).await;
-    let ways = ways::all(&node.kv, asked).await;
+    let paths = paths::all(&node.kv, asked).await;
     let get = |read: ReadOptions| {
         let key = Bytes::from_static(b"key");
         [one(Operation::Get(GetRequest { key, read: Some(read), ..GetRequest::default() }))]
     };
     let level = get(ReadOptions { level: 42, ..ReadOptions::default() });
-    table.at("at no level", &ways, Reason::BadLevel, &level).await;
+    table.at("at no level", &paths, Reason::BadLevel, &level).await;
     let seen = |token: SessionToken| {
         let level = ReadLevel::Session as i32;
         get(ReadOptions { level, token: Some(token), ..ReadOptions::default() })
@@ -353,18 +352,18 @@ async fn reads(table: &mut Table, asked: &Node) {
     let part = |shard| SessionTokenPart { shard, index: 1_000_000 };
     let parts = (0..=SHARDS).map(part).collect();
     let malformed = seen(SessionToken { parts, ..SessionToken::default() });
-    table.at("with a part of no shard", &ways, Reason::BadToken, &malformed).await;
+    table.at("with a part of no shard", &paths, Reason::BadToken, &malformed).await;
     let parts = (1..=SHARDS).map(part).collect();
     let ahead = seen(SessionToken { parts, ..SessionToken::default() });
-    table.at("after what was never", &ways, Reason::TokenAhead, &ahead).await;
+    table.at("after what was never", &paths, Reason::TokenAhead, &ahead).await;
     let foreign = seen(SessionToken { cluster_id: vec![9; 16].into(), ..SessionToken::default() });
-    table.at("of another cluster", &ways, Reason::TokenForeign, &foreign).await;
+    table.at("of another cluster", &paths, Reason::TokenForeign, &foreign).await;
     let scan = |page_token: &'static [u8]| {
         let page_token = Bytes::from_static(page_token);
         let request = Sent::Scan(ScanRequest { page_token, ..ScanRequest::default() });
         [Asked { subject: Subject::Read, request }]
     };
-    table.at("after no page", &ways, Reason::BadPageToken, &scan(b"no token")).await;
+    table.at("after no page", &paths, Reason::BadPageToken, &scan(b"no token")).await;
 
     let map = MapCell::default();
     map.offer(Map::new(map_of(vec![holder("no address")], SHARDS)));
@@ -376,7 +375,7 @@ async fn reads(table: &mut Table, asked: &Node) {
 /// What sessions refuse.
 async fn sessions(table: &mut Table, asked: &Node) {
     let node = Node::of_shards(1, vec![holder("")], SHARDS, |_| {});
-    let ways = ways::all(&node.kv, asked).await;
+    let paths = paths::all(&node.kv, asked).await;
     let write = |session: &WriteSession| {
         one(Operation::Put(PutRequest { session: Some(session.clone()), ..put("key", vec![1]) }))
     };
@@ -399,7 +398,7 @@ async fn sessions(table: &mut Table, asked: &Node) {
         node.kv.put(Request::new(other)).await.expect("it is written");
     }
     for (place, session, reason) in rows {
-        table.at(place, &ways, reason, &[write(&session)]).await;
+        table.at(place, &paths, reason, &[write(&session)]).await;
     }
     // A barred sequence is one of the past too, and the session remembers it for every attempt.
     let barred = session();
@@ -407,7 +406,7 @@ async fn sessions(table: &mut Table, asked: &Node) {
     let key = Bytes::from_static(b"key");
     let cancel = CancelRequest { key, session_id, sequence, ..CancelRequest::default() };
     node.kv.cancel(Request::new(cancel)).await.expect("it is barred");
-    for way in &ways {
+    for way in &paths {
         let ended = way.ask(&write(&barred), Duration::from_secs(5)).await;
         let Ended::Failed(failure) = ended else { panic!("by {}: {ended:?}", way.name) };
         let code = Code::FailedPrecondition;
@@ -470,32 +469,32 @@ async fn leaders(table: &mut Table, asked: &Node) {
     let holders = (1..=3).map(|id| MapNode { id, ..MapNode::default() }).collect();
     // Two of three voters are never there.
     let lonely = Node::with(1, holders, |_| {});
-    let ways = ways::all(&lonely.kv, asked).await;
-    table.at("without a leader", &ways, Reason::NoLeader, &everything).await;
+    let paths = paths::all(&lonely.kv, asked).await;
+    table.at("without a leader", &paths, Reason::NoLeader, &everything).await;
     lonely.stop();
     let unreached = MapCell::default();
     unreached.offer(Map::new(map_of(vec![holder("127.0.0.1:1")], 1)));
     let far = changed(asked, |shared| shared.map = unreached);
-    let mut ways = directly(&far).await;
-    table.at("out of reach", &ways, Reason::NoLeader, &everything).await;
-    ways.iter_mut().for_each(|way| way.hops = HOPS_MAX);
-    table.at("after too many hops", &ways, Reason::NoLeader, &everything).await;
+    let mut paths = directly(&far).await;
+    table.at("out of reach", &paths, Reason::NoLeader, &everything).await;
+    paths.iter_mut().for_each(|way| way.hops = HOPS_MAX);
+    table.at("after too many hops", &paths, Reason::NoLeader, &everything).await;
 
     let voters = Arc::<Voters>::default();
     let node = leading(&voters, |_| {}).await;
-    let ways = ways::all(&node.kv, asked).await;
+    let paths = paths::all(&node.kv, asked).await;
     voters.no_rounds.store(true, Ordering::SeqCst);
-    table.at("without a quorum", &ways, Reason::ReadTimeout, &everything[..1]).await;
+    table.at("without a quorum", &paths, Reason::ReadTimeout, &everything[..1]).await;
     voters.no_appends.store(true, Ordering::SeqCst);
-    table.at("without a majority", &ways, Reason::OutcomeUnknown, &everything[1..]).await;
+    table.at("without a majority", &paths, Reason::OutcomeUnknown, &everything[1..]).await;
     node.stop();
 
     let voters = Arc::<Voters>::default();
     let node = leading(&voters, |parts| parts.raft.max_uncommitted_bytes = 1).await;
-    let ways = ways::all(&node.kv, asked).await;
+    let paths = paths::all(&node.kv, asked).await;
     voters.no_appends.store(true, Ordering::SeqCst);
     // The first one is proposed, and fills the bound.
-    table.at("the one proposed", &ways[..1], Reason::OutcomeUnknown, &everything[1..2]).await;
-    table.at("behind it", &ways, Reason::Overloaded, &everything[1..]).await;
+    table.at("the one proposed", &paths[..1], Reason::OutcomeUnknown, &everything[1..2]).await;
+    table.at("behind it", &paths, Reason::Overloaded, &everything[1..]).await;
     node.stop();
 }

@@ -1,11 +1,10 @@
-//! What belongs to a call on its way: where its caller believes the key to be, and what a node
-//! that passes it on sends along.
+//! Routing hints, and the context that is forwarded with a request.
 
 use futures::FutureExt;
 use quorate_proto::v1::{DeleteRequest, ReadLevel, ReadOptions, RouteHint};
 use quorate_storage::{RowKey, RowKind};
 use quorate_store::context::{HOPS, REQUEST_ID, TRACEPARENT};
-use quorate_store::read::{self, Level, Ready};
+use quorate_store::read::{self, Consistency, ReadRoute};
 
 use super::*;
 
@@ -47,8 +46,10 @@ fn the_token_of_a_read_has_seen_a_row_that_is_newer_than_the_receipt() {
         let shard = node.shared.engine.shards().get(GroupId(1)).expect("its shard");
         for write in [true, false] {
             node.put("key", vec![1]).await;
-            let ready = read::ready(&node.shared, &context, &shard, &Level::Stale).await;
-            let Ok(Ready::Here(receipt)) = ready else { panic!("a stale read is served here") };
+            let ready = read::ready(&node.shared, &context, &shard, &Consistency::Stale).await;
+            let Ok(ReadRoute::Local(receipt)) = ready else {
+                panic!("a stale read is served here")
+            };
             let key = Bytes::from_static(b"key");
             if write {
                 node.put("key", vec![2]).await;
@@ -95,7 +96,7 @@ fn a_call_that_is_passed_on_keeps_its_id_its_trace_and_its_time() {
         for (name, value) in [(REQUEST_ID, "mine"), (TRACEPARENT, trace), (HOPS, "1")] {
             assert_eq!(arrived.get(name).expect(name), value);
         }
-        let left = Context::of(&arrived).left();
+        let left = Context::of(&arrived).remaining();
         assert!(left > Duration::from_secs(6) && left < Duration::from_secs(20), "{left:?}");
         server.abort();
         asked.stop();

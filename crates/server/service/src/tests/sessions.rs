@@ -1,4 +1,4 @@
-//! When a session is born, and what a node takes of it.
+//! The creation time and validation of sessions.
 
 use quorate_proto::v1::{OpenSessionRequest, Outcome};
 use quorate_state_machine::LogTime;

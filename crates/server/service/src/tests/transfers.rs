@@ -1,5 +1,4 @@
-//! Transfers of leaderships: what one node says by itself. Those that succeed between nodes are in
-//! the suite `transfer` of the whole system.
+//! Leader transfer on a single node. The system tests cover transfers between nodes.
 
 use quorate_proto::v1::cluster_server::Cluster;
 use quorate_proto::v1::{TransferLeaderRequest, TransferLeaderResponse};

@@ -14,7 +14,7 @@ use quorate_proto::method::Method;
 use quorate_proto::v1::ReadLevel;
 use tonic::Code;
 
-/// The label of a level: its place and its name; what reads nothing has the first.
+/// The index and label of a read level. Requests without one have index 0.
 fn level_label(level: Option<ReadLevel>) -> (usize, &'static str) {
     match level {
         None => (0, "none"),
@@ -40,8 +40,8 @@ struct MethodLabel {
     method: &'static str,
 }
 
-/// Requests of clients, by method, code and level. A series appears with its first request; from
-/// then on counting is one atomic addition, found by position.
+/// Client requests by method, code and read level. A series is created on first use; after that,
+/// counting is an array lookup and an atomic addition.
 pub struct Requests {
     family: Family<RequestLabels, Counter>,
     counters: Box<[OnceLock<Counter>]>,
@@ -82,13 +82,12 @@ impl Requests {
         self.family.get_or_create_owned(&labels).inc();
     }
 
-    /// Counts a finished request. `code` is the number of its gRPC code; one that gRPC does not
-    /// have counts as UNKNOWN.
+    /// Counts a finished request. An invalid gRPC `code` counts as UNKNOWN.
     pub fn observe(&self, method: Method, code: i32, level: Option<ReadLevel>, elapsed: Duration) {
         let code = Code::from(code);
         let (level, name) = level_label(level);
-        let place = (method as usize * CODES + code as usize) * LEVEL_LABELS + level;
-        let counter = self.counters[place].get_or_init(|| {
+        let index = (method as usize * CODES + code as usize) * LEVEL_LABELS + level;
+        let counter = self.counters[index].get_or_init(|| {
             self.family.get_or_create_owned(&RequestLabels {
                 method: method.name(),
                 code: code_name(code),
@@ -99,11 +98,11 @@ impl Requests {
         self.seconds[method as usize].observe_duration(elapsed);
     }
 
-    /// Finished requests of a method that reads nothing, with this code.
+    /// The number of finished requests with this method and code and no read level.
     #[cfg(feature = "testing")]
     pub fn count(&self, method: Method, code: Code) -> u64 {
-        let place = (method as usize * CODES + code as usize) * LEVEL_LABELS;
-        self.counters[place].get().map_or(0, |counter| counter.get())
+        let index = (method as usize * CODES + code as usize) * LEVEL_LABELS;
+        self.counters[index].get().map_or(0, |counter| counter.get())
     }
 }
 
@@ -113,13 +112,13 @@ mod tests {
 
     #[test]
     fn positions_follow_the_declared_order() {
-        for (place, method) in Method::ALL.iter().enumerate() {
-            assert_eq!(*method as usize, place, "{method:?}");
+        for (index, method) in Method::ALL.iter().enumerate() {
+            assert_eq!(*method as usize, index, "{method:?}");
             assert_eq!(quorate_auth::Rule::of(*method).method(), method.name());
         }
         let levels = LEVELS.iter().map(|row| level_label(Some(row.level)).0);
-        let mut places: Vec<usize> = levels.chain([level_label(None).0]).collect();
-        places.sort_unstable();
-        assert_eq!(places, (0..LEVEL_LABELS).collect::<Vec<_>>());
+        let mut indexes: Vec<usize> = levels.chain([level_label(None).0]).collect();
+        indexes.sort_unstable();
+        assert_eq!(indexes, (0..LEVEL_LABELS).collect::<Vec<_>>());
     }
 }

@@ -1,7 +1,7 @@
-//! The merge of a scan: the rows of all its shards in byte order, a message at a time.
+//! The k-way merge of a scan's shards into messages.
 //!
-//! A thread that may wait for the disk puts each message together, and is given back before it is
-//! sent: what waits for a slow reader or for another node is a task, which holds no thread.
+//! Each message is built on a blocking thread, which is released before the message is sent.
+//! Waiting for a slow client or another node therefore holds no thread.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -14,95 +14,95 @@ use quorate_storage::DeltaBudget;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::plan::Plan;
-use super::source::{Next, Source};
+use super::plan::ScanPlan;
+use super::source::{NextRow, RowSource};
 use crate::context::{Context, read_timeout};
-use crate::metrics::Shed;
+use crate::metrics::ShedReason;
 use crate::node_context::Shared;
 use crate::outcome::retry_after;
 
-/// About what a row takes in a message beside its key and value.
+/// The approximate encoded size of a row, excluding its key and value.
 const ROW_OVERHEAD: usize = 40;
-/// Rows after which a scan lets another one have its thread, should no message be full by then.
+/// The number of rows after which a scan yields its thread, even if the message is not full.
 const STEP_ROWS: usize = 4_096;
-/// What is left of the call's time when a page is ended, so that its end still arrives.
+/// How long before the deadline a page ends, so that its last message arrives in time.
 const TIME_TO_END: Duration = Duration::from_millis(50);
 
-/// How often a scan that waits for its reader looks whether its pins are in the way of writes.
-const ROOM_INTERVAL: Duration = Duration::from_millis(20);
+/// How often a scan that is blocked on its client checks for memory pressure.
+const PRESSURE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The head of a source in the merge.
-struct Head {
+struct MergeHead {
     row: ScanRow,
     source: usize,
     reverse: bool,
 }
 
-impl Ord for Head {
+impl Ord for MergeHead {
     fn cmp(&self, other: &Self) -> Ordering {
-        // The heap gives the greatest: the next row is the least key, or the greatest in reverse.
+        // `BinaryHeap` is a max-heap, so a forward scan inverts the order.
         let by_key = self.row.key.cmp(&other.row.key);
         if self.reverse { by_key } else { by_key.reverse() }
     }
 }
 
-impl PartialOrd for Head {
+impl PartialOrd for MergeHead {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Head {
+impl PartialEq for MergeHead {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for Head {}
+impl Eq for MergeHead {}
 
-/// A scan under way. It holds its pins for [`SCAN_TIME_MAX`] at most, whatever its reader does.
-pub(super) struct Merge {
+/// A scan in progress. It holds its pins for at most [`SCAN_TIME_MAX`], however slow the client is.
+pub(super) struct ScanMerge {
     shared: Arc<Shared>,
     context: Context,
-    plan: Plan,
-    sources: Vec<Source>,
-    answers: mpsc::Sender<ScanResponse>,
-    /// The reader is a node that merges on. It gets the receipts with every message, because it may
-    /// end its own page before this one ends.
-    between_nodes: bool,
-    /// When the page ends if it has rows, ...
+    plan: ScanPlan,
+    sources: Vec<RowSource>,
+    responses: mpsc::Sender<ScanResponse>,
+    /// Whether another node merges this scan. That node may end its page first, so every message
+    /// carries the receipts.
+    is_forwarded: bool,
+    /// When the page ends, if it has rows.
     page_until: Instant,
-    /// ... and when the scan fails if it has none.
+    /// When the scan fails, if the page has no rows.
     pinned_until: Instant,
-    heap: BinaryHeap<Head>,
+    heap: BinaryHeap<MergeHead>,
     /// The sources whose next row is not in the heap.
     behind: Vec<usize>,
-    answer: ScanResponse,
-    answer_bytes: usize,
+    response: ScanResponse,
+    response_bytes: usize,
     count: u64,
     bytes: u64,
 }
 
-/// Why a scan gave its thread back.
-enum Step {
+/// Why the merge released its thread.
+enum MergeStep {
     /// The message is full.
     Full,
-    /// The next row of this source is to come from another node.
-    Ask(usize),
-    /// Others may want the thread.
-    Pause,
-    /// The page ends here; is it the last one?
+    /// This source must receive more rows from its node.
+    Receive(usize),
+    /// The merge yields to other scans.
+    Yield,
+    /// The page is complete. `at_end` is set if it is the last.
     End { at_end: bool },
 }
 
-impl Merge {
+impl ScanMerge {
     pub(super) fn new(
         shared: Arc<Shared>,
         context: Context,
-        plan: Plan,
-        sources: Vec<Source>,
-        answers: mpsc::Sender<ScanResponse>,
-        between_nodes: bool,
+        plan: ScanPlan,
+        sources: Vec<RowSource>,
+        responses: mpsc::Sender<ScanResponse>,
+        is_forwarded: bool,
     ) -> Self {
         let pinned_until = context.deadline.min(Instant::now() + SCAN_TIME_MAX);
         let in_time = context.deadline.checked_sub(TIME_TO_END);
@@ -111,21 +111,21 @@ impl Merge {
             pinned_until,
             heap: BinaryHeap::with_capacity(sources.len()),
             behind: (0..sources.len()).collect(),
-            answer: ScanResponse::default(),
-            answer_bytes: 0,
+            response: ScanResponse::default(),
+            response_bytes: 0,
             count: 0,
             bytes: 0,
             shared,
             context,
             plan,
             sources,
-            answers,
-            between_nodes,
+            responses,
+            is_forwarded,
         }
     }
 
-    /// Sends all messages but the last, which it returns; `None` = the reader has left. The
-    /// pins are gone when it returns.
+    /// Sends all messages except the last, releases the pins, and returns the last message, or
+    /// `None` if the client has disconnected.
     pub(super) async fn run(self) -> Result<Option<ScanResponse>, Failure> {
         let deadline = self.context.deadline;
         match timeout_at(deadline, self.messages()).await {
@@ -135,12 +135,12 @@ impl Merge {
     }
 
     async fn messages(mut self) -> Result<Option<ScanResponse>, Failure> {
-        while !self.answers.is_closed() {
-            let patience = if self.count > 0 { self.page_until } else { self.pinned_until };
+        while !self.responses.is_closed() {
+            let deadline = if self.count > 0 { self.page_until } else { self.pinned_until };
             let threads = self.shared.scan_threads.clone();
-            let Ok(Ok(thread)) = timeout_at(patience, threads.acquire_owned()).await else {
-                self.shared.metrics.shed(Shed::ScanThreads).inc();
-                let message = "too many scans are under way; try again";
+            let Ok(Ok(thread)) = timeout_at(deadline, threads.acquire_owned()).await else {
+                self.shared.metrics.shed(ShedReason::ScanThreads).inc();
+                let message = "too many scans are in progress; retry later";
                 let overloaded = Failure::of(Reason::Overloaded, message);
                 return self.end_early(retry_after(overloaded, 1_000));
             };
@@ -153,72 +153,74 @@ impl Merge {
             .map_err(|_| Failure::of(Reason::Internal, "the scan was stopped"))?;
             self = merge;
             match step? {
-                Step::Full => {
-                    let room = timeout_at(self.page_until, self.answers.clone().reserve_owned());
-                    let room = tokio::select! {
+                MergeStep::Full => {
+                    let slot = timeout_at(self.page_until, self.responses.clone().reserve_owned());
+                    let slot = tokio::select! {
                         biased;
-                        room = room => room,
-                        // The message has rows, so that the reader gets further by each page.
-                        () = until_in_the_way(&self.shared.budget) => {
+                        slot = slot => slot,
+                        // The message has rows, so every page makes progress.
+                        () = wait_for_memory_pressure(&self.shared.budget) => {
                             return self.finish(false).map(Some);
                         }
                     };
-                    match room {
-                        Ok(Ok(room)) => drop(room.send(self.take_message())),
+                    match slot {
+                        Ok(Ok(slot)) => drop(slot.send(self.take_message())),
                         Ok(Err(_)) => return Ok(None),
                         Err(_) => return self.finish(false).map(Some),
                     }
                 }
-                Step::Ask(source) => {
-                    match timeout_at(patience, self.sources[source].receive()).await {
+                MergeStep::Receive(source) => {
+                    match timeout_at(deadline, self.sources[source].receive()).await {
                         Ok(received) => received?,
                         Err(_) => return self.end_early(read_timeout("another node's rows")),
                     }
                 }
-                Step::Pause => {}
-                Step::End { at_end } => return self.finish(at_end).map(Some),
+                MergeStep::Yield => {}
+                MergeStep::End { at_end } => return self.finish(at_end).map(Some),
             }
         }
         Ok(None)
     }
 
     /// Continues until it has to wait for something other than the disk.
-    fn step(&mut self) -> Result<Step, Failure> {
+    fn step(&mut self) -> Result<MergeStep, Failure> {
         for _ in 0..STEP_ROWS {
-            // Only a heap with a row of every source knows the next row.
+            // The next row is known only when the heap has a row from every source.
             while let Some(&source) = self.behind.last() {
                 match self.sources[source].next(&self.shared, self.plan.keys_only)? {
-                    Next::Row(row) => {
-                        self.heap.push(Head { row, source, reverse: self.plan.reverse });
+                    NextRow::Row(row) => {
+                        self.heap.push(MergeHead { row, source, reverse: self.plan.reverse });
                     }
-                    Next::Later => return Ok(Step::Ask(source)),
-                    Next::Cut => return Ok(Step::End { at_end: self.plan.rows_left == 0 }),
-                    Next::End => {}
+                    NextRow::Pending => return Ok(MergeStep::Receive(source)),
+                    NextRow::Truncated => {
+                        return Ok(MergeStep::End { at_end: self.plan.rows_left == 0 });
+                    }
+                    NextRow::End => {}
                 }
                 self.behind.pop();
             }
             let Some(head) = self.heap.peek().filter(|_| self.plan.rows_left > 0) else {
-                return Ok(Step::End { at_end: true });
+                return Ok(MergeStep::End { at_end: true });
             };
             if self.count > 0 && self.over_a_cap() {
-                return Ok(Step::End { at_end: false });
+                return Ok(MergeStep::End { at_end: false });
             }
             let row_bytes = head.row.key.len() + head.row.value.len() + ROW_OVERHEAD;
-            if self.answer_bytes > 0 && self.answer_bytes + row_bytes > SCAN_MESSAGE_BYTES_MAX {
-                return Ok(Step::Full);
+            if self.response_bytes > 0 && self.response_bytes + row_bytes > SCAN_MESSAGE_BYTES_MAX {
+                return Ok(MergeStep::Full);
             }
-            let Some(Head { row, source, .. }) = self.heap.pop() else { continue };
+            let Some(MergeHead { row, source, .. }) = self.heap.pop() else { continue };
             self.behind.push(source);
             self.plan.rows_left -= 1;
             self.plan.token.last_key = row.key.clone();
             self.count += 1;
             self.bytes += row_bytes as u64;
             if !self.plan.count_only {
-                self.answer_bytes += row_bytes;
-                self.answer.rows.push(row);
+                self.response_bytes += row_bytes;
+                self.response.rows.push(row);
             }
         }
-        Ok(Step::Pause)
+        Ok(MergeStep::Yield)
     }
 
     fn over_a_cap(&self) -> bool {
@@ -228,29 +230,30 @@ impl Merge {
     }
 
     fn take_message(&mut self) -> ScanResponse {
-        self.answer_bytes = 0;
-        let mut message = std::mem::take(&mut self.answer);
-        if self.between_nodes {
+        self.response_bytes = 0;
+        let mut message = std::mem::take(&mut self.response);
+        if self.is_forwarded {
             message.receipts = self.receipts();
         }
         message
     }
 
-    /// The end of a scan whose time is up: of its page if that has rows, else this failure.
+    /// Ends a scan that ran out of time: with a short page if it has rows, otherwise with
+    /// `failure`.
     fn end_early(&mut self, failure: Failure) -> Result<Option<ScanResponse>, Failure> {
         if self.count == 0 { Err(failure) } else { self.finish(false).map(Some) }
     }
 
     fn finish(&mut self, at_end: bool) -> Result<ScanResponse, Failure> {
-        let mut answer = std::mem::take(&mut self.answer);
-        answer.count = self.count;
+        let mut response = std::mem::take(&mut self.response);
+        response.count = self.count;
         if !at_end {
             self.plan.token.rows_left = self.plan.rows_left;
-            answer.next_page_token = self.plan.token.encode();
+            response.next_page_token = self.plan.token.encode();
         }
-        answer.receipts = self.receipts();
+        response.receipts = self.receipts();
         let mut token = SessionToken::default();
-        for receipt in &answer.receipts {
+        for receipt in &response.receipts {
             let part = self.shared.token(receipt);
             if token.cluster_id.is_empty() {
                 token = part;
@@ -259,24 +262,24 @@ impl Merge {
                 return Err(Failure::of(Reason::Internal, message));
             }
         }
-        answer.token = Some(token);
-        Ok(answer)
+        response.token = Some(token);
+        Ok(response)
     }
 
-    /// One receipt per shard. Another node sends it with its first message, and no row is sent here
-    /// before that came.
+    /// One receipt per shard. A remote receipt arrives with the first message, so before any row is
+    /// merged.
     fn receipts(&self) -> Vec<Receipt> {
         let mut seen = BTreeSet::new();
-        let all = self.sources.iter().flat_map(Source::receipts);
+        let all = self.sources.iter().flat_map(RowSource::receipts);
         all.filter(|receipt| seen.insert(receipt.shard)).cloned().collect()
     }
 }
 
-/// Waits until the deltas of the node are half full. Pins keep old rows in them, and at their limit
-/// writes are refused: an unread scan yields before that.
-async fn until_in_the_way(budget: &DeltaBudget) {
+/// Waits until the delta budget is half used. Pins retain old rows in the deltas, and writes are
+/// rejected once those are full, so a blocked scan must end first.
+async fn wait_for_memory_pressure(budget: &DeltaBudget) {
     while budget.used() < budget.limit() / 2 {
-        sleep(ROOM_INTERVAL).await;
+        sleep(PRESSURE_INTERVAL).await;
     }
 }
 
@@ -289,9 +292,9 @@ mod tests {
     #[test]
     fn heads_come_in_the_order_of_the_scan() {
         let keys = |reverse| {
-            let mut heap: BinaryHeap<Head> = [b"b", b"a", b"c"]
+            let mut heap: BinaryHeap<MergeHead> = [b"b", b"a", b"c"]
                 .into_iter()
-                .map(|key| Head {
+                .map(|key| MergeHead {
                     row: ScanRow { key: Bytes::from_static(key), ..ScanRow::default() },
                     source: 0,
                     reverse,

@@ -12,8 +12,7 @@ const FORMAT: u8 = 2;
 const FIXED_BYTES: usize = 1 + 2 * ID_BYTES + 8 + 4 + 8 + 8;
 const CHECKSUM_BYTES: usize = 8;
 
-/// The cluster and the history whose rows a token continues in: in another one, what follows its
-/// key is not what followed when it was made.
+/// The cluster and history in which a token is valid. Any other has different rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TokenOrigin {
     /// The id of the cluster.
@@ -25,13 +24,13 @@ pub struct TokenOrigin {
 /// The state of a scan between two calls.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageToken {
-    /// Where the rows are.
+    /// Where the token is valid.
     pub origin: TokenOrigin,
-    /// The epoch of the map that the page was read by.
+    /// The map epoch at which the page was read.
     pub map_epoch: u64,
-    /// The read level; a scan does not change it on its way.
+    /// The read level, which must be the same for all pages.
     pub level: i32,
-    /// How many rows may still come, over all pages; `u64::MAX` = no limit.
+    /// The rows remaining over all pages; `u64::MAX` if unlimited.
     pub rows_left: u64,
     /// Fingerprint of the scan that the token belongs to.
     fingerprint: u64,
@@ -40,7 +39,7 @@ pub struct PageToken {
 }
 
 impl PageToken {
-    /// The token of a scan of `origin` that begins with this request.
+    /// Creates the initial state of a scan.
     #[must_use]
     pub fn first(origin: TokenOrigin, request: &ScanRequest) -> Self {
         let mut of = BytesMut::new();
@@ -61,33 +60,32 @@ impl PageToken {
         }
     }
 
-    /// The token that came back with a request whose first token is `self`.
+    /// Decodes a token and checks it against `self`, the initial state for the same request.
     ///
     /// # Errors
-    /// A sentence when the bytes are not a token, or the token of another format, cluster, history
-    /// or scan.
+    /// The token is corrupt, or belongs to another format, cluster, history or scan.
     pub fn resume(&self, bytes: &Bytes) -> Result<Self, String> {
         let token = Self::decode(bytes)?;
         if token.origin.cluster_id != self.origin.cluster_id {
             return Err(format!(
-                "the page token is of cluster {}, this is cluster {}",
+                "the page token is from cluster {}, this is cluster {}",
                 hex::encode(token.origin.cluster_id),
                 hex::encode(self.origin.cluster_id)
             ));
         }
         if token.origin.history != self.origin.history {
-            return Err("the page token is of another history of this cluster, whose rows were \
-                        others; begin the scan again"
+            return Err("the page token is from another history of this cluster; restart the scan"
                 .to_owned());
         }
         if token.fingerprint != self.fingerprint || token.level != self.level {
-            return Err("the page token is of another scan: range, direction and level must stay"
-                .to_owned());
+            return Err(
+                "the page token is from a scan with another range, direction or level".to_owned()
+            );
         }
         Ok(token)
     }
 
-    /// The token as it travels.
+    /// Encodes the token for the client.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(FIXED_BYTES + self.last_key.len() + CHECKSUM_BYTES);
@@ -105,20 +103,19 @@ impl PageToken {
     }
 
     fn decode(bytes: &Bytes) -> Result<Self, String> {
-        let damaged = || "the page token is not one that a scan returned".to_owned();
+        let damaged = || "the page token is malformed".to_owned();
         let content_bytes = bytes.len().checked_sub(CHECKSUM_BYTES).ok_or_else(damaged)?;
         let (content, mut checksum) = bytes.split_at(content_bytes);
         if checksum.get_u64() != xxh3_64(content) {
             return Err(damaged());
         }
-        // Of a token of any format the first byte is the format, and the last ones are the
-        // checksum.
+        // Every format starts with its number and ends with the checksum.
         match content.first() {
             Some(&FORMAT) => {}
             Some(format) => {
                 return Err(format!(
-                    "the page token is of format {format}, and this node reads format {FORMAT} \
-                     alone; begin the scan again"
+                    "the page token has format {format}, but this node reads only format \
+                     {FORMAT}; restart the scan"
                 ));
             }
             None => return Err(damaged()),
@@ -155,7 +152,7 @@ mod tests {
         PageToken { map_epoch: 4, rows_left: 7, last_key: Bytes::from_static(b"pq"), ..first() }
     }
 
-    /// These bytes with a checksum that fits.
+    /// Appends a valid checksum.
     fn sealed(mut content: Vec<u8>) -> Bytes {
         content.extend(xxh3_64(&content).to_be_bytes());
         content.into()
@@ -192,8 +189,8 @@ mod tests {
         for (content, format) in [(content, 1), (newer, 3)] {
             let error = first().resume(&sealed(content)).unwrap_err();
             let sentence = format!(
-                "the page token is of format {format}, and this node reads format 2 alone; begin \
-                 the scan again"
+                "the page token has format {format}, but this node reads only format 2; restart \
+                 the scan"
             );
             assert_eq!(error, sentence);
         }
@@ -204,10 +201,10 @@ mod tests {
         let of = |origin| PageToken { origin, ..token() }.encode();
         let elsewhere = first().resume(&of(TokenOrigin { cluster_id: [1; ID_BYTES], ..ORIGIN }));
         let elsewhere = elsewhere.unwrap_err();
-        assert!(elsewhere.starts_with("the page token is of cluster 0101"), "{elsewhere}");
+        assert!(elsewhere.starts_with("the page token is from cluster 0101"), "{elsewhere}");
         let before =
             first().resume(&of(TokenOrigin { history: [1; ID_BYTES], ..ORIGIN })).unwrap_err();
-        assert!(before.starts_with("the page token is of another history"), "{before}");
+        assert!(before.starts_with("the page token is from another history"), "{before}");
     }
 
     #[test]
@@ -228,7 +225,7 @@ mod tests {
         assert!(first.resume(&long.encode()).is_err());
         let other = ScanRequest { reverse: true, ..request() };
         assert!(PageToken::first(ORIGIN, &other).resume(&good).is_err());
-        // The size of a page is not of the scan.
+        // The page size may change between pages.
         let smaller = ScanRequest { page_size: 3, ..request() };
         assert_eq!(PageToken::first(ORIGIN, &smaller).resume(&good), Ok(token()));
     }

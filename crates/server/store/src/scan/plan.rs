@@ -1,4 +1,4 @@
-//! The plan of a scan: a checked request, and how far the scan has come.
+//! Validation of a scan request and its page token.
 
 use bytes::Bytes;
 use quorate_proto::limits::{KEY_BYTES_MAX, SCAN_ROWS_MAX};
@@ -9,22 +9,25 @@ use super::page_token::{PageToken, TokenOrigin};
 use crate::node_context::Shared;
 use crate::validate::keyspace_id;
 
-/// A checked request, and how far the scan has come.
+/// A validated scan and its position.
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
-    pub(crate) range: ScanRange,
+pub struct ScanPlan {
+    /// The keys that remain to be scanned.
+    pub range: ScanRange,
     pub(crate) reverse: bool,
     pub(crate) keys_only: bool,
     pub(crate) count_only: bool,
-    /// How many rows may still come; `u64::MAX` = no limit.
+    /// The rows remaining over all pages; `u64::MAX` if unlimited.
     pub(crate) rows_left: u64,
-    /// The most rows of this call; `u64::MAX` = no limit but that of its time.
-    pub(crate) page_rows: u64,
-    pub(crate) token: PageToken,
+    /// The maximum rows in this page; `u64::MAX` if only time limits it.
+    pub page_rows: u64,
+    /// The token for the next page.
+    pub token: PageToken,
 }
 
-impl Plan {
-    pub(crate) fn of(shared: &Shared, request: &ScanRequest) -> Result<Self, Failure> {
+impl ScanPlan {
+    /// Validates a request, and resumes from its page token if it has one.
+    pub fn of(shared: &Shared, request: &ScanRequest) -> Result<Self, Failure> {
         let keyspace = keyspace_id(&request.keyspace)?;
         let bad = |message: &str| Err(Failure::of(Reason::BadRequest, message));
         let bounded = !request.start.is_empty() || !request.end.is_empty();
@@ -35,9 +38,7 @@ impl Plan {
         let end = (!end.is_empty()).then_some(end);
         let mut range = ScanRange { kind: RowKind::User, keyspace, start, end };
         if range.end.as_ref().is_some_and(|end| *end <= range.start) {
-            return bad(
-                "the scan's end is not after its start; start is the lesser also in reverse",
-            );
+            return bad("invalid scan range: start must be less than end, even for a reverse scan");
         }
         let mut token = PageToken::first(origin(shared), request);
         let mut rows_left = if request.limit == 0 { u64::MAX } else { request.limit };
@@ -48,7 +49,7 @@ impl Plan {
             };
             token = token.resume(&request.page_token).map_err(bad)?;
             rows_left = token.rows_left;
-            // Anyone can make a token, and rights were checked for the range of the request.
+            // Tokens can be forged, and permissions were checked only for the requested range.
             match &token.last_key {
                 last if last.is_empty() => {}
                 last if *last < range.start
@@ -65,14 +66,14 @@ impl Plan {
         range.start.truncate(KEY_BYTES_MAX + 1);
         range.end.iter_mut().for_each(|end| end.truncate(KEY_BYTES_MAX + 2));
         token.map_epoch = shared.map.epoch();
-        Ok(Plan {
+        Ok(ScanPlan {
             range,
             reverse: request.reverse,
             keys_only: request.keys_only || request.count_only,
             count_only: request.count_only,
             rows_left,
             page_rows: match request.page_size {
-                // Counting sends nothing, so only time bounds it by itself.
+                // A count sends no rows, so by default only time limits it.
                 0 if request.count_only => u64::MAX,
                 0 => SCAN_ROWS_MAX,
                 rows => rows.min(SCAN_ROWS_MAX),
@@ -82,8 +83,7 @@ impl Plan {
     }
 }
 
-/// The cluster and history of this node. Their ids are checked to be of 16 bytes where they come
-/// into being.
+/// This node's cluster and history ids. Their length is validated when they are created.
 fn origin(shared: &Shared) -> TokenOrigin {
     let history = shared.map.get().map(|map| map.proto().history.clone());
     let id = |bytes: &[u8]| bytes.try_into().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The source of one shard's rows: the shard pinned here, or the answers of another node.
+//! The inputs of a scan's merge: a pinned local shard, or a stream from another node.
 
 use std::sync::Arc;
 
@@ -11,108 +11,108 @@ use quorate_state_machine::Record;
 use quorate_storage::{RowKey, Scan};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::context::Answers;
+use crate::context::ResponseStream;
 use crate::node_context::Shared;
 use crate::read::storage_failure;
 
 /// One shard's rows, in the order of the scan.
-pub(crate) enum Source {
+pub(crate) enum RowSource {
     /// A shard of this node, pinned.
-    Here { shard: Arc<Shard>, rows: Box<Scan>, receipt: Receipt },
+    Local { shard: Arc<Shard>, rows: Box<Scan>, receipt: Receipt },
     /// A shard that another node reads.
-    There(There),
+    Remote(RemoteScan),
 }
 
 /// The rows of a shard on another node.
-pub(crate) struct There {
-    answers: Answers<ScanResponse>,
-    /// What came, the next row at the end.
+pub(crate) struct RemoteScan {
+    responses: ResponseStream<ScanResponse>,
+    /// Received rows in reverse order, so that the next one can be popped.
     buffer: Vec<ScanRow>,
     receipts: Vec<Receipt>,
-    rest: Rest,
-    /// The scan's place among those with streams on other nodes.
-    _place: Option<Arc<OwnedSemaphorePermit>>,
+    rest: RemoteState,
+    /// The scan's permit for remote streams.
+    _permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
-/// What follows the rows that came from another node.
+/// What follows the buffered rows.
 #[derive(Clone, Copy)]
-enum Rest {
-    Coming,
+enum RemoteState {
+    Streaming,
     /// The node ended its page early: it has more rows.
-    Cut,
-    Nothing,
+    Truncated,
+    Exhausted,
 }
 
-pub(crate) enum Next {
+pub(crate) enum NextRow {
     Row(ScanRow),
-    /// Another node has to be waited for.
-    Later,
-    /// There is more, but not in this call.
-    Cut,
+    /// The next row has yet to arrive from another node.
+    Pending,
+    /// More rows exist, but the remote page has ended.
+    Truncated,
     End,
 }
 
-impl Source {
-    pub(crate) fn next(&mut self, shared: &Shared, keys_only: bool) -> Result<Next, Failure> {
+impl RowSource {
+    pub(crate) fn next(&mut self, shared: &Shared, keys_only: bool) -> Result<NextRow, Failure> {
         match self {
-            Self::Here { shard, rows, .. } => match rows.next() {
-                None => Ok(Next::End),
-                Some(Ok((key, record))) => row(shard, &key, record, keys_only).map(Next::Row),
+            Self::Local { shard, rows, .. } => match rows.next() {
+                None => Ok(NextRow::End),
+                Some(Ok((key, record))) => row(shard, &key, record, keys_only).map(NextRow::Row),
                 Some(Err(error)) => Err(storage_failure(shared, shard, &error)),
             },
-            Self::There(there) => Ok(match (there.buffer.pop(), there.rest) {
-                (Some(row), _) => Next::Row(row),
-                (None, Rest::Coming) => Next::Later,
-                (None, Rest::Cut) => Next::Cut,
-                (None, Rest::Nothing) => Next::End,
+            Self::Remote(remote) => Ok(match (remote.buffer.pop(), remote.rest) {
+                (Some(row), _) => NextRow::Row(row),
+                (None, RemoteState::Streaming) => NextRow::Pending,
+                (None, RemoteState::Truncated) => NextRow::Truncated,
+                (None, RemoteState::Exhausted) => NextRow::End,
             }),
         }
     }
 
-    /// The receipts that are known so far: one of this node, those that came of another.
+    /// The receipts known so far.
     pub(crate) fn receipts(&self) -> &[Receipt] {
         match self {
-            Self::Here { receipt, .. } => std::slice::from_ref(receipt),
-            Self::There(there) => &there.receipts,
+            Self::Local { receipt, .. } => std::slice::from_ref(receipt),
+            Self::Remote(remote) => &remote.receipts,
         }
     }
 
-    /// Waits for the next message of another node.
+    /// Waits for the next message of a remote scan.
     pub(crate) async fn receive(&mut self) -> Result<(), Failure> {
         match self {
-            Self::Here { .. } => Ok(()),
-            Self::There(there) => there.receive().await,
+            Self::Local { .. } => Ok(()),
+            Self::Remote(remote) => remote.receive().await,
         }
     }
 }
 
-impl There {
-    /// The rows that another node answers with.
+impl RemoteScan {
+    /// Wraps the response stream of a forwarded scan.
     pub(crate) fn new(
-        answers: Answers<ScanResponse>,
-        place: Option<Arc<OwnedSemaphorePermit>>,
+        responses: ResponseStream<ScanResponse>,
+        permit: Option<Arc<OwnedSemaphorePermit>>,
     ) -> Self {
         let (buffer, receipts) = (Vec::new(), Vec::new());
-        Self { answers, buffer, receipts, rest: Rest::Coming, _place: place }
+        Self { responses, buffer, receipts, rest: RemoteState::Streaming, _permit: permit }
     }
 
     async fn receive(&mut self) -> Result<(), Failure> {
         let lost = |why: String| {
-            Failure::of(Reason::NoLeader, format!("a node that was asked failed: {why}"))
+            Failure::of(Reason::NoLeader, format!("the scan of a remote shard failed: {why}"))
         };
-        match self.answers.next().await {
-            Some(Ok(answer)) => {
-                self.buffer.extend(answer.rows.into_iter().rev());
-                self.receipts.extend(answer.receipts);
-                if answer.token.is_some() {
-                    let whole = answer.next_page_token.is_empty();
-                    self.rest = if whole { Rest::Nothing } else { Rest::Cut };
+        match self.responses.next().await {
+            Some(Ok(response)) => {
+                self.buffer.extend(response.rows.into_iter().rev());
+                self.receipts.extend(response.receipts);
+                if response.token.is_some() {
+                    let whole = response.next_page_token.is_empty();
+                    self.rest = if whole { RemoteState::Exhausted } else { RemoteState::Truncated };
                 }
                 Ok(())
             }
             Some(Err(status)) => Err(Failure::from_details(status.details())
                 .map_or_else(|| lost(describe(&status)), |(failure, _)| failure)),
-            None => Err(lost("its answer ended before the last message".to_owned())),
+            None => Err(lost("the stream ended before its last message".to_owned())),
         }
     }
 }
@@ -143,8 +143,11 @@ mod tests {
     #[tokio::test]
     async fn a_broken_stream_is_reported_in_plain_text() {
         let status = tonic::Status::from_error(std::io::Error::other("connection reset").into());
-        let mut remote = There::new(futures::stream::iter([Err(status)]).boxed(), None);
+        let mut remote = RemoteScan::new(futures::stream::iter([Err(status)]).boxed(), None);
         let failure = remote.receive().await.unwrap_err();
-        assert_eq!(failure.message, "a node that was asked failed: connection reset (UNKNOWN)");
+        assert_eq!(
+            failure.message,
+            "the scan of a remote shard failed: connection reset (UNKNOWN)"
+        );
     }
 }

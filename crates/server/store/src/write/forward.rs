@@ -20,7 +20,7 @@ use super::command::WriteOptions;
 use super::operation::to_batch_operation;
 use super::output::WriteOutput;
 use super::validated::ValidatedWrite;
-use crate::forward::{Forward, Loss, kv};
+use crate::forward::{Forward, LostResponse, kv};
 
 impl ValidatedWrite {
     /// Encodes the operations as a request. Returns `None` for a Cancel, which has none.
@@ -94,7 +94,7 @@ macro_rules! from_single_key {
 
 impl Forward for ValidatedWrite {
     type Response = WriteOutput;
-    const LOSS: Loss = Loss::Write;
+    const ON_LOSS: LostResponse = LostResponse::Write;
 
     fn is_idempotent(&self) -> bool {
         self.options.session.is_some()

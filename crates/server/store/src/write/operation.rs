@@ -57,13 +57,13 @@ pub(super) fn check_kind(
         Some(Kind::Put(value)) if position.is_none() => check_value("value", value, rules),
         Some(Kind::Put(value)) => check_value(&field("put.value"), value, rules),
         Some(Kind::Check(_)) if operation.condition.is_none() => {
-            let message = "a check without a condition checks nothing";
+            let message = "a check operation requires a condition";
             Err(invalid(Reason::BadCondition, &field("condition"), message))
         }
         Some(Kind::Delete(_) | Kind::Increment(_) | Kind::Check(_) | Kind::Get(_)) => Ok(()),
         None => {
             let message =
-                format!("operations[{at}] says neither put, delete, increment, check nor get");
+                format!("operations[{at}] must set one of put, delete, increment, check or get");
             Err(invalid(Reason::BadRequest, &field("action"), message))
         }
     }

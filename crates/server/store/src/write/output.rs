@@ -1,5 +1,4 @@
-//! Replies: conversion of the state machine's answers to the messages of the API. The service adds
-//! receipt and token.
+//! Conversion of the state machine's results to the store's output.
 
 use quorate_proto::method::Method;
 use quorate_proto::v1::{
@@ -61,8 +60,7 @@ pub fn rejected(answer: WriteAnswer, several: bool) -> Failure {
     }
 }
 
-/// The failure of a refused command; of `several` operations it names the one.
-/// The service adds shard, leader and epochs.
+/// Converts a rejection. The middleware adds the leader and the map epoch later.
 pub(super) fn failure(refusal: &Refusal, several: bool) -> Failure {
     let (field, message) = match refusal {
         Refusal::NotANumber(why) if several => {
@@ -127,12 +125,12 @@ fn batch_result(result: OperationResult) -> BatchResult {
     }
 }
 
-/// The answer to a Cancel that found the sequence undecided, now or when it was cancelled before.
+/// The response to a Cancel that barred the sequence, or found it already barred.
 fn cancel_barred() -> CancelResponse {
     CancelResponse { result: CancelResult::Barred as i32, ..CancelResponse::default() }
 }
 
-/// The answer to a Cancel that found the write refused for good.
+/// The response to a Cancel whose write was permanently rejected.
 fn cancel_refused(why: NotANumber) -> CancelResponse {
     CancelResponse {
         result: CancelResult::Answered as i32,
@@ -141,8 +139,8 @@ fn cancel_refused(why: NotANumber) -> CancelResponse {
     }
 }
 
-/// The answer to a Cancel that found the write decided. Of a Batch of several operations it says
-/// whether and at which revision it was applied; its results are had by sending the Batch again.
+/// The response to a Cancel whose write was already decided. For several operations it reports only
+/// whether and at which revision they were applied; resending the Batch returns their results.
 fn cancel_answered(done: Done) -> CancelResponse {
     let Done { applied, index, log_time, mut results, .. } = done;
     let answered = CancelResponse {

@@ -56,12 +56,12 @@ impl ValidatedWrite {
         Ok(Self { command, key, options })
     }
 
-    /// The hash of the first key, which decides where the command goes.
+    /// The hash of the routing key.
     pub fn key_hash(&self) -> u64 {
         key_hash(&self.key)
     }
 
-    /// Which write of which session it is; `None` = it has no session, or is a Cancel.
+    /// Identifies the write by session and sequence. `None` without a session, and for a Cancel.
     pub(super) fn write_key(&self) -> Option<WriteKey> {
         let session = self.command.session.as_ref()?;
         let is_write = matches!(self.command.action, Some(Action::Write(_)));
@@ -74,12 +74,12 @@ impl ValidatedWrite {
         ClientTag::from_slice(&self.command.session.as_ref()?.client)
     }
 
-    /// Makes it a command of this principal.
+    /// Binds the command to an authenticated principal.
     pub(super) fn give_principal(&mut self, principal: &command::PrincipalTag) {
         command::give_principal(&mut self.command, principal);
     }
 
-    /// Makes it another write than the one that was sent: a mistake.
+    /// Removes the session. Only a seeded bug calls this.
     pub(super) fn forget_session(&mut self) {
         self.command.session = None;
     }
@@ -92,9 +92,11 @@ impl ValidatedWrite {
         }
     }
 
-    /// The shard of all keys, among shards in the order of their ranges. `Ok(None)` when these
-    /// shards do not cover the first key, which a valid map never does; CROSS_SHARD when two keys
-    /// are in two of them.
+    /// Finds the shard that owns all keys, among `shards` sorted by range. Returns `None` if they
+    /// do not cover the first key, which cannot happen with a valid map.
+    ///
+    /// # Errors
+    /// CROSS_SHARD if the keys are in different shards.
     pub fn shard_in<'m>(&self, shards: &'m [MapShard]) -> Result<Option<&'m MapShard>, Failure> {
         let owner_of = |hash| owner(shards, hash).map(|at| &shards[at]);
         let Some(shard) = owner_of(self.key_hash()) else { return Ok(None) };
@@ -109,8 +111,8 @@ impl ValidatedWrite {
         Ok(Some(shard))
     }
 
-    /// The bytes for the log: the command, bound to a shard in an epoch, of a level that a cluster
-    /// of this version reads.
+    /// Encodes the log entry's payload for a shard and epoch, at a feature level that every node of
+    /// a cluster of this version can apply.
     pub fn encode(&mut self, shard: u64, shard_epoch: u64, cluster_version: u32) -> Bytes {
         command::fit(&mut self.command, cluster_version);
         command::encode(&mut self.command, shard, shard_epoch)

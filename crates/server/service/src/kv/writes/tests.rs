@@ -1,4 +1,4 @@
-//! Each check of a request, and what a good one becomes.
+//! Conversion, validation and re-encoding of write requests.
 
 use proptest::prelude::*;
 use quorate_proto::{
@@ -73,16 +73,16 @@ fn on(expect: Option<Expect>) -> Option<Condition> {
 /// Reason, field, limit, knob and sentence of a refused request.
 #[track_caller]
 fn refused(
-    draft: Result<ValidatedWrite, Failure>,
+    write: Result<ValidatedWrite, Failure>,
     reason: Reason,
     field: &str,
     (limit, config_key): (u64, &str),
-    sentence: &str,
+    message: &str,
 ) {
-    let invalid = draft.unwrap_err();
+    let invalid = write.unwrap_err();
     assert_eq!((invalid.reason(), invalid.field.as_str()), (reason, field), "{invalid:?}");
     assert_eq!((invalid.limit, invalid.config_key.as_str()), (limit, config_key), "{invalid:?}");
-    assert_eq!(invalid.message, sentence);
+    assert_eq!(invalid.message, message);
 }
 
 const NONE: (u64, &str) = (0, "");
@@ -90,25 +90,25 @@ const NONE: (u64, &str) = (0, "");
 #[test]
 fn keys_values_and_keyspaces_are_checked() {
     let empty = PutRequest { key: Bytes::new(), ..put() };
-    let sentence = "key is empty; a key has at least one byte";
-    refused(validate(&empty, &RULES), Reason::BadKey, "key", NONE, sentence);
+    let message = "key is empty; a key has at least one byte";
+    refused(validate(&empty, &RULES), Reason::BadKey, "key", NONE, message);
 
     let longest = PutRequest { key: vec![b'k'; 4_096].into(), ..put() };
     assert!(validate(&longest, &RULES).is_ok());
     let long = PutRequest { key: vec![b'k'; 4_097].into(), ..put() };
-    let sentence = "key is 4097 bytes long; the limit is 4096 bytes";
-    refused(validate(&long, &RULES), Reason::BadKey, "key", (4_096, ""), sentence);
+    let message = "key is 4097 bytes long; the limit is 4096 bytes";
+    refused(validate(&long, &RULES), Reason::BadKey, "key", (4_096, ""), message);
 
     assert!(validate(&PutRequest { value: vec![0; 100].into(), ..put() }, &RULES).is_ok());
     let large = PutRequest { value: vec![0; 101].into(), ..put() };
-    let sentence = "value is 101 bytes long; the limit is 100 bytes, set by max-value-size";
+    let message = "value is 101 bytes long; the limit is 100 bytes, set by max-value-size";
     let limit = (100, "max-value-size");
-    refused(validate(&large, &RULES), Reason::BadValue, "value", limit, sentence);
+    refused(validate(&large, &RULES), Reason::BadValue, "value", limit, message);
 
     let elsewhere = PutRequest { keyspace: "t\n1".to_owned(), ..put() };
-    let sentence =
-        r#"the keyspace "t\n1" does not exist; this version has the default one alone, named """#;
-    refused(validate(&elsewhere, &RULES), Reason::BadKeyspace, "keyspace", NONE, sentence);
+    let message =
+        r#"the keyspace "t\n1" does not exist; this version has only the default keyspace, """#;
+    refused(validate(&elsewhere, &RULES), Reason::BadKeyspace, "keyspace", NONE, message);
 }
 
 #[test]
@@ -117,22 +117,22 @@ fn conditions_are_checked() {
     for good in [Expect::Absent(true), Expect::Revision(0), Expect::Value(Bytes::new())] {
         assert!(with(Some(good)).is_ok());
     }
-    let sentence = "condition says neither absent, revision nor value";
-    refused(with(None), Reason::BadCondition, "condition", NONE, sentence);
-    let sentence = "condition.absent is false; \"present with any value\" is not a condition";
-    refused(with(Some(Expect::Absent(false))), Reason::BadCondition, "condition", NONE, sentence);
-    let sentence =
+    let message = "condition must set one of absent, revision or value";
+    refused(with(None), Reason::BadCondition, "condition", NONE, message);
+    let message = "condition.absent is false; \"present with any value\" is not a condition";
+    refused(with(Some(Expect::Absent(false))), Reason::BadCondition, "condition", NONE, message);
+    let message =
         "condition.value is 101 bytes long; the limit is 100 bytes, set by max-value-size";
     let large = with(Some(Expect::Value(vec![0; 101].into())));
-    refused(large, Reason::BadCondition, "condition.value", (100, "max-value-size"), sentence);
+    refused(large, Reason::BadCondition, "condition.value", (100, "max-value-size"), message);
 
     let cas =
         CompareAndSetRequest { key: Bytes::from_static(b"k"), ..CompareAndSetRequest::default() };
-    let sentence = "CompareAndSet needs what is expected; Put writes without a condition";
-    refused(validate(&cas, &RULES), Reason::BadCondition, "expect", NONE, sentence);
+    let message = "CompareAndSet requires expect; use Put for an unconditional write";
+    refused(validate(&cas, &RULES), Reason::BadCondition, "expect", NONE, message);
     let cas = CompareAndSetRequest { expect: on(None), ..cas };
-    let sentence = "expect says neither absent, revision nor value";
-    refused(validate(&cas, &RULES), Reason::BadCondition, "expect", NONE, sentence);
+    let message = "expect must set one of absent, revision or value";
+    refused(validate(&cas, &RULES), Reason::BadCondition, "expect", NONE, message);
 }
 
 #[test]
@@ -144,62 +144,56 @@ fn sessions_are_checked() {
         assert!(with(session(sequence, answered_below)).is_ok(), "{sequence} {answered_below}");
     }
     let field = "session.answered_below";
-    let sentence =
+    let message =
         "session.answered_below is 6, above the sequence 5 itself, which is not answered yet";
-    refused(with(session(5, 6)), Reason::BadToken, field, NONE, sentence);
-    let sentence = "with sequence 5000 more than 1024 writes of the session would be unanswered, \
+    refused(with(session(5, 6)), Reason::BadToken, field, NONE, message);
+    let message = "with sequence 5000 more than 1024 writes of the session would be unanswered, \
                     the limit: session.answered_below is 3976";
-    refused(with(session(5_000, 3_976)), Reason::SessionsFull, field, (1_024, ""), sentence);
+    refused(with(session(5_000, 3_976)), Reason::SessionsFull, field, (1_024, ""), message);
     for answered_below in [0, 1] {
         let full = with(session(1_025, answered_below)).unwrap_err();
         assert_eq!(full.reason(), Reason::SessionsFull, "{full:?}");
     }
-    let sentence = "session.sequence is 0; sequences begin with 1";
-    refused(with(session(0, 0)), Reason::BadToken, "session.sequence", NONE, sentence);
+    let message = "session.sequence is 0; sequences begin with 1";
+    refused(with(session(0, 0)), Reason::BadToken, "session.sequence", NONE, message);
     let short = WriteSession { id: Bytes::from_static(b"short"), ..session(1, 0) };
-    let sentence = "session.id is 5 bytes long; a session id has 56, as OpenSession gives it";
-    refused(with(short), Reason::BadToken, "session.id", NONE, sentence);
+    let message = "session.id is 5 bytes long; a session id has 56, as issued by OpenSession";
+    refused(with(short), Reason::BadToken, "session.id", NONE, message);
     let forged = WriteSession { id: Bytes::from_static(&[1; 56]), ..session(1, 0) };
-    let sentence = "session.id is not one that OpenSession of this cluster has given";
-    refused(with(forged), Reason::BadToken, "session.id", NONE, sentence);
+    let message = "session.id was not issued by this cluster's OpenSession";
+    refused(with(forged), Reason::BadToken, "session.id", NONE, message);
 }
 
 #[test]
 fn batches_are_checked() {
-    let draft = |operations| validate(&batch_of(operations), &RULES);
-    let sentence = "a Batch needs at least one operation";
-    refused(draft(vec![]), Reason::BadRequest, "operations", NONE, sentence);
+    let write = |operations| validate(&batch_of(operations), &RULES);
+    let message = "a Batch needs at least one operation";
+    refused(write(vec![]), Reason::BadRequest, "operations", NONE, message);
     let many = (0..4_097).map(|_| step_put("k")).collect();
-    let sentence = "the Batch has 4097 operations; the limit is 4096";
-    refused(draft(many), Reason::TooLarge, "operations", (4_096, ""), sentence);
+    let message = "the Batch has 4097 operations; the limit is 4096";
+    refused(write(many), Reason::TooLarge, "operations", (4_096, ""), message);
     let no_action = BatchOperation { action: None, ..step_put("k") };
-    let sentence = "operations[1] says neither put, delete, increment, check nor get";
-    let refusal = draft(vec![step_put("j"), no_action]);
-    refused(refusal, Reason::BadRequest, "operations[1].action", NONE, sentence);
-    let sentence = "a check without a condition checks nothing";
-    let refusal = draft(vec![step("k", Asked::Check(CheckAction {}))]);
-    refused(refusal, Reason::BadCondition, "operations[0].condition", NONE, sentence);
+    let message = "operations[1] must set one of put, delete, increment, check or get";
+    let refusal = write(vec![step_put("j"), no_action]);
+    refused(refusal, Reason::BadRequest, "operations[1].action", NONE, message);
+    let message = "a check operation requires a condition";
+    let refusal = write(vec![step("k", Asked::Check(CheckAction {}))]);
+    refused(refusal, Reason::BadCondition, "operations[0].condition", NONE, message);
     let twice =
-        draft(vec![step_put("a"), step_put("k\0"), step("k\0", Asked::Delete(DeleteAction {}))]);
-    let sentence =
+        write(vec![step_put("a"), step_put("k\0"), step("k\0", Asked::Delete(DeleteAction {}))]);
+    let message =
         r#"operations[1] and operations[2] both name the key "k\x00"; a Batch names each key once"#;
-    refused(twice, Reason::BadKey, "operations[2].key", NONE, sentence);
+    refused(twice, Reason::BadKey, "operations[2].key", NONE, message);
     let large = BatchOperation {
         action: Some(Asked::Put(PutAction { value: vec![0; 101].into() })),
         ..step_put("b")
     };
-    let sentence =
+    let message =
         "operations[1].put.value is 101 bytes long; the limit is 100 bytes, set by max-value-size";
-    let refusal = draft(vec![step_put("a"), large]);
-    refused(
-        refusal,
-        Reason::BadValue,
-        "operations[1].put.value",
-        (100, "max-value-size"),
-        sentence,
-    );
-    let sentence = "operations[0].key is empty; a key has at least one byte";
-    refused(draft(vec![step_put("")]), Reason::BadKey, "operations[0].key", NONE, sentence);
+    let refusal = write(vec![step_put("a"), large]);
+    refused(refusal, Reason::BadValue, "operations[1].put.value", (100, "max-value-size"), message);
+    let message = "operations[0].key is empty; a key has at least one byte";
+    refused(write(vec![step_put("")]), Reason::BadKey, "operations[0].key", NONE, message);
 }
 
 #[test]
@@ -226,9 +220,9 @@ fn a_cancel_is_checked() {
         sequence: 3,
         ..CancelRequest::default()
     };
-    let draft = validate(&good, &RULES).unwrap();
-    assert_eq!(draft.key_hash(), key_hash(b"k"));
-    assert!(logged(&draft).session.is_some() && draft.operations().is_empty());
+    let write = validate(&good, &RULES).unwrap();
+    assert_eq!(write.key_hash(), key_hash(b"k"));
+    assert!(logged(&write).session.is_some() && write.operations().is_empty());
     for (bad, field) in [
         (CancelRequest { key: Bytes::new(), ..good.clone() }, "key"),
         (CancelRequest { session_id: Bytes::new(), ..good.clone() }, "session_id"),
@@ -250,9 +244,9 @@ fn shards(count: u64) -> Vec<MapShard> {
 #[test]
 fn a_batch_over_two_shards_names_keys_shards_and_the_remedy() {
     let shards = shards(64);
-    let draft =
+    let write =
         |keys: [&'static str; 2]| validate(&batch_of(keys.map(step_put).to_vec()), &RULES).unwrap();
-    let together = draft(["{t}a", "{t}b"]);
+    let together = write(["{t}a", "{t}b"]);
     assert_eq!(
         together.shard_in(&shards).unwrap().unwrap().id,
         owner(&shards, key_hash(b"t")).unwrap() as u64 + 1
@@ -268,14 +262,14 @@ fn a_batch_over_two_shards_names_keys_shards_and_the_remedy() {
         (invalid.reason(), invalid.field.as_str()),
         (Reason::CrossShard, "operations[1].key")
     );
-    let sentence = invalid.message;
+    let message = invalid.message;
     for part in [
         format!(r#"the key "a\xff" is in shard {a} and the key "b" in shard {b}"#),
         r#""{user1}:name" and "{user1}:mail""#.to_owned(),
     ] {
-        assert!(sentence.contains(&part), "{sentence}");
+        assert!(message.contains(&part), "{message}");
     }
-    assert!(draft(["a", "b"]).shard_in(&[]).unwrap().is_none(), "no map, no shard");
+    assert!(write(["a", "b"]).shard_in(&[]).unwrap().is_none(), "no map, no shard");
 }
 
 #[test]
@@ -304,8 +298,8 @@ fn an_invalid_request_is_a_failure_that_was_not_applied() {
 fn a_get_has_one_canonical_form() {
     let hash = |return_previous| {
         let get = BatchOperation { return_previous, ..step("k", Asked::Get(GetAction {})) };
-        let draft = validate(&batch_of(vec![get]), &RULES).unwrap();
-        content_hash(draft.operations())
+        let write = validate(&batch_of(vec![get]), &RULES).unwrap();
+        content_hash(write.operations())
     };
     assert_eq!(hash(true), hash(false));
 }
@@ -322,9 +316,9 @@ fn an_encoded_draft_is_what_apply_takes() {
     let request = PutRequest { session: Some(session), return_previous: true, ..put() };
     let increment = step("n", Asked::Increment(IncrementAction { delta: -4 }));
     let batch = batch_of(vec![step_put("k"), increment]);
-    let mut drafts = [validate(&request, &RULES).unwrap(), validate(&batch, &RULES).unwrap()];
-    for (draft, index) in drafts.iter_mut().zip(1..) {
-        let payload = draft.encode(3, 4, 2);
+    let mut writes = [validate(&request, &RULES).unwrap(), validate(&batch, &RULES).unwrap()];
+    for (write, index) in writes.iter_mut().zip(1..) {
+        let payload = write.encode(3, 4, 2);
         // All ones as the id: its birth is the log time of the test.
         let stamp = LogTime(u64::from_be_bytes([1; 8])).0;
         let entry =
@@ -336,10 +330,10 @@ fn an_encoded_draft_is_what_apply_takes() {
             other => panic!("{other:?}"),
         }
     }
-    assert!(logged(&drafts[0]).session.is_some() && logged(&drafts[1]).session.is_none());
-    let levels = drafts.each_ref().map(|draft| logged(draft).feature_level);
+    assert!(logged(&writes[0]).session.is_some() && logged(&writes[1]).session.is_none());
+    let levels = writes.each_ref().map(|write| logged(write).feature_level);
     assert_eq!(levels, [2, 1], "a version that knows no more applies a write without a session");
-    let session = logged(&drafts[0]).session.unwrap();
+    let session = logged(&writes[0]).session.unwrap();
     assert_eq!(session.client, &SESSION_KEY.client(None).as_bytes()[..]);
 }
 
@@ -348,8 +342,8 @@ fn an_encoded_draft_is_what_apply_takes() {
 fn no_command_has_a_level_above_the_cluster_version() {
     let request = PutRequest { session: Some(session(1, 0)), ..put() };
     for (cluster_version, level) in [(1, 1), (2, 2), (3, 2)] {
-        let mut draft = validate(&request, &RULES).unwrap();
-        let command = Command::decode(draft.encode(3, 4, cluster_version)).unwrap();
+        let mut write = validate(&request, &RULES).unwrap();
+        let command = Command::decode(write.encode(3, 4, cluster_version)).unwrap();
         assert_eq!(command.feature_level, level, "at cluster version {cluster_version}");
         let (Some(session), Some(Action::Write(write))) = (command.session, command.action) else {
             panic!("it is not the write of a session")
@@ -446,8 +440,8 @@ proptest! {
             },
         };
         let request = batch_of(keys.iter().map(operation).collect());
-        if let Ok(draft) = validate(&request, &RULES) {
-            let Some(Action::Write(write)) = &logged(&draft).action else { panic!("not a write") };
+        if let Ok(write) = validate(&request, &RULES) {
+            let Some(Action::Write(write)) = &logged(&write).action else { panic!("not a write") };
             prop_assert_eq!(quorate_state_machine::check_write(write, 1).unwrap(), Ok(()));
         }
     }

@@ -1,4 +1,4 @@
-//! The ways to a service: as a call or in a stream, to its node or to one that passes it on.
+//! Sends a request on each path: unary or pipelined, direct or forwarded.
 
 use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::condition::Expect;
@@ -144,13 +144,13 @@ pub async fn directly(kv: &KvService) -> Vec<Way> {
 
 /// All four ways, two of which lead through the node that is `asked` and has no replica.
 pub async fn all(kv: &KvService, asked: &Node) -> Vec<Way> {
-    let (address, mut ways) = to(kv, ["a call", "a stream"]).await;
+    let (address, mut paths) = to(kv, ["a call", "a stream"]).await;
     let map = MapCell::default();
     let shards = asked.shared.map().expect("a map").shards().len() as u64;
     map.offer(Map::new(map_of(vec![holder(&address)], shards)));
     let passing = changed(asked, |shared| shared.map = map);
-    ways.extend(to(&passing, ["a call through another node", "a stream through it"]).await.1);
-    ways
+    paths.extend(to(&passing, ["a call through another node", "a stream through it"]).await.1);
+    paths
 }
 
 async fn to(kv: &KvService, names: [&'static str; 2]) -> (String, Vec<Way>) {
@@ -166,7 +166,7 @@ impl Way {
     pub async fn ask(&self, asked: &Asked, timeout: Duration) -> Ended {
         match (&asked.request, &self.stream) {
             (Sent::Operation(operation), Some(client)) => {
-                self.in_stream(client.clone(), operation, timeout).await
+                self.stream_slot(client.clone(), operation, timeout).await
             }
             (_, Some(_)) => Ended::Nowhere,
             (request, None) => match self.call(request, timeout).await {
@@ -206,7 +206,7 @@ impl Way {
         }
     }
 
-    async fn in_stream(
+    async fn stream_slot(
         &self,
         mut client: KvClient<Channel>,
         operation: &Operation,
