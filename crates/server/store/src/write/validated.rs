@@ -8,6 +8,7 @@ use quorate_proto::method::Method;
 use quorate_proto::raft::v1::command::Action;
 use quorate_proto::raft::v1::{Command, CommandOperation, CommandSession};
 use quorate_proto::v1::{Failure, MapShard, Reason, WriteSession};
+use quorate_proto::version::AUTH_LEVEL;
 use quorate_state_machine::{ClientTag, SessionId, WriteKey, command};
 
 use super::command::{WriteAction, WriteCommand, WriteOptions};
@@ -111,6 +112,20 @@ impl ValidatedWrite {
         Ok(Some(shard))
     }
 
+    /// Rejects a command that some node of the cluster could not apply, or decode if forwarded.
+    /// Commands up to [`AUTH_LEVEL`] are exempt: [`Self::encode`] downgrades them where necessary.
+    pub(super) fn check_version(&self, cluster_version: u32) -> Result<(), Failure> {
+        let level = self.command.feature_level;
+        if level <= cluster_version.max(AUTH_LEVEL) {
+            return Ok(());
+        }
+        let message = format!(
+            "the write requires cluster version {level}, but the cluster has {cluster_version}; \
+             upgrade every node"
+        );
+        Err(Failure::of(Reason::NotOffered, message))
+    }
+
     /// Encodes the log entry's payload for a shard and epoch, at a feature level that every node of
     /// a cluster of this version can apply.
     pub fn encode(&mut self, shard: u64, shard_epoch: u64, cluster_version: u32) -> Bytes {
@@ -189,4 +204,21 @@ fn cross_shard(first: (u64, &Bytes), other: (u64, &Bytes), at: usize) -> Failure
         ShownKey(hash_tag(other.1)),
     );
     invalid(Reason::CrossShard, &format!("operations[{at}].key"), message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_of_a_new_level_requires_that_cluster_version() {
+        let check = |feature_level, cluster_version| {
+            let command = Command { feature_level, ..Command::default() };
+            let options = WriteCommand::batch(Vec::new()).options;
+            let write = ValidatedWrite { command, key: Bytes::new(), options };
+            write.check_version(cluster_version).map_err(|failure| failure.reason())
+        };
+        assert_eq!([check(2, 1), check(4, 3), check(5, 5)], [Ok(()); 3]);
+        assert_eq!(check(5, 4), Err(Reason::NotOffered));
+    }
 }
