@@ -325,7 +325,7 @@ fn an_encoded_draft_is_what_apply_takes() {
             Entry { term: Term(1), index: Index(index), kind: EntryKind::Command, stamp, payload };
         match machine.apply_entry(&entry, &mut rows).unwrap() {
             quorate_state_machine::Applied::Command(WriteAnswer::Done(done)) => {
-                assert!(done.applied)
+                assert!(done.applied);
             }
             other => panic!("{other:?}"),
         }
