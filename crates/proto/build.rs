@@ -14,7 +14,7 @@ const CLIENT_FILES: [&str; 4] = [
     "quorate/v1/auth.proto",
 ];
 
-/// The contract between nodes, and the content of their logs.
+/// The peer protocol and the log entry format.
 const NODE_FILES: &str = "quorate/raft/v1";
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -1,11 +1,11 @@
-//! The gRPC codes: their number and their names.
+//! Names of the gRPC status codes.
 
 use tonic::Code;
 
-/// How many codes gRPC has; their numbers are those below.
+/// The number of gRPC status codes. They are numbered `0..CODES`.
 pub const CODES: usize = 17;
 
-/// The name of a code as in the documents of gRPC, such as `UNAVAILABLE`.
+/// Returns the canonical name of a code, such as `UNAVAILABLE`.
 #[must_use]
 pub const fn code_name(code: Code) -> &'static str {
     match code {
@@ -29,7 +29,7 @@ pub const fn code_name(code: Code) -> &'static str {
     }
 }
 
-/// The name of the code with this number; UNKNOWN for one that gRPC does not have.
+/// Returns the canonical name of a numeric code, or `UNKNOWN` if gRPC does not define it.
 #[must_use]
 pub fn name_of_number(code: i32) -> &'static str {
     code_name(Code::from(code))
@@ -48,7 +48,7 @@ mod tests {
         assert_eq!(Code::from(CODES as i32), Code::Unknown, "a code has no place");
     }
 
-    /// `Code` prints `FailedPrecondition`, the documents have FAILED_PRECONDITION.
+    /// `Code` prints `FailedPrecondition`; the canonical name is `FAILED_PRECONDITION`.
     #[test]
     fn the_names_are_those_of_the_codes() {
         for number in 0..i32::try_from(CODES).unwrap() {

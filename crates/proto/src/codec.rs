@@ -1,7 +1,7 @@
-//! The codec of all calls: that of tonic for prost, with buffers that fit their messages.
+//! The Protobuf codec for all RPCs, with buffers sized to their messages.
 //!
-//! tonic gives each call 8 KiB for each direction, which a short message keeps as long as any of
-//! its fields lives; and a long message is copied whenever its buffer doubles.
+//! By default tonic allocates 8 KiB per request and direction. A small message keeps that buffer
+//! alive as long as any of its fields, and a large message is copied each time the buffer doubles.
 
 use std::marker::PhantomData;
 
@@ -10,20 +10,20 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, EncodeBuf};
 use tonic_prost::ProstDecoder;
 
-/// A buffer begins with this many bytes: enough for most calls.
+/// Initial buffer size, which is enough for most messages.
 const BUFFER_BYTES: usize = 512;
-/// Messages of a stream that are ready together are sent together up to this size, as by default.
-const TOGETHER_BYTES: usize = 32 << 10;
+/// Stream messages that are ready are batched up to this size. This is tonic's default.
+const BATCH_BYTES: usize = 32 << 10;
 
 fn buffers() -> BufferSettings {
-    BufferSettings::new(BUFFER_BYTES, TOGETHER_BYTES)
+    BufferSettings::new(BUFFER_BYTES, BATCH_BYTES)
 }
 
 /// Encodes messages of type `T` and decodes those of type `U`.
 #[derive(Debug, Default)]
 pub struct Codec<T, U>(PhantomData<(T, U)>);
 
-/// Encodes each message into room that is taken at once.
+/// An encoder that reserves the full size of each message before writing it.
 #[derive(Debug)]
 pub struct Encoder<T>(PhantomData<T>);
 

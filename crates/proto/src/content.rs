@@ -1,8 +1,8 @@
 //! Content hash of a write, which detects a session sequence reused with other content.
 //!
-//! It is computed over a canonical form, never over received bytes: two encoders may encode one
-//! message differently, and a retry may be sent by another client. The form, with all numbers
-//! little-endian and a *string* being its length as u32 and its bytes:
+//! The hash covers a canonical form rather than the received bytes, because a retry may come from a
+//! client that encodes the message differently. Integers are little-endian, and a *string* is a u32
+//! length followed by the bytes:
 //!
 //! ```text
 //! u8 the form's version; u32 number of operations; then for each operation:
@@ -13,15 +13,12 @@
 //! in version 3 then: the tag of the principal, 16 bytes
 //! ```
 //!
-//! Version 1 is hashed with xxh3_64, which finds mistakes; but who chooses the writes easily makes
-//! two of one hash, and the second would get the answer of the first. Versions 2 and 3 are hashed
-//! with SHA-256.
+//! Version 1 uses xxh3_64, which detects mistakes but not crafted collisions: a colliding write
+//! would receive the first write's response. Versions 2 and 3 use SHA-256.
 //!
-//! The principal is the last part of the form, only where the write has one, and a write without
-//! one keeps version 2: what was stored before there were principals is compared as before.
-//! Another principal that repeats the (session, sequence) of a write gets SEQUENCE_REUSED so, and
-//! never the stored answer. A row of version 1 is of a write without a principal, and never of a
-//! write that has one.
+//! Only writes with a principal use version 3, so digests stored before principals existed still
+//! match. A different principal that reuses a session and sequence gets SEQUENCE_REUSED, never the
+//! cached response. A version 1 row never matches a write that has a principal.
 
 use sha2::{Digest, Sha256};
 use xxhash_rust::xxh3::Xxh3;
@@ -34,20 +31,21 @@ use crate::v1::condition::Expect;
 /// The length of a [`content_digest`] in bytes.
 pub const CONTENT_DIGEST_BYTES: usize = 16;
 
-/// xxh3_64, seed 0, of version 1 of the canonical form of a write's operations.
+/// Returns the xxh3_64 (seed 0) of `operations` in canonical form version 1.
 #[must_use]
 pub fn content_hash(operations: &[CommandOperation]) -> u64 {
-    Form(Xxh3::new()).of(1, operations).digest()
+    CanonicalHasher(Xxh3::new()).hash(1, operations).digest()
 }
 
-/// SHA-256 of the canonical form of a write's operations, cut to 128 bits: to find two writes of
-/// one digest takes 2^64 attempts. The form is of version 2, or of version 3 with a principal.
+/// Returns the SHA-256 of `operations` in canonical form, truncated to 128 bits, so finding a
+/// collision takes 2^64 attempts. Uses form version 3 if there is a principal, otherwise version 2.
 #[must_use]
 pub fn content_digest(
     operations: &[CommandOperation],
     principal: Option<&[u8; PRINCIPAL_TAG_BYTES]>,
 ) -> [u8; CONTENT_DIGEST_BYTES] {
-    let mut form = Form(Sha256::new()).of(if principal.is_some() { 3 } else { 2 }, operations);
+    let mut form =
+        CanonicalHasher(Sha256::new()).hash(if principal.is_some() { 3 } else { 2 }, operations);
     if let Some(principal) = principal {
         Digest::update(&mut form, principal);
     }
@@ -57,7 +55,7 @@ pub fn content_digest(
     cut
 }
 
-/// What takes the bytes of the canonical form.
+/// A streaming hash function.
 trait Hasher {
     fn update(&mut self, bytes: &[u8]);
 }
@@ -74,12 +72,12 @@ impl Hasher for Sha256 {
     }
 }
 
-/// A hasher that is fed the canonical form.
-struct Form<H>(H);
+/// Feeds the canonical form to a hasher.
+struct CanonicalHasher<H>(H);
 
-impl<H: Hasher> Form<H> {
-    /// The hasher after the whole form of this version.
-    fn of(mut self, version: u8, operations: &[CommandOperation]) -> H {
+impl<H: Hasher> CanonicalHasher<H> {
+    /// Hashes `version` and `operations`, and returns the hasher.
+    fn hash(mut self, version: u8, operations: &[CommandOperation]) -> H {
         self.byte(version);
         self.length(operations.len());
         for operation in operations {
@@ -178,7 +176,7 @@ mod tests {
         assert_eq!(content_hash(&operations), xxh3_64(&with_version(1)));
         let digest = Sha256::digest(with_version(2));
         assert_eq!(content_digest(&operations, None), digest[..16]);
-        // Rows keep it: what one version writes another one compares.
+        // The digest is persisted, so all versions must compute the same value.
         let hex = "db2fbe1b69c0e53dce183a2aba807e44";
         assert_eq!(hex::encode(content_digest(&operations, None)), hex);
 
@@ -189,7 +187,7 @@ mod tests {
         assert_eq!(hex::encode(digest), "6bb0fa0e1452a362bd2c649a62b4afcf");
     }
 
-    /// Otherwise one principal would get the answer that is stored for another.
+    /// Otherwise one principal could receive another's cached response.
     #[test]
     fn writes_of_two_principals_or_of_none_differ() {
         let operations = [operation("k", Kind::Delete(DeleteKey {}))];

@@ -1,5 +1,5 @@
-//! Failures in a gRPC status: the standard details under the domain `quorate`, followed by the
-//! [`Failure`] itself.
+//! Encoding of a [`Failure`] in a gRPC status: the standard error details, in the domain `quorate`,
+//! followed by the `Failure` itself.
 
 use std::collections::HashMap;
 
@@ -21,8 +21,8 @@ const RETRY_INFO: &str = "google.rpc.RetryInfo";
 const REQUEST_INFO: &str = "google.rpc.RequestInfo";
 
 impl Failure {
-    /// A failure with the code and outcome that the error table gives its reason. The message is a
-    /// sentence for people, cut to 1 KiB.
+    /// Creates a failure with the code and outcome that the error table lists for `reason`. The
+    /// message is truncated to 1 KiB.
     #[must_use]
     pub fn of(reason: Reason, message: impl Into<String>) -> Self {
         let mut message = message.into();
@@ -36,18 +36,23 @@ impl Failure {
         }
     }
 
-    /// Whether this is the answer that a session remembers for a write: the sequence was barred by
-    /// Cancel, or its increment found a value that is not a number. It then holds for all attempts,
-    /// earlier and later ones. Any other refusal does not cover an attempt that was sent before.
+    /// Returns whether the session caches this failure as the write's response: the sequence was
+    /// cancelled, or an increment found a non-numeric value. Such a failure holds for every
+    /// attempt. Other rejections say nothing about earlier attempts.
     #[must_use]
-    pub fn is_remembered(&self) -> bool {
+    pub fn is_cached(&self) -> bool {
         matches!(self.reason(), Reason::SequencePast | Reason::NotANumber)
             && self.outcome() == Outcome::NotApplied
     }
 
-    /// The value for the status's `grpc-status-details-bin`: an encoded `google.rpc.Status` with
-    /// ErrorInfo, RetryInfo if there is a time to wait, RequestInfo if there is an id, and the
-    /// failure itself.
+    /// Alias of [`Self::is_cached`].
+    #[must_use]
+    pub fn is_remembered(&self) -> bool {
+        self.is_cached()
+    }
+
+    /// Encodes the `grpc-status-details-bin` value: a `google.rpc.Status` containing `ErrorInfo`,
+    /// `RetryInfo` (if there is a delay), `RequestInfo` (if there is an id) and this failure.
     #[must_use]
     pub fn to_details(&self, request_id: &str) -> Bytes {
         let mut details = vec![any(ERROR_INFO, &self.error_info())];
@@ -65,9 +70,9 @@ impl Failure {
         status.encode_to_vec().into()
     }
 
-    /// Reads the output of [`Failure::to_details`]: the failure, and the request id or an empty
-    /// string. `None` when the bytes hold no Quorate failure, as with a status made by a proxy or
-    /// the gRPC library.
+    /// Decodes the output of [`Failure::to_details`] into the failure and the request id, which may
+    /// be empty. Returns `None` if there is no Quorate failure, as in a status from a proxy or the
+    /// gRPC library.
     #[must_use]
     pub fn from_details(details: &[u8]) -> Option<(Failure, String)> {
         let status = pb::Status::decode(details).ok()?;
@@ -111,7 +116,7 @@ impl Failure {
     }
 }
 
-/// Cuts a message to the limit, between two characters.
+/// Truncates a message to the size limit, at a character boundary.
 fn truncate(message: &mut String) {
     if message.len() > FAILURE_MESSAGE_BYTES_MAX {
         let end = message.floor_char_boundary(FAILURE_MESSAGE_BYTES_MAX - '…'.len_utf8());

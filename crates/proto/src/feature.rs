@@ -1,20 +1,19 @@
-//! Features beyond the first version, which a request may require of the node that carries it out.
+//! Optional features that a request can require of the node that executes it.
 
 use crate::v1::Feature;
 
-/// The features of this version; none so far.
+/// The features that this version supports.
 pub const FEATURES: [Feature; 0] = [];
 
 impl Feature {
-    /// The name for people: `ttl` of FEATURE_TTL.
+    /// Returns the display name, such as `ttl` for `FEATURE_TTL`.
     #[must_use]
     pub fn name(self) -> String {
         let name = self.as_str_name();
         name.strip_prefix("FEATURE_").unwrap_or(name).to_lowercase()
     }
 
-    /// The first of the required features that this version lacks: its number, and its name where
-    /// this version knows one.
+    /// Returns the number of the first unsupported feature in `required`, and its variant if known.
     #[must_use]
     pub fn first_lacking(required: &[u32]) -> Option<(u32, Option<Feature>)> {
         let lacks = |number: &&u32| !FEATURES.iter().any(|known| *known as u32 == **number);

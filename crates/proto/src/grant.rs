@@ -1,4 +1,4 @@
-//! Rights and grants, as nodes and tools make and show them.
+//! Construction and formatting of permissions ([`Right`]) and grants.
 
 use std::fmt;
 
@@ -7,13 +7,13 @@ use bytes::Bytes;
 use crate::limits::BEARER_TOKEN_BYTES_MAX;
 use crate::v1::{Failure, Grant, Reason, Right};
 
-/// The role that is built in.
+/// The name of the built-in role.
 pub const ROOT: &str = "root";
 
-/// The metadata with the token of a call: `Bearer TOKEN`.
+/// The metadata key that carries `Bearer TOKEN`.
 pub const AUTHORIZATION: &str = "authorization";
 
-/// How much of a key a sentence shows.
+/// Maximum number of key bytes shown in a message.
 const SHOWN_KEY_BYTES: usize = 48;
 
 /// Checks the length of a bearer token.
@@ -33,40 +33,46 @@ pub fn check_token_length(token: &str) -> Result<(), Failure> {
     Err(Failure { field, limit, ..Failure::of(Reason::TooLarge, message) })
 }
 
-/// The rights of [`ROOT`]: all.
+/// Returns the grants of [`ROOT`], which has every permission.
 pub fn root_grants() -> impl Iterator<Item = Grant> {
     (1..).map_while(|number| Right::try_from(number).ok()).map(Grant::of)
 }
 
 impl Right {
-    /// The name for people: `read` of RIGHT_READ.
+    /// Returns the display name, such as `read` for `RIGHT_READ`.
     #[must_use]
     pub fn name(self) -> String {
         self.as_str_name().trim_start_matches("RIGHT_").to_lowercase()
     }
 
-    /// Whether it is given for a range of keys.
+    /// Returns whether this permission applies to a key range.
+    #[must_use]
+    pub fn is_key_scoped(self) -> bool {
+        matches!(self, Self::Read | Self::Write | Self::Watch | Self::Admin)
+    }
+
+    /// Alias of [`Self::is_key_scoped`].
     #[must_use]
     pub fn is_about_keys(self) -> bool {
-        matches!(self, Self::Read | Self::Write | Self::Watch | Self::Admin)
+        self.is_key_scoped()
     }
 }
 
 impl Grant {
-    /// A right for the cluster, or for all keys.
+    /// Grants `right` on the cluster, or on all keys.
     #[must_use]
     pub fn of(right: Right) -> Self {
         Self { right: right.into(), ..Self::default() }
     }
 
-    /// A right for one key.
+    /// Grants `right` on one key.
     #[must_use]
     pub fn of_key(right: Right, key: &[u8]) -> Self {
         let (start, end) = (Bytes::copy_from_slice(key), [key, &[0]].concat().into());
         Self { right: right.into(), start, end }
     }
 
-    /// A right for the keys that begin with a prefix.
+    /// Grants `right` on all keys that start with `prefix`.
     #[must_use]
     pub fn of_prefix(right: Right, prefix: &[u8]) -> Self {
         let mut end = prefix.to_vec();
@@ -76,13 +82,13 @@ impl Grant {
     }
 }
 
-/// As in `read on the prefix "a/"`.
+/// Formats a grant as, for example, `read on the prefix "a/"`.
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (right, start, end) = (self.right(), ShownKey(&self.start), ShownKey(&self.end));
         f.write_str(&right.name())?;
         match self {
-            _ if !right.is_about_keys() => Ok(()),
+            _ if !right.is_key_scoped() => Ok(()),
             _ if *self == Self::of(right) => write!(f, " on all keys"),
             _ if *self == Self::of_key(right, &self.start) => write!(f, " on the key {start}"),
             _ if *self == Self::of_prefix(right, &self.start) => {
@@ -94,7 +100,7 @@ impl fmt::Display for Grant {
     }
 }
 
-/// A key in a sentence: escaped, and cut where it is long.
+/// Formats a key for a message: quoted, escaped and, if long, truncated.
 pub struct ShownKey<'a>(pub &'a [u8]);
 
 impl fmt::Display for ShownKey<'_> {

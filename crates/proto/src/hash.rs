@@ -1,7 +1,7 @@
-//! Key hashing: which bytes of a key are hashed, how, and which shard owns the hash.
+//! Key hashing and the mapping from hashes to shards.
 //!
-//! This rule is part of the contract forever: a key's shard is computed by nodes, by clients in any
-//! language, and again when an old log is replayed.
+//! These rules must never change: nodes, clients in any language and the replay of old logs all
+//! have to compute the same shard for a key.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -35,11 +35,11 @@ pub fn key_hash(key: &[u8]) -> u64 {
     xxh3_64(hash_tag(key))
 }
 
-/// The range of shard `i` of `n` equal ones, `i` from 0, both ends inclusive. Range i starts at
-/// ceil(i·2^64/n).
+/// Returns the inclusive bounds of range `i` (zero-based) when the hash space is divided into `n`
+/// equal ranges. Range `i` starts at ceil(i·2^64/n).
 ///
 /// # Panics
-/// When `i >= n`.
+/// If `i >= n`.
 #[must_use]
 pub fn even_range(i: u64, n: u64) -> (u64, u64) {
     assert!(i < n, "shard {i} of {n}");
@@ -48,8 +48,8 @@ pub fn even_range(i: u64, n: u64) -> (u64, u64) {
     (start(i) as u64, (start(i + 1) - 1) as u64)
 }
 
-/// The position of the shard that owns a hash, among shards in the order of their ranges; `None` if
-/// the ranges have a gap there.
+/// Returns the index of the shard that owns `hash`, or `None` if no range contains it. `shards`
+/// must be sorted by range.
 #[must_use]
 pub fn owner(shards: &[MapShard], hash: u64) -> Option<usize> {
     let i = shards.partition_point(|s| s.last < hash);

@@ -1,25 +1,25 @@
-//! Identities of data directories and clusters, which nodes exchange.
+//! Identifiers of data directories and clusters.
 
 use std::fmt;
 
-/// The identity of a data directory: 128 random bits, drawn once for each.
+/// Identifies a data directory: 128 random bits, generated once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub u128);
 
-/// The identity of a cluster: 128 bits computed from the list of its first members.
+/// Identifies a cluster: 128 bits derived from its initial members.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
 macro_rules! id128 {
     ($name:ident) => {
         impl $name {
-            /// The 16 bytes of the id on the wire, big-endian.
+            /// Returns the big-endian wire encoding.
             #[must_use]
             pub fn to_bytes(self) -> [u8; 16] {
                 self.0.to_be_bytes()
             }
 
-            /// The id in these bytes; `None` unless there are 16.
+            /// Decodes an id. Returns `None` unless `bytes` is 16 bytes long.
             #[must_use]
             pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
                 bytes.try_into().ok().map(|bytes| Self(u128::from_be_bytes(bytes)))

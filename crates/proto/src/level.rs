@@ -1,22 +1,21 @@
-//! Read levels: one row for each, with its name and its guarantee.
-//! The server, the client, the metrics and kvctl read this table.
+//! The table of read levels, shared by the server, the client, metrics and kvctl.
 
 use crate::v1::ReadLevel;
 
-/// A read level.
+/// The properties of a read level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LevelRow {
-    /// Its number on the wire.
+    /// The wire value.
     pub level: ReadLevel,
-    /// Its name in the command line, in metrics and in messages.
+    /// The name used on the command line, in metrics and in messages.
     pub name: &'static str,
-    /// What a read sees, in a few words for people.
+    /// A short description of the guarantee.
     pub guarantee: &'static str,
     /// Whether the leader must confirm a read at this level; any replica may serve the others.
     pub needs_leader: bool,
 }
 
-/// Every level, the strongest first.
+/// All levels, strongest first.
 pub const LEVELS: [LevelRow; 5] = [
     LevelRow {
         level: ReadLevel::Linearizable,
@@ -51,7 +50,7 @@ pub const LEVELS: [LevelRow; 5] = [
 ];
 
 impl ReadLevel {
-    /// The row of this level; the row of linearizable reads for an unspecified level.
+    /// Returns the properties of this level. An unspecified level is linearizable.
     #[must_use]
     pub const fn row(self) -> &'static LevelRow {
         &LEVELS[match self {
@@ -65,7 +64,7 @@ impl ReadLevel {
 }
 
 impl LevelRow {
-    /// The row of a number on the wire; none for 0 and for levels that this version does not know.
+    /// Looks up a level by wire value. Returns `None` for 0 and for unknown values.
     #[must_use]
     pub fn of_number(number: i32) -> Option<&'static LevelRow> {
         LEVELS.iter().find(|row| row.level as i32 == number)

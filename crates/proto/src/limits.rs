@@ -1,95 +1,93 @@
-//! Limits of the contract. Where a node's configuration changes one, `GetInfo` reports the node's
-//! value; these are the defaults, and the bounds that no configuration exceeds.
+//! API limits: defaults and hard upper bounds. `GetInfo` reports a node's configured values.
 
 use std::time::Duration;
 
-/// The longest key, in bytes.
+/// Maximum key size.
 pub const KEY_BYTES_MAX: usize = 4 << 10;
 
-/// The longest value by default, in bytes.
+/// Default maximum value size.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
 
-/// The longest value that a configuration may allow, in bytes: with a key and the frame of the
-/// request it stays below [`REQUEST_BYTES_MAX`].
+/// Upper bound on the configurable value size. It leaves space for the key and the other request
+/// fields within [`REQUEST_BYTES_MAX`].
 pub const VALUE_BYTES_CEILING: usize = REQUEST_BYTES_MAX - (64 << 10);
 
-/// The largest request, in bytes of its encoding.
+/// Maximum encoded size of a request.
 pub const REQUEST_BYTES_MAX: usize = 2 << 20;
 
-/// The largest message that either end decodes, in bytes. The gRPC library rejects larger ones.
+/// Maximum size of a received message. The gRPC library rejects larger messages.
 pub const DECODE_BYTES_MAX: usize = 4 << 20;
 
-/// The largest message that is ever sent, in bytes of its encoding.
+/// Maximum encoded size of a sent message.
 pub const MESSAGE_BYTES_MAX: usize = 7 << 19;
 
-/// The bytes of values that the gets of a Batch may return together.
+/// Maximum total size of the values returned by the gets of a Batch.
 pub const BATCH_ANSWER_BYTES_MAX: usize = 3 << 20;
 
-/// The most operations of a Batch. A Batch is one log entry and is applied as a whole.
+/// Maximum number of operations in a Batch, which is applied atomically as one log entry.
 pub const BATCH_OPERATIONS_MAX: usize = 4_096;
 
-/// The largest message of a Scan, in bytes, unless a single row is larger.
+/// Maximum size of a Scan message, unless a single row is larger.
 pub const SCAN_MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-/// The most rows of one Scan call.
+/// Maximum number of rows per Scan request.
 pub const SCAN_ROWS_MAX: u64 = 100_000;
 
-/// The most bytes of keys and values of one Scan call.
+/// Maximum total size of keys and values per Scan request.
 pub const SCAN_BYTES_MAX: u64 = 64 << 20;
 
-/// The longest duration of one Scan call, which is also how long it may pin an index.
+/// Maximum duration of a Scan request, and therefore of its pin on a log index.
 pub const SCAN_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The longest bearer token, in bytes.
+/// Maximum size of a bearer token.
 pub const BEARER_TOKEN_BYTES_MAX: usize = 16 << 10;
 
-/// The most parts of a session token.
+/// Maximum number of parts in a session token.
 pub const TOKEN_PARTS_MAX: usize = 4_096;
 
-/// The length of a session id as shards store it, in bytes: birth 8, node 4, counter 4, random 8.
+/// Size of a stored session id: creation time (8), node (4), counter (4) and random bytes (8).
 pub const SESSION_ID_BYTES: usize = 24;
 
-/// The length of the tag of a client, in bytes.
+/// Size of a client tag.
 pub const CLIENT_TAG_BYTES: usize = 16;
 
-/// The length of the tag of a principal, in bytes.
+/// Size of a principal tag.
 pub const PRINCIPAL_TAG_BYTES: usize = 16;
 
-/// The length of a session id as clients hold it, in bytes: the stored id, the tag of the client
-/// that it was opened for, and a MAC of 16.
+/// Size of a session id as sent to clients: the stored id, the client tag and a 16-byte MAC.
 pub const SESSION_WIRE_BYTES: usize = SESSION_ID_BYTES + CLIENT_TAG_BYTES + 16;
 
-/// The longest session id that clients must be able to hold, in bytes: other versions may give
-/// longer ones than [`SESSION_WIRE_BYTES`].
+/// Maximum session id size that clients must support. Other versions may issue ids longer than
+/// [`SESSION_WIRE_BYTES`].
 pub const SESSION_WIRE_BYTES_MAX: usize = 64;
 
-/// How long a session is valid from its birth by default.
+/// Default session lifetime, measured from creation.
 pub const SESSION_TTL: Duration = Duration::from_secs(600);
 
-/// The most sequences of one session that are not known to be answered.
+/// Maximum number of sequences per session whose responses the client has not acknowledged.
 pub const SESSION_UNANSWERED_MAX: u64 = 1_024;
 
-/// The total bytes of previous values that one stored answer keeps.
+/// Maximum total size of the previous values in a cached response.
 pub const STORED_PREVIOUS_BYTES_MAX: usize = 1 << 10;
 
-/// How far ahead of a shard's log time a session's birth may be.
+/// How far a session's creation time may be ahead of a shard's log time.
 pub const SESSION_FUTURE_MAX: Duration = Duration::from_secs(1);
 
-/// The length of cluster ids, histories and incarnations in bytes.
+/// Size of cluster ids, history ids and incarnations.
 pub const ID_BYTES: usize = 16;
 
-/// The most shards of a cluster.
+/// Maximum number of shards in a cluster.
 pub const SHARDS_MAX: u64 = 4_096;
 
-/// The most replicas of a shard.
+/// Maximum replication factor.
 pub const REPLICAS_MAX: u32 = 7;
 
-/// The deadline of a call that gives none.
+/// Timeout for requests without a deadline.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 
-/// The longest deadline of a call; a later one is cut to it.
+/// Maximum request timeout. Longer timeouts are clamped.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
-/// The longest message of a failure, in bytes. It is up to three times in one header list, of which
-/// common gRPC stacks accept 8 KiB.
+/// Maximum size of a failure message. The message appears up to three times in a header list, which
+/// common gRPC implementations limit to 8 KiB.
 pub const FAILURE_MESSAGE_BYTES_MAX: usize = 1 << 10;

@@ -1,7 +1,7 @@
-//! What a reader of a cluster map takes states and roles for, also those that it does not know.
+//! Queries on the cluster map.
 //!
-//! A newer node may have made the map. Its unknown fields are passed over and its unknown numbers
-//! are kept; keys are routed by the ranges alone.
+//! The map may come from a newer version. Unknown fields are ignored, unknown enum values are
+//! preserved, and routing depends only on the hash ranges.
 
 mod changes;
 
@@ -19,18 +19,18 @@ impl ClusterMap {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// Each group with its replicas, the meta group first.
+    /// Returns each group's id and replicas, starting with the meta group.
     pub fn groups(&self) -> impl Iterator<Item = (u64, &[MapReplica])> {
         let shards = self.shards.iter().map(|shard| (shard.id, &shard.replicas[..]));
         std::iter::once((0, &self.meta_replicas[..])).chain(shards)
     }
 
-    /// The shards of splits and merges that own no range: not yet, or no longer.
+    /// Returns the shards in a split or merge that do not yet, or no longer, own a range.
     pub fn standby(&self) -> impl Iterator<Item = &MapShard> {
         self.reshardings.iter().flat_map(|one| &one.standby)
     }
 
-    /// The shard with this id, also one that stands by.
+    /// Looks up a shard by id, including standby shards.
     #[must_use]
     pub fn shard(&self, id: u64) -> Option<&MapShard> {
         self.shards.iter().chain(self.standby()).find(|shard| shard.id == id)
@@ -42,7 +42,7 @@ impl ClusterMap {
         self.reshardings.iter().find(|one| one.shards().any(|id| id == shard))
     }
 
-    /// The shards that have taken the place of this one.
+    /// Returns the shards that replaced `shard`.
     #[must_use]
     pub fn children_of(&self, shard: u64) -> Vec<u64> {
         let lines = self
@@ -52,7 +52,7 @@ impl ClusterMap {
         lines.map(|line| line.child).collect()
     }
 
-    /// The replicas of a group; none of one that is not there.
+    /// Returns the replicas of a group, or an empty slice if the group does not exist.
     #[must_use]
     pub fn replicas_of(&self, group: u64) -> &[MapReplica] {
         match group {
@@ -67,14 +67,20 @@ impl ClusterMap {
         self.replicas_of(group).iter().find(|replica| replica.replica_id == id)
     }
 
-    /// Whether a replica was in a map and never will be again. Ids are given in order and once, so
-    /// this is the tombstone of every replica that has ended.
+    /// Returns whether a replica has been permanently removed. Ids are assigned in order and never
+    /// reused, so an assigned id that is missing from the map acts as a tombstone.
     #[must_use]
-    pub fn has_buried(&self, group: u64, replica: u64) -> bool {
+    pub fn is_tombstoned(&self, group: u64, replica: u64) -> bool {
         replica < self.next_replica_id && self.replica(group, replica).is_none()
     }
 
-    /// The move of a group, while it has one.
+    /// Alias of [`Self::is_tombstoned`].
+    #[must_use]
+    pub fn has_buried(&self, group: u64, replica: u64) -> bool {
+        self.is_tombstoned(group, replica)
+    }
+
+    /// Returns the move in progress for a group.
     #[must_use]
     pub fn move_of(&self, group: u64) -> Option<&MapMove> {
         self.moves.iter().find(|one| one.shard == group)
@@ -82,18 +88,19 @@ impl ClusterMap {
 }
 
 impl MapResharding {
-    /// What it is known by: its first child.
+    /// Returns the id of the first child, which identifies the split or merge.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.children.first().copied().unwrap_or(0)
     }
 
-    /// Its parents and children.
+    /// Returns the ids of the parents and children.
     pub fn shards(&self) -> impl Iterator<Item = u64> {
         self.parents.iter().chain(&self.children).copied()
     }
 
-    /// Whether the children have their replicas: from then on none of its shards moves.
+    /// Returns whether the children have been assigned replicas. After that, none of the shards
+    /// involved is moved.
     #[must_use]
     pub fn has_begun(&self) -> bool {
         self.standby.iter().all(|shard| !shard.replicas.is_empty())
@@ -107,13 +114,13 @@ impl MapResharding {
 }
 
 impl MapNode {
-    /// Whether it has no data directory: it is removed, or waits for a new one.
+    /// Returns whether the node has no data directory: it is removed or awaits a replacement.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         matches!(self.state(), MapNodeState::Removed | MapNodeState::Vacant)
     }
 
-    /// Whether it is a member that serves. False also for a state that this version does not know.
+    /// Returns whether the node is an active member. False for unknown states.
     #[must_use]
     pub fn is_member(&self) -> bool {
         self.state == MapNodeState::Unspecified as i32
@@ -121,14 +128,13 @@ impl MapNode {
 }
 
 impl MapShard {
-    /// Whether it is in the middle of nothing. False also for a state that this version does not
-    /// know.
+    /// Returns whether no split or merge is in progress. False for unknown states.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.state == MapShardState::Unspecified as i32
     }
 
-    /// Whether one of its voters is on this node.
+    /// Returns whether the shard has a voter on `node_id`.
     #[must_use]
     pub fn has_voter_on(&self, node_id: u64) -> bool {
         voters(&self.replicas).any(|replica| replica.node_id == node_id)
@@ -136,13 +142,13 @@ impl MapShard {
 }
 
 impl MapReplica {
-    /// Whether its data directory was given up.
+    /// Returns whether the replica's data directory was abandoned.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.role() == MapReplicaRole::Lost
     }
 
-    /// Whether it votes. False also for a role that this version does not know.
+    /// Returns whether the replica is a voter. False for unknown roles.
     #[must_use]
     pub fn is_voter(&self) -> bool {
         self.role == MapReplicaRole::Unspecified as i32
@@ -163,7 +169,7 @@ mod tests {
     use crate::hash::key_hash;
     use crate::v1::ClusterMap;
 
-    /// A map of two shards with a learner, and with numbers and a field that no version has yet.
+    /// Uses a map with two shards, a learner, unknown enum values and an unknown field.
     #[test]
     fn a_newer_map_is_read_and_routes_by_its_ranges() {
         let replica = |role| MapReplica { replica_id: 4, node_id: 2, role };
@@ -180,7 +186,7 @@ mod tests {
         let nodes = vec![MapNode { id: 2, state: 55, ..MapNode::default() }];
         let map = ClusterMap { nodes, shards: vec![lower, upper], ..ClusterMap::default() };
         let mut bytes = map.encode_to_vec();
-        // Field 100, a number.
+        // Field 100, a varint.
         bytes.extend_from_slice(&[0xa0, 0x06, 0x01]);
 
         let read = ClusterMap::decode(Bytes::from(bytes)).unwrap();

@@ -1,11 +1,11 @@
-//! The requests about the cluster's shape, which all go one way: to the leader of the meta group.
+//! Administrative requests, which the meta group's leader executes.
 
 pub use crate::raft::v1::order_request::Order;
 
 impl Order {
-    /// Whether it only asks.
+    /// Returns whether the request is a query or a dry run.
     #[must_use]
-    pub fn changes_nothing(&self) -> bool {
+    pub fn is_read_only(&self) -> bool {
         match self {
             Order::AddNode(request) => request.dry_run,
             Order::Decommission(request) => request.dry_run,
@@ -20,5 +20,11 @@ impl Order {
             Order::CancelMove(request) => request.dry_run,
             Order::ListMoves(_) | Order::VerifyShard(_) => true,
         }
+    }
+
+    /// Alias of [`Self::is_read_only`].
+    #[must_use]
+    pub fn changes_nothing(&self) -> bool {
+        self.is_read_only()
     }
 }

@@ -9,12 +9,12 @@ use crate::v1::{Outcome, Reason};
 pub struct ReasonRow {
     /// The reason.
     pub reason: Reason,
-    /// The gRPC code of the status. For OUTCOME_UNKNOWN it is DEADLINE_EXCEEDED instead when the
-    /// deadline is past.
+    /// The gRPC status code. OUTCOME_UNKNOWN uses DEADLINE_EXCEEDED instead if the deadline has
+    /// passed.
     pub code: Code,
-    /// The known effect of a write without a session that fails for this reason; unspecified where
-    /// only reads do. For a write with a session, "not applied" means this attempt, unless the
-    /// session remembers the answer: [`Failure::is_remembered`](crate::v1::Failure::is_remembered).
+    /// The outcome of a write without a session; unspecified if the reason applies only to reads.
+    /// With a session, "not applied" covers only this attempt, unless the failure is
+    /// [cached](crate::v1::Failure::is_cached).
     pub outcome: Outcome,
 }
 
@@ -22,9 +22,10 @@ const fn row(reason: Reason, code: Code, outcome: Outcome) -> ReasonRow {
     ReasonRow { reason, code, outcome }
 }
 
-/// The error table, in the order of the reasons' numbers.
+/// The error table, ordered by reason number.
 ///
-/// An unknown outcome is never UNAVAILABLE: clients and service meshes retry that by themselves.
+/// An unknown outcome never maps to UNAVAILABLE, which clients and service meshes retry
+/// automatically.
 pub const REASONS: [ReasonRow; 39] = [
     row(Reason::NoLeader, Code::Unavailable, Outcome::NotApplied),
     row(Reason::NoQuorum, Code::Unavailable, Outcome::NotApplied),

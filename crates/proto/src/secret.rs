@@ -1,41 +1,40 @@
-//! The secret of a cluster: what its nodes know and strangers do not.
+//! The shared cluster secret, and the MACs derived from it.
 //!
-//! No two uses share a key: each takes [`ClusterSecret::derive`] with a label of its own, and the
-//! secret itself is written nowhere but into its file.
+//! Each purpose gets a separate key from [`ClusterSecret::derive`]. The secret itself is only ever
+//! written to its file.
 
 use std::fmt;
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
-/// The label of the key by which nodes prove the secret to each other. The number is the wire
-/// version that it belongs to.
+/// Key label for the peer handshake. The number is the wire version.
 pub const PEER_LABEL: &str = "quorate hello v2";
 
-/// The label of the key by which a node that passes a call on proves the secret in that call.
+/// Key label for authenticating forwarded requests.
 pub const CALL_LABEL: &str = "quorate passed-on call v1";
 
-/// The label of the key by which nodes know the session ids that they gave.
+/// Key label for authenticating session ids.
 pub const SESSION_LABEL: &str = "quorate session id";
 
-/// Begins the line of the file; the number is the format.
+/// Prefix of the secret file. The number is the format version.
 const PREFIX: &str = "quorate-secret-1 ";
 
-/// The secret of a cluster: 32 random bytes, the same on each of its nodes.
+/// A secret of 32 random bytes, shared by all nodes of a cluster.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClusterSecret([u8; 32]);
 
 impl ClusterSecret {
-    /// The secret of these bytes, which the caller has drawn at random.
+    /// Creates a secret from `bytes`, which must be random.
     #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// The secret in the text of its file.
+    /// Parses the contents of a secret file.
     ///
     /// # Errors
-    /// A sentence about what was expected, which repeats nothing of the text.
+    /// Returns a description of the expected format. It never quotes the input.
     pub fn parse(text: &str) -> Result<Self, String> {
         let line = text.strip_suffix('\n').unwrap_or(text);
         let digits = line.strip_prefix(PREFIX).filter(|digits| digits.len() == 64);
@@ -46,14 +45,14 @@ impl ClusterSecret {
         }
     }
 
-    /// The text of its file.
+    /// Returns the contents of the secret file.
     #[must_use]
     pub fn to_text(&self) -> String {
         format!("{PREFIX}{}\n", hex::encode(self.0))
     }
 
-    /// The key for one use: HMAC-SHA256 of the label with the secret. It says nothing about the
-    /// secret or about the key of another label.
+    /// Derives a key as HMAC-SHA256(secret, `label`). The key reveals nothing about the secret or
+    /// the keys for other labels.
     #[must_use]
     pub fn derive(&self, label: &str) -> [u8; 32] {
         mac(&self.0, &[label.as_bytes()])
@@ -66,19 +65,19 @@ impl fmt::Debug for ClusterSecret {
     }
 }
 
-/// HMAC-SHA256 of the parts, one after another.
+/// Returns the HMAC-SHA256 of the concatenated `parts`.
 #[must_use]
 pub fn mac(key: &[u8; 32], parts: &[&[u8]]) -> [u8; 32] {
     keyed(key, parts).finalize().into_bytes().into()
 }
 
-/// Whether `given` is [`mac`] of the parts; takes the same time wherever they differ.
+/// Checks in constant time that `given` is the [`mac`] of `parts`.
 #[must_use]
 pub fn verify(key: &[u8; 32], parts: &[&[u8]], given: &[u8]) -> bool {
     keyed(key, parts).verify_slice(given).is_ok()
 }
 
-/// [`mac`] cut to its first 128 bits, where bytes are dear.
+/// Returns [`mac`] truncated to 128 bits, for use where size matters.
 #[must_use]
 pub fn mac_128(key: &[u8; 32], parts: &[&[u8]]) -> [u8; 16] {
     let mut cut = [0; 16];
@@ -86,15 +85,15 @@ pub fn mac_128(key: &[u8; 32], parts: &[&[u8]]) -> [u8; 16] {
     cut
 }
 
-/// Whether `given` is [`mac_128`] of the parts; takes the same time wherever they differ.
+/// Checks in constant time that `given` is the [`mac_128`] of `parts`.
 #[must_use]
 pub fn verify_128(key: &[u8; 32], parts: &[&[u8]], given: &[u8]) -> bool {
-    // The library takes any shorter part of the MAC as well.
+    // `verify_truncated_left` would also accept a shorter prefix.
     given.len() == 16 && keyed(key, parts).verify_truncated_left(given).is_ok()
 }
 
 fn keyed(key: &[u8; 32], parts: &[&[u8]]) -> Hmac<Sha256> {
-    // A key of any length is valid, and `new` takes the length of a block.
+    // HMAC accepts keys of any length, but `new` requires a block-sized key.
     let mut mac = Hmac::<Sha256>::new_from_slice(key).unwrap_or_else(|_| unreachable!());
     parts.iter().for_each(|part| mac.update(part));
     mac
@@ -133,8 +132,7 @@ mod tests {
         }
     }
 
-    /// The second case of RFC 4231, and a key that must stay as it is: nodes of two versions
-    /// compute it.
+    /// Checks test case 2 of RFC 4231, and the derived keys, which must match across versions.
     #[test]
     fn keys_are_hmac_sha256_of_their_labels() {
         let mut key = [0; 32];

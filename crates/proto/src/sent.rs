@@ -1,12 +1,14 @@
-//! Whether a failed request ever left this process: the one proof that a write which got no answer
-//! was not applied. Clients, and nodes that pass calls on, must agree on it.
+//! Detects requests that failed before they were sent.
+//!
+//! This is the only proof that a write without a response was not applied, so clients and
+//! forwarding nodes share the check.
 
 use std::error::Error;
 
-/// Whether this error of a request, or a cause of it, proves that nothing was sent: the connection
-/// could not be made, or it ended while the request still waited to be sent.
+/// Returns whether `error` or one of its sources proves that the request was never sent: connecting
+/// failed, or the connection closed while the request was still queued.
 #[must_use]
-pub fn never_left(error: &(dyn Error + 'static)) -> bool {
+pub fn is_unsent(error: &(dyn Error + 'static)) -> bool {
     let mut next = Some(error);
     while let Some(error) = next {
         let canceled = error.downcast_ref().is_some_and(hyper::Error::is_canceled);
@@ -16,4 +18,10 @@ pub fn never_left(error: &(dyn Error + 'static)) -> bool {
         next = error.source();
     }
     false
+}
+
+/// Alias of [`is_unsent`].
+#[must_use]
+pub fn never_left(error: &(dyn Error + 'static)) -> bool {
+    is_unsent(error)
 }

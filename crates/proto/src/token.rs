@@ -2,24 +2,24 @@
 
 use crate::v1::{ClusterMap, Receipt, SessionToken, SessionTokenPart};
 
-/// The error of merging two tokens of different clusters, or of different histories of one cluster.
+/// The error returned when merging tokens from different clusters or histories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ForeignToken;
 
 impl std::fmt::Display for ForeignToken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("the session token is of another cluster or of another history of this one")
+        f.write_str("the session token belongs to another cluster or history")
     }
 }
 
 impl std::error::Error for ForeignToken {}
 
 impl SessionToken {
-    /// Merges `other` into this token: of each shard the greater index. Afterwards the parts are in
-    /// shard order. An empty token adopts the cluster and history of the other one.
+    /// Merges `other` into this token, keeping the higher index for each shard and sorting the
+    /// parts by shard. An empty token adopts the cluster and history of `other`.
     ///
     /// # Errors
-    /// When the tokens are of different clusters or histories; this one is then unchanged.
+    /// Fails, leaving this token unchanged, if the clusters or histories differ.
     pub fn merge(&mut self, other: &SessionToken) -> Result<(), ForeignToken> {
         if other.parts.is_empty() && other.cluster_id.is_empty() {
             return Ok(());
@@ -43,8 +43,8 @@ impl SessionToken {
         Ok(())
     }
 
-    /// Replaces the parts of shards that were split or merged by parts of those that own their keys
-    /// in this map, so that a token does not grow with each of them. The parts must be in order.
+    /// Replaces the parts for split or merged shards with parts for their successors in `map`, so
+    /// that the token does not accumulate retired shards. The parts must be sorted by shard.
     pub fn follow(&mut self, map: &ClusterMap) {
         let mut ended = std::collections::BTreeSet::new();
         for line in &map.lineage {
@@ -61,14 +61,14 @@ impl SessionToken {
         self.parts.retain(|part| !ended.contains(&part.shard));
     }
 
-    /// The index seen of a shard; 0 = nothing. The parts may be in any order.
+    /// Returns the index observed for `shard`, or 0 if none. The parts need not be sorted.
     #[must_use]
     pub fn index_of(&self, shard: u64) -> u64 {
         let of_shard = self.parts.iter().filter(|p| p.shard == shard);
         of_shard.map(|p| p.index).max().unwrap_or(0)
     }
 
-    /// The token of the shard and index in a receipt.
+    /// Creates a token for the shard and index in `receipt`.
     #[must_use]
     pub fn of_receipt(cluster_id: bytes::Bytes, receipt: &Receipt) -> Self {
         Self {
@@ -79,7 +79,7 @@ impl SessionToken {
         }
     }
 
-    /// Raises one part; the parts must be in shard order.
+    /// Raises the index for `shard` to at least `index`. The parts must be sorted by shard.
     fn raise(&mut self, shard: u64, index: u64) {
         match self.parts.binary_search_by_key(&shard, |p| p.shard) {
             Ok(i) => self.parts[i].index = self.parts[i].index.max(index),

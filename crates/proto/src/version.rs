@@ -1,36 +1,35 @@
-//! Version and build of this program.
+//! The version, feature level and build of this binary.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The version, such as `0.1.0`.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The highest feature level of this program: of the commands that it applies, and what it names in
-/// a Hello. Commands of a level are proposed once the cluster version of the map has reached it.
+/// The highest feature level that this binary can apply, as advertised in `Hello`. Commands of a
+/// level are proposed only after the cluster version has reached that level.
 pub const FEATURE_LEVEL: u32 = 4;
 
-/// The feature level from which on a cluster changes its nodes and moves its replicas.
+/// The feature level that introduces membership changes and replica moves.
 pub const SHAPE_LEVEL: u32 = 3;
 
-/// The feature level from which on the meta group has keys, such as that of the auth state, and
-/// sessions have principals.
+/// The feature level that introduces meta group records, such as the auth state, and session
+/// principals.
 pub const AUTH_LEVEL: u32 = 4;
 
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 
-/// The feature level of this process: [`FEATURE_LEVEL`], unless it pretends another one.
+/// Returns the feature level of this process: [`FEATURE_LEVEL`], unless a test overrides it.
 #[must_use]
 pub fn feature_level() -> u32 {
     LEVEL_OF_PROCESS.load(Ordering::Relaxed)
 }
 
-/// Makes this process one of another feature level, for the whole-system tests: they need nodes of
-/// older and newer versions.
+/// Overrides the feature level, so that system tests can simulate older and newer nodes.
 pub fn pretend_feature_level(level: u32) {
     LEVEL_OF_PROCESS.store(level, Ordering::Relaxed);
 }
 
-/// The build target and profile, for people: `x86_64-linux release`.
+/// Returns the build target and profile, such as `x86_64-linux release`.
 #[must_use]
 pub fn build() -> String {
     let profile = if cfg!(debug_assertions) { "debug" } else { "release" };

@@ -1,4 +1,4 @@
-//! Rules of the contract, checked on the compiled descriptors.
+//! Checks the API conventions against the compiled descriptors.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,8 +30,7 @@ enum Type<'f> {
     Enum(&'f EnumDescriptorProto),
 }
 
-/// Every message and enum of a file with its path in it and its full name, but for the entries of
-/// maps.
+/// Returns the source path and full name of every message and enum in a file, except map entries.
 fn types(file: &FileDescriptorProto) -> Vec<(Vec<i32>, String, Type<'_>)> {
     fn add<'f>(
         (path, outer): (Vec<i32>, &str),
@@ -61,7 +60,7 @@ fn types(file: &FileDescriptorProto) -> Vec<(Vec<i32>, String, Type<'_>)> {
     found
 }
 
-/// Fails with everything that breaks the rule.
+/// Panics with a list of the violations, if there are any.
 fn assert_none(rule: &str, wrong: &[String]) {
     assert!(wrong.is_empty(), "{rule}; not so:\n{}", wrong.join("\n"));
 }
@@ -116,8 +115,7 @@ fn every_declaration_has_a_comment() {
     assert_none("every part of the contract says what it means", &bare);
 }
 
-/// The rules of Buf's category STANDARD that are about names, but that services are called `Kv` and
-/// not `KvService`.
+/// Checks the naming rules of Buf's STANDARD category, except for the `Service` suffix.
 #[test]
 fn names_are_of_one_style() {
     let mut wrong = Vec::new();
@@ -193,8 +191,7 @@ fn is_pascal(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_alphanumeric())
 }
 
-/// A length of time is a `google.protobuf.Duration`. Numbers are moments and, between clocks, what
-/// may be negative.
+/// Durations use `google.protobuf.Duration`. Only timestamps and signed clock offsets are integers.
 #[test]
 fn lengths_of_time_are_durations() {
     const NUMBERS: [&str; 2] = ["clock_ms", "clock_offset_ms"];
@@ -214,7 +211,7 @@ fn lengths_of_time_are_durations() {
     assert_none("lengths of time are durations", &wrong);
 }
 
-/// Otherwise a node that lacks a feature would carry the request out without it.
+/// Otherwise a node would silently ignore a feature that it does not support.
 #[test]
 fn every_request_can_require_features() {
     let files = ours(FILE_DESCRIPTOR_SET);
@@ -227,8 +224,8 @@ fn every_request_can_require_features() {
     }
 }
 
-/// Each request of Kv about keys says in which keyspace they are, and may say in which shard. An
-/// operation of a Pipeline is such a request itself, and a session is for all keys.
+/// Pipeline is exempt because each operation is itself a request, and OpenSession because a session
+/// covers all keys.
 #[test]
 fn every_request_about_keys_has_a_keyspace_and_a_route() {
     let files = ours(FILE_DESCRIPTOR_SET);
@@ -242,7 +239,7 @@ fn every_request_about_keys_has_a_keyspace_and_a_route() {
     }
 }
 
-/// In `kv.proto` one meaning has one number, and the reserved numbers are unused.
+/// In `kv.proto`, equivalent fields share a number, and the reserved numbers are unused.
 #[test]
 fn fields_of_one_meaning_have_one_number_in_kv() {
     let fixed: BTreeMap<&str, i32> = BTreeMap::from([
@@ -263,7 +260,7 @@ fn fields_of_one_meaning_have_one_number_in_kv() {
             if let Some(number) = fixed.get(field.name()) {
                 assert_eq!(field.number(), *number, "{name}");
             }
-            // What is seldom sent may have two bytes.
+            // Rarely sent fields may have two-byte tags.
             let common = field.name() != "required_features";
             assert!(
                 field.number() <= 15 || !common,

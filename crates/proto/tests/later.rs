@@ -1,5 +1,5 @@
-//! What is decided of later versions: names, numbers and types that no version may move. The tables
-//! are in docs/internals/formats.md.
+//! Pins the names, numbers and types that future versions must preserve. See
+//! docs/internals/formats.md.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ fn enumeration<'a>(set: &'a FileDescriptorSet, name: &str) -> &'a EnumDescriptor
     all.find(|one| one.name() == name).unwrap_or_else(|| panic!("there is no enum {name}"))
 }
 
-/// `name = number: type` of a field, as the golden lines below have it; `*` = repeated.
+/// Formats a field as `name = number: type`; `*` marks a repeated field.
 fn lines_of(message: &DescriptorProto) -> Vec<String> {
     let lines = message.field.iter().map(|field| {
         let of = match field.r#type() {
@@ -103,7 +103,7 @@ fn values_for_later_versions_stay_where_they_are() {
     let set = descriptors();
     for (name, values) in golden {
         let of = enumeration(&set, name);
-        // Of MAP_NODE_STATE_UNSPECIFIED, without what all values of the enum begin with.
+        // Strip the enum's common prefix, such as MAP_NODE_STATE_.
         let prefix = of.value[0].name().trim_end_matches("UNSPECIFIED").to_owned();
         let values_of = of.value.iter().map(|value| {
             format!("{} = {}", value.name().strip_prefix(&prefix).unwrap(), value.number())
@@ -112,7 +112,7 @@ fn values_for_later_versions_stay_where_they_are() {
     }
 }
 
-/// Numbers that are kept without a field: ends are inclusive here.
+/// Checks the reserved field numbers. The ranges here are inclusive.
 #[test]
 fn reserved_numbers_and_names_stay() {
     let golden: &[(&str, (i32, i32), &[&str])] = &[
@@ -135,7 +135,7 @@ fn reserved_numbers_and_names_stay() {
     assert_eq!(kinds.reserved_name, ["ENTRY_KIND_CHANGE"]);
 }
 
-/// A field of the map that no change can set would be lost for a reader that is sent changes.
+/// Incremental updates would lose any map field that no change can set.
 #[test]
 fn every_part_of_the_map_has_its_changes() {
     let set = descriptors();
@@ -144,7 +144,7 @@ fn every_part_of_the_map_has_its_changes() {
     let mut covered = BTreeSet::new();
     for field in &message(&set, "ClusterMap").field {
         let of_field: &[&str] = match field.name() {
-            // The id never changes; the epoch is that of the command, or of the answer.
+            // The id never changes, and the epoch comes from the command or response.
             "cluster_id" | "epoch" => &[],
             "nodes" => &["put_node", "remove_node"],
             "shards" => &["put_shard", "remove_shard"],

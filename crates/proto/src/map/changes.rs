@@ -1,19 +1,20 @@
-//! A map as changes of the one before it.
+//! Computes and applies incremental changes to the cluster map.
 
 use std::collections::BTreeMap;
 
 use crate::v1::map_change::Change;
 use crate::v1::{ClusterMap, GetMapResponse, MapChange, MapEvent, MapResharding, MetaReplicas};
 
-/// The events that a map keeps. Replicas of all versions must drop the same ones.
+/// The number of events that a map retains. It must be the same in all versions, or replicas would
+/// diverge.
 const EVENTS_MAX: usize = 128;
 
-/// The greatest number of a change that this version knows.
+/// The highest `MapChange` field number that this version understands.
 pub const CHANGES_KNOWN: u32 = 19;
 
 impl GetMapResponse {
-    /// Takes the map out, whether it came whole or as changes of `known`. `None` if there is no
-    /// newer one, or the changes are of another map.
+    /// Takes the map from the response, applying incremental changes to `known` if necessary.
+    /// Returns `None` if there is no newer map or the changes cannot be applied to `known`.
     pub fn take_map(&mut self, known: &ClusterMap) -> Option<ClusterMap> {
         if self.changes_from == 0 || self.changes_from != known.epoch {
             return self.map.take();
@@ -27,13 +28,13 @@ impl GetMapResponse {
 }
 
 impl ClusterMap {
-    /// Adds an event. The node that proposes the map gives it its time.
+    /// Appends an event. The node that proposes the map sets the timestamp.
     pub fn note(&mut self, sentence: String) {
         let number = self.last_event() + 1;
         self.add_event(MapEvent { number, clock_ms: 0, sentence });
     }
 
-    /// The number of the newest event; 0 = there was none.
+    /// Returns the number of the latest event, or 0 if there is none.
     #[must_use]
     pub fn last_event(&self) -> u64 {
         self.events.last().map_or(0, |event| event.number)
@@ -44,47 +45,47 @@ impl ClusterMap {
         self.events.drain(..self.events.len().saturating_sub(EVENTS_MAX));
     }
 
-    /// What makes `next` of this map, but for the epoch.
+    /// Returns the changes that turn this map into `next`, ignoring the epoch.
     #[must_use]
     pub fn changes_to(&self, next: &ClusterMap) -> Vec<MapChange> {
         let mut all =
-            differ(&self.nodes, &next.nodes, |it| it.id, Change::PutNode, Change::RemoveNode);
-        all.extend(differ(
+            diff(&self.nodes, &next.nodes, |it| it.id, Change::PutNode, Change::RemoveNode);
+        all.extend(diff(
             &self.shards,
             &next.shards,
             |it| it.id,
             Change::PutShard,
             Change::RemoveShard,
         ));
-        all.extend(differ(
+        all.extend(diff(
             &self.lineage,
             &next.lineage,
             |it| it.child,
             Change::PutLineage,
             Change::RemoveLineage,
         ));
-        all.extend(differ(
+        all.extend(diff(
             &self.moves,
             &next.moves,
             |it| it.shard,
             Change::PutMove,
             Change::RemoveMove,
         ));
-        all.extend(differ(
+        all.extend(diff(
             &self.reshardings,
             &next.reshardings,
             MapResharding::id,
             Change::PutResharding,
             Change::RemoveResharding,
         ));
-        let singles = self.single_parts().into_iter().zip(next.single_parts());
+        let singles = self.singular_fields().into_iter().zip(next.singular_fields());
         all.extend(singles.filter(|(old, new)| old != new).map(|(_, new)| new));
         let events = next.events.iter().filter(|event| event.number > self.last_event());
         all.extend(events.cloned().map(Change::AddEvent));
         all.into_iter().map(|change| MapChange { change: Some(change) }).collect()
     }
 
-    fn single_parts(&self) -> [Change; 8] {
+    fn singular_fields(&self) -> [Change; 8] {
         [
             Change::MetaReplicas(MetaReplicas { replicas: self.meta_replicas.clone() }),
             Change::NextReplicaId(self.next_replica_id),
@@ -97,7 +98,7 @@ impl ClusterMap {
         ]
     }
 
-    /// The map of the next epoch; `None` if a change is not one that this version knows.
+    /// Applies `changes` and increments the epoch. Returns `None` if any change is unknown.
     #[must_use]
     pub fn changed_by(&self, changes: Vec<MapChange>) -> Option<ClusterMap> {
         let mut map = ClusterMap { epoch: self.epoch + 1, ..self.clone() };
@@ -140,7 +141,7 @@ fn put<T>(all: &mut Vec<T>, new: T, id: fn(&T) -> u64) {
     }
 }
 
-fn differ<T: Clone + PartialEq>(
+fn diff<T: Clone + PartialEq>(
     old: &[T],
     new: &[T],
     id: fn(&T) -> u64,
