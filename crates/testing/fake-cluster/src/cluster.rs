@@ -1,4 +1,4 @@
-//! Starting the nodes, and the handle that tests hold.
+//! The handle that starts and controls a fake cluster.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -10,22 +10,22 @@ use tokio::sync::oneshot;
 use crate::node::{self, Shared};
 use crate::state::{Calls, SeenWrite, State, Step, map_of};
 
-/// A running cluster. It ends when this is dropped.
+/// A running fake cluster, which shuts down on drop.
 pub struct FakeCluster {
-    /// Where the nodes serve, in the order of their ids, which begin with 1.
+    /// The node addresses, ordered by node id. Ids start at 1.
     pub addresses: Vec<String>,
     shared: Arc<Shared>,
-    /// Dropped, it ends the thread that serves.
+    /// Stops the server thread on drop.
     _stop: oneshot::Sender<()>,
 }
 
 impl FakeCluster {
-    /// Starts `nodes` nodes with one shard on all of them. No node is said to lead; a client then
-    /// takes the first replica to.
+    /// Starts `nodes` nodes that all replicate one shard. No leader is reported, so clients assume
+    /// that the first replica leads.
     ///
     /// # Panics
     ///
-    /// If the system gives no socket or no thread.
+    /// If a socket or thread cannot be created.
     #[must_use]
     pub fn start(nodes: usize) -> FakeCluster {
         let bind = |_| {
@@ -49,14 +49,14 @@ impl FakeCluster {
                 for (id, listener) in (1..).zip(listeners) {
                     tokio::spawn(node::serve(id, listener, Arc::clone(&serving)));
                 }
-                // An error too means that the cluster was dropped.
+                // Returns an error when the cluster is dropped.
                 let _ = stopped.await;
             });
         });
         FakeCluster { addresses, shared, _stop: stop }
     }
 
-    /// Starts one node, which leads.
+    /// Starts a single node, which is the leader.
     #[must_use]
     pub fn single() -> FakeCluster {
         let cluster = FakeCluster::start(1);
@@ -64,33 +64,33 @@ impl FakeCluster {
         cluster
     }
 
-    /// What the nodes hold, do and have seen. They wait while it is held.
+    /// Locks the shared state. The nodes block while the guard is held.
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.shared.state.lock()
     }
 
-    /// Sets what a node does with its next calls, after what its script already has.
+    /// Appends steps to a node's script. Each request consumes one step.
     pub fn script(&self, node: u64, steps: impl IntoIterator<Item = Step>) {
         self.state().script.entry(node).or_default().extend(steps);
     }
 
-    /// Sets what a node does with all calls once its script has ended.
+    /// Sets how a node handles all requests once its script is exhausted.
     pub fn always(&self, node: u64, step: Step) {
         self.always_on(node, Calls::All, step);
     }
 
-    /// Sets what a node does with such calls once its script has ended.
+    /// Sets how a node handles one kind of request once its script is exhausted.
     pub fn always_on(&self, node: u64, calls: Calls, step: Step) {
         self.state().always.insert((node, calls), step);
     }
 
-    /// The writes that came, also those that failed.
+    /// Returns all writes received, including failed writes.
     #[must_use]
     pub fn writes(&self) -> Vec<SeenWrite> {
         self.state().writes.clone()
     }
 
-    /// A map of these nodes with `shards` shards, all on all nodes, replica lists in node order.
+    /// Builds a map with `shards` shards, each replicated on every node in node order.
     #[must_use]
     pub fn map_of(&self, epoch: u64, shards: u64) -> ClusterMap {
         map_of(&self.addresses, epoch, shards)

@@ -1,19 +1,13 @@
-//! Scripted nodes for the tests of the client and of kvctl: real sockets, real gRPC, one small
-//! store in memory behind all nodes, and failures as each test says.
+//! A scriptable fake cluster for testing the client and kvctl. Its nodes serve real gRPC from one
+//! shared in-memory [`Store`].
 //!
-//! [`FakeCluster::start`] binds the nodes to free ports and serves them from a thread of their own,
-//! so that tests with and without a runtime can use it. They answer from [`State`]: the map as it
-//! is there, rows with revisions, sessions that apply each write once. What a test wants otherwise
-//! it writes into the script ([`Step`]), and what came it finds in the same state.
+//! [`FakeCluster::start`] binds free ports and serves them on a dedicated thread, so both
+//! synchronous and asynchronous tests can use it. Tests inject failures with a script of [`Step`]s,
+//! and use [`State`] to configure the nodes and inspect the requests received. New API methods are
+//! implemented in `node.rs`.
 //!
-//! | file | what |
-//! |---|---|
-//! | `store.rs` | rows, sessions, scans: what a call does when nothing is scripted |
-//! | `state.rs` | what a test can look at and set: map, script, calls seen |
-//! | `node.rs` | the services Kv and Cluster; a new method of the API is added here |
-//! | `cluster.rs` | starting, and the handle that tests hold |
-//!
-//! It is for dev-dependencies only: no product code may use it, and it uses only `quorate-proto`.
+//! Use this crate only as a dev-dependency. Its only dependency in the workspace is
+//! `quorate-proto`.
 
 mod cluster;
 mod node;

@@ -1,4 +1,4 @@
-//! The services of one node.
+//! The Kv and Cluster services of a fake node.
 
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
@@ -20,22 +20,22 @@ use crate::pipeline;
 use crate::state::{Calls, HISTORY, REQUEST_ID, SeenWrite, State, Step, VERSION, failure};
 use crate::store::{Change, LOG_TIME, stored};
 
-/// The message of the failure with which calls end that the nodes do not serve at all.
+/// The error message for unimplemented methods.
 pub const NOT_SERVED: &str = "the nodes of this test do not serve this call";
 
-/// How long a shard without a leader has had none.
+/// The `leaderless_for` reported for a shard without a leader.
 const LEADERLESS_FOR: Duration = Duration::from_secs(4);
 
 const TERM: u64 = 2;
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
-type Messages<T> = BoxStream<'static, Result<T, Status>>;
+type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// What the nodes and the test share.
+/// State shared between the nodes and the test.
 pub(crate) struct Shared {
     pub state: Mutex<State>,
-    /// Every connection that was accepted, and by which node.
+    /// All accepted connections, each with its node id.
     pub sockets: Mutex<Vec<(u64, TcpStream)>>,
 }
 
@@ -45,7 +45,7 @@ struct Node {
     shared: Arc<Shared>,
 }
 
-/// Serves one node, until it is dropped.
+/// Runs one node until the future is dropped.
 pub(crate) async fn serve(id: u64, listener: TcpListener, shared: Arc<Shared>) {
     let listener = tokio::net::TcpListener::from_std(listener).expect("it does not block");
     let accepted = Arc::clone(&shared);
@@ -67,8 +67,8 @@ fn status(failure: &Failure) -> Status {
     Status::with_details(Code::from(failure.code), failure.message.clone(), details)
 }
 
-/// What a node says that refuses a call.
-fn refusal(reason: Reason, in_session: bool) -> Failure {
+/// Builds the failure that a real node returns when it rejects a request.
+fn rejection(reason: Reason, in_session: bool) -> Failure {
     let mut failure = failure(reason);
     if in_session && failure.outcome() == Outcome::NotApplied {
         failure.outcome = Outcome::AttemptNotApplied as i32;
@@ -80,14 +80,14 @@ fn not_served<T>() -> Result<T, Status> {
     Err(Status::unimplemented(NOT_SERVED))
 }
 
-/// Executes and answers a write of one key. `$change` makes of the request what is to be done,
-/// `$number` is the field of an answer that has one.
+/// Handles a single-key write. `$change` converts the request to a `Change`, and `$number` names
+/// the response field for an increment's result.
 macro_rules! write_one {
     ($node:ident, $call:ident, $condition:ident, $change:expr
         => $answer:ident $(, $number:ident)?) => {{
         let (metadata, _, request) = $call.into_parts();
         let session = request.session.clone();
-        $node.see_write(&metadata, session.clone(), request.route.clone());
+        $node.record_write(&metadata, session.clone(), request.route.clone());
         let (key, keep) = (request.key.clone(), request.return_previous);
         let condition = request.$condition.clone();
         let change = $change(request);
@@ -113,7 +113,7 @@ macro_rules! write_one {
 }
 
 impl Node {
-    /// Does with a call what the script says: `execute` is what it does if it is to be done.
+    /// Handles a request according to the script, calling `execute` if the step requires it.
     async fn serve<T: Send>(
         &self,
         calls: Calls,
@@ -123,7 +123,7 @@ impl Node {
         self.serve_key(calls, None, in_session, execute).await
     }
 
-    /// The same with a write of this key, if it is one.
+    /// Like `serve`, but applies per-key overrides for `key`.
     async fn serve_key<T: Send>(
         &self,
         calls: Calls,
@@ -136,7 +136,7 @@ impl Node {
             match state.step(self.id, calls, key) {
                 Step::Answer => return execute(&mut state).map_err(|failure| status(&failure)),
                 Step::Fail(failure) => return Err(status(&failure)),
-                Step::Refuse(reason) => return Err(status(&refusal(reason, in_session))),
+                Step::Refuse(reason) => return Err(status(&rejection(reason, in_session))),
                 Step::Foreign(code) => return Err(Status::new(code, "from somebody else")),
                 Step::Hang => drop(execute(&mut state)),
                 Step::Break => {
@@ -151,13 +151,13 @@ impl Node {
     fn close_connections(&self) {
         for (id, socket) in self.shared.sockets.lock().iter() {
             if *id == self.id {
-                // Of one that was closed before this is an error, which changes nothing.
+                // Fails harmlessly if the socket is already closed.
                 let _ = socket.shutdown(Shutdown::Both);
             }
         }
     }
 
-    fn see_write(
+    fn record_write(
         &self,
         metadata: &MetadataMap,
         session: Option<WriteSession>,
@@ -177,7 +177,7 @@ impl Node {
         self.shared.state.lock().writes.push(seen);
     }
 
-    /// Executes a read; the level that was asked for comes back with what was read.
+    /// Executes a read, and returns the requested level and the result.
     async fn read<T: Send>(
         &self,
         options: Option<ReadOptions>,
@@ -190,7 +190,7 @@ impl Node {
         Ok((level, read))
     }
 
-    /// What goes with an answer about a key.
+    /// Builds the receipt and session token for a response about `key`.
     fn receipt(&self, level: i32, key: &[u8]) -> (Option<Receipt>, Option<SessionToken>) {
         let state = self.shared.state.lock();
         let receipt = Receipt {
@@ -208,8 +208,8 @@ impl Node {
         (Some(receipt), Some(token))
     }
 
-    /// The replica of a shard here, if it has one; the shard 0 is the meta group, which its first
-    /// replica leads.
+    /// Returns the status of this node's replica of `shard`, if any. The meta group (shard 0) is
+    /// led by its first replica.
     fn replica(&self, state: &State, shard: u64, of: &[MapReplica]) -> Option<ReplicaStatus> {
         let here = of.iter().find(|replica| replica.node_id == self.id)?;
         let leader = if shard == 0 { of[0].node_id } else { state.leader };
@@ -237,11 +237,11 @@ impl Node {
 
 #[tonic::async_trait]
 impl Kv for Node {
-    type MultiGetStream = Messages<MultiGetResponse>;
-    type ScanStream = Messages<ScanResponse>;
-    type PipelineStream = Messages<PipelineResponse>;
+    type MultiGetStream = ResponseStream<MultiGetResponse>;
+    type ScanStream = ResponseStream<ScanResponse>;
+    type PipelineStream = ResponseStream<PipelineResponse>;
 
-    async fn get(&self, call: Request<GetRequest>) -> Answer<GetResponse> {
+    async fn get(&self, call: Request<GetRequest>) -> RpcResult<GetResponse> {
         let GetRequest { key, read, .. } = call.into_inner();
         let row = |state: &mut State| state.store.rows.get(&key).cloned();
         let (level, row) = self.read(read, row).await?;
@@ -257,12 +257,12 @@ impl Kv for Node {
         Ok(Response::new(response))
     }
 
-    async fn put(&self, call: Request<PutRequest>) -> Answer<PutResponse> {
+    async fn put(&self, call: Request<PutRequest>) -> RpcResult<PutResponse> {
         let change = |put: PutRequest| Change::Set(put.value);
         write_one!(self, call, condition, change => PutResponse)
     }
 
-    async fn delete(&self, call: Request<DeleteRequest>) -> Answer<DeleteResponse> {
+    async fn delete(&self, call: Request<DeleteRequest>) -> RpcResult<DeleteResponse> {
         let change = |_: DeleteRequest| Change::Remove;
         write_one!(self, call, condition, change => DeleteResponse)
     }
@@ -270,20 +270,20 @@ impl Kv for Node {
     async fn compare_and_set(
         &self,
         call: Request<CompareAndSetRequest>,
-    ) -> Answer<CompareAndSetResponse> {
+    ) -> RpcResult<CompareAndSetResponse> {
         let change = |cas: CompareAndSetRequest| Change::Set(cas.value);
         write_one!(self, call, expect, change => CompareAndSetResponse)
     }
 
-    async fn increment(&self, call: Request<IncrementRequest>) -> Answer<IncrementResponse> {
+    async fn increment(&self, call: Request<IncrementRequest>) -> RpcResult<IncrementResponse> {
         let change = |increment: IncrementRequest| Change::Add(increment.delta);
         write_one!(self, call, condition, change => IncrementResponse, number)
     }
 
-    async fn batch(&self, call: Request<BatchRequest>) -> Answer<BatchResponse> {
+    async fn batch(&self, call: Request<BatchRequest>) -> RpcResult<BatchResponse> {
         let (metadata, _, request) = call.into_parts();
         let session = request.session.clone();
-        self.see_write(&metadata, session.clone(), request.route.clone());
+        self.record_write(&metadata, session.clone(), request.route.clone());
         let first = request.operations.first().map_or_else(Bytes::new, |first| first.key.clone());
         let write = |state: &mut State| Ok(state.store.batch(&request.operations));
         let answer = self.serve(Calls::Writes, session.is_some(), write).await?;
@@ -291,12 +291,12 @@ impl Kv for Node {
         Ok(Response::new(BatchResponse { receipt, token, ..answer }))
     }
 
-    async fn multi_get(&self, call: Request<MultiGetRequest>) -> Answer<Self::MultiGetStream> {
+    async fn multi_get(&self, call: Request<MultiGetRequest>) -> RpcResult<Self::MultiGetStream> {
         let MultiGetRequest { keys, read, .. } = call.into_inner();
         {
             let mut state = self.shared.state.lock();
             if state.serves_no_multi_get {
-                return Err(status(&refusal(Reason::NotOffered, false)));
+                return Err(status(&rejection(Reason::NotOffered, false)));
             }
             state.multi_gets.push((self.id, keys.len()));
         }
@@ -326,7 +326,7 @@ impl Kv for Node {
         Ok(Response::new(futures::stream::iter(messages).boxed()))
     }
 
-    async fn scan(&self, call: Request<ScanRequest>) -> Answer<Self::ScanStream> {
+    async fn scan(&self, call: Request<ScanRequest>) -> RpcResult<Self::ScanStream> {
         let scan = call.into_inner();
         let page = |state: &mut State| {
             let (rows, next) = state.store.page(&scan, state.page_rows);
@@ -363,7 +363,7 @@ impl Kv for Node {
     async fn pipeline(
         &self,
         call: Request<Streaming<PipelineRequest>>,
-    ) -> Answer<Self::PipelineStream> {
+    ) -> RpcResult<Self::PipelineStream> {
         {
             let mut state = self.shared.state.lock();
             if state.serves_no_streams {
@@ -374,7 +374,10 @@ impl Kv for Node {
         Ok(Response::new(pipeline::serve(self.clone(), call.into_inner()).boxed()))
     }
 
-    async fn open_session(&self, call: Request<OpenSessionRequest>) -> Answer<OpenSessionResponse> {
+    async fn open_session(
+        &self,
+        call: Request<OpenSessionRequest>,
+    ) -> RpcResult<OpenSessionResponse> {
         let mut state = self.shared.state.lock();
         state.opened.push((self.id, call.into_inner()));
         Ok(Response::new(OpenSessionResponse {
@@ -384,7 +387,7 @@ impl Kv for Node {
         }))
     }
 
-    async fn cancel(&self, call: Request<CancelRequest>) -> Answer<CancelResponse> {
+    async fn cancel(&self, call: Request<CancelRequest>) -> RpcResult<CancelResponse> {
         let CancelRequest { session_id, sequence, .. } = call.into_inner();
         let settle = |state: &mut State| Ok(state.store.cancel(session_id, sequence));
         Ok(Response::new(self.serve(Calls::Writes, false, settle).await?))
@@ -393,7 +396,7 @@ impl Kv for Node {
 
 #[tonic::async_trait]
 impl Cluster for Node {
-    async fn get_info(&self, _: Request<GetInfoRequest>) -> Answer<GetInfoResponse> {
+    async fn get_info(&self, _: Request<GetInfoRequest>) -> RpcResult<GetInfoResponse> {
         let key_bytes_max = KEY_BYTES_MAX as u64;
         let limits = &self.shared.state.lock().value_bytes_max;
         let value_bytes_max = limits.get(&self.id).copied().unwrap_or(1 << 20);
@@ -406,7 +409,7 @@ impl Cluster for Node {
         }))
     }
 
-    async fn get_map(&self, call: Request<GetMapRequest>) -> Answer<GetMapResponse> {
+    async fn get_map(&self, call: Request<GetMapRequest>) -> RpcResult<GetMapResponse> {
         let GetMapRequest { newer_than, changes_known, .. } = call.into_inner();
         let state = self.shared.state.lock();
         if let Some((old, new)) = &state.changed
@@ -433,7 +436,7 @@ impl Cluster for Node {
         }))
     }
 
-    async fn get_status(&self, _: Request<GetStatusRequest>) -> Answer<GetStatusResponse> {
+    async fn get_status(&self, _: Request<GetStatusRequest>) -> RpcResult<GetStatusResponse> {
         let replicas = |state: &mut State| {
             let state = &*state;
             let map = state.map.iter();
@@ -458,11 +461,11 @@ impl Cluster for Node {
         }))
     }
 
-    /// Makes the node the leader of every shard if the cluster has it.
+    /// Makes the target node, if it exists, the leader of every shard.
     async fn transfer_leader(
         &self,
         call: Request<TransferLeaderRequest>,
-    ) -> Answer<TransferLeaderResponse> {
+    ) -> RpcResult<TransferLeaderResponse> {
         let to = call.into_inner().to_node_id;
         let leader = |state: &mut State| {
             let node = |map: &ClusterMap| map.nodes.iter().any(|node| node.id == to);
@@ -476,55 +479,61 @@ impl Cluster for Node {
         Ok(Response::new(TransferLeaderResponse { leader_node_id, term: TERM }))
     }
 
-    async fn add_node(&self, _: Request<AddNodeRequest>) -> Answer<AddNodeResponse> {
+    async fn add_node(&self, _: Request<AddNodeRequest>) -> RpcResult<AddNodeResponse> {
         self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
     }
 
-    async fn decommission(&self, _: Request<DecommissionRequest>) -> Answer<DecommissionResponse> {
+    async fn decommission(
+        &self,
+        _: Request<DecommissionRequest>,
+    ) -> RpcResult<DecommissionResponse> {
         self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
     }
 
-    async fn remove_node(&self, _: Request<RemoveNodeRequest>) -> Answer<RemoveNodeResponse> {
+    async fn remove_node(&self, _: Request<RemoveNodeRequest>) -> RpcResult<RemoveNodeResponse> {
         self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
     }
 
-    async fn replace_node(&self, _: Request<ReplaceNodeRequest>) -> Answer<ReplaceNodeResponse> {
+    async fn replace_node(&self, _: Request<ReplaceNodeRequest>) -> RpcResult<ReplaceNodeResponse> {
         self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
     }
 
-    async fn label_node(&self, _: Request<LabelNodeRequest>) -> Answer<LabelNodeResponse> {
+    async fn label_node(&self, _: Request<LabelNodeRequest>) -> RpcResult<LabelNodeResponse> {
         self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
     }
 
-    async fn set_replicas(&self, _: Request<SetReplicasRequest>) -> Answer<SetReplicasResponse> {
+    async fn set_replicas(&self, _: Request<SetReplicasRequest>) -> RpcResult<SetReplicasResponse> {
         self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
     }
 
-    async fn set_zones(&self, _: Request<SetZonesRequest>) -> Answer<SetZonesResponse> {
+    async fn set_zones(&self, _: Request<SetZonesRequest>) -> RpcResult<SetZonesResponse> {
         self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
     }
 
-    async fn set_balance(&self, _: Request<SetBalanceRequest>) -> Answer<SetBalanceResponse> {
+    async fn set_balance(&self, _: Request<SetBalanceRequest>) -> RpcResult<SetBalanceResponse> {
         self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
     }
 
-    async fn split_shard(&self, _: Request<SplitShardRequest>) -> Answer<SplitShardResponse> {
+    async fn split_shard(&self, _: Request<SplitShardRequest>) -> RpcResult<SplitShardResponse> {
         self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
     }
 
-    async fn merge_shards(&self, _: Request<MergeShardsRequest>) -> Answer<MergeShardsResponse> {
+    async fn merge_shards(&self, _: Request<MergeShardsRequest>) -> RpcResult<MergeShardsResponse> {
         self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
     }
 
-    async fn cancel_move(&self, _: Request<CancelMoveRequest>) -> Answer<CancelMoveResponse> {
+    async fn cancel_move(&self, _: Request<CancelMoveRequest>) -> RpcResult<CancelMoveResponse> {
         self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
     }
 
-    async fn list_moves(&self, _: Request<ListMovesRequest>) -> Answer<ListMovesResponse> {
+    async fn list_moves(&self, _: Request<ListMovesRequest>) -> RpcResult<ListMovesResponse> {
         self.serve(Calls::All, false, |_| Ok(Default::default())).await.map(Response::new)
     }
 
-    async fn verify_shard(&self, call: Request<VerifyShardRequest>) -> Answer<VerifyShardResponse> {
+    async fn verify_shard(
+        &self,
+        call: Request<VerifyShardRequest>,
+    ) -> RpcResult<VerifyShardResponse> {
         let shard = call.into_inner().shard;
         let verify =
             |state: &mut State| Ok(VerifyShardResponse { report: Some(state.verify(shard)?) });

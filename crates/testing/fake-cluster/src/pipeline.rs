@@ -1,4 +1,4 @@
-//! Streams of operations: each is done as the call of the same kind would be.
+//! The Pipeline RPC, which dispatches each operation to the corresponding unary handler.
 
 use prost::Message;
 use quorate_proto::v1::kv_server::Kv;
@@ -9,10 +9,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
-/// What a client may send before it has an answer.
+/// The initial flow-control credit.
 const CREDIT: PipelineCredit = PipelineCredit { operations: 1_024, bytes: 4 << 20 };
 
-/// Answers the operations of a stream, all at once. A status that no node gives ends the stream.
+/// Executes a stream's operations concurrently. A status without Quorate details ends the stream.
 pub(crate) fn serve<K: Kv + Clone>(
     node: K,
     mut frames: Streaming<PipelineRequest>,
@@ -20,7 +20,7 @@ pub(crate) fn serve<K: Kv + Clone>(
     let (answers, receiver) = mpsc::channel(16);
     tokio::spawn(async move {
         let first = PipelineResponse { credit: Some(CREDIT), ..PipelineResponse::default() };
-        // The reader of the answers may have left, here and below.
+        // Send errors are ignored because the client may have disconnected.
         let _ = answers.send(Ok(first)).await;
         while let Ok(Some(frame)) = frames.message().await {
             for operation in frame.operations {
@@ -34,11 +34,11 @@ pub(crate) fn serve<K: Kv + Clone>(
     ReceiverStream::new(receiver)
 }
 
-/// The frame that answers one operation and gives its credit back.
+/// Executes an operation, and builds the frame that returns its result and its credit.
 async fn answer(node: &impl Kv, operation: PipelineOperation) -> Result<PipelineResponse, Status> {
     let credit = PipelineCredit { operations: 1, bytes: operation.encoded_len() as u64 };
     let id = operation.id;
-    let result = match carry_out(node, operation).await {
+    let result = match execute(node, operation).await {
         Ok(result) => result,
         Err(status) => match Failure::from_details(status.details()) {
             Some((failure, _)) => Answered::Failure(failure),
@@ -49,8 +49,8 @@ async fn answer(node: &impl Kv, operation: PipelineOperation) -> Result<Pipeline
     Ok(PipelineResponse { answers, credit: Some(credit), ..PipelineResponse::default() })
 }
 
-async fn carry_out(node: &impl Kv, operation: PipelineOperation) -> Result<Answered, Status> {
-    macro_rules! carry_out {
+async fn execute(node: &impl Kv, operation: PipelineOperation) -> Result<Answered, Status> {
+    macro_rules! execute {
         ($($kind:ident $method:ident),*) => {
             match &operation.operation {
                 $(Some(Operation::$kind(request)) => {
@@ -61,13 +61,13 @@ async fn carry_out(node: &impl Kv, operation: PipelineOperation) -> Result<Answe
             }
         };
     }
-    carry_out!(
+    execute!(
         Get get, Put put, Delete delete, CompareAndSet compare_and_set, Increment increment,
         Batch batch
     )
 }
 
-/// The operation as a call: with its id and its time in the headers.
+/// Converts an operation to a unary request, with its request id and timeout as headers.
 fn call<R>(operation: &PipelineOperation, request: R) -> Request<R> {
     let mut call = Request::new(request);
     if let Ok(id) = operation.request_id.parse() {

@@ -1,4 +1,4 @@
-//! What a test can look at and set.
+//! The state that tests configure and inspect.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -13,10 +13,10 @@ use tonic::Code;
 
 use crate::store::{LOG_TIME, Store};
 
-/// The id of the cluster.
+/// The cluster id.
 pub const CLUSTER: Bytes = Bytes::from_static(b"cluster-16-bytes");
 
-/// The id of its history.
+/// The history id.
 pub const HISTORY: Bytes = Bytes::from_static(b"history-16-bytes");
 
 /// The request id that failures carry.
@@ -25,105 +25,106 @@ pub const REQUEST_ID: &str = "request-1";
 /// The version that the nodes report.
 pub const VERSION: &str = "0.1.0";
 
-/// A failure with what the error table says of its reason.
+/// Creates a failure with the standard code and outcome for `reason`.
 #[must_use]
 pub fn failure(reason: Reason) -> Failure {
     Failure::of(reason, "as the test says")
 }
 
-/// What a node does with one call.
+/// How a node handles one request.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// Executes it and answers.
+    /// Executes the request and responds.
     Answer,
-    /// Fails with exactly this, and executes nothing.
+    /// Returns this failure without executing the request.
     Fail(Failure),
-    /// Fails for this reason as a node does, and executes nothing: to a write with a session it
-    /// says only that this attempt was not applied.
+    /// Rejects the request as a real node would. For a write with a session, the outcome covers
+    /// only this attempt.
     Refuse(Reason),
-    /// Fails with a status that no node of ours would make.
+    /// Returns a status without Quorate details, as a proxy would.
     Foreign(Code),
-    /// Executes it, then closes every connection before the answer leaves.
+    /// Executes the request, then closes the node's connections without responding.
     Break,
-    /// Executes it, and never answers.
+    /// Executes the request and never responds.
     Hang,
 }
 
-/// Which calls a rule of the script is about. `OpenSession`, `GetMap` and `GetInfo` are never
-/// scripted: a client makes them on its own account.
+/// The requests that a rule applies to. `OpenSession`, `GetMap` and `GetInfo` cannot be scripted,
+/// because the client sends them implicitly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Calls {
-    /// All that can be scripted.
+    /// All scriptable requests.
     All,
-    /// Those that read rows.
+    /// Read requests.
     Reads,
-    /// Those that write rows.
+    /// Write requests.
     Writes,
 }
 
-/// A write as a node saw it.
+/// A write that a node received.
 #[derive(Clone, Debug)]
 pub struct SeenWrite {
-    /// The node that it came to.
+    /// The receiving node.
     pub node: u64,
-    /// Its session and sequence.
+    /// The session and sequence number.
     pub session: Option<WriteSession>,
-    /// What the client believed of the place of the key.
+    /// The client's routing hint.
     pub route: Option<RouteHint>,
-    /// The id that the client gave the call; empty if it gave none.
+    /// The client's request id, or empty.
     pub request_id: String,
-    /// The deadline, as in the header `grpc-timeout`.
+    /// The `grpc-timeout` header.
     pub timeout: Option<String>,
 }
 
-/// What the nodes have in common.
+/// State shared by all nodes.
 #[derive(Debug)]
 pub struct State {
-    /// The map that every node has, if there is one.
+    /// The cluster map.
     pub map: Option<ClusterMap>,
-    /// An earlier map, and one that is sent as changes of it to who has it and takes changes.
+    /// An old and a new map. Clients that have the old map and accept incremental changes receive
+    /// the difference.
     pub changed: Option<(ClusterMap, ClusterMap)>,
-    /// The node that leads every shard, as receipts, maps and status say; 0 = none is known.
+    /// The node reported as the leader of every shard; 0 = unknown.
     pub leader: u64,
     /// Per shard, the verdict of its next verification and the map that takes effect during it.
     pub on_verify: HashMap<u64, (ReplicaVerdict, ClusterMap)>,
     /// Rows and sessions.
     pub store: Store,
-    /// How long a session lives.
+    /// The session lifetime.
     pub session_ttl: Duration,
-    /// The longest value that a node says it takes, where that is not 1 MiB.
+    /// Per-node overrides of the reported value size limit, which defaults to 1 MiB.
     pub value_bytes_max: HashMap<u64, u64>,
     /// Rows in one message of a scan.
     pub message_rows: usize,
     /// Rows in one page of a scan.
     pub page_rows: usize,
-    /// The number of messages after which the stream of the next scan breaks off.
+    /// Fails the next scan after this many messages.
     pub scan_breaks_after: Option<usize>,
-    /// Whether the streams of the scans after it break off too.
+    /// Applies `scan_breaks_after` to every scan.
     pub every_scan_breaks: bool,
-    /// What each node does with its next calls.
+    /// The steps for each node's next requests.
     pub script: HashMap<u64, VecDeque<Step>>,
-    /// What each node does with such calls once its script has ended; otherwise it answers.
+    /// The step to use once a node's script is exhausted. By default the node responds normally.
     pub always: HashMap<(u64, Calls), Step>,
-    /// What every node does with writes of such a key, whatever the script says.
+    /// Per-key steps for writes, which take precedence over the script.
     pub of_key: HashMap<Bytes, Step>,
-    /// The writes that came, also those that failed.
+    /// All writes received, including failed writes.
     pub writes: Vec<SeenWrite>,
-    /// The reads that came: the node, and how fresh they were to be.
+    /// The node and options of each read received.
     pub reads: Vec<(u64, ReadOptions)>,
-    /// The failures that the next MultiGets have for a key, one after the other.
+    /// Per-key failures for successive MultiGet requests.
     pub key_failures: HashMap<Bytes, VecDeque<Failure>>,
-    /// The MultiGets that came: the node, and the number of keys.
+    /// The node and key count of each MultiGet received.
     pub multi_gets: Vec<(u64, usize)>,
-    /// The number of messages after which the answer to the next MultiGet breaks off.
+    /// Fails the next MultiGet after this many messages.
     pub multi_get_breaks_after: Option<usize>,
-    /// Whether the nodes are too old for MultiGet.
+    /// Simulates a version without MultiGet.
     pub serves_no_multi_get: bool,
-    /// The streams of operations that were opened, and the nodes of which.
+    /// The node of each Pipeline stream opened.
     pub streams: Vec<u64>,
-    /// Whether the nodes are too old for streams of operations.
+    /// Simulates a version without Pipeline.
     pub serves_no_streams: bool,
-    /// The sessions that were opened, and the nodes that opened them.
+    /// Each OpenSession request, with the node that received it.
     pub opened: Vec<(u64, OpenSessionRequest)>,
 }
 
@@ -156,7 +157,7 @@ impl State {
         }
     }
 
-    /// What the node does with the call that has come; only a write of one key has a key.
+    /// Takes the step for an incoming request. `key` is set only for single-key writes.
     pub(crate) fn step(&mut self, node: u64, calls: Calls, key: Option<&Bytes>) -> Step {
         if let Some(step) = key.and_then(|key| self.of_key.get(key)) {
             return step.clone();
@@ -182,7 +183,8 @@ impl State {
         }
     }
 
-    /// Verifies a shard. Its replicas are sound unless [`State::on_verify`] says otherwise.
+    /// Verifies a shard. Its replicas are healthy unless [`State::on_verify`] overrides the
+    /// verdict.
     pub(crate) fn verify(&mut self, shard: u64) -> Result<ShapeReport, Failure> {
         let map = self.map.clone().filter(|map| !map.replicas_of(shard).is_empty());
         let map = map.ok_or_else(|| failure(Reason::BadRequest))?;
@@ -204,8 +206,7 @@ impl State {
     }
 }
 
-/// A map of nodes numbered from 1 with `shards` shards, all on all nodes, replica lists in node
-/// order.
+/// Builds a map with `shards` shards, each replicated on every node. Node ids start at 1.
 pub(crate) fn map_of(addresses: &[String], epoch: u64, shards: u64) -> ClusterMap {
     let ids = || 1..=addresses.len() as u64;
     let replica = |id: u64, of: u64| MapReplica {

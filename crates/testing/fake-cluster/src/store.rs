@@ -1,4 +1,4 @@
-//! The store behind the nodes: what a call does when nothing is scripted.
+//! The in-memory store that executes requests for all nodes.
 
 use std::collections::BTreeMap;
 
@@ -18,45 +18,45 @@ pub(crate) const LOG_TIME: u64 = 7 << 16;
 pub struct Row {
     /// The value.
     pub value: Bytes,
-    /// The index of the write that put it there.
+    /// The index of the key's last write.
     pub revision: u64,
     /// The index of the write that created the key.
     pub create_revision: u64,
 }
 
-/// Rows, and the answers that sessions remember.
+/// Rows and cached session responses.
 #[derive(Debug, Default)]
 pub struct Store {
     /// The records by key.
     pub rows: BTreeMap<Bytes, Row>,
-    /// The index of the newest write. Every write that is executed takes the next one, whether its
-    /// condition holds or not; so this is how many were.
+    /// The index of the latest write. It equals the number of writes executed, including those
+    /// whose condition failed.
     pub index: u64,
-    /// The sessions that were opened.
+    /// The number of sessions opened.
     sessions: u64,
-    /// What the sessions remember, by id and sequence; `None` = barred by Cancel.
-    remembered: BTreeMap<(Bytes, u64), Option<Written>>,
+    /// Cached results by session id and sequence; `None` = cancelled.
+    cached_results: BTreeMap<(Bytes, u64), Option<WriteResult>>,
 }
 
-/// What a write did.
+/// The result of a write.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Written {
+pub(crate) struct WriteResult {
     pub applied: bool,
     pub before: Option<Row>,
     pub after: Option<Row>,
-    /// The answer is that of an earlier attempt.
+    /// Whether this is the cached result of an earlier attempt.
     pub replayed: bool,
 }
 
-impl Written {
-    /// The number that the key holds afterwards; 0 if it holds none.
+impl WriteResult {
+    /// Returns the new value as a number, or 0 if it is not numeric.
     pub fn number(&self) -> i64 {
         let text = self.after.as_ref().and_then(|row| str::from_utf8(&row.value).ok());
         text.and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 }
 
-/// What a write makes of what the key holds: the value that it holds then, `None` = it is absent.
+/// A mutation of one key.
 pub(crate) enum Change {
     Set(Bytes),
     Remove,
@@ -64,7 +64,7 @@ pub(crate) enum Change {
 }
 
 impl Change {
-    fn of(self, before: Option<&Row>) -> Result<Option<Bytes>, Failure> {
+    fn apply(self, before: Option<&Row>) -> Result<Option<Bytes>, Failure> {
         match self {
             Change::Set(value) => Ok(Some(value)),
             Change::Remove => Ok(None),
@@ -80,23 +80,23 @@ impl Change {
 }
 
 impl Store {
-    /// The id of a new session, as long as those of nodes.
+    /// Returns a new session id of the same length as a real one.
     pub(crate) fn open_session(&mut self) -> Bytes {
         self.sessions += 1;
         format!("session-{:048}", self.sessions).into()
     }
 
-    /// Executes a write, of each session and sequence once.
+    /// Executes a write, deduplicating by session and sequence.
     pub(crate) fn write(
         &mut self,
         key: Bytes,
         condition: Option<Condition>,
         session: Option<WriteSession>,
         change: Change,
-    ) -> Result<Written, Failure> {
+    ) -> Result<WriteResult, Failure> {
         let id = session.map(|session| (session.id, session.sequence));
-        match id.as_ref().and_then(|id| self.remembered.get(id)) {
-            Some(Some(written)) => return Ok(Written { replayed: true, ..written.clone() }),
+        match id.as_ref().and_then(|id| self.cached_results.get(id)) {
+            Some(Some(written)) => return Ok(WriteResult { replayed: true, ..written.clone() }),
             Some(None) => {
                 let barred = Failure::of(Reason::SequencePast, "the sequence was barred");
                 return Err(Failure { outcome: Outcome::NotApplied as i32, ..barred });
@@ -106,9 +106,9 @@ impl Store {
         self.index += 1;
         let index = self.index;
         let before = self.rows.get(&key).cloned();
-        let mut written = Written { before: before.clone(), ..Written::default() };
+        let mut written = WriteResult { before: before.clone(), ..WriteResult::default() };
         if holds(condition, before.as_ref()) {
-            let value = change.of(before.as_ref())?;
+            let value = change.apply(before.as_ref())?;
             let create_revision = before.as_ref().map_or(index, |row| row.create_revision);
             written.applied = true;
             written.after = value.map(|value| Row { value, revision: index, create_revision });
@@ -120,12 +120,12 @@ impl Store {
             written.after = before;
         }
         if let Some(id) = id {
-            self.remembered.insert(id, Some(written.clone()));
+            self.cached_results.insert(id, Some(written.clone()));
         }
         Ok(written)
     }
 
-    /// Executes the operations of a Batch if all of their conditions hold. No session remembers it.
+    /// Executes a Batch if all its conditions hold. Batches are not deduplicated.
     pub(crate) fn batch(&mut self, operations: &[BatchOperation]) -> BatchResponse {
         self.index += 1;
         let index = self.index;
@@ -144,8 +144,8 @@ impl Store {
                 Some(Action::Increment(increment)) => Some(Change::Add(increment.delta)),
                 Some(Action::Check(_) | Action::Get(_)) | None => None,
             };
-            let after = match change.map(|change| change.of(before.as_ref())) {
-                // A value that is not a number stays as it is: no test needs the failure.
+            let after = match change.map(|change| change.apply(before.as_ref())) {
+                // A non-numeric value is left unchanged, because no test needs the failure.
                 None | Some(Err(_)) => before.clone(),
                 Some(Ok(None)) => None,
                 Some(Ok(Some(value))) => {
@@ -158,7 +158,7 @@ impl Store {
                 None => self.rows.remove(&operation.key),
             };
             let is_get = matches!(operation.action, Some(Action::Get(_)));
-            let written = Written { applied, before, after, replayed: false };
+            let written = WriteResult { applied, before, after, replayed: false };
             let row = written.after.as_ref();
             results.push(BatchResult {
                 condition_held,
@@ -174,9 +174,9 @@ impl Store {
         BatchResponse { applied, results, revision, ..BatchResponse::default() }
     }
 
-    /// Settles a write: what is remembered of it, or it is barred.
+    /// Returns a write's cached result, or prevents the write from being applied.
     pub(crate) fn cancel(&mut self, session: Bytes, sequence: u64) -> CancelResponse {
-        let written = self.remembered.entry((session, sequence)).or_default();
+        let written = self.cached_results.entry((session, sequence)).or_default();
         let result = match written {
             Some(_) => CancelResult::Answered,
             None => CancelResult::Barred,
@@ -188,16 +188,16 @@ impl Store {
         }
     }
 
-    /// The rows of one page of at most `most` rows, and the token of the next one, which is the
-    /// last key of this one; empty behind the last page.
-    pub(crate) fn page(&self, scan: &ScanRequest, most: usize) -> (Vec<ScanRow>, Bytes) {
+    /// Returns up to `max_rows` rows and the next page token, which is the last key returned, or
+    /// empty on the final page.
+    pub(crate) fn page(&self, scan: &ScanRequest, max_rows: usize) -> (Vec<ScanRow>, Bytes) {
         let limit = match usize::try_from(scan.limit) {
             Ok(0) | Err(_) => usize::MAX,
             Ok(limit) => limit,
         };
-        let most = match usize::try_from(scan.page_size) {
-            Ok(0) | Err(_) => most,
-            Ok(size) => most.min(size),
+        let max_rows = match usize::try_from(scan.page_size) {
+            Ok(0) | Err(_) => max_rows,
+            Ok(size) => max_rows.min(size),
         };
         let token = &scan.page_token;
         let wanted = |key: &Bytes| {
@@ -220,8 +220,8 @@ impl Store {
         if scan.reverse {
             found.reverse();
         }
-        let more = found.len() > most && most < limit;
-        found.truncate(most.min(limit));
+        let more = found.len() > max_rows && max_rows < limit;
+        found.truncate(max_rows.min(limit));
         let last = found.last().filter(|_| more).map(|row| row.key.clone());
         (found, last.unwrap_or_default())
     }
