@@ -1,5 +1,8 @@
-//! The log: text on a terminal, one JSON object per line otherwise, always on stderr. How lines get
-//! there, and which of them do not, is in [`quorate_node::log`].
+//! Sets up logging to stderr: text on a terminal, and one JSON object per line otherwise.
+//!
+//! Buffering and rate limiting are in [`quorate_node::log`].
+
+mod aliases;
 
 use std::io::IsTerminal;
 
@@ -16,12 +19,12 @@ pub fn has_colour(stream: &impl IsTerminal) -> bool {
     stream.is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
-/// Starts the log.
+/// Installs the global log subscriber.
 ///
 /// # Errors
-/// The filter cannot be read, or a log was already started.
+/// The filter is invalid, or a subscriber is already installed.
 pub fn init(filter: &LogFilter, format: LogFormat) -> Result<(), String> {
-    let filter = EnvFilter::try_new(filter.as_str()).map_err(|error| {
+    let filter = EnvFilter::try_new(aliases::expand(filter.as_str())).map_err(|error| {
         let key = Key::LogLevel;
         format!("{key} is {:?}, but {error} (--{key} or {})", filter.as_str(), key.env())
     })?;
@@ -34,13 +37,13 @@ pub fn init(filter: &LogFilter, format: LogFormat) -> Result<(), String> {
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(Writers);
     let started = if text {
         let builder = builder.with_ansi(has_colour(&stderr)).with_target(false);
-        builder.finish().with(Limit).try_init()
+        builder.finish().with(RateLimit).try_init()
     } else {
         let builder = builder.json().flatten_event(true);
         let builder = builder.with_current_span(true).with_span_list(false);
-        builder.finish().with(Limit).try_init()
+        builder.finish().with(RateLimit).try_init()
     };
-    started.map_err(|error| format!("the log cannot be started: {error}"))
+    started.map_err(|error| format!("cannot initialize logging: {error}"))
 }
 
 struct Writers;
@@ -57,10 +60,10 @@ impl<'a> MakeWriter<'a> for Writers {
     }
 }
 
-/// Leaves out lines that repeat.
-struct Limit;
+/// Suppresses repeated log lines.
+struct RateLimit;
 
-impl<S: Subscriber> Layer<S> for Limit {
+impl<S: Subscriber> Layer<S> for RateLimit {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         log::admits(event)
     }
