@@ -312,9 +312,9 @@ def transfer_leader(at):
 # Each with what it is asked, and with words of its answer.
 ORDERS = {
     "Cluster.AddNode": ({"node_id": 99}, "may join"),
-    "Cluster.Decommission": ({"node_id": 1}, "leaves"),
+    "Cluster.Decommission": ({"node_id": 1}, "is leaving"),
     "Cluster.RemoveNode": ({"node_id": 1, "even_so": True}, "is removed"),
-    "Cluster.ReplaceNode": ({"node_id": 1, "even_so": True}, "is given up"),
+    "Cluster.ReplaceNode": ({"node_id": 1, "even_so": True}, "is marked as lost"),
     "Cluster.LabelNode": ({"node_id": 1, "labels": {"zone": "a"}}, "zone=a"),
     "Cluster.SetReplicas": ({"replicas": 1}, "one replica"),
     "Cluster.SetZones": ({}, "any zone"),

@@ -21,3 +21,14 @@ pub fn released(version: &Path) -> PathBuf {
 pub fn seeded() -> PathBuf {
     test_build("kvnode")
 }
+
+/// Returns a `kvnode` that also has the seeded bugs of the Raft core.
+///
+/// # Panics
+/// If it has not been built.
+#[must_use]
+pub fn patched() -> PathBuf {
+    let path = repository().join("target/bugs/kvnode");
+    assert!(path.is_file(), "run crates/raft/tests/bugs/hunt.sh --kvnode first");
+    path
+}

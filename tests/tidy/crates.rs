@@ -18,8 +18,8 @@ const LAYERS: &[(&str, &str)] = &[
     ("config", "bugs platform proto raft units"),
     (
         "controller",
-        "bugs datadir multiraft placement platform process proto raft service state-machine \
-         storage store token-bucket transport",
+        "bugs datadir multiraft placement platform process proto raft state-machine storage store \
+         token-bucket transport",
     ),
     ("datadir", "bugs config multiraft process proto raft storage tls transport"),
     ("fake-cluster", "proto"),
@@ -37,8 +37,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "offline",
-        "config datadir multiraft placement process proto raft service state-machine storage \
-         store",
+        "config datadir multiraft placement process proto raft service state-machine storage",
     ),
     ("pipeline", "proto"),
     ("placement", "proto"),

@@ -18,17 +18,20 @@ pub type Sending<'a, T> = ResponseFuture<'a, T>;
 
 impl Client {
     /// The former name of [`admin`](Self::admin).
+    #[deprecated(note = "renamed to `admin`")]
     pub async fn order(&self, order: AdminRequest) -> Result<ShapeReport> {
         self.admin(order).await
     }
 
     /// The former name of [`session_token`](Self::session_token).
+    #[deprecated(note = "renamed to `session_token`")]
     #[must_use]
     pub fn token(&self) -> SessionToken {
         self.session_token()
     }
 
     /// The former name of [`set_bearer_token`](Self::set_bearer_token).
+    #[deprecated(note = "renamed to `set_bearer_token`")]
     pub fn set_token(&self, token: &str) -> Result<()> {
         self.set_bearer_token(token)
     }

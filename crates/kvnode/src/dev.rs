@@ -35,7 +35,7 @@ const METRICS_OFFSET: u16 = 50;
 /// Offset from a node's client port to its peer port.
 const PEERS_OFFSET: u16 = 100;
 /// The default filter with `--logs`. It hides role changes, which would drown out everything else.
-const QUIET_FILTER: &str = "info,quorate_multiraft::group=warn";
+const QUIET_FILTER: &str = "info,quorate_multiraft::replica::group=warn";
 /// Keeps the client, metrics and peer port ranges from overlapping.
 const NODES_MAX: u16 = 15;
 

@@ -144,8 +144,9 @@ mod tests {
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let endpoint = HostPort::from(listener.local_addr().unwrap());
         let metrics = std::sync::Arc::new(quorate_node::Metrics::new());
-        let health =
-            quorate_service::health::Health::new(quorate_service::shared::SharedCell::default());
+        let health = quorate_service::health::Health::new(
+            quorate_store::node_context::SharedCell::default(),
+        );
         runtime.spawn(quorate_node::serve_metrics(
             listener,
             quorate_tls::Acceptor::default(),

@@ -46,11 +46,11 @@ macro_rules! methods {
             custom (Kv, Multiplexed, Read, Keys) {
                 Pipeline: pipeline(PipelineRequest) -> PipelineResponse;
             }
-            custom (Cluster, Idempotent, Read, Facts(Discover)) {
+            custom (Cluster, Idempotent, Read, AllowStale(Discover)) {
                 GetInfo: get_info(GetInfoRequest) -> GetInfoResponse;
                 GetMap: get_map(GetMapRequest) -> GetMapResponse;
             }
-            custom (Cluster, Idempotent, Read, Facts(Monitor)) {
+            custom (Cluster, Idempotent, Read, AllowStale(Monitor)) {
                 GetStatus: get_status(GetStatusRequest) -> GetStatusResponse;
             }
             custom (Cluster, Idempotent, Admin, Right(Cluster)) {

@@ -9,12 +9,15 @@ use crate::{Quiesced, QuiescedGroups, QuotaUsage, Raft, limit_for};
 pub type Resting = Quiesced;
 
 /// Former name of [`QuiescedGroups`].
+#[deprecated(note = "renamed to `QuiescedGroups`")]
 pub type RestingGroups = QuiescedGroups;
 
 /// Former name of [`QuotaUsage`].
+#[deprecated(note = "renamed to `QuotaUsage`")]
 pub type Taken = QuotaUsage;
 
 /// Former name of [`limit_for`].
+#[deprecated(note = "renamed to `limit_for`")]
 #[must_use]
 pub const fn room_for(bytes: u64, bound: u64) -> u64 {
     limit_for(bytes, bound)

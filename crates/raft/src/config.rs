@@ -72,6 +72,7 @@ pub struct Config {
     pub receiver_retain_entries: u64,
     /// The seeded bug selected in a test build. Only the engine and the patches in `tests/bugs` act
     /// on it.
+    #[deprecated(note = "the core ignores this field; use `..Config::default()`")]
     pub bugs: Bugs,
 }
 

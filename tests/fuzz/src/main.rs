@@ -16,7 +16,7 @@ mod bodies {
         quorate_storage as storage, quorate_transport as transport,
     };
 
-    use crate::private::{convert, proof};
+    use crate::private::{convert, peer_auth};
     use crate::{steps, support};
 
     #[path = "auth.rs"]
@@ -36,7 +36,7 @@ mod bodies {
 #[path = "../../../crates/server/transport/src"]
 mod private {
     pub mod convert;
-    pub mod proof;
+    pub mod peer_auth;
 }
 #[path = "../../../crates/kvctl/src"]
 mod kvctl {

@@ -186,8 +186,8 @@ async fn a_silent_node_is_repaired_and_cleans_up_when_it_comes_back() {
     let mut cluster = start(3, SHARDS, &["--repair-after=3s"]).await;
     kvctl(&cluster, "balance off", 0);
     cluster.kill(3);
-    will_say(&cluster, "moves", "n3 holds replicas and is silent");
-    will_say(&cluster, "moves", "too few nodes have room");
+    will_say(&cluster, "moves", "n3 holds replicas and is unreachable");
+    will_say(&cluster, "moves", "too few nodes have space");
     cluster.join().await;
     map_where(&cluster, "the repair", |map| holders(map) == [1, 2, 4]).await;
     for _ in 0..2 {
@@ -224,7 +224,7 @@ async fn one_node_grows_only_when_it_could_not_found_a_second_cluster() {
     let mut cluster = start(1, 2, &[]).await;
     let second = cluster.add_node();
     cluster.start_node(second);
-    will_log(&cluster, second, "would found a second one");
+    will_log(&cluster, second, "would bootstrap a second one");
     assert_eq!(cluster.stop(1), Exit::Code(0));
     cluster.start_all().await;
     // Two voters would stop when either fails.
@@ -261,19 +261,19 @@ async fn what_the_cluster_could_not_bear_is_refused_in_a_sentence() {
     let mut cluster = start(3, 2, &[]).await;
     says(&cluster, "node decommission 3", 5, "nodes for 2 of their 3 replicas");
     says(&cluster, "node remove 3", 5, "--even-so");
-    says(&cluster, "node replace 3", 5, "still answers");
+    says(&cluster, "node replace 3", 5, "still reachable");
     says(&cluster, "cluster set replicas 5", 5, "--join");
     says(&cluster, "cluster set replicas 2", 2, "1, 3, 5 or 7");
     says(&cluster, "node remove 9", 2, "no node 9");
     says(&cluster, "cluster set leader-zones a", 2, "no node is in zone");
-    says(&cluster, "node remove 3 --even-so --dry-run", 0, "bear fewer failures");
+    says(&cluster, "node remove 3 --even-so --dry-run", 0, "tolerate fewer failures");
     assert_eq!(kvctl(&cluster, "events", 0), "", "nothing was changed");
 
     let new = cluster.add_node();
     is_turned_away(&mut cluster, new, &["--cluster-name", "other"], "is named quorate");
     is_turned_away(&mut cluster, new, &["--feature-level", "2"], "feature level 2");
     cluster.start_node_with(new, &["--advertise", "127.0.0.1:9"]);
-    will_log(&cluster, new, "does not reach this node at 127.0.0.1:9");
+    will_log(&cluster, new, "cannot reach this node at 127.0.0.1:9");
     cluster.kill(new);
 
     cluster.kill(3);
@@ -341,7 +341,7 @@ async fn a_slow_move_shows_its_progress_and_is_cancelled() {
     }
     until("the gauge", TIMEOUT, || (cluster.metric(1, "quorate_moves") == 1.0).then_some(()));
     says(&cluster, "nodes", 0, "leaving");
-    says(&cluster, "move cancel 1", 0, "taken back");
+    says(&cluster, "move cancel 1", 0, "is cancelled");
     will_say(&cluster, "events", "shard 1: move cancelled");
     says(&cluster, "node admit 3", 0, "stays a member");
     let stays =

@@ -15,7 +15,7 @@ async fn a_new_cluster_survives_the_loss_of_its_largest_zone() {
     cluster.wait_ready().await;
     fill(&cluster.client(), "before", KEYS).await;
     map_where(&cluster, "three meta voters", |map| map.meta_replicas.len() == 3).await;
-    will_say(&cluster, "status", "survives the loss of zone a or b or c");
+    will_say(&cluster, "status", "survives the loss of any one of these zones: a, b, c");
     cluster.settle().await.expect("the moves end");
     cluster.kill_together(&[1, 4, 5]);
     kvctl(&cluster, "balance off", 0);

@@ -337,7 +337,7 @@ async fn a_shard_that_is_sealed_for_a_split_that_was_given_up_is_renewed() {
     let mut cluster = start_seeded(1, &["--replicas=1"]).await;
     stop_at_seal(&mut cluster).await;
     // With its only replica down, the mover cannot know of the seal.
-    says(&cluster, "move cancel 1", 0, "taken back");
+    says(&cluster, "move cancel 1", 0, "is cancelled");
     cluster.start_all().await;
     will_say(&cluster, "events", "shard 1 is renewed as shard 4");
     is_whole(&cluster).await;
@@ -395,7 +395,7 @@ async fn orders_are_refused_in_a_sentence_and_may_be_given_again() {
         2,
         "0000000000000000 to 5555555555555555",
     );
-    says(&cluster, "shard merge 1 3", 2, "do not meet");
+    says(&cluster, "shard merge 1 3", 2, "are not adjacent");
     says(&cluster, "shard merge 3 --dry-run", 0, "shard 2 and shard 3 are being merged");
     says(&cluster, "shard split 1 --at 1000000000000000", 0, "done");
     says(&cluster, "shard split 1", 0, "shard 1 is split into shard 4 and shard 5");
@@ -403,5 +403,5 @@ async fn orders_are_refused_in_a_sentence_and_may_be_given_again() {
     assert_eq!(cluster.newest_map().await.expect("the map").shards[1].first, 1 << 60);
     says(&cluster, "shards -o table", 0, "1000000000000000");
     cluster.kill(3);
-    says(&cluster, "shard split 2", 5, "n3 does not answer");
+    says(&cluster, "shard split 2", 5, "n3 does not report");
 }

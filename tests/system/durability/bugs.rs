@@ -57,7 +57,7 @@ fn chosen() -> Vec<Search> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn seeded_bugs_are_caught() {
-    let kvnode = tokio::task::block_in_place(programs::seeded);
+    let kvnode = tokio::task::block_in_place(programs::patched);
     let proofs = chosen().into_iter().map(|Search { case, seeds, required }| {
         let kvnode = kvnode.clone();
         async move {
@@ -80,7 +80,7 @@ async fn seeded_bugs_are_caught() {
 #[test]
 #[ignore = "full tier"]
 fn a_release_has_none_of_them() {
-    let [release, seeded] = [binaries::path("kvnode"), programs::seeded()].map(|program| {
+    let [release, seeded] = [binaries::path("kvnode"), programs::patched()].map(|program| {
         String::from_utf8_lossy(&fs::read(program).expect("it is there")).into_owned()
     });
     for Case { bug, .. } in CASES {

@@ -80,7 +80,7 @@ async fn bear<'a>(
         let client = client.clone();
         async move {
             loop {
-                let _ = client.order(order.clone()).await;
+                let _ = client.admin(order.clone()).await;
                 tokio::time::sleep(Duration::from_millis(300)).await;
             }
         }

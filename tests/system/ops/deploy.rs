@@ -320,12 +320,12 @@ fn seconds(file: &str, constant: &str) -> u64 {
 
 #[test]
 fn the_unit_leaves_a_drain_its_time_and_names_exit_codes_that_exist() {
-    let drain = seconds("crates/server/node/src/cluster/leadership.rs", "DRAIN_TIMEOUT")
+    let drain = seconds("crates/server/controller/src/leadership.rs", "DRAIN_TIMEOUT")
         + seconds("crates/server/node/src/node.rs", "FINISH_TIMEOUT")
         + seconds("crates/server/node/src/node.rs", "CLOSE_TIMEOUT");
     let stop: u64 = setting("TimeoutStopSec").parse().expect("a number of seconds");
     assert!(stop >= drain + 20, "{stop} s for a drain of {drain} s, and then a checkpoint");
-    let source = read("crates/server/node/src/exit.rs");
+    let source = read("crates/server/process/src/exit.rs");
     for code in setting("RestartPreventExitStatus").split(' ') {
         assert!(source.contains(&format!(" => {code},")), "kvnode never ends with {code}");
     }

@@ -123,9 +123,9 @@ fn a_user_breaks_and_mends_a_cluster_from_its_terminal() {
     run(&kill);
     dev_1.line(&["n2 was killed (signal 9); start 2 starts it again"]);
     assert_eq!(run(&get), "hello", "two of three go on");
-    until_status(&mut dev_1, "n2", "not running  no answer", "8 of 8");
+    until_status(&mut dev_1, "n2", "not running  no response", "8 of 8");
     dev_1.type_in("start 2\n");
-    let second = pid_in(&dev_1.line(&["n2 is started, pid "]));
+    let second = pid_in(&dev_1.line(&["n2 started, pid "]));
     assert_ne!(second, pids[1]);
     until_status(&mut dev_1, "n2", &format!("running, pid {second}  ready"), "8 of 8");
 
@@ -135,16 +135,16 @@ fn a_user_breaks_and_mends_a_cluster_from_its_terminal() {
     until_gone(&pids[2..]);
     run(&put.replace("hello", "hello-2"));
     dev_1.type_in("start 3\n");
-    let third = pid_in(&dev_1.line(&["n3 is started, pid "]));
+    let third = pid_in(&dev_1.line(&["n3 started, pid "]));
     until_status(&mut dev_1, "n3", &format!("running, pid {third}  ready"), "8 of 8");
 
     // One is paused: the others answer for it, and it continues.
     dev_1.type_in("pause 1\n");
-    dev_1.line(&["n1 is paused; start 1 lets it go on"]);
+    dev_1.line(&["n1 is paused; start 1 resumes it"]);
     until("n1 is stopped", TIMEOUT, || (process_state(pids[0]) == Some('T')).then_some(()));
     assert_eq!(run(&get), "hello-2");
     dev_1.type_in("start 1\n");
-    dev_1.line(&[&format!("n1 continues, pid {}", pids[0])]);
+    dev_1.line(&[&format!("n1 resumed, pid {}", pids[0])]);
     until_status(&mut dev_1, "n1", "running, pid", "8 of 8");
 
     // Mistakes are sentences and change nothing.
@@ -153,7 +153,7 @@ fn a_user_breaks_and_mends_a_cluster_from_its_terminal() {
 
     dev_1.type_in("quit\n");
     for id in 1..=3 {
-        dev_1.line(&[&format!("n{id} ended")]);
+        dev_1.line(&[&format!("n{id} exited")]);
     }
     assert_eq!(dev_1.wait_end(), Exit::Code(0));
     until_gone(&[pids[0], second, third]);
@@ -179,10 +179,10 @@ fn ctrl_c_ends_the_nodes_in_order() {
     let pids = introduced(&mut dev);
     dev.line(&["ready: 8 of 8 shards have leaders"]);
     dev.type_in("\x03");
-    dev.line(&["ending the nodes"]);
+    dev.line(&["stopping the nodes"]);
     // The signal reached the program alone: each node ends because it was asked to.
     for id in 1..=3 {
-        assert!(dev.line(&[&format!("n{id} ended")]).ends_with("ended"), "n{id} ends well");
+        assert!(dev.line(&[&format!("n{id} exited")]).ends_with("exited"), "n{id} ends well");
     }
     assert_eq!(dev.wait_end(), Exit::Code(0));
     until_gone(&pids);

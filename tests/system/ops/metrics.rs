@@ -61,8 +61,8 @@ fn registered() -> BTreeSet<String> {
     for file in [
         "crates/server/auth/src/metrics.rs",
         "crates/server/multiraft/src/metrics.rs",
-        "crates/server/service/src/metrics.rs",
-        "crates/server/service/src/metrics/requests.rs",
+        "crates/server/store/src/metrics.rs",
+        "crates/server/store/src/metrics/requests.rs",
         "crates/server/node/src/metrics.rs",
     ] {
         let text = read(file);
@@ -207,7 +207,7 @@ async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
         Order::VerifyShard(Default::default()),
         Order::ListMoves(Default::default()),
     ] {
-        let _ = client.order(order).await;
+        let _ = client.admin(order).await;
     }
     cluster.change_auth(Change::AddRole("role".into())).await;
     let _ = client.change_grant(Default::default()).await;

@@ -128,11 +128,11 @@ async fn every_call_is_refused_to_who_may_not_make_it() {
     let mut strangers: Vec<Stranger> = vec![
         (None, None, "TLS"),
         (Some(anonymous(&cluster)), None, "certificate"),
-        (with(foreign.client(ADMIN, now + HOUR)), None, "not signed by an authority"),
+        (with(foreign.client(ADMIN, now + HOUR)), None, "not signed by a trusted CA"),
         (with(certificates.authority().client(ADMIN, now - HOUR)), None, "has expired"),
         (Some(revoked), None, "is revoked"),
     ];
-    let node = (Some(certificates.of_node(2)), None, "that of node 2");
+    let node = (Some(certificates.of_node(2)), None, "identifies node 2");
     assert_refused(
         &cluster,
         &[&strangers[..], std::slice::from_ref(&node)].concat(),
@@ -173,12 +173,12 @@ async fn every_call_is_refused_to_who_may_not_make_it() {
     strangers.extend([
         node,
         (None, Some(good.clone()), "TLS"),
-        (Some(certificates.of_node(2)), Some(good), "that of node 2"),
+        (Some(certificates.of_node(2)), Some(good), "identifies node 2"),
         (Some(certificates.of_user("eve")), None, "not a user here"),
         // A wrong token is not made good by a certificate.
-        (cluster.admin(), Some("nonsense".into()), "none of ours"),
-        bearer(login, "of another cluster"),
-        bearer(token(&other, "twin", "theirs", HOUR).await, "of another cluster"),
+        (cluster.admin(), Some("nonsense".into()), "not a Quorate token"),
+        bearer(login, "to another cluster"),
+        bearer(token(&other, "twin", "theirs", HOUR).await, "to another cluster"),
         bearer(taken, "is revoked"),
         bearer(expired, "has expired"),
     ]);

@@ -70,7 +70,7 @@ async fn jwks_and_token_files_from_windows_work() {
     fs::write(&bearer, "\r\n").expect("the file");
     assert_has(&kvctl(&cluster, &tls, &line, "", 5), "holds no token");
     let client = cluster.client_with(Some(&tls));
-    client.set_token(&format!("\u{feff}{token}\r\n")).expect("a token");
+    client.set_bearer_token(&format!("\u{feff}{token}\r\n")).expect("a token");
     assert_eq!(client.who_am_i().await.expect("an answer").principal, "ada");
 }
 

@@ -203,7 +203,7 @@ async fn calls_without_a_proof_are_refused_where_nodes_pass_calls_on() {
                 let refused = refused.expect_err("a stranger was heard");
                 assert_eq!(refused.code(), Code::Unauthenticated, "{refused:?}");
                 let sentence = refused.message();
-                assert!(sentence.contains("secret") || sentence.contains("ended"), "{sentence}");
+                assert!(sentence.contains("secret") || sentence.contains("exited"), "{sentence}");
             }
         }
     }

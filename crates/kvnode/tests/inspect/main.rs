@@ -303,7 +303,7 @@ async fn a_copy_that_cannot_be_made_is_refused_with_its_setting() {
     let nowhere = home.path().join("nowhere").display().to_string();
     let within = home.path().join("data").display().to_string();
     for (place, why) in
-        [(&nowhere, "No such file"), (&within, "must not lie in the data directory")]
+        [(&nowhere, "No such file"), (&within, "must be outside the data directory")]
     {
         let (code, _, err) = inspect(home.path(), &["--copy-dir", place]);
         assert_eq!(code, 2, "{err}");

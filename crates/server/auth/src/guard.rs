@@ -242,7 +242,7 @@ impl Guard {
                     "this method is available only to nodes, on the peer listener",
                 ));
             }
-            access => matches!(access, Access::Facts(_)),
+            access => matches!(access, Access::AllowStale(_)),
         };
         self.check_connection(caller, mode)?;
         // A node without a map can reveal only its startup progress.
@@ -263,7 +263,7 @@ impl Guard {
         }
         let principal = principal.insert(self.authenticate(policy, caller)?);
         match rule.access {
-            Access::Facts(right) | Access::Right(right) => {
+            Access::AllowStale(right) | Access::Right(right) => {
                 require(principal, &Need::Range(Grant::of(right)))
             }
             _ => Ok(()),

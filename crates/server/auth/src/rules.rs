@@ -12,7 +12,7 @@ pub enum Access {
     Password,
     /// A principal with this permission, even if the node's auth state is stale. These methods are
     /// needed to diagnose a lost quorum.
-    Facts(Right),
+    AllowStale(Right),
     /// A principal with this permission.
     Right(Right),
     /// A principal with at least one permission, and with all that the request
@@ -55,9 +55,9 @@ macro_rules! rules {
             @list
             $(concat!("quorate.v1.", stringify!($service)), $verb, $access => $($method)|+;)+
             "grpc.health.v1.Health", Read, Everyone => Check | Watch;
-            "grpc.reflection.v1.ServerReflection", Read, Facts(Discover)
+            "grpc.reflection.v1.ServerReflection", Read, AllowStale(Discover)
                 => ServerReflectionInfo;
-            "grpc.reflection.v1alpha.ServerReflection", Read, Facts(Discover)
+            "grpc.reflection.v1alpha.ServerReflection", Read, AllowStale(Discover)
                 => ServerReflectionInfo;
             "quorate.raft.v1.Peer", Admin, Nodes => Ask | Link | Snapshot;
             "quorate.raft.v1.Shape", Admin, Nodes
@@ -76,7 +76,7 @@ macro_rules! rules {
 
 /// All rules. Those of the client API come first, in the order of [`Method`].
 pub static RULES: &[Rule] = {
-    use Access::{Everyone, Facts, Keys, Nodes, Password, Right};
+    use Access::{AllowStale, Everyone, Keys, Nodes, Password, Right};
     use quorate_proto::v1::Right::{Cluster, Discover, Monitor, Security};
     quorate_proto::methods!(all => rules)
 };

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant, SystemTime};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use proptest::prelude::*;
-use quorate_proto::v1::batch_operation::Action;
+use quorate_proto::raft::v1::CommandOperation;
+use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::*;
 use quorate_tls::{Name, Standing};
@@ -77,32 +78,25 @@ fn what_shows_a_value_is_a_read_and_every_part_is_checked() {
         let expected = format!("ada lacks the right {missing} (kvctl grant)");
         assert_eq!(said, (!missing.is_empty()).then_some(expected), "{method}");
     };
-    let put = |key: &'static str| PutRequest { key: key.into(), ..Default::default() };
+    let put = |key: &'static str| CommandOperation {
+        key: key.into(),
+        kind: Some(Kind::Put(Default::default())),
+        ..Default::default()
+    };
     let (condition, unread) = (Some(Condition::default()), r#"read on the key "w/1""#);
     check("Put", &put("w/1"), "");
     check("Put", &put("r/1"), r#"write on the key "r/1""#);
-    check("Put", &PutRequest { return_previous: true, ..put("w/1") }, unread);
-    check("Put", &PutRequest { condition: condition.clone(), ..put("w/1") }, unread);
-    check("Put", &PutRequest { condition: condition.clone(), ..put("b/1") }, "");
-    let delete = DeleteRequest { key: "w/1".into(), return_previous: true, ..Default::default() };
-    check("Delete", &delete, unread);
-    check("Increment", &IncrementRequest { key: "w/1".into(), ..Default::default() }, unread);
-    let swap = CompareAndSetRequest { key: "w/1".into(), ..Default::default() };
-    check("CompareAndSet", &swap, unread);
+    check("Put", &CommandOperation { return_previous: true, ..put("w/1") }, unread);
+    check("Put", &CommandOperation { condition: condition.clone(), ..put("w/1") }, unread);
+    check("Put", &CommandOperation { condition: condition.clone(), ..put("b/1") }, "");
+    let of_kind = |kind| CommandOperation { kind: Some(kind), ..put("w/1") };
+    let delete = of_kind(Kind::Delete(Default::default()));
+    check("Delete", &delete, "");
+    check("Delete", &CommandOperation { return_previous: true, ..delete }, unread);
+    check("Increment", &of_kind(Kind::Increment(1)), unread);
+    check("Batch", &of_kind(Kind::Get(Default::default())), unread);
     let keys = vec!["r/1".into(), "w/1".into()];
     check("MultiGet", &MultiGetRequest { keys, ..Default::default() }, unread);
-    let (stores, reads) = (Action::Put(Default::default()), Action::Get(Default::default()));
-    for (action, condition, missing) in [
-        (stores.clone(), None, ""),
-        (stores, condition, unread),
-        (reads, None, unread),
-        (Action::Increment(Default::default()), None, unread),
-    ] {
-        let action = Some(action);
-        let last = BatchOperation { key: "w/1".into(), condition, action, return_previous: false };
-        let operations = vec![BatchOperation { key: "b/1".into(), ..last.clone() }, last];
-        check("Batch", &BatchRequest { operations, ..Default::default() }, missing);
-    }
     let scan = |start: &'static str, end: &'static str| ScanRequest {
         start: start.into(),
         end: end.into(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_placement::orders::carry_out;
+use quorate_placement::admin::carry_out;
 use quorate_placement::{Change, Outlook, Survey, moves, outlook, resharding};
 use quorate_proto::map::voters;
 use quorate_proto::order::Order;
@@ -13,8 +13,8 @@ use quorate_proto::v1::{
     ClusterMap, Failure, MapMove, MapResharding, MoveStage, MoveStatus, Reason, ShapeReport,
 };
 use quorate_proto::version::SHAPE_LEVEL;
-use quorate_service::context::Context;
-use quorate_service::route::LEADER_TIMEOUT;
+use quorate_store::context::Context;
+use quorate_store::routing::LEADER_TIMEOUT;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;

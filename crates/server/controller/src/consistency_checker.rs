@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use quorate_multiraft::quarantine::guarded;
+use quorate_multiraft::panic_guard::guarded;
 use quorate_multiraft::{Engine, Shard};
 use quorate_placement::Survey;
 use quorate_proto::raft::v1::{AuditRequest, OutvoteRequest};

@@ -8,7 +8,7 @@ use quorate_proto::raft::v1::{
     OutvoteRequest, OutvoteResponse, ReshapeRequest, ReshapeResponse, SealRequest, SealResponse,
     SurveyRequest, SurveyResponse,
 };
-use quorate_service::cluster::Orders;
+use quorate_store::admin::Orders;
 use tonic::{Request, Response, Status};
 
 use crate::context::{ControllerContext, no_leader};

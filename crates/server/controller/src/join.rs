@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_placement::orders::{carry_out, join};
+use quorate_placement::admin::{carry_out, join};
 use quorate_proto::order::Order;
 use quorate_proto::raft::v1::{Applicant, AskRequest, AskResponse};
 use quorate_proto::v1::{ClusterMap, Failure, MapNode, MapReplica, Reason, ReplaceNodeRequest};

@@ -10,9 +10,9 @@ use quorate_multiraft::create_replicas;
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, NodePhase};
 use quorate_raft::{GroupId, Membership, ReplicaId};
-use quorate_service::shared::Shared;
 use quorate_state_machine::voters_of;
 use quorate_storage::{Database, DiskLevel, HashRange, Remains, ShardInit, StorageError, Users};
+use quorate_store::node_context::Shared;
 use tracing::{error, info};
 
 use crate::split_merge::ChildBuilder;

@@ -7,17 +7,17 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_bugs::{Bug, Step, crash_point};
-use quorate_multiraft::quarantine::guarded;
+use quorate_multiraft::panic_guard::guarded;
 use quorate_multiraft::{Shard, replica_init};
 use quorate_proto::hash::key_hash;
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapResharding, MapShard};
 use quorate_raft::{GroupId, Index, NodeId, Replica, ReplicaId};
-use quorate_service::shared::Shared;
-use quorate_state_machine::{ApplyError, Seal, inherit_sessions};
+use quorate_state_machine::{ApplyError, Seal, inherit_sessions, row_destination};
 use quorate_storage::{
     Database, DiskLevel, HashRange, Offspring, Remains, ShardInit, StorageError,
 };
+use quorate_store::node_context::Shared;
 use quorate_token_bucket::TokenBucket;
 use tracing::{info, warn};
 
@@ -147,7 +147,8 @@ impl ChildBuilder {
             Entry::Vacant(entry) => {
                 info!(shard = id, "copy: started");
                 let readers = parents.iter().map(|parent| parent.reader.clone()).collect();
-                let copy = Offspring::begin(&self.database, readers, missing, key_hash)?;
+                let copy =
+                    Offspring::start(&self.database, readers, missing, key_hash, row_destination)?;
                 let allowance = TokenBucket::empty(
                     self.shared.config.move_rate.0 as f64,
                     f64::INFINITY,
@@ -203,10 +204,10 @@ impl ChildBuilder {
         if config.bugs.is(loses) {
             rows = &rows[..rows.len() - 1];
         }
-        let sessions = inherit_sessions(rows)?;
-        for store in copy.finish((at, log_time), &sessions, budget)? {
+        let inherited = inherit_sessions(rows)?;
+        for store in copy.finish((at, log_time), &inherited, budget)? {
             let (group, replica) = (store.header().group, store.header().replica);
-            if let Err(error) = engine.add_child(store, &sessions) {
+            if let Err(error) = engine.add_child(store, &inherited) {
                 warn!(shard = group.0, %error, "replica: not opened, damaged");
                 damaged.lock().insert(group, replica);
             }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use prost::Message;
 use quorate_config::{Config, LogStore};
-use quorate_multiraft::quarantine::guarded_open;
+use quorate_multiraft::panic_guard::guarded_open;
 use quorate_multiraft::scrub::{self, LastRun};
 use quorate_multiraft::settle_log;
 use quorate_process::{Fatal, exit_on_storage_error};

@@ -26,12 +26,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hyper::http::{HeaderMap, HeaderValue, Request};
+use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, Reason};
-use quorate_raft::room_for;
-use quorate_service::context::{Context as CallContext, REQUEST_ID};
-use quorate_service::metrics::Method;
-use quorate_service::outcome::{Subject, oversized};
-use quorate_service::shared::AnswerBudget;
+use quorate_raft::limit_for;
+use quorate_service::middleware::oversized;
+use quorate_store::context::{Context as CallContext, REQUEST_ID};
+use quorate_store::node_context::AnswerBudget;
+use quorate_store::outcome::Subject;
 use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
@@ -109,7 +110,7 @@ impl BodyBudget {
 
     /// Reserves `bytes` for a body whose total length is `size`. Returns whether they fit.
     fn take(&self, size: u64, bytes: u64) -> bool {
-        let limit = room_for(size, self.limit);
+        let limit = limit_for(size, self.limit);
         let fits = |used: u64| used.checked_add(bytes).filter(|after| *after <= limit);
         let taken = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).is_ok();
         if taken {

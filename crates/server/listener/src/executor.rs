@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use hyper::rt::Executor;
 use parking_lot::Mutex;
-use quorate_multiraft::bell::Bell;
+use quorate_multiraft::batching::waker::Bell;
 use tokio::task::coop::unconstrained;
 
 use crate::bodies::{BodyBudget, with_response_timeout};

@@ -26,9 +26,7 @@ use tracing::info;
 use crate::Outbox;
 use crate::apply::checkpointer::{CheckpointControl, Checkpointer};
 use crate::apply::map_cell::MapCell;
-use crate::apply::pool::{
-    Applier, ApplyInput, ApplyPool, ApplyThread, load_machine, load_shard_machine,
-};
+use crate::apply::pool::{Applier, ApplyInput, ApplyPool, ApplyThread};
 use crate::batching::cpu_pressure::CpuPressure;
 use crate::clock::Clock;
 use crate::engine::watchdog::Watchdog;
@@ -231,11 +229,11 @@ impl Engine {
         recovered: Option<RecoveredGroup>,
         scrub: bool,
     ) -> Result<Arc<Shard>, OpenReplicaError> {
-        let machine = load_machine(&store)?;
+        let machine = StateMachine::load(&store, None)?;
         self.start_replica(store, machine, recovered, scrub)
     }
 
-    /// Adds the child of a split or merge. Requests are blocked on it, so the session rows are
+    /// Adds the child of a split or merge. Requests are blocked on it, so its inherited rows are
     /// passed in rather than read again.
     ///
     /// # Errors
@@ -243,9 +241,9 @@ impl Engine {
     pub fn add_child(
         &self,
         store: ShardStore,
-        sessions: &[(RowKey, Bytes)],
+        inherited: &[(RowKey, Bytes)],
     ) -> Result<Arc<Shard>, OpenReplicaError> {
-        let machine = load_shard_machine(&store, sessions.iter().cloned().map(Ok))?;
+        let machine = StateMachine::load(&store, Some(inherited))?;
         self.start_replica(store, machine, None, false)
     }
 

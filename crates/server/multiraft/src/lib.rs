@@ -35,7 +35,6 @@ pub mod testing;
 
 use quorate_raft::{Envelope, NodeId};
 
-pub use apply::pool::load_machine;
 pub use engine::create::{create_replicas, replica_init};
 pub use engine::{Engine, Parts};
 pub use error::{InstallError, ScrubError};
@@ -52,10 +51,6 @@ pub use replica::restore::{OpenReplicaError, restored, settle_log};
 pub use replica::shard::{Leadership, Shard, ShardStats, Shards};
 pub use replica::snapshots::{SnapshotOrder, StagedSnapshots};
 pub use request::{Answer, Claim, Proposal, ReadGrant, ReadRequest, RefusedProposal};
-
-pub use batching::waker as bell; // TEMPORARY
-pub use clock::offsets as clock_offset; // TEMPORARY
-pub use panic_guard as quarantine; // TEMPORARY
 
 /// The engine's interface to the transport.
 pub trait Outbox: Send + Sync {

@@ -19,7 +19,7 @@ use quorate_metrics::{metrics, process, registered};
 use quorate_multiraft::EngineMetrics;
 use quorate_process::log;
 use quorate_proto::version::VERSION;
-use quorate_service::metrics::ServiceMetrics;
+use quorate_store::metrics::ServiceMetrics;
 
 /// A floating-point gauge.
 pub type RealGauge = Gauge<f64, AtomicU64>;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use quorate_platform::abstract_socket_address;
 use quorate_proto::v1::NodePhase;
-use quorate_service::shared::Lifecycle;
+use quorate_store::node_context::Lifecycle;
 use tracing::warn;
 
 /// The environment variable that holds the service manager's socket address.

@@ -35,6 +35,7 @@ pub(crate) fn raft_config(
         retain_bytes: retain.clamp(1 << 20, config.memory.log_group / 4),
         receiver_retain_bytes: receiver,
         max_uncommitted_bytes: defaults.max_uncommitted_bytes.min(config.memory.log_group / 2),
+        #[allow(deprecated, reason = "selects the seeded bug")]
         bugs: config.bugs,
         ..defaults
     }

@@ -10,9 +10,9 @@ use quorate_multiraft::{Shard, create_replicas, replica_init};
 use quorate_placement::meta_replicas;
 use quorate_process::Fatal;
 use quorate_raft::{GroupId, ReplicaId};
-use quorate_service::shared::Shared;
 use quorate_state_machine::voters_of;
 use quorate_storage::{Database, HashRange, RecoveredGroup, ReplicaKey, ShardStore};
+use quorate_store::node_context::Shared;
 use tracing::error;
 
 /// Adds the stored replicas to the engine and records unusable ones as damaged. Returns those that

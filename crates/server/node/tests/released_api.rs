@@ -30,7 +30,7 @@ mod ext {
         quorate_config => { quorate_config::{Config, LogStore} }
         quorate_engine => { quorate_multiraft::{EngineMetrics, OpenReplicaError} }
         quorate_machine => { quorate_state_machine::{ApplyError, SessionId} }
-        quorate_service => { quorate_service::metrics::ServiceMetrics }
+        quorate_service => { quorate_store::metrics::ServiceMetrics }
         quorate_storage => { quorate_storage::StorageError }
         quorate_tls => { quorate_tls::Acceptor }
 

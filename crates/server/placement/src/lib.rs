@@ -26,7 +26,6 @@ mod schedule;
 mod tolerance;
 mod zones;
 
-pub use admin as orders; // TEMPORARY
 pub use first_map::{Founding, META_VOTERS_MAX, first_map, meta_replicas};
 pub use planner::{
     BlockedReason, Change, ClusterModel, Liveness, MoveReason, NodeModel, Plan, PlanStep,

@@ -3,12 +3,12 @@
 //! A panic means that an invariant is broken, so a panic on any thread exits the process at once
 //! with code 70 and the other replicas take over. The exceptions are operations on possibly damaged
 //! data whose results can be discarded. Opening storage and applying one shard's entries run inside
-//! [`quorate_multiraft::quarantine::guarded`], and the database wrapper converts panics to errors
+//! [`quorate_multiraft::panic_guard::guarded`], and the database wrapper converts panics to errors
 //! itself.
 
 use std::panic::PanicHookInfo;
 
-use quorate_multiraft::quarantine::{is_guarded, payload_text};
+use quorate_multiraft::panic_guard::{is_guarded, payload_text};
 use quorate_storage::StorageError;
 
 use crate::log;
@@ -135,7 +135,7 @@ mod tests {
     use std::time::Duration;
 
     use quorate_multiraft::FatalHook;
-    use quorate_multiraft::quarantine::{Panicked, guarded, guarded_open};
+    use quorate_multiraft::panic_guard::{Panicked, guarded, guarded_open};
     use quorate_multiraft::testing::{GROUP, Node, TEST_LIMITS, put};
     use quorate_storage::{DatabaseOptions, LogBackend};
 

@@ -27,8 +27,6 @@ use self::cache::AuthCopy;
 use self::records::AUTH_KEY;
 use crate::middleware::Calls;
 
-pub use cache as confirm; // TEMPORARY
-
 type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The Auth service of a node.

@@ -33,8 +33,6 @@ use tonic::{Request, Response, Status};
 use crate::health::Health;
 use crate::middleware::Calls;
 
-pub use quorate_store::admin::Orders; // TEMPORARY
-
 type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The Cluster service. GetInfo, GetMap and GetStatus are served in every phase.

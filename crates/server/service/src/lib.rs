@@ -19,14 +19,3 @@ pub mod middleware;
 
 #[cfg(test)]
 mod tests;
-
-pub use kv::direct; // TEMPORARY
-pub use middleware as call; // TEMPORARY
-pub use quorate_store::{admission, context, forward, node_context as shared}; // TEMPORARY
-pub use quorate_store::{pinned_leaders as kept, routing as route, validate as draft}; // TEMPORARY
-#[doc(hidden)] // TEMPORARY
-#[rustfmt::skip] // TEMPORARY
-pub mod metrics { pub use {quorate_proto::method::Method, quorate_store::metrics::*}; } // TEMPORARY
-#[doc(hidden)] // TEMPORARY
-#[rustfmt::skip] // TEMPORARY
-pub mod outcome { pub use {crate::middleware::oversized, quorate_store::outcome::*}; } // TEMPORARY

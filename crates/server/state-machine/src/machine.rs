@@ -124,23 +124,6 @@ impl StateMachine {
         Ok(Self { group: GroupState::Shard { ownership, state }, bugs: Bugs::default() })
     }
 
-    // TEMPORARY: begin
-    /// Enables seeded bugs.
-    #[must_use]
-    pub fn with_bugs(self, bugs: Bugs) -> Self {
-        Self { bugs, ..self }
-    }
-
-    /// Sets the seal.
-    #[must_use]
-    pub fn with_seal(mut self, seal: Option<Seal>) -> Self {
-        if let GroupState::Shard { state, .. } = &mut self.group {
-            state.seal = seal;
-        }
-        self
-    }
-    // TEMPORARY: end
-
     /// Returns the seal, if the shard has been sealed.
     #[must_use]
     pub fn seal(&self) -> Option<Seal> {

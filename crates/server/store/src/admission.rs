@@ -16,7 +16,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_proto::method::{Method, MethodClass};
 use quorate_proto::v1::{Failure, Reason};
-use quorate_raft::{Taken, room_for};
+use quorate_raft::{QuotaUsage, limit_for};
 use tokio::time::Instant;
 
 use crate::context::Context;
@@ -40,7 +40,7 @@ pub struct ConcurrencyLimiter {
     in_flight: AtomicUsize,
     limit: AtomicUsize,
     /// The bytes of the requests in flight.
-    held: Mutex<Taken>,
+    held: Mutex<QuotaUsage>,
     held_max: u64,
     window: Mutex<DelayWindow>,
 }
@@ -149,7 +149,7 @@ impl ConcurrencyLimiter {
         let in_flight = self.in_flight.fetch_add(1, Ordering::AcqRel) + 1;
         // Created first, so that every early return undoes the increment.
         let mut permit = AdmissionPermit { admission: self.clone(), bytes: 0 };
-        let limit = room_for(bytes, self.limit.load(Ordering::Acquire) as u64) as usize;
+        let limit = limit_for(bytes, self.limit.load(Ordering::Acquire) as u64) as usize;
         let what = self.what;
         if in_flight > limit {
             let message = format!(

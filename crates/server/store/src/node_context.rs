@@ -12,7 +12,7 @@ use quorate_auth::Guard;
 use quorate_config::Config;
 use quorate_multiraft::MapCell;
 use quorate_multiraft::clock::Clock;
-use quorate_multiraft::clock_offset::ClockOffsets;
+use quorate_multiraft::clock::offsets::ClockOffsets;
 use quorate_multiraft::{Engine, Shard};
 use quorate_proto::map::voters;
 use quorate_proto::v1::{

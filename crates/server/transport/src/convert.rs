@@ -12,7 +12,7 @@ use quorate_proto::raft::v1 as wire;
 use quorate_proto::raft::v1::envelope::Message as Content;
 use quorate_raft::{
     AppendResult, Entry, EntryKind, Envelope, GroupId, Index, LogId, Membership, Message, NodeId,
-    ReadRequest, Replica, ReplicaId, ReplicationSession, RestingGroups, SnapshotMeta,
+    QuiescedGroups, ReadRequest, Replica, ReplicaId, ReplicationSession, SnapshotMeta,
     SnapshotResult, Term, Ticks, Timing,
 };
 
@@ -153,7 +153,7 @@ fn message_to_wire(message: Message) -> Content {
             Content::TimeoutNow(wire::TimeoutNow { last: log_id(last) })
         }
         Message::ReplicaGone => Content::ReplicaGone(wire::ReplicaGone {}),
-        Message::Pulse { groups: RestingGroups { count, sum }, timing } => {
+        Message::Pulse { groups: QuiescedGroups { count, sum }, timing } => {
             Content::Pulse(wire::Pulse { groups: count, sum, timing: timing_to_wire(timing) })
         }
         Message::PulseReply { equal, timing } => {
@@ -220,7 +220,7 @@ fn message_from_wire(content: Content) -> Result<Message> {
         }
         Content::ReplicaGone(_) => Message::ReplicaGone,
         Content::Pulse(m) => Message::Pulse {
-            groups: RestingGroups { count: m.groups, sum: m.sum },
+            groups: QuiescedGroups { count: m.groups, sum: m.sum },
             timing: read_timing(m.timing, "Pulse")?,
         },
         Content::PulseReply(m) => {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use futures::Stream;
 use parking_lot::Mutex;
 use quorate_proto::raft::v1 as wire;
-use quorate_raft::{Envelope, GroupId, ReplicaId, room_for};
+use quorate_raft::{Envelope, GroupId, ReplicaId, limit_for};
 use tokio::sync::{Notify, mpsc};
 
 use super::{TransportState, convert};
@@ -123,7 +123,7 @@ pub(super) struct FifoQueue {
 impl LaneQueue for FifoQueue {
     fn put(&mut self, envelope: Envelope, open: bool, bytes_max: usize) -> bool {
         let bytes = convert::size_bound(&envelope);
-        let room = room_for(bytes as u64, bytes_max as u64) as usize;
+        let room = limit_for(bytes as u64, bytes_max as u64) as usize;
         // An oversized message is admitted to an empty queue, so that it cannot starve.
         if !open || (self.bytes + bytes > room && !self.queue.is_empty()) {
             return false;

@@ -1,14 +1,15 @@
 //! Fuzz targets for client requests.
 
 use bytes::Bytes;
-use prost::Message;
 use quorate_auth::{Need, Needs};
 use quorate_proto::v1::*;
 use quorate_raft::{Entry, EntryKind, Index, Term};
 use quorate_state_machine::*;
+use quorate_store::scan::{PageToken, TokenOrigin};
+use quorate_store::validate::RequestRules;
+use quorate_store::write::ValidatedWrite;
 
-use super::service::draft::{CommandDraft, Invalid, RequestRules};
-use super::service::scan::{Origin, PageToken};
+use super::service::kv::writes::WriteRequest;
 
 /// Writes, each a byte for its kind and a request with its length before it. One that passes the
 /// checks names each of its keys to the guard, and is applied without an error.
@@ -19,12 +20,12 @@ pub fn request(mut data: &[u8]) {
     while let [kind, rest @ ..] = data {
         data = rest;
         let draft = match kind % 6 {
-            0 => checked(&mut data, CommandDraft::put),
-            1 => checked(&mut data, CommandDraft::delete),
-            2 => checked(&mut data, CommandDraft::compare_and_set),
-            3 => checked(&mut data, CommandDraft::increment),
-            4 => checked(&mut data, CommandDraft::batch),
-            _ => checked(&mut data, CommandDraft::cancel),
+            0 => checked::<PutRequest>(&mut data),
+            1 => checked::<DeleteRequest>(&mut data),
+            2 => checked::<CompareAndSetRequest>(&mut data),
+            3 => checked::<IncrementRequest>(&mut data),
+            4 => checked::<BatchRequest>(&mut data),
+            _ => checked::<CancelRequest>(&mut data),
         };
         let Some(mut draft) = draft else { continue };
         index = index.next();
@@ -36,13 +37,10 @@ pub fn request(mut data: &[u8]) {
     }
 }
 
-fn checked<R: Message + Default + Needs>(
-    data: &mut &[u8],
-    draft: fn(&R, &RequestRules) -> Result<CommandDraft, Invalid>,
-) -> Option<CommandDraft> {
+fn checked<R: WriteRequest>(data: &mut &[u8]) -> Option<ValidatedWrite> {
     let rules = RequestRules { value_bytes_max: 100, session_key: SessionKey::from_bytes([7; 32]) };
-    let request = R::decode_length_delimited(data).ok()?;
-    let draft = draft(&request, &rules).map_err(|invalid| invalid.failure()).ok()?;
+    let request = R::decode_length_delimited(data).ok()?.into_command();
+    let draft = ValidatedWrite::new(request.clone(), &rules).ok()?;
     let mut named = Vec::new();
     request.needs(&mut |need| {
         if let Need::Key(_, key) = need {
@@ -58,7 +56,7 @@ fn checked<R: Message + Default + Needs>(
 /// A page token, with a checksum that fits as a forger would give it. One that is taken is the
 /// same when it is written again.
 pub fn page_token(data: &[u8]) {
-    let first = PageToken::first(Origin::default(), &ScanRequest::default());
+    let first = PageToken::first(TokenOrigin::default(), &ScanRequest::default());
     let sealed = Bytes::from([data, &xxhash_rust::xxh3::xxh3_64(data).to_be_bytes()].concat());
     for bytes in [Bytes::copy_from_slice(data), sealed] {
         if let Ok(token) = first.resume(&bytes) {

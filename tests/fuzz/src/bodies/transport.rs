@@ -16,7 +16,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::steps::{Step, play};
 use super::transport::*;
-use super::{convert, proof};
+use super::{convert, peer_auth};
 
 /// Bytes of a peer: they are a message, which then is the same after another journey, or refused.
 pub fn message(data: &[u8]) {
@@ -75,7 +75,7 @@ pub fn link(data: &[u8]) {
         lane: wire::Lane::Control.into(),
         feature_version: 1,
         start_id: 1,
-        nonce: proof::nonce(),
+        nonce: peer_auth::nonce(),
         ..wire::Hello::default()
     };
     if hello.merge_length_delimited(&mut rest).is_err() {
@@ -114,7 +114,7 @@ async fn open(hello: wire::Hello, frames: Vec<wire::Frame>, proves: bool) -> boo
     let service = PeerService::new(node.clone(), Credentials::of(&secret));
     service.attach(&transport);
 
-    let claim = proof::Claim::of_hello(&hello);
+    let claim = peer_auth::Claim::of_hello(&hello);
     let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
     let send = move |content| drop(sender.send(wire::LinkRequest { content: Some(content) }));
     send(Content::Hello(hello));
@@ -123,7 +123,7 @@ async fn open(hello: wire::Hello, frames: Vec<wire::Frame>, proves: bool) -> boo
         let mut answers = answers.into_inner();
         let first = answers.message().await.ok().flatten().and_then(|answer| answer.content);
         if let Some(link_response::Content::Challenge(challenge)) = first {
-            let true_one = claim.answer(&proof::Credentials::of(&secret), &challenge);
+            let true_one = claim.answer(&peer_auth::Credentials::of(&secret), &challenge);
             // A stranger can at best send back the proof of the node.
             let reflected = wire::Proof { proof: challenge.proof };
             send(Content::Proof(if proves { true_one.expect("its secret") } else { reflected }));

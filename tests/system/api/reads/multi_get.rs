@@ -60,7 +60,7 @@ async fn many_keys_are_read_in_their_order_from_every_node_at_every_level() {
             }
         }
         for id in cluster.ids() {
-            for read in [None, seen(Some(client.token())), at(ReadLevel::Stale)] {
+            for read in [None, seen(Some(client.session_token())), at(ReadLevel::Stale)] {
                 let wanted = read.as_ref().map_or(ReadLevel::Linearizable, ReadOptions::level);
                 let (results, last) =
                     multi_get(&cluster, id, &keys, read).await.expect("every node answers");

@@ -260,13 +260,13 @@ async fn a_scan_over_many_shards_of_another_node_ends_and_holds_up_no_write() {
     for id in cluster.ids() {
         let request = ScanRequest { prefix: "row-".into(), ..ScanRequest::default() };
         // A page holds less than all rows; with the fault none came at all.
-        let scans = (0..3).map(|_| scan(&cluster, id, request.clone(), RPC_TIMEOUT));
+        let scans = (0..3).map(|_| scan(&cluster, id, request.clone(), TIMEOUT));
         for page in futures::future::join_all(scans).await {
             let (rows, _) = page.expect("the scan ends");
             assert!(!rows.is_empty(), "node {id}");
         }
         let count = ScanRequest { count_only: true, ..request };
-        let (_, last) = scan(&cluster, id, count, RPC_TIMEOUT).await.expect("the scan ends");
+        let (_, last) = scan(&cluster, id, count, TIMEOUT).await.expect("the scan ends");
         assert!(last.count > 0);
     }
     writing.store(false, Ordering::Relaxed);

@@ -2,7 +2,9 @@
 
 use std::fs;
 
-use quorate_proto::v1::{MultiGetRequest, PutRequest};
+use quorate_proto::raft::v1::CommandOperation;
+use quorate_proto::raft::v1::command_operation::Kind;
+use quorate_proto::v1::MultiGetRequest;
 
 use super::chain::{ChainLink, file_of, file_starts};
 use super::*;
@@ -113,7 +115,11 @@ fn open(directory: &Path, blocks: bool, hashes_keys: bool) -> Audit {
 
 /// Whether the put gets a line.
 fn put(audit: &Audit) -> Result<bool, Failure> {
-    let request = PutRequest { key: "a\nb".into(), value: "hunter2".into(), ..Default::default() };
+    let request = CommandOperation {
+        key: "a\nb".into(),
+        kind: Some(Kind::Put("hunter2".into())),
+        ..Default::default()
+    };
     let (caller, rule) = (&Caller::default(), Rule::of_path("/quorate.v1.Kv/Put").unwrap());
     let ask = Ask { caller, rule, request: &request, request_id: "r", map_epoch: 1 };
     let entry = audit.begin(ask, None, 1)?;

@@ -198,7 +198,8 @@ impl TestServer {
         let Self { limits, calls_max, budget, timeouts, acceptor, routes } = self;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, metrics) = (listener.local_addr().unwrap(), ListenerMetrics::unregistered());
-        let calls = quorate_service::call::Calls::new(Default::default(), metrics.service.clone());
+        let calls =
+            quorate_service::middleware::Calls::new(Default::default(), metrics.service.clone());
         let service = KvService::new(calls);
         let table =
             RouteTable { routes: routes(service.clone()), peers: None, direct: Some(service) };
@@ -278,7 +279,7 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
 async fn with_hops(channel: &Channel) -> Result<(), tonic::Status> {
     let questions = futures::stream::iter([ServerReflectionRequest::default()]);
     let mut request = tonic::Request::new(questions);
-    request.metadata_mut().insert(quorate_service::context::HOPS, 1.into());
+    request.metadata_mut().insert(quorate_store::context::HOPS, 1.into());
     let mut client = ServerReflectionClient::new(channel.clone());
     client.server_reflection_info(request).await.map(drop)
 }

@@ -8,15 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use fnv::FnvHashMap;
-use quorate_bugs::{Bug, Step, crash_point};
+use quorate_bugs::{Step, crash_point};
 use quorate_raft::{GroupId, Index, Install, LogId, Membership, ReplicationSession, SnapshotMeta};
-use quorate_state_machine::SessionLimits;
-use quorate_state_machine::{Applied, ApplyError, Map, Ownership, Seal, StateMachine};
+use quorate_state_machine::{Applied, ApplyError, Map, StateMachine};
 use quorate_storage::{
-    CheckpointJob, DeltaBudget, DeltaLevel, Finished, Installer, RowKey, RowKind, ShardStore,
-    SnapshotSource, StorageError,
+    CheckpointJob, DeltaBudget, DeltaLevel, Finished, Installer, ShardStore, SnapshotSource,
+    StorageError,
 };
 use tokio::sync::oneshot;
 use tracing::{error, info, warn};
@@ -388,7 +386,7 @@ impl Applier {
         self.store.adopt(installed);
         self.held = None;
         self.shard.set_scrubbing(false);
-        self.machine = match load_machine(&self.store) {
+        self.machine = match StateMachine::load(&self.store, None) {
             Ok(machine) => machine,
             Err(ApplyError::Storage(error)) => self.fatal.end(&error),
             Err(error) => {
@@ -444,38 +442,9 @@ fn crash_point_for(members: &Membership) -> Step {
     }
 }
 
-/// Loads the state machine from a store.
-///
-/// # Errors
-/// Fails if rows cannot be read or decoded.
-pub fn load_machine(store: &ShardStore) -> Result<StateMachine, ApplyError> {
-    if store.header().group == GroupId(0) {
-        return StateMachine::load_meta(store.rows(RowKind::Meta)?);
-    }
-    load_shard_machine(store, store.rows(RowKind::Session)?)
-}
-
-/// Like [`load_machine`], for a data shard with the given session rows.
-pub(crate) fn load_shard_machine(
-    store: &ShardStore,
-    sessions: impl Iterator<Item = Result<(RowKey, Bytes), StorageError>>,
-) -> Result<StateMachine, ApplyError> {
-    let header = store.header();
-    let ownership = Ownership {
-        shard: header.group.0,
-        shard_epoch: header.shard_epoch,
-        first: header.range.first,
-        last: header.range.last,
-    };
-    let bugs = store.bugs();
-    let rows = sessions.filter(|_| !bugs.is(Bug::ForgetsSessions));
-    let seal = store.reader().get(&Seal::key())?.map(Seal::decode).transpose()?;
-    let machine = StateMachine::load_shard(ownership, SessionLimits::LEVEL_1, rows)?;
-    Ok(machine.with_seal(seal.filter(|_| !bugs.is(Bug::ForgetsSeal))).with_bugs(bugs))
-}
-
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use quorate_raft::{Entry, EntryKind, Index, Membership, NodeId, Replica, ReplicaId, Term};
     use quorate_storage::{Database, DatabaseOptions, HashRange, ShardInit};
 
@@ -510,7 +479,7 @@ mod tests {
         let mut applier = Applier {
             fatal: FatalHook(|error| panic!("the storage failed: {error}")),
             shard: Arc::new(Shard::new(group, replica, HashRange::ALL, 1, store.reader())),
-            machine: load_machine(&store).expect("a machine"),
+            machine: StateMachine::load(&store, None).expect("a machine"),
             store,
             event_loop: Arc::new(Combiner::stopped()),
             stopped: false,

@@ -8,8 +8,8 @@ use std::time::Duration;
 use quorate_controller::leadership::evict_leaders;
 use quorate_service::cluster::disk_status;
 use quorate_service::health::Health;
-use quorate_service::shared::Shared;
 use quorate_storage::{Database, DiskLevel, StorageError};
+use quorate_store::node_context::Shared;
 use tracing::warn;
 
 use crate::metrics::Metrics;

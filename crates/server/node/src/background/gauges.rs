@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_multiraft::clock::Clock;
-use quorate_multiraft::clock_offset::ClockOffsets;
+use quorate_multiraft::clock::offsets::ClockOffsets;
 use quorate_placement::{Faults, Tolerance, groups_at_zone_risk};
 use quorate_proto::map::voters;
 use quorate_proto::v1::ClusterMap;
-use quorate_service::shared::Shared;
+use quorate_store::node_context::Shared;
 use quorate_transport::{PeerService, Transport};
 
 use crate::metrics::{Metrics, NodeMetrics};

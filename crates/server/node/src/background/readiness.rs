@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use quorate_auth::Guard;
 use quorate_proto::v1::NodePhase;
 use quorate_raft::GroupId;
-use quorate_service::shared::Shared;
+use quorate_store::node_context::Shared;
 use tracing::info;
 
 /// Interval at which a starting node checks whether it is ready.

@@ -188,7 +188,7 @@ fn is_loopback_host(headers: &HeaderMap) -> bool {
 mod tests {
     use super::*;
     use parking_lot::Mutex;
-    use quorate_service::metrics::Method;
+    use quorate_proto::method::Method;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
     use tokio::sync::oneshot;

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_controller::{ConnectedPeers, CopyRateLimiter, MapSourceHint};
 use quorate_multiraft::clock::Clock;
-use quorate_multiraft::clock_offset::{self, ClockOffsets};
+use quorate_multiraft::clock::offsets::{self, ClockOffsets};
 use quorate_multiraft::{Engine, InstallError, MapCell, Outbox};
 use quorate_proto::v1::{NodePhase, PeerStatus};
 use quorate_raft::{Envelope, GroupId, Message, NodeId, ReplicaId};
 use quorate_service::health::PeerSource;
-use quorate_service::shared::{Lifecycle, duration};
 use quorate_storage::{Disk, DiskLevel, Installer};
+use quorate_store::node_context::{Lifecycle, duration};
 use quorate_transport::{Inbound, Lane, PeerHello, SnapshotHeader, SnapshotSink, Transport};
 use tokio::sync::oneshot;
 use tracing::{debug, error, info};
@@ -93,7 +93,7 @@ impl Inbound for EngineInbound {
 
     fn deliver(&self, from: NodeId, _lane: Lane, mut messages: Vec<Envelope>) {
         // Sample the clock here, because queueing for an event loop would skew the offset.
-        if let Some(clock) = clock_offset::reported(&messages) {
+        if let Some(clock) = offsets::reported(&messages) {
             self.clocks.note(from, clock, Clock.moment());
         }
         // Only a completed transfer may produce `InstallSnapshot`; otherwise there is no data to

@@ -28,7 +28,7 @@ fn a_reload_refuses_what_a_start_refuses() {
     for (other, part) in [
         (ours.node(2, &[], end), "it is that of node 2"),
         (ours.client("ada", end), "it is that of the client"),
-        (foreign.node(1, &[], end), "not signed by an authority"),
+        (foreign.node(1, &[], end), "not signed by a trusted CA"),
     ] {
         let other = other.unwrap().identity.unwrap();
         fs::copy(other.0, &certificate).unwrap();
@@ -43,7 +43,7 @@ fn a_reload_refuses_what_a_start_refuses() {
     let ca_file = files.authorities.unwrap();
     let ca = fs::read(&ca_file).unwrap();
     fs::copy(home.path().join("b/ca.crt"), &ca_file).unwrap();
-    assert_refused("not signed by an authority");
+    assert_refused("not signed by a trusted CA");
     fs::write(&ca_file, ca).unwrap();
 
     // A list is installed even if it revokes this node, because it may revoke others too.

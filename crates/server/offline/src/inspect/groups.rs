@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use quorate_multiraft::quarantine::guarded;
-use quorate_multiraft::{load_machine, restored};
+use quorate_multiraft::panic_guard::guarded;
+use quorate_multiraft::restored;
 use quorate_raft::{Entry, EntryKind, GroupId, Index, LogId, Membership, ReplicaId, Restored};
-use quorate_state_machine::{CommandBrief, LogTime, SessionId};
+use quorate_state_machine::{CommandBrief, LogTime, SessionId, StateMachine};
 use quorate_storage::{RecoveredGroup, ShardHeader, ShardReader, ShardStore, StorageError};
 
 use super::report::{Checkpoint, Group, GroupLog, Health, Problem, ProblemKind, Voter};
@@ -195,7 +195,7 @@ impl InspectedGroup {
         }
         // Do not report the same damage twice.
         let is_known = !self.problems.is_empty();
-        match attempt(|| load_machine(store)) {
+        match attempt(|| StateMachine::load(store, None)) {
             Ok(machine) => {
                 self.group.sessions = Some(machine.sessions().map_or(0, |all| all.len() as u64));
                 self.sessions.extend(machine.sessions().into_iter().flat_map(|all| all.highest()));

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use prost::Message;
 use quorate_datadir::{IdentityRecord, MAP_RECORD, peer_watermarks};
-use quorate_multiraft::quarantine::guarded_open;
+use quorate_multiraft::panic_guard::guarded_open;
 use quorate_multiraft::scrub::{self, LastRun};
 use quorate_process::Fatal;
 use quorate_proto::v1::ClusterMap;

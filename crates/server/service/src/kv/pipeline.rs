@@ -22,7 +22,7 @@ use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt, poll};
 use prost::Message;
 use quorate_bugs::{Bug, Bugs};
-use quorate_multiraft::bell::with_bell;
+use quorate_multiraft::batching::waker::with_bell;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1::pipeline_answer::Result as Answer;
 use quorate_proto::v1::pipeline_operation::Operation;

@@ -93,7 +93,7 @@ fn row(reason: Reason) -> Row {
         ),
         Reason::Unauthenticated | Reason::PermissionDenied => elsewhere(
             "a listener and the meta group are needed",
-            "tests/system/security/calls.rs",
+            "tests/system/security/access_control.rs",
             "every_call_is_refused_to_who_may_not_make_it",
         ),
         Reason::AuthUnconfirmed => elsewhere(
@@ -108,7 +108,7 @@ fn row(reason: Reason) -> Row {
         ),
         Reason::NotTransferred => elsewhere(
             "TransferLeader alone gives it, about a node that is stopped",
-            "tests/system/cluster/transfer.rs",
+            "tests/system/cluster/leader_transfer.rs",
             "what_cannot_lead_is_refused_and_the_leader_leads_on",
         ),
     }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_raft::{SMALL_BYTES, Taken};
+use quorate_raft::{QuotaUsage, SMALL_BYTES};
 
 use super::cache::ValueCache;
 
@@ -88,7 +88,7 @@ impl DeltaBudget {
     pub fn has_room(&self, bytes: u64, ahead: u64) -> bool {
         let ahead = if bytes > SMALL_BYTES { ahead } else { 0 };
         let large = self.large.load(Ordering::Relaxed);
-        Taken { all: self.used() + ahead, large: large + ahead }.has_room(bytes, self.limit)
+        QuotaUsage { all: self.used() + ahead, large: large + ahead }.has_room(bytes, self.limit)
     }
 
     /// Returns the bytes that the cache of tree rows holds now.

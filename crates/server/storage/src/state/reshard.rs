@@ -93,22 +93,6 @@ struct Child {
 }
 
 impl Offspring {
-    // TEMPORARY: begin
-    /// Starts a copy with fixed destinations.
-    pub fn begin(
-        database: &Database,
-        parents: Vec<ShardReader>,
-        children: Vec<ShardInit>,
-        hash: fn(&[u8]) -> u64,
-    ) -> Result<Self> {
-        Self::start(database, parents, children, hash, |key| match key.kind() {
-            RowKind::User => Destination::OwnerOf(key.key()),
-            RowKind::Session => Destination::Broadcast,
-            RowKind::Meta => Destination::Discard,
-        })
-    }
-    // TEMPORARY: end
-
     /// Starts a copy. `route` chooses each row's destination, and `hash` hashes routing keys.
     ///
     /// # Errors

@@ -108,7 +108,7 @@ fn messages() -> impl Strategy<Value = Message> {
         log_ids().prop_map(|last| Message::TimeoutNow { last }),
         Just(Message::ReplicaGone),
         (any::<(u64, u64)>(), timings()).prop_map(|((count, sum), timing)| {
-            Message::Pulse { groups: RestingGroups { count, sum }, timing }
+            Message::Pulse { groups: QuiescedGroups { count, sum }, timing }
         }),
         (any::<bool>(), timings())
             .prop_map(|(equal, timing)| Message::PulseReply { equal, timing }),
@@ -289,7 +289,7 @@ fn the_wire_form_is_fixed() {
         Message::HeartbeatReply { session, installing: false, last: Some(last), timing },
         Message::VoteReply { asked: Term(14), granted: true },
         Message::Heartbeat { session, commit: Index(15), timing: Timing { rest: true, ..timing } },
-        Message::Pulse { groups: RestingGroups { count: 19, sum: 20 }, timing },
+        Message::Pulse { groups: QuiescedGroups { count: 19, sum: 20 }, timing },
         Message::PulseReply { equal: true, timing },
     ];
     let got: Vec<String> = messages

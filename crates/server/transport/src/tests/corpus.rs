@@ -1,7 +1,7 @@
 //! Replays the fuzzing corpus and mutations of it. See docs/internals/testing.md#fuzzing.
 
 use crate as transport;
-use crate::{convert, peer_auth as proof};
+use crate::{convert, peer_auth};
 
 #[path = "../../../../../tests/fuzz/src/bodies/transport.rs"]
 mod bodies;

@@ -40,7 +40,7 @@ impl PageReader {
     /// Reads one page. `client` provides the cluster map and the session token.
     pub(super) async fn read(&self, client: &Client, scan: &Scan, level: Level) -> Completion {
         let level = wire_level(level);
-        let token = (level == ReadLevel::Session).then(|| client.token());
+        let token = (level == ReadLevel::Session).then(|| client.session_token());
         let read = Some(ReadOptions { level: level as i32, token, max_staleness: None });
         let (start, end) = range(scan);
         let request = ScanRequest { page_size: ROWS, start, end, read, ..ScanRequest::default() };

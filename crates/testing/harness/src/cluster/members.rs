@@ -53,9 +53,9 @@ impl Cluster {
     /// Returns the last error on timeout.
     pub async fn admin_request(&self, order: Order) -> Result<ShapeReport, Error> {
         let client = self.client();
-        match try_until(TIMEOUT, || async { client.order(order.clone()).await.ok() }).await {
+        match try_until(TIMEOUT, || async { client.admin(order.clone()).await.ok() }).await {
             Some(report) => Ok(report),
-            None => client.order(order).await,
+            None => client.admin(order).await,
         }
     }
 
@@ -78,7 +78,7 @@ impl Cluster {
     /// Describes the remaining moves on timeout.
     pub async fn settle(&self) -> Result<(), String> {
         let client = self.client();
-        let list = || client.order(Order::ListMoves(ListMovesRequest::default()));
+        let list = || client.admin(Order::ListMoves(ListMovesRequest::default()));
         let is_settled = |it: &ShapeReport| it.moves.is_empty() && it.obstacles.is_empty();
         match try_until(TIMEOUT, || async { list().await.ok().filter(is_settled) }).await {
             Some(_) => Ok(()),

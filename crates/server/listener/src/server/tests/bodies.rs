@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming};
-use quorate_service::shared::AnswerBudget;
+use quorate_store::node_context::AnswerBudget;
 
 use super::*;
 

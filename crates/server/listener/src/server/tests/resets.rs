@@ -2,7 +2,7 @@
 
 use futures::FutureExt;
 use quorate_raft::NodeId;
-use quorate_service::forward::{Forwarder, Purpose};
+use quorate_store::forward::{Forwarder, Purpose};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::oneshot;
 

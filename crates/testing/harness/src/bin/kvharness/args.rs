@@ -253,7 +253,7 @@ impl CampaignArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ProveArgs {
-    /// A kvnode that was built with `--features seeded-bugs`
+    /// A kvnode with all seeded bugs, built by `crates/raft/tests/bugs/hunt.sh --kvnode`
     #[arg(long, value_name = "FILE")]
     pub(crate) kvnode: PathBuf,
     /// Comma-separated seeded bugs [default: all]
