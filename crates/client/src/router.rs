@@ -8,8 +8,8 @@ use std::time::Instant;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use parking_lot::RwLock;
-use quorate_proto::hash;
 use quorate_proto::map::voters;
+use quorate_proto::span;
 use quorate_proto::v1::{ClusterMap, GetMapResponse, MapShard, RouteHint};
 
 use crate::pool::{Connection, ConnectionHealth, Pool};
@@ -40,7 +40,7 @@ pub(crate) struct RoutingTable {
 impl RoutingTable {
     /// Returns the position in the map of the shard that owns `key`, or `None` without a map.
     pub fn shard_of(&self, key: &[u8]) -> Option<usize> {
-        hash::owner(&self.map.shards, hash::key_hash(key))
+        span::locate(&self.map.shards, key)
     }
 
     pub fn shard(&self, position: usize) -> &MapShard {

@@ -20,6 +20,8 @@ pub mod order;
 pub mod reason;
 pub mod secret;
 pub mod sent;
+#[doc(hidden)]
+pub mod span;
 pub mod token;
 pub mod version;
 

@@ -11,7 +11,7 @@ use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, NodePhase};
 use quorate_raft::{GroupId, Membership, ReplicaId};
 use quorate_state_machine::voters_of;
-use quorate_storage::{Database, DiskLevel, HashRange, Remains, ShardInit, StorageError, Users};
+use quorate_storage::{Database, DiskLevel, Remains, ShardInit, ShardSpan, StorageError, Users};
 use quorate_store::node_context::Shared;
 use tracing::{error, info};
 
@@ -110,10 +110,8 @@ impl ReplicaReconciler {
         // Skip shards in an unknown state, whose replicas this version cannot initialize.
         let shards =
             map.shards.iter().filter(|shard| shard.is_settled() && !is_initializing(map, shard.id));
-        let shards = shards.map(|it| {
-            (it.id, &it.replicas, HashRange { first: it.first, last: it.last }, it.epoch)
-        });
-        let groups = [(0, &map.meta_replicas, HashRange::ALL, 1)].into_iter().chain(shards);
+        let shards = shards.map(|it| (it.id, &it.replicas, it.span(), it.epoch));
+        let groups = [(0, &map.meta_replicas, ShardSpan::ALL, 1)].into_iter().chain(shards);
         groups
             .filter_map(|(group, replicas, range, shard_epoch)| {
                 let (group, shared) = (GroupId(group), &self.shared);

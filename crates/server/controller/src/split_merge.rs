@@ -9,14 +9,11 @@ use std::time::{Duration, Instant};
 use quorate_bugs::{Bug, Step, crash_point};
 use quorate_multiraft::panic_guard::guarded;
 use quorate_multiraft::{Shard, replica_init};
-use quorate_proto::hash::key_hash;
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapResharding, MapShard};
 use quorate_raft::{GroupId, Index, NodeId, Replica, ReplicaId};
 use quorate_state_machine::{ApplyError, Seal, inherit_sessions, row_destination};
-use quorate_storage::{
-    Database, DiskLevel, HashRange, Offspring, Remains, ShardInit, StorageError,
-};
+use quorate_storage::{Database, DiskLevel, Offspring, Remains, ShardInit, StorageError};
 use quorate_store::node_context::Shared;
 use quorate_token_bucket::TokenBucket;
 use tracing::{info, warn};
@@ -88,7 +85,7 @@ impl ChildBuilder {
         let member =
             |it: &MapReplica| Replica { id: ReplicaId(it.replica_id), node: NodeId(it.node_id) };
         let members: Vec<Replica> = child.replicas.iter().map(member).collect();
-        let range = HashRange { first: child.first, last: child.last };
+        let range = child.span();
         replica_init(group, &members, shared.node, range, child.epoch)
             .filter(|_| !is_here && child.has_voter_on(shared.node.0))
     }
@@ -147,8 +144,7 @@ impl ChildBuilder {
             Entry::Vacant(entry) => {
                 info!(shard = id, "copy: started");
                 let readers = parents.iter().map(|parent| parent.reader.clone()).collect();
-                let copy =
-                    Offspring::start(&self.database, readers, missing, key_hash, row_destination)?;
+                let copy = Offspring::start(&self.database, readers, missing, row_destination)?;
                 let allowance = TokenBucket::empty(
                     self.shared.config.move_rate.0 as f64,
                     f64::INFINITY,

@@ -13,8 +13,8 @@ use quorate_raft::{
 };
 use quorate_state_machine::command::{self, CommandOperation, Kind};
 use quorate_storage::{
-    Database, DatabaseOptions, DeltaBudget, HashRange, LogBackend, RecordLog, RecoveredGroup,
-    ShardInit, ShardStore, SnapshotSource,
+    Database, DatabaseOptions, DeltaBudget, LogBackend, RecordLog, RecoveredGroup, ShardInit,
+    ShardSpan, ShardStore, SnapshotSource,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -55,7 +55,7 @@ pub fn store(
         group,
         replica: ReplicaId(1),
         membership: Membership::of_voters((1..=voters).map(replica)),
-        range: HashRange::ALL,
+        range: ShardSpan::ALL,
         shard_epoch: 1,
     };
     ShardStore::create(sled, init, budget.clone()).unwrap()

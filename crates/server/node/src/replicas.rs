@@ -11,7 +11,7 @@ use quorate_placement::meta_replicas;
 use quorate_process::Fatal;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_state_machine::voters_of;
-use quorate_storage::{Database, HashRange, RecoveredGroup, ReplicaKey, ShardStore};
+use quorate_storage::{Database, RecoveredGroup, ReplicaKey, ShardSpan, ShardStore};
 use quorate_store::node_context::Shared;
 use tracing::error;
 
@@ -62,7 +62,7 @@ pub(crate) fn open_replicas(
     let initial_members =
         bootstrapped.iter().flat_map(|formed| formed.members.keys()).map(|node| node.0);
     let replicas = voters_of(&meta_replicas(initial_members));
-    let wanted = replica_init(META, &replicas, shared.node, HashRange::ALL, 1);
+    let wanted = replica_init(META, &replicas, shared.node, ShardSpan::ALL, 1);
     // A stored map shows that this is not the first start, so the meta group is not recreated.
     if let (false, None, Some(meta)) = (has_meta, shared.map.get(), wanted) {
         create_replicas(sled, &shared.budget, &shared.engine, shared.node, vec![meta])

@@ -39,7 +39,7 @@ use quorate_proto::v1::{
 use quorate_proto::version::FEATURE_LEVEL;
 use quorate_raft::{GroupId, NodeId};
 use quorate_state_machine::{LogTime, Map, SessionId, SessionKey, SessionMint, voters_of};
-use quorate_storage::{Database, DatabaseOptions, DeltaBudget, HashRange, LogBackend, RecordLog};
+use quorate_storage::{Database, DatabaseOptions, DeltaBudget, LogBackend, RecordLog};
 use quorate_store::Store;
 use quorate_store::admission::Admissions;
 use quorate_store::context::{Context, HOPS_MAX};
@@ -177,7 +177,7 @@ impl Node {
         map.offer(Map::new(map_of(holders, shards)));
         let known = map.get().expect("a map");
         let replicas = known.shards().iter().filter_map(|shard| {
-            let range = HashRange { first: shard.first, last: shard.last };
+            let range = shard.span();
             let replicas = voters_of(&shard.replicas);
             replica_init(GroupId(shard.id), &replicas, NodeId(id), range, 1)
         });

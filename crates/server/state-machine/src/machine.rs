@@ -12,7 +12,7 @@ use quorate_proto::{
     version::{AUTH_LEVEL, SHAPE_LEVEL},
 };
 use quorate_raft::{Entry, EntryKind, GroupId, Membership};
-use quorate_storage::{HashRange, RowKey, RowKind, ShardStore, StorageError};
+use quorate_storage::{RowKey, RowKind, ShardSpan, ShardStore, StorageError};
 
 use super::{
     cached_response::{CachedOutcome, Fingerprint},
@@ -35,10 +35,8 @@ pub struct Ownership {
     pub shard: u64,
     /// The epoch of the shard.
     pub shard_epoch: u64,
-    /// The first hash of its range, inclusive.
-    pub first: u64,
-    /// The last hash of its range, inclusive.
-    pub last: u64,
+    /// The keys that it owns.
+    pub span: ShardSpan,
 }
 
 impl Ownership {
@@ -47,12 +45,9 @@ impl Ownership {
     }
 
     fn wrong_shard(&self, what: &str) -> Refusal {
-        let Ownership { shard, shard_epoch, first, last } = self;
+        let Ownership { shard, shard_epoch, span } = self;
         Refusal::WrongShard {
-            detail: format!(
-                "{what}; this is shard {shard} in epoch {shard_epoch}, with hashes \
-                 {first:#018x} to {last:#018x}"
-            ),
+            detail: format!("{what}; this is shard {shard} in epoch {shard_epoch}, with {span}"),
         }
     }
 }
@@ -100,9 +95,11 @@ impl StateMachine {
         if header.group == GroupId(0) {
             return Self::load_meta(store.rows(RowKind::Meta)?);
         }
-        let HashRange { first, last } = header.range;
-        let ownership =
-            Ownership { shard: header.group.0, shard_epoch: header.shard_epoch, first, last };
+        let ownership = Ownership {
+            shard: header.group.0,
+            shard_epoch: header.shard_epoch,
+            span: header.range,
+        };
         let rows = rows_to_load(store, inherited).filter(|row| {
             let is = |kind| row.as_ref().is_ok_and(|(key, _)| key.kind() == kind);
             !bugs.when(Bug::ForgetsSessions, || is(RowKind::Session))
@@ -391,10 +388,9 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
 
     fn check_ownership(&self, write: &Write) -> Result<(), Refusal> {
         self.check_epoch()?;
-        let range = self.ownership.first..=self.ownership.last;
         for (at, operation) in write.operations.iter().enumerate() {
-            let hash = key_hash(&operation.key);
-            if !range.contains(&hash) {
+            if !self.ownership.span.contains(&operation.key) {
+                let hash = key_hash(&operation.key);
                 return Err(self
                     .ownership
                     .wrong_shard(&format!("the key of operation {at} hashes to {hash:#018x}")));

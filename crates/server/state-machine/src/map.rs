@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_proto::hash::owner;
 use quorate_proto::map::voters;
+use quorate_proto::span::locate;
 use quorate_proto::v1::{ClusterMap, MapNode, MapReplica, MapShard};
 use quorate_raft::{GroupId, NodeId, Replica, ReplicaId};
 
@@ -44,15 +44,15 @@ impl Map {
         self.proto.cluster_version
     }
 
-    /// Returns the shard whose range holds `hash`.
+    /// Returns the shard that owns `key`.
     ///
     /// # Panics
     /// If the ranges do not cover the hash space, which the rules of a map exclude.
     #[must_use]
-    pub fn shard_of(&self, hash: u64) -> &MapShard {
-        match owner(&self.proto.shards, hash) {
+    pub fn shard_of(&self, key: &[u8]) -> &MapShard {
+        match locate(&self.proto.shards, key) {
             Some(at) => &self.proto.shards[at],
-            None => panic!("map epoch {}: no shard owns hash {hash:#018x}", self.proto.epoch),
+            None => panic!("map epoch {}: a key has no shard", self.proto.epoch),
         }
     }
 

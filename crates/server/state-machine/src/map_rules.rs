@@ -283,7 +283,7 @@ fn check_shards_follow(old: &ClusterMap, new: &ClusterMap) -> Result<(), Invalid
             continue;
         };
         rule!(shard.epoch >= before.epoch, "the epoch of shard {id} falls");
-        let moved = (shard.first, shard.last) != (before.first, before.last);
+        let moved = shard.span() != before.span();
         rule!(
             !moved || shard.epoch > before.epoch,
             "the range of shard {id} changes and its epoch does not"

@@ -20,8 +20,8 @@ use quorate_raft::{
     Entry, EntryKind, GroupId, Index, Membership, NodeId, Replica, ReplicaId, Term,
 };
 use quorate_storage::{
-    Database, DatabaseOptions, DeltaBudget, HashRange, LogBackend, RecordLog, RowKey, RowKind,
-    Section, SectionKind, ShardInit, ShardStore,
+    Database, DatabaseOptions, DeltaBudget, LogBackend, RecordLog, RowKey, RowKind, Section,
+    SectionKind, ShardInit, ShardSpan, ShardStore,
 };
 use rustix::time::{ClockId, clock_gettime};
 
@@ -136,7 +136,7 @@ impl LogAndState {
                 group: GroupId(group),
                 replica: replica(GroupId(group)),
                 membership: Membership::of_voters([Replica::new(ReplicaId(1), NodeId(1))]),
-                range: HashRange::ALL,
+                range: ShardSpan::ALL,
                 shard_epoch: 1,
             };
             ShardStore::create(&log.database, init, Arc::clone(&budget)).unwrap()

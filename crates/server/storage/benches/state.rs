@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use quorate_raft::{GroupId, Index, LogId, Membership, NodeId, Replica, ReplicaId, Term};
 use quorate_storage::{
-    Database, DatabaseOptions, DeltaBudget, HashRange, RowKey, RowKind, ShardInit, ShardStore,
+    Database, DatabaseOptions, DeltaBudget, RowKey, RowKind, ShardInit, ShardSpan, ShardStore,
 };
 use rustix::time::{ClockId, clock_gettime};
 
@@ -77,7 +77,7 @@ fn main() {
         group: GroupId(1),
         replica: ReplicaId(1),
         membership: Membership::of_voters([Replica::new(ReplicaId(1), NodeId(1))]),
-        range: HashRange::ALL,
+        range: ShardSpan::ALL,
         shard_epoch: 1,
     };
     let budget = Arc::new(DeltaBudget::default());

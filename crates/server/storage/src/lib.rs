@@ -70,9 +70,9 @@ pub use node_records::NodeRecords;
 pub use space::{Disk, DiskLevel, Space, SpaceProbe};
 pub use state::snapshot::{Installed, Installer, SnapshotSource};
 pub use state::{
-    CheckpointJob, Counts, DeltaBudget, DeltaLevel, Destination, Finished, Frontier, GcJob,
-    HashRange, Lookup, Offspring, RECORD_BYTES_MAX, Remains, SCAN_PINS_MAX, SNAPSHOT_PINS_MAX,
-    Scan, ScanPin, ScanRange, ShardHeader, ShardInit, ShardReader, ShardStatus, ShardStore,
+    CheckpointJob, Counts, DeltaBudget, DeltaLevel, Destination, Finished, Frontier, GcJob, Lookup,
+    Offspring, RECORD_BYTES_MAX, Remains, SCAN_PINS_MAX, SNAPSHOT_PINS_MAX, Scan, ScanPin,
+    ScanRange, ShardHeader, ShardInit, ShardReader, ShardSpan, ShardStatus, ShardStore,
     Transaction, Users,
 };
 

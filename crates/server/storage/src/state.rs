@@ -54,7 +54,7 @@ pub(crate) const FORMATS: [(&str, u8); 2] =
 pub use budget::{DeltaBudget, DeltaLevel};
 pub use checkpoint::{CheckpointJob, Finished};
 pub use gc::GcJob;
-pub use header::{Counts, Frontier, HashRange, ShardHeader};
+pub use header::{Counts, Frontier, ShardHeader, ShardSpan};
 pub use pins::{SCAN_PINS_MAX, SNAPSHOT_PINS_MAX};
 pub use reader::{ShardReader, ShardStatus};
 pub use removal::{Remains, Users};

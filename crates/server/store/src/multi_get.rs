@@ -13,7 +13,6 @@ use futures::{FutureExt, Stream, StreamExt, stream};
 use prost::Message;
 use quorate_bugs::Bug;
 use quorate_multiraft::Shard;
-use quorate_proto::hash::key_hash;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1::{
     Failure, MapShard, MultiGetRequest, MultiGetResponse, MultiGetResult, Reason, Receipt,
@@ -102,7 +101,7 @@ fn group_by_shard(
     let (mut parts, mut part_of) = (Vec::<ShardKeys>::new(), Vec::with_capacity(keys.len()));
     let mut known = BTreeMap::new();
     for (at, key) in keys.iter().enumerate() {
-        let owner = map.shard_of(key_hash(key));
+        let owner = map.shard_of(key);
         let part = *known.entry(owner.id).or_insert(parts.len());
         if part == parts.len() {
             // A hint that names a shard is wrong unless all keys are in it.

@@ -159,7 +159,7 @@ pub(crate) async fn get(
     let level = Consistency::of(shared, request.read.as_ref())?;
     loop {
         let map = shared.map()?;
-        let owner = map.shard_of(quorate_proto::hash::key_hash(&request.key));
+        let owner = map.shard_of(&request.key);
         routing::check_hint(shared, request.route.as_ref(), owner)?;
         let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
         let shard = shared.engine.shards().get(GroupId(owner.id)).filter(|shard| shard.serves());

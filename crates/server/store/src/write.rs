@@ -56,7 +56,7 @@ pub(crate) async fn write(
     loop {
         let map = shared.map()?;
         command.check_version(map.cluster_version())?;
-        let owner = map.shard_of(command.key_hash());
+        let owner = map.shard_of(command.key());
         let cross_shard = command.shard_in(map.shards()).err();
         // A retry may span shards that were one when it was first applied. Every child has the
         // cached response, so the retry is let through.

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use quorate_auth::{Need, Needs};
+use quorate_proto::span::ShardSpan;
 use quorate_proto::v1::*;
 use quorate_raft::{Entry, EntryKind, Index, Term};
 use quorate_state_machine::*;
@@ -14,7 +15,7 @@ use super::service::kv::writes::WriteRequest;
 /// Writes, each a byte for its kind and a request with its length before it. One that passes the
 /// checks names each of its keys to the guard, and is applied without an error.
 pub fn request(mut data: &[u8]) {
-    let ownership = Ownership { shard: 1, shard_epoch: 1, first: 0, last: u64::MAX };
+    let ownership = Ownership { shard: 1, shard_epoch: 1, span: ShardSpan::ALL };
     let mut machine = StateMachine::load_shard(ownership, SessionLimits::LEVEL_1, []).expect("new");
     let (mut rows, mut index) = (MemoryRows::default(), Index(0));
     while let [kind, rest @ ..] = data {

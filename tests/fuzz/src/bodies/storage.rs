@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_raft::*;
 
-use super::storage::{Database, DatabaseOptions, DeltaBudget, HashRange, ShardInit, ShardStore};
+use super::storage::{Database, DatabaseOptions, DeltaBudget, ShardInit, ShardSpan, ShardStore};
 
 fn members() -> Membership {
     Membership::of_voters([Replica { id: ReplicaId(4), node: NodeId(1) }])
@@ -15,7 +15,7 @@ fn members() -> Membership {
 fn empty() -> (ShardStore, tempfile::TempDir) {
     let directory = tempfile::tempdir().expect("a directory");
     let database = Database::open(directory.path(), DatabaseOptions::default()).expect("sled");
-    let (group, replica, range) = (GroupId(7), ReplicaId(4), HashRange { first: 0, last: 9 });
+    let (group, replica, range) = (GroupId(7), ReplicaId(4), ShardSpan::from_hashes(0, 9));
     let init = ShardInit { group, replica, membership: members(), range, shard_epoch: 1 };
     let store = ShardStore::create(&database, init, Arc::new(DeltaBudget::new(1 << 20)));
     (store.expect("a replica"), directory)

@@ -446,7 +446,7 @@ fn crash_point_for(members: &Membership) -> Step {
 mod tests {
     use bytes::Bytes;
     use quorate_raft::{Entry, EntryKind, Index, Membership, NodeId, Replica, ReplicaId, Term};
-    use quorate_storage::{Database, DatabaseOptions, HashRange, ShardInit};
+    use quorate_storage::{Database, DatabaseOptions, ShardInit, ShardSpan};
 
     use super::*;
 
@@ -471,14 +471,14 @@ mod tests {
             group,
             replica: replica.id,
             membership: Membership::of_voters([replica]),
-            range: HashRange::ALL,
+            range: ShardSpan::ALL,
             shard_epoch: 1,
         };
         let budget = Arc::new(DeltaBudget::new(1 << 20));
         let store = ShardStore::create(&sled, init, budget).expect("a store");
         let mut applier = Applier {
             fatal: FatalHook(|error| panic!("the storage failed: {error}")),
-            shard: Arc::new(Shard::new(group, replica, HashRange::ALL, 1, store.reader())),
+            shard: Arc::new(Shard::new(group, replica, ShardSpan::ALL, 1, store.reader())),
             machine: StateMachine::load(&store, None).expect("a machine"),
             store,
             event_loop: Arc::new(Combiner::stopped()),

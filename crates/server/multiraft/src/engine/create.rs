@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_bugs::{Step, crash_point};
 use quorate_raft::{GroupId, Membership, NodeId, Replica};
-use quorate_storage::{Database, DeltaBudget, HashRange, ShardInit, ShardStore, StorageError};
+use quorate_storage::{Database, DeltaBudget, ShardInit, ShardSpan, ShardStore, StorageError};
 
 use crate::Engine;
 
@@ -14,7 +14,7 @@ pub fn replica_init(
     group: GroupId,
     replicas: &[Replica],
     me: NodeId,
-    range: HashRange,
+    range: ShardSpan,
     shard_epoch: u64,
 ) -> Option<ShardInit> {
     let replica = replicas.iter().find(|replica| replica.node == me)?;

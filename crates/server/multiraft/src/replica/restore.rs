@@ -128,7 +128,7 @@ mod tests {
     use super::*;
     use bytes::Bytes;
     use quorate_raft::{EntryKind, GroupId, HardState, Index, Membership, ReplicaId, Term};
-    use quorate_storage::{Database, DatabaseOptions, Frontier, HashRange, LogBackend};
+    use quorate_storage::{Database, DatabaseOptions, Frontier, LogBackend, ShardSpan};
 
     fn header(applied: u64, term: u64, valid_from: u64) -> ShardHeader {
         ShardHeader {
@@ -141,7 +141,7 @@ mod tests {
                 ..Frontier::default()
             },
             membership: Membership::default(),
-            range: HashRange::ALL,
+            range: ShardSpan::ALL,
             shard_epoch: 1,
             log_valid_from: Index(valid_from),
         }

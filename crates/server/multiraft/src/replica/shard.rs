@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use quorate_raft::{GroupId, Index, Membership, NodeId, Replica, Term, Ticks};
 use quorate_state_machine::Seal;
-use quorate_storage::{HashRange, ShardReader};
+use quorate_storage::{ShardReader, ShardSpan};
 use tokio::sync::{oneshot, watch};
 use tracing::error;
 
@@ -59,7 +59,7 @@ pub struct Shard {
     /// The replica, with this node.
     pub replica: Replica,
     /// The range that the shard owns, according to its own state.
-    pub range: HashRange,
+    pub range: ShardSpan,
     /// The epoch of that range.
     pub epoch: u64,
     /// Reads the applied state.
@@ -90,7 +90,7 @@ impl Shard {
     pub(crate) fn new(
         group: GroupId,
         replica: Replica,
-        range: HashRange,
+        range: ShardSpan,
         epoch: u64,
         reader: ShardReader,
     ) -> Self {

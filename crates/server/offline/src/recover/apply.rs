@@ -17,8 +17,8 @@ use quorate_raft::{
 use quorate_service::auth::records::AUTH_KEY;
 use quorate_state_machine::{Record, rows_of_map, voters_of};
 use quorate_storage::{
-    Database, DatabaseOptions, DeltaBudget, HashRange, NodeRecords, RecordLog, Remains, RowKey,
-    RowKind, Section, SectionKind, ShardStore, StorageError, log_backend,
+    Database, DatabaseOptions, DeltaBudget, NodeRecords, RecordLog, Remains, RowKey, RowKind,
+    Section, SectionKind, ShardSpan, ShardStore, StorageError, log_backend,
 };
 
 use super::{RECOVERED, Recovery};
@@ -101,14 +101,9 @@ impl Recovery {
         for (shard, _) in
             map.shards.iter().zip(&self.shards).filter(|(_, (_, saved))| saved.is_none())
         {
-            create(
-                shard.id,
-                &shard.replicas,
-                HashRange { first: shard.first, last: shard.last },
-                shard.epoch,
-            )?;
+            create(shard.id, &shard.replicas, shard.span(), shard.epoch)?;
         }
-        if let Some(mut meta) = create(0, &map.meta_replicas, HashRange::ALL, 1)? {
+        if let Some(mut meta) = create(0, &map.meta_replicas, ShardSpan::ALL, 1)? {
             let mut rows = meta.begin(LogId { term: Term(1), index: Index(1) }, 1);
             rows_of_map(map).iter().try_for_each(|(key, row)| rows.put(key, row.to_vec()))?;
             if let Some(auth) = &self.auth {

@@ -1,6 +1,5 @@
 //! MultiGet, served locally and forwarded.
 
-use quorate_proto::hash::key_hash;
 use quorate_proto::v1::{
     MultiGetRequest, MultiGetResponse, MultiGetResult, ReadLevel, ReadOptions, RouteHint,
 };
@@ -230,7 +229,7 @@ fn one_of_each(shared: &Shared) -> [String; 2] {
     let shards: Vec<u64> = map.shards().iter().map(|shard| shard.id).collect();
     let key_of = |shard: u64| {
         let mut keys = (0..).map(|n| format!("key{n}"));
-        keys.find(|key| map.shard_of(key_hash(key.as_bytes())).id == shard).expect("there is one")
+        keys.find(|key| map.shard_of(key.as_bytes()).id == shard).expect("there is one")
     };
     [key_of(shards[0]), key_of(shards[1])]
 }

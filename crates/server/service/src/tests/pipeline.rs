@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use prost::Message;
-use quorate_proto::hash::key_hash;
 use quorate_proto::method::Method;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::pipeline_answer::Result as Answer;
@@ -332,7 +331,7 @@ fn writes_keep_their_order_while_the_map_changes() {
     block_on(async {
         let served = Served::of(Node::of_shards(1, vec![holder("")], 2, |_| {})).await;
         let map = served.node.shared.map().expect("a map");
-        let shard = map.shard_of(key_hash(b"k")).id;
+        let shard = map.shard_of(b"k").id;
         let mut newer = map.proto().clone();
         newer.epoch += 1;
         for shard in &mut newer.shards {

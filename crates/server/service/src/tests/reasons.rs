@@ -8,7 +8,6 @@ use std::sync::{OnceLock, Weak};
 
 use futures::future::join_all;
 use quorate_multiraft::testing::agree;
-use quorate_proto::hash::key_hash;
 use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::pipeline_operation::Operation;
 use quorate_proto::v1::{
@@ -314,7 +313,7 @@ async fn requests(table: &mut Table, asked: &Node) {
     let map = node.shared.map().expect("a map");
     let in_shard = |shard| {
         let mut keys = (0..).map(|number| Bytes::from(format!("key{number}")));
-        keys.find(|key| map.shard_of(key_hash(key)).id == shard).expect("there is one")
+        keys.find(|key| map.shard_of(key).id == shard).expect("there is one")
     };
     let crossing = batch(vec![in_shard(1), in_shard(2)]);
     table.at("over two shards", &paths, Reason::CrossShard, &crossing).await;

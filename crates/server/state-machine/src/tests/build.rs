@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use quorate_proto::span::ShardSpan;
 use quorate_proto::{
     content::{content_digest, content_hash},
     raft::v1::{
@@ -30,7 +31,7 @@ pub const SMALL: SessionLimits = SessionLimits {
     expired_rows_per_entry: 2,
 };
 
-pub const OWNERSHIP: Ownership = Ownership { shard: 5, shard_epoch: 2, first: 0, last: u64::MAX };
+pub const OWNERSHIP: Ownership = Ownership { shard: 5, shard_epoch: 2, span: ShardSpan::ALL };
 
 pub fn put(key: &str, value: impl Into<Bytes>) -> CommandOperation {
     operation(key, Kind::Put(value.into()))

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_proto::hash::key_hash;
 use quorate_raft::{GroupId, LogId, Membership, ReplicaId, Term};
 use quorate_storage::{
-    Database, DatabaseOptions, HashRange, Offspring, RowKey, RowKind, ShardInit, ShardStore,
+    Database, DatabaseOptions, Offspring, RowKey, RowKind, ShardInit, ShardSpan, ShardStore,
 };
 
 use super::build::{Shard, put, write};
@@ -16,7 +15,13 @@ use crate::{Seal, SessionLimits, StateMachine, inherit_sessions, row_destination
 
 fn init(group: u64, first: u64, last: u64) -> ShardInit {
     let (group, replica, membership) = (GroupId(group), ReplicaId(group), Membership::default());
-    ShardInit { group, replica, membership, range: HashRange { first, last }, shard_epoch: 1 }
+    ShardInit {
+        group,
+        replica,
+        membership,
+        range: ShardSpan::from_hashes(first, last),
+        shard_epoch: 1,
+    }
 }
 
 fn commit(store: &mut ShardStore, rows: impl IntoIterator<Item = (RowKey, Bytes)>) {
@@ -33,8 +38,7 @@ fn reshard(
     online: bool,
 ) -> Vec<ShardStore> {
     let readers = parents.iter().map(ShardStore::reader).collect();
-    let mut copy =
-        Offspring::start(database, readers, children, key_hash, row_destination).unwrap();
+    let mut copy = Offspring::start(database, readers, children, row_destination).unwrap();
     if online {
         copy.copy(|_| true).unwrap();
     }
@@ -52,7 +56,7 @@ fn reshard(
         assert_eq!(machine, StateMachine::load(child, Some(&inherited)).unwrap());
         assert_eq!((machine.seal(), machine.sessions().unwrap().len()), (None, 1));
         let mut keys = child.rows(RowKind::User).unwrap().map(|row| row.unwrap().0);
-        assert!(keys.all(|key| child.header().range.contains(key_hash(key.key()))));
+        assert!(keys.all(|key| child.header().range.contains(key.key())));
     }
     children
 }

@@ -5,9 +5,7 @@ use std::{path::Path, sync::Arc};
 
 use proptest::prelude::*;
 use quorate_raft::{Entry, GroupId, LogId, Membership, NodeId, Replica, ReplicaId};
-use quorate_storage::{
-    Database, DatabaseOptions, DeltaBudget, HashRange, RowKind, ShardInit, ShardStore,
-};
+use quorate_storage::{Database, DatabaseOptions, DeltaBudget, RowKind, ShardInit, ShardStore};
 
 use super::build::{OWNERSHIP, SMALL, START_MS, Step, log};
 use crate::{Applied, MemoryRows, StateMachine, WriteAnswer};
@@ -30,8 +28,7 @@ fn machine_of(store: &ShardStore) -> StateMachine {
     let ownership = crate::Ownership {
         shard: header.group.0,
         shard_epoch: header.shard_epoch,
-        first: header.range.first,
-        last: header.range.last,
+        span: header.range,
     };
     StateMachine::load_shard(ownership, SMALL, store.rows(RowKind::Session).unwrap()).unwrap()
 }
@@ -43,7 +40,7 @@ impl Replicated {
             group: GROUP,
             replica: ReplicaId(1),
             membership: Membership::of_voters([Replica { id: ReplicaId(1), node: NodeId(1) }]),
-            range: HashRange { first: OWNERSHIP.first, last: OWNERSHIP.last },
+            range: OWNERSHIP.span,
             shard_epoch: OWNERSHIP.shard_epoch,
         };
         let store = ShardStore::create(&database, init, budget()).unwrap();

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message;
+use quorate_proto::span::ShardSpan;
 use quorate_proto::{
     raft::v1::{ChangeMap, Command, Write, command::Action},
     v1::{Condition, condition::Expect},
@@ -205,10 +206,10 @@ fn another_shard_epoch_or_range_is_rejected_at_apply() {
         assert!(matches!(rejection(shard.apply(&wrong)), Refusal::WrongShard { .. }));
     }
     let hash = quorate_proto::hash::key_hash(b"k");
-    let ownership = Ownership { first: 0, last: hash - 1, ..OWNERSHIP };
+    let ownership = Ownership { span: ShardSpan::from_hashes(0, hash - 1), ..OWNERSHIP };
     shard.machine = StateMachine::load_shard(ownership, SessionLimits::LEVEL_1, []).unwrap();
     assert!(matches!(rejection(shard.apply(&put_k())), Refusal::WrongShard { .. }));
-    let ownership = Ownership { first: hash, last: hash, ..OWNERSHIP };
+    let ownership = Ownership { span: ShardSpan::from_hashes(hash, hash), ..OWNERSHIP };
     shard.machine = StateMachine::load_shard(ownership, SessionLimits::LEVEL_1, []).unwrap();
     assert!(one(shard.apply(&put_k())).0, "both ends of the range are inclusive");
     let other_key = write(vec![put("k", "v"), put("l", "v")]);

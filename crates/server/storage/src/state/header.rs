@@ -5,6 +5,7 @@
 //! that the header does not reference.
 
 use bincode::{BorrowDecode, Encode};
+pub use quorate_proto::span::ShardSpan;
 use quorate_raft::{GroupId, Index, LogId, Membership, ReplicaId, Term};
 
 use super::generation::Generation;
@@ -14,26 +15,6 @@ use crate::keys::{RowKey, RowKind};
 
 /// The version of the header's record.
 pub(crate) const FORMAT: u8 = 1;
-
-/// An inclusive range of key hashes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, BorrowDecode)]
-pub struct HashRange {
-    /// The first hash that belongs to the range.
-    pub first: u64,
-    /// The last hash that belongs to the range.
-    pub last: u64,
-}
-
-impl HashRange {
-    /// The whole hash space.
-    pub const ALL: HashRange = HashRange { first: 0, last: u64::MAX };
-
-    /// Returns whether a key with this hash belongs to the range.
-    #[must_use]
-    pub fn contains(&self, hash: u64) -> bool {
-        (self.first..=self.last).contains(&hash)
-    }
-}
 
 /// The size of a state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, BorrowDecode)]
@@ -97,8 +78,8 @@ pub struct ShardHeader {
     pub frontier: Frontier,
     /// The membership as of the last entry applied.
     pub membership: Membership,
-    /// The hashes of the keys that the shard owns.
-    pub range: HashRange,
+    /// The keys that the shard owns.
+    pub range: ShardSpan,
     /// The epoch of that ownership.
     pub shard_epoch: u64,
     /// Log entries before this index are invalid, because a snapshot has replaced their state.
@@ -125,7 +106,7 @@ pub(super) struct ReplicatedFields {
     counts: Counts,
     digest: u128,
     pub membership: Vec<u8>,
-    pub range: HashRange,
+    hashes: (u64, u64),
     pub shard_epoch: u64,
 }
 
@@ -139,9 +120,13 @@ impl ReplicatedFields {
             counts,
             digest,
             membership: header.membership.encode().to_vec(),
-            range: header.range,
+            hashes: header.range.hashes(),
             shard_epoch: header.shard_epoch,
         }
+    }
+
+    pub fn span(&self) -> ShardSpan {
+        ShardSpan::from_hashes(self.hashes.0, self.hashes.1)
     }
 
     pub fn applied_state(&self) -> Frontier {
@@ -195,7 +180,7 @@ impl ShardHeader {
             number: record.number,
             frontier: record.state.applied_state(),
             membership,
-            range: record.state.range,
+            range: record.state.span(),
             shard_epoch: record.state.shard_epoch,
             log_valid_from: Index(record.log_valid_from),
         })
@@ -223,7 +208,7 @@ mod tests {
                 digest: 0x0102 << 64,
             },
             membership: Membership::of_voters([replica]),
-            range: HashRange { first: 11, last: u64::MAX },
+            range: ShardSpan::from_hashes(11, u64::MAX),
             shard_epoch: 12,
             log_valid_from: Index(13),
         }

@@ -74,7 +74,6 @@ struct Parent {
 #[derive(Debug)]
 struct Children {
     all: Vec<Child>,
-    hash: fn(&[u8]) -> u64,
     route: fn(&RowKey) -> Destination<'_>,
     /// Whether every row so far had a child. After a crash, one of two children may already exist.
     is_complete: bool,
@@ -93,7 +92,7 @@ struct Child {
 }
 
 impl Offspring {
-    /// Starts a copy. `route` chooses each row's destination, and `hash` hashes routing keys.
+    /// Starts a copy. `route` chooses each row's destination.
     ///
     /// # Errors
     /// A database error.
@@ -101,13 +100,11 @@ impl Offspring {
         database: &Database,
         parents: Vec<ShardReader>,
         children: Vec<ShardInit>,
-        hash: fn(&[u8]) -> u64,
         route: fn(&RowKey) -> Destination<'_>,
     ) -> Result<Self> {
         let all = children.into_iter().map(|init| Child::new(database, init));
         let children = Children {
             all: all.collect::<Result<_>>()?,
-            hash,
             route,
             is_complete: true,
             broadcast: vec![BTreeMap::new(); parents.len()],
@@ -330,8 +327,7 @@ impl Drop for Parent {
 
 impl Children {
     fn owner_of(&mut self, routing_key: &[u8]) -> Option<&mut Child> {
-        let hash = (self.hash)(routing_key);
-        let child = self.all.iter_mut().find(|child| child.init.range.contains(hash));
+        let child = self.all.iter_mut().find(|child| child.init.range.contains(routing_key));
         self.is_complete &= child.is_some();
         child
     }

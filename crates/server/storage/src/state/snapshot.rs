@@ -256,7 +256,7 @@ mod tests {
     use crate::database::{Database, DatabaseOptions};
     use crate::golden::assert_golden;
     use crate::keys::RowKind;
-    use crate::state::{DeltaBudget, HashRange, ShardInit, ShardStore};
+    use crate::state::{DeltaBudget, ShardInit, ShardSpan, ShardStore};
 
     fn shard(database: &Database) -> ShardStore {
         let replica = Replica { id: ReplicaId(4), node: NodeId(1) };
@@ -264,7 +264,7 @@ mod tests {
             group: GroupId(7),
             replica: replica.id,
             membership: Membership::of_voters([replica]),
-            range: HashRange { first: 11, last: u64::MAX },
+            range: ShardSpan::from_hashes(11, u64::MAX),
             shard_epoch: 12,
         };
         ShardStore::create(database, init, Arc::new(DeltaBudget::new(1 << 20))).unwrap()

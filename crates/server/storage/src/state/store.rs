@@ -17,7 +17,7 @@ use super::digest::{Digest, DigestHistory};
 use super::garbage::Garbage;
 use super::gc::GcJob;
 use super::generation::Generation;
-use super::header::{Frontier, HashRange, ShardHeader};
+use super::header::{Frontier, ShardHeader, ShardSpan};
 use super::intent::{CheckpointIntent, HEADERS, header_key, intent_key, orphan_key};
 use super::pins::{PinKind, Pins};
 use super::reader::ShardReader;
@@ -39,7 +39,7 @@ pub struct ShardInit {
     /// The first membership.
     pub membership: Membership,
     /// The hashes of the keys that the shard owns.
-    pub range: HashRange,
+    pub range: ShardSpan,
     /// The epoch of that ownership.
     pub shard_epoch: u64,
 }

@@ -278,7 +278,7 @@ mod tests {
     use super::*;
     use crate::database::DatabaseOptions;
     use crate::keys::RowKind;
-    use crate::state::{HashRange, ShardInit, ShardStore};
+    use crate::state::{ShardInit, ShardSpan, ShardStore};
 
     fn put(store: &mut ShardStore, key: &RowKey, record: &[u8]) {
         let index = Index(store.applied().index.0 + 1);
@@ -294,7 +294,7 @@ mod tests {
             group: GroupId(1),
             replica: ReplicaId(1),
             membership: Membership::default(),
-            range: HashRange::ALL,
+            range: ShardSpan::ALL,
             shard_epoch: 1,
         };
         let mut store = ShardStore::create(&database, init, Arc::default()).unwrap();

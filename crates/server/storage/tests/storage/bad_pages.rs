@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_storage::testing::rot::flip_unnoticed;
 use quorate_storage::{
-    Database, DeltaBudget, Destination, HashRange, Offspring, Remains, ShardInit, ShardStore,
+    Database, DeltaBudget, Destination, Offspring, Remains, ShardInit, ShardSpan, ShardStore,
     StorageError, UNSYNCED_BYTES_MAX,
 };
 use tempfile::{TempDir, tempdir};
@@ -91,16 +91,12 @@ fn scrub_snapshot_and_split_report_a_bad_page_and_cleaning_discards_it() {
         group: GroupId(8),
         replica: ReplicaId(1),
         membership: membership(),
-        range: HashRange::ALL,
+        range: ShardSpan::ALL,
         shard_epoch: 4,
     };
-    let split = Offspring::start(
-        &database,
-        vec![store.reader()],
-        vec![child],
-        |_| 16,
-        |key| Destination::OwnerOf(key.key()),
-    );
+    let split = Offspring::start(&database, vec![store.reader()], vec![child], |key| {
+        Destination::OwnerOf(key.key())
+    });
     assert_damaged(split.unwrap().copy(|_| true));
 
     install_snapshot(&mut store);

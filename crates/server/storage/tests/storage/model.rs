@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_raft::{GroupId, Index, LogId, Membership, NodeId, Replica, ReplicaId, Term};
 use quorate_storage::{
-    Database, DatabaseOptions, DeltaBudget, HashRange, RowKey, RowKind, ScanPin, ScanRange,
-    ShardInit, ShardStore, StorageError,
+    Database, DatabaseOptions, DeltaBudget, RowKey, RowKind, ScanPin, ScanRange, ShardInit,
+    ShardSpan, ShardStore, StorageError,
 };
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -185,7 +185,7 @@ pub fn create(database: &Database, replica: u64, budget: &Arc<DeltaBudget>) -> S
         group: GROUP,
         replica: ReplicaId(replica),
         membership: membership(),
-        range: HashRange { first: 16, last: 255 },
+        range: ShardSpan::from_hashes(16, 255),
         shard_epoch: 3,
     };
     ShardStore::create(database, init, Arc::clone(budget)).unwrap()

@@ -6,7 +6,7 @@ use crate::model::*;
 use bytes::Bytes;
 use quorate_raft::{GroupId, ReplicaId, SnapshotMeta};
 use quorate_storage::{
-    Database, DeltaBudget, HashRange, Remains, RowKind, ScanRange, ShardInit, ShardStore,
+    Database, DeltaBudget, Remains, RowKind, ScanRange, ShardInit, ShardSpan, ShardStore,
     StorageError, Tree,
 };
 
@@ -154,7 +154,7 @@ fn a_damaged_header_affects_only_its_shard() {
         group: GroupId(8),
         replica: ReplicaId(1),
         membership: membership(),
-        range: HashRange::ALL,
+        range: ShardSpan::ALL,
         shard_epoch: 1,
     };
     drop(ShardStore::create(&fixture.database, init, Arc::clone(&fixture.budget)).unwrap());
@@ -187,7 +187,7 @@ fn a_shard_is_created_once_and_never_on_a_leftover_tree() {
         group: GROUP,
         replica: ReplicaId(9),
         membership: membership(),
-        range: HashRange::ALL,
+        range: ShardSpan::ALL,
         shard_epoch: 1,
     };
     let again = ShardStore::create(&fixture.database, init.clone(), Arc::clone(&fixture.budget));

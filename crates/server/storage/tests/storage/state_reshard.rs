@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use quorate_raft::{GroupId, Index, LogId, Membership, ReplicaId, Term};
 use quorate_storage::{
-    Database, DatabaseOptions, Destination, HashRange, Offspring, RowKey, RowKind, ShardInit,
+    Database, DatabaseOptions, Destination, Offspring, RowKey, RowKind, ShardInit, ShardSpan,
     ShardStore, SyncHook,
 };
 
-fn init(group: u64, range: HashRange) -> ShardInit {
+fn init(group: u64, range: ShardSpan) -> ShardInit {
     let (group, replica, membership) = (GroupId(group), ReplicaId(group), Membership::default());
     ShardInit { group, replica, membership, range, shard_epoch: 1 }
 }
@@ -50,15 +50,14 @@ fn children_keep_the_given_session_rows_and_the_end_writes_only_what_differs() {
     let options = DatabaseOptions { before_sync, ..DatabaseOptions::default() };
     let database = Database::open(dir.path(), options).unwrap();
     let [mut first, mut second] = [1, 2]
-        .map(|id| ShardStore::create(&database, init(id, HashRange::ALL), Arc::default()).unwrap());
+        .map(|id| ShardStore::create(&database, init(id, ShardSpan::ALL), Arc::default()).unwrap());
     set(&mut first, 0..300, Some(LONG));
     set(&mut second, 290..310, Some(b"second"));
-    let halves =
-        [(3, 0, 9), (4, 10, u64::MAX)].map(|(id, first, last)| init(id, HashRange { first, last }));
+    let halves = [(3, 0, 9), (4, 10, u64::MAX)]
+        .map(|(id, first, last)| init(id, ShardSpan::from_hashes(first, last)));
     let parents = vec![first.reader(), second.reader()];
     let mut copy =
-        Offspring::start(&database, parents, halves.into(), |_| 0, |_| Destination::Broadcast)
-            .unwrap();
+        Offspring::start(&database, parents, halves.into(), |_| Destination::Broadcast).unwrap();
     assert!(!copy.copy(|_| false).unwrap());
     assert!(copy.copy(|_| true).unwrap());
 

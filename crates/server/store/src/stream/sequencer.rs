@@ -3,7 +3,6 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use quorate_proto::hash::key_hash;
 use quorate_proto::v1::MapShard;
 use quorate_state_machine::Map;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -41,7 +40,7 @@ impl WriteSequencer {
             self.predecessors.retain(|lock| lock.try_lock().is_err());
         }
         let lock = || Arc::new(Mutex::new(ShardLock { predecessors: self.predecessors.clone() }));
-        self.by_shard.entry(shard_key(map.shard_of(key_hash(key)))).or_insert_with(lock).clone()
+        self.by_shard.entry(shard_key(map.shard_of(key))).or_insert_with(lock).clone()
     }
 }
 

@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use quorate_proto::grant::ShownKey;
-use quorate_proto::hash::{hash_tag, key_hash, owner};
+use quorate_proto::hash::hash_tag;
 use quorate_proto::limits::{BATCH_OPERATIONS_MAX, REQUEST_BYTES_MAX};
 use quorate_proto::method::Method;
 use quorate_proto::raft::v1::command::Action;
 use quorate_proto::raft::v1::{Command, CommandOperation, CommandSession};
+use quorate_proto::span::locate;
 use quorate_proto::v1::{Failure, MapShard, Reason, WriteSession};
 use quorate_proto::version::AUTH_LEVEL;
 use quorate_state_machine::{ClientTag, SessionId, WriteKey, command};
@@ -57,9 +58,9 @@ impl ValidatedWrite {
         Ok(Self { command, key, options })
     }
 
-    /// The hash of the routing key.
-    pub fn key_hash(&self) -> u64 {
-        key_hash(&self.key)
+    /// The routing key.
+    pub fn key(&self) -> &[u8] {
+        &self.key
     }
 
     /// Identifies the write by session and sequence. `None` without a session, and for a Cancel.
@@ -99,13 +100,11 @@ impl ValidatedWrite {
     /// # Errors
     /// CROSS_SHARD if the keys are in different shards.
     pub fn shard_in<'m>(&self, shards: &'m [MapShard]) -> Result<Option<&'m MapShard>, Failure> {
-        let owner_of = |hash| owner(shards, hash).map(|at| &shards[at]);
-        let Some(shard) = owner_of(self.key_hash()) else { return Ok(None) };
-        let range = shard.first..=shard.last;
+        let owner_of = |key: &[u8]| locate(shards, key).map(|at| &shards[at]);
+        let Some(shard) = owner_of(&self.key) else { return Ok(None) };
         for (at, operation) in self.operations().iter().enumerate().skip(1) {
-            let hash = key_hash(&operation.key);
-            if !range.contains(&hash) {
-                let other = owner_of(hash).map_or(0, |other| other.id);
+            if !shard.span().contains(&operation.key) {
+                let other = owner_of(&operation.key).map_or(0, |other| other.id);
                 return Err(cross_shard((shard.id, &self.key), (other, &operation.key), at));
             }
         }

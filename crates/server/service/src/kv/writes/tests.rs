@@ -1,6 +1,7 @@
 //! Conversion, validation and re-encoding of write requests.
 
 use proptest::prelude::*;
+use quorate_proto::span::ShardSpan;
 use quorate_proto::{
     content::content_hash,
     grant::ShownKey,
@@ -221,7 +222,7 @@ fn a_cancel_is_checked() {
         ..CancelRequest::default()
     };
     let write = validate(&good, &RULES).unwrap();
-    assert_eq!(write.key_hash(), key_hash(b"k"));
+    assert_eq!(write.key(), b"k");
     assert!(logged(&write).session.is_some() && write.operations().is_empty());
     for (bad, field) in [
         (CancelRequest { key: Bytes::new(), ..good.clone() }, "key"),
@@ -309,7 +310,7 @@ fn an_encoded_draft_is_what_apply_takes() {
     use quorate_raft::{Entry, EntryKind, Index, Term};
 
     let ownership =
-        quorate_state_machine::Ownership { shard: 3, shard_epoch: 4, first: 0, last: u64::MAX };
+        quorate_state_machine::Ownership { shard: 3, shard_epoch: 4, span: ShardSpan::ALL };
     let mut machine = StateMachine::load_shard(ownership, SessionLimits::LEVEL_1, []).unwrap();
     let mut rows = MemoryRows::default();
     let session = WriteSession { last: false, ..session(1, 0) };

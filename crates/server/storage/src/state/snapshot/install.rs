@@ -202,7 +202,7 @@ impl Installer {
             number: NUMBER,
             frontier: state,
             membership,
-            range: head.state.range,
+            range: head.state.span(),
             shard_epoch: head.state.shard_epoch,
             log_valid_from: applied.index.next(),
         })
