@@ -27,7 +27,7 @@ impl Client {
     /// - [`Error::Unknown`] if the response was lost. The request can then be sent again.
     pub async fn admin(&self, request: AdminRequest) -> Result<ShapeReport> {
         let send = |channel, time| send(cluster(channel), request.clone(), time);
-        Ok(self.call_any_node(!request.changes_nothing(), send).await?.unwrap_or_default())
+        Ok(self.call_any_node(!request.is_read_only(), send).await?.unwrap_or_default())
     }
 
     /// Sends a request that any node can serve. `send` receives the remaining time. If `changes` is

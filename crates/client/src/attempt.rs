@@ -3,7 +3,7 @@
 use std::error::Error as StdError;
 use std::time::Duration;
 
-use quorate_proto::sent::never_left;
+use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::{Failure, Outcome, Reason};
 use tonic::{Code, Status};
 
@@ -60,7 +60,7 @@ impl AttemptError {
             };
         }
         let broken = StdError::source(status).is_some();
-        let effect = match never_left(status) || (!broken && is_before_any_handler(status.code())) {
+        let effect = match is_unsent(status) || (!broken && is_before_any_handler(status.code())) {
             true => Effect::None,
             false => Effect::Maybe,
         };
@@ -200,7 +200,7 @@ fn is_before_any_handler(code: Code) -> bool {
 
 /// Returns the effect of an attempt that ended with `failure`.
 fn effect_of(failure: &Failure) -> Effect {
-    if failure.is_remembered() {
+    if failure.is_cached() {
         return Effect::Final;
     }
     match failure.outcome() {

@@ -46,6 +46,7 @@ impl Failure {
     }
 
     /// Alias of [`Self::is_cached`].
+    #[deprecated(note = "renamed to `is_cached`")]
     #[must_use]
     pub fn is_remembered(&self) -> bool {
         self.is_cached()

@@ -52,6 +52,7 @@ impl Right {
     }
 
     /// Alias of [`Self::is_key_scoped`].
+    #[deprecated(note = "renamed to `is_key_scoped`")]
     #[must_use]
     pub fn is_about_keys(self) -> bool {
         self.is_key_scoped()

@@ -5,7 +5,7 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::v1::{ClusterMap, MapShard};
+use crate::v1::MapShard;
 
 /// The part of a key that is hashed: the bytes between its first `{` and the first `}` after that,
 /// if there is at least one; otherwise the whole key. Keys with the same tag share a shard, as in
@@ -54,14 +54,6 @@ pub fn even_range(i: u64, n: u64) -> (u64, u64) {
 pub fn owner(shards: &[MapShard], hash: u64) -> Option<usize> {
     let i = shards.partition_point(|s| s.last < hash);
     shards.get(i).filter(|s| s.first <= hash).map(|_| i)
-}
-
-impl ClusterMap {
-    /// The shard that owns a key.
-    #[must_use]
-    pub fn shard_of(&self, key: &[u8]) -> Option<&MapShard> {
-        owner(&self.shards, key_hash(key)).map(|i| &self.shards[i])
-    }
 }
 
 #[cfg(test)]

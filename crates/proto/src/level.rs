@@ -26,7 +26,7 @@ pub const LEVELS: [LevelRow; 5] = [
     LevelRow {
         level: ReadLevel::Lease,
         name: "lease",
-        guarantee: "As linearizable, by the leader's clock alone",
+        guarantee: "Linearizable if clock drift is bounded",
         needs_leader: true,
     },
     LevelRow {
@@ -38,13 +38,13 @@ pub const LEVELS: [LevelRow; 5] = [
     LevelRow {
         level: ReadLevel::Bounded,
         name: "bounded",
-        guarantee: "Sees what is at most as old as the request allows",
+        guarantee: "Sees data within the requested staleness bound",
         needs_leader: false,
     },
     LevelRow {
         level: ReadLevel::Stale,
         name: "stale",
-        guarantee: "Sees whatever the asked node has applied",
+        guarantee: "Sees whatever the serving node has applied",
         needs_leader: false,
     },
 ];

@@ -1,5 +1,5 @@
-//! The wire contract of Quorate: `proto/` compiled, and the small pure rules that server and client
-//! must agree on.
+//! Quorate's wire protocol: the types generated from `proto/`, and the hashing rules, limits and
+//! error tables that servers and clients share.
 
 pub mod code;
 pub mod codec;
@@ -33,19 +33,17 @@ pub mod v1 {
     tonic::include_proto!("quorate.v1");
 }
 
-/// The contract between nodes.
+/// The peer protocol.
 pub mod raft {
-    /// Package `quorate.raft.v1`: the messages between nodes, and the commands that log entries
-    /// hold.
+    /// Package `quorate.raft.v1`: peer messages and log entry commands.
     #[allow(missing_docs, clippy::all)]
     pub mod v1 {
         tonic::include_proto!("quorate.raft.v1");
     }
 }
 
-/// The encoded `FileDescriptorSet` of the client API, for reflection, without the contract between
-/// nodes.
+/// The encoded `FileDescriptorSet` of the client API, for reflection. Excludes the peer protocol.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/client.bin"));
 
-/// The encoded `FileDescriptorSet` of every file under `proto/`, for tests of the contract.
+/// The encoded `FileDescriptorSet` of every file under `proto/`, for compatibility tests.
 pub const FILE_DESCRIPTOR_SET_ALL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/all.bin"));

@@ -75,6 +75,7 @@ impl ClusterMap {
     }
 
     /// Alias of [`Self::is_tombstoned`].
+    #[deprecated(note = "renamed to `is_tombstoned`")]
     #[must_use]
     pub fn has_buried(&self, group: u64, replica: u64) -> bool {
         self.is_tombstoned(group, replica)

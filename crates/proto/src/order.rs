@@ -23,6 +23,7 @@ impl Order {
     }
 
     /// Alias of [`Self::is_read_only`].
+    #[deprecated(note = "renamed to `is_read_only`")]
     #[must_use]
     pub fn changes_nothing(&self) -> bool {
         self.is_read_only()

@@ -21,6 +21,7 @@ pub fn is_unsent(error: &(dyn Error + 'static)) -> bool {
 }
 
 /// Alias of [`is_unsent`].
+#[deprecated(note = "renamed to `is_unsent`")]
 #[must_use]
 pub fn never_left(error: &(dyn Error + 'static)) -> bool {
     is_unsent(error)

@@ -7,7 +7,7 @@
 use std::fmt;
 
 use crate::hash::{key_hash, owner};
-use crate::v1::MapShard;
+use crate::v1::{ClusterMap, MapShard};
 
 /// The keys that a shard owns: those whose [hash](key_hash) is in an inclusive range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -42,6 +42,14 @@ impl ShardSpan {
 impl fmt::Display for ShardSpan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "hashes {:#018x} to {:#018x}", self.first, self.last)
+    }
+}
+
+impl ClusterMap {
+    /// The shard that owns a key.
+    #[must_use]
+    pub fn shard_of(&self, key: &[u8]) -> Option<&MapShard> {
+        locate(&self.shards, key).map(|i| &self.shards[i])
     }
 }
 

@@ -100,7 +100,9 @@ async fn bear<'a>(
         let statuses = cluster.statuses().await;
         let holds_its_own = |map: &ClusterMap, id: &u64| {
             let held = statuses.get(id).filter(|it| it.ready).map(|it| &it.replicas);
-            held.is_some_and(|held| held.iter().all(|it| !map.has_buried(it.shard, it.replica_id)))
+            held.is_some_and(|held| {
+                held.iter().all(|it| !map.is_tombstoned(it.shard, it.replica_id))
+            })
         };
         if map
             .as_ref()

@@ -59,7 +59,7 @@ pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
         AdminCommand::Balance(change) => balance_request(&change.what, change.dry_run),
         AdminCommand::Cluster(change) => cluster_request(change.what, change.dry_run),
     };
-    let is_dry = request.changes_nothing();
+    let is_dry = request.is_read_only();
     let warning = fewer_replicas_warning(context, &request).await?;
     let report = context.wait_for("the meta group", context.client.admin(request)).await?;
     if let Some(warning) = warning {

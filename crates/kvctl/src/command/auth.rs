@@ -228,7 +228,7 @@ async fn grant(context: &mut Context, args: GrantArgs, revoke: bool) -> Result<(
         (Some(prefix), ..) => Ok(Grant::of_prefix(*right, prefix.as_bytes())),
         (_, [start, end], _) => Ok(Grant { start: key(start), end: key(end), ..Grant::of(*right) }),
         (.., Some(key)) => Ok(Grant::of_key(*right, key.as_bytes())),
-        _ if args.range.is_empty() && (args.all_keys || !right.is_about_keys()) => {
+        _ if args.range.is_empty() && (args.all_keys || !right.is_key_scoped()) => {
             Ok(Grant::of(*right))
         }
         _ => Err(Failure::usage(format!(

@@ -57,7 +57,7 @@ fn check_total(state: &AuthState, size: usize, limit: usize) -> Result<(), Failu
 
 fn check_share(state: &AuthState, size: usize, admin: &Principal) -> Result<(), Failure> {
     let is_administered = |grant: &&Grant| {
-        grant.right().is_about_keys() && admin.rights.allow(&Need::Key(Right::Admin, &grant.start))
+        grant.right().is_key_scoped() && admin.rights.allow(&Need::Key(Right::Admin, &grant.start))
     };
     let grants = state.roles.iter().flat_map(|role| &role.grants);
     let used: usize = grants.filter(is_administered).map(Message::encoded_len).sum();

@@ -207,7 +207,7 @@ fn check_grant(grant: &Grant) -> Result<(), Failure> {
     let Grant { start, end, .. } = grant;
     let why = match grant.right() {
         Right::Unspecified => format!("unknown right {}", grant.right),
-        right if !right.is_about_keys() && *grant != Grant::of(right) => {
+        right if !right.is_key_scoped() && *grant != Grant::of(right) => {
             format!("the right `{}` applies to the whole cluster, and takes no keys", right.name())
         }
         _ if start.len().max(end.len()) > KEY_BYTES_MAX + 1 => {

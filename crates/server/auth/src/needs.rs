@@ -84,7 +84,7 @@ impl Needs for wire::ScanRequest {
 impl Needs for wire::ChangeGrantRequest {
     fn needs(&self, each: &mut dyn FnMut(Need<'_>)) {
         for grant in &self.grants {
-            each(Need::Range(match grant.right().is_about_keys() {
+            each(Need::Range(match grant.right().is_key_scoped() {
                 true => Grant { right: Right::Admin.into(), ..grant.clone() },
                 false => Grant::of(Right::Security),
             }));

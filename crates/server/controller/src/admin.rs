@@ -8,7 +8,7 @@ use quorate_placement::{Change, Outlook, Survey, moves, outlook, resharding};
 use quorate_proto::map::voters;
 use quorate_proto::order::Order;
 use quorate_proto::raft::v1::{AuditRequest, OrderRequest, OrderResponse, ReshapeStage};
-use quorate_proto::sent::never_left;
+use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::{
     ClusterMap, Failure, MapMove, MapResharding, MoveStage, MoveStatus, Reason, ShapeReport,
 };
@@ -57,7 +57,7 @@ pub(crate) async fn route(
 }
 
 fn response_lost(order: &Order) -> Failure {
-    if order.changes_nothing() { no_leader() } else { outcome_unknown() }
+    if order.is_read_only() { no_leader() } else { outcome_unknown() }
 }
 
 fn too_old(node: u64) -> Failure {
@@ -82,7 +82,7 @@ async fn execute_on(
         Ok(OrderResponse { failure: Some(failure), .. }) => Err(failure),
         Ok(response) => Ok(response.report.unwrap_or_default()),
         Err(error) if error.code() == Code::Unimplemented => Err(too_old(node)),
-        Err(error) if never_left(&error) || error.code() == Code::Unauthenticated => {
+        Err(error) if is_unsent(&error) || error.code() == Code::Unauthenticated => {
             Err(no_leader())
         }
         Err(_) => Err(response_lost(order)),
@@ -104,7 +104,7 @@ pub(crate) async fn execute(
                 .await;
         return Ok(ShapeReport { map_epoch: map.epoch, checks, ..ShapeReport::default() });
     }
-    if !order.changes_nothing() {
+    if !order.is_read_only() {
         let raise = |map: &mut ClusterMap| {
             map.cluster_version = map.cluster_version.max(SHAPE_LEVEL);
             Ok(())

@@ -85,7 +85,7 @@ impl ReplicaReconciler {
         );
         let ends = |(group, id, _): &(GroupId, ReplicaId, Users)| {
             let is_moving = || map.move_of(group.0).is_some_and(|it| it.remove_replica_id == id.0);
-            map.has_buried(group.0, id.0) && !bugs.is(Bug::KeepsRemovedReplica)
+            map.is_tombstoned(group.0, id.0) && !bugs.is(Bug::KeepsRemovedReplica)
                 || bugs.when(Bug::DeletesBeforeMove, is_moving)
                 || bugs.when(Bug::DeletesParentsEarly, || {
                     map.shard(group.0).is_some_and(|it| !it.is_settled())

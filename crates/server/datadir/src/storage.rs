@@ -213,7 +213,7 @@ fn open_all(
     }
     // A tombstoned replica must not run again, because its log may no longer hold its vote.
     let is_tombstoned =
-        |(group, id): ReplicaKey| map.as_ref().is_some_and(|map| map.has_buried(group.0, id.0));
+        |(group, id): ReplicaKey| map.as_ref().is_some_and(|map| map.is_tombstoned(group.0, id.0));
     for ((group, replica), _) in recovered.extract_if(.., |key, _| is_tombstoned(*key)) {
         log.forget(group, replica);
     }

@@ -211,8 +211,8 @@ fn damage_is_repaired_only_from_a_sound_majority() {
     let id = |shard: usize, at: usize| world.map.shards[shard].replicas[at].replica_id;
     world.damaged = vec![id(0, 1), id(1, 1), id(1, 2)];
     assert_eq!((world.settle(), world.held()), (1, vec![2; 3]));
-    let buried =
-        [(1, 0), (2, 1), (2, 2)].map(|(shard, at)| world.map.has_buried(shard, world.damaged[at]));
+    let buried = [(1, 0), (2, 1), (2, 2)]
+        .map(|(shard, at)| world.map.is_tombstoned(shard, world.damaged[at]));
     assert_eq!(buried, [true, false, false]);
     let obstacles = outlook(&world.map, &world.survey()).obstacles;
     assert_eq!(

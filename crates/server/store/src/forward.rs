@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_pipeline::{Answer, Lane, Operation, Unanswered};
 use quorate_proto::limits::DECODE_BYTES_MAX;
-use quorate_proto::sent::never_left;
+use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{
@@ -389,7 +389,7 @@ fn classify_status<R: Forward>(node: NodeId, status: &Status) -> Forwarded<R::Re
     if let Some((failure, _)) = Failure::from_details(status.details()) {
         return Forwarded::of_failure(failure);
     }
-    if never_left(status) {
+    if is_unsent(status) {
         return not_sent(node, status.message());
     }
     // Only the listener returns this code without details, before any handler runs.

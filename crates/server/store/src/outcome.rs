@@ -38,7 +38,7 @@ impl Subject {
     #[must_use]
     pub fn report(self, failure: Failure) -> Failure {
         let outcome = match (self, failure.outcome()) {
-            (Subject::Attempt, Outcome::NotApplied) if !failure.is_remembered() => {
+            (Subject::Attempt, Outcome::NotApplied) if !failure.is_cached() => {
                 Outcome::AttemptNotApplied
             }
             (Subject::Write, Outcome::AttemptNotApplied) => Outcome::NotApplied,

@@ -188,7 +188,7 @@ async fn try_replicas<R: Forward>(
             Forwarded::Ok(answer) => return Ok(answer),
             // An earlier attempt may still be applied, whatever happened to this one.
             Forwarded::Failed(failure)
-                if R::ON_LOSS == LostResponse::Write && !failure.is_remembered() =>
+                if R::ON_LOSS == LostResponse::Write && !failure.is_cached() =>
             {
                 return Err(lost.unwrap_or(failure));
             }

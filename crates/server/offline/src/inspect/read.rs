@@ -351,7 +351,7 @@ impl Inspector<'_> {
         let log_is_intact = log.as_ref().is_some_and(|log| log.problems.is_empty());
         let mut recovered = log.map(|log| log.groups).unwrap_or_default();
         // Leftovers of tombstoned replicas are not damage.
-        recovered.retain(|(group, replica), _| !map.has_buried(group.0, replica.0));
+        recovered.retain(|(group, replica), _| !map.is_tombstoned(group.0, replica.0));
         let budget = std::sync::Arc::new(DeltaBudget::with_cache(BUDGET_BYTES, BUDGET_BYTES));
         let stores = match database.map(|all| attempt(|| ShardStore::open_all(all, &budget))) {
             None => None,
@@ -367,7 +367,7 @@ impl Inspector<'_> {
         let mut found: BTreeMap<GroupId, RawGroup> = BTreeMap::new();
         for (id, store) in stores.unwrap_or_default() {
             let replica = store.as_ref().ok().map(|store| store.header().replica);
-            if replica.is_some_and(|replica| map.has_buried(id.0, replica.0)) {
+            if replica.is_some_and(|replica| map.is_tombstoned(id.0, replica.0)) {
                 continue;
             }
             let key = match replica {

@@ -10,7 +10,7 @@ use quorate_proto::raft::v1::records_client::RecordsClient;
 use quorate_proto::raft::v1::{
     ReadRecordRequest, ReadRecordResponse, SwapRecordRequest, SwapRecordResponse,
 };
-use quorate_proto::sent::never_left;
+use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::{GroupId, NodeId};
 use quorate_state_machine::WriteAnswer;
@@ -133,9 +133,7 @@ pub(super) async fn swap(
                 let SwapRecordResponse { swapped, failure } = answer.into_inner();
                 failure.map_or(Ok(swapped), Err)
             }
-            Ok(Err(it)) if never_left(&it) || it.code() == Code::Unauthenticated => {
-                Err(no_leader())
-            }
+            Ok(Err(it)) if is_unsent(&it) || it.code() == Code::Unauthenticated => Err(no_leader()),
             _ => Err(Failure::of(Reason::OutcomeUnknown, "the change may have been made")),
         }
     };
