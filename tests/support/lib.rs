@@ -13,4 +13,4 @@ pub use quorate_harness::seed::from_env as seed;
 pub use quorate_harness::{Cluster, ClusterOptions, Exit, Network};
 pub use quorate_harness::{binaries, cluster, disks, logs, ports, slow_disk, wait};
 pub use wait::{until, until_async};
-pub use watched::Watched;
+pub use watched::WatchedProcess;

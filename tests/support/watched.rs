@@ -17,7 +17,7 @@ use crate::wait::until;
 
 /// A child process, killed on drop.
 #[derive(Debug)]
-pub struct Watched {
+pub struct WatchedProcess {
     child: Child,
     /// The master side of its pseudo-terminal.
     terminal: Option<File>,
@@ -26,19 +26,19 @@ pub struct Watched {
     seen: Vec<String>,
 }
 
-impl Watched {
+impl WatchedProcess {
     /// Spawns the command without input, capturing standard output and standard error.
-    pub fn spawn(command: &mut Command) -> Watched {
+    pub fn spawn(command: &mut Command) -> WatchedProcess {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap_or_else(|e| panic!("{command:?} starts: {e}"));
         let (sender, lines) = channel();
         watch(child.stdout.take().expect("its output is a pipe"), sender.clone());
         watch(child.stderr.take().expect("its errors are a pipe"), sender);
-        Watched { child, terminal: None, lines, seen: Vec::new() }
+        WatchedProcess { child, terminal: None, lines, seen: Vec::new() }
     }
 
     /// Spawns the command on a new pseudo-terminal.
-    pub fn spawn_on_terminal(command: &mut Command) -> Watched {
+    pub fn spawn_on_terminal(command: &mut Command) -> WatchedProcess {
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let ours = openpt(flags).expect("a terminal");
         grantpt(&ours).expect("it is ours");
@@ -54,12 +54,12 @@ impl Watched {
         let terminal = File::from(ours);
         let (sender, lines) = channel();
         watch(terminal.try_clone().expect("an open file can be duplicated"), sender);
-        Watched { child, terminal: Some(terminal), lines, seen: Vec::new() }
+        WatchedProcess { child, terminal: Some(terminal), lines, seen: Vec::new() }
     }
 
-    /// Like [`Watched::spawn_on_terminal`], but with a controlling terminal, so that Ctrl-C sends a
+    /// Like [`WatchedProcess::spawn_on_terminal`], but with a controlling terminal, so that Ctrl-C sends a
     /// signal. Needs `Need::Setsid`.
-    pub fn spawn_controlled(command: &Command) -> Watched {
+    pub fn spawn_controlled(command: &Command) -> WatchedProcess {
         // setsid execs the command, so the process id is the command's.
         let mut controlled = Command::new("setsid");
         controlled.arg("--ctty").arg(command.get_program()).args(command.get_args());
@@ -69,7 +69,7 @@ impl Watched {
                 None => controlled.env_remove(name),
             };
         }
-        Watched::spawn_on_terminal(&mut controlled)
+        WatchedProcess::spawn_on_terminal(&mut controlled)
     }
 
     /// Writes text verbatim to the terminal. Ctrl-C is `"\x03"`.
@@ -122,7 +122,7 @@ impl Watched {
     }
 
     /// Waits for the process to exit.
-    pub fn wait_end(&mut self) -> Exit {
+    pub fn wait_exit(&mut self) -> Exit {
         let status = until("the program ends", TIMEOUT, || {
             self.child.try_wait().expect("the process is this test's child")
         });
@@ -134,7 +134,7 @@ impl Watched {
     }
 }
 
-impl Drop for Watched {
+impl Drop for WatchedProcess {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.child.kill();

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorate_pipeline::Lane;
+use quorate_pipeline::PipelineSender;
 use quorate_tls::Dialer;
 use tonic::transport::{Endpoint, Uri};
 
@@ -113,7 +113,7 @@ struct ConnectionState {
     /// one.
     generation: u64,
     /// The pipeline, and the generation of the channel that carries it.
-    pipeline: Option<(u64, Lane)>,
+    pipeline: Option<(u64, PipelineSender)>,
     failed: Option<ConnectFailure>,
     suspect_until: Option<Instant>,
     /// When the node last responded.
@@ -228,7 +228,7 @@ impl Connection {
 
     /// Returns the channel's pipeline, opening it if necessary, or `None` if the node does not
     /// support pipelining.
-    pub fn pipeline(&self, channel: &Channel, generation: u64) -> Option<Lane> {
+    pub fn pipeline(&self, channel: &Channel, generation: u64) -> Option<PipelineSender> {
         if self.pipeline_unsupported.load(Ordering::Relaxed) {
             return None;
         }
@@ -240,7 +240,7 @@ impl Connection {
         if let Some((_, pipeline)) = known {
             return Some(pipeline.clone());
         }
-        let pipeline = Lane::open(rpc::kv(channel.bare.clone()), self.bearer.metadata());
+        let pipeline = PipelineSender::open(rpc::kv(channel.bare.clone()), self.bearer.metadata());
         state.pipeline = Some((generation, pipeline.clone()));
         Some(pipeline)
     }

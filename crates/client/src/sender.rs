@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorate_pipeline::{Answer, Unanswered};
+use quorate_pipeline::{Answer, PipelineError};
 use quorate_proto::v1::PipelineOperation;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
@@ -47,14 +47,14 @@ impl AttemptSender<'_> {
                     return Err(AttemptError::from_failure(failure, self.request_id));
                 }
                 Ok(response) => return R::in_answer(response).ok_or_else(other_kind),
-                Err(Unanswered::NotSent(status)) if status.code() == Code::Unimplemented => {
+                Err(PipelineError::NotSent(status)) if status.code() == Code::Unimplemented => {
                     connection.disable_pipeline();
                 }
-                Err(Unanswered::NotSent(status)) => {
+                Err(PipelineError::NotSent(status)) => {
                     let error = AttemptError::from_status(&status);
                     return Err(AttemptError { effect: Effect::None, ..error });
                 }
-                Err(Unanswered::Lost(status)) => return Err(lost(&status)),
+                Err(PipelineError::Lost(status)) => return Err(lost(&status)),
             }
         }
         Box::pin(self.call(channel, request)).await

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_fake_cluster::{FakeCluster, Step};
-use quorate_tls::issue::Authority;
+use quorate_tls::issue::CertificateAuthority;
 use quorate_tls::{Acceptor, Certificates};
 use tokio::net::TcpStream;
 
@@ -104,7 +104,8 @@ async fn a_name_at_which_nothing_answers_has_one_row() {
 #[tokio::test]
 async fn certificates_are_checked_against_the_name_at_each_address() {
     let (directory, end) = (tempfile::tempdir().unwrap(), SystemTime::now() + TIMEOUT * 100);
-    let files = Authority::create(directory.path(), end).unwrap().node(1, &[], end).unwrap();
+    let files =
+        CertificateAuthority::create(directory.path(), end).unwrap().node(1, &[], end).unwrap();
     let acceptor = Acceptor::new(Some(Certificates::read(files.clone()).unwrap()), None);
     // The certificate is for `localhost`, but not for this address.
     let listener = tokio::net::TcpListener::bind("127.0.0.2:0").await.unwrap();

@@ -186,7 +186,7 @@ fn run(cli: Cli) -> Result<u8, Fatal> {
 }
 
 fn start(args: StartArgs) -> Result<(), Fatal> {
-    let environment = Environment::of_process();
+    let environment = Environment::from_process();
     let resolved = resolve(args.settings, &environment)?;
     resolved.config.validate().map_err(usage)?;
     telemetry::init(&resolved.config.log_filter, resolved.config.log_format)
@@ -202,7 +202,7 @@ fn start(args: StartArgs) -> Result<(), Fatal> {
             "clock: skewed by --clock-offset-ms or --clock-drift-ppm; never use these test flags \
              with real data"
         );
-        quorate_node::make_wall_clock_wrong(offset_ms, drift_ppm);
+        quorate_node::inject_wall_clock_skew(offset_ms, drift_ppm);
     }
     if let Some(level) = args.feature_level {
         tracing::warn!(
@@ -244,14 +244,14 @@ fn secret(args: &SecretArgs) -> Result<(), Fatal> {
 }
 
 fn show(args: ConfigArgs) -> Result<u8, Fatal> {
-    let environment = Environment::of_process();
+    let environment = Environment::from_process();
     let resolved = resolve(args, &environment)?;
     print(&config::table(&resolved));
     for warning in environment.warnings() {
         eprintln!("kvnode: {warning}");
     }
     // Validate after printing, because the table shows where an invalid value came from.
-    resolved.config.validate_shown().map_err(usage)?;
+    resolved.config.validate_without_data_dir().map_err(usage)?;
     Ok(0)
 }
 
@@ -264,7 +264,7 @@ fn health(args: HealthArgs) -> Result<u8, Fatal> {
             .map_err(|reason| Fatal::Usage(format!("--endpoint: {reason}")))?,
         None => {
             let settings = ConfigArgs::from_file(args.config);
-            let resolved = resolve(settings, &Environment::of_process())?;
+            let resolved = resolve(settings, &Environment::from_process())?;
             health_probe::local_address(resolved.config.listen)
         }
     };
@@ -300,7 +300,7 @@ fn resolve(args: ConfigArgs, environment: &Environment) -> Result<Resolved, Fata
         Some(path) => {
             let read = config::expand_home(path.clone())
                 .and_then(|path| std::fs::read(path).map_err(|error| error.to_string()));
-            let text = read.and_then(config::utf8_text).map_err(|reason| {
+            let text = read.and_then(config::decode_utf8).map_err(|reason| {
                 Fatal::Usage(format!(
                     "cannot read the configuration file {}: {reason} (--config or {})",
                     path.display(),

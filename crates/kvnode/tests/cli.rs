@@ -231,7 +231,7 @@ fn a_low_open_file_limit_is_reported() {
 fn a_path_that_cannot_be_a_data_directory_is_a_usage_error() {
     let home = tempfile::tempdir().unwrap();
     let file = write(home.path(), "file", "");
-    let free = quorate_ports::lease_for_good();
+    let free = quorate_ports::lease_until_exit();
     for path in ["/proc/quorate", &file] {
         let (code, _, err) = kvnode(&[], &["start", "--data-dir", path, "--listen", &free]);
         assert!(code == 2 && err.contains(path) && err.contains("--data-dir"), "{code}: {err}");

@@ -85,7 +85,7 @@ fn files_needed(arguments: &[String]) -> u64 {
 #[tokio::test]
 async fn every_place_may_be_taken_within_the_limit_of_files() {
     let home = tempfile::tempdir().unwrap();
-    let [address, nodes, metrics] = [(); 3].map(|()| quorate_ports::lease_for_good());
+    let [address, nodes, metrics] = [(); 3].map(|()| quorate_ports::lease_until_exit());
     let arguments = [
         "start".to_owned(),
         "--max-connections=5".to_owned(),
@@ -145,7 +145,7 @@ async fn every_place_may_be_taken_within_the_limit_of_files() {
 #[tokio::test]
 async fn more_connections_than_the_limit_keep_neither_clients_nor_peers_out() {
     let home = tempfile::tempdir().unwrap();
-    let [address, peers] = [(); 2].map(|()| quorate_ports::lease_for_good());
+    let [address, peers] = [(); 2].map(|()| quorate_ports::lease_until_exit());
     let node = Command::new(env!("CARGO_BIN_EXE_kvnode"))
         .args(["start", "--max-connections=5", "--shards=1", "--listen", &address])
         .args(["--peer-listen", &peers])

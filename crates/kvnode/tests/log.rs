@@ -37,7 +37,8 @@ impl Drop for Node {
 
 impl Node {
     fn start(data: &Path, more: &[&str]) -> Self {
-        let (address, metrics) = (quorate_ports::lease_for_good(), quorate_ports::lease_for_good());
+        let (address, metrics) =
+            (quorate_ports::lease_until_exit(), quorate_ports::lease_until_exit());
         let mut process = Command::new(env!("CARGO_BIN_EXE_kvnode"))
             .args(["start", "--shards=1", "--listen", &address, "--metrics-listen", &metrics])
             .arg(format!("--data-dir={}", data.display()))

@@ -240,7 +240,7 @@ async fn each_call_is_counted_once_whatever_its_end() {
     sent.send("Get", Code::Unavailable, 2, stale).await;
     sent.is_counted(&cluster, 1);
     drop(unread);
-    cluster.wait_end(1);
+    cluster.wait_exit(1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -74,7 +74,7 @@ async fn nodes_that_all_moved_do_not_mix_with_a_cluster_at_their_old_addresses()
     }
     let mut theirs = Cluster::prepare(ClusterOptions::of(3, 2, &[]));
     for id in ours.ids() {
-        assert_eq!(ours.wait_end(id), Exit::Code(0));
+        assert_eq!(ours.wait_exit(id), Exit::Code(0));
         theirs.move_to(id, ours.move_to(id, NodePorts::lease()));
     }
     theirs.start_all().await;

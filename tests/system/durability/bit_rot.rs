@@ -120,7 +120,7 @@ async fn rows_that_the_replay_skips_are_never_served_as_absent() {
     let tree = database.tree(b"s1/1").expect("the tree of the shard");
     let (key, row) = tree.range::<&[u8]>(..).flatten().nth(30).expect("a row");
     tree.remove(&key).expect("a removal");
-    database.barrier().expect("a barrier");
+    database.sync().expect("a barrier");
     drop((tree, database));
     rot::skip_writes(&dir, |it| {
         it.tree(b"s1/1").and_then(|it| it.insert(&key, &row)).expect("put");
@@ -209,7 +209,7 @@ async fn survives_25_flips(log_store: &str, seed: u64) {
             // Without its identity a directory cannot show that it is this node's.
             assert!(path.ends_with("IDENTITY"), "{line}");
             assert!(line.contains("IDENTITY") && line.contains("kvctl node replace"), "{line}");
-            assert!(matches!(subject.cluster.wait_end(3), Exit::Code(10 | 12)));
+            assert!(matches!(subject.cluster.wait_exit(3), Exit::Code(10 | 12)));
             subject.cluster.wipe(3);
             kvctl(&subject.cluster, "node replace 3", 0);
             assert_eq!(subject.restart().await, Ok(()));

@@ -54,7 +54,7 @@ pub fn arm(cluster: &Cluster, id: u64, step: &str) {
 fn revive(cluster: &mut Cluster, hit: &mut BTreeSet<&str>) {
     for id in cluster.ids() {
         if cluster.has_exited(id) {
-            assert_eq!(cluster.wait_end(id), CRASHED, "{}", cluster.log(id));
+            assert_eq!(cluster.wait_exit(id), CRASHED, "{}", cluster.log(id));
             if !points(cluster, id).join("MapCommitted").exists() {
                 hit.extend(&OF_MAP[..2]);
                 OF_MAP[..2].iter().for_each(|step| arm(cluster, id, step));

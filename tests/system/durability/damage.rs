@@ -70,7 +70,7 @@ async fn outcome(cluster: &mut Cluster, what: &str) -> Became {
     })
     .await;
     let became = match status {
-        None => match cluster.wait_end(3) {
+        None => match cluster.wait_exit(3) {
             Exit::Code(code) => Became::Ended(code),
             Exit::Signal(signal) => panic!("{what}: node 3 died of signal {signal}"),
         },
@@ -324,7 +324,7 @@ pub fn lose(data: &Path, lost: &str) -> Database {
         }
     }
     assert_eq!(removed, 1, "the row was in one tree, in one version, in one piece");
-    database.barrier().expect("written");
+    database.sync().expect("written");
     database
 }
 

@@ -92,7 +92,7 @@ async fn a_byte_flipped_at_rest() {
         finish_frame(&mut flipped, 1).expect("a frame");
         tree.insert(&key, &flipped).expect("written");
     }
-    tree.database().barrier().expect("written");
+    tree.database().sync().expect("written");
     drop(tree);
     cluster.start_all().await;
     is_found_and_repaired(&cluster).await;

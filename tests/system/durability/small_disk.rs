@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use quorate_client::{Client, Error};
 use quorate_proto::v1::{DiskLevel, DiskStatus, Reason};
-use quorate_storage::{Database, DatabaseOptions, Loss, Tree};
+use quorate_storage::{DataLoss, Database, DatabaseOptions, Tree};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::disks::SmallDisk;
 use quorate_tests::named::{check, fill};
@@ -302,12 +302,12 @@ fn write_without_end(directory: &Path) {
             tree.insert(&number.to_be_bytes(), &row(number, round)).expect("inserted");
         }
         if round >= CHURN {
-            database.collect(PAGES_PER_ROUND).expect("collected");
+            database.compact(PAGES_PER_ROUND).expect("collected");
         }
         if round >= CHURN && round % SHRUNK_EACH == 0 {
             database.shrink().expect("shrunk");
         }
-        database.barrier().expect("durable");
+        database.sync().expect("durable");
         let mut out = std::io::stdout().lock();
         writeln!(out, "durable {round}").and_then(|()| out.flush()).expect("reported");
     }
@@ -446,7 +446,7 @@ fn a_power_cut_while_pages_are_moved_loses_nothing() {
             rounds.extend(rows_of(round).map(|number| (number, round)));
         }
         let (database, tree) = open(left.path());
-        assert_ne!(database.loss(), Some(Loss::Tail), "cut {cut}: the node would be rebuilt");
+        assert_ne!(database.loss(), Some(DataLoss::Tail), "cut {cut}: the node would be rebuilt");
         for (number, round) in rounds {
             let found = tree.get(&number.to_be_bytes()).expect("it can be read");
             let found = found.unwrap_or_else(|| panic!("cut {cut}: row {number} is lost"));

@@ -12,7 +12,7 @@ use quorate_tests::binaries::{self, repository};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
 use quorate_tests::raw::key_in;
-use quorate_tests::{Cluster, ClusterOptions, Exit, Watched, until};
+use quorate_tests::{Cluster, ClusterOptions, Exit, WatchedProcess, until};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -364,7 +364,7 @@ impl Manager {
 
 /// Starts a node as the unit does, with the limit of open files that it sets, at most as many
 /// connections as it says it is enough for, and this socket.
-fn start(cluster: &Cluster, id: u64, socket: Option<&Path>) -> Watched {
+fn start(cluster: &Cluster, id: u64, socket: Option<&Path>) -> WatchedProcess {
     let mut command = Command::new("sh");
     command.args(["-c", &format!("ulimit -n {} && exec \"$@\"", setting("LimitNOFILE")), "sh"]);
     command.arg(binaries::path("kvnode")).arg("start").args(cluster.arguments(id));
@@ -373,7 +373,7 @@ fn start(cluster: &Cluster, id: u64, socket: Option<&Path>) -> Watched {
         Some(path) => command.env("NOTIFY_SOCKET", path),
         None => command.env_remove("NOTIFY_SOCKET"),
     };
-    Watched::spawn(&mut command)
+    WatchedProcess::spawn(&mut command)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -392,7 +392,7 @@ async fn a_node_notifies_its_service_manager() {
     manager.wait("STATUS=ready");
     node.signal(Signal::TERM);
     manager.wait("STOPPING=1");
-    assert_eq!(node.wait_end(), Exit::Code(0));
+    assert_eq!(node.wait_exit(), Exit::Code(0));
 
     // Later the start is over when it takes requests.
     let mut node = start(&cluster, 1, Some(&path));
@@ -400,13 +400,13 @@ async fn a_node_notifies_its_service_manager() {
     assert_eq!(cluster.page(1, "/readyz").0, 200);
     node.signal(Signal::TERM);
     assert_eq!(manager.notice(), "STOPPING=1\nSTATUS=draining");
-    assert_eq!(node.wait_end(), Exit::Code(0));
+    assert_eq!(node.wait_exit(), Exit::Code(0));
 
     // Without the variable it says nothing to anyone.
     let mut node = start(&cluster, 1, None);
     node.line(&["ready: 2 of 2 shards have leaders"]);
     node.signal(Signal::TERM);
-    assert_eq!(node.wait_end(), Exit::Code(0));
+    assert_eq!(node.wait_exit(), Exit::Code(0));
     manager.socket.set_nonblocking(true).expect("a socket can be asked");
     let nothing = manager.socket.recv(&mut [0; 64]).expect_err("no notice");
     assert_eq!(nothing.kind(), io::ErrorKind::WouldBlock);

@@ -10,7 +10,7 @@ use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
 use quorate_tests::ports::{Port, lease_at};
 use quorate_tests::watched::{process_state, until_gone};
-use quorate_tests::{Exit, Watched, until};
+use quorate_tests::{Exit, WatchedProcess, until};
 use rustix::process::Signal;
 
 /// The ports of three nodes, of their metrics, and among them.
@@ -31,12 +31,12 @@ fn pid_in(line: &str) -> u32 {
     digits.parse().expect("a process id is a number")
 }
 
-fn introduced(dev: &mut Watched) -> Vec<u32> {
+fn introduced(dev: &mut WatchedProcess) -> Vec<u32> {
     (1..=3).map(|id| pid_in(&dev.line(&[&format!("n{id}  pid "), "metrics http://"]))).collect()
 }
 
 /// A line that the program printed to be copied, and is.
-fn copied(dev: &mut Watched, parts: &[&str]) -> String {
+fn copied(dev: &mut WatchedProcess, parts: &[&str]) -> String {
     dev.line(parts).trim().to_owned()
 }
 
@@ -55,7 +55,7 @@ fn run(line: &str) -> String {
 #[test]
 fn with_tls_the_printed_lines_get_in_and_no_others() {
     let (home, ports) = (tempfile::tempdir().expect("a directory"), lease_at(&DISTANCES));
-    let mut dev = Watched::spawn(dev(home.path(), &ports).arg("--tls"));
+    let mut dev = WatchedProcess::spawn(dev(home.path(), &ports).arg("--tls"));
     let exports = [(); 3].map(|()| copied(&mut dev, &["export KVCTL_"])).join("; ");
     let put = copied(&mut dev, &["put greeting hello"]);
     dev.line(&["ready: 8 of 8 shards have leaders"]);
@@ -64,14 +64,14 @@ fn with_tls_the_printed_lines_get_in_and_no_others() {
     assert_eq!(refused.status.code(), Some(5));
     assert!(String::from_utf8_lossy(&refused.stderr).contains("this node needs TLS"));
     dev.signal(Signal::TERM);
-    assert_eq!(dev.wait_end(), Exit::Code(0));
+    assert_eq!(dev.wait_exit(), Exit::Code(0));
 }
 
 #[test]
 fn a_restart_after_a_split_counts_the_new_shards() {
     let (home, ports) = (tempfile::tempdir().expect("a directory"), lease_at(&DISTANCES));
     for shards in [8, 9] {
-        let mut dev = Watched::spawn(&mut dev(home.path(), &ports));
+        let mut dev = WatchedProcess::spawn(&mut dev(home.path(), &ports));
         let put = copied(&mut dev, &["put greeting hello"]);
         dev.line(&[&format!("ready: {shards} of {shards} shards have leaders")]);
         if shards == 8 {
@@ -79,13 +79,13 @@ fn a_restart_after_a_split_counts_the_new_shards() {
             until("the split", TIMEOUT, || sh(&split).status.success().then_some(()));
         }
         dev.signal(Signal::TERM);
-        assert_eq!(dev.wait_end(), Exit::Code(0));
+        assert_eq!(dev.wait_exit(), Exit::Code(0));
     }
 }
 
 /// Asks the program for the status until the line of a node, and the count of shards with leaders,
 /// say this.
-fn until_status(dev: &mut Watched, node: &str, said: &str, led: &str) {
+fn until_status(dev: &mut WatchedProcess, node: &str, said: &str, led: &str) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         dev.forget();
@@ -104,7 +104,7 @@ fn until_status(dev: &mut Watched, node: &str, said: &str, led: &str) {
 fn a_user_breaks_and_mends_a_cluster_from_its_terminal() {
     let home = tempfile::tempdir().expect("a directory");
     let ports = lease_at(&DISTANCES);
-    let mut dev_1 = Watched::spawn_on_terminal(&mut dev(home.path(), &ports));
+    let mut dev_1 = WatchedProcess::spawn_on_terminal(&mut dev(home.path(), &ports));
     let pids = introduced(&mut dev_1);
     dev_1.line(&["data ", &home.path().join("quorate/dev").display().to_string()]);
     let put = copied(&mut dev_1, &["kvctl", "put greeting hello"]);
@@ -155,16 +155,16 @@ fn a_user_breaks_and_mends_a_cluster_from_its_terminal() {
     for id in 1..=3 {
         dev_1.line(&[&format!("n{id} exited")]);
     }
-    assert_eq!(dev_1.wait_end(), Exit::Code(0));
+    assert_eq!(dev_1.wait_exit(), Exit::Code(0));
     until_gone(&[pids[0], second, third]);
 
     // The next one finds the data.
-    let mut dev_2 = Watched::spawn_on_terminal(&mut dev(home.path(), &ports));
+    let mut dev_2 = WatchedProcess::spawn_on_terminal(&mut dev(home.path(), &ports));
     let pids = introduced(&mut dev_2);
     dev_2.line(&["ready: 8 of 8 shards have leaders"]);
     assert_eq!(run(&get), "hello-2");
     dev_2.type_in("quit\n");
-    assert_eq!(dev_2.wait_end(), Exit::Code(0));
+    assert_eq!(dev_2.wait_exit(), Exit::Code(0));
     until_gone(&pids);
 }
 
@@ -175,7 +175,7 @@ fn ctrl_c_ends_the_nodes_in_order() {
     }
     let home = tempfile::tempdir().expect("a directory");
     let ports = lease_at(&DISTANCES);
-    let mut dev = Watched::spawn_controlled(&dev(home.path(), &ports));
+    let mut dev = WatchedProcess::spawn_controlled(&dev(home.path(), &ports));
     let pids = introduced(&mut dev);
     dev.line(&["ready: 8 of 8 shards have leaders"]);
     dev.type_in("\x03");
@@ -184,7 +184,7 @@ fn ctrl_c_ends_the_nodes_in_order() {
     for id in 1..=3 {
         assert!(dev.line(&[&format!("n{id} exited")]).ends_with("exited"), "n{id} ends well");
     }
-    assert_eq!(dev.wait_end(), Exit::Code(0));
+    assert_eq!(dev.wait_exit(), Exit::Code(0));
     until_gone(&pids);
 }
 
@@ -192,22 +192,22 @@ fn ctrl_c_ends_the_nodes_in_order() {
 fn killed_itself_it_leaves_no_node_and_loses_nothing() {
     let home = tempfile::tempdir().expect("a directory");
     let ports = lease_at(&DISTANCES);
-    let mut first = Watched::spawn(&mut dev(home.path(), &ports));
+    let mut first = WatchedProcess::spawn(&mut dev(home.path(), &ports));
     let pids = introduced(&mut first);
     let put = copied(&mut first, &["kvctl", "put greeting hello"]);
     let get = copied(&mut first, &["kvctl", "get greeting"]);
     first.line(&["ready: 8 of 8 shards have leaders"]);
     run(&put);
     first.signal(Signal::KILL);
-    assert_eq!(first.wait_end(), Exit::Signal(9));
+    assert_eq!(first.wait_exit(), Exit::Signal(9));
     until_gone(&pids);
 
-    let mut second = Watched::spawn(&mut dev(home.path(), &ports));
+    let mut second = WatchedProcess::spawn(&mut dev(home.path(), &ports));
     let pids = introduced(&mut second);
     second.line(&["ready: 8 of 8 shards have leaders"]);
     assert_eq!(run(&get), "hello");
     second.signal(Signal::TERM);
-    assert_eq!(second.wait_end(), Exit::Code(0));
+    assert_eq!(second.wait_exit(), Exit::Code(0));
     until_gone(&pids);
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 
 use quorate_tests::needs::{Need, met};
-use quorate_tests::{Exit, Watched, binaries};
+use quorate_tests::{Exit, WatchedProcess, binaries};
 use rustix::process::Signal;
 
 use shell::Shell;
@@ -30,7 +30,7 @@ fn quick_start() {
     assert!(install.command.starts_with("cargo install "), "tests/install.sh runs it");
     assert!(page::read(".ci/run").contains(&test.command), "CI runs it");
 
-    let mut dev = Watched::spawn(&mut shell.server(&dev.command));
+    let mut dev = WatchedProcess::spawn(&mut shell.server(&dev.command));
     let kill = dev.line(&["kill -9 "]);
     dev.line(&["ready: 8 of 8 shards have leaders"]);
     [put, get, status].into_iter().for_each(|step| shell.step(step));
@@ -41,7 +41,7 @@ fn quick_start() {
     shell.step(put);
     shell.expect("kvctl status || true", &["8 of 8 shards serve; 2 of 3 nodes answer..."]);
     dev.signal(Signal::INT);
-    assert_eq!(dev.wait_end(), Exit::Code(0));
+    assert_eq!(dev.wait_exit(), Exit::Code(0));
 }
 
 #[test]
@@ -58,13 +58,13 @@ fn single_node() {
     let mut shell = Shell::new();
     let start = "kvnode start --data-dir d --listen";
     let mut node =
-        Watched::spawn_on_terminal(&mut shell.server(&format!("{start} 127.0.0.1:7401")));
+        WatchedProcess::spawn_on_terminal(&mut shell.server(&format!("{start} 127.0.0.1:7401")));
     let ready = node.line(&["ready: 64 of 64 shards have leaders"]);
     assert!(!ready.starts_with('{'), "the log is text on a terminal: {ready}");
     shell.expect("kvctl put greeting hello", &["OK"]);
     shell.expect("kvctl status", &["...UNDER_REPLICATED..."]);
     node.signal(Signal::TERM);
-    assert_eq!(node.wait_end(), Exit::Code(0));
+    assert_eq!(node.wait_exit(), Exit::Code(0));
 
     let (code, printed) = shell.output(&format!("{start} 0.0.0.0:0"));
     assert!(code == Some(2) && printed.contains("--insecure"), "{printed}");

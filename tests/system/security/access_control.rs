@@ -7,14 +7,14 @@ use bytes::Bytes;
 use futures::stream;
 use prost::Message;
 use prost_types::FileDescriptorSet;
-use quorate_auth::{Access, RULES, Rule};
+use quorate_auth::{Access, AccessRule, RULES};
 use quorate_client::TlsFiles;
 use quorate_client::api::change_auth_request::Change;
 use quorate_client::api::{AddUser, ChangeToken, Reason};
 use quorate_tests::cluster::{ADMIN, TIMEOUT};
 use quorate_tests::raw::{RawCodec, failure, key_in};
 use quorate_tests::{Cluster, ClusterOptions, until_async};
-use quorate_tls::issue::Authority;
+use quorate_tls::issue::CertificateAuthority;
 use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -77,7 +77,7 @@ type Stranger = (Option<TlsFiles>, Option<String>, &'static str);
 async fn assert_refused(cluster: &Cluster, strangers: &[Stranger], reason: Reason) {
     for ((tls, token, words), id) in strangers.iter().flat_map(|it| [1, 2, 3].map(|id| (it, id))) {
         let channel = Cluster::channel_to(&cluster.endpoint(id), tls.as_ref());
-        for Rule { path, access, .. } in RULES {
+        for AccessRule { path, access, .. } in RULES {
             let answer = call(&channel, token.as_deref(), path).await;
             let place = format!("{path} at node {id}, {words}: {answer:?}");
             let code = answer.as_ref().err().map(Status::code);
@@ -114,8 +114,8 @@ async fn every_call_is_refused_to_who_may_not_make_it() {
     let with = |issued: Result<TlsFiles, String>| {
         Some(TlsFiles { identity: issued.expect("a certificate").identity, ..anonymous(&cluster) })
     };
-    let foreign =
-        Authority::create(&cluster.directory().join("foreign"), now + HOUR).expect("made");
+    let foreign = CertificateAuthority::create(&cluster.directory().join("foreign"), now + HOUR)
+        .expect("made");
     let revoked = certificates.of_user("gone");
     certificates.revoke(revoked.clone());
     for id in cluster.ids() {
@@ -149,7 +149,7 @@ async fn every_call_is_refused_to_who_may_not_make_it() {
         let clients = strangers.iter().map(with_token).chain([(cluster.admin(), None, "")]);
         for (tls, token, _) in clients {
             let channel = Cluster::channel_to(&cluster.peer_address(id), tls.as_ref());
-            for Rule { path, .. } in RULES {
+            for AccessRule { path, .. } in RULES {
                 let status = call(&channel, token.as_deref(), path).await.expect_err(path);
                 assert_eq!(status.code(), Code::Unauthenticated, "{path}: {status:?}");
                 assert_has(status.message(), "this listener is for nodes");

@@ -7,7 +7,7 @@ use quorate_proto::v1::{GetRequest, PutRequest};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::ports::{Port, lease};
 use quorate_tests::raw::send_raw;
-use quorate_tests::{Cluster, Exit, Watched, binaries, frozen, until, until_async};
+use quorate_tests::{Cluster, Exit, WatchedProcess, binaries, frozen, until, until_async};
 use tempfile::TempDir;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -42,11 +42,11 @@ impl Site {
         command
     }
 
-    fn start(&self, id: usize, flags: &str) -> Watched {
+    fn start(&self, id: usize, flags: &str) -> WatchedProcess {
         let listen = self.address(id);
         let line = format!("start --node-id {id} --data-dir n{id} --listen {listen} {flags}");
         let small = [("QUORATE_SHARDS", "2"), ("QUORATE_MEMORY", "128MiB")];
-        Watched::spawn(self.command("kvnode", &line).envs(small))
+        WatchedProcess::spawn(self.command("kvnode", &line).envs(small))
     }
 
     fn kvctl(&self, line: &str) -> Output {
@@ -82,7 +82,7 @@ impl Site {
     fn assert_requires_secret(&self, flags: &str) {
         let mut node = self.start(1, flags);
         node.line(&["secret-file is not set", "with a secret"]);
-        assert_eq!(node.wait_end(), Exit::Code(2));
+        assert_eq!(node.wait_exit(), Exit::Code(2));
     }
 }
 

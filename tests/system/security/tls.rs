@@ -147,14 +147,14 @@ impl Inbound for Deaf {
     fn log_sequence(&self) -> u64 {
         1 << 40
     }
-    fn went_back(&self, _: &str) {}
+    fn rolled_back(&self, _: &str) {}
     fn deliver(&self, _: NodeId, _: Lane, _: Vec<Envelope>) {}
-    fn bulk_room(&self) -> Option<BoxFuture<'static, ()>> {
+    fn bulk_backpressure(&self) -> Option<BoxFuture<'static, ()>> {
         None
     }
     fn bulk_dropped(&self, _: GroupId, _: ReplicaId) {}
     fn peer_connected(&self, _: NodeId, _: PeerHello) {}
-    fn peer_refused(&self, _: NodeId) {}
+    fn peer_exited(&self, _: NodeId) {}
     fn begin_snapshot(
         &self,
         _: NodeId,
@@ -170,8 +170,8 @@ impl SnapshotSource for Deaf {
     }
 }
 
-impl MemoryStore for Deaf {
-    fn keep(&self, _: &Memories) {}
+impl WatermarkStore for Deaf {
+    fn save(&self, _: &WatermarkMap) {}
 }
 
 /// Who has taken over node 3 has the secret too.
@@ -182,7 +182,7 @@ async fn the_secret_and_the_certificate_of_one_node_do_not_speak_for_another() {
     cluster.kill(2);
     let secret = std::fs::read_to_string(cluster.secret_file()).expect("the secret");
     let stolen = Certificates::read(cluster.certificates().of_node(3)).expect("its files");
-    let key = Credentials::of(&ClusterSecret::parse(&secret).expect("a secret"));
+    let key = PeerCredentials::from_secret(&ClusterSecret::parse(&secret).expect("a secret"));
     let (key, address) = (key.with_dialer(Dialer::of_node(stolen, None)), cluster.peer_address(1));
     let question = |from_node| AskRequest { from_node, to_node: 1, ..AskRequest::default() };
     ask(&address, question(3), &key).await.expect("as itself it is answered");
@@ -197,10 +197,10 @@ async fn the_secret_and_the_certificate_of_one_node_do_not_speak_for_another() {
         cluster_id: ClusterId::from_bytes(&map.cluster_id).expect("an id"),
         cluster_name: map.cluster_name.clone(),
         feature_level: quorate_proto::version::FEATURE_LEVEL,
-        key,
+        credentials: key,
     };
     let peers = BTreeMap::from([(NodeId(1), PeerTarget { address, incarnation: incarnation(0) })]);
-    let memory = Recollection { memories: Memories::new(), store: Arc::new(Deaf) };
+    let memory = StoredWatermarks { watermarks: WatermarkMap::new(), store: Arc::new(Deaf) };
     let config = TransportConfig::new("127.0.0.1:9", "127.0.0.1:9");
     let impostor =
         Transport::start(config, local, &peers, memory, Arc::new(Deaf)).expect("it runs");
@@ -216,7 +216,7 @@ async fn the_secret_and_the_certificate_of_one_node_do_not_speak_for_another() {
     let meta = SnapshotMeta { last: LogId::new(term, Index(1 << 20)), stamp: 1, membership };
     let session = ReplicationSession { term, counter: 1 };
     let header = SnapshotHeader { group: GroupId(0), from, to, term, session, meta };
-    let turn = impostor.snapshot_turn(NodeId(1)).await.expect("node 1 is its peer");
+    let turn = impostor.snapshot_permit(NodeId(1)).await.expect("node 1 is its peer");
     let refused = turn.send(&header, Deaf).await.expect_err("nor is its snapshot taken");
     assert_has(&refused.to_string(), "has the certificate of node 3");
     impostor.stop();

@@ -2,7 +2,7 @@
 
 /// A crash point, named after the step that has just completed.
 #[derive(Clone, Copy, Debug)]
-pub enum Step {
+pub enum CrashPoint {
     /// The scheduler has computed a new map but not proposed it.
     MapDecided,
     /// That map is committed.
@@ -48,7 +48,7 @@ pub enum Step {
 /// Exits with code 99 if the directory in `SEEDED_CRASHES` has a file named after `step`, and
 /// removes that file. Does nothing without the `seeded` feature.
 #[inline]
-pub fn crash_point(step: Step) {
+pub fn crash_point(step: CrashPoint) {
     if cfg!(feature = "seeded")
         && let Some(directory) = std::env::var_os("SEEDED_CRASHES")
         && std::fs::remove_file(std::path::Path::new(&directory).join(format!("{step:?}"))).is_ok()

@@ -19,7 +19,7 @@ mod crash_points;
 #[cfg(feature = "seeded")]
 use std::sync::atomic::{AtomicU64, Ordering};
 
-pub use crash_points::{Step, crash_point};
+pub use crash_points::{CrashPoint, crash_point};
 
 /// Declares the bugs and the names that select them.
 macro_rules! bugs {

@@ -17,6 +17,6 @@ mod run;
 
 pub use keys::{Distribution, KeyChooser, VALUE_SIZE_MIN, ValueGenerator};
 pub use latency::{Latencies, LatencySummary};
-pub use plan::{Kind, Plan};
-pub use report::{OperationReport, Report};
-pub use run::{BenchError, Progress, run};
+pub use plan::{LoadPlan, OperationMix};
+pub use report::{LoadReport, OperationReport};
+pub use run::{BenchError, LoadProgress, run};

@@ -8,7 +8,7 @@ use crate::keys::Distribution;
 
 /// The operation mix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum OperationMix {
     /// Only writes.
     Put,
     /// Only reads, of keys that are preloaded before the measurement.
@@ -20,22 +20,22 @@ pub enum Kind {
     },
 }
 
-impl Kind {
+impl OperationMix {
     /// Returns the percentage of reads.
     pub fn reads(self) -> u8 {
         match self {
-            Kind::Put => 0,
-            Kind::Get => 100,
-            Kind::Mixed { reads } => reads.min(100),
+            OperationMix::Put => 0,
+            OperationMix::Get => 100,
+            OperationMix::Mixed { reads } => reads.min(100),
         }
     }
 }
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct LoadPlan {
     /// The operation mix.
-    pub kind: Kind,
+    pub kind: OperationMix,
     /// The number of closed-loop workers, each with one operation in flight. At least 1.
     pub clients: u32,
     /// The length of the measurement window.
@@ -65,7 +65,7 @@ pub struct Plan {
     pub timeout: Duration,
 }
 
-impl Plan {
+impl LoadPlan {
     /// Returns the key with this index. All keys have the same length, and so the same cost.
     pub fn key(&self, number: u64) -> String {
         format!("{}{number:012}", self.key_prefix)

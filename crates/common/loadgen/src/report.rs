@@ -13,7 +13,7 @@ pub struct OperationReport {
     /// Failure counts by reason, including writes with an unknown outcome.
     pub failures: BTreeMap<&'static str, u64>,
     /// The first error message for each reason.
-    pub sentences: BTreeMap<&'static str, String>,
+    pub messages: BTreeMap<&'static str, String>,
     /// The number of failed writes whose outcome is unknown.
     pub unknown: u64,
     /// The number of operations that succeeded after the measurement window.
@@ -38,15 +38,15 @@ impl OperationReport {
         for (reason, count) in &other.failures {
             *self.failures.entry(reason).or_default() += count;
         }
-        for (reason, message) in &other.sentences {
-            self.sentences.entry(reason).or_insert_with(|| message.clone());
+        for (reason, message) in &other.messages {
+            self.messages.entry(reason).or_insert_with(|| message.clone());
         }
     }
 }
 
 /// The results of a run.
 #[derive(Clone, Debug, Default)]
-pub struct Report {
+pub struct LoadReport {
     /// The actual length of the measurement window.
     pub elapsed: Duration,
     /// Writes.
@@ -59,7 +59,7 @@ pub struct Report {
     pub ended_early: bool,
 }
 
-impl Report {
+impl LoadReport {
     /// Returns the name and results of each kind of operation that ran.
     pub fn operations(&self) -> impl Iterator<Item = (&'static str, &OperationReport)> {
         let all = [("put", &self.put), ("get", &self.get)];
@@ -71,7 +71,7 @@ impl Report {
         report.succeeded() as f64 / self.elapsed.as_secs_f64().max(1e-9)
     }
 
-    pub(crate) fn merge(&mut self, other: &Report) {
+    pub(crate) fn merge(&mut self, other: &LoadReport) {
         self.put.merge(&other.put);
         self.get.merge(&other.get);
         self.skipped += other.skipped;

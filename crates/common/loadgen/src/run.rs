@@ -11,8 +11,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::keys::{KeyChooser, ValueGenerator};
-use crate::plan::{Kind, Plan};
-use crate::report::Report;
+use crate::plan::{LoadPlan, OperationMix};
+use crate::report::LoadReport;
 
 /// The time limit for preloading keys.
 const PRELOAD_TIMEOUT: Duration = Duration::from_secs(120);
@@ -28,7 +28,7 @@ const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub enum BenchError {
     /// A write failed while preloading keys.
-    Preparation(Error),
+    Preload(Error),
     /// Preloading exceeded its time limit.
     TooManyKeys {
         /// The number of keys stored.
@@ -43,7 +43,7 @@ pub enum BenchError {
 impl fmt::Display for BenchError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            BenchError::Preparation(error) => {
+            BenchError::Preload(error) => {
                 write!(f, "cannot preload the keys to read: {error}")
             }
             BenchError::TooManyKeys { stored, keys } => {
@@ -59,18 +59,18 @@ impl std::error::Error for BenchError {}
 
 /// Progress of a run, for a task that displays it.
 #[derive(Debug, Default)]
-pub struct Progress {
-    prepared: AtomicU64,
+pub struct LoadProgress {
+    preloaded: AtomicU64,
     done: AtomicU64,
     measuring: AtomicBool,
     measured: Notify,
     end: AtomicBool,
 }
 
-impl Progress {
+impl LoadProgress {
     /// Returns the number of keys preloaded so far.
-    pub fn prepared(&self) -> u64 {
-        self.prepared.load(Ordering::Relaxed)
+    pub fn preloaded(&self) -> u64 {
+        self.preloaded.load(Ordering::Relaxed)
     }
 
     /// Returns the number of completed operations.
@@ -84,7 +84,7 @@ impl Progress {
     }
 
     /// Waits until preloading is done and the measurement starts. Supports only one waiter.
-    pub async fn begun_measuring(&self) {
+    pub async fn wait_for_measurement(&self) {
         self.measured.notified().await;
     }
 
@@ -100,8 +100,8 @@ impl Progress {
 
 /// State shared by all workers.
 struct RunState {
-    plan: Plan,
-    progress: Arc<Progress>,
+    plan: LoadPlan,
+    progress: Arc<LoadProgress>,
     run: u64,
     started: Instant,
     end: Instant,
@@ -136,12 +136,12 @@ impl RunState {
 /// which has its own time limit.
 pub async fn run(
     connections: &[Client],
-    plan: Plan,
-    progress: Arc<Progress>,
-) -> Result<Report, BenchError> {
+    plan: LoadPlan,
+    progress: Arc<LoadProgress>,
+) -> Result<LoadReport, BenchError> {
     assert!(!connections.is_empty(), "no client to run with");
     let run = rand::random();
-    if plan.kind != Kind::Put {
+    if plan.kind != OperationMix::Put {
         preload(connections, &plan, run, &progress).await?;
     }
     let started = Instant::now();
@@ -171,7 +171,7 @@ pub async fn run(
             }
         }
     }
-    let mut report = Report::default();
+    let mut report = LoadReport::default();
     let mut last = started;
     while let Some(result) = workers.join_next().await {
         let (part, ended) = result.map_err(|error| BenchError::Worker(error.to_string()))?;
@@ -195,7 +195,7 @@ struct Completion {
 /// Writes `value`, or reads the key if `value` is `None`.
 async fn execute(
     client: &Client,
-    plan: &Plan,
+    plan: &LoadPlan,
     key: String,
     value: Option<Vec<u8>>,
     due: Instant,
@@ -211,14 +211,14 @@ async fn execute(
 /// One worker's results.
 struct WorkerStats {
     shared: Arc<RunState>,
-    report: Report,
+    report: LoadReport,
     last: Instant,
 }
 
 impl WorkerStats {
     fn new(shared: Arc<RunState>) -> Self {
         let last = shared.started;
-        WorkerStats { shared, report: Report::default(), last }
+        WorkerStats { shared, report: LoadReport::default(), last }
     }
 
     fn count(&mut self, ended: &Completion) {
@@ -238,7 +238,7 @@ impl WorkerStats {
             Err(error) => {
                 let (reason, message) = (error.detail().reason_name(), &error.detail().message);
                 *operation.failures.entry(reason).or_default() += 1;
-                operation.sentences.entry(reason).or_insert_with(|| message.clone());
+                operation.messages.entry(reason).or_insert_with(|| message.clone());
                 operation.unknown += u64::from(error.is_unknown());
                 self.last = self.last.max(ended.at);
             }
@@ -247,7 +247,7 @@ impl WorkerStats {
 
     /// Returns the results and the end of this worker's window. Unless the run has a count or was
     /// stopped, that is the deadline, even if the last operation failed before it.
-    fn end(mut self) -> (Report, Instant) {
+    fn end(mut self) -> (LoadReport, Instant) {
         if self.shared.plan.count.is_none() && !self.shared.progress.ended() {
             self.last = self.shared.end;
         }
@@ -273,7 +273,7 @@ impl OperationGenerator {
     }
 
     /// Returns the next key, with a value if the operation is a write.
-    fn next_operation(&mut self, plan: &Plan) -> (String, Option<Vec<u8>>) {
+    fn next_operation(&mut self, plan: &LoadPlan) -> (String, Option<Vec<u8>>) {
         let key = plan.key(self.keys.next_key());
         let reads = self.keys.chance(plan.kind.reads());
         (key, (!reads).then(|| self.values.next_value()))
@@ -281,7 +281,7 @@ impl OperationGenerator {
 }
 
 /// Runs operations back to back until the run is over.
-async fn closed_loop(client: Client, worker: u32, shared: Arc<RunState>) -> (Report, Instant) {
+async fn closed_loop(client: Client, worker: u32, shared: Arc<RunState>) -> (LoadReport, Instant) {
     let plan = &shared.plan;
     let mut generator = OperationGenerator::new(&shared, worker);
     let mut stats = WorkerStats::new(Arc::clone(&shared));
@@ -302,7 +302,7 @@ async fn open_loop(
     task: u32,
     shared: Arc<RunState>,
     permits: Arc<Semaphore>,
-) -> (Report, Instant) {
+) -> (LoadReport, Instant) {
     let mut generator = OperationGenerator::new(&shared, task);
     let mut stats = WorkerStats::new(Arc::clone(&shared));
     let mut in_flight = JoinSet::new();
@@ -339,7 +339,7 @@ fn joined<T>(ended: Result<T, tokio::task::JoinError>) -> T {
     ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
-async fn read(client: &Client, plan: &Plan, key: String) -> Result<(), Error> {
+async fn read(client: &Client, plan: &LoadPlan, key: String) -> Result<(), Error> {
     let mut get = client.get(key).level(plan.level).timeout(plan.timeout);
     if let Some(staleness) = plan.max_staleness {
         get = get.max_staleness(staleness);
@@ -350,9 +350,9 @@ async fn read(client: &Client, plan: &Plan, key: String) -> Result<(), Error> {
 /// Writes every key once, so that reads find a value.
 async fn preload(
     connections: &[Client],
-    plan: &Plan,
+    plan: &LoadPlan,
     run: u64,
-    progress: &Arc<Progress>,
+    progress: &Arc<LoadProgress>,
 ) -> Result<(), BenchError> {
     let next = Arc::new(AtomicU64::new(0));
     let failed = Arc::new(AtomicBool::new(false));
@@ -376,7 +376,7 @@ async fn preload(
                     failed.store(true, Ordering::Relaxed);
                     return Err(error);
                 }
-                progress.prepared.fetch_add(1, Ordering::Relaxed);
+                progress.preloaded.fetch_add(1, Ordering::Relaxed);
             }
             Ok::<(), Error>(())
         });
@@ -392,9 +392,9 @@ async fn preload(
         }
     }
     if let Some(error) = worst {
-        return Err(BenchError::Preparation(error));
+        return Err(BenchError::Preload(error));
     }
-    let stored = progress.prepared();
+    let stored = progress.preloaded();
     if stored < plan.keys && !progress.ended() {
         return Err(BenchError::TooManyKeys { stored, keys: plan.keys });
     }

@@ -1,8 +1,8 @@
 //! The client side of `Kv.Pipeline`, which multiplexes operations over one gRPC stream. It is used
 //! by the client library, and by nodes to forward requests.
 //!
-//! A [`Lane`] sends operations in submission order, batches those that are queued into frames, and
-//! stays within the credit that the node grants. If an operation gets no response, [`Unanswered`]
+//! A [`PipelineSender`] sends operations in submission order, batches those that are queued into frames, and
+//! stays within the credit that the node grants. If an operation gets no response, [`PipelineError`]
 //! says whether the node may have received it.
 //!
 //! This crate neither interprets nor retries operations.
@@ -45,7 +45,7 @@ const QUEUE_CAPACITY: usize = 4_096;
 
 /// The reason why an operation got no response.
 #[derive(Clone, Debug)]
-pub enum Unanswered {
+pub enum PipelineError {
     /// The operation was never sent.
     NotSent(Status),
     /// The operation was sent, but the stream ended before its response.
@@ -55,7 +55,7 @@ pub enum Unanswered {
 /// A handle to a `Pipeline` stream. The stream closes when all handles are dropped, or when the
 /// node ends it.
 #[derive(Clone, Debug)]
-pub struct Lane {
+pub struct PipelineSender {
     waiting: mpsc::Sender<QueuedOperation>,
 }
 
@@ -65,17 +65,17 @@ struct QueuedOperation {
     operation: PipelineOperation,
     deadline: Instant,
     sent: Arc<AtomicBool>,
-    response: oneshot::Sender<Result<Answer, Unanswered>>,
+    response: oneshot::Sender<Result<Answer, PipelineError>>,
 }
 
 /// The future response to an operation. Dropping it cancels the operation if it has not been sent.
 #[derive(Debug)]
-pub struct Pending {
+pub struct PendingResponse {
     sent: Arc<AtomicBool>,
-    response: oneshot::Receiver<Result<Answer, Unanswered>>,
+    response: oneshot::Receiver<Result<Answer, PipelineError>>,
 }
 
-impl Lane {
+impl PipelineSender {
     /// Opens a stream in the background, with `metadata` as its request headers.
     #[must_use]
     pub fn open(client: KvClient<Channel>, metadata: MetadataMap) -> Self {
@@ -94,7 +94,7 @@ impl Lane {
     /// the stream.
     ///
     /// `deadline` becomes the operation's timeout on the node. The returned future has no timeout.
-    pub fn send(&self, operation: PipelineOperation, deadline: Instant) -> Pending {
+    pub fn send(&self, operation: PipelineOperation, deadline: Instant) -> PendingResponse {
         let (response, pending) = oneshot::channel();
         let sent = Arc::new(AtomicBool::new(false));
         let job = QueuedOperation { operation, deadline, sent: sent.clone(), response };
@@ -103,11 +103,11 @@ impl Lane {
             job.fail(&Status::resource_exhausted(message));
         }
         // If the stream is closed, dropping the response sender resolves the future.
-        Pending { sent, response: pending }
+        PendingResponse { sent, response: pending }
     }
 }
 
-impl Pending {
+impl PendingResponse {
     /// Returns whether the operation has been handed to the connection.
     #[must_use]
     pub fn was_sent(&self) -> bool {
@@ -115,16 +115,16 @@ impl Pending {
     }
 }
 
-impl Future for Pending {
-    type Output = Result<Answer, Unanswered>;
+impl Future for PendingResponse {
+    type Output = Result<Answer, PipelineError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let response = ready!(Pin::new(&mut self.response).poll(context));
         Poll::Ready(response.unwrap_or_else(|_| {
             let status = Status::unavailable("the pipeline is closed");
             Err(match self.was_sent() {
-                true => Unanswered::Lost(status),
-                false => Unanswered::NotSent(status),
+                true => PipelineError::Lost(status),
+                false => PipelineError::NotSent(status),
             })
         }))
     }
@@ -155,7 +155,7 @@ impl QueuedOperation {
     /// Fails an operation that was not sent.
     fn fail(self, status: &Status) {
         // The caller may have dropped its future.
-        let _ = self.response.send(Err(Unanswered::NotSent(status.clone())));
+        let _ = self.response.send(Err(PipelineError::NotSent(status.clone())));
     }
 }
 
@@ -166,7 +166,7 @@ struct StreamDriver {
     frames: Option<mpsc::Sender<PipelineRequest>>,
     /// Taken from `jobs` and not sent yet.
     waiting: VecDeque<QueuedOperation>,
-    in_flight: HashMap<u64, oneshot::Sender<Result<Answer, Unanswered>>>,
+    in_flight: HashMap<u64, oneshot::Sender<Result<Answer, PipelineError>>>,
     credit: PipelineCredit,
     next_id: u64,
     /// Set once all handles are dropped, or the node has asked to close the stream.
@@ -225,7 +225,7 @@ impl StreamDriver {
         self.waiting.drain(..).for_each(|job| job.fail(&end));
         for response in self.in_flight.into_values() {
             // The caller may have dropped its future.
-            let _ = response.send(Err(Unanswered::Lost(end.clone())));
+            let _ = response.send(Err(PipelineError::Lost(end.clone())));
         }
     }
 
@@ -295,9 +295,9 @@ impl StreamDriver {
         }
         for response in frame.answers {
             if let Some(caller) = self.in_flight.remove(&response.id) {
-                let result = response
-                    .result
-                    .ok_or_else(|| Unanswered::Lost(Status::unknown("the response has no result")));
+                let result = response.result.ok_or_else(|| {
+                    PipelineError::Lost(Status::unknown("the response has no result"))
+                });
                 // The caller may have dropped its future.
                 let _ = caller.send(result);
             }

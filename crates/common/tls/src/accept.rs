@@ -10,26 +10,26 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::certificates::Certificates;
 use crate::explain;
-use crate::name::Name;
-use crate::stream::{Stream, Validity};
+use crate::name::CertIdentity;
+use crate::stream::{MaybeTlsStream, Validity};
 
 /// The first byte of a TLS handshake. No HTTP request starts with it.
 const HANDSHAKE: u8 = 0x16;
 
 /// The result of authenticating a client at the TLS layer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Standing {
+pub enum TlsStatus {
     /// No certificate is required: the listener has no TLS or no CAs, or still allows plaintext.
     #[default]
-    Unasked,
+    NotRequired,
     /// The client used plaintext, but TLS is required.
-    Plain,
+    Plaintext,
     /// The client used TLS, but did not present the requested certificate.
-    Uncertified,
+    NoCertificate,
     /// The client's certificate was rejected for this reason.
     Rejected(String),
     /// The client's certificate is valid and has this identity.
-    Certified(Name),
+    Verified(CertIdentity),
 }
 
 /// Performs the TLS handshakes of a listener. The default has no TLS.
@@ -59,18 +59,22 @@ impl Acceptor {
     ///
     /// # Errors
     /// The connection or the handshake failed.
-    pub async fn accept(&self, stream: TcpStream) -> io::Result<(Stream, Standing)> {
+    pub async fn accept(&self, stream: TcpStream) -> io::Result<(MaybeTlsStream, TlsStatus)> {
         let Some(certificates) = &self.certificates else {
-            return Ok((Stream::plain(stream, Validity::Unlimited), Standing::Unasked));
+            return Ok((
+                MaybeTlsStream::plain(stream, Validity::Unlimited),
+                TlsStatus::NotRequired,
+            ));
         };
         let mut first = [0];
         stream.peek(&mut first).await?;
         if first != [HANDSHAKE] {
             return Ok(match self.plain_until.filter(|until| SystemTime::now() < *until) {
-                Some(until) => {
-                    (Stream::plain(stream, Validity::Migration(until)), Standing::Unasked)
-                }
-                None => (Stream::plain(stream, Validity::Unlimited), Standing::Plain),
+                Some(until) => (
+                    MaybeTlsStream::plain(stream, Validity::Migration(until)),
+                    TlsStatus::NotRequired,
+                ),
+                None => (MaybeTlsStream::plain(stream, Validity::Unlimited), TlsStatus::Plaintext),
             });
         }
         let config = certificates.loaded().server.clone();
@@ -80,13 +84,15 @@ impl Acceptor {
         let stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await;
         let stream = stream.map_err(explain::connection)?;
         let (standing, validity) = match stream.get_ref().1.peer_certificates() {
-            None if certificates.has_authorities() => (Standing::Uncertified, Validity::Unlimited),
-            None => (Standing::Unasked, Validity::Unlimited),
+            None if certificates.has_authorities() => {
+                (TlsStatus::NoCertificate, Validity::Unlimited)
+            }
+            None => (TlsStatus::NotRequired, Validity::Unlimited),
             Some(chain) => match Validity::of_chain(certificates, chain.to_vec()) {
-                Ok((name, validity)) => (Standing::Certified(name), validity),
-                Err(why) => (Standing::Rejected(why), Validity::Unlimited),
+                Ok((name, validity)) => (TlsStatus::Verified(name), validity),
+                Err(why) => (TlsStatus::Rejected(why), Validity::Unlimited),
             },
         };
-        Ok((Stream::tls(stream, validity), standing))
+        Ok((MaybeTlsStream::tls(stream, validity), standing))
     }
 }

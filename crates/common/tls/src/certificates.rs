@@ -15,7 +15,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ConfigBuilder, ServerConfig};
 
 use crate::expiry::Expiry;
-use crate::name::Name;
+use crate::name::CertIdentity;
 use crate::pem_file::PemFile;
 use crate::verify::{Chain, DeferredVerifier, TrustStore};
 use crate::{identity, revocation};
@@ -92,7 +92,7 @@ impl Certificates {
     /// As [`Self::reload`], or the error of `check`.
     pub fn reload_checked(
         &self,
-        check: impl FnOnce(Result<Name, String>) -> Result<(), String>,
+        check: impl FnOnce(Result<CertIdentity, String>) -> Result<(), String>,
     ) -> Result<bool, String> {
         let mut read = self.read.lock();
         let contents = self.files.contents();
@@ -113,7 +113,7 @@ impl Certificates {
         &self,
         current: &mut FileContents,
         new: FileContents,
-        check: impl FnOnce(Result<Name, String>) -> Result<(), String>,
+        check: impl FnOnce(Result<CertIdentity, String>) -> Result<(), String>,
     ) -> Result<bool, String> {
         if new == *current {
             return Ok(false);
@@ -151,7 +151,7 @@ impl Certificates {
     ///
     /// # Errors
     /// The certificate is rejected.
-    pub fn own_name(&self) -> Result<Name, String> {
+    pub fn own_name(&self) -> Result<CertIdentity, String> {
         self.loaded.load().own_name()
     }
 
@@ -169,7 +169,7 @@ impl Certificates {
         self.generation.load(Ordering::Acquire)
     }
 
-    pub(crate) fn verify(&self, chain: &Chain) -> Result<(Name, SystemTime), String> {
+    pub(crate) fn verify(&self, chain: &Chain) -> Result<(CertIdentity, SystemTime), String> {
         self.loaded.load().verify(chain)
     }
 }
@@ -204,11 +204,11 @@ impl Files {
 }
 
 impl TlsConfigs {
-    fn verify(&self, chain: &Chain) -> Result<(Name, SystemTime), String> {
+    fn verify(&self, chain: &Chain) -> Result<(CertIdentity, SystemTime), String> {
         self.trust.as_ref().ok_or("no CA is configured")?.verify(chain)
     }
 
-    fn own_name(&self) -> Result<Name, String> {
+    fn own_name(&self) -> Result<CertIdentity, String> {
         self.verify(&self.own).map(|(name, _)| name)
     }
 

@@ -14,8 +14,8 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::certificates::Certificates;
 use crate::explain;
-use crate::name::Name;
-use crate::stream::{Stream, Validity};
+use crate::name::CertIdentity;
+use crate::stream::{MaybeTlsStream, Validity};
 
 /// Opens connections. The default has no TLS.
 #[derive(Clone, Debug, Default)]
@@ -111,7 +111,7 @@ impl Dialer {
 }
 
 impl Connector {
-    async fn open(self, address: Uri) -> io::Result<Stream> {
+    async fn open(self, address: Uri) -> io::Result<MaybeTlsStream> {
         let host = address.host().unwrap_or_default().trim_matches(['[', ']']);
         let dial = async || {
             let stream = crate::tcp::connect(host, address.port_u16().unwrap_or(443)).await?;
@@ -129,14 +129,14 @@ impl Connector {
         let stream = match (tls.connect(name, dial().await?).await, plain_until) {
             (Ok(stream), _) => stream,
             (Err(_), Some(until)) if SystemTime::now() < until => {
-                return Ok(Stream::plain(dial().await?, Validity::Migration(until)));
+                return Ok(MaybeTlsStream::plain(dial().await?, Validity::Migration(until)));
             }
             (Err(error), _) => return Err(failed(error)),
         };
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         match Validity::of_chain(&self.certificates, chain) {
-            Ok((Name::Node(found), validity)) if id.is_none_or(|id| id == found) => {
-                Ok(Stream::tls(stream, validity))
+            Ok((CertIdentity::Node(found), validity)) if id.is_none_or(|id| id == found) => {
+                Ok(MaybeTlsStream::tls(stream, validity))
             }
             Ok((name, _)) => Err(rejected(&format!("it identifies {name}"))),
             Err(why) => Err(rejected(&why)),
@@ -148,19 +148,19 @@ impl Connector {
         stream: TcpStream,
         name: Option<&ServerName<'static>>,
         host: &str,
-    ) -> io::Result<Stream> {
+    ) -> io::Result<MaybeTlsStream> {
         // If the files are being replaced, the next connection picks them up.
         let _ = self.certificates.reload();
         let config = self.certificates.loaded().to_host.clone();
         let config = config.ok_or_else(|| rejected("no CA is configured"))?;
         let name = name.cloned().map_or_else(|| server(host), Ok).map_err(io::Error::other)?;
         let stream = TlsConnector::from(config).connect(name, stream).await;
-        Ok(Stream::tls(stream.map_err(failed)?, Validity::Unlimited))
+        Ok(MaybeTlsStream::tls(stream.map_err(failed)?, Validity::Unlimited))
     }
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Stream>;
+    type Response = TokioIo<MaybeTlsStream>;
     type Error = io::Error;
     type Future = BoxFuture<Self::Response, io::Error>;
 

@@ -33,13 +33,13 @@ const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// Issuing overwrites `NAME.crt` and `NAME.key` in that directory; keys get mode 0600. Each
 /// certificate is also archived as `issued/NAME/SERIAL.crt`, so that it can be revoked after it was
 /// replaced.
-pub struct Authority {
+pub struct CertificateAuthority {
     directory: PathBuf,
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates a CA that is valid until `end`, and its directory.
     ///
     /// # Errors

@@ -3,9 +3,9 @@
 //! | item | purpose |
 //! |---|---|
 //! | [`Certificates`] | an endpoint's reloadable configuration |
-//! | [`Acceptor`] | the server side, which yields each client's [`Standing`] |
+//! | [`Acceptor`] | the server side, which yields each client's [`TlsStatus`] |
 //! | [`Dialer`] | the client side, for tonic |
-//! | [`Stream`] | a connection that fails once the remote certificate becomes invalid |
+//! | [`MaybeTlsStream`] | a connection that fails once the remote certificate becomes invalid |
 //! | [`issue`] | creates CAs, certificates and revocation lists |
 //! | [`text`] | decodes other credential files: secrets, tokens, passwords |
 //!
@@ -33,9 +33,9 @@ mod tests;
 pub mod text;
 mod verify;
 
-pub use accept::{Acceptor, Standing};
+pub use accept::{Acceptor, TlsStatus};
 pub use certificates::{Certificates, Files};
 pub use dial::Dialer;
 pub use expiry::Expiry;
-pub use name::Name;
-pub use stream::Stream;
+pub use name::CertIdentity;
+pub use stream::MaybeTlsStream;

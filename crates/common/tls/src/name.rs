@@ -13,7 +13,7 @@ const NODE_SUFFIX: &str = ".quorate.internal";
 
 /// The identity in a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Name {
+pub enum CertIdentity {
     /// A node, with a subject alternative name such as `node-3.quorate.internal` or the SPIFFE id
     /// `spiffe://DOMAIN/quorate/node-3`.
     Node(u64),
@@ -21,7 +21,7 @@ pub enum Name {
     User(String),
 }
 
-impl Name {
+impl CertIdentity {
     /// Extracts the identity from a DER certificate, without verifying it.
     pub(crate) fn of(certificate: &[u8]) -> Result<Self, String> {
         let certificate = parse(certificate)?;
@@ -39,7 +39,7 @@ impl Name {
     }
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for CertIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Node(id) => write!(f, "node {id}"),

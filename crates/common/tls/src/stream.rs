@@ -12,13 +12,13 @@ use tokio_rustls::TlsStream;
 
 use crate::certificates::Certificates;
 use crate::explain;
-use crate::name::Name;
+use crate::name::CertIdentity;
 use crate::verify::Chain;
 
 /// A connection. Once the remote certificate expires, is revoked or loses its trusted CA, the
 /// connection fails before another byte is read or written.
 #[derive(Debug)]
-pub struct Stream {
+pub struct MaybeTlsStream {
     socket: Socket,
     validity: Validity,
 }
@@ -46,7 +46,7 @@ pub(crate) enum Validity {
 
 impl Validity {
     /// Verifies the remote chain, and returns its identity and the connection's validity.
-    pub fn of_chain(by: &Arc<Certificates>, chain: Chain) -> Result<(Name, Self), String> {
+    pub fn of_chain(by: &Arc<Certificates>, chain: Chain) -> Result<(CertIdentity, Self), String> {
         let generation = by.generation();
         let (name, until) = by.verify(&chain)?;
         Ok((name, Self::Certified { by: by.clone(), chain, generation, until }))
@@ -78,7 +78,7 @@ impl Validity {
     }
 }
 
-impl Stream {
+impl MaybeTlsStream {
     pub(crate) fn plain(stream: TcpStream, validity: Validity) -> Self {
         Self { socket: Socket::Plain(stream), validity }
     }
@@ -98,7 +98,7 @@ macro_rules! delegate {
     };
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for MaybeTlsStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -109,7 +109,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for MaybeTlsStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -16,7 +16,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tonic::transport::{Channel, Endpoint};
 
-use super::issue::Authority;
+use super::issue::CertificateAuthority;
 use super::*;
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -25,9 +25,9 @@ fn later() -> SystemTime {
     SystemTime::now() + HOUR
 }
 
-fn authority() -> (tempfile::TempDir, Authority) {
+fn authority() -> (tempfile::TempDir, CertificateAuthority) {
     let directory = tempfile::tempdir().unwrap();
-    let authority = Authority::create(directory.path(), later()).unwrap();
+    let authority = CertificateAuthority::create(directory.path(), later()).unwrap();
     (directory, authority)
 }
 
@@ -40,7 +40,10 @@ fn certificate(files: &Files) -> PathBuf {
 }
 
 /// What the called side has of a connection, or why the calling side has refused it.
-async fn meet(acceptor: &Acceptor, dialer: &Dialer) -> Result<(Stream, Standing, Channel), String> {
+async fn meet(
+    acceptor: &Acceptor,
+    dialer: &Dialer,
+) -> Result<(MaybeTlsStream, TlsStatus, Channel), String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = Endpoint::from_shared(format!("http://{}", listener.local_addr().unwrap()));
     let acceptor = acceptor.clone();
@@ -69,17 +72,20 @@ async fn each_kind_of_caller_has_its_standing() {
     let node = ours.node(1, &[], later()).unwrap();
     let acceptor = Acceptor::new(Some(read(node.clone())), None);
     let with = |files: Files| as_client(Files { identity: files.identity, ..node.clone() });
-    let rejected = |why: &str| Standing::Rejected(why.to_owned());
+    let rejected = |why: &str| TlsStatus::Rejected(why.to_owned());
     let cases = [
-        (Dialer::default(), Standing::Plain),
-        (with(Files::default()), Standing::Uncertified),
-        (with(ours.client("ada", later()).unwrap()), Standing::Certified(Name::User("ada".into()))),
+        (Dialer::default(), TlsStatus::Plaintext),
+        (with(Files::default()), TlsStatus::NoCertificate),
+        (
+            with(ours.client("ada", later()).unwrap()),
+            TlsStatus::Verified(CertIdentity::User("ada".into())),
+        ),
         // A common name makes no node.
         (
             with(ours.client("node-2.quorate.internal", later()).unwrap()),
-            Standing::Certified(Name::User("node-2.quorate.internal".into())),
+            TlsStatus::Verified(CertIdentity::User("node-2.quorate.internal".into())),
         ),
-        (with(ours.node(2, &[], later()).unwrap()), Standing::Certified(Name::Node(2))),
+        (with(ours.node(2, &[], later()).unwrap()), TlsStatus::Verified(CertIdentity::Node(2))),
         (with(ours.client("old", SystemTime::now() - HOUR).unwrap()), rejected("it has expired")),
         (
             with(foreign.client("ada", later()).unwrap()),
@@ -100,10 +106,11 @@ fn a_spiffe_id_names_a_node() {
     let name = |id: &str| {
         let mut params = rcgen::CertificateParams::default();
         params.subject_alt_names = vec![rcgen::SanType::URI(id.try_into().unwrap())];
-        Name::of(params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der()).unwrap()
+        CertIdentity::of(params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der())
+            .unwrap()
     };
-    assert_eq!(name("spiffe://example.org/quorate/node-7"), Name::Node(7));
-    assert!(matches!(name("spiffe://example.org/web/quorate/node-7"), Name::User(_)));
+    assert_eq!(name("spiffe://example.org/quorate/node-7"), CertIdentity::Node(7));
+    assert!(matches!(name("spiffe://example.org/web/quorate/node-7"), CertIdentity::User(_)));
 }
 
 #[tokio::test]
@@ -156,7 +163,7 @@ async fn a_connection_outlasts_new_files_and_ends_with_its_certificate() {
     assert!(open.0.read_u8().await.unwrap_err().to_string().ends_with("it is revoked"));
     for user in [ada, bob] {
         let standing = meet(&acceptor, &as_client(user)).await.unwrap().1;
-        assert_eq!(standing, Standing::Rejected("it is revoked".into()));
+        assert_eq!(standing, TlsStatus::Rejected("it is revoked".into()));
     }
 }
 
@@ -168,11 +175,11 @@ async fn a_migration_has_both_kinds_of_connections_until_its_end() {
     let acceptor = |until| Acceptor::new(Some(certificates.clone()), until);
     let dialer = |until| Dialer::of_node(certificates.clone(), until);
     let standing = async |acceptor, dialer| meet(&acceptor, &dialer).await.map(|met| met.1);
-    assert_eq!(standing(acceptor(until), Dialer::default()).await, Ok(Standing::Unasked));
-    assert_eq!(standing(Acceptor::default(), dialer(until)).await, Ok(Standing::Unasked));
+    assert_eq!(standing(acceptor(until), Dialer::default()).await, Ok(TlsStatus::NotRequired));
+    assert_eq!(standing(Acceptor::default(), dialer(until)).await, Ok(TlsStatus::NotRequired));
     let both = standing(acceptor(until), dialer(until)).await;
-    assert_eq!(both, Ok(Standing::Certified(Name::Node(1))));
-    assert_eq!(standing(acceptor(over), Dialer::default()).await, Ok(Standing::Plain));
+    assert_eq!(both, Ok(TlsStatus::Verified(CertIdentity::Node(1))));
+    assert_eq!(standing(acceptor(over), Dialer::default()).await, Ok(TlsStatus::Plaintext));
     assert!(standing(Acceptor::default(), dialer(over)).await.is_err());
 }
 
@@ -187,7 +194,7 @@ fn bad_files_are_named_and_leave_the_good_ones_in_use() {
     assert!(certificates.reload().unwrap_err().contains("node-1.key cannot be used as the key of"));
     fs::write(&key, "-----BEGIN hunter2").unwrap();
     assert!(certificates.reload().unwrap_err().ends_with("node-1.key has no private key in PEM"));
-    assert_eq!(certificates.own_name(), Ok(Name::Node(1)));
-    let again = Authority::create(directory.path(), later()).err().unwrap();
+    assert_eq!(certificates.own_name(), Ok(CertIdentity::Node(1)));
+    let again = CertificateAuthority::create(directory.path(), later()).err().unwrap();
     assert!(again.ends_with("is never overwritten"), "{again}");
 }

@@ -15,7 +15,7 @@ use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 
 use crate::crl::Ca;
 use crate::explain::{self, MALFORMED};
-use crate::name::{self, Name};
+use crate::name::{self, CertIdentity};
 use crate::pem_file::{PemFile, in_file};
 use crate::revocation::Revocations;
 
@@ -58,11 +58,11 @@ impl TrustStore {
 
     /// Verifies a chain for client authentication, which node certificates also allow, and returns
     /// its identity and expiry. Host names are ignored, because nodes are identified by id.
-    pub fn verify(&self, chain: &Chain) -> Result<(Name, SystemTime), String> {
+    pub fn verify(&self, chain: &Chain) -> Result<(CertIdentity, SystemTime), String> {
         let (own, others) = chain.split_first().ok_or("no certificate was presented")?;
         let end = self.verify_chain(own, others, CertUsage::Client, UnixTime::now());
         let end = end.map_err(|error| explain_chain(&error, own))?;
-        Ok((Name::of(own)?, end))
+        Ok((CertIdentity::of(own)?, end))
     }
 
     /// Returns the earliest expiry of the leaf and the intermediates that lead to a root.

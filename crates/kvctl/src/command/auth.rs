@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use quorate_client::api::change_auth_request::Change;
 use quorate_client::api::{self, AuthMode, AuthReport, Grant, PrincipalLimits};
-use quorate_tls::issue::Authority;
+use quorate_tls::issue::CertificateAuthority;
 
 use self::args::{
     AuditCommand, CertCommand, GrantArgs, ModeCommand, RoleCommand, TokenCommand, UserCommand,
@@ -126,10 +126,12 @@ pub async fn run(context: &mut Context, command: AuthCommand) -> Result<Exit> {
 /// Runs a `cert` subcommand, and returns the names of the files it wrote.
 fn cert(context: &Context, directory: &Path, what: CertCommand) -> Result<String, String> {
     let now = SystemTime::now();
-    let open = || Authority::open(directory).map_err(|why| format!("{why} (kvctl cert ca, --dir)"));
+    let open = || {
+        CertificateAuthority::open(directory).map_err(|why| format!("{why} (kvctl cert ca, --dir)"))
+    };
     let issued = match what {
         CertCommand::Ca { valid } => {
-            Authority::create(directory, now + valid)?.revoke(&[])?;
+            CertificateAuthority::create(directory, now + valid)?.revoke(&[])?;
             return Ok(format!("ca.crt, ca.key and ca.crl in {}", directory.display()));
         }
         CertCommand::Revoke { files } => return Ok(open()?.revoke(&files)?.display().to_string()),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use quorate_loadgen::{Kind, OperationReport, Plan, Progress, Report};
+use quorate_loadgen::{LoadPlan, LoadProgress, LoadReport, OperationMix, OperationReport};
 use serde_json::Value;
 
 use crate::cli::Format;
@@ -132,9 +132,9 @@ pub enum Distribution {
 
 pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
     let (kind, workload) = match args.command {
-        BenchCommand::Put(workload) => (Kind::Put, workload),
-        BenchCommand::Get(workload) => (Kind::Get, workload),
-        BenchCommand::Mixed { reads, workload } => (Kind::Mixed { reads }, workload),
+        BenchCommand::Put(workload) => (OperationMix::Put, workload),
+        BenchCommand::Get(workload) => (OperationMix::Get, workload),
+        BenchCommand::Mixed { reads, workload } => (OperationMix::Mixed { reads }, workload),
     };
     let timeout = context.global.timeout.unwrap_or(Duration::from_secs(30));
     let connections =
@@ -148,7 +148,7 @@ pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
     }
     let clients = (0..connections).map(|_| new_client(&context.global, config.clone()));
     let clients = clients.collect::<Result<Vec<_>>>()?;
-    let plan = Plan {
+    let plan = LoadPlan {
         kind,
         clients: workload.clients,
         duration: workload.duration,
@@ -169,7 +169,7 @@ pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
     };
     // An unreachable cluster is reported immediately, not after a run in which everything fails.
     context.wait_for("the cluster map", context.client.map()).await?;
-    let progress = Arc::new(Progress::default());
+    let progress = Arc::new(LoadProgress::default());
     context.interrupt.defer_first_signal();
     let interrupt = context.interrupt.clone();
     let running = quorate_loadgen::run(&clients, plan.clone(), Arc::clone(&progress));
@@ -181,8 +181,8 @@ pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
     // A read benchmark writes its keys first; writes are in flight only until then.
     let in_flight = interrupt.write_in_flight();
     let until_measuring = async {
-        progress.begun_measuring().await;
-        if kind == Kind::Get {
+        progress.wait_for_measurement().await;
+        if kind == OperationMix::Get {
             drop(in_flight);
         }
         std::future::pending().await
@@ -200,15 +200,13 @@ pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
 fn failed(error: quorate_loadgen::BenchError) -> Failure {
     let message = error.to_string();
     match error {
-        quorate_loadgen::BenchError::Preparation(error) => {
-            Failure { message, ..Failure::from(error) }
-        }
+        quorate_loadgen::BenchError::Preload(error) => Failure { message, ..Failure::from(error) },
         quorate_loadgen::BenchError::TooManyKeys { .. } => Failure::usage(message),
         quorate_loadgen::BenchError::Worker(_) => Failure::new(Exit::Bug, message),
     }
 }
 
-fn exit(report: &Report) -> Exit {
+fn exit(report: &LoadReport) -> Exit {
     let failed: u64 = report.operations().map(|(_, operation)| operation.failed()).sum();
     match (report.put.unknown, failed) {
         (1.., _) => Exit::Unknown,
@@ -218,7 +216,12 @@ fn exit(report: &Report) -> Exit {
     }
 }
 
-fn print(context: &mut Context, plan: &Plan, connections: u32, report: &Report) -> Result<()> {
+fn print(
+    context: &mut Context,
+    plan: &LoadPlan,
+    connections: u32,
+    report: &LoadReport,
+) -> Result<()> {
     match context.output.format_or(Format::Table) {
         Format::Json => {
             for (name, operation) in report.operations() {
@@ -268,7 +271,7 @@ fn print(context: &mut Context, plan: &Plan, connections: u32, report: &Report) 
             ));
             for (name, operation) in report.operations() {
                 for (reason, count) in &operation.failures {
-                    let sentence = operation.sentences.get(reason).map_or("", String::as_str);
+                    let sentence = operation.messages.get(reason).map_or("", String::as_str);
                     note(format!("{name}: {count} failed with {reason}, first: {sentence}"));
                 }
                 if operation.unknown > 0 {
@@ -295,9 +298,9 @@ fn print(context: &mut Context, plan: &Plan, connections: u32, report: &Report) 
 fn json(
     name: &str,
     operation: &OperationReport,
-    plan: &Plan,
+    plan: &LoadPlan,
     connections: u32,
-    report: &Report,
+    report: &LoadReport,
 ) -> Value {
     let latency = operation.latencies.summary();
     let micros = |time: Duration| time.as_micros() as u64;
@@ -306,7 +309,7 @@ fn json(
         .iter()
         .fold(Object::new(), |object, (reason, count)| object.with(reason, *count));
     let first_failures = operation
-        .sentences
+        .messages
         .iter()
         .fold(Object::new(), |object, (reason, sentence)| object.with(reason, sentence.as_str()));
     Object::new()

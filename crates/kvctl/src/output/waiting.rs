@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use quorate_loadgen::Progress;
+use quorate_loadgen::LoadProgress;
 
 use super::describe;
 use crate::duration;
@@ -42,7 +42,7 @@ pub async fn notify_if_slow<T>(
 
 /// Awaits a benchmark; a line on the terminal shows its progress.
 pub async fn show_progress<T>(
-    progress: &Progress,
+    progress: &LoadProgress,
     measured: Duration,
     future: impl Future<Output = T>,
 ) -> T {
@@ -65,7 +65,7 @@ pub async fn show_progress<T>(
             () = tokio::time::sleep(Duration::from_millis(250)) => {}
         }
         line.set_message(match progress.measuring() {
-            false => format!("storing the keys: {}", describe::count(progress.prepared())),
+            false => format!("storing the keys: {}", describe::count(progress.preloaded())),
             true => {
                 let left =
                     measured.saturating_sub(started.get_or_insert_with(Instant::now).elapsed());

@@ -3,13 +3,13 @@
 use std::process::Command;
 
 use quorate_fake_cluster::{Calls, FakeCluster, Row, Step};
-use quorate_tests::{Exit, Watched};
+use quorate_tests::{Exit, WatchedProcess};
 
 use crate::{call, program};
 
 /// The program on a terminal of its own.
-fn on_terminal(fake: &FakeCluster, words: &[&str]) -> Watched {
-    Watched::spawn_on_terminal(&mut command(fake, words))
+fn on_terminal(fake: &FakeCluster, words: &[&str]) -> WatchedProcess {
+    WatchedProcess::spawn_on_terminal(&mut command(fake, words))
 }
 
 fn command(fake: &FakeCluster, words: &[&str]) -> Command {
@@ -33,10 +33,10 @@ fn a_read_that_may_be_old_says_so() {
     let fake = with_keys(&["k"]);
     let mut stale = on_terminal(&fake, &["get", "k", "--consistency", "stale"]);
     stale.line(&["stale", "shard 1"]);
-    assert_eq!(stale.wait_end(), Exit::Code(0));
+    assert_eq!(stale.wait_exit(), Exit::Code(0));
 
     let mut current = on_terminal(&fake, &["get", "k"]);
-    assert_eq!(current.wait_end(), Exit::Code(0));
+    assert_eq!(current.wait_exit(), Exit::Code(0));
     let mut said = current.rest();
     // On a machine that is busy elsewhere it may have had to wait.
     said.retain(|line| !line.contains("waiting for"));
@@ -54,7 +54,7 @@ fn a_prefix_is_removed_when_the_question_is_answered_with_yes() {
         let mut asked = on_terminal(&fake, &["del", "--prefix", "a/"]);
         asked.type_in(&format!("{answer}\n"));
         asked.line(&["Remove 2 keys that begin with a/? [y/N]"]);
-        assert_eq!(asked.wait_end(), Exit::Code(code), "{answer:?}");
+        assert_eq!(asked.wait_exit(), Exit::Code(code), "{answer:?}");
         assert_eq!(fake.state().store.rows.len(), left, "{answer:?}");
     }
 }
@@ -65,7 +65,7 @@ fn colours_are_for_terminals_whose_user_wants_them() {
     let shown = |change: fn(&mut Command)| {
         let mut command = command(&fake, &["shards"]);
         change(&mut command);
-        let mut shards = Watched::spawn_on_terminal(&mut command);
+        let mut shards = WatchedProcess::spawn_on_terminal(&mut command);
         shards.line(&["SHARD", "LEADER"])
     };
     assert!(shown(|_| {}).contains("\x1b["));
@@ -89,7 +89,7 @@ fn a_load_shows_how_far_it_is() {
     std::fs::write(&file, records).unwrap();
     let mut load = on_terminal(&fake, &["load", file.to_str().unwrap(), "--rate", "50"]);
     load.line(&[" records  ", "/s  ", " left"]);
-    assert_eq!(load.wait_end(), Exit::Code(0));
+    assert_eq!(load.wait_exit(), Exit::Code(0));
     load.line(&["100 records stored in "]);
 }
 
@@ -100,7 +100,7 @@ fn a_command_that_waits_says_for_what() {
     let words = ["get", "k", "--timeout", "2s"];
     let mut waits = on_terminal(&fake, &words);
     waits.line(&["waiting for"]);
-    assert_eq!(waits.wait_end(), Exit::Code(3));
+    assert_eq!(waits.wait_exit(), Exit::Code(3));
     let piped = call(&fake, &words);
     assert!(!piped.stderr.contains("waiting for"), "{piped:?}");
     piped.ends(3);
@@ -118,7 +118,7 @@ fn the_value_that_fails_a_condition_is_escaped() {
     ] {
         let mut failed = on_terminal(&fake, words);
         failed.line(&[shown]);
-        assert_eq!(failed.wait_end(), Exit::Code(1));
+        assert_eq!(failed.wait_exit(), Exit::Code(1));
     }
     assert_eq!(call(&fake, &["put", "k", "v", "--if-absent"]).ends(1), value);
 }

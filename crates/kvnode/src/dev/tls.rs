@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use quorate_config::Key;
-use quorate_tls::issue::Authority;
+use quorate_tls::issue::CertificateAuthority;
 use quorate_tls::{Certificates, Dialer};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -21,8 +21,8 @@ impl DevTls {
     pub(super) fn generate(data: &Path, nodes: u16) -> Result<Self, String> {
         let (directory, now) = (data.join("certs"), SystemTime::now());
         let authority = match directory.join("ca.crt").exists() {
-            true => Authority::open(&directory)?,
-            false => Authority::create(&directory, now + 10 * YEAR)?,
+            true => CertificateAuthority::open(&directory)?,
+            false => CertificateAuthority::create(&directory, now + 10 * YEAR)?,
         };
         for id in 1..=nodes {
             authority.node(id.into(), &[], now + YEAR)?;

@@ -111,7 +111,7 @@ fn flip_in_tree(home: &Path, tree: &str, from: &[u8]) {
     let mut flipped = value.to_vec();
     *flipped.last_mut().unwrap() ^= 1;
     tree.insert(&key, &flipped).unwrap();
-    database.barrier().unwrap();
+    database.sync().unwrap();
 }
 
 /// The one problem of a damaged directory.
@@ -175,7 +175,7 @@ async fn a_row_that_is_gone_differs_from_the_digest() {
     let tree = database.tree(b"s1/1").unwrap();
     let key = tree.range::<&[u8]>(..).next().unwrap().unwrap().0;
     tree.remove(&key).unwrap();
-    database.barrier().unwrap();
+    database.sync().unwrap();
     drop((tree, database));
     let (report, problem) = only_problem(home.path());
     let what = problem["what"].as_str().unwrap();

@@ -50,7 +50,7 @@ pub fn home() -> TempDir {
 impl Node {
     /// Starts a node of two shards, and waits until it serves.
     pub async fn start(home: &Path, store: &str) -> Node {
-        let address = quorate_ports::lease_for_good();
+        let address = quorate_ports::lease_until_exit();
         let process = Command::new(env!("CARGO_BIN_EXE_kvnode"))
             .args(["start", "--shards=2", "--cluster-name=of-the-test", "--log-store", store])
             .arg(format!("--listen={address}"))

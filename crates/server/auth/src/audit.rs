@@ -25,10 +25,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::{info, warn};
 
 use crate::metrics::AuthMetrics;
-use crate::needs::Need;
+use crate::needs::RequiredPermission;
 use crate::policy::Principal;
-use crate::request::Ask;
-use crate::rules::{Access, Rule};
+use crate::request::AuthRequest;
+use crate::rules::{Access, AccessRule};
 use crate::token::digest;
 pub use chain::{Verified, verify};
 use files::AuditFiles;
@@ -69,7 +69,7 @@ pub struct AuditSettings {
     pub directory: PathBuf,
     /// The local node id.
     pub node: u64,
-    /// The level for each [`Verb`](crate::Verb), in declaration order.
+    /// The level for each [`AuditVerb`](crate::AuditVerb), in declaration order.
     pub levels: [Level; 4],
     /// Whether a key is written as the first 16 bytes of its SHA-256.
     pub hashes_keys: bool,
@@ -81,7 +81,7 @@ pub struct AuditSettings {
 
 /// A handle to an audit log. The writer thread exits after the last one is dropped.
 #[derive(Clone)]
-pub struct Audit(Arc<AuditState>);
+pub struct AuditLog(Arc<AuditState>);
 
 struct AuditState {
     settings: AuditSettings,
@@ -100,7 +100,7 @@ struct AuditState {
 pub(crate) struct AuditEntry {
     log: Arc<AuditState>,
     line: AuditLine,
-    rule: &'static Rule,
+    rule: &'static AccessRule,
     permits: OwnedSemaphorePermit,
 }
 
@@ -123,7 +123,7 @@ struct AuditLine {
     auth_revision: u64,
 }
 
-impl Audit {
+impl AuditLog {
     /// Opens or creates the log.
     ///
     /// # Errors
@@ -167,7 +167,7 @@ impl Audit {
 
     /// Waits until all audited requests have completed and their lines are durable. Does not return
     /// while the log is unwritable.
-    pub async fn written(&self) {
+    pub async fn flushed(&self) {
         // The semaphore is never closed.
         let _ = self.0.permits.acquire_many(BUFFER_BYTES as u32).await;
         // The `missed` line holds no permits.
@@ -179,7 +179,7 @@ impl Audit {
     /// Reserves the line of an admitted request. Returns `None` if it is not logged.
     pub(crate) fn begin(
         &self,
-        auth: Ask<'_>,
+        auth: AuthRequest<'_>,
         principal: Option<&Principal>,
         revision: u64,
     ) -> Result<Option<Box<AuditEntry>>, Failure> {
@@ -201,7 +201,7 @@ impl Audit {
     /// Logs a rejected request.
     pub(crate) fn refusal(
         &self,
-        auth: Ask<'_>,
+        auth: AuthRequest<'_>,
         who: Option<&Principal>,
         revision: u64,
         why: &Failure,
@@ -215,7 +215,7 @@ impl Audit {
 
     fn entry(
         &self,
-        auth: Ask<'_>,
+        auth: AuthRequest<'_>,
         principal: Option<&Principal>,
         auth_revision: u64,
         is_untrusted: bool,
@@ -226,13 +226,13 @@ impl Audit {
             false => (0, KEYS_BYTES_MAX),
         };
         let (mut keys, mut keys_bytes, mut more_keys) = (Vec::new(), 0, None);
-        auth.request.needs(&mut |need| {
+        auth.request.for_each_permission(&mut |need| {
             if keys_bytes >= keys_bytes_max {
                 return *more_keys.get_or_insert(0) += 1;
             }
             let key = match need {
-                Need::Key(_, key) => log.format_key(key),
-                Need::Range(it) => {
+                RequiredPermission::Key(_, key) => log.format_key(key),
+                RequiredPermission::Range(it) => {
                     format!("{}..{}", log.format_key(&it.start), log.format_key(&it.end))
                 }
             };
@@ -241,7 +241,10 @@ impl Audit {
                 keys.push(key);
             }
         });
-        let about = auth.request.about().map(|it| it.chars().take(ABOUT_MAX).collect::<String>());
+        let about = auth
+            .request
+            .audit_description()
+            .map(|it| it.chars().take(ABOUT_MAX).collect::<String>());
         let bytes = LINE_BYTES + keys.iter().chain(&about).map(|it| it.len() + 32).sum::<usize>();
         let fits = !log.is_failing.load(Ordering::Acquire)
             && log.permits.available_permits() >= bytes + reserve;
@@ -269,7 +272,7 @@ impl Audit {
 }
 
 impl AuditState {
-    fn level(&self, rule: &Rule) -> Level {
+    fn level(&self, rule: &AccessRule) -> Level {
         self.settings.levels[rule.verb as usize]
     }
 

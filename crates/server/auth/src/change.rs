@@ -1,6 +1,6 @@
 //! Edits to the auth state.
 //!
-//! Each function edits a copy, which must be discarded after an error. [`seal`] then validates the
+//! Each function edits a copy, which must be discarded after an error. [`finalize`] then validates the
 //! result and assigns its revision.
 
 use std::time::{Duration, SystemTime};
@@ -15,7 +15,7 @@ use quorate_proto::v1::{
 };
 
 use crate::capacity::SizeLimit;
-use crate::needs::Need;
+use crate::needs::RequiredPermission;
 use crate::policy::{Principal, rights_of};
 use crate::rights::Rights;
 use crate::token;
@@ -129,7 +129,7 @@ pub fn grant(
     budget.check(state, before)
 }
 
-/// Returns whether the signing key is due for rotation, which [`seal`] performs.
+/// Returns whether the signing key is due for rotation, which [`finalize`] performs.
 #[must_use]
 pub fn is_key_due(state: &AuthState, now: SystemTime) -> bool {
     let made = state.keys.last().and_then(|key| SystemTime::try_from(key.made?).ok());
@@ -140,7 +140,7 @@ pub fn is_key_due(state: &AuthState, now: SystemTime) -> bool {
 ///
 /// # Errors
 /// CHANGE_REFUSED if no user would be left to administer it.
-pub fn seal(state: &mut AuthState, now: SystemTime) -> Result<(), Failure> {
+pub fn finalize(state: &mut AuthState, now: SystemTime) -> Result<(), Failure> {
     state.revision += 1;
     state.users.sort_by(|one, other| one.name.cmp(&other.name));
     state.roles.sort_by(|one, other| one.name.cmp(&other.name));
@@ -149,7 +149,7 @@ pub fn seal(state: &mut AuthState, now: SystemTime) -> Result<(), Failure> {
         let secret = rand::random::<[u8; 32]>().to_vec().into();
         state.keys.push(SigningKey { secret, made: Some(now.into()) });
     }
-    let security = Need::Range(Grant::of(Right::Security));
+    let security = RequiredPermission::Range(Grant::of(Right::Security));
     let administers = |user: &User| rights_of(state, &user.roles).allow(&security);
     if state.mode() != AuthMode::Unspecified && !state.users.iter().any(administers) {
         let message = "no user would have the right `security`, which is needed to change users or \

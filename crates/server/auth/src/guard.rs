@@ -12,29 +12,29 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use quorate_proto::escape;
 use quorate_proto::v1::{AuthMode, AuthState, Failure, Grant, PasswordHash, Reason, Right, User};
-use quorate_tls::{Name, Standing};
+use quorate_tls::{CertIdentity, TlsStatus};
 
 use crate::attempts::{LoginAttempt, LoginThrottle};
-use crate::audit::{Audit, AuditEntry};
-use crate::jwt::Jwt;
+use crate::audit::{AuditEntry, AuditLog};
+use crate::jwt::JwtValidator;
 use crate::metrics::AuthMetrics;
-use crate::needs::{Need, Needs};
+use crate::needs::{RequiredPermission, RequiredPermissions};
 use crate::password::{MEMORY_KIB, PasswordHasher};
 use crate::policy::{Policy, Principal};
 use crate::quota::{QuotaPermit, Quotas};
-use crate::request::{Ask, Caller};
+use crate::request::{AuthRequest, Caller};
 use crate::rules::Access;
 
 /// The permit of an admitted request. It counts against the principal's quota until dropped.
 #[derive(Default)]
-pub struct Pass {
+pub struct AuthPermit {
     /// The principal, or `None` if the request needed no authentication.
     pub principal: Option<Arc<Principal>>,
     quota_permit: Option<QuotaPermit>,
     entry: Option<Box<AuditEntry>>,
 }
 
-impl Pass {
+impl AuthPermit {
     /// Charges a request or response to the quota. `bytes` is called only if there is a quota.
     pub fn charge(&self, bytes: impl FnOnce() -> usize) {
         if let Some(quota_permit) = &self.quota_permit {
@@ -48,8 +48,8 @@ impl Pass {
     }
 }
 
-/// The configuration of a [`Guard`].
-pub struct GuardParts {
+/// The configuration of a [`Authorizer`].
+pub struct AuthorizerConfig {
     /// The stored auth state, or `None` if the node has joined but not yet fetched it.
     pub state: Option<AuthState>,
     /// The duration of the lease on that state.
@@ -57,15 +57,15 @@ pub struct GuardParts {
     /// Whether to reject non-loopback clients while authentication is disabled.
     pub is_local_until_enabled: bool,
     /// The verifier of JWTs, if they are accepted.
-    pub jwt: Option<Jwt>,
+    pub jwt: Option<JwtValidator>,
     /// The audit log, if there is one.
-    pub audit: Option<Audit>,
+    pub audit: Option<AuditLog>,
     /// The metrics to update.
     pub metrics: AuthMetrics,
 }
 
 /// Authenticates and authorizes a node's client requests.
-pub struct Guard {
+pub struct Authorizer {
     policy: ArcSwap<Policy>,
     is_known: AtomicBool,
     lease: Duration,
@@ -75,22 +75,22 @@ pub struct Guard {
     is_local_until_enabled: bool,
     /// Held while the policy is replaced.
     quotas: Mutex<Arc<Quotas>>,
-    jwt: Option<Jwt>,
-    audit: Option<Audit>,
+    jwt: Option<JwtValidator>,
+    audit: Option<AuditLog>,
     pub(crate) passwords: PasswordHasher,
     attempts: Mutex<Option<LoginThrottle>>,
     metrics: AuthMetrics,
 }
 
 /// No users, JWTs or audit log.
-impl Default for Guard {
+impl Default for Authorizer {
     fn default() -> Self {
-        Self::new(GuardParts::default())
+        Self::new(AuthorizerConfig::default())
     }
 }
 
 /// No users, JWTs or audit log, and metrics that are not exported.
-impl Default for GuardParts {
+impl Default for AuthorizerConfig {
     fn default() -> Self {
         let (state, lease) = (Some(AuthState::default()), Duration::from_secs(10));
         let metrics = AuthMetrics::register(&mut Default::default());
@@ -98,11 +98,11 @@ impl Default for GuardParts {
     }
 }
 
-impl Guard {
+impl Authorizer {
     /// Creates a guard that holds no lease yet.
     #[must_use]
-    pub fn new(parts: GuardParts) -> Self {
-        let GuardParts { state, lease, is_local_until_enabled, jwt, audit, metrics } = parts;
+    pub fn new(parts: AuthorizerConfig) -> Self {
+        let AuthorizerConfig { state, lease, is_local_until_enabled, jwt, audit, metrics } = parts;
         let (quotas, is_known) = (Arc::new(Quotas::default()), AtomicBool::new(state.is_some()));
         let state = Arc::new(state.unwrap_or_default());
         metrics.auth_revision.set(state.revision.cast_signed());
@@ -135,7 +135,7 @@ impl Guard {
     }
 
     /// Installs a new auth state.
-    pub fn adopt(&self, state: AuthState) {
+    pub fn install_state(&self, state: AuthState) {
         self.metrics.auth_revision.set(state.revision.cast_signed());
         let quotas = self.quotas.lock();
         self.policy.store(Arc::new(Policy::new(Arc::new(state), quotas.clone())));
@@ -143,7 +143,7 @@ impl Guard {
     }
 
     /// Renews the lease. The state must include every change committed before `asked`.
-    pub fn confirm(&self, asked: Instant) {
+    pub fn renew_lease(&self, asked: Instant) {
         let until = (asked + self.lease).saturating_duration_since(self.created_at);
         self.confirmed_until.fetch_max(until.as_millis() as u64, Ordering::Release);
     }
@@ -162,7 +162,7 @@ impl Guard {
 
     /// The audit log, if there is one.
     #[must_use]
-    pub fn audit(&self) -> Option<&Audit> {
+    pub fn audit(&self) -> Option<&AuditLog> {
         self.audit.as_ref()
     }
 
@@ -171,7 +171,7 @@ impl Guard {
     /// # Errors
     /// The file is unreadable or invalid. The old keys stay in use.
     pub fn reload_jwks(&self) -> Result<bool, String> {
-        let has_changed = self.jwt.as_ref().map_or(Ok(false), Jwt::reload)?;
+        let has_changed = self.jwt.as_ref().map_or(Ok(false), JwtValidator::reload)?;
         if has_changed {
             // Clear the cache of tokens verified with the old keys.
             let quotas = self.quotas.lock();
@@ -186,7 +186,7 @@ impl Guard {
     ///
     /// # Errors
     /// As [`Self::admit`].
-    pub fn screen(&self, auth: Ask<'_>) -> Result<(), Failure> {
+    pub fn precheck(&self, auth: AuthRequest<'_>) -> Result<(), Failure> {
         let (policy, mut principal) = (self.policy.load(), None);
         let decided = self.check_caller(&policy, auth, &mut principal);
         decided.inspect_err(|failure| {
@@ -199,8 +199,8 @@ impl Guard {
     /// # Errors
     /// UNAUTHENTICATED, PERMISSION_DENIED with the missing permission, AUTH_UNCONFIRMED, STARTING,
     /// or OVERLOADED if the principal or the audit log is at a limit.
-    pub fn admit(&self, auth: Ask<'_>) -> Result<Pass, Failure> {
-        let (policy, mut permit) = (self.policy.load(), Pass::default());
+    pub fn admit(&self, auth: AuthRequest<'_>) -> Result<AuthPermit, Failure> {
+        let (policy, mut permit) = (self.policy.load(), AuthPermit::default());
         match self.decide(&policy, auth, &mut permit) {
             Ok(()) => Ok(permit),
             Err(failure) => {
@@ -210,7 +210,12 @@ impl Guard {
         }
     }
 
-    fn decide(&self, policy: &Policy, auth: Ask<'_>, permit: &mut Pass) -> Result<(), Failure> {
+    fn decide(
+        &self,
+        policy: &Policy,
+        auth: AuthRequest<'_>,
+        permit: &mut AuthPermit,
+    ) -> Result<(), Failure> {
         self.check_caller(policy, auth, &mut permit.principal)?;
         if let Some(principal) = &permit.principal {
             // Charge first, so that denied requests count too.
@@ -231,7 +236,7 @@ impl Guard {
     fn check_caller(
         &self,
         policy: &Policy,
-        Ask { caller, rule, map_epoch, .. }: Ask<'_>,
+        AuthRequest { caller, rule, map_epoch, .. }: AuthRequest<'_>,
         principal: &mut Option<Arc<Principal>>,
     ) -> Result<(), Failure> {
         let mode = policy.state.mode();
@@ -264,7 +269,7 @@ impl Guard {
         let principal = principal.insert(self.authenticate(policy, caller)?);
         match rule.access {
             Access::AllowStale(right) | Access::Right(right) => {
-                require(principal, &Need::Range(Grant::of(right)))
+                require(principal, &RequiredPermission::Range(Grant::of(right)))
             }
             _ => Ok(()),
         }
@@ -278,14 +283,16 @@ impl Guard {
                  its own machine; run `kvctl auth enable`, or start it with --insecure",
             ));
         }
-        Err(unauthenticated(match &caller.standing {
-            Standing::Unasked | Standing::Certified(Name::User(_)) => return Ok(()),
+        Err(unauthenticated(match &caller.tls_status {
+            TlsStatus::NotRequired | TlsStatus::Verified(CertIdentity::User(_)) => return Ok(()),
             // The caller may have a token instead.
-            Standing::Uncertified if mode == AuthMode::Enabled => return Ok(()),
-            Standing::Uncertified => "this node needs a client certificate (--cert, --key)".into(),
-            Standing::Plain => "this node needs TLS; specify its CA with --cacert".into(),
-            Standing::Rejected(why) => format!("the client certificate is refused: {why}"),
-            Standing::Certified(node) => {
+            TlsStatus::NoCertificate if mode == AuthMode::Enabled => return Ok(()),
+            TlsStatus::NoCertificate => {
+                "this node needs a client certificate (--cert, --key)".into()
+            }
+            TlsStatus::Plaintext => "this node needs TLS; specify its CA with --cacert".into(),
+            TlsStatus::Rejected(why) => format!("the client certificate is refused: {why}"),
+            TlsStatus::Verified(node) => {
                 format!("the certificate identifies {node}, and cannot be used by a client")
             }
         }))
@@ -293,7 +300,7 @@ impl Guard {
 
     /// Returns whether a caller lacks valid credentials, and so can use only the public methods.
     #[must_use]
-    pub fn is_stranger(&self, caller: &Caller) -> bool {
+    pub fn is_unauthenticated(&self, caller: &Caller) -> bool {
         let policy = self.policy.load();
         let mode = policy.state.mode();
         self.check_connection(caller, mode).is_err()
@@ -306,12 +313,12 @@ impl Guard {
     ///
     /// # Errors
     /// UNAUTHENTICATED, PERMISSION_DENIED.
-    pub fn check_by(
+    pub fn reauthorize(
         &self,
         state: &AuthState,
         caller: &Caller,
         right: Right,
-        request: &dyn Needs,
+        request: &dyn RequiredPermissions,
     ) -> Result<Option<Arc<Principal>>, Failure> {
         if state.mode() != AuthMode::Enabled {
             return Ok(None);
@@ -331,11 +338,11 @@ impl Guard {
     }
 
     fn authenticate(&self, policy: &Policy, caller: &Caller) -> Result<Arc<Principal>, Failure> {
-        match (&caller.token, &caller.standing) {
+        match (&caller.token, &caller.tls_status) {
             (Some(token), _) => policy
                 .of_token(token, self.jwt.as_ref(), SystemTime::now())
                 .map_err(|why| unauthenticated(format!("the token {why}"))),
-            (None, Standing::Certified(Name::User(name))) => {
+            (None, TlsStatus::Verified(CertIdentity::User(name))) => {
                 policy.of_name(name).ok_or_else(|| {
                     unauthenticated(format!(
                         "the certificate names {name:?}, which is not a user here"
@@ -352,7 +359,7 @@ impl Guard {
     fn record_rejection(
         &self,
         policy: &Policy,
-        auth: Ask<'_>,
+        auth: AuthRequest<'_>,
         who: Option<&Principal>,
         failure: &Failure,
     ) {
@@ -374,7 +381,7 @@ impl Guard {
     ///
     /// # Errors
     /// BAD_REQUEST for an invalid length, OVERLOADED if the hashing queue is full.
-    pub async fn hash(&self, password: &str) -> Result<PasswordHash, Failure> {
+    pub async fn hash_password(&self, password: &str) -> Result<PasswordHash, Failure> {
         self.passwords.hash(password).await
     }
 
@@ -383,7 +390,12 @@ impl Guard {
     /// # Errors
     /// UNAUTHENTICATED for both a wrong password and an unknown user; OVERLOADED after many
     /// failures.
-    pub async fn verify(&self, caller: &Caller, user: &str, given: &str) -> Result<User, Failure> {
+    pub async fn verify_password(
+        &self,
+        caller: &Caller,
+        user: &str,
+        given: &str,
+    ) -> Result<User, Failure> {
         let (user, attempt) = self.attempt(caller, user, given).await?;
         self.attempts.lock().iter_mut().for_each(|all| all.succeeded(&attempt, Instant::now()));
         Ok(user)
@@ -393,8 +405,8 @@ impl Guard {
     /// successful attempts are throttled too.
     ///
     /// # Errors
-    /// As [`Self::verify`].
-    pub async fn verify_slowly(
+    /// As [`Self::verify_password`].
+    pub async fn verify_password_throttled(
         &self,
         caller: &Caller,
         user: &str,
@@ -430,34 +442,38 @@ impl Guard {
         Ok((found.clone(), attempt))
     }
 
-    /// Issues a login token for a user returned by [`Self::verify`].
+    /// Issues a login token for a user returned by [`Self::verify_password`].
     ///
     /// # Errors
     /// INTERNAL if the state has no signing key.
-    pub fn sign(&self, user: &User, ttl: Duration) -> Result<String, Failure> {
+    pub fn issue_token(&self, user: &User, ttl: Duration) -> Result<String, Failure> {
         let token = self.policy.load().sign(user, SystemTime::now(), ttl);
         token.ok_or_else(|| Failure::of(Reason::Internal, "there is no key to sign tokens with"))
     }
 }
 
-fn require_all(principal: &Principal, right: Right, request: &dyn Needs) -> Result<(), Failure> {
+fn require_all(
+    principal: &Principal,
+    right: Right,
+    request: &dyn RequiredPermissions,
+) -> Result<(), Failure> {
     let mut allowed = Ok(());
-    request.needs(&mut |need| {
+    request.for_each_permission(&mut |need| {
         if allowed.is_ok() {
             allowed = require(principal, &need);
         }
     });
-    allowed.and_then(|()| require(principal, &Need::Range(Grant::of(right))))
+    allowed.and_then(|()| require(principal, &RequiredPermission::Range(Grant::of(right))))
 }
 
 /// Checks one permission. The error never depends on stored data, so it cannot leak any.
-fn require(principal: &Principal, need: &Need<'_>) -> Result<(), Failure> {
+fn require(principal: &Principal, need: &RequiredPermission<'_>) -> Result<(), Failure> {
     if principal.rights.allow(need) {
         return Ok(());
     }
     let missing = match need {
-        Need::Key(right, key) => Grant::of_key(*right, key),
-        Need::Range(grant) => grant.clone(),
+        RequiredPermission::Key(right, key) => Grant::of_key(*right, key),
+        RequiredPermission::Range(grant) => grant.clone(),
     };
     let name = escape::controls(&principal.name);
     let message = format!("{name} lacks the right {missing} (kvctl grant)");

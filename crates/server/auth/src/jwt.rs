@@ -33,7 +33,7 @@ pub struct JwtSettings {
 }
 
 /// A JWT verifier.
-pub struct Jwt {
+pub struct JwtValidator {
     settings: JwtSettings,
     keys: RwLock<JwkSet>,
 }
@@ -45,7 +45,7 @@ pub(crate) struct Claims {
     pub end: SystemTime,
 }
 
-impl Jwt {
+impl JwtValidator {
     /// Loads the keys.
     ///
     /// # Errors

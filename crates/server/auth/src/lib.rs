@@ -1,8 +1,8 @@
 //! Authentication, authorization, quotas and audit logging for client requests.
 //!
-//! [`Guard::admit`] checks each request, on the node that received it from the client. It resolves
+//! [`Authorizer::admit`] checks each request, on the node that received it from the client. It resolves
 //! the [`Caller`]'s certificate, token or JWT to a [`Principal`], and checks the method's access
-//! rule, the principal's quota and its permissions on the keys. The returned [`Pass`] writes the
+//! rule, the principal's quota and its permissions on the keys. The returned [`AuthPermit`] writes the
 //! audit line when the request completes. Methods without a rule are rejected.
 //!
 //! | module | purpose |
@@ -36,10 +36,10 @@ mod rules;
 mod tests;
 mod token;
 
-pub use guard::{Guard, GuardParts, Pass};
-pub use jwt::{Jwt, JwtSettings};
+pub use guard::{AuthPermit, Authorizer, AuthorizerConfig};
+pub use jwt::{JwtSettings, JwtValidator};
 pub use metrics::AuthMetrics;
-pub use needs::{Need, Needs, scanned};
+pub use needs::{RequiredPermission, RequiredPermissions, scan_range};
 pub use policy::Principal;
-pub use request::{Ask, Caller};
-pub use rules::{Access, RULES, Rule, Verb};
+pub use request::{AuthRequest, Caller};
+pub use rules::{Access, AccessRule, AuditVerb, RULES};

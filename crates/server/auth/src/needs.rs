@@ -11,7 +11,7 @@ use quorate_proto::v1::{self as wire, Grant, Right};
 
 /// One required permission.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Need<'a> {
+pub enum RequiredPermission<'a> {
     /// For one key.
     Key(Right, &'a [u8]),
     /// For all keys of a range, or for the cluster.
@@ -19,21 +19,21 @@ pub enum Need<'a> {
 }
 
 /// A request as seen by authorization and the audit log.
-pub trait Needs {
+pub trait RequiredPermissions {
     /// Calls `each` with every required permission.
-    fn needs(&self, _each: &mut dyn FnMut(Need<'_>)) {}
+    fn for_each_permission(&self, _each: &mut dyn FnMut(RequiredPermission<'_>)) {}
 
     /// Describes a request that its keys do not explain. Must never include a secret.
-    fn about(&self) -> Option<String> {
+    fn audit_description(&self) -> Option<String> {
         None
     }
 }
 
 /// A request that has not been decoded.
-impl Needs for () {}
+impl RequiredPermissions for () {}
 
-impl Needs for CommandOperation {
-    fn needs(&self, each: &mut dyn FnMut(Need<'_>)) {
+impl RequiredPermissions for CommandOperation {
+    fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
         let (writes, reads) = match self.kind {
             Some(Kind::Get(_) | Kind::Check(_)) => (false, true),
             Some(Kind::Put(_) | Kind::Delete(_)) => {
@@ -43,17 +43,17 @@ impl Needs for CommandOperation {
             _ => (true, true),
         };
         if writes {
-            each(Need::Key(Right::Write, &self.key));
+            each(RequiredPermission::Key(Right::Write, &self.key));
         }
         if reads {
-            each(Need::Key(Right::Read, &self.key));
+            each(RequiredPermission::Key(Right::Read, &self.key));
         }
     }
 }
 
 /// The keys that a scan may return, whatever its page token says.
 #[must_use]
-pub fn scanned(request: &wire::ScanRequest) -> Grant {
+pub fn scan_range(request: &wire::ScanRequest) -> Grant {
     match request.prefix.is_empty() {
         true => {
             let (start, end) = (request.start.clone(), request.end.clone());
@@ -63,43 +63,43 @@ pub fn scanned(request: &wire::ScanRequest) -> Grant {
     }
 }
 
-impl Needs for wire::GetRequest {
-    fn needs(&self, each: &mut dyn FnMut(Need<'_>)) {
-        each(Need::Key(Right::Read, &self.key));
+impl RequiredPermissions for wire::GetRequest {
+    fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
+        each(RequiredPermission::Key(Right::Read, &self.key));
     }
 }
 
-impl Needs for wire::MultiGetRequest {
-    fn needs(&self, each: &mut dyn FnMut(Need<'_>)) {
-        self.keys.iter().for_each(|key| each(Need::Key(Right::Read, key)));
+impl RequiredPermissions for wire::MultiGetRequest {
+    fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
+        self.keys.iter().for_each(|key| each(RequiredPermission::Key(Right::Read, key)));
     }
 }
 
-impl Needs for wire::ScanRequest {
-    fn needs(&self, each: &mut dyn FnMut(Need<'_>)) {
-        each(Need::Range(scanned(self)));
+impl RequiredPermissions for wire::ScanRequest {
+    fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
+        each(RequiredPermission::Range(scan_range(self)));
     }
 }
 
-impl Needs for wire::ChangeGrantRequest {
-    fn needs(&self, each: &mut dyn FnMut(Need<'_>)) {
+impl RequiredPermissions for wire::ChangeGrantRequest {
+    fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
         for grant in &self.grants {
-            each(Need::Range(match grant.right().is_key_scoped() {
+            each(RequiredPermission::Range(match grant.right().is_key_scoped() {
                 true => Grant { right: Right::Admin.into(), ..grant.clone() },
                 false => Grant::of(Right::Security),
             }));
         }
     }
 
-    fn about(&self) -> Option<String> {
+    fn audit_description(&self) -> Option<String> {
         let grants: Vec<String> = self.grants.iter().map(Grant::to_string).collect();
         let verb = if self.revoke { "revoke" } else { "grant" };
         Some(format!("{verb} role {}: {}", self.role, grants.join(", ")))
     }
 }
 
-impl Needs for wire::ChangeAuthRequest {
-    fn about(&self) -> Option<String> {
+impl RequiredPermissions for wire::ChangeAuthRequest {
+    fn audit_description(&self) -> Option<String> {
         Some(match self.change.as_ref()? {
             Change::AddUser(it) => {
                 format!("add user {} with the roles {}", it.user, list(&it.roles))
@@ -150,8 +150,8 @@ macro_rules! change {
 
 macro_rules! about {
     ($($($request:ident)|+ => |$it:ident| $about:expr;)+) => {$($(
-        impl Needs for wire::$request {
-            fn about(&self) -> Option<String> {
+        impl RequiredPermissions for wire::$request {
+            fn audit_description(&self) -> Option<String> {
                 let $it = self;
                 $about
             }

@@ -9,8 +9,8 @@ use quorate_proto::grant::{ROOT, root_grants};
 use quorate_proto::limits::PRINCIPAL_TAG_BYTES;
 use quorate_proto::v1::{AuthState, Grant, PrincipalLimits, Right, User};
 
-use crate::jwt::Jwt;
-use crate::needs::Need;
+use crate::jwt::JwtValidator;
+use crate::needs::RequiredPermission;
 use crate::quota::{PrincipalQuota, Quotas};
 use crate::rights::Rights;
 use crate::token::{self, LoginToken};
@@ -43,7 +43,7 @@ impl Principal {
     /// Returns whether it has `right` for the whole cluster.
     #[must_use]
     pub fn has(&self, right: Right) -> bool {
-        self.rights.allow(&Need::Range(Grant::of(right)))
+        self.rights.allow(&RequiredPermission::Range(Grant::of(right)))
     }
 }
 
@@ -109,7 +109,7 @@ impl Policy {
     pub fn of_token(
         &self,
         token: &str,
-        jwt: Option<&Jwt>,
+        jwt: Option<&JwtValidator>,
         now: SystemTime,
     ) -> Result<Arc<Principal>, String> {
         let known = self.verified.lock().get(token).cloned();
@@ -128,7 +128,7 @@ impl Policy {
         if now < end { Ok(principal) } else { Err("has expired".to_owned()) }
     }
 
-    fn verify(&self, token: &str, jwt: Option<&Jwt>) -> Result<Bearer, String> {
+    fn verify(&self, token: &str, jwt: Option<&JwtValidator>) -> Result<Bearer, String> {
         if let Some(login) = LoginToken::read(token) {
             // Take equally long for an unknown user.
             let none = User::default();

@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use quorate_tls::Standing;
+use quorate_tls::TlsStatus;
 
-use crate::needs::Needs;
-use crate::rules::Rule;
+use crate::needs::RequiredPermissions;
+use crate::rules::AccessRule;
 
 /// A caller's address and credentials.
 #[derive(Clone, Default)]
@@ -13,7 +13,7 @@ pub struct Caller {
     /// The remote address.
     pub address: Option<IpAddr>,
     /// The result of TLS authentication.
-    pub standing: Standing,
+    pub tls_status: TlsStatus,
     /// The bearer token.
     pub token: Option<String>,
 }
@@ -21,19 +21,19 @@ pub struct Caller {
 /// Omits the token.
 impl std::fmt::Debug for Caller {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Caller").field(&self.address).field(&self.standing).finish()
+        f.debug_tuple("Caller").field(&self.address).field(&self.tls_status).finish()
     }
 }
 
 /// A request to be authorized.
 #[derive(Clone, Copy)]
-pub struct Ask<'a> {
+pub struct AuthRequest<'a> {
     /// The caller.
     pub caller: &'a Caller,
     /// The method's access rule.
-    pub rule: &'static Rule,
+    pub rule: &'static AccessRule,
     /// The request body.
-    pub request: &'a dyn Needs,
+    pub request: &'a dyn RequiredPermissions,
     /// The id of the request.
     pub request_id: &'a str,
     /// The epoch of the node's cluster map, or 0 if it has none.

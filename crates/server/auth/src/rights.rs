@@ -2,7 +2,7 @@
 
 use quorate_proto::v1::{Grant, Right};
 
-use crate::needs::Need;
+use crate::needs::RequiredPermission;
 
 /// Grants sorted by right and start key. Ranges of the same right neither overlap nor touch, so a
 /// range is covered only if a single grant covers it.
@@ -73,14 +73,16 @@ impl Rights {
         Self(left)
     }
 
-    pub fn allow(&self, need: &Need<'_>) -> bool {
+    pub fn allow(&self, need: &RequiredPermission<'_>) -> bool {
         match need {
-            Need::Key(right, key) => {
+            RequiredPermission::Key(right, key) => {
                 self.last_from(*right, key).is_some_and(|it| is_before(key, &it.end))
             }
-            Need::Range(range) => self.last_from(range.right(), &range.start).is_some_and(|it| {
-                is_before(&range.start, &it.end) && ends_within(&range.end, &it.end)
-            }),
+            RequiredPermission::Range(range) => {
+                self.last_from(range.right(), &range.start).is_some_and(|it| {
+                    is_before(&range.start, &it.end) && ends_within(&range.end, &it.end)
+                })
+            }
         }
     }
 
@@ -150,9 +152,9 @@ mod tests {
             }
             for start in 0..8 {
                 let has = |key| model.contains(&(true, key));
-                prop_assert_eq!(rights.allow(&Need::Key(Right::Read, &[start, 7])), has(start));
+                prop_assert_eq!(rights.allow(&RequiredPermission::Key(Right::Read, &[start, 7])), has(start));
                 for end in (start + 1..8).chain([0]) {
-                    let allowed = rights.allow(&Need::Range(range(true, start, end)));
+                    let allowed = rights.allow(&RequiredPermission::Range(range(true, start, end)));
                     prop_assert_eq!(allowed, keys(start, end).all(has), "{} to {}", start, end);
                 }
             }

@@ -16,7 +16,7 @@ pub enum Access {
     /// A principal with this permission.
     Right(Right),
     /// A principal with at least one permission, and with all that the request
-    /// [requires](crate::Needs).
+    /// [requires](crate::RequiredPermissions).
     Keys,
     /// Only other nodes, on the peer listener.
     Nodes,
@@ -24,7 +24,7 @@ pub enum Access {
 
 /// The category of a request, which decides the audit level at which it is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
+pub enum AuditVerb {
     /// Changes nothing.
     Read,
     /// Changes keys.
@@ -37,13 +37,13 @@ pub enum Verb {
 
 /// The rule of a method.
 #[derive(Debug)]
-pub struct Rule {
+pub struct AccessRule {
     /// The request path, such as `/quorate.v1.Kv/Get`.
     pub path: &'static str,
     /// Who may call it.
     pub access: Access,
     /// Its audit category.
-    pub verb: Verb,
+    pub verb: AuditVerb,
 }
 
 /// Expands to the rules of the client API, from its method table, and of all other services.
@@ -66,31 +66,31 @@ macro_rules! rules {
         }
     };
     (@list $($service:expr, $verb:ident, $access:expr => $($method:ident)|+;)+) => {
-        &[$($(Rule {
+        &[$($(AccessRule {
             path: concat!("/", $service, "/", stringify!($method)),
             access: $access,
-            verb: Verb::$verb,
+            verb: AuditVerb::$verb,
         },)+)+]
     };
 }
 
 /// All rules. Those of the client API come first, in the order of [`Method`].
-pub static RULES: &[Rule] = {
+pub static RULES: &[AccessRule] = {
     use Access::{AllowStale, Everyone, Keys, Nodes, Password, Right};
     use quorate_proto::v1::Right::{Cluster, Discover, Monitor, Security};
     quorate_proto::methods!(all => rules)
 };
 
-impl Rule {
+impl AccessRule {
     /// Returns the rule of a client API method.
     #[must_use]
-    pub fn of(method: Method) -> &'static Rule {
+    pub fn of(method: Method) -> &'static AccessRule {
         &RULES[method as usize]
     }
 
     /// The rule of the method with this path.
     #[must_use]
-    pub fn of_path(path: &str) -> Option<&'static Rule> {
+    pub fn of_path(path: &str) -> Option<&'static AccessRule> {
         RULES.iter().find(|rule| rule.path == path)
     }
 

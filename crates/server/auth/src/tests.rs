@@ -14,7 +14,7 @@ use quorate_proto::raft::v1::CommandOperation;
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::*;
-use quorate_tls::{Name, Standing};
+use quorate_tls::{CertIdentity, TlsStatus};
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::{Value, json};
 
@@ -26,7 +26,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 fn edit(state: &mut AuthState, change: &Change) -> Result<String, Failure> {
     let token = change::apply(state, change, None, SystemTime::now())?;
-    change::seal(state, SystemTime::now()).map(|()| token)
+    change::finalize(state, SystemTime::now()).map(|()| token)
 }
 
 /// `root`, and `ada` who reads `r/`, writes `w/`, does both with `b/`, and administers `b/x`.
@@ -45,35 +45,41 @@ fn state() -> AuthState {
     AuthState { mode: AuthMode::Enabled.into(), ..state }
 }
 
-fn guard(state: AuthState, jwt: Option<Jwt>) -> Guard {
-    let parts = GuardParts { state: Some(state), lease: HOUR, jwt, ..GuardParts::default() };
-    let mut guard = Guard::new(parts);
+fn guard(state: AuthState, jwt: Option<JwtValidator>) -> Authorizer {
+    let parts =
+        AuthorizerConfig { state: Some(state), lease: HOUR, jwt, ..AuthorizerConfig::default() };
+    let mut guard = Authorizer::new(parts);
     guard.passwords = PasswordHasher::new(64);
-    guard.confirm(Instant::now());
+    guard.renew_lease(Instant::now());
     guard
 }
 
 fn certified(user: &str) -> Caller {
-    Caller { standing: Standing::Certified(Name::User(user.into())), ..Caller::default() }
+    Caller { tls_status: TlsStatus::Verified(CertIdentity::User(user.into())), ..Caller::default() }
 }
 
 fn bearer(token: &str) -> Caller {
     Caller { token: Some(token.into()), ..Caller::default() }
 }
 
-fn ask(guard: &Guard, caller: &Caller, method: &str, request: &dyn Needs) -> Result<(), Failure> {
+fn ask(
+    guard: &Authorizer,
+    caller: &Caller,
+    method: &str,
+    request: &dyn RequiredPermissions,
+) -> Result<(), Failure> {
     let rule = RULES.iter().find(|rule| rule.method() == method).unwrap();
-    guard.admit(Ask { caller, rule, request, request_id: "", map_epoch: 1 }).map(drop)
+    guard.admit(AuthRequest { caller, rule, request, request_id: "", map_epoch: 1 }).map(drop)
 }
 
-fn name(guard: &Guard, token: &str) -> Result<String, String> {
+fn name(guard: &Authorizer, token: &str) -> Result<String, String> {
     guard.identify(&bearer(token)).map(|it| it.name.clone()).map_err(|it| it.message)
 }
 
 #[test]
 fn what_shows_a_value_is_a_read_and_every_part_is_checked() {
     let guard = guard(state(), None);
-    let check = |method, request: &dyn Needs, missing: &str| {
+    let check = |method, request: &dyn RequiredPermissions, missing: &str| {
         let said = ask(&guard, &certified("ada"), method, request).err().map(|it| it.message);
         let expected = format!("ada lacks the right {missing} (kvctl grant)");
         assert_eq!(said, (!missing.is_empty()).then_some(expected), "{method}");
@@ -119,19 +125,20 @@ fn what_shows_a_value_is_a_read_and_every_part_is_checked() {
 
 #[test]
 fn without_a_lease_a_node_shows_its_facts_and_nothing_else() {
-    let guard = Guard::new(GuardParts { state: Some(state()), ..GuardParts::default() });
+    let guard =
+        Authorizer::new(AuthorizerConfig { state: Some(state()), ..AuthorizerConfig::default() });
     let reason =
         |user, method| ask(&guard, &certified(user), method, &()).map_err(|it| it.reason());
     assert_eq!(reason("root", "Get"), Err(Reason::AuthUnconfirmed));
     assert_eq!(reason("root", "Login"), Err(Reason::AuthUnconfirmed));
     assert_eq!(reason("root", "GetStatus"), Ok(()));
     assert_eq!(reason("ada", "GetStatus"), Err(Reason::PermissionDenied));
-    guard.confirm(Instant::now() - Duration::from_secs(10));
+    guard.renew_lease(Instant::now() - Duration::from_secs(10));
     assert_eq!(reason("root", "Get"), Err(Reason::AuthUnconfirmed), "it counts from the question");
-    guard.confirm(Instant::now());
+    guard.renew_lease(Instant::now());
     assert_eq!(reason("root", "Get"), Ok(()));
 
-    let joined = Guard::new(GuardParts { state: None, ..GuardParts::default() });
+    let joined = Authorizer::new(AuthorizerConfig { state: None, ..AuthorizerConfig::default() });
     for method in ["Get", "GetMap"] {
         let refused = ask(&joined, &Caller::default(), method, &()).unwrap_err();
         assert_eq!(refused.reason(), Reason::Starting);
@@ -142,7 +149,7 @@ fn without_a_lease_a_node_shows_its_facts_and_nothing_else() {
 fn a_change_is_checked_by_the_state_that_it_is_made_to() {
     let (guard, mut newer) = (guard(state(), None), state());
     let check =
-        |state: &_| guard.check_by(state, &certified("root"), Right::Security, &()).map(drop);
+        |state: &_| guard.reauthorize(state, &certified("root"), Right::Security, &()).map(drop);
     assert_eq!(check(&newer), Ok(()));
     newer.users[1].roles.clear();
     assert_eq!(check(&newer).unwrap_err().reason(), Reason::PermissionDenied);
@@ -150,13 +157,16 @@ fn a_change_is_checked_by_the_state_that_it_is_made_to() {
 
 #[test]
 fn without_client_certificates_other_machines_wait_until_auth_is_enabled() {
-    let guard = Guard::new(GuardParts { is_local_until_enabled: true, ..GuardParts::default() });
+    let guard = Authorizer::new(AuthorizerConfig {
+        is_local_until_enabled: true,
+        ..AuthorizerConfig::default()
+    });
     let from = |address: &str| Caller { address: address.parse().ok(), ..Caller::default() };
     assert_eq!(ask(&guard, &from("::ffff:127.0.0.1"), "ChangeAuth", &()), Ok(()));
     let refused = ask(&guard, &from("192.0.2.1"), "ChangeAuth", &()).unwrap_err();
     assert!(refused.message.contains("only its own machine"), "{refused:?}");
-    guard.adopt(state());
-    guard.confirm(Instant::now());
+    guard.install_state(state());
+    guard.renew_lease(Instant::now());
     assert_eq!(ask(&guard, &from("192.0.2.1"), "Login", &()), Ok(()));
 }
 
@@ -164,11 +174,11 @@ fn without_client_certificates_other_machines_wait_until_auth_is_enabled() {
 fn each_kind_of_refusal_is_counted() {
     let mut state = state();
     state.limits = Some(PrincipalLimits { requests_per_second: 1, ..Default::default() });
-    let parts = GuardParts { state: Some(state), lease: HOUR, ..GuardParts::default() };
-    let (metrics, guard) = (parts.metrics.clone(), Guard::new(parts));
+    let parts = AuthorizerConfig { state: Some(state), lease: HOUR, ..AuthorizerConfig::default() };
+    let (metrics, guard) = (parts.metrics.clone(), Authorizer::new(parts));
     let asked = |user, method| ask(&guard, &certified(user), method, &()).is_ok();
     assert!(!asked("ada", "Get"));
-    guard.confirm(Instant::now());
+    guard.renew_lease(Instant::now());
     assert!(!asked("eve", "Get") && !asked("ada", "AddNode"));
     while asked("ada", "Get") {}
     assert!(asked("root", "Get"), "each has a bucket of its own");
@@ -181,13 +191,14 @@ fn each_kind_of_refusal_is_counted() {
 #[tokio::test]
 async fn the_right_password_logs_in_at_will_but_is_changed_only_slowly() {
     let (mut state, guard, caller) = (state(), guard(state(), None), Caller::default());
-    state.users[0].password = Some(guard.hash("correct horse").await.unwrap());
-    guard.adopt(state);
+    state.users[0].password = Some(guard.hash_password("correct horse").await.unwrap());
+    guard.install_state(state);
     for _ in 0..20 {
-        guard.verify(&caller, "ada", "correct horse").await.unwrap();
+        guard.verify_password(&caller, "ada", "correct horse").await.unwrap();
     }
     for _ in 0..100 {
-        if let Err(refused) = guard.verify_slowly(&caller, "ada", "correct horse").await {
+        if let Err(refused) = guard.verify_password_throttled(&caller, "ada", "correct horse").await
+        {
             return assert_eq!(refused.reason(), Reason::Overloaded);
         }
     }
@@ -197,14 +208,15 @@ async fn the_right_password_logs_in_at_will_but_is_changed_only_slowly() {
 #[tokio::test]
 async fn a_login_lasts_until_its_end_its_password_or_its_key() {
     let (mut state, guard, now) = (state(), guard(state(), None), SystemTime::now());
-    state.users[0].password = Some(guard.hash("correct horse").await.unwrap());
-    guard.adopt(state.clone());
-    let login = async |user, password| guard.verify(&Caller::default(), user, password).await;
+    state.users[0].password = Some(guard.hash_password("correct horse").await.unwrap());
+    guard.install_state(state.clone());
+    let login =
+        async |user, password| guard.verify_password(&Caller::default(), user, password).await;
     let wrong = login("ada", "battery staple").await.unwrap_err();
     assert_eq!(login("eve", "correct horse").await, Err(wrong.clone()));
     assert_eq!(login("root", "").await, Err(wrong), "it has no password");
     let ada = login("ada", "correct horse").await.unwrap();
-    let token = guard.sign(&ada, HOUR).unwrap();
+    let token = guard.issue_token(&ada, HOUR).unwrap();
     assert_eq!(name(&guard, &token), Ok("ada".into()));
     assert!(name(&guard, &token.replace(".ada", ".root")).is_err());
     assert!(name(&guard, &token.replacen(".1", ".2", 1)).is_err(), "its end is signed");
@@ -213,14 +225,14 @@ async fn a_login_lasts_until_its_end_its_password_or_its_key() {
     };
     assert!(!by(&state, now + 2 * HOUR));
     let mut changed = state.clone();
-    changed.users[0].password = Some(guard.hash("correct horse").await.unwrap());
+    changed.users[0].password = Some(guard.hash_password("correct horse").await.unwrap());
     assert!(!by(&changed, now));
     let mut rotated = state.clone();
     edit(&mut rotated, &Change::RotateKey(RotateKey {})).unwrap();
     assert!(!by(&rotated, now));
-    change::seal(&mut state, now + 25 * HOUR).unwrap();
+    change::finalize(&mut state, now + 25 * HOUR).unwrap();
     assert!(by(&state, now) && state.keys.len() == 2, "the key before the newest counts");
-    change::seal(&mut state, now + 50 * HOUR).unwrap();
+    change::finalize(&mut state, now + 50 * HOUR).unwrap();
     assert!(!by(&state, now));
 }
 
@@ -245,7 +257,9 @@ fn the_last_administrator_stays_and_no_secret_is_shown() {
 
 #[test]
 fn administrative_requests_are_described_in_plain_text() {
-    let check = |request: &dyn Needs, expected| assert_eq!(request.about().unwrap(), expected);
+    let check = |request: &dyn RequiredPermissions, expected| {
+        assert_eq!(request.audit_description().unwrap(), expected);
+    };
     let remove =
         RemoveNodeRequest { node_id: 3, even_so: true, dry_run: true, ..Default::default() };
     check(&remove, "node 3, forced, dry run");
@@ -278,11 +292,11 @@ impl Provider {
         Self { key, file }
     }
 
-    fn guard(&self) -> Guard {
+    fn guard(&self) -> Authorizer {
         self.guard_with("email", "groups")
     }
 
-    fn guard_with(&self, user_claim: &str, roles_claim: &str) -> Guard {
+    fn guard_with(&self, user_claim: &str, roles_claim: &str) -> Authorizer {
         let settings = JwtSettings {
             keys: self.file.path().to_owned(),
             issuer: "idp".into(),
@@ -290,7 +304,7 @@ impl Provider {
             user_claim: user_claim.into(),
             roles_claim: roles_claim.into(),
         };
-        guard(state(), Some(Jwt::read(settings).unwrap()))
+        guard(state(), Some(JwtValidator::read(settings).unwrap()))
     }
 
     /// A valid token, but for one claim.
@@ -346,8 +360,8 @@ proptest! {
         let fixed = edit(&mut state, &Change::CreateToken(new)).unwrap();
         state.users[0].password = Some(PasswordHash::default());
         let guard = provider.guard();
-        guard.adopt(state.clone());
-        let login = guard.sign(&state.users[0], HOUR).unwrap();
+        guard.install_state(state.clone());
+        let login = guard.issue_token(&state.users[0], HOUR).unwrap();
         for token in [fixed, login, provider.sign("EdDSA", "sub", json!("x"))] {
             prop_assert!(name(&guard, &token).is_ok());
             let (mut forged, at) = (token.clone(), at.index(token.len()));

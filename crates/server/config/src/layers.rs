@@ -25,7 +25,7 @@ impl Environment {
     /// Reads this process's environment. Invalid UTF-8 is replaced, so that such a variable causes
     /// an error where it is used instead of being ignored.
     #[must_use]
-    pub fn of_process() -> Self {
+    pub fn from_process() -> Self {
         let variables = std::env::vars_os();
         Self::from_pairs(variables.map(|(name, value)| {
             (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
@@ -110,7 +110,7 @@ impl Layers {
 ///
 /// # Errors
 /// The file is not UTF-8.
-pub fn utf8_text(bytes: Vec<u8>) -> Result<String, String> {
+pub fn decode_utf8(bytes: Vec<u8>) -> Result<String, String> {
     let is_utf16 = bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff");
     String::from_utf8(bytes).map_err(|error| match is_utf16 {
         true => "the file has a UTF-16 byte order mark, but must be UTF-8".to_owned(),

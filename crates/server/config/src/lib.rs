@@ -44,7 +44,7 @@ pub use args::ConfigArgs;
 pub use audit::{AuditFull, AuditKeys, AuditLevel, AuditLevels};
 pub use error::ConfigError;
 pub use home::{expand_home, path_parser};
-pub use layers::{CONFIG_VARIABLE, Environment, Layers, utf8_text};
+pub use layers::{CONFIG_VARIABLE, Environment, Layers, decode_utf8};
 pub use log::{LogFilter, LogFormat};
 pub use memory::{MEMORY_MIN, MemoryPlan, default_memory};
 pub use quorate_units::parse_duration;
@@ -337,7 +337,7 @@ impl Config {
     ///
     /// # Errors
     /// See [`Config::validate`].
-    pub fn validate_shown(&self) -> Result<(), ConfigError> {
+    pub fn validate_without_data_dir(&self) -> Result<(), ConfigError> {
         validate::validate(self, validate::DataDir::Optional)
     }
 }

@@ -57,7 +57,7 @@ pub struct MemoryPlan {
     pub total: u64,
     /// sled's page cache. It admits every page, including those of snapshots, and duplicates the OS
     /// page cache, so it stays small unless the budget exceeds the largest default.
-    pub engine_cache: u64,
+    pub sled_cache: u64,
     /// Applied state that is not yet checkpointed, over all shards. At this size proposals are
     /// rejected; a follower stops applying at twice this size, so it counts twice in the sum.
     pub delta: u64,
@@ -85,7 +85,7 @@ impl MemoryPlan {
         let log_node = (total / 4).min(512 << 20);
         Self {
             total,
-            engine_cache: (total / 256).max(4 << 20) + total.saturating_sub(MEMORY_DEFAULT_MAX) / 8,
+            sled_cache: (total / 256).max(4 << 20) + total.saturating_sub(MEMORY_DEFAULT_MAX) / 8,
             delta: (total / 16).min(128 << 20),
             log_node,
             log_group: (log_node / 2).min(64 << 20),
@@ -98,13 +98,13 @@ impl MemoryPlan {
 
     /// Returns the part of `request_queue` for admitted requests.
     #[must_use]
-    pub const fn requests_held(&self) -> u64 {
+    pub const fn admission_budget(&self) -> u64 {
         self.request_queue / 2
     }
 
     /// Returns the part of `request_queue` for queued proposals and incoming peer messages.
     #[must_use]
-    pub const fn commands_queued(&self) -> u64 {
+    pub const fn proposal_budget(&self) -> u64 {
         self.request_queue / 2
     }
 
@@ -121,7 +121,7 @@ impl MemoryPlan {
     #[must_use]
     pub fn shares(&self) -> [(&'static str, u64); 8] {
         [
-            ("engine cache", self.engine_cache),
+            ("engine cache", self.sled_cache),
             ("delta", self.delta),
             ("log, node", self.log_node),
             ("log, each group", self.log_group),
@@ -136,7 +136,7 @@ impl MemoryPlan {
     #[must_use]
     pub const fn committed(&self) -> u64 {
         // One group's log is part of the node's.
-        self.engine_cache
+        self.sled_cache
             + 2 * self.delta
             + self.log_node
             + self.value_cache
@@ -184,14 +184,14 @@ mod tests {
         }
         let plan = MemoryPlan::new(MEMORY_DEFAULT_MAX);
         assert_eq!((plan.delta, plan.log_group, plan.log_node), (128 << 20, 64 << 20, 512 << 20));
-        let engine_caches = [2, 4].map(|gib| MemoryPlan::new(gib << 30).engine_cache >> 20);
+        let engine_caches = [2, 4].map(|gib| MemoryPlan::new(gib << 30).sled_cache >> 20);
         assert_eq!(engine_caches, [8, 272]);
     }
 
     #[test]
     fn the_shares_and_the_overhead_add_up() {
         let plan = MemoryPlan::new(MEMORY_MIN);
-        assert_eq!(plan.requests_held() + plan.commands_queued(), plan.request_queue);
+        assert_eq!(plan.admission_budget() + plan.proposal_budget(), plan.request_queue);
         // The delta counts twice, and a group's log is part of the node's.
         let named: u64 = plan.shares().iter().map(|(_, share)| share).sum();
         assert_eq!(plan.committed(), named + plan.delta - plan.log_group);

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_placement::admin::carry_out;
-use quorate_placement::{Change, Outlook, Survey, moves, outlook, resharding};
+use quorate_placement::admin;
+use quorate_placement::{
+    NodeReports, ReplicaChange, Schedule, compute_schedule, moves, resharding,
+};
 use quorate_proto::map::voters;
 use quorate_proto::order::Order;
 use quorate_proto::raft::v1::{AuditRequest, OrderRequest, OrderResponse, ReshapeStage};
@@ -13,7 +15,7 @@ use quorate_proto::v1::{
     ClusterMap, Failure, MapMove, MapResharding, MoveStage, MoveStatus, Reason, ShapeReport,
 };
 use quorate_proto::version::SHAPE_LEVEL;
-use quorate_store::context::Context;
+use quorate_store::context::RequestContext;
 use quorate_store::routing::LEADER_TIMEOUT;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -32,7 +34,7 @@ const RATE_WINDOW: Duration = Duration::from_secs(1);
 /// Finds the meta leader and executes an admin request there.
 pub(crate) async fn route(
     ctx: &ControllerContext,
-    context: &Context,
+    context: &RequestContext,
     order: &Order,
 ) -> Result<ShapeReport, Failure> {
     let deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
@@ -97,7 +99,7 @@ pub(crate) async fn execute(
     let mut map = ctx.confirmed_map().await?.proto().clone();
     let survey = reports::collect(ctx, &map).await;
     check_version(ctx, &map, &survey, order)?;
-    let mut sentence = carry_out(&mut map, &survey, order)?;
+    let mut sentence = admin::execute(&mut map, &survey, order)?;
     if let Order::VerifyShard(it) = order {
         let checks =
             consistency_checker::verify(ctx, &map, AuditRequest { shard: it.shard, run: it.run })
@@ -110,14 +112,14 @@ pub(crate) async fn execute(
             Ok(())
         };
         ctx.update_map(raise).await?;
-        sentence = ctx.update_map(|map| carry_out(map, &survey, order)).await?;
+        sentence = ctx.update_map(|map| admin::execute(map, &survey, order)).await?;
         map = ctx.shared.map()?.proto().clone();
     }
     // Planning thousands of moves is slow, and this thread may also handle heartbeats.
     let guard = ctx.planning.clone().lock_owned().await;
     let planned = spawn_blocking(move || {
         let _guard = guard;
-        (outlook(&map, &survey), map, survey)
+        (compute_schedule(&map, &survey), map, survey)
     });
     let (schedule, map, survey) = planned.await.map_err(|_| response_lost(order))?;
     Ok(ShapeReport { sentence, ..report(ctx, &map, &survey, schedule) })
@@ -131,14 +133,14 @@ pub(crate) async fn execute(
 fn check_version(
     ctx: &ControllerContext,
     map: &ClusterMap,
-    survey: &Survey,
+    survey: &NodeReports,
     order: &Order,
 ) -> Result<(), Failure> {
     if map.cluster_version >= SHAPE_LEVEL {
         return Ok(());
     }
     let gives_up = matches!(order, Order::RemoveNode(_) | Order::ReplaceNode(_));
-    let is_old = |id: &u64| match survey.answers.get(id) {
+    let is_old = |id: &u64| match survey.by_node.get(id) {
         Some(response) => response.feature_level < SHAPE_LEVEL,
         None => !gives_up || ctx.peer_request(*id, ()).is_some(),
     };
@@ -148,19 +150,19 @@ fn check_version(
 fn report(
     ctx: &ControllerContext,
     map: &ClusterMap,
-    survey: &Survey,
-    schedule: Outlook,
+    survey: &NodeReports,
+    schedule: Schedule,
 ) -> ShapeReport {
     let groups: BTreeMap<_, _> = map.groups().collect();
     let planned = schedule.steps.iter().map(|step| {
-        let (shard, (from_node_id, to_node_id)) = (step.shard, step.change.ends());
-        let copies = matches!(step.change, Change::Add(_) | Change::Replace(..));
+        let (shard, (from_node_id, to_node_id)) = (step.shard, step.change.endpoints());
+        let copies = matches!(step.change, ReplicaChange::Add(_) | ReplicaChange::Replace(..));
         MoveStatus {
             shard,
             from_node_id,
             to_node_id,
-            of_leader: matches!(step.change, Change::Lead(_)),
-            why: step.why.words().to_owned(),
+            of_leader: matches!(step.change, ReplicaChange::TransferLeader(_)),
+            why: step.reason.as_str().to_owned(),
             stage: MoveStage::Planned.into(),
             bytes: if copies { survey.bytes(shard, groups[&shard]) } else { 0 },
             ..MoveStatus::default()
@@ -182,8 +184,13 @@ fn report(
     }
 }
 
-fn status(ctx: &ControllerContext, map: &ClusterMap, survey: &Survey, one: &MapMove) -> MoveStatus {
-    let (shard, (from_node_id, to_node_id)) = (one.shard, moves::ends(map, one));
+fn status(
+    ctx: &ControllerContext,
+    map: &ClusterMap,
+    survey: &NodeReports,
+    one: &MapMove,
+) -> MoveStatus {
+    let (shard, (from_node_id, to_node_id)) = (one.shard, moves::endpoints(map, one));
     let progress = ctx.observed.lock().moves.get(&(shard, one.map_epoch)).copied();
     let stage = match progress.map(|it| it.stage).unwrap_or_default() {
         _ if one.cancelled => MoveStage::Cancelling,
@@ -219,7 +226,7 @@ fn rate((since, before): (std::time::Instant, u64), copied: u64) -> u64 {
 fn status_of_resharding(
     ctx: &ControllerContext,
     map: &ClusterMap,
-    survey: &Survey,
+    survey: &NodeReports,
     one: &MapResharding,
 ) -> MoveStatus {
     let shard = one.parents[0];

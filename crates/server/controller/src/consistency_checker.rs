@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use quorate_multiraft::panic_guard::guarded;
 use quorate_multiraft::{Engine, Shard};
-use quorate_placement::Survey;
+use quorate_placement::NodeReports;
 use quorate_proto::raft::v1::{AuditRequest, OutvoteRequest};
 use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, ReplicaCheck, ReplicaVerdict};
 use quorate_raft::GroupId;
@@ -30,10 +30,10 @@ const PAUSE_FACTOR: u32 = 200;
 const CHECKED_BYTES_MAX: u64 = 16 << 20;
 
 /// Marks replicas whose digest differs from the majority's as damaged, so that they are rebuilt.
-pub(crate) async fn stop_diverged(ctx: &ControllerContext, map: &ClusterMap, survey: &Survey) {
+pub(crate) async fn stop_diverged(ctx: &ControllerContext, map: &ClusterMap, survey: &NodeReports) {
     for (shard, all) in map.groups() {
-        for replica in all.iter().filter(|it| survey.is_sound(shard, it)) {
-            let Some((index, false)) = survey.compare(shard, all, replica) else { continue };
+        for replica in all.iter().filter(|it| survey.is_healthy(shard, it)) {
+            let Some((index, false)) = survey.compare_digest(shard, all, replica) else { continue };
             let request = OutvoteRequest { shard, replica_id: replica.replica_id, index };
             if replica.node_id == ctx.node_id() {
                 mark_diverged(ctx, request);
@@ -83,7 +83,7 @@ pub(crate) async fn check_replica(
 /// Marks a replica as damaged if its rows do not match its digest. Returns `false` if the check
 /// could not run.
 pub(crate) fn verify_rows(engine: &Engine, shard: &Shard) -> bool {
-    match guarded(|| shard.reader.audit()) {
+    match guarded(|| shard.reader.verify()) {
         Ok(Ok(())) => {}
         Ok(Err(StorageError::TooManyPins { .. })) => return false,
         Ok(Err(error)) if error.is_fatal() => engine.fail(&error),
@@ -97,7 +97,7 @@ pub(crate) fn verify_rows(engine: &Engine, shard: &Shard) -> bool {
 /// bounded, and all rows of small replicas.
 pub async fn run(ctx: Arc<ControllerContext>) {
     let deltas = check_periodically(&ctx.shared.engine, 0, |_, shard| {
-        if let Err(error) = shard.reader.audit_delta() {
+        if let Err(error) = shard.reader.verify_delta() {
             shard.set_damaged(&error.to_string());
         }
     });
@@ -117,7 +117,7 @@ async fn check_periodically(engine: &Arc<Engine>, pause_factor: u32, audit: fn(&
         let groups: Vec<GroupId> = engine.shards().all().keys().copied().collect();
         checked.retain(|group, _| groups.binary_search(group).is_ok());
         for group in groups {
-            let Some(shard) = engine.shards().get(group).filter(|shard| shard.serves()) else {
+            let Some(shard) = engine.shards().get(group).filter(|shard| shard.is_serving()) else {
                 continue;
             };
             let used = (shard.reader.applied().0, shard.stats.reads.load(Ordering::Relaxed));
@@ -144,8 +144,8 @@ pub(crate) async fn verify(
     let read = join_all(all.iter().map(|replica| check_on_node(ctx, replica, request))).await;
     let survey = reports::collect(ctx, map).await;
     let checks = all.iter().zip(read).map(|(replica, read)| {
-        let compared = survey.compare(request.shard, &all, replica);
-        let verdict = match (survey.held(request.shard, replica), compared) {
+        let compared = survey.compare_digest(request.shard, &all, replica);
+        let verdict = match (survey.replica(request.shard, replica), compared) {
             (None, _) => ReplicaVerdict::Silent,
             (Some(held), _) if held.damaged => ReplicaVerdict::Damaged,
             (_, Some((_, false))) => ReplicaVerdict::Differs,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorate_bugs::{Step, crash_point};
-use quorate_multiraft::{Answer, Claim, Proposal};
+use quorate_bugs::{CrashPoint, crash_point};
+use quorate_multiraft::{CancelFlag, Proposal, ProposalOutcome};
 use quorate_proto::ids::Incarnation;
 use quorate_proto::raft::v1::shape_client::ShapeClient;
 use quorate_proto::raft::v1::{AskRequest, ReshapeStage};
@@ -14,10 +14,10 @@ use quorate_proto::v1::{ClusterMap, Failure, Reason};
 use quorate_proto::version::SHAPE_LEVEL;
 use quorate_raft::{GroupId, NodeId};
 use quorate_state_machine::command::{encode_change_map, encode_map_changes};
-use quorate_state_machine::{Map, WriteAnswer, map_rules};
-use quorate_store::forward::Purpose;
-use quorate_store::node_context::Shared;
-use quorate_transport::{Credentials, Transport};
+use quorate_state_machine::{CommandResponse, Map, map_rules};
+use quorate_store::forward::ConnectionClass;
+use quorate_store::node_context::NodeContext;
+use quorate_transport::{PeerCredentials, Transport};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 use tonic::Request;
@@ -38,10 +38,10 @@ const META_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State shared by the controller's tasks on one node.
 pub struct ControllerContext {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<NodeContext>,
     pub(crate) transport: Transport,
     pub(crate) incarnation: Incarnation,
-    pub(crate) key: Credentials,
+    pub(crate) key: PeerCredentials,
     pub(crate) observed: Arc<Mutex<ObservedState>>,
     /// Notified when the meta leader reports a newer map epoch.
     pub(crate) map_outdated: Notify,
@@ -85,10 +85,10 @@ impl ControllerContext {
     /// Creates the context. `key` authenticates this node to its peers.
     #[must_use]
     pub fn new(
-        shared: Arc<Shared>,
+        shared: Arc<NodeContext>,
         transport: Transport,
         incarnation: Incarnation,
-        key: Credentials,
+        key: PeerCredentials,
     ) -> Self {
         let (observed, map_outdated, checking, planning, updating) = Default::default();
         Self {
@@ -110,8 +110,9 @@ impl ControllerContext {
 
     /// Returns the meta leader as known to the local meta voter, if there is one.
     pub(crate) fn meta_leader(&self) -> Option<u64> {
-        let now = self.shared.engine.shards().get(META).filter(|meta| meta.serves())?.leadership();
-        now.leader.filter(|_| !now.is_outside).map(|node| node.0)
+        let now =
+            self.shared.engine.shards().get(META).filter(|meta| meta.is_serving())?.leadership();
+        now.leader.filter(|_| !now.is_non_voter).map(|node| node.0)
     }
 
     pub(crate) fn is_meta_leader(&self) -> bool {
@@ -137,9 +138,9 @@ impl ControllerContext {
         let result = edit(&mut new)?;
         if !old.proto().changes_to(&new).is_empty() {
             new.epoch += 1;
-            crash_point(Step::MapDecided);
+            crash_point(CrashPoint::MapDecided);
             propose(&self.shared, Some(old.proto()), new).await?;
-            crash_point(Step::MapCommitted);
+            crash_point(CrashPoint::MapCommitted);
         }
         Ok(result)
     }
@@ -152,8 +153,9 @@ impl ControllerContext {
     ) -> Option<(ShapeClient<Channel>, Request<T>)> {
         let (node, mut request) = (NodeId(node), Request::new(message));
         let peer = self.transport.peer(node).filter(|peer| peer.connected)?;
-        self.shared.forward.prove(node, request.metadata_mut()).ok()?;
-        let channel = self.shared.forward.channel(node, Purpose::Calls, &peer.address).ok()?;
+        self.shared.forwarder.add_credentials(node, request.metadata_mut()).ok()?;
+        let channel =
+            self.shared.forwarder.channel(node, ConnectionClass::Unary, &peer.address).ok()?;
         Some((ShapeClient::new(channel), request))
     }
 
@@ -180,7 +182,7 @@ pub(crate) fn outcome_unknown() -> Failure {
 /// `NO_LEADER` if the change was not made, `OUTCOME_UNKNOWN` if it may have been, and
 /// `CHANGE_REFUSED` if `new` is invalid.
 pub(crate) async fn propose(
-    shared: &Shared,
+    shared: &NodeContext,
     old: Option<&ClusterMap>,
     mut new: ClusterMap,
 ) -> Result<(), Failure> {
@@ -190,23 +192,34 @@ pub(crate) async fn propose(
         news.push(event.sentence.clone());
     }
     let (checked, payload) = match old {
-        Some(old) if old.cluster_version >= SHAPE_LEVEL => {
-            (map_rules::check_parts(old, &new), encode_map_changes(old.epoch, old.changes_to(&new)))
-        }
+        Some(old) if old.cluster_version >= SHAPE_LEVEL => (
+            map_rules::check_incremental(old, &new),
+            encode_map_changes(old.epoch, old.changes_to(&new)),
+        ),
         _ => (map_rules::check_change(old, &new), encode_change_map(new.epoch - 1, new)),
     };
     checked.map_err(|rule| {
         Failure::of(Reason::ChangeRefused, format!("invalid map change: {rule}"))
     })?;
     let (answer, response) = oneshot::channel();
-    let proposal = Proposal { group: META, payload, write: None, answer, claim: Claim::default() };
+    let proposal = Proposal {
+        group: META,
+        payload,
+        write: None,
+        reply: answer,
+        cancel: CancelFlag::default(),
+    };
     shared.engine.propose(proposal).map_err(|_| no_leader())?;
     match timeout(META_TIMEOUT, response).await {
-        Ok(Ok(Answer::Applied { answer: WriteAnswer::MapChanged { epoch }, .. })) => {
+        Ok(Ok(ProposalOutcome::Applied {
+            answer: CommandResponse::MapChanged { epoch }, ..
+        })) => {
             info!(epoch, news = (!news.is_empty()).then(|| news.join("; ")), "map: changed");
             Ok(())
         }
-        Ok(Ok(Answer::Applied { .. } | Answer::Refused(_) | Answer::Lost)) => Err(no_leader()),
-        Ok(Ok(Answer::Unknown) | Err(_)) | Err(_) => Err(outcome_unknown()),
+        Ok(Ok(
+            ProposalOutcome::Applied { .. } | ProposalOutcome::Rejected(_) | ProposalOutcome::Lost,
+        )) => Err(no_leader()),
+        Ok(Ok(ProposalOutcome::Unknown) | Err(_)) | Err(_) => Err(outcome_unknown()),
     }
 }

@@ -8,7 +8,7 @@ use quorate_proto::raft::v1::{
     OutvoteRequest, OutvoteResponse, ReshapeRequest, ReshapeResponse, SealRequest, SealResponse,
     SurveyRequest, SurveyResponse,
 };
-use quorate_store::admin::Orders;
+use quorate_store::admin::AdminHandler;
 use tonic::{Request, Response, Status};
 
 use crate::context::{ControllerContext, no_leader};
@@ -37,7 +37,7 @@ impl ControllerService {
 
     /// Returns the handler for admin requests from clients.
     #[must_use]
-    pub fn admin_handler(&self) -> Orders {
+    pub fn admin_handler(&self) -> AdminHandler {
         let ctx = self.ctx.clone();
         Arc::new(move |context, order| {
             let ctx = ctx.get().cloned().ok_or_else(no_leader);

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_placement::admin::{carry_out, join};
+use quorate_placement::admin::{execute, join};
 use quorate_proto::order::Order;
 use quorate_proto::raft::v1::{Applicant, AskRequest, AskResponse};
 use quorate_proto::v1::{ClusterMap, Failure, MapNode, MapReplica, Reason, ReplaceNodeRequest};
@@ -60,7 +60,7 @@ async fn replace_failed_node(ctx: &ControllerContext, request: &AskRequest) -> R
         if node.is_some_and(MapNode::is_member) && is_whole && survey.lost.contains(&node_id) {
             map.note(format!("the storage of n{node_id} has failed"));
             let order = Order::ReplaceNode(ReplaceNodeRequest { node_id, ..Default::default() });
-            carry_out(map, &survey, &order)?;
+            execute(map, &survey, &order)?;
         }
         Ok(())
     })

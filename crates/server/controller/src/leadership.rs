@@ -11,7 +11,7 @@ use quorate_multiraft::{Engine, Shard};
 use quorate_proto::raft::v1::Departure;
 use quorate_proto::v1::NodePhase;
 use quorate_raft::{GroupId, NodeId, ProgressKind, Replica, ReplicaId, Status, Term};
-use quorate_store::node_context::Shared;
+use quorate_store::node_context::NodeContext;
 use quorate_transport::{PeerView, Transport};
 use tracing::{debug, info, warn};
 
@@ -38,7 +38,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const EVICT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs leader placement until the node exits.
-pub async fn run(shared: Arc<Shared>, peers: Arc<ConnectedPeers>) {
+pub async fn run(shared: Arc<NodeContext>, peers: Arc<ConnectedPeers>) {
     let slow_disk = shared.config.election_max;
     let mut last_check = Instant::now();
     let mut last_eviction: Option<Instant> = None;
@@ -47,7 +47,7 @@ pub async fn run(shared: Arc<Shared>, peers: Arc<ConnectedPeers>) {
     let mut held = ObservedTerms::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if shared.life.phase() == NodePhase::Draining {
+        if shared.lifecycle.phase() == NodePhase::Draining {
             // A transfer to a preferred node could undo those of the drain.
             continue;
         }
@@ -81,7 +81,7 @@ async fn evict_non_serving(
     history: &mut TransferHistory,
 ) {
     let shards = engine.shards().all();
-    let unserved = shards.values().filter(|s| !s.serves() && s.leadership().is_leader);
+    let unserved = shards.values().filter(|s| !s.is_serving() && s.leadership().is_leader);
     let due: BTreeSet<GroupId> = unserved
         .map(|shard| shard.group)
         .filter(|group| {
@@ -111,7 +111,7 @@ async fn evict_non_serving(
 
 /// Transfers leaderships to their preferred nodes, except those pinned here by an operator.
 async fn transfer_to_preferred(
-    shared: &Shared,
+    shared: &NodeContext,
     peers: &ConnectedPeers,
     history: &mut TransferHistory,
     held: &mut ObservedTerms,
@@ -131,8 +131,11 @@ async fn transfer_to_preferred(
     }
     for (group, status) in shared.engine.status().await {
         let Some(Replica { id: replica, node }) = map.preferred_leader(group) else { continue };
-        let serves = shared.engine.shards().get(group).is_some_and(|shard| shard.serves());
-        if node == shared.node || !serves || !caught_up(&status, replica) || (shared.departs)(node)
+        let serves = shared.engine.shards().get(group).is_some_and(|shard| shard.is_serving());
+        if node == shared.node
+            || !serves
+            || !caught_up(&status, replica)
+            || (shared.is_draining)(node)
         {
             continue;
         }
@@ -140,7 +143,9 @@ async fn transfer_to_preferred(
         if map.proto().move_of(group.0).is_some() {
             continue;
         }
-        if !held.is_unchanged(group, status.term) || shared.transfers.keeps(group, status.term) {
+        if !held.is_unchanged(group, status.term)
+            || shared.pinned_leaders.is_pinned(group, status.term)
+        {
             continue;
         }
         if settled(node).is_some_and(|since| history.may_offer(group, since)) {
@@ -192,7 +197,7 @@ fn best_targets(
 }
 
 /// Transfers each of this node's leaderships to its most up-to-date follower, if any.
-pub async fn evict_leaders(shared: &Shared) {
+pub async fn evict_leaders(shared: &NodeContext) {
     for (group, replica) in best_targets(&shared.engine.status().await, &ineligible(shared)) {
         drop(shared.engine.transfer(group, replica));
     }
@@ -200,9 +205,9 @@ pub async fn evict_leaders(shared: &Shared) {
 
 /// Transfers all leaderships before shutdown, to nodes that are not draining. A leadership without
 /// such a target stays until the process exits.
-pub async fn drain_leaders(shared: &Shared, transport: &Transport) {
+pub async fn drain_leaders(shared: &NodeContext, transport: &Transport) {
     let started = Instant::now();
-    transport.depart(Departure::Begun);
+    transport.announce_shutdown(Departure::Begun);
     // Let nodes that stop together learn of each other before they choose targets.
     transport.report().await;
     while started.elapsed() < DRAIN_TIMEOUT {
@@ -219,19 +224,19 @@ pub async fn drain_leaders(shared: &Shared, transport: &Transport) {
 }
 
 /// Returns the replicas that must not become leaders: non-voters and those on draining nodes.
-fn ineligible(shared: &Shared) -> BTreeSet<ReplicaId> {
+fn ineligible(shared: &NodeContext) -> BTreeSet<ReplicaId> {
     let Some(map) = shared.map.get() else { return BTreeSet::new() };
     let of_shards = map.shards().iter().flat_map(|shard| &shard.replicas);
     let replicas = map.proto().meta_replicas.iter().chain(of_shards);
-    let ineligible =
-        replicas.filter(|replica| !replica.is_voter() || (shared.departs)(NodeId(replica.node_id)));
+    let ineligible = replicas
+        .filter(|replica| !replica.is_voter() || (shared.is_draining)(NodeId(replica.node_id)));
     ineligible.map(|replica| ReplicaId(replica.replica_id)).collect()
 }
 
 /// Waits for other draining nodes to finish their requests, which may need this node for a quorum
 /// or as a leader. Call this after the last local request.
 pub async fn wait_for_draining_peers(transport: &Transport, until: Instant) {
-    transport.depart(Departure::Finished);
+    transport.announce_shutdown(Departure::Finished);
     let serves = |peer: &PeerView| peer.connected && peer.departure == Departure::Begun;
     while transport.peers().iter().any(serves) && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -278,7 +283,7 @@ impl TransferHistory {
 #[cfg(test)]
 mod tests {
     use quorate_multiraft::testing::{GROUP, Node};
-    use quorate_multiraft::{Answer, RefusedProposal};
+    use quorate_multiraft::{ProposalOutcome, ProposalRejection};
     use quorate_raft::Message;
     use quorate_store::routing::{LeaderLocation, leader_of};
 
@@ -288,12 +293,12 @@ mod tests {
     async fn a_replica_that_does_not_serve_rejects_writes_and_transfers_its_leadership() {
         let node = Node::start();
         let shard = node.lead(GROUP, 3);
-        assert_eq!(leader_of(&shard, shard.leadership()), LeaderLocation::Here);
+        assert_eq!(leader_of(&shard, shard.leadership()), LeaderLocation::Local);
         shard.set_damaged("a test");
         assert_eq!(leader_of(&shard, shard.leadership()), LeaderLocation::LocalNotReady);
         let answer = node.propose(GROUP, vec![]).await;
         assert!(
-            matches!(answer, Ok(Answer::Refused(RefusedProposal::LocalNotReady))),
+            matches!(answer, Ok(ProposalOutcome::Rejected(ProposalRejection::LocalNotReady))),
             "{answer:?}"
         );
 

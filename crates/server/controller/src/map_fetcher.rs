@@ -12,7 +12,7 @@ use quorate_proto::raft::v1::AskRequest;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{ClusterMap, GetMapRequest};
 use quorate_state_machine::{Map, map_rules};
-use quorate_store::forward::Purpose;
+use quorate_store::forward::ConnectionClass;
 use quorate_transport::PeerView;
 use tokio::time::{sleep, timeout};
 use tonic::Request;
@@ -54,7 +54,7 @@ impl MapFetcher {
         loop {
             let map_outdated = tokio::select! {
                 () = ctx.map_outdated.notified() => true,
-                () = cell.newer_one(), if !heard => { heard = true; false }
+                () = cell.newer_epoch_observed(), if !heard => { heard = true; false }
                 () = sleep(POLL_INTERVAL) => false,
             };
             let peers = ctx.transport.peers();
@@ -113,15 +113,15 @@ impl MapFetcher {
 
     async fn fetch_from_peer(&self, peer: &PeerView) -> Option<(String, ClusterMap)> {
         let (forward, known, none) =
-            (&self.ctx.shared.forward, self.ctx.shared.map.get(), ClusterMap::default());
+            (&self.ctx.shared.forwarder, self.ctx.shared.map.get(), ClusterMap::default());
         let known = known.as_ref().map_or(&none, |map| map.proto());
         let mut request = Request::new(GetMapRequest {
             newer_than: known.epoch,
             changes_known: CHANGES_KNOWN,
             ..GetMapRequest::default()
         });
-        forward.prove(peer.node, request.metadata_mut()).ok()?;
-        let channel = forward.channel(peer.node, Purpose::Calls, &peer.address).ok()?;
+        forward.add_credentials(peer.node, request.metadata_mut()).ok()?;
+        let channel = forward.channel(peer.node, ConnectionClass::Unary, &peer.address).ok()?;
         let response = ClusterClient::new(channel).get_map(request).await.ok()?;
         Some((peer.address.clone(), response.into_inner().take_map(known)?))
     }
@@ -154,7 +154,7 @@ pub fn check_fetched(map: &ClusterMap, cluster_id: &[u8]) -> Result<(), String> 
 
 #[cfg(test)]
 mod tests {
-    use quorate_placement::{Founding, first_map};
+    use quorate_placement::{BootstrapConfig, first_map};
     use quorate_proto::v1::MapNode;
 
     use super::*;
@@ -168,7 +168,7 @@ mod tests {
             incarnation: vec![id as u8; 16].into(),
             ..MapNode::default()
         };
-        first_map(&Founding {
+        first_map(&BootstrapConfig {
             cluster_id: [7; 16],
             cluster_name: "quorate".into(),
             shards: 4,

@@ -16,14 +16,14 @@ use quorate_datadir::{
     ClusterIdentity, Identity, MAP_RECORD, RemovalReason, local_map_node, superseded,
     unsupported_version,
 };
-use quorate_placement::{Founding, first_map};
+use quorate_placement::{BootstrapConfig, first_map};
 use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::ids::Incarnation;
 use quorate_proto::v1::{ClusterMap, MapNode, Reason};
 use quorate_raft::NodeId;
 use quorate_state_machine::Map;
 use quorate_storage::{NodeRecords, StorageError};
-use quorate_store::node_context::Shared;
+use quorate_store::node_context::NodeContext;
 use quorate_transport::Transport;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -45,7 +45,7 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The task that installs and updates the cluster map.
 pub struct MapUpdater {
     /// The settings, the engine and the newest map.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<NodeContext>,
     /// The identity of this node.
     pub identity: Arc<Identity>,
     /// The identity of the cluster.
@@ -146,7 +146,7 @@ impl MapUpdater {
     }
 
     /// Returns the input for the initial map, or `None` while waiting for members' addresses.
-    fn initial_layout(&self, started: Instant) -> Option<Founding> {
+    fn initial_layout(&self, started: Instant) -> Option<BootstrapConfig> {
         let connected = self.peers.connected();
         let keep_waiting = started.elapsed() < ANNOUNCE_TIMEOUT;
         let mut nodes = Vec::new();
@@ -172,7 +172,7 @@ impl MapUpdater {
                 MapNode { peer_address: address.clone(), client_address: address, ..base }
             });
         }
-        Some(Founding {
+        Some(BootstrapConfig {
             cluster_id: self.formed.cluster_id.to_bytes(),
             cluster_name: self.formed.cluster_name.clone(),
             shards: u64::from(self.formed.shards),

@@ -5,14 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_bugs::{Bug, Step, crash_point};
+use quorate_bugs::{Bug, CrashPoint, crash_point};
 use quorate_multiraft::create_replicas;
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, NodePhase};
 use quorate_raft::{GroupId, Membership, ReplicaId};
 use quorate_state_machine::voters_of;
-use quorate_storage::{Database, DiskLevel, Remains, ShardInit, ShardSpan, StorageError, Users};
-use quorate_store::node_context::Shared;
+use quorate_storage::{
+    Database, DiskLevel, OpenHandles, OrphanTree, ShardInit, ShardSpan, StorageError,
+};
+use quorate_store::node_context::NodeContext;
 use tracing::{error, info};
 
 use crate::split_merge::ChildBuilder;
@@ -23,15 +25,15 @@ const DELETE_SLICE: Duration = Duration::from_millis(4);
 
 /// Creates and deletes this node's replicas.
 pub struct ReplicaReconciler {
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
     database: Database,
     child_builder: ChildBuilder,
     /// Replicas per shard in the initial map, and the first replica id that it did not use.
     initial: (usize, u64),
     /// Stopped replicas whose state may still have readers.
-    stopping: BTreeMap<GroupId, Users>,
+    stopping: BTreeMap<GroupId, OpenHandles>,
     /// The tree being deleted, and the key to resume from.
-    deleting: Option<(Remains, Vec<u8>)>,
+    deleting: Option<(OrphanTree, Vec<u8>)>,
 }
 
 impl ReplicaReconciler {
@@ -39,7 +41,7 @@ impl ReplicaReconciler {
     /// all with ids below `next_replica_id`.
     #[must_use]
     pub fn new(
-        shared: Arc<Shared>,
+        shared: Arc<NodeContext>,
         database: Database,
         replicas: usize,
         next_replica_id: u64,
@@ -58,12 +60,12 @@ impl ReplicaReconciler {
     /// A storage operation failed.
     pub fn reconcile(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
         // The engine is about to stop.
-        if self.shared.life.phase() == NodePhase::Draining {
+        if self.shared.lifecycle.phase() == NodePhase::Draining {
             return Ok(true);
         }
-        crash_point(Step::MapStored);
+        crash_point(CrashPoint::MapStored);
         self.child_builder.advance(map)?;
-        let Shared { budget, engine, node, .. } = &*self.shared;
+        let NodeContext { budget, engine, node, .. } = &*self.shared;
         // Create children before removing parents: a local parent proves that its child never
         // existed on this node.
         create_replicas(&self.database, budget, engine, *node, self.missing(map))?;
@@ -78,12 +80,16 @@ impl ReplicaReconciler {
             .shards()
             .all()
             .values()
-            .map(|it| (it.group, it.replica.id, it.reader.users()))
+            .map(|it| (it.group, it.replica.id, it.reader.open_handles()))
             .collect();
         here.extend(
-            self.shared.damaged.lock().iter().map(|(group, id)| (*group, *id, Users::default())),
+            self.shared
+                .damaged
+                .lock()
+                .iter()
+                .map(|(group, id)| (*group, *id, OpenHandles::default())),
         );
-        let ends = |(group, id, _): &(GroupId, ReplicaId, Users)| {
+        let ends = |(group, id, _): &(GroupId, ReplicaId, OpenHandles)| {
             let is_moving = || map.move_of(group.0).is_some_and(|it| it.remove_replica_id == id.0);
             map.is_tombstoned(group.0, id.0) && !bugs.is(Bug::KeepsRemovedReplica)
                 || bugs.when(Bug::DeletesBeforeMove, is_moving)
@@ -93,15 +99,15 @@ impl ReplicaReconciler {
         };
         for (group, id, users) in here.into_iter().filter(ends) {
             engine.remove(group, id);
-            crash_point(Step::ReplicaEnded);
+            crash_point(CrashPoint::ReplicaEnded);
             self.shared.damaged.lock().remove(&group);
             self.stopping.insert(group, users);
             info!(shard = group.0, replica = id.0, "replica: ended");
         }
         self.stopping.keys().for_each(|group| engine.staged().discard(*group));
         let has_ended = !self.stopping.is_empty();
-        for (group, _) in self.stopping.extract_if(.., |_, users| users.are_gone()) {
-            Remains::set_aside(&self.database, group)?;
+        for (group, _) in self.stopping.extract_if(.., |_, users| users.all_dropped()) {
+            OrphanTree::detach(&self.database, group)?;
         }
         Ok(has_ended)
     }
@@ -126,7 +132,7 @@ impl ReplicaReconciler {
                     group,
                     replica: ReplicaId(local.replica_id),
                     membership,
-                    range,
+                    span: range,
                     shard_epoch,
                 })
             })
@@ -170,7 +176,7 @@ impl ReplicaReconciler {
     fn delete_orphan_trees(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
         let here = self.shared.engine.shards().all();
         let is_empty = |id| here.get(&GroupId(id)).is_some_and(|it| it.reader.applied().0 == 0);
-        let is_due = |remains: &Remains| {
+        let is_due = |remains: &OrphanTree| {
             let (group, replicas) = (remains.group.0, map.replicas_of(remains.group.0));
             let count = voters(replicas).count();
             match group {
@@ -180,7 +186,7 @@ impl ReplicaReconciler {
                 _ => count >= map.replicas_wanted as usize,
             }
         };
-        let Some(remains) = Remains::all(&self.database)?.into_iter().find(is_due) else {
+        let Some(remains) = OrphanTree::all(&self.database)?.into_iter().find(is_due) else {
             // Keep polling: the map does not change when a child receives its snapshot.
             return Ok(!map.lineage.iter().any(|line| is_empty(line.child)));
         };

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use quorate_placement::Survey;
+use quorate_placement::NodeReports;
 use quorate_proto::raft::v1::{HeldReplica, SurveyRequest, SurveyResponse};
 use quorate_proto::v1::{ClusterMap, DigestMark, MapMove, MapNode};
 use quorate_proto::version::feature_level;
@@ -26,7 +26,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
     let shards = shared.engine.shards().all();
     let open = shards.values().map(|shard| {
         let (now, state) = (shard.leadership(), shard.reader.status());
-        let marks = shard.reader.marks().into_iter().rev().take(RECENT_DIGESTS);
+        let marks = shard.reader.digest_history().into_iter().rev().take(RECENT_DIGESTS);
         let marks = [(state.applied.index, state.digest)].into_iter().chain(marks);
         let digests = marks.map(|(index, digest)| DigestMark {
             applied: index.0,
@@ -55,7 +55,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
         ..HeldReplica::default()
     }));
     replicas.sort_by_key(|replica| replica.shard);
-    let (space, room) = (shared.disk.space(), shared.disk.room());
+    let (space, room) = (shared.disk.space(), shared.disk.reusable_bytes());
     SurveyResponse {
         incarnation: ctx.incarnation.to_bytes().to_vec().into(),
         feature_level: feature_level(),
@@ -81,7 +81,7 @@ pub(crate) fn track_disconnects(ctx: &ControllerContext, map: &ClusterMap) -> bo
 }
 
 /// Collects the reports of all nodes concurrently.
-pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> Survey {
+pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> NodeReports {
     let asked = map.nodes.iter().map(|node| fetch(ctx, node, map.epoch));
     let answers: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
     let (after, mut observed) = (ctx.shared.config.repair_after, ctx.observed.lock());
@@ -92,13 +92,19 @@ pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> Survey
     let config = &ctx.shared.config;
     let (split_bytes, split_load) =
         (config.shard_split_bytes.0 as u64, config.shard_split_load.into());
-    let mut survey =
-        Survey { answers, lost, repairs, split_bytes, split_load, ..Survey::default() };
+    let mut survey = NodeReports {
+        by_node: answers,
+        lost,
+        repair_enabled: repairs,
+        split_bytes,
+        split_load,
+        ..NodeReports::default()
+    };
     let before = std::mem::take(&mut observed.load);
     for (shard, replicas) in map.groups() {
         // Skip the sample if a replica is missing, or its reads would appear as a spike on its
         // return.
-        let held = replicas.iter().map(|replica| survey.held(shard, replica));
+        let held = replicas.iter().map(|replica| survey.replica(shard, replica));
         let Some(held) = held.collect::<Option<Vec<_>>>() else { continue };
         let reads: u64 = held.iter().map(|it| it.reads).sum();
         let done = reads + held.iter().map(|it| it.applied).max().unwrap_or(0);
@@ -127,7 +133,8 @@ async fn fetch(
 }
 
 /// Returns the bytes that a move's learner has received.
-pub(crate) fn copied(survey: &Survey, map: &ClusterMap, one: &MapMove) -> u64 {
-    let held = map.replica(one.shard, one.add_replica_id).and_then(|it| survey.held(one.shard, it));
+pub(crate) fn copied(survey: &NodeReports, map: &ClusterMap, one: &MapMove) -> u64 {
+    let held =
+        map.replica(one.shard, one.add_replica_id).and_then(|it| survey.replica(one.shard, it));
     held.map_or(0, |held| held.bytes.max(held.received_bytes))
 }

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use quorate_multiraft::{Reshape, Reshaped};
-use quorate_placement::{Survey, groups_at_zone_risk, moves, resharding};
+use quorate_multiraft::{ChangeReplicas, ChangeReplicasStatus};
+use quorate_placement::{NodeReports, groups_at_zone_risk, moves, resharding};
 use quorate_proto::raft::v1::{self as wire, ReshapeRequest, ReshapeStage};
 use quorate_proto::v1::{ClusterMap, Failure, MapMove, MapNodeState, Reason};
 use quorate_proto::version::SHAPE_LEVEL;
@@ -92,7 +92,7 @@ fn waits(map: &ClusterMap) -> bool {
 
 async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> Result<(), Failure> {
     let survey = reports::collect(ctx, known).await;
-    if survey.repairs {
+    if survey.repair_enabled {
         consistency_checker::stop_diverged(ctx, known, &survey).await;
     }
     let (mut stages, mut stalled) = (Vec::new(), Vec::new());
@@ -129,13 +129,13 @@ async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> R
 /// Asks a group's leader to take the next step of its move.
 async fn drive(
     ctx: &ControllerContext,
-    survey: &Survey,
+    survey: &NodeReports,
     map: &ClusterMap,
     one: &MapMove,
 ) -> Option<ReshapeStage> {
     let (term, leader) = survey.leader(map, one.shard)?;
     let new = map.replica(one.shard, one.add_replica_id);
-    if !one.cancelled && new.is_some_and(|new| !survey.is_sound(one.shard, new)) {
+    if !one.cancelled && new.is_some_and(|new| !survey.is_healthy(one.shard, new)) {
         return None;
     }
     let request = ReshapeRequest {
@@ -155,27 +155,29 @@ async fn drive(
 
 /// Takes the next step of a move in a group that this node leads.
 pub(crate) async fn reshape(ctx: &ControllerContext, request: ReshapeRequest) -> ReshapeStage {
-    let order = Reshape {
+    let order = ChangeReplicas {
         term: Term(request.term),
         map_epoch: request.map_epoch,
         add: request.add.map(|new| Replica { id: ReplicaId(new.id), node: NodeId(new.node) }),
         remove: (request.remove != 0).then_some(ReplicaId(request.remove)),
         cancelled: request.cancelled,
     };
-    match timeout(RPC_TIMEOUT, ctx.shared.engine.reshape(GroupId(request.group), order)).await {
-        Ok(Reshaped::Late) | Err(_) => ReshapeStage::Unspecified,
-        Ok(Reshaped::Copying) => ReshapeStage::Copying,
-        Ok(Reshaped::Switching) => ReshapeStage::Switching,
-        Ok(Reshaped::Blocked) => ReshapeStage::Blocked,
-        Ok(Reshaped::Done) => ReshapeStage::Done,
-        Ok(Reshaped::Undone) => ReshapeStage::Undone,
+    match timeout(RPC_TIMEOUT, ctx.shared.engine.change_replicas(GroupId(request.group), order))
+        .await
+    {
+        Ok(ChangeReplicasStatus::Stale) | Err(_) => ReshapeStage::Unspecified,
+        Ok(ChangeReplicasStatus::Copying) => ReshapeStage::Copying,
+        Ok(ChangeReplicasStatus::Switching) => ReshapeStage::Switching,
+        Ok(ChangeReplicasStatus::Blocked) => ReshapeStage::Blocked,
+        Ok(ChangeReplicasStatus::Done) => ReshapeStage::Done,
+        Ok(ChangeReplicasStatus::RolledBack) => ReshapeStage::Undone,
     }
 }
 
 /// Records the progress of moves. Returns the shard and epoch of each stalled move.
 fn track_progress(
     ctx: &ControllerContext,
-    survey: &Survey,
+    survey: &NodeReports,
     map: &ClusterMap,
     stages: &[(MapMove, ReshapeStage)],
 ) -> Vec<(u64, u64)> {
@@ -186,10 +188,10 @@ fn track_progress(
         let first = (now, reports::copied(survey, map, one));
         let known =
             before.get(&id).copied().unwrap_or(MoveProgress { stage, first, last_unblocked: now });
-        let has_room = |node| survey.answers.get(&node).is_some_and(|it| it.free_bytes > 0);
+        let has_room = |node| survey.by_node.get(&node).is_some_and(|it| it.free_bytes > 0);
         let new = map.replica(one.shard, one.add_replica_id);
         let can_progress = stage != ReshapeStage::Blocked
-            && new.is_none_or(|new| survey.is_sound(one.shard, new) && has_room(new.node_id));
+            && new.is_none_or(|new| survey.is_healthy(one.shard, new) && has_room(new.node_id));
         let last_unblocked = if can_progress { now } else { known.last_unblocked };
         observed.insert(id, MoveProgress { stage, last_unblocked, ..known });
     }

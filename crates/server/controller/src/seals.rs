@@ -3,9 +3,9 @@
 use std::time::Instant;
 
 use futures::future::join_all;
-use quorate_bugs::{Step, crash_point};
-use quorate_multiraft::{Claim, Proposal};
-use quorate_placement::{Survey, resharding};
+use quorate_bugs::{CrashPoint, crash_point};
+use quorate_multiraft::{CancelFlag, Proposal};
+use quorate_placement::{NodeReports, resharding};
 use quorate_proto::raft::v1::SealRequest;
 use quorate_proto::v1::{ClusterMap, MapResharding};
 use quorate_raft::GroupId;
@@ -16,9 +16,9 @@ use tokio::time::timeout;
 use crate::context::{ControllerContext, RPC_TIMEOUT, STALL_TIMEOUT};
 
 /// Requests the seals that are due. The next node reports show which took effect.
-pub(crate) async fn drive(ctx: &ControllerContext, survey: &Survey, map: &ClusterMap) {
+pub(crate) async fn drive(ctx: &ControllerContext, survey: &NodeReports, map: &ClusterMap) {
     let asked = resharding::to_seal(map, survey).into_iter().map(|shard| async move {
-        crash_point(Step::SealDue);
+        crash_point(CrashPoint::SealDue);
         let (_, leader) = survey.leader(map, shard)?;
         if leader == ctx.node_id() {
             seal(ctx, shard).await;
@@ -37,7 +37,8 @@ pub(crate) async fn seal(ctx: &ControllerContext, shard: u64) {
         |map: &ClusterMap| map.reshardings.iter().any(|one| one.parents.contains(&shard));
     let (answer, response) = oneshot::channel();
     let (group, payload) = (GroupId(shard), encode_seal(shard));
-    let proposal = Proposal { group, payload, write: None, answer, claim: Claim::default() };
+    let proposal =
+        Proposal { group, payload, write: None, reply: answer, cancel: CancelFlag::default() };
     if ctx.shared.map.get().is_some_and(|map| is_parent(map.proto()))
         && ctx.shared.engine.propose(proposal).is_ok()
     {
@@ -48,13 +49,13 @@ pub(crate) async fn seal(ctx: &ControllerContext, shard: u64) {
 /// Returns the id of each split or merge that has been blocked for too long, with the reason.
 pub(crate) fn overdue(
     ctx: &ControllerContext,
-    survey: &Survey,
+    survey: &NodeReports,
     map: &ClusterMap,
 ) -> Vec<(u64, String)> {
     let stalled = &mut ctx.observed.lock().stalled;
     let (before, mut overdue) = (std::mem::take(stalled), Vec::new());
     for one in &map.reshardings {
-        let Some(why) = resharding::obstacle(map, survey, one) else { continue };
+        let Some(why) = resharding::stall_reason(map, survey, one) else { continue };
         let since = before.get(&one.id()).copied().unwrap_or_else(Instant::now);
         stalled.insert(one.id(), since);
         overdue.extend((since.elapsed() >= STALL_TIMEOUT).then(|| (one.id(), why)));
@@ -63,14 +64,14 @@ pub(crate) fn overdue(
 }
 
 /// Returns the bytes copied by the slowest node.
-pub(crate) fn copied(survey: &Survey, map: &ClusterMap, one: &MapResharding) -> u64 {
+pub(crate) fn copied(survey: &NodeReports, map: &ClusterMap, one: &MapResharding) -> u64 {
     let shard = one.parents[0];
-    let held = map.replicas_of(shard).iter().filter_map(|replica| survey.held(shard, replica));
+    let held = map.replicas_of(shard).iter().filter_map(|replica| survey.replica(shard, replica));
     held.map(|held| held.copied_bytes).min().unwrap_or(0)
 }
 
 /// Records a first sample of each running copy, from which its rate is computed.
-pub(crate) fn track_copies(ctx: &ControllerContext, survey: &Survey, map: &ClusterMap) {
+pub(crate) fn track_copies(ctx: &ControllerContext, survey: &NodeReports, map: &ClusterMap) {
     let copies = &mut ctx.observed.lock().copies;
     copies.retain(|id, _| map.resharding_of(*id).is_some());
     for one in map.reshardings.iter().filter(|one| one.has_begun()) {

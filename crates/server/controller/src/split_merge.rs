@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use quorate_bugs::{Bug, Step, crash_point};
+use quorate_bugs::{Bug, CrashPoint, crash_point};
 use quorate_multiraft::panic_guard::guarded;
 use quorate_multiraft::{Shard, replica_init};
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapResharding, MapShard};
 use quorate_raft::{GroupId, Index, NodeId, Replica, ReplicaId};
-use quorate_state_machine::{ApplyError, Seal, inherit_sessions, row_destination};
-use quorate_storage::{Database, DiskLevel, Offspring, Remains, ShardInit, StorageError};
-use quorate_store::node_context::Shared;
+use quorate_state_machine::{ApplyError, Seal, inherited_rows, row_destination};
+use quorate_storage::{Database, DiskLevel, OrphanTree, ReshardCopy, ShardInit, StorageError};
+use quorate_store::node_context::NodeContext;
 use quorate_token_bucket::TokenBucket;
 use tracing::{info, warn};
 
@@ -30,7 +30,7 @@ const OUTDATED_MAX: usize = 50_000;
 
 /// Runs the copies of all splits and merges on this node.
 pub(crate) struct ChildBuilder {
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
     database: Database,
     load_monitor: LoadMonitor,
     /// Keyed by the id of the first child.
@@ -38,7 +38,7 @@ pub(crate) struct ChildBuilder {
 }
 
 struct ChildCopy {
-    copy: Offspring,
+    copy: ReshardCopy,
     /// Total size of the parents in bytes when the copy started.
     initial_size: u64,
     /// Total bytes that the rate limit has allowed so far.
@@ -46,7 +46,7 @@ struct ChildCopy {
 }
 
 impl ChildBuilder {
-    pub(crate) fn new(shared: Arc<Shared>, database: Database) -> Self {
+    pub(crate) fn new(shared: Arc<NodeContext>, database: Database) -> Self {
         Self { shared, database, load_monitor: LoadMonitor::default(), copies: BTreeMap::new() }
     }
 
@@ -59,7 +59,7 @@ impl ChildBuilder {
             let children = || resharding.children.iter().filter_map(|id| map.shard(*id));
             let missing: Vec<_> = children().filter_map(|child| self.missing(child)).collect();
             let parents_ready =
-                parents.iter().filter(|it| it.serves()).count() == resharding.parents.len();
+                parents.iter().filter(|it| it.is_serving()).count() == resharding.parents.len();
             if missing.is_empty()
                 || !parents_ready
                 || !self.try_step(resharding, &parents, missing)?
@@ -73,8 +73,8 @@ impl ChildBuilder {
     }
 
     /// Returns whether a running copy writes to `tree`.
-    pub(crate) fn fills(&self, tree: &Remains) -> bool {
-        self.copies.values().any(|birth| birth.copy.fills(tree))
+    pub(crate) fn fills(&self, tree: &OrphanTree) -> bool {
+        self.copies.values().any(|birth| birth.copy.writes_to(tree))
     }
 
     fn missing(&self, child: &MapShard) -> Option<ShardInit> {
@@ -144,7 +144,7 @@ impl ChildBuilder {
             Entry::Vacant(entry) => {
                 info!(shard = id, "copy: started");
                 let readers = parents.iter().map(|parent| parent.reader.clone()).collect();
-                let copy = Offspring::start(&self.database, readers, missing, row_destination)?;
+                let copy = ReshardCopy::start(&self.database, readers, missing, row_destination)?;
                 let allowance = TokenBucket::empty(
                     self.shared.config.move_rate.0 as f64,
                     f64::INFINITY,
@@ -153,7 +153,8 @@ impl ChildBuilder {
                 entry.insert_entry(ChildCopy { copy, initial_size: size, allowance })
             }
         };
-        let applied = |it: &Arc<Shard>| it.seal().filter(|seal| it.gate.applied() >= seal.at.index);
+        let applied =
+            |it: &Arc<Shard>| it.seal().filter(|seal| it.applied_index.applied() >= seal.at.index);
         let seals: Vec<Seal> = parents.iter().filter_map(applied).collect();
         let (ChildCopy { copy, initial_size, allowance }, now) = (entry.get_mut(), Instant::now());
         // Copy rows written since the start at the full rate, or the copy might never catch up.
@@ -177,7 +178,11 @@ impl ChildBuilder {
                 _ => now.elapsed() < SLICE * 10,
             }
         })?;
-        crash_point(if seals.is_empty() { Step::RowsCopied } else { Step::SealApplied });
+        crash_point(if seals.is_empty() {
+            CrashPoint::RowsCopied
+        } else {
+            CrashPoint::SealApplied
+        });
         publish_progress(parents, copy.bytes(), if is_caught_up { id } else { 0 });
         if is_caught_up && seals.len() == parents.len() {
             let copy = entry.remove().copy;
@@ -187,20 +192,20 @@ impl ChildBuilder {
     }
 
     /// Persists the children and starts them.
-    fn create_children(&self, copy: Offspring, seals: &[Seal]) -> Result<(), ApplyError> {
-        let Shared { budget, config, damaged, engine, .. } = &*self.shared;
+    fn create_children(&self, copy: ReshardCopy, seals: &[Seal]) -> Result<(), ApplyError> {
+        let NodeContext { budget, config, damaged, engine, .. } = &*self.shared;
         let Seal { mut at, log_time } = seals.iter().copied().fold(seals[0], Seal::join);
         if config.bugs.is(Bug::ChildIndexRestarts) {
             at.index = Index(1);
         } else if at.index > seals[0].at.index && config.bugs.is(Bug::MergeTakesFirstIndex) {
             at.index = seals[0].at.index;
         }
-        let mut rows = copy.sessions();
+        let mut rows = copy.broadcast_rows();
         let loses = if rows.len() == 1 { Bug::SplitLosesSessions } else { Bug::MergeLosesSessions };
         if config.bugs.is(loses) {
             rows = &rows[..rows.len() - 1];
         }
-        let inherited = inherit_sessions(rows)?;
+        let inherited = inherited_rows(rows)?;
         for store in copy.finish((at, log_time), &inherited, budget)? {
             let (group, replica) = (store.header().group, store.header().replica);
             if let Err(error) = engine.add_child(store, &inherited) {

@@ -17,7 +17,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsE
 use std::path::{Path, PathBuf};
 
 use parking_lot::{Mutex, RwLock};
-use quorate_bugs::{Step, crash_point};
+use quorate_bugs::{CrashPoint, crash_point};
 use quorate_config::Config;
 use quorate_process::Fatal;
 use quorate_proto::ids::{ClusterId, Incarnation};
@@ -488,7 +488,7 @@ impl Identity {
                 fs::rename(&path, place.join(name)).map_err(IdentityError::io("move", &path))?;
                 sync_dir(&place)?;
                 sync_dir(dir)?;
-                crash_point(Step::PartSetAside);
+                crash_point(CrashPoint::PartSetAside);
             }
         }
         Ok(place)

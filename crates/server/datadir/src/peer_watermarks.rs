@@ -15,7 +15,7 @@ use std::sync::Arc;
 use quorate_process::exit_on_storage_error;
 use quorate_proto::ids::Incarnation;
 use quorate_storage::{NodeRecords, StorageError};
-use quorate_transport::{Memories, MemoryStore, Recollection, Remembered, StartId};
+use quorate_transport::{PeerWatermark, StartId, StoredWatermarks, WatermarkMap, WatermarkStore};
 
 const RECORD: &str = "peers";
 const FORMAT: u8 = 1;
@@ -25,26 +25,26 @@ const ROW_BYTES: usize = 40;
 ///
 /// # Errors
 /// The outer error is a failed read. The inner error means that the record cannot be decoded.
-pub fn load(records: &NodeRecords) -> Result<Result<Memories, String>, StorageError> {
-    Ok(records.get(RECORD)?.map_or_else(|| Ok(Memories::default()), |bytes| decode(&bytes)))
+pub fn load(records: &NodeRecords) -> Result<Result<WatermarkMap, String>, StorageError> {
+    Ok(records.get(RECORD)?.map_or_else(|| Ok(WatermarkMap::default()), |bytes| decode(&bytes)))
 }
 
 /// Pairs loaded watermarks with a store that persists updates to them.
-pub fn with_store(memories: Memories, records: Arc<NodeRecords>) -> Recollection {
-    Recollection { memories, store: Arc::new(WatermarkRecord(records)) }
+pub fn with_store(memories: WatermarkMap, records: Arc<NodeRecords>) -> StoredWatermarks {
+    StoredWatermarks { watermarks: memories, store: Arc::new(WatermarkRecord(records)) }
 }
 
 struct WatermarkRecord(Arc<NodeRecords>);
 
-impl MemoryStore for WatermarkRecord {
-    fn keep(&self, memories: &Memories) {
+impl WatermarkStore for WatermarkRecord {
+    fn save(&self, memories: &WatermarkMap) {
         if let Err(error) = self.0.put(RECORD, &encode(memories)) {
             exit_on_storage_error(&error);
         }
     }
 }
 
-fn encode(memories: &Memories) -> Vec<u8> {
+fn encode(memories: &WatermarkMap) -> Vec<u8> {
     let mut bytes = vec![FORMAT];
     for (incarnation, remembered) in memories {
         bytes.extend(incarnation.to_bytes());
@@ -55,7 +55,7 @@ fn encode(memories: &Memories) -> Vec<u8> {
     bytes
 }
 
-fn decode(bytes: &[u8]) -> Result<Memories, String> {
+fn decode(bytes: &[u8]) -> Result<WatermarkMap, String> {
     let Some((&FORMAT, rows)) = bytes.split_first() else {
         let format = bytes.first().copied().unwrap_or_default();
         return Err(format!(
@@ -73,7 +73,7 @@ fn decode(bytes: &[u8]) -> Result<Memories, String> {
     let number = |bytes: &[u8]| bytes.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
     let memories = whole.map(|row| {
         let high = u128::from(number(&row[..8])) << 64;
-        let remembered = Remembered {
+        let remembered = PeerWatermark {
             boot_counter: number(&row[16..24]),
             start: StartId(number(&row[24..32])),
             log_sequence: number(&row[32..]),
@@ -90,8 +90,8 @@ mod tests {
     #[test]
     fn the_record_is_as_described() {
         let remembered =
-            |n| Remembered { boot_counter: n, start: StartId(n + 1), log_sequence: n + 2 };
-        let memories = Memories::from([
+            |n| PeerWatermark { boot_counter: n, start: StartId(n + 1), log_sequence: n + 2 };
+        let memories = WatermarkMap::from([
             (Incarnation(0x0102 << 112 | 0x0f), remembered(0x20)),
             (Incarnation(u128::MAX), remembered(u64::MAX - 2)),
         ]);
@@ -105,7 +105,7 @@ mod tests {
         );
         assert_eq!(hex::encode(&bytes[1..41]), first);
         assert_eq!(decode(&bytes), Ok(memories));
-        assert_eq!(decode(&[FORMAT]), Ok(Memories::default()));
+        assert_eq!(decode(&[FORMAT]), Ok(WatermarkMap::default()));
     }
 
     #[test]

@@ -12,16 +12,16 @@ use std::time::Duration;
 use prost::Message;
 use quorate_config::{Config, LogStore};
 use quorate_multiraft::panic_guard::guarded_open;
+use quorate_multiraft::reset_conflicting_logs;
 use quorate_multiraft::scrub::{self, LastRun};
-use quorate_multiraft::settle_log;
 use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::GroupId;
 use quorate_storage::{
-    Database, DatabaseOptions, DeltaBudget, FatalHook, LogBackend, NodeRecords, RecordLog,
-    RecoveredGroup, Remains, ReplicaKey, ShardStore, StorageError, log_backend,
+    Database, DatabaseOptions, DeltaBudget, FatalHook, LogBackend, NodeRecords, OrphanTree,
+    RecordLog, RecoveredGroup, ReplicaKey, ShardStore, StorageError, log_backend,
 };
-use quorate_transport::Memories;
+use quorate_transport::WatermarkMap;
 use tracing::{error, info};
 
 use crate::identity::{ClusterIdentity, Identity};
@@ -51,7 +51,7 @@ pub struct NodeStorage {
     /// The stored cluster map.
     pub map: Option<ClusterMap>,
     /// The boot numbers and log positions that the peers have reported.
-    pub memories: Memories,
+    pub memories: WatermarkMap,
     /// The longest lease promise that replicas may have given before this start.
     pub promised: Duration,
     /// How the previous process exited.
@@ -72,7 +72,7 @@ impl From<StorageError> for OpenFailure {
             StorageError::InUse { .. } => Self::Exit(Fatal::InUse(error.to_string())),
             StorageError::NewerFormat { .. } => Self::Exit(Fatal::NewerFormat(error.to_string())),
             StorageError::WrongBackend { .. } => Self::Exit(Fatal::Usage(error.to_string())),
-            StorageError::Barrier { .. } => Self::Exit(Fatal::Fsync(error.to_string())),
+            StorageError::SyncFailed { .. } => Self::Exit(Fatal::Fsync(error.to_string())),
             other => Self::StayUp(other.to_string()),
         }
     }
@@ -162,7 +162,7 @@ fn open_all(
     }
     let opened = Arc::new(AtomicBool::new(false));
     let options = DatabaseOptions {
-        cache_bytes: config.memory.engine_cache,
+        cache_bytes: config.memory.sled_cache,
         on_fatal: exit_once_opened(&opened),
         bugs: config.bugs,
         ..DatabaseOptions::default()
@@ -227,7 +227,7 @@ fn open_all(
         match store {
             Ok(store) if is_tombstoned((group, store.header().replica)) => {
                 drop(store);
-                Remains::set_aside(&sled, group)?;
+                OrphanTree::detach(&sled, group)?;
             }
             Ok(store) => stores.push(store),
             // Only this replica is lost; its peers serve the shard.
@@ -237,7 +237,7 @@ fn open_all(
             }
         }
     }
-    settle_log(&mut log, stores.iter().map(ShardStore::header), &mut recovered)?;
+    reset_conflicting_logs(&mut log, stores.iter().map(ShardStore::header), &mut recovered)?;
     let last_run = scrub::begin_run(&records)?;
     let last_run = if sled.loss().is_some() { LastRun::MayHaveLost } else { last_run };
     if last_run != LastRun::Clean {

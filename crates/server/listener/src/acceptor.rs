@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use hyper::http::request::Parts;
-use quorate_auth::{Access, Ask, Caller, Rule};
+use quorate_auth::{Access, AccessRule, AuthRequest, Caller};
 use quorate_proto::grant::{AUTHORIZATION, check_token_length};
 use quorate_proto::method::Method;
-use quorate_store::context::{Context, REQUEST_ID, REQUEST_ID_MAX};
-use quorate_store::node_context::SharedCell;
-use quorate_store::outcome::Subject;
-use quorate_tls::{Acceptor, Name, Standing, Stream};
-use quorate_transport::{CALL_PROOF, PeerService};
+use quorate_store::context::{REQUEST_ID, REQUEST_ID_MAX, RequestContext};
+use quorate_store::node_context::NodeContextCell;
+use quorate_store::outcome::OutcomeScope;
+use quorate_tls::{Acceptor, CertIdentity, MaybeTlsStream, TlsStatus};
+use quorate_transport::{FORWARD_PROOF_HEADER, PeerService};
 use tokio::net::TcpStream;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -26,10 +26,10 @@ pub struct ConnectionAcceptor {
 
 #[derive(Clone)]
 enum Audience {
-    Clients(SharedCell),
+    Clients(NodeContextCell),
     Peers(PeerService),
     /// Clients and peers of a node without a secret.
-    Shared(SharedCell),
+    Shared(NodeContextCell),
     /// No checks, for test services without access rules.
     #[cfg(test)]
     Open,
@@ -37,7 +37,7 @@ enum Audience {
 
 impl ConnectionAcceptor {
     /// Creates an acceptor for clients, which are checked by the guard in `cell`.
-    pub fn for_clients(tls: Acceptor, cell: SharedCell) -> Self {
+    pub fn for_clients(tls: Acceptor, cell: NodeContextCell) -> Self {
         Self { tls, audience: Audience::Clients(cell) }
     }
 
@@ -48,7 +48,7 @@ impl ConnectionAcceptor {
 
     /// Creates an acceptor for clients and peers on one port. Only for a node without a secret,
     /// which has no TLS.
-    pub fn shared(cell: SharedCell) -> Self {
+    pub fn shared(cell: NodeContextCell) -> Self {
         Self { tls: Acceptor::default(), audience: Audience::Shared(cell) }
     }
 
@@ -72,18 +72,18 @@ impl ConnectionAcceptor {
         &self,
         stream: TcpStream,
         address: IpAddr,
-    ) -> std::io::Result<(Stream, Arc<Caller>)> {
+    ) -> std::io::Result<(MaybeTlsStream, Arc<Caller>)> {
         let (stream, standing) = self.tls.accept(stream).await?;
-        Ok((stream, Arc::new(Caller { address: Some(address), standing, token: None })))
+        Ok((stream, Arc::new(Caller { address: Some(address), tls_status: standing, token: None })))
     }
 
     /// Returns whether an accepted request entitles its connection to a slot. Unauthenticated
     /// requests to public methods do not, or anyone could occupy all slots.
     pub(crate) fn grants_slot(&self, path: &str, caller: &Caller) -> bool {
         let Audience::Clients(cell) = &self.audience else { return true };
-        let access = Rule::of_path(path).map(|rule| rule.access);
+        let access = AccessRule::of_path(path).map(|rule| rule.access);
         !matches!(access, Some(Access::Everyone | Access::Password))
-            || !cell.guard.is_stranger(caller)
+            || !cell.guard.is_unauthenticated(caller)
     }
 
     /// Checks a request's headers and returns its caller. A method without an access rule is always
@@ -94,16 +94,16 @@ impl ConnectionAcceptor {
         connection: &Arc<Caller>,
     ) -> Result<Arc<Caller>, Status> {
         let unknown = || Status::unimplemented("this listener has no such method");
-        let rule = Rule::of_path(request.uri.path()).ok_or_else(unknown);
+        let rule = AccessRule::of_path(request.uri.path()).ok_or_else(unknown);
         match &self.audience {
             Audience::Shared(_) if is_peer_call(request) => rule.map(|_| connection.clone()),
             Audience::Clients(cell) | Audience::Shared(cell) => match rule? {
-                Rule { access: Access::Nodes, .. } => Err(unknown()),
+                AccessRule { access: Access::Nodes, .. } => Err(unknown()),
                 rule => screen_client(cell, rule, request, connection),
             },
             Audience::Peers(service) => {
-                let refusal =
-                    peer_tls_error(&connection.standing).inspect(|why| service.refused(why));
+                let refusal = peer_tls_error(&connection.tls_status)
+                    .inspect(|why| service.record_auth_failure(why));
                 refusal
                     .map_or(rule, |why| Err(Status::unauthenticated(why)))
                     .map(|_| connection.clone())
@@ -116,13 +116,13 @@ impl ConnectionAcceptor {
 
 /// Returns whether a request on a shared listener is for the peer services, which authenticate it.
 pub(crate) fn is_peer_call(request: &Parts) -> bool {
-    request.headers.contains_key(CALL_PROOF)
-        || Rule::of_path(request.uri.path()).is_some_and(|rule| rule.access == Access::Nodes)
+    request.headers.contains_key(FORWARD_PROOF_HEADER)
+        || AccessRule::of_path(request.uri.path()).is_some_and(|rule| rule.access == Access::Nodes)
 }
 
 fn screen_client(
-    cell: &SharedCell,
-    rule: &'static Rule,
+    cell: &NodeContextCell,
+    rule: &'static AccessRule,
     request: &Parts,
     connection: &Arc<Caller>,
 ) -> Result<Arc<Caller>, Status> {
@@ -138,23 +138,24 @@ fn screen_client(
     );
     let (request_id, map_epoch) = (text(REQUEST_ID).unwrap_or_default(), cell.map_epoch());
     let request_id = request_id.get(..REQUEST_ID_MAX).unwrap_or(request_id);
-    let ask = Ask { caller: &caller, rule, request: &(), request_id, map_epoch };
+    let ask = AuthRequest { caller: &caller, rule, request: &(), request_id, map_epoch };
     let token = caller.token.as_deref();
-    let screened = token.map_or(Ok(()), check_token_length).and_then(|()| cell.guard.screen(ask));
+    let screened = token.map_or(Ok(()), check_token_length).and_then(|()| cell.guard.precheck(ask));
     screened.map(|()| caller).map_err(|failure| {
-        let subject = Method::named(rule.method()).map_or(Subject::Read, Subject::of_unread);
-        let context = Context::of(&MetadataMap::from_headers(request.headers.clone()));
+        let subject =
+            Method::named(rule.method()).map_or(OutcomeScope::Read, OutcomeScope::of_method);
+        let context = RequestContext::of(&MetadataMap::from_headers(request.headers.clone()));
         context.status(&subject.report(failure))
     })
 }
 
-fn peer_tls_error(standing: &Standing) -> Option<String> {
+fn peer_tls_error(standing: &TlsStatus) -> Option<String> {
     let has = match standing {
-        Standing::Unasked | Standing::Certified(Name::Node(_)) => return None,
-        Standing::Plain => "no TLS".to_owned(),
-        Standing::Uncertified => "no certificate".to_owned(),
-        Standing::Rejected(why) => format!("a certificate that is refused: {why}"),
-        Standing::Certified(client) => format!("the certificate of {client}"),
+        TlsStatus::NotRequired | TlsStatus::Verified(CertIdentity::Node(_)) => return None,
+        TlsStatus::Plaintext => "no TLS".to_owned(),
+        TlsStatus::NoCertificate => "no certificate".to_owned(),
+        TlsStatus::Rejected(why) => format!("a certificate that is refused: {why}"),
+        TlsStatus::Verified(client) => format!("the certificate of {client}"),
     };
     Some(format!("this listener is for nodes with TLS (--peer-cert), and the caller has {has}"))
 }

@@ -30,9 +30,9 @@ use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::limit_for;
 use quorate_service::middleware::oversized;
-use quorate_store::context::{Context as CallContext, REQUEST_ID};
-use quorate_store::node_context::AnswerBudget;
-use quorate_store::outcome::Subject;
+use quorate_store::context::{REQUEST_ID, RequestContext as CallContext};
+use quorate_store::node_context::ResponseBudget;
+use quorate_store::outcome::OutcomeScope;
 use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
@@ -143,16 +143,16 @@ impl BodyBudget {
 }
 
 /// Charges Pipeline responses before they become part of the response body.
-impl AnswerBudget for BodyBudget {
-    fn take(&self, bytes: u64) -> bool {
+impl ResponseBudget for BodyBudget {
+    fn try_reserve(&self, bytes: u64) -> bool {
         Self::take(self, bytes, bytes)
     }
 
-    fn refused(&self) {
+    fn record_rejection(&self) {
         self.metrics.bodies_refused.inc();
     }
 
-    fn give_back(&self, bytes: u64) {
+    fn release(&self, bytes: u64) {
         self.return_bytes(bytes);
     }
 }
@@ -205,7 +205,7 @@ pub(crate) struct RequestInfo {
     streams: bool,
     /// Whether responses were already admitted by the budget, as a Pipeline's are.
     prepaid: bool,
-    subject: Subject,
+    subject: OutcomeScope,
 }
 
 impl RequestInfo {
@@ -221,7 +221,7 @@ impl RequestInfo {
             request_id: request.headers().get(REQUEST_ID).cloned(),
             streams: matches!(name, "Pipeline" | "ServerReflectionInfo"),
             prepaid: method == Some(Method::Pipeline),
-            subject: method.map_or(Subject::Read, Subject::of_unread),
+            subject: method.map_or(OutcomeScope::Read, OutcomeScope::of_method),
         })
     }
 
@@ -256,8 +256,8 @@ impl RequestInfo {
     /// Returns the status for a response that cannot be sent. A write may have been applied.
     fn response_dropped(&self, message: String) -> Status {
         let reason = match self.subject {
-            Subject::Read => Reason::Overloaded,
-            Subject::Write | Subject::Attempt => Reason::OutcomeUnknown,
+            OutcomeScope::Read => Reason::Overloaded,
+            OutcomeScope::Write | OutcomeScope::Attempt => Reason::OutcomeUnknown,
         };
         self.status(&self.subject.report(Failure::of(reason, message)))
     }

@@ -14,7 +14,7 @@ use hyper::http::{HeaderMap, HeaderValue, Request, Response};
 use quorate_auth::Caller;
 use quorate_service::kv::KvService;
 use quorate_service::kv::direct;
-use quorate_service::middleware::{Arrival, CallerConnection, Connection, Origin};
+use quorate_service::middleware::{CallerConnection, Connection, RequestOrigin, RequestTracker};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -38,11 +38,11 @@ impl Connection for SlotHandle {
         Box::new(self.0.begin())
     }
 
-    fn is_of_node(&self) -> bool {
+    fn is_peer(&self) -> bool {
         self.0.is_peer()
     }
 
-    fn leaving(&self) -> &CancellationToken {
+    fn closing(&self) -> &CancellationToken {
         self.0.leaving()
     }
 }
@@ -86,7 +86,7 @@ impl Dispatcher {
     ) -> impl Future<Output = Result<Response<TrackedBody>, Infallible>> {
         let path = request.uri().path();
         // Count the request now, in case it is cancelled before its first poll.
-        let arrival = Arrival::of(path, self.slot.metrics());
+        let arrival = RequestTracker::of(path, self.slot.metrics());
         let limited = RequestInfo::of(&request);
         let (mut head, body) = request.into_parts();
         let not_grpc = NotGrpc::of(&head);
@@ -132,7 +132,7 @@ impl Dispatcher {
         head: &mut Parts,
         mut body: RequestBody,
         caller: &Arc<Caller>,
-        arrival: Option<&Arrival>,
+        arrival: Option<&RequestTracker>,
     ) -> Result<Response<Payload>, Body> {
         // Only the normal routes assign slots and reject compressed requests.
         let is_usual = self.slot.is_client() && !head.headers.contains_key("grpc-encoding");
@@ -141,9 +141,9 @@ impl Dispatcher {
             return Err(Body::new(body));
         };
         let metadata = MetadataMap::from_headers(std::mem::take(&mut head.headers));
-        let origin = Origin { metadata: &metadata, caller: Some(caller), arrival };
+        let origin = RequestOrigin { metadata: &metadata, caller: Some(caller), arrival };
         if let Some(pending) =
-            body.decode_single_frame(|it| begin(service.calls(), origin, it)).await
+            body.decode_single_frame(|it| begin(service.middleware(), origin, it)).await
         {
             drop(body);
             return Ok(pending.await.map_or_else(Status::into_http, unary_response));
@@ -158,7 +158,7 @@ impl Dispatcher {
         mut head: Parts,
         body: Body,
         caller: Arc<Caller>,
-        arrival: Option<&'a Arc<Arrival>>,
+        arrival: Option<&'a Arc<RequestTracker>>,
         limited: Option<&'a RequestInfo>,
     ) -> BoxFuture<'a, Response<Payload>> {
         // The service's interceptor takes the slot from the extensions.
@@ -250,7 +250,7 @@ pub(crate) struct TrackedBody {
     body: ResponseBody<Payload>,
     _call: Option<RequestGuard>,
     /// A draining node waits for this to be dropped.
-    _arrival: Option<Arc<Arrival>>,
+    _arrival: Option<Arc<RequestTracker>>,
 }
 
 impl HttpBody for TrackedBody {

@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use hyper::rt::Executor;
 use parking_lot::Mutex;
-use quorate_multiraft::batching::waker::Bell;
+use quorate_multiraft::batching::waker::BatchWaker;
 use tokio::task::coop::unconstrained;
 
 use crate::bodies::{BodyBudget, with_response_timeout};
@@ -50,7 +50,7 @@ impl ConnectionExecutor {
     /// Runs `connection` and its requests. Unfinished requests are dropped when it closes.
     pub(crate) async fn run<F: Future>(self, connection: F) -> F::Output {
         let (mut connection, mut tasks) = (pin!(connection), FuturesUnordered::new());
-        let bell = Arc::<Bell>::default();
+        let bell = Arc::<BatchWaker>::default();
         let waker = Waker::from(bell.clone());
         loop {
             advance(&mut tasks, &waker);
@@ -62,7 +62,7 @@ impl ConnectionExecutor {
             tasks.extend(self.spawned.lock().drain(..));
             advance(&mut tasks, &waker);
             self.round.fetch_add(1, Ordering::Relaxed);
-            bell.rung().await;
+            bell.notified().await;
         }
     }
 }

@@ -21,10 +21,10 @@ use parking_lot::Mutex;
 use quorate_config::{Config, Key};
 use quorate_proto::limits::TIMEOUT_MAX;
 use quorate_proto::v1::{Failure, Reason};
-use quorate_store::context::Context;
+use quorate_store::context::RequestContext;
 use quorate_store::metrics::ServiceMetrics;
-use quorate_store::outcome::Subject;
-use quorate_transport::{CALL_PROOF, Entrance, PeerService};
+use quorate_store::outcome::OutcomeScope;
+use quorate_transport::{FORWARD_PROOF_HEADER, OnAuthenticated, PeerService};
 use rand::Rng;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -415,8 +415,8 @@ impl ConnectionSlot {
             self.limiter.refused(&message);
             // Only the unread body shows whether this is a write with a session, so report an
             // outcome that holds for any write.
-            let failure = Subject::Attempt.report(self.limiter.refusal(caller, message));
-            Context::of(request.metadata()).status(&failure)
+            let failure = OutcomeScope::Attempt.report(self.limiter.refusal(caller, message));
+            RequestContext::of(request.metadata()).status(&failure)
         })
     }
 
@@ -461,8 +461,8 @@ pub(crate) fn admit(caller: CallerKind) -> impl Interceptor + Clone {
 
 /// Returns the node id in the connection's certificate, if any.
 fn certified(request: &Request<()>) -> Option<u64> {
-    match request.extensions().get::<Arc<quorate_auth::Caller>>()?.standing {
-        quorate_tls::Standing::Certified(quorate_tls::Name::Node(node)) => Some(node),
+    match request.extensions().get::<Arc<quorate_auth::Caller>>()?.tls_status {
+        quorate_tls::TlsStatus::Verified(quorate_tls::CertIdentity::Node(node)) => Some(node),
         _ => None,
     }
 }
@@ -476,7 +476,7 @@ pub(crate) fn admit_peer_stream() -> impl Interceptor + Clone {
                 let taken = slot.take(CallerKind::Peer);
                 taken.inspect_err(|message| slot.limiter.refused(message))
             };
-            let entrance = Entrance::new(certified(&request), enter);
+            let entrance = OnAuthenticated::new(certified(&request), enter);
             request.extensions_mut().insert(entrance);
         }
         Ok(request)
@@ -488,10 +488,10 @@ pub(crate) fn admit_peer_stream() -> impl Interceptor + Clone {
 pub(crate) fn admit_forwarded(gate: PeerService) -> impl Interceptor + Clone {
     move |request: Request<()>| {
         let slot = request.extensions().get::<Arc<ConnectionSlot>>();
-        let given = request.metadata().get(CALL_PROOF);
+        let given = request.metadata().get(FORWARD_PROOF_HEADER);
         let known = slot.and_then(|slot| slot.verified_proof.get());
         if known.is_none() || known != given {
-            gate.check_call(request.metadata(), certified(&request))?;
+            gate.verify_forwarded(request.metadata(), certified(&request))?;
         }
         if let Some(slot) = slot {
             if let Some(given) = given {

@@ -15,17 +15,17 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use quorate_config::Config;
-use quorate_multiraft::batching::waker::with_bell;
+use quorate_multiraft::batching::waker::with_batch_waker;
 use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::limits::{BEARER_TOKEN_BYTES_MAX, DECODE_BYTES_MAX};
 use quorate_proto::v1::auth_server::AuthServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
 use quorate_proto::v1::kv_server::KvServer;
 use quorate_service::auth::AuthService;
-use quorate_service::auth::cache::AuthCopy;
+use quorate_service::auth::cache::AuthCache;
 use quorate_service::cluster::ClusterService;
 use quorate_service::kv::KvService;
-use quorate_tls::Stream;
+use quorate_tls::MaybeTlsStream;
 use quorate_transport::PeerService;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -75,7 +75,7 @@ pub struct Services {
     /// Users and roles.
     pub auth: AuthService,
     /// Auth state requests from peers.
-    pub records: AuthCopy,
+    pub records: AuthCache,
     /// Raft messages from peers.
     pub peer: PeerService,
     /// Controller requests from peers.
@@ -304,7 +304,8 @@ async fn serve_connection(
         slot.until_overdue().await;
     };
     // Give these their own wakers, or they would be polled for every request.
-    let (mut shutdown, mut overdue) = (pin!(with_bell(shutdown)), pin!(with_bell(overdue)));
+    let (mut shutdown, mut overdue) =
+        (pin!(with_batch_waker(shutdown)), pin!(with_batch_waker(overdue)));
     let (mut left, mut closed) = (false, false);
     loop {
         tokio::select! {
@@ -326,14 +327,14 @@ struct SlotGuard(Arc<ConnectionSlot>);
 
 /// A stream that releases its slot on drop and fails when the slot is closed.
 struct SlotStream {
-    stream: Stream,
+    stream: MaybeTlsStream,
     slot: SlotGuard,
     pacer: ResetPacer,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
 impl SlotStream {
-    fn new(stream: Stream, slot: SlotGuard, pacer: ResetPacer) -> Self {
+    fn new(stream: MaybeTlsStream, slot: SlotGuard, pacer: ResetPacer) -> Self {
         let closed = Box::pin(slot.0.closed().clone().cancelled_owned());
         Self { stream, slot, pacer, closed }
     }

@@ -78,7 +78,7 @@ static INJECTED_SKEW: OnceLock<InjectedSkew> = OnceLock::new();
 /// Skews this process's wall clock by `by_ms` and makes it drift by `drift_ppm`, so that system
 /// tests can run nodes with different clocks on one machine. Only the first call has an effect. The
 /// monotonic clock is unaffected.
-pub fn make_wall_clock_wrong(by_ms: i64, drift_ppm: i64) {
+pub fn inject_wall_clock_skew(by_ms: i64, drift_ppm: i64) {
     let since_boot_ms = Clock.moment().boot_ms;
     INJECTED_SKEW.get_or_init(|| InjectedSkew { by_ms, drift_ppm, since_boot_ms });
 }

@@ -33,21 +33,21 @@ use crate::engine::watchdog::Watchdog;
 use crate::error::{InstallError, ScrubError};
 use crate::event_loop::{EventLoop, LoopState, Outputs};
 use crate::fatal::FatalHook;
-use crate::limits::Limits;
+use crate::limits::EngineLimits;
 use crate::log_writer::{LogInput, LogProgress, LogWriter};
 use crate::mailbox::combiner::Combiner;
 use crate::mailbox::inbox::{Inbox, OfferError};
 use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
-use crate::replica::change_replicas::{Reshape, Reshaped};
+use crate::replica::change_replicas::{ChangeReplicas, ChangeReplicasStatus};
 use crate::replica::group::Group;
 use crate::replica::restore::{OpenReplicaError, restore};
 use crate::replica::shard::{Shard, Shards};
-use crate::replica::snapshots::{SnapshotOrder, StagedSnapshots};
-use crate::request::{Proposal, ReadGrant, ReadRequest};
+use crate::replica::snapshots::{SnapshotRequest, StagedSnapshots};
+use crate::request::{Proposal, ReadGrant, ReadIndexRequest};
 
 /// The settings and dependencies of an [`Engine`].
-pub struct Parts {
+pub struct EngineOptions {
     /// This node.
     pub node: NodeId,
     /// Seeds the election timeouts, together with the group id. Derived from the node's incarnation
@@ -56,7 +56,7 @@ pub struct Parts {
     /// The Raft settings of every group.
     pub raft: RaftConfig,
     /// The memory that the engine may use.
-    pub limits: Limits,
+    pub limits: EngineLimits,
     /// The record log, which the log writer takes over.
     pub log: RecordLog,
     /// The memory that all deltas share.
@@ -66,14 +66,14 @@ pub struct Parts {
     /// The cell in which group 0's map is published.
     pub map: MapCell,
     /// The queue of the snapshots that the node has to send.
-    pub snapshots: mpsc::Sender<SnapshotOrder>,
+    pub snapshots: mpsc::Sender<SnapshotRequest>,
     /// The metrics of the engine.
     pub metrics: Arc<EngineMetrics>,
     /// Called on a fatal storage error.
     pub fatal: FatalHook,
-    /// How long a disk sync may take before it is a fatal error. [`crate::BARRIER_MAX`], except in
+    /// How long a disk sync may take before it is a fatal error. [`crate::SYNC_TIMEOUT`], except in
     /// tests.
-    pub barrier_max: Duration,
+    pub sync_timeout: Duration,
 }
 
 /// A thread-safe handle to the multi-Raft engine. Methods do not block unless documented to.
@@ -109,7 +109,7 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned.
-    pub fn start(parts: Parts) -> io::Result<Arc<Engine>> {
+    pub fn start(parts: EngineOptions) -> io::Result<Arc<Engine>> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         // More loops would only take cores from the threads that the loops feed.
         let loop_count = (cores / 2).clamp(1, 4);
@@ -139,7 +139,7 @@ impl Engine {
         let loops = (0..loop_count).map(event_loop);
         let loops = loops.map(|each| Arc::new(Combiner::new(queue_bytes, Clock, each))).collect();
         let progress = Arc::<LogProgress>::default();
-        let syncs = parts.log.database().syncs().clone();
+        let syncs = parts.log.database().sync_monitor().clone();
         let engine = Arc::new(Engine {
             node: parts.node,
             seed: parts.seed,
@@ -155,13 +155,13 @@ impl Engine {
             shards: Arc::default(),
             staged: Arc::default(),
             threads: Mutex::default(),
-            watchdog: Watchdog::start(syncs, parts.barrier_max, parts.fatal)?,
+            watchdog: Watchdog::start(syncs, parts.sync_timeout, parts.fatal)?,
         });
         engine.start_threads(parts)?;
         Ok(engine)
     }
 
-    fn start_threads(&self, parts: Parts) -> io::Result<()> {
+    fn start_threads(&self, parts: EngineOptions) -> io::Result<()> {
         let fatal = parts.fatal;
         let mut threads = self.threads.lock();
         let sled = parts.log.database().clone();
@@ -190,7 +190,7 @@ impl Engine {
             outbox: parts.outbox,
             progress: self.progress.clone(),
             cpu_pressure: self.cpu_pressure.clone(),
-            syncs: sled.syncs().clone(),
+            syncs: sled.sync_monitor().clone(),
             metrics: parts.metrics.clone(),
             #[allow(deprecated, reason = "selects the seeded bug")]
             bugs: parts.raft.bugs,
@@ -198,7 +198,7 @@ impl Engine {
         };
         threads.log = Some(spawn("log-writer", move || {
             if let Err(error) = writer.run() {
-                fatal.end(&error);
+                fatal.exit(&error);
             }
         })?);
         let checkpointer = Checkpointer {
@@ -266,7 +266,7 @@ impl Engine {
         // Groups of one node must not all draw the same timeouts.
         let seed = self.seed ^ group.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let raft = Raft::new(self.raft.clone(), group, replica, seed, restored, now)?;
-        let (range, epoch) = (header.range, header.shard_epoch);
+        let (range, epoch) = (header.span, header.shard_epoch);
         let shard = Arc::new(Shard::new(group, replica, range, epoch, store.reader()));
         shard.set_seal(machine.seal());
         let event_loop = self.event_loop(group).clone();
@@ -304,13 +304,19 @@ impl Engine {
     }
 
     /// Takes the next step of a move, if this node leads its group.
-    pub async fn reshape(&self, group: GroupId, order: Reshape) -> Reshaped {
+    pub async fn change_replicas(
+        &self,
+        group: GroupId,
+        order: ChangeReplicas,
+    ) -> ChangeReplicasStatus {
         let (reply, stage) = oneshot::channel();
-        self.event_loop(group).complete(Input::Reshape(group, Box::new(order), reply));
-        match stage.await.unwrap_or(Reshaped::Late) {
+        self.event_loop(group).complete(Input::ChangeReplicas(group, Box::new(order), reply));
+        match stage.await.unwrap_or(ChangeReplicasStatus::Stale) {
             // A later leader may have made the move after all.
-            Reshaped::Undone if self.confirm_leader(group).await != Some(order.term) => {
-                Reshaped::Late
+            ChangeReplicasStatus::RolledBack
+                if self.confirm_leader(group).await != Some(order.term) =>
+            {
+                ChangeReplicasStatus::Stale
             }
             stage => stage,
         }
@@ -322,9 +328,9 @@ impl Engine {
         let shard = self.shards.get(group)?;
         let before = Some(shard.leadership()).filter(|now| now.is_leader)?;
         let (grant, granted) = oneshot::channel();
-        self.read(ReadRequest { group, by_lease: false, grant }).then_some(())?;
+        self.read(ReadIndexRequest { group, by_lease: false, grant }).then_some(())?;
         let Ok(ReadGrant::Ready(index)) = granted.await else { return None };
-        shard.gate.wait(index).await;
+        shard.applied_index.wait(index).await;
         (shard.leadership() == before).then_some(before.term)
     }
 
@@ -347,12 +353,12 @@ impl Engine {
 
     /// Begins a linearizable read; false when the loop's queue is full or closed.
     #[must_use]
-    pub fn read(&self, read: ReadRequest) -> bool {
+    pub fn read(&self, read: ReadIndexRequest) -> bool {
         self.event_loop(read.group).offer_read(Input::Read(read)).is_ok()
     }
 
     /// Delivers a peer's messages, dropping them if the queue is full. For backpressure, await
-    /// [`Engine::room`] first.
+    /// [`Engine::wait_for_capacity`] first.
     pub fn deliver(&self, envelopes: Vec<Envelope>) {
         if self.loops.len() == 1 {
             let _ = self.loops[0].offer_urgent(Input::Messages(envelopes));
@@ -371,7 +377,7 @@ impl Engine {
 
     /// A future that resolves once no loop's queue is full; `None` if none is full now.
     #[must_use]
-    pub fn room(&self) -> Option<BoxFuture<'static, ()>> {
+    pub fn wait_for_capacity(&self) -> Option<BoxFuture<'static, ()>> {
         let full: Vec<_> = self.loops.iter().filter(|inbox| !inbox.has_room()).cloned().collect();
         if full.is_empty() {
             return None;
@@ -493,7 +499,7 @@ impl Engine {
 
     /// Exits the process because of a fatal storage error.
     pub fn fail(&self, error: &StorageError) -> ! {
-        self.fatal.end(error)
+        self.fatal.exit(error)
     }
 
     /// The replicas of this node.

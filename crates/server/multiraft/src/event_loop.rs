@@ -31,7 +31,7 @@ use crate::mailbox::inbox::Inbox;
 use crate::mailbox::input::Input;
 use crate::replica::group::Group;
 use crate::replica::shard::Leadership;
-use crate::request::{Answer, Proposal, ReadGrant, ReadRequest, RefusedProposal};
+use crate::request::{Proposal, ProposalOutcome, ProposalRejection, ReadGrant, ReadIndexRequest};
 
 fn carries_entries(envelope: &Envelope) -> bool {
     matches!(&envelope.message, Message::Append { entries, .. } if !entries.is_empty())
@@ -127,7 +127,7 @@ impl EventLoop {
                 }
             }
             Input::Propose(proposal) => self.state.batcher.add(proposal),
-            Input::Read(ReadRequest { group, by_lease, grant }) => match self.touch(group) {
+            Input::Read(ReadIndexRequest { group, by_lease, grant }) => match self.touch(group) {
                 Some(group) => group.read(by_lease, grant),
                 None => {
                     let _ = grant.send(ReadGrant::NoReplica);
@@ -173,7 +173,7 @@ impl EventLoop {
                 let _ = done.send(result.unwrap_or(Err(TransferError::NotLeader { hint: None })));
             }
             Input::Campaign(group) => self.with(group, |group| group.raft.election_timeout(now)),
-            Input::Reshape(id, order, reply) => {
+            Input::ChangeReplicas(id, order, reply) => {
                 self.prepare_to_wake(now, id);
                 self.with(id, |group| {
                     // A quiesced leader does not know which members are reachable.
@@ -267,8 +267,8 @@ impl EventLoop {
         match self.touch(proposal.group) {
             Some(group) => group.propose(now, clock, proposal),
             None => {
-                let refused = Answer::Refused(RefusedProposal::NoReplica);
-                let _ = proposal.answer.send(refused);
+                let refused = ProposalOutcome::Rejected(ProposalRejection::NoReplica);
+                let _ = proposal.reply.send(refused);
             }
         }
     }
@@ -287,7 +287,7 @@ impl EventLoop {
         self.state.quiesced -= usize::from(group.quiesced.is_some());
         group.raft.wake(now);
         self.liveness.lock().note(now, &mut group.quiesced, &group.raft);
-        group.shard.set_leadership(Leadership { is_outside: true, ..Leadership::default() });
+        group.shard.set_leadership(Leadership { is_non_voter: true, ..Leadership::default() });
         self.out.apply.push((id, ApplyInput::Remove(id)));
         self.log.complete(LogInput::Forget { group: id, replica: group.shard.replica.id, done });
     }

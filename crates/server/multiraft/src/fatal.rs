@@ -11,7 +11,7 @@ pub struct FatalHook(pub fn(&StorageError) -> !);
 
 impl FatalHook {
     /// Exits the process.
-    pub fn end(self, error: &StorageError) -> ! {
+    pub fn exit(self, error: &StorageError) -> ! {
         (self.0)(error)
     }
 }

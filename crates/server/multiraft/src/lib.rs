@@ -36,21 +36,23 @@ pub mod testing;
 use quorate_raft::{Envelope, NodeId};
 
 pub use engine::create::{create_replicas, replica_init};
-pub use engine::{Engine, Parts};
+pub use engine::{Engine, EngineOptions};
 pub use error::{InstallError, ScrubError};
 pub use fatal::FatalHook;
 pub use replica::applied_index::AppliedIndexWaiter;
 
 pub use apply::map_cell::MapCell;
-pub use engine::watchdog::BARRIER_MAX;
-pub use limits::Limits;
+pub use engine::watchdog::SYNC_TIMEOUT;
+pub use limits::EngineLimits;
 pub use log_writer::LogProgress;
 pub use metrics::EngineMetrics;
-pub use replica::change_replicas::{Reshape, Reshaped};
-pub use replica::restore::{OpenReplicaError, restored, settle_log};
+pub use replica::change_replicas::{ChangeReplicas, ChangeReplicasStatus};
+pub use replica::restore::{OpenReplicaError, reset_conflicting_logs, restored};
 pub use replica::shard::{Leadership, Shard, ShardStats, Shards};
-pub use replica::snapshots::{SnapshotOrder, StagedSnapshots};
-pub use request::{Answer, Claim, Proposal, ReadGrant, ReadRequest, RefusedProposal};
+pub use replica::snapshots::{SnapshotRequest, StagedSnapshots};
+pub use request::{
+    CancelFlag, Proposal, ProposalOutcome, ProposalRejection, ReadGrant, ReadIndexRequest,
+};
 
 /// The engine's interface to the transport.
 pub trait Outbox: Send + Sync {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use quorate_bugs::{Bug, Bugs};
 use quorate_raft::{Entry, Envelope, GroupId, Index, NodeId, Persist, PersistToken, ReplicaId};
-use quorate_storage::{RecordLog, Section, SectionKind, StorageError, Syncs};
+use quorate_storage::{RecordLog, Section, SectionKind, StorageError, SyncMonitor};
 use tokio::sync::oneshot;
 
 use crate::Outbox;
@@ -99,7 +99,7 @@ pub(crate) struct LogWriter {
     pub(crate) progress: Arc<LogProgress>,
     pub(crate) cpu_pressure: Arc<CpuPressure>,
     /// Exposes writes in progress to the watchdog.
-    pub(crate) syncs: Arc<Syncs>,
+    pub(crate) syncs: Arc<SyncMonitor>,
     pub(crate) metrics: Arc<EngineMetrics>,
     pub(crate) bugs: Bugs,
     /// Whether the last record had more than one entry.
@@ -178,7 +178,7 @@ impl LogWriter {
             self.watched(RecordLog::maintain)?;
             self.progress.set_durable(self.log.last_sequence());
             self.progress.stored_bytes.store(self.log.stored_bytes(), Ordering::Relaxed);
-            self.progress.engine_bytes.store(self.log.engine_bytes(), Ordering::Relaxed);
+            self.progress.engine_bytes.store(self.log.database_bytes(), Ordering::Relaxed);
             if close {
                 return self.log.close();
             }
@@ -311,7 +311,7 @@ mod tests {
                 outbox: Arc::<Peers>::default(),
                 progress: Arc::default(),
                 cpu_pressure: Arc::default(),
-                syncs: engine.syncs().clone(),
+                syncs: engine.sync_monitor().clone(),
                 metrics: Arc::new(EngineMetrics::unregistered()),
                 bugs: Bugs::default(),
                 last_was_batch: false,

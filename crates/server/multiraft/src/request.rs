@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_raft::{GroupId, Index, LogId, NodeId};
 use tokio::sync::oneshot;
 
-use quorate_state_machine::WriteAnswer;
+use quorate_state_machine::CommandResponse;
 use quorate_state_machine::WriteKey;
 
 /// A command to be proposed to a group, once.
@@ -21,27 +21,27 @@ pub struct Proposal {
     /// instead of being proposed again.
     pub write: Option<WriteKey>,
     /// Receives the outcome. Dropping the receiver does not cancel the proposal.
-    pub answer: oneshot::Sender<Answer>,
+    pub reply: oneshot::Sender<ProposalOutcome>,
     /// Lets the caller cancel the proposal while it is queued.
-    pub claim: Claim,
+    pub cancel: CancelFlag,
 }
 
 /// Resolves the race between proposing and cancelling a queued proposal. A caller that claims the
 /// flag before the event loop does knows that nothing was proposed.
 #[derive(Clone, Debug, Default)]
-pub struct Claim(Arc<AtomicBool>);
+pub struct CancelFlag(Arc<AtomicBool>);
 
-impl Claim {
+impl CancelFlag {
     /// Claims the flag. Only the first call returns `true`.
     #[must_use]
-    pub fn decides(&self) -> bool {
+    pub fn try_claim(&self) -> bool {
         !self.0.swap(true, Ordering::AcqRel)
     }
 }
 
 /// The outcome of a proposal.
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum ProposalOutcome {
     /// The command was committed and applied locally.
     Applied {
         /// The entry that carried it.
@@ -49,10 +49,10 @@ pub enum Answer {
         /// The entry's log time.
         log_time: u64,
         /// The result of the state machine.
-        answer: WriteAnswer,
+        answer: CommandResponse,
     },
     /// The command was not proposed and never will be.
-    Refused(RefusedProposal),
+    Rejected(ProposalRejection),
     /// The command was proposed, but a later leader replaced it. It will never be applied.
     Lost,
     /// The command was proposed, but its outcome is unknown because a snapshot replaced that part
@@ -61,7 +61,10 @@ pub enum Answer {
 }
 
 /// Sends a proposal's outcome to all its waiters, ignoring those that are gone.
-pub(crate) fn respond_all(mut waiters: Vec<oneshot::Sender<Answer>>, answer: Answer) {
+pub(crate) fn respond_all(
+    mut waiters: Vec<oneshot::Sender<ProposalOutcome>>,
+    answer: ProposalOutcome,
+) {
     // Avoid a clone in the usual case of one waiter.
     let last = waiters.pop();
     for waiter in waiters {
@@ -74,7 +77,7 @@ pub(crate) fn respond_all(mut waiters: Vec<oneshot::Sender<Answer>>, answer: Ans
 
 /// Why a proposal was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RefusedProposal {
+pub enum ProposalRejection {
     /// This replica is not the leader. Holds the leader's node, if known.
     NotLeader(Option<NodeId>),
     /// Leadership is being transferred.
@@ -91,7 +94,7 @@ pub enum RefusedProposal {
 
 /// A linearizable read that waits for its index.
 #[derive(Debug)]
-pub struct ReadRequest {
+pub struct ReadIndexRequest {
     /// The group.
     pub group: GroupId,
     /// Whether a lease read, which assumes bounded clock drift, is acceptable.

@@ -162,7 +162,7 @@ impl ScrubSchedule {
 
 /// Scrubs the shards in the background, one at a time: all immediately after a kill, then each at
 /// its position in every period.
-pub async fn keep(engine: Arc<Engine>, last: LastRun) {
+pub async fn run(engine: Arc<Engine>, last: LastRun) {
     let started = Instant::now();
     let mut schedule = ScrubSchedule::new(rand::random());
     let mut soon = last != LastRun::Clean;
@@ -177,7 +177,7 @@ pub async fn keep(engine: Arc<Engine>, last: LastRun) {
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         };
-        if !shard.serves() {
+        if !shard.is_serving() {
             continue;
         }
         let engine = engine.clone();

@@ -19,18 +19,18 @@ use quorate_storage::{
 use tokio::sync::{mpsc, oneshot};
 
 use crate::apply::map_cell::MapCell;
-use crate::engine::watchdog::BARRIER_MAX;
+use crate::engine::watchdog::SYNC_TIMEOUT;
 use crate::fatal::FatalHook;
-use crate::limits::Limits;
+use crate::limits::EngineLimits;
 use crate::metrics::EngineMetrics;
-use crate::{Answer, Claim, Engine, Outbox, Parts, Proposal, Shard};
+use crate::{CancelFlag, Engine, EngineOptions, Outbox, Proposal, ProposalOutcome, Shard};
 
 /// The group of a test that needs only one.
 pub const GROUP: GroupId = GroupId(1);
 
 /// The engine's share of 128 MiB.
-pub const TEST_LIMITS: Limits =
-    Limits { log_node: 32 << 20, log_group: 16 << 20, request_queue: 8 << 20 };
+pub const TEST_LIMITS: EngineLimits =
+    EngineLimits { log_node: 32 << 20, log_group: 16 << 20, request_queue: 8 << 20 };
 
 /// Returns the replica whose id and node id are both `number`.
 #[must_use]
@@ -55,7 +55,7 @@ pub fn store(
         group,
         replica: ReplicaId(1),
         membership: Membership::of_voters((1..=voters).map(replica)),
-        range: ShardSpan::ALL,
+        span: ShardSpan::ALL,
         shard_epoch: 1,
     };
     ShardStore::create(sled, init, budget.clone()).unwrap()
@@ -143,20 +143,20 @@ impl Node {
 
     /// A node with these limits, and a delta budget of `delta_bytes`.
     #[must_use]
-    pub fn with(limits: Limits, delta_bytes: u64) -> Node {
+    pub fn with(limits: EngineLimits, delta_bytes: u64) -> Node {
         Self::with_options(limits, delta_bytes, DatabaseOptions::default())
     }
 
     /// Like [`Self::with`], with custom database options.
     #[must_use]
-    pub fn with_options(limits: Limits, delta_bytes: u64, options: DatabaseOptions) -> Node {
+    pub fn with_options(limits: EngineLimits, delta_bytes: u64, options: DatabaseOptions) -> Node {
         let fatal = FatalHook(|error| panic!("the storage failed: {error}"));
-        Self::with_parts(limits, delta_bytes, options, LogBackend::Sled, (fatal, BARRIER_MAX))
+        Self::with_parts(limits, delta_bytes, options, LogBackend::Sled, (fatal, SYNC_TIMEOUT))
     }
 
     /// Like [`Self::with_options`], with a custom log backend, fatal hook and sync timeout.
     pub fn with_parts(
-        limits: Limits,
+        limits: EngineLimits,
         delta_bytes: u64,
         options: DatabaseOptions,
         backend: LogBackend,
@@ -167,7 +167,7 @@ impl Node {
         let (log, _) = RecordLog::open(backend, &sled, dir.path()).unwrap();
         let budget = Arc::new(DeltaBudget::with_cache(delta_bytes, 8 << 20));
         let peers = Arc::<Peers>::default();
-        let engine = Engine::start(Parts {
+        let engine = Engine::start(EngineOptions {
             node: NodeId(1),
             seed: 1,
             raft: Config { rest_after: Some(quorate_raft::Ticks(20)), ..Config::default() },
@@ -179,7 +179,7 @@ impl Node {
             snapshots: mpsc::channel(1).0,
             metrics: Arc::new(EngineMetrics::unregistered()),
             fatal,
-            barrier_max,
+            sync_timeout: barrier_max,
         });
         let engine = engine.unwrap();
         peers.engine.set(Arc::downgrade(&engine)).unwrap();
@@ -222,15 +222,15 @@ impl Node {
         &self,
         group: GroupId,
         payload: impl Into<bytes::Bytes>,
-    ) -> oneshot::Receiver<Answer> {
+    ) -> oneshot::Receiver<ProposalOutcome> {
         let (answer, answered) = oneshot::channel();
         self.engine
             .propose(Proposal {
                 group,
                 payload: payload.into(),
                 write: None,
-                answer,
-                claim: Claim::default(),
+                reply: answer,
+                cancel: CancelFlag::default(),
             })
             .unwrap();
         answered
@@ -268,7 +268,7 @@ impl Node {
 }
 
 /// Limits under which a 200 KiB write triggers a checkpoint.
-pub const SMALL: Limits = Limits { log_group: 64 << 10, ..TEST_LIMITS };
+pub const SMALL: EngineLimits = EngineLimits { log_group: 64 << 10, ..TEST_LIMITS };
 
 /// Starts a node on which a 200 KiB write triggers a checkpoint.
 #[must_use]
@@ -290,7 +290,9 @@ pub fn put(group: GroupId, key: &str, bytes: usize) -> bytes::Bytes {
 /// Writes the row `key` and waits until a checkpoint holds it.
 pub fn checkpoint(node: &Node, shard: &Shard) {
     let written = node.propose(shard.group, put(shard.group, "key", 200 << 10));
-    let Ok(Answer::Applied { at, .. }) = written.blocking_recv() else { panic!("not applied") };
+    let Ok(ProposalOutcome::Applied { at, .. }) = written.blocking_recv() else {
+        panic!("not applied")
+    };
     wait("a checkpoint holds it", || shard.reader.header().applied() >= at);
 }
 

@@ -25,7 +25,7 @@ fn the_applied_state_of_a_stopped_replica_does_not_stay_in_memory() {
     let (written, poison) = (200 << 10, Bytes::from_static(b"\xff"));
     let written = node.propose(GROUP, put(GROUP, "key", written));
     let stopped = node.propose(GROUP, poison);
-    assert!(matches!(written.blocking_recv(), Ok(Answer::Applied { .. })));
+    assert!(matches!(written.blocking_recv(), Ok(ProposalOutcome::Applied { .. })));
     assert!(stopped.blocking_recv().is_err(), "its outcome is unknown");
     wait("it is damaged", || shard.is_damaged());
     wait("the budget is free again", || node.budget.used() < node.budget.limit() / 2);
@@ -50,7 +50,7 @@ fn a_group_without_work_rests_until_it_is_used_or_a_node_is_silent() {
     wait("it rests", rests);
     wait("its age is known", || shard.age().is_some_and(|(age, _)| age < TICK * 50));
     let written = node.propose(GROUP, put(GROUP, "key", 1));
-    assert!(matches!(written.blocking_recv(), Ok(Answer::Applied { .. })));
+    assert!(matches!(written.blocking_recv(), Ok(ProposalOutcome::Applied { .. })));
     wait("it rests again", rests);
     let before = heartbeats();
     node.silence(Liveness::GROUP);
@@ -69,12 +69,12 @@ fn a_stopped_engine_refuses_proposals_and_reads() {
         group: GROUP,
         payload,
         write: None,
-        answer,
-        claim: Claim::default(),
+        reply: answer,
+        cancel: CancelFlag::default(),
     });
     assert!(refused.is_err(), "its answer would never come");
     let (grant, _) = oneshot::channel();
-    assert!(!node.engine.read(ReadRequest { group: GROUP, by_lease: false, grant }));
+    assert!(!node.engine.read(ReadIndexRequest { group: GROUP, by_lease: false, grant }));
 }
 
 #[test]
@@ -101,10 +101,10 @@ fn a_checkpoint_that_finds_damage_stops_only_its_replica() {
     damage(&node, GROUP);
     // It still applies a write of another row, whose checkpoint cleans up after the last one.
     let written = node.propose(GROUP, put(GROUP, "other", 200 << 10));
-    assert!(matches!(written.blocking_recv(), Ok(Answer::Applied { .. })));
+    assert!(matches!(written.blocking_recv(), Ok(ProposalOutcome::Applied { .. })));
     wait("it is damaged", || damaged.is_damaged());
     checkpoint(&node, &sound);
-    assert!(sound.serves());
+    assert!(sound.is_serving());
     node.engine.stop();
 }
 
@@ -174,7 +174,7 @@ fn the_log_of_a_replica_that_does_not_apply_is_bounded() {
     assert!(shard.log_bytes() < limit + (11 << 10), "{}", shard.log_bytes());
 
     node.engine.finish_scrub(GROUP, Ok(()));
-    wait("the scrub is over", || shard.serves());
+    wait("the scrub is over", || shard.is_serving());
     for index in 1..=20 {
         deliver(index, index);
     }
@@ -188,7 +188,9 @@ fn a_follower_whose_disk_went_back_is_sent_what_it_lost_without_a_write() {
     let node = Node::start();
     node.lead(GROUP, 3);
     let written = node.propose(GROUP, put(GROUP, "key", 10));
-    let Ok(Answer::Applied { .. }) = written.blocking_recv() else { panic!("it is applied") };
+    let Ok(ProposalOutcome::Applied { .. }) = written.blocking_recv() else {
+        panic!("it is applied")
+    };
     let again = |envelope: &Envelope| match &envelope.message {
         Message::Append { session, prev, entries, .. } => {
             // Followers have the sessions 1 and 2, so this one began since.
@@ -226,8 +228,8 @@ fn stops_only_its_replica(node: &Node, shard: &Shard, poison: Vec<Entry>) {
     wait("it is damaged", || shard.is_damaged());
     wait("its leader is known", || shard.leadership().leader == Some(replica(3).node));
     let written = node.propose(GroupId(2), put(GroupId(2), "key", 1));
-    assert!(matches!(written.blocking_recv(), Ok(Answer::Applied { .. })));
-    assert!(other.serves() && !shard.serves());
+    assert!(matches!(written.blocking_recv(), Ok(ProposalOutcome::Applied { .. })));
+    assert!(other.is_serving() && !shard.is_serving());
     // The other two elect one of themselves without it.
     deliver(node, 2, 3, 0, Vec::new());
     wait("its new leader is known", || shard.leadership().leader == Some(replica(2).node));
@@ -268,7 +270,10 @@ fn a_log_whose_entries_leave_no_row_is_shortened() {
     let shard = node.lead(GROUP, 1);
     let absent = "k".repeat(4_000);
     let answers = (0..20).map(|_| node.propose(GROUP, delete(GROUP, &absent)).blocking_recv());
-    assert_eq!(answers.filter(|answer| matches!(answer, Ok(Answer::Applied { .. }))).count(), 20);
+    assert_eq!(
+        answers.filter(|answer| matches!(answer, Ok(ProposalOutcome::Applied { .. }))).count(),
+        20
+    );
     wait("a checkpoint covers them", || shard.reader.header().applied().index > Index(1));
     node.engine.stop();
 }
@@ -289,7 +294,7 @@ fn deleting_frees_a_full_disk() {
     let disk = node.sled.disk();
     let apply = |payload| {
         let answer = node.propose(GROUP, payload).blocking_recv();
-        assert!(matches!(answer, Ok(Answer::Applied { .. })), "{answer:?}");
+        assert!(matches!(answer, Ok(ProposalOutcome::Applied { .. })), "{answer:?}");
     };
     let mut keys = 0;
     while disk.level() == DiskLevel::Ok {
@@ -321,27 +326,27 @@ fn deleting_frees_a_full_disk() {
 fn a_withdrawn_proposal_is_not_proposed() {
     let node = Node::start();
     let shard = node.lead(GROUP, 1);
-    let propose = |claim: Claim| {
+    let propose = |claim: CancelFlag| {
         let (answer, answered) = oneshot::channel();
         let payload = put(GROUP, "key", 1);
         node.engine
-            .propose(Proposal { group: GROUP, payload, write: None, answer, claim })
+            .propose(Proposal { group: GROUP, payload, write: None, reply: answer, cancel: claim })
             .unwrap();
         answered.blocking_recv()
     };
-    let applied = || match propose(Claim::default()) {
-        Ok(Answer::Applied { at, .. }) => at.index,
+    let applied = || match propose(CancelFlag::default()) {
+        Ok(ProposalOutcome::Applied { at, .. }) => at.index,
         other => panic!("not applied: {other:?}"),
     };
     let before = applied();
-    let withdrawn = Claim::default();
-    assert!(withdrawn.decides(), "it is withdrawn before it is proposed");
+    let withdrawn = CancelFlag::default();
+    assert!(withdrawn.try_claim(), "it is withdrawn before it is proposed");
     assert!(propose(withdrawn).is_err(), "it has no answer");
     assert_eq!(applied(), Index(before.0 + 1), "it took no place in the log");
-    assert!(shard.serves());
-    let taken = Claim::default();
-    assert!(matches!(propose(taken.clone()), Ok(Answer::Applied { .. })));
-    assert!(!taken.decides(), "what was proposed cannot be withdrawn");
+    assert!(shard.is_serving());
+    let taken = CancelFlag::default();
+    assert!(matches!(propose(taken.clone()), Ok(ProposalOutcome::Applied { .. })));
+    assert!(!taken.try_claim(), "what was proposed cannot be withdrawn");
     node.engine.stop();
 }
 
@@ -354,7 +359,7 @@ fn writes_wait_for_those_before_them_where_processors_are_short_and_not_for_ever
     let write = |group| node.propose(group, put(group, "key", 1));
     let written = |group| {
         let answer = write(group).blocking_recv();
-        assert!(matches!(answer, Ok(Answer::Applied { .. })), "{answer:?}");
+        assert!(matches!(answer, Ok(ProposalOutcome::Applied { .. })), "{answer:?}");
     };
     written(stuck);
     node.silence(stuck);
@@ -399,7 +404,7 @@ fn of_three_voters_one_gets_a_batch_later_where_processors_are_short() {
                 tokio::task::yield_now().await;
             }
             let at_first = receivers(index);
-            assert!(matches!(last.await, Ok(Answer::Applied { .. })));
+            assert!(matches!(last.await, Ok(ProposalOutcome::Applied { .. })));
             at_first
         });
         wait("the other one gets it", || receivers(index) >= 2);

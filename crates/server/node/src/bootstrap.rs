@@ -35,7 +35,7 @@ use quorate_datadir::{ClusterIdentity, Identity, IdentityError};
 use quorate_process::Fatal;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::NodeId;
-use quorate_transport::Credentials;
+use quorate_transport::PeerCredentials;
 use tokio::time::Instant;
 
 pub use ask::BootstrapResponder;
@@ -195,7 +195,7 @@ pub async fn form_or_join(
     config: &Config,
     identity: &Arc<Identity>,
     plan: &BootstrapPlan,
-    key: &Credentials,
+    key: &PeerCredentials,
     mut report: impl FnMut(&str),
 ) -> Result<(ClusterIdentity, Option<ClusterMap>), BootstrapError> {
     let mut joiner = join::Joiner::new(config, identity, key);
@@ -209,9 +209,9 @@ pub async fn form_or_join(
     loop {
         match joiner.try_join().await {
             join::JoinResult::Member(formed, map) => {
-                crash_point(quorate_bugs::Step::NodeAdmitted);
+                crash_point(quorate_bugs::CrashPoint::NodeAdmitted);
                 identity.set_joined(formed.clone(), map.epoch)?;
-                crash_point(quorate_bugs::Step::NodeJoined);
+                crash_point(quorate_bugs::CrashPoint::NodeJoined);
                 return Ok((formed, Some(*map)));
             }
             join::JoinResult::Refused(message) => return Err(BootstrapError::Refused(message)),
@@ -227,7 +227,7 @@ pub async fn form_or_join(
 
 /// After storage failed to open, waits until the cluster no longer needs this directory. That
 /// requires a majority of every group elsewhere, so if all nodes fail, all keep their data.
-pub async fn wait_until_replaced(config: &Config, identity: &Identity, key: &Credentials) {
+pub async fn wait_until_replaced(config: &Config, identity: &Identity, key: &PeerCredentials) {
     let mut joiner = join::Joiner::new(config, identity, key);
     let mut said = String::new();
     while let Err(why) = joiner.report_failure(identity).await {
@@ -247,7 +247,7 @@ pub async fn wait_until_replaced(config: &Config, identity: &Identity, key: &Cre
 pub async fn run(
     identity: &Arc<Identity>,
     plan: &BootstrapPlan,
-    key: &Credentials,
+    key: &PeerCredentials,
     mut report: impl FnMut(&str),
 ) -> Result<ClusterIdentity, BootstrapError> {
     let mut formation = Bootstrapper::new(Arc::clone(identity), plan.clone(), key.clone());
@@ -298,13 +298,13 @@ enum RoundResult {
 struct Bootstrapper {
     identity: Arc<Identity>,
     plan: BootstrapPlan,
-    key: Credentials,
+    key: PeerCredentials,
     /// The unconfirmed result of the previous round.
     seen: Option<ClusterIdentity>,
 }
 
 impl Bootstrapper {
-    fn new(identity: Arc<Identity>, plan: BootstrapPlan, key: Credentials) -> Self {
+    fn new(identity: Arc<Identity>, plan: BootstrapPlan, key: PeerCredentials) -> Self {
         Self { identity, plan, key, seen: None }
     }
 

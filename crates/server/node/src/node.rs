@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorate_bugs::{Step, crash_point};
+use quorate_bugs::{CrashPoint, crash_point};
 use quorate_config::Config;
 use quorate_controller::{
     ConnectedPeers, ControllerContext, ControllerService, CopyRateLimiter, MapFetcher, MapUpdater,
@@ -24,25 +24,25 @@ use quorate_listener::{
 use quorate_multiraft::MapCell;
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::scrub;
-use quorate_multiraft::{BARRIER_MAX, Engine, FatalHook, Limits, Parts};
+use quorate_multiraft::{Engine, EngineLimits, EngineOptions, FatalHook, SYNC_TIMEOUT};
 use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::secret::ClusterSecret;
 use quorate_proto::v1::{ClusterMap, NodePhase};
 use quorate_proto::version::feature_level;
-use quorate_service::auth::cache::AuthCopy;
+use quorate_service::auth::cache::AuthCache;
 use quorate_service::auth::{AuthService, anchor};
 use quorate_service::cluster::ClusterService;
 use quorate_service::health::Health;
 use quorate_service::kv::KvService;
-use quorate_service::middleware::Calls;
-use quorate_state_machine::{Map, SessionKey, SessionMint};
+use quorate_service::middleware::Middleware;
+use quorate_state_machine::{Map, SessionIdGenerator, SessionKey};
 use quorate_storage::{Database, DeltaBudget, NodeRecords};
-use quorate_store::admission::Admissions;
+use quorate_store::admission::AdmissionControl;
 use quorate_store::forward::Forwarder;
-use quorate_store::node_context::{Shared, SharedCell};
-use quorate_store::pinned_leaders::Transfers;
+use quorate_store::node_context::{NodeContext, NodeContextCell};
+use quorate_store::pinned_leaders::PinnedLeaders;
 use quorate_store::validate::RequestRules;
-use quorate_transport::{Credentials, LocalNode, PeerService, Transport, TransportConfig};
+use quorate_transport::{LocalNode, PeerCredentials, PeerService, Transport, TransportConfig};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -104,7 +104,7 @@ pub fn run(config: Config) -> Result<(), Fatal> {
 struct Node {
     config: Arc<Config>,
     identity: Arc<Identity>,
-    cell: SharedCell,
+    cell: NodeContextCell,
     health: Health,
     metrics: Arc<Metrics>,
     /// The cluster secret, or the placeholder if `has_secret` is false.
@@ -112,8 +112,8 @@ struct Node {
     has_secret: bool,
     tls: NodeTls,
     /// Authenticates this node to its peers.
-    credentials: Credentials,
-    auth: AuthCopy,
+    credentials: PeerCredentials,
+    auth: AuthCache,
     peer_service: PeerService,
     controller: ControllerService,
     /// Memory budget for the request and response bodies of all listeners.
@@ -138,7 +138,7 @@ impl Node {
         let plan = BootstrapPlan::from_config(&config)?;
         let has_secret = secret.is_some();
         let secret = secret.unwrap_or_else(secret::placeholder);
-        let credentials = Credentials::of(&secret).with_dialer(tls.dialer());
+        let credentials = PeerCredentials::from_secret(&secret).with_dialer(tls.dialer());
         let metrics = Arc::new(Metrics::new());
         let (cell, auth) = security::open(&config, &identity, &metrics)?;
         let health = Health::new(cell.clone());
@@ -168,7 +168,7 @@ impl Node {
         let clients = node.listen(hangup).await?;
         let manager = ServiceManager::from_env().map(Arc::new);
         if let Some(manager) = manager.clone() {
-            tokio::spawn(manager.report(node.cell.life.clone()));
+            tokio::spawn(manager.report(node.cell.lifecycle.clone()));
         }
         let stopping = || manager.iter().for_each(|manager| manager.stopping());
         let serving = tokio::select! {
@@ -201,7 +201,7 @@ impl Node {
             let status = tonic_health::ServingStatus::NotServing;
             reporter.set_service_status(name, status).await;
         }
-        let calls = Calls::new(self.cell.clone(), self.metrics.service.clone());
+        let calls = Middleware::new(self.cell.clone(), self.metrics.service.clone());
         let cluster = ClusterService::new(
             calls.clone(),
             config.clone(),
@@ -266,7 +266,7 @@ impl Node {
     /// Bootstraps or joins the cluster, opens storage and starts all components. Returns `None` if
     /// storage failed to open and the node stays up to report that.
     async fn start(&self, plan: &BootstrapPlan) -> Result<Option<RunningNode>, Fatal> {
-        let life = self.cell.life.clone();
+        let life = self.cell.lifecycle.clone();
         let report = |message: &str| {
             life.enter(NodePhase::Forming, message);
             info!("cluster: {message}");
@@ -278,7 +278,7 @@ impl Node {
             self.cell.guard.await_state();
         }
         info!(cluster = %formed.cluster_id, name = formed.cluster_name, "cluster: member");
-        self.cell.life.enter(NodePhase::Starting, "opening the storage");
+        self.cell.lifecycle.enter(NodePhase::Starting, "opening the storage");
         let started = Instant::now();
         let opened = {
             let (config, identity) = (self.config.clone(), self.identity.clone());
@@ -291,12 +291,12 @@ impl Node {
             Err(OpenFailure::Exit(fatal)) => return Err(fatal),
             Err(OpenFailure::StayUp(why)) => {
                 error!(why, "storage: not opened; the node stays up without serving");
-                self.cell.life.enter(NodePhase::StorageFailed, why);
+                self.cell.lifecycle.enter(NodePhase::StorageFailed, why);
                 return Ok(None);
             }
         };
         info!(took = ?started.elapsed(), replicas = storage.stores.len(), "storage: open");
-        crash_point(Step::StorageOpened);
+        crash_point(CrashPoint::StorageOpened);
         self.serve(formed, storage).await.map(Some)
     }
 
@@ -333,14 +333,14 @@ impl Node {
         let incarnation = self.identity.incarnation().0;
         let raft = raft_config(config, formed.shards, nodes, promised);
         let retain_bytes = raft.receiver_retain_bytes;
-        let engine = Engine::start(Parts {
+        let engine = Engine::start(EngineOptions {
             node: config.node_id,
             seed: (incarnation as u64) ^ self.identity.boot_counter().rotate_left(32),
             raft,
-            limits: Limits {
+            limits: EngineLimits {
                 log_node: config.memory.log_node,
                 log_group: config.memory.log_group,
-                request_queue: config.memory.commands_queued(),
+                request_queue: config.memory.proposal_budget(),
             },
             log,
             budget: budget.clone(),
@@ -349,7 +349,7 @@ impl Node {
             snapshots: orders,
             metrics: self.metrics.engine.clone(),
             fatal: FatalHook(exit_on_storage_error),
-            barrier_max: BARRIER_MAX,
+            sync_timeout: SYNC_TIMEOUT,
         })
         .map_err(|error| Fatal::Bug(format!("the engine cannot be started: {error}")))?;
         if let Some(map) = map {
@@ -369,7 +369,7 @@ impl Node {
                 config.move_rate.0,
                 config.move_rate_busy.0,
             )),
-            life: self.cell.life.clone(),
+            life: self.cell.lifecycle.clone(),
         });
         let targets = match map_cell.get() {
             Some(map) => peer_targets(map.proto()),
@@ -387,7 +387,7 @@ impl Node {
             cluster_id: formed.cluster_id,
             cluster_name: formed.cluster_name.clone(),
             feature_level: feature_level(),
-            key: self.credentials.clone(),
+            credentials: self.credentials.clone(),
         };
         let transport = {
             let _entered = self.peers.enter();
@@ -416,7 +416,7 @@ impl Node {
                 }
             });
         }
-        tokio::spawn(scrub::keep(engine.clone(), last_run));
+        tokio::spawn(scrub::run(engine.clone(), last_run));
         let metrics = self.metrics.clone();
         tokio::spawn(send_snapshots(
             shared.clone(),
@@ -449,9 +449,9 @@ impl Node {
         tokio::spawn(gauges::run(shared.clone(), metrics, transport.clone(), service));
         let database = sled.clone();
         tokio::spawn(disk::run(shared.clone(), self.metrics.clone(), self.health.clone(), sled));
-        tokio::spawn(self.auth.clone().keep(shared.clone()));
+        tokio::spawn(self.auth.clone().run(shared.clone()));
         if let Some(audit) = self.cell.guard.audit() {
-            tokio::spawn(anchor::keep(shared.clone(), audit.clone()));
+            tokio::spawn(anchor::run(shared.clone(), audit.clone()));
         }
         tokio::spawn(readiness::become_ready(shared.clone(), self.cell.guard.clone()));
         Ok(RunningNode { shared, transport, records, database })
@@ -464,32 +464,32 @@ impl Node {
         budget: &Arc<DeltaBudget>,
         formed: &ClusterIdentity,
         transport: Transport,
-    ) -> Arc<Shared> {
+    ) -> Arc<NodeContext> {
         let peers = transport.clone();
-        Arc::new(Shared {
+        Arc::new(NodeContext {
             config: Config::clone(&self.config),
             node: self.config.node_id,
             cluster_id: formed.cluster_id.to_bytes().to_vec().into(),
             engine: inbound.engine.clone(),
             map: map.clone(),
-            forward: Forwarder::new(
-                Box::new(move |node, call| transport.prove_call(node, call)),
+            forwarder: Forwarder::new(
+                Box::new(move |node, call| transport.sign_forwarded(node, call)),
                 self.tls.dialer(),
             ),
-            departs: Box::new(move |node| peers.departs(node)),
+            is_draining: Box::new(move |node| peers.is_shutting_down(node)),
             read_threads: Arc::new(Semaphore::new(READ_THREADS)),
             scan_threads: Arc::new(Semaphore::new(SCAN_THREADS)),
-            sessions: SessionMint::new(self.config.node_id.0),
+            sessions: SessionIdGenerator::new(self.config.node_id.0),
             budget: budget.clone(),
             rules: RequestRules {
                 value_bytes_max: self.config.max_value_size.0,
                 session_key: SessionKey::of(&self.secret),
             },
             metrics: self.metrics.service.clone(),
-            admission: Admissions::new(self.config.memory.requests_held()),
-            answers: self.bodies.clone(),
-            life: self.cell.life.clone(),
-            transfers: Transfers::default(),
+            admission: AdmissionControl::new(self.config.memory.admission_budget()),
+            response_budget: self.bodies.clone(),
+            lifecycle: self.cell.lifecycle.clone(),
+            pinned_leaders: PinnedLeaders::default(),
             disk: inbound.disk.clone(),
             damaged: Mutex::default(),
             clock: Clock,
@@ -501,12 +501,12 @@ impl Node {
     /// finishes those in flight and checkpoints all replicas.
     async fn drain(&self, serving: RunningNode, clients: JoinHandle<()>) -> Result<(), Fatal> {
         let RunningNode { shared, transport, records, database } = serving;
-        shared.life.enter(NodePhase::Draining, "the node is going down");
+        shared.lifecycle.enter(NodePhase::Draining, "the node is going down");
         // Keep accepting and forwarding requests while leaderships move, so that none fails.
         leadership::drain_leaders(&shared, &transport).await;
-        shared.life.refuse();
+        shared.lifecycle.start_rejecting();
         let started = Instant::now();
-        while shared.life.calls() > 0 && started.elapsed() < FINISH_TIMEOUT {
+        while shared.lifecycle.in_flight() > 0 && started.elapsed() < FINISH_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         leadership::wait_for_draining_peers(&transport, started + FINISH_TIMEOUT).await;
@@ -518,7 +518,7 @@ impl Node {
         let memory = transport.clone();
         let stop = move || {
             engine.stop();
-            memory.close_memory();
+            memory.close_watermarks();
             // If a clean stop were recorded, the next start would treat an unverified loss as
             // certain.
             let ended = if database.loss().is_some() { Ok(()) } else { scrub::end_run(&records) };
@@ -535,7 +535,7 @@ impl Node {
             info!("node: some clients did not close their connections");
         }
         if let Some(audit) = self.cell.guard.audit()
-            && timeout(CLOSE_TIMEOUT, audit.written()).await.is_err()
+            && timeout(CLOSE_TIMEOUT, audit.flushed()).await.is_err()
         {
             warn!("audit log: its last lines were not written");
         }
@@ -551,7 +551,7 @@ impl Node {
 
 /// The components needed to shut down a running node.
 struct RunningNode {
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
     transport: Transport,
     records: Arc<NodeRecords>,
     database: Database,

@@ -12,7 +12,7 @@ use quorate_process::Fatal;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_state_machine::voters_of;
 use quorate_storage::{Database, RecoveredGroup, ReplicaKey, ShardSpan, ShardStore};
-use quorate_store::node_context::Shared;
+use quorate_store::node_context::NodeContext;
 use tracing::error;
 
 /// Adds the stored replicas to the engine and records unusable ones as damaged. Returns those that
@@ -21,7 +21,7 @@ use tracing::error;
 /// # Errors
 /// Creating the meta replica failed.
 pub(crate) fn open_replicas(
-    shared: &Shared,
+    shared: &NodeContext,
     sled: &Database,
     bootstrapped: Option<&ClusterIdentity>,
     stores: Vec<ShardStore>,
@@ -73,7 +73,7 @@ pub(crate) fn open_replicas(
 
 /// Returns the reconciler that creates and deletes replicas after startup.
 pub(crate) fn reconciler(
-    shared: &Arc<Shared>,
+    shared: &Arc<NodeContext>,
     sled: &Database,
     formed: &ClusterIdentity,
 ) -> ReplicaReconciler {

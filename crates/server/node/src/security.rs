@@ -8,17 +8,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use quorate_auth::audit::{Audit, AuditSettings, Level};
-use quorate_auth::{Guard, GuardParts, Jwt, JwtSettings};
+use quorate_auth::audit::{AuditLog, AuditSettings, Level};
+use quorate_auth::{Authorizer, AuthorizerConfig, JwtSettings, JwtValidator};
 use quorate_config::{AuditFull, AuditKeys, AuditLevel, Config, FilePath};
 use quorate_datadir::{Identity, auth_file};
 use quorate_process::Fatal;
 use quorate_proto::raft::v1::StoredAuth;
 use quorate_proto::v1::AuthState;
-use quorate_service::auth::cache::AuthCopy;
+use quorate_service::auth::cache::AuthCache;
 use quorate_service::health::Health;
-use quorate_store::node_context::SharedCell;
-use quorate_tls::{Acceptor, Certificates, Dialer, Expiry, Files, Name};
+use quorate_store::node_context::NodeContextCell;
+use quorate_tls::{Acceptor, CertIdentity, Certificates, Dialer, Expiry, Files};
 use tokio::signal::unix::Signal;
 use tracing::{info, warn};
 
@@ -66,9 +66,9 @@ impl NodeTls {
     }
 
     /// Checks the result of verifying this node's peer certificate, at startup and on reload.
-    fn check_name(&self, name: Result<Name, String>) -> Result<(), String> {
+    fn check_name(&self, name: Result<CertIdentity, String>) -> Result<(), String> {
         let why = match name {
-            Ok(name) if name == Name::Node(self.node) => return Ok(()),
+            Ok(name) if name == CertIdentity::Node(self.node) => return Ok(()),
             Ok(name) => format!("it is that of {name}"),
             Err(why) => why,
         };
@@ -147,7 +147,7 @@ pub fn open(
     config: &Config,
     identity: &Identity,
     metrics: &Metrics,
-) -> Result<(SharedCell, AuthCopy), Fatal> {
+) -> Result<(NodeContextCell, AuthCache), Fatal> {
     if identity.formed().is_none() {
         auth_file::remove(&config.data_dir)?;
     }
@@ -180,14 +180,14 @@ pub fn open(
         bytes_max: config.audit_size.0 as u64,
     });
     let usage = |flag| move |why| Fatal::Usage(format!("{why} (--{flag})"));
-    let audit = audit.map(|settings| Audit::open(settings, metrics.auth.clone()));
-    let cell = SharedCell::new(Arc::new(Guard::new(GuardParts {
+    let audit = audit.map(|settings| AuditLog::open(settings, metrics.auth.clone()));
+    let cell = NodeContextCell::new(Arc::new(Authorizer::new(AuthorizerConfig {
         state,
         lease: config.auth_lease,
         is_local_until_enabled: config.cert.is_some()
             && config.client_ca.is_none()
             && !config.insecure,
-        jwt: jwt.map(Jwt::read).transpose().map_err(usage("jwks-file"))?,
+        jwt: jwt.map(JwtValidator::read).transpose().map_err(usage("jwks-file"))?,
         audit: audit.transpose().map_err(usage("audit-dir"))?,
         metrics: metrics.auth.clone(),
     })));
@@ -195,13 +195,13 @@ pub fn open(
     let persist = move |stored: &StoredAuth| {
         auth_file::write(&directory, stored).unwrap_or_else(|fatal| fatal.end_process());
     };
-    Ok((cell.clone(), AuthCopy::new(cell, reset_of, Box::new(persist))))
+    Ok((cell.clone(), AuthCache::new(cell, reset_of, Box::new(persist))))
 }
 
 /// Reloads the files and updates the status warnings, periodically and on SIGHUP.
 pub async fn watch(
     tls: NodeTls,
-    guard: Arc<Guard>,
+    guard: Arc<Authorizer>,
     health: Health,
     metrics: Arc<Metrics>,
     mut hangup: Signal,

@@ -90,7 +90,7 @@ const ENTRY_POINT: &str = "a_cluster_with_a_node_that_dies_behind_any_step_forms
 
 /// Runs a node in this process until the crash point numbered `fatal`.
 fn run_node(fatal: &str) {
-    let layers = Layers::new([].into(), &Environment::of_process(), None).unwrap();
+    let layers = Layers::new([].into(), &Environment::from_process(), None).unwrap();
     let config = resolve(&layers, 1 << 30).unwrap().config;
     crash::arm(fatal.parse().unwrap());
     quorate_node::run(config).unwrap();

@@ -138,7 +138,7 @@ fn end_reshardings(survivors: &BTreeMap<u64, Survivor>, map: &mut ClusterMap) ->
         let keeps_children =
             children == one.children.len() || children > 0 && saved(&one.parents) == 0;
         if keeps_children != one.has_switched() {
-            resharding::exchange(map, one.id());
+            resharding::swap_standby(map, one.id());
         }
         resharding::end(map, one.id(), "the cluster is recovered");
         parents.extend(one.parents.iter().filter(|_| one.has_begun()));

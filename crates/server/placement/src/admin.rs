@@ -10,8 +10,8 @@ use quorate_proto::v1::{
     BalanceOrder, ClusterMap, Failure, MapNode, MapNodeState, MapReplica, Reason,
 };
 
-use crate::moves::{cancel, give_up, groups_on, rebalance};
-use crate::reports::{Survey, group_names, holds_replicas, node_names};
+use crate::moves::{cancel, groups_on, mark_node_lost, rebalance};
+use crate::reports::{NodeReports, group_names, holds_replicas, node_names};
 use crate::tolerance::{eligible, unreachable_hint};
 use crate::zones::is_in;
 
@@ -34,7 +34,11 @@ fn bad_request<T>(field: &str, message: String) -> Result<T, Failure> {
 /// # Errors
 /// BAD_REQUEST for an invalid argument, CHANGE_REFUSED for an unsafe change. The map may be partly
 /// modified, and must be discarded.
-pub fn carry_out(map: &mut ClusterMap, reports: &Survey, order: &Order) -> Result<String, Failure> {
+pub fn execute(
+    map: &mut ClusterMap,
+    reports: &NodeReports,
+    order: &Order,
+) -> Result<String, Failure> {
     let before = map.clone();
     let message = match order {
         Order::AddNode(it) => admit(map, it.node_id),
@@ -121,21 +125,21 @@ fn node(map: &mut ClusterMap, id: u64) -> Result<&mut MapNode, Failure> {
 
 /// Returns how many nodes can hold replicas, and the members that do not count because they are
 /// lost and hold nothing.
-fn usable_nodes(map: &ClusterMap, reports: &Survey) -> (usize, BTreeSet<u64>) {
+fn usable_nodes(map: &ClusterMap, reports: &NodeReports) -> (usize, BTreeSet<u64>) {
     let is_absent = |id: &u64| reports.is_lost(*id) && !holds_replicas(map, *id);
     let (absent, able): (BTreeSet<u64>, _) = eligible(map).map(|it| it.id).partition(is_absent);
     (able.len(), absent)
 }
 
 /// Describes the shortfall if there are fewer eligible nodes than replicas per shard.
-fn shortage(map: &ClusterMap, reports: &Survey) -> Option<String> {
+fn shortage(map: &ClusterMap, reports: &NodeReports) -> Option<String> {
     let ((able, absent), wanted) = (usable_nodes(map, reports), map.replicas_wanted as usize);
     let cause = unreachable_hint(&absent).map(|cause| format!(", as {cause}")).unwrap_or_default();
     (able < wanted)
         .then(|| format!("shards have nodes for {able} of their {wanted} replicas{cause}"))
 }
 
-fn check_enough(map: &ClusterMap, reports: &Survey) -> Result<(), Failure> {
+fn check_enough(map: &ClusterMap, reports: &NodeReports) -> Result<(), Failure> {
     let Some(shortage) = shortage(map, reports) else { return Ok(()) };
     refused(format!(
         "after this change, {shortage}; start another node with --join first, or lower the count \
@@ -145,7 +149,7 @@ fn check_enough(map: &ClusterMap, reports: &Survey) -> Result<(), Failure> {
 
 /// Checks that every group keeps a majority without node `id`, since a group that permanently loses
 /// it can never be reconfigured. During a move, both voter sets are checked.
-fn check_majorities(map: &ClusterMap, reports: &Survey, id: u64) -> Result<(), Failure> {
+fn check_majorities(map: &ClusterMap, reports: &NodeReports, id: u64) -> Result<(), Failure> {
     let needs_it = |&(group, replicas): &(u64, &[MapReplica])| {
         let ids = map.move_of(group).map_or([0, 0], |it| [it.add_replica_id, it.remove_replica_id]);
         let without = |id| replicas.iter().filter(move |it| it.replica_id != id);
@@ -156,7 +160,7 @@ fn check_majorities(map: &ClusterMap, reports: &Survey, id: u64) -> Result<(), F
     if groups.is_empty() {
         return Ok(());
     }
-    let advice = if reports.answers.contains_key(&id) {
+    let advice = if reports.by_node.contains_key(&id) {
         format!("move its replicas away with `kvctl node decommission {id}`")
     } else {
         "see `kvnode recover --help` if they are permanently lost".to_owned()
@@ -202,7 +206,7 @@ fn admit(map: &mut ClusterMap, id: u64) -> AdminResult {
     })
 }
 
-fn decommission(map: &mut ClusterMap, reports: &Survey, id: u64) -> AdminResult {
+fn decommission(map: &mut ClusterMap, reports: &NodeReports, id: u64) -> AdminResult {
     if is_removed(map, id) {
         return Ok(format!("n{id} is already removed"));
     }
@@ -219,12 +223,12 @@ fn decommission(map: &mut ClusterMap, reports: &Survey, id: u64) -> AdminResult 
     Ok(format!("n{id} is leaving; its replicas of {} will be moved", group_names(&groups)))
 }
 
-fn remove(map: &mut ClusterMap, reports: &Survey, id: u64, even_so: bool) -> AdminResult {
+fn remove(map: &mut ClusterMap, reports: &NodeReports, id: u64, even_so: bool) -> AdminResult {
     if is_removed(map, id) {
         return Ok(format!("n{id} is already removed"));
     }
     node(map, id)?;
-    give_up(map, id, MapNodeState::Removed);
+    mark_node_lost(map, id, MapNodeState::Removed);
     check_majorities(map, reports, id)?;
     let groups = groups_on(map, id);
     let cost =
@@ -236,7 +240,7 @@ fn remove(map: &mut ClusterMap, reports: &Survey, id: u64, even_so: bool) -> Adm
             "without n{id} {cost}; start another node with --join first, give this one a new disk \
              with `kvctl node replace {id}`, or pass --even-so"
         )),
-        None if reports.answers.contains_key(&id) && !even_so => refused(format!(
+        None if reports.by_node.contains_key(&id) && !even_so => refused(format!(
             "n{id} is still reachable, and its shards would temporarily lack a replica; run `kvctl \
              node decommission {id}`, or pass --even-so"
         )),
@@ -246,15 +250,15 @@ fn remove(map: &mut ClusterMap, reports: &Survey, id: u64, even_so: bool) -> Adm
     }
 }
 
-fn replace(map: &mut ClusterMap, reports: &Survey, id: u64, even_so: bool) -> AdminResult {
+fn replace(map: &mut ClusterMap, reports: &NodeReports, id: u64, even_so: bool) -> AdminResult {
     if !node(map, id)?.is_gone() {
-        if reports.answers.contains_key(&id) && !even_so {
+        if reports.by_node.contains_key(&id) && !even_so {
             return refused(format!(
                 "n{id} is still reachable, so its data directory is not lost; stop it first, or \
                  pass --even-so"
             ));
         }
-        give_up(map, id, MapNodeState::Vacant);
+        mark_node_lost(map, id, MapNodeState::Vacant);
         check_majorities(map, reports, id)?;
     }
     Ok(format!("the data directory of n{id} is marked as lost; start the node with an empty one"))
@@ -262,7 +266,7 @@ fn replace(map: &mut ClusterMap, reports: &Survey, id: u64, even_so: bool) -> Ad
 
 fn label(
     map: &mut ClusterMap,
-    reports: &Survey,
+    reports: &NodeReports,
     id: u64,
     labels: &BTreeMap<String, String>,
 ) -> AdminResult {
@@ -297,7 +301,7 @@ fn label(
     Ok(format!("labels of n{id}: {}", if all.is_empty() { "none".into() } else { all.join(",") }))
 }
 
-fn set_replicas(map: &mut ClusterMap, reports: &Survey, replicas: u32) -> AdminResult {
+fn set_replicas(map: &mut ClusterMap, reports: &NodeReports, replicas: u32) -> AdminResult {
     if replicas.is_multiple_of(2) || replicas > REPLICAS_MAX {
         return bad_request(
             "replicas",
@@ -322,7 +326,7 @@ fn set_replicas(map: &mut ClusterMap, reports: &Survey, replicas: u32) -> AdminR
 
 fn set_zones(
     map: &mut ClusterMap,
-    reports: &Survey,
+    reports: &NodeReports,
     of_leaders: bool,
     zones: &[String],
 ) -> AdminResult {
@@ -377,7 +381,7 @@ fn shard_name(map: &ClusterMap, shard: u64) -> AdminResult {
     Ok(name)
 }
 
-fn cancel_move(map: &mut ClusterMap, reports: &Survey, shard: u64) -> AdminResult {
+fn cancel_move(map: &mut ClusterMap, reports: &NodeReports, shard: u64) -> AdminResult {
     let name = shard_name(map, shard)?;
     if let Some(one) = map.resharding_of(shard).cloned() {
         return shards::cancel_resharding(map, reports, &one);

@@ -12,7 +12,7 @@ pub const META_VOTERS_MAX: usize = 5;
 
 /// The parameters of a new cluster that its initial nodes agreed on.
 #[derive(Clone, Debug)]
-pub struct Founding {
+pub struct BootstrapConfig {
     /// The cluster id, 16 bytes.
     pub cluster_id: [u8; 16],
     /// The cluster's name.
@@ -48,7 +48,7 @@ fn voter(replica_id: u64, node_id: u64) -> MapReplica {
 
 /// Builds the map of epoch 1: shards 1…N in range order, on the nodes that [`place`] chooses.
 #[must_use]
-pub fn first_map(config: &Founding) -> ClusterMap {
+pub fn first_map(config: &BootstrapConfig) -> ClusterMap {
     let mut nodes = config.nodes.clone();
     nodes.sort_by_key(|node| node.id);
     let candidates: Vec<_> = nodes
@@ -105,9 +105,9 @@ mod tests {
 
     use super::*;
 
-    fn config(nodes: u64, shards: u64) -> Founding {
+    fn config(nodes: u64, shards: u64) -> BootstrapConfig {
         let nodes = (1..=nodes).map(|id| MapNode { id, ..MapNode::default() }).collect();
-        Founding {
+        BootstrapConfig {
             cluster_id: [7; 16],
             cluster_name: "quorate".into(),
             shards,

@@ -4,8 +4,8 @@
 //! |---|---|
 //! | [`place`], [`first_map()`] | the placement and map of a new cluster |
 //! | [`admin`] | applies operators' requests and joins to the map |
-//! | [`Survey`] | the replicas that the nodes report |
-//! | [`plan`], [`outlook()`] | chooses repairs and rebalancing steps |
+//! | [`NodeReports`] | the replicas that the nodes report |
+//! | [`plan`], [`compute_schedule()`] | chooses repairs and rebalancing steps |
 //! | [`moves`], [`resharding`] | tracks moves, splits and merges in the map |
 //! | [`Tolerance`] | the failures that the cluster survives |
 //!
@@ -26,12 +26,12 @@ mod schedule;
 mod tolerance;
 mod zones;
 
-pub use first_map::{Founding, META_VOTERS_MAX, first_map, meta_replicas};
+pub use first_map::{BootstrapConfig, META_VOTERS_MAX, first_map, meta_replicas};
 pub use planner::{
-    BlockedReason, Change, ClusterModel, Liveness, MoveReason, NodeModel, Plan, PlanStep,
+    BlockedReason, ClusterModel, Liveness, MoveReason, NodeModel, Plan, PlanStep, ReplicaChange,
     ShardModel, plan,
 };
-pub use reports::Survey;
+pub use reports::NodeReports;
 pub use ring::{Candidate, place};
-pub use schedule::{Outlook, outlook};
+pub use schedule::{Schedule, compute_schedule};
 pub use tolerance::{Faults, Tolerance, groups_at_zone_risk};

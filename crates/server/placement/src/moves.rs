@@ -9,15 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::v1::{ClusterMap, MapMove, MapNodeState, MapReplica, MapReplicaRole};
 
-use crate::planner::{Change, MoveReason, PlanStep};
-use crate::reports::{Survey, group_names};
+use crate::planner::{MoveReason, PlanStep, ReplicaChange};
+use crate::reports::{NodeReports, group_names};
 use crate::schedule::schedule_within;
 
 /// The limit on concurrent moves per node, as the receiver or as the sending leader.
 pub const MOVES_PER_NODE: usize = 2;
 
 /// Starts the moves that can start, and ends completed decommissions and balancing rounds.
-pub fn advance(map: &mut ClusterMap, reports: &Survey) {
+pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
     // A full plan takes 3,000 searches when a node joins three others with 4,096 shards.
     let schedule = schedule_within(map, reports, 8 * MOVES_PER_NODE);
     let participants = |map: &ClusterMap, shard, to| {
@@ -26,15 +26,15 @@ pub fn advance(map: &mut ClusterMap, reports: &Survey) {
     };
     let mut busy: BTreeMap<u64, usize> = BTreeMap::new();
     for movement in &map.moves {
-        participants(map, movement.shard, ends(map, movement).1)
+        participants(map, movement.shard, endpoints(map, movement).1)
             .for_each(|node| *busy.entry(node).or_default() += 1);
     }
     for step in &schedule.steps {
-        if let Change::Lead(node) = step.change {
+        if let ReplicaChange::TransferLeader(node) = step.change {
             replicas_mut(map, step.shard).sort_by_key(|replica| replica.node_id != node);
             continue;
         }
-        let nodes: Vec<u64> = participants(map, step.shard, step.change.ends().1).collect();
+        let nodes: Vec<u64> = participants(map, step.shard, step.change.endpoints().1).collect();
         let are_free = nodes.iter().all(|node| busy.get(node) < Some(&MOVES_PER_NODE));
         if are_free && reports.leader(map, step.shard).is_some() {
             nodes.into_iter().for_each(|node| *busy.entry(node).or_default() += 1);
@@ -42,7 +42,7 @@ pub fn advance(map: &mut ClusterMap, reports: &Survey) {
         }
     }
     end_decommissions(map, reports);
-    let waits_for = |id| !reports.answers.contains_key(&id) && !reports.lost.contains(&id);
+    let waits_for = |id| !reports.by_node.contains_key(&id) && !reports.lost.contains(&id);
     let waits = map.nodes.iter().any(|node| !node.is_gone() && waits_for(node.id));
     if let Some(policy) = &mut map.policy
         && schedule.steps.is_empty()
@@ -71,15 +71,15 @@ fn replicas_mut(map: &mut ClusterMap, group: u64) -> &mut Vec<MapReplica> {
 }
 
 fn begin(map: &mut ClusterMap, step: &PlanStep) {
-    let (shard, (from, to)) = (step.shard, step.change.ends());
+    let (shard, (from, to)) = (step.shard, step.change.endpoints());
     let old = map.replicas_of(shard).iter().find(|replica| replica.node_id == from);
     let mut movement = MapMove {
         shard,
         remove_replica_id: old.map_or(0, |old| old.replica_id),
-        why: step.why.words().to_owned(),
+        why: step.reason.as_str().to_owned(),
         map_epoch: map.epoch + 1,
         repairs: matches!(
-            step.why,
+            step.reason,
             MoveReason::Lost | MoveReason::Damaged | MoveReason::UnderReplicated
         ),
         ..MapMove::default()
@@ -95,7 +95,7 @@ fn begin(map: &mut ClusterMap, step: &PlanStep) {
         });
     }
     map.moves.insert(map.moves.partition_point(|other| other.shard < shard), movement);
-    if step.why == MoveReason::Damaged {
+    if step.reason == MoveReason::Damaged {
         // The node may have been the preferred leader.
         rebalance(map);
     }
@@ -103,15 +103,15 @@ fn begin(map: &mut ClusterMap, step: &PlanStep) {
 
 /// Returns the source and target nodes of a move, with 0 for none.
 #[must_use]
-pub fn ends(map: &ClusterMap, movement: &MapMove) -> (u64, u64) {
+pub fn endpoints(map: &ClusterMap, movement: &MapMove) -> (u64, u64) {
     let node = |id| map.replica(movement.shard, id).map_or(0, |replica| replica.node_id);
     (node(movement.remove_replica_id), node(movement.add_replica_id))
 }
 
-/// Cancels the moves that `which` selects, given each move and its [`ends`].
+/// Cancels the moves that `which` selects, given each move and its [`endpoints`].
 pub fn cancel(map: &mut ClusterMap, which: impl Fn(&MapMove, (u64, u64)) -> bool) {
     for at in 0..map.moves.len() {
-        let is_chosen = which(&map.moves[at], ends(map, &map.moves[at]));
+        let is_chosen = which(&map.moves[at], endpoints(map, &map.moves[at]));
         map.moves[at].cancelled |= is_chosen;
     }
 }
@@ -122,7 +122,7 @@ pub fn end(map: &mut ClusterMap, movement: &MapMove, succeeded: bool) {
     if map.move_of(movement.shard).is_none_or(|now| now.map_epoch != movement.map_epoch) {
         return;
     }
-    let (from, to) = ends(map, movement);
+    let (from, to) = endpoints(map, movement);
     map.moves.retain(|other| other.shard != movement.shard);
     let replicas = replicas_mut(map, movement.shard);
     let at = |id| replicas.iter().position(|replica| replica.replica_id == id);
@@ -154,7 +154,7 @@ pub(crate) fn groups_on(map: &ClusterMap, node: u64) -> Vec<u64> {
 }
 
 /// Marks a node's data directory and all its replicas as lost, and sets the node's state.
-pub fn give_up(map: &mut ClusterMap, id: u64, state: MapNodeState) {
+pub fn mark_node_lost(map: &mut ClusterMap, id: u64, state: MapNodeState) {
     cancel(map, |_, (_, to)| to == id);
     let standby = map.reshardings.iter_mut().flat_map(|movement| &mut movement.standby);
     let of_shards = map.shards.iter_mut().chain(standby).flat_map(|shard| &mut shard.replicas);
@@ -168,12 +168,12 @@ pub fn give_up(map: &mut ClusterMap, id: u64, state: MapNodeState) {
     }
 }
 
-fn end_decommissions(map: &mut ClusterMap, reports: &Survey) {
+fn end_decommissions(map: &mut ClusterMap, reports: &NodeReports) {
     let leaving = map.nodes.iter().filter(|node| node.state() == MapNodeState::Leaving);
     for id in leaving.map(|node| node.id).collect::<Vec<_>>() {
-        let is_empty = reports.answers.get(&id).is_none_or(|answer| answer.replicas.is_empty());
+        let is_empty = reports.by_node.get(&id).is_none_or(|answer| answer.replicas.is_empty());
         if is_empty && groups_on(map, id).is_empty() {
-            give_up(map, id, MapNodeState::Removed);
+            mark_node_lost(map, id, MapNodeState::Removed);
             map.note(format!("n{id} is decommissioned"));
         }
     }

@@ -91,14 +91,14 @@ pub struct PlanStep {
     /// The shard id.
     pub shard: u64,
     /// The change.
-    pub change: Change,
+    pub change: ReplicaChange,
     /// The reason.
-    pub why: MoveReason,
+    pub reason: MoveReason,
 }
 
 /// A change to a shard's replicas. All numbers are node ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum ReplicaChange {
     /// Adds a replica.
     Add(u64),
     /// Removes a replica.
@@ -106,7 +106,7 @@ pub enum Change {
     /// Moves a replica from the first node to the second.
     Replace(u64, u64),
     /// This node, which has a replica, becomes the preferred leader.
-    Lead(u64),
+    TransferLeader(u64),
 }
 
 /// The reason for a step, in order of decreasing urgency.
@@ -133,7 +133,7 @@ pub enum MoveReason {
 impl MoveReason {
     /// Returns the text that is stored in the map and shown to operators.
     #[must_use]
-    pub fn words(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             MoveReason::Lost => "replica lost",
             MoveReason::Damaged => "replica damaged",
@@ -147,14 +147,14 @@ impl MoveReason {
     }
 }
 
-impl Change {
+impl ReplicaChange {
     /// Returns the source and target nodes, with 0 for none.
     #[must_use]
-    pub fn ends(self) -> (u64, u64) {
+    pub fn endpoints(self) -> (u64, u64) {
         match self {
-            Change::Add(to) | Change::Lead(to) => (0, to),
-            Change::Remove(from) => (from, 0),
-            Change::Replace(from, to) => (from, to),
+            ReplicaChange::Add(to) | ReplicaChange::TransferLeader(to) => (0, to),
+            ReplicaChange::Remove(from) => (from, 0),
+            ReplicaChange::Replace(from, to) => (from, to),
         }
     }
 }

@@ -7,13 +7,13 @@ use quorate_proto::v1::{ClusterMap, MapReplica};
 
 /// The reports of all reachable nodes at one time, with the settings for acting on them.
 #[derive(Clone, Debug, Default)]
-pub struct Survey {
+pub struct NodeReports {
     /// The reports, by node id.
-    pub answers: BTreeMap<u64, SurveyResponse>,
+    pub by_node: BTreeMap<u64, SurveyResponse>,
     /// The nodes that have been unreachable for `--repair-after`, whose replicas are rebuilt.
     pub lost: BTreeSet<u64>,
     /// Whether damaged replicas are rebuilt.
-    pub repairs: bool,
+    pub repair_enabled: bool,
     /// Reads and writes per second, by shard.
     pub load: BTreeMap<u64, u64>,
     /// The size above which a shard is split, or 0 for no limit.
@@ -22,29 +22,30 @@ pub struct Survey {
     pub split_load: u64,
 }
 
-impl Survey {
+impl NodeReports {
     /// Returns a replica's report, if its node sent one.
     #[must_use]
-    pub fn held(&self, group: u64, replica: &MapReplica) -> Option<&HeldReplica> {
-        let held = &self.answers.get(&replica.node_id)?.replicas;
+    pub fn replica(&self, group: u64, replica: &MapReplica) -> Option<&HeldReplica> {
+        let held = &self.by_node.get(&replica.node_id)?.replicas;
         let at = held.binary_search_by_key(&group, |held| held.shard).ok()?;
         Some(&held[at]).filter(|held| held.replica_id == replica.replica_id)
     }
 
     /// Returns whether a replica is reported, and is neither lost nor damaged.
     #[must_use]
-    pub fn is_sound(&self, group: u64, replica: &MapReplica) -> bool {
-        !replica.is_lost() && self.held(group, replica).is_some_and(|held| !held.damaged)
+    pub fn is_healthy(&self, group: u64, replica: &MapReplica) -> bool {
+        !replica.is_lost() && self.replica(group, replica).is_some_and(|held| !held.damaged)
     }
 
     /// Returns whether a replica is healthy but has applied nothing, so it cannot seed a repair.
     pub(crate) fn is_empty(&self, group: u64, replica: &MapReplica) -> bool {
-        self.is_sound(group, replica) && self.held(group, replica).is_some_and(|it| it.applied == 0)
+        self.is_healthy(group, replica)
+            && self.replica(group, replica).is_some_and(|it| it.applied == 0)
     }
 
     /// Whether a node has been unreachable for `--repair-after`, and still is.
     pub(crate) fn is_lost(&self, node: u64) -> bool {
-        self.lost.contains(&node) && !self.answers.contains_key(&node)
+        self.lost.contains(&node) && !self.by_node.contains_key(&node)
     }
 
     /// Returns whether more than half of these replicas are healthy and hold the group's state.
@@ -53,23 +54,23 @@ impl Survey {
         group: u64,
         replicas: impl Iterator<Item = &'a MapReplica>,
     ) -> bool {
-        let counts = |it| self.is_sound(group, it) && !self.is_empty(group, it);
+        let counts = |it| self.is_healthy(group, it) && !self.is_empty(group, it);
         replicas.map(|it| if counts(it) { 1 } else { -1 }).sum::<i32>() > 0
     }
 
     /// Compares a replica's digest with the one that a majority of `all` agrees on. Returns the
     /// newest index at which both exist, and whether they are equal.
     #[must_use]
-    pub fn compare(
+    pub fn compare_digest(
         &self,
         group: u64,
         all: &[MapReplica],
         replica: &MapReplica,
     ) -> Option<(u64, bool)> {
-        let healthy = all.iter().filter_map(|it| self.held(group, it)).filter(|it| !it.damaged);
+        let healthy = all.iter().filter_map(|it| self.replica(group, it)).filter(|it| !it.damaged);
         let is_agreed =
             |mark| healthy.clone().filter(|it| it.digests.contains(mark)).count() * 2 > all.len();
-        self.held(group, replica)?.digests.iter().find_map(|own| {
+        self.replica(group, replica)?.digests.iter().find_map(|own| {
             let mut marks = healthy.clone().flat_map(|it| &it.digests);
             let agreed = marks.find(|mark| mark.applied == own.applied && is_agreed(mark))?;
             Some((own.applied, agreed == own))
@@ -79,7 +80,7 @@ impl Survey {
     /// Returns the term and node of the group's newest reported leader.
     #[must_use]
     pub fn leader(&self, map: &ClusterMap, group: u64) -> Option<(u64, u64)> {
-        let led = |it: &MapReplica| Some((self.held(group, it)?.leads_in, it.node_id));
+        let led = |it: &MapReplica| Some((self.replica(group, it)?.leads_in, it.node_id));
         map.replicas_of(group).iter().filter_map(led).max().filter(|(term, _)| *term > 0)
     }
 
@@ -88,7 +89,7 @@ impl Survey {
     pub fn seal(&self, shard: u64, replicas: &[MapReplica]) -> Option<u64> {
         replicas
             .iter()
-            .filter_map(|it| self.held(shard, it))
+            .filter_map(|it| self.replica(shard, it))
             .map(|it| it.sealed_at)
             .find(|at| *at > 0)
     }
@@ -96,7 +97,12 @@ impl Survey {
     /// Returns the size of the largest of these replicas.
     #[must_use]
     pub fn bytes(&self, group: u64, replicas: &[MapReplica]) -> u64 {
-        replicas.iter().filter_map(|it| self.held(group, it)).map(|it| it.bytes).max().unwrap_or(0)
+        replicas
+            .iter()
+            .filter_map(|it| self.replica(group, it))
+            .map(|it| it.bytes)
+            .max()
+            .unwrap_or(0)
     }
 }
 

@@ -18,8 +18,8 @@ use quorate_proto::v1::{
     ClusterMap, MapReplica, MapResharding, MapShard, MapShardState, ShardLineage,
 };
 
-use crate::planner::Change;
-use crate::reports::{Survey, group_names};
+use crate::planner::ReplicaChange;
+use crate::reports::{NodeReports, group_names};
 
 /// Adds a split or merge of adjacent `parents`, and describes it. For a split, `at` is the first
 /// hash of the second child.
@@ -71,18 +71,22 @@ pub(crate) fn may_grow(map: &ClusterMap) -> bool {
 }
 
 /// Describes what prevents any of the parents' nodes from copying them.
-pub(crate) fn copy_blocker(map: &ClusterMap, reports: &Survey, parents: &[u64]) -> Option<String> {
+pub(crate) fn copy_blocker(
+    map: &ClusterMap,
+    reports: &NodeReports,
+    parents: &[u64],
+) -> Option<String> {
     let bytes: u64 = parents.iter().map(|id| reports.bytes(*id, map.replicas_of(*id))).sum();
     replicas(map, parents).filter(|(_, it)| it.is_voter() || it.is_lost()).find_map(
         |(shard, replica)| {
             let node = replica.node_id;
             let Some(held) =
-                reports.held(shard, replica).filter(|_| reports.is_sound(shard, replica))
+                reports.replica(shard, replica).filter(|_| reports.is_healthy(shard, replica))
             else {
                 return Some(format!("n{node} does not report a healthy replica of shard {shard}"));
             };
             let left = bytes.saturating_sub(held.copied_bytes);
-            (reports.answers[&node].free_bytes <= left)
+            (reports.by_node[&node].free_bytes <= left)
                 .then(|| format!("n{node} has no space for a copy of {left} bytes"))
         },
     )
@@ -101,16 +105,16 @@ fn nodes(map: &ClusterMap, shard: u64) -> BTreeSet<u64> {
 
 /// Returns whether any parent is reported as sealed.
 #[must_use]
-pub fn is_sealed(map: &ClusterMap, reports: &Survey, op: &MapResharding) -> bool {
+pub fn is_sealed(map: &ClusterMap, reports: &NodeReports, op: &MapResharding) -> bool {
     op.parents.iter().any(|id| reports.seal(*id, map.replicas_of(*id)).is_some())
 }
 
 /// Returns the parents that are ready to be sealed.
 #[must_use]
-pub fn to_seal(map: &ClusterMap, reports: &Survey) -> Vec<u64> {
+pub fn to_seal(map: &ClusterMap, reports: &NodeReports) -> Vec<u64> {
     let is_due = |op: &&MapResharding| {
         let is_copied =
-            |(id, it)| reports.held(id, it).is_some_and(|held| held.copied_for == op.id());
+            |(id, it)| reports.replica(id, it).is_some_and(|held| held.copied_for == op.id());
         // Do not leave one parent sealed while the other holds an election.
         let are_led = op.parents.iter().all(|id| reports.leader(map, *id).is_some());
         op.has_begun()
@@ -124,8 +128,8 @@ pub fn to_seal(map: &ClusterMap, reports: &Survey) -> Vec<u64> {
 /// Describes what stalls a split or merge, possibly forever. The caller should [`end`] it after a
 /// timeout, because it blocks repairs of its shards.
 #[must_use]
-pub fn obstacle(map: &ClusterMap, reports: &Survey, op: &MapResharding) -> Option<String> {
-    let is_damaged = |(id, it)| reports.held(id, it).is_some_and(|held| held.damaged);
+pub fn stall_reason(map: &ClusterMap, reports: &NodeReports, op: &MapResharding) -> Option<String> {
+    let is_damaged = |(id, it)| reports.replica(id, it).is_some_and(|held| held.damaged);
     if replicas(map, &op.children).any(is_damaged) {
         return Some("a new replica is damaged".to_owned());
     }
@@ -134,33 +138,38 @@ pub fn obstacle(map: &ClusterMap, reports: &Survey, op: &MapResharding) -> Optio
     }
     // Requests are waiting, so a majority is enough.
     let all = nodes(map, op.parents[0]);
-    let unhealthy = replicas(map, &op.parents).filter(|(id, it)| !reports.is_sound(*id, it));
+    let unhealthy = replicas(map, &op.parents).filter(|(id, it)| !reports.is_healthy(*id, it));
     let unable: BTreeSet<u64> = unhealthy.map(|(_, replica)| replica.node_id).collect();
     (unable.len() * 2 >= all.len())
         .then(|| "no majority of replicas is healthy and reachable".to_owned())
 }
 
 /// Returns the next change to `shard` that brings the parents of a merge onto the same nodes.
-pub(crate) fn colocation_step(map: &ClusterMap, op: &MapResharding, shard: u64) -> Option<Change> {
+pub(crate) fn colocation_step(
+    map: &ClusterMap,
+    op: &MapResharding,
+    shard: u64,
+) -> Option<ReplicaChange> {
     let [first, second] = op.parents[..] else { return None };
     if op.has_begun() || map.move_of(first).or(map.move_of(second)).is_some() {
         return None;
     }
     let (wanted, has) = (nodes(map, first), nodes(map, second));
     let (of, change) = match (has.difference(&wanted).next(), wanted.difference(&has).next()) {
-        (Some(from), Some(to)) => (second, Change::Replace(*from, *to)),
+        (Some(from), Some(to)) => (second, ReplicaChange::Replace(*from, *to)),
         // Neither parent loses a replica.
-        (Some(to), None) => (first, Change::Add(*to)),
-        (None, to) => (second, Change::Add(*to?)),
+        (Some(to), None) => (first, ReplicaChange::Add(*to)),
+        (None, to) => (second, ReplicaChange::Add(*to?)),
     };
     (of == shard).then_some(change)
 }
 
 /// Advances each split and merge by one step, and adds those that are due.
-pub fn advance(map: &mut ClusterMap, reports: &Survey) {
+pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
     add_due(map, reports);
     for op in map.reshardings.clone() {
-        let is_held = |(id, it): (u64, &MapReplica)| it.is_lost() || reports.held(id, it).is_some();
+        let is_held =
+            |(id, it): (u64, &MapReplica)| it.is_lost() || reports.replica(id, it).is_some();
         if !op.has_begun() {
             begin(map, reports, &op);
         } else if op.has_switched() {
@@ -177,7 +186,7 @@ pub fn advance(map: &mut ClusterMap, reports: &Survey) {
 }
 
 /// Renews sealed shards that have no children, and splits one shard that is too large or too busy.
-fn add_due(map: &mut ClusterMap, reports: &Survey) {
+fn add_due(map: &mut ClusterMap, reports: &NodeReports) {
     let is_orphan = |it: &&MapShard| {
         reports.seal(it.id, &it.replicas).is_some()
             && map.resharding_of(it.id).is_none()
@@ -205,7 +214,7 @@ fn add_due(map: &mut ClusterMap, reports: &Survey) {
 /// last split left the sibling almost empty, as when one key or hash tag dominates.
 pub(crate) fn exceeds_split_threshold(
     map: &ClusterMap,
-    reports: &Survey,
+    reports: &NodeReports,
     shard: &MapShard,
 ) -> bool {
     let over = |limit: u64, of: &dyn Fn(&MapShard) -> u64| {
@@ -222,7 +231,7 @@ pub(crate) fn exceeds_split_threshold(
 
 /// Creates the children's replicas, once the parents are colocated and their nodes have no other
 /// copy in progress.
-fn begin(map: &mut ClusterMap, reports: &Survey, op: &MapResharding) {
+fn begin(map: &mut ClusterMap, reports: &NodeReports, op: &MapResharding) {
     let here = nodes(map, op.parents[0]);
     let is_in_place = |id: &u64| map.move_of(*id).is_none() && nodes(map, *id) == here;
     let mut copying = map.reshardings.iter().filter(|it| it.has_begun() && !it.has_switched());
@@ -255,7 +264,7 @@ fn set_state(map: &mut ClusterMap, op: &MapResharding, state: MapShardState) {
 }
 
 fn switch(map: &mut ClusterMap, op: &MapResharding, seals: &[u64]) {
-    exchange(map, op.id());
+    swap_standby(map, op.id());
     let second = |of: &[u64]| of.get(1).copied().unwrap_or(0);
     map.lineage.extend(op.children.iter().map(|child| ShardLineage {
         child: *child,
@@ -270,7 +279,7 @@ fn switch(map: &mut ClusterMap, op: &MapResharding, seals: &[u64]) {
 }
 
 /// Swaps the active and standby shards of a split or merge.
-pub fn exchange(map: &mut ClusterMap, id: u64) {
+pub fn swap_standby(map: &mut ClusterMap, id: u64) {
     for op in map.reshardings.iter_mut().filter(|op| op.id() == id) {
         let owners = map.shards.extract_if(.., |it| op.shards().any(|id| id == it.id)).collect();
         map.shards.extend(std::mem::replace(&mut op.standby, owners));

@@ -9,17 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_proto::v1::{ClusterMap, MapNode, MapNodeState, MapPolicy, MapReplica};
 
 use crate::planner::{
-    BlockedReason, Change, ClusterModel, Liveness, MoveReason, NodeModel, PlanStep, ShardModel,
-    plan_within,
+    BlockedReason, ClusterModel, Liveness, MoveReason, NodeModel, PlanStep, ReplicaChange,
+    ShardModel, plan_within,
 };
-use crate::reports::Survey;
+use crate::reports::NodeReports;
 use crate::resharding::colocation_step;
 use crate::tolerance::groups_at_zone_risk;
 use crate::zones::is_in;
 
 /// The placement actions that are due, and what blocks others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Outlook {
+pub struct Schedule {
     /// The steps that can start: the meta group's first, then by urgency.
     pub steps: Vec<PlanStep>,
     /// Messages that explain why the desired placement cannot be reached.
@@ -28,16 +28,16 @@ pub struct Outlook {
 
 /// Computes the schedule. Each step's group has a healthy majority before and after the step.
 #[must_use]
-pub fn outlook(map: &ClusterMap, reports: &Survey) -> Outlook {
+pub fn compute_schedule(map: &ClusterMap, reports: &NodeReports) -> Schedule {
     schedule_within(map, reports, usize::MAX)
 }
 
-/// Like [`outlook`], with at most `moves_per_node` balancing moves for each node.
+/// Like [`compute_schedule`], with at most `moves_per_node` balancing moves for each node.
 pub(crate) fn schedule_within(
     map: &ClusterMap,
-    reports: &Survey,
+    reports: &NodeReports,
     moves_per_node: usize,
-) -> Outlook {
+) -> Schedule {
     let policy = map.policy.clone().unwrap_or_default();
     let nodes =
         map.nodes.iter().map(|node| node_model(node, reports, &policy.replica_zones)).collect();
@@ -51,13 +51,13 @@ pub(crate) fn schedule_within(
             false
         }
     });
-    steps.sort_by_key(|step| (step.shard != 0, step.why));
+    steps.sort_by_key(|step| (step.shard != 0, step.reason));
     blocked.sort_by_key(|(group, _)| *group);
-    Outlook { obstacles: builder.obstacles(&steps, &blocked), steps }
+    Schedule { obstacles: builder.obstacles(&steps, &blocked), steps }
 }
 
-fn node_model(node: &MapNode, reports: &Survey, zones: &[String]) -> NodeModel {
-    let answer = reports.answers.get(&node.id).filter(|_| !node.is_gone());
+fn node_model(node: &MapNode, reports: &NodeReports, zones: &[String]) -> NodeModel {
+    let answer = reports.by_node.get(&node.id).filter(|_| !node.is_gone());
     let leaves = node.state() == MapNodeState::Leaving || !is_in(node, zones);
     let state = match answer {
         Some(_) if leaves => Liveness::Draining,
@@ -73,7 +73,7 @@ fn node_model(node: &MapNode, reports: &Survey, zones: &[String]) -> NodeModel {
 
 struct ScheduleBuilder<'a> {
     map: &'a ClusterMap,
-    reports: &'a Survey,
+    reports: &'a NodeReports,
     policy: MapPolicy,
     nodes: Vec<NodeModel>,
     groups: BTreeMap<u64, &'a [MapReplica]>,
@@ -106,7 +106,7 @@ impl ScheduleBuilder<'_> {
                 Some(PlanStep {
                     shard: id,
                     change: colocation_step(self.map, one, id)?,
-                    why: MoveReason::Merge,
+                    reason: MoveReason::Merge,
                 })
             };
             let rebuild = moves
@@ -132,8 +132,8 @@ impl ScheduleBuilder<'_> {
         let replicas = self.map.replicas_wanted as usize;
         for cluster in [meta, ClusterModel { nodes: self.nodes.clone(), shards, replicas }] {
             let plan = plan_within(&cluster, usize::MAX, moves_per_node);
-            steps.extend(plan.steps.into_iter().filter(|step| match (step.why, step.change) {
-                (_, Change::Lead(node)) if !self.may_lead(node) => false,
+            steps.extend(plan.steps.into_iter().filter(|step| match (step.reason, step.change) {
+                (_, ReplicaChange::TransferLeader(node)) if !self.may_lead(node) => false,
                 (MoveReason::Balance, _) => should_balance && step.shard != 0,
                 (MoveReason::Zones, _) => should_balance || step.shard == 0 && spreads_meta,
                 _ => true,
@@ -151,13 +151,20 @@ impl ScheduleBuilder<'_> {
     fn rebuild(&self, shard: u64) -> Option<PlanStep> {
         self.groups[&shard].iter().find_map(|replica| {
             let node = replica.node_id;
-            let is_damaged = self.reports.held(shard, replica).is_some_and(|held| held.damaged);
+            let is_damaged = self.reports.replica(shard, replica).is_some_and(|held| held.damaged);
             if replica.is_lost() && self.serves(node) {
-                Some(PlanStep { shard, change: Change::Replace(node, node), why: MoveReason::Lost })
+                Some(PlanStep {
+                    shard,
+                    change: ReplicaChange::Replace(node, node),
+                    reason: MoveReason::Lost,
+                })
             } else {
-                let step =
-                    PlanStep { shard, change: Change::Remove(node), why: MoveReason::Damaged };
-                (is_damaged && self.reports.repairs).then_some(step)
+                let step = PlanStep {
+                    shard,
+                    change: ReplicaChange::Remove(node),
+                    reason: MoveReason::Damaged,
+                };
+                (is_damaged && self.reports.repair_enabled).then_some(step)
             }
         })
     }
@@ -170,7 +177,7 @@ impl ScheduleBuilder<'_> {
             node.state() == MapNodeState::Removed
                 || node.is_gone() && self.reports.lost.contains(&node.id)
         })?;
-        Some(PlanStep { shard, change: Change::Remove(node.id), why: MoveReason::Lost })
+        Some(PlanStep { shard, change: ReplicaChange::Remove(node.id), reason: MoveReason::Lost })
     }
 
     fn may_lead(&self, node: u64) -> bool {
@@ -192,7 +199,11 @@ impl ScheduleBuilder<'_> {
             let able = nodes.filter(|node| self.may_lead(*node) && self.serves(*node));
             if let Some(node) = able.min_by_key(|node| led.get(node).copied()) {
                 *led.entry(node).or_default() += 1;
-                steps.push(PlanStep { shard, change: Change::Lead(node), why: MoveReason::Zones });
+                steps.push(PlanStep {
+                    shard,
+                    change: ReplicaChange::TransferLeader(node),
+                    reason: MoveReason::Zones,
+                });
             }
         }
     }
@@ -204,9 +215,11 @@ impl ScheduleBuilder<'_> {
         };
         match step.change {
             _ if !majority_without(0) => Err(BlockedReason::NoMajority),
-            Change::Remove(node) if !majority_without(node) => Err(BlockedReason::NoMajority),
+            ReplicaChange::Remove(node) if !majority_without(node) => {
+                Err(BlockedReason::NoMajority)
+            }
             // Two voters are less available than one, so add a second only if a third can follow.
-            Change::Add(_) if replicas.len() == 1 && self.count(Liveness::Live) < 3 => {
+            ReplicaChange::Add(_) if replicas.len() == 1 && self.count(Liveness::Live) < 3 => {
                 Err(BlockedReason::NoThirdNode)
             }
             _ => Ok(()),

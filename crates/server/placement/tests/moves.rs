@@ -11,8 +11,10 @@ mod zones;
 
 use std::collections::BTreeMap;
 
-use quorate_placement::admin::{carry_out, join};
-use quorate_placement::{Founding, Survey, first_map, moves, outlook, resharding};
+use quorate_placement::admin::{execute, join};
+use quorate_placement::{
+    BootstrapConfig, NodeReports, compute_schedule, first_map, moves, resharding,
+};
 use quorate_proto::order::Order;
 use quorate_proto::raft::v1::{HeldReplica, SurveyResponse};
 use quorate_proto::v1::{
@@ -44,7 +46,7 @@ struct World {
 impl World {
     fn new(nodes: u64, shards: u64) -> Self {
         let (cluster_name, nodes) = (String::new(), (1..=nodes).map(node).collect());
-        let founding = Founding {
+        let founding = BootstrapConfig {
             cluster_id: [7; 16],
             cluster_name,
             shards,
@@ -81,10 +83,10 @@ impl World {
     }
 
     fn obstacles(&self) -> String {
-        outlook(&self.map, &self.survey()).obstacles.join("\n")
+        compute_schedule(&self.map, &self.survey()).obstacles.join("\n")
     }
 
-    fn survey(&self) -> Survey {
+    fn survey(&self) -> NodeReports {
         let nodes =
             self.map.nodes.iter().filter(|it| !it.is_gone() && !self.silent.contains(&it.id));
         let empty = SurveyResponse { free_bytes: 1 << 40, ..SurveyResponse::default() };
@@ -107,17 +109,17 @@ impl World {
             }
         }
         self.full.iter().for_each(|node| answers.get_mut(node).unwrap().free_bytes = 0);
-        Survey {
-            answers,
+        NodeReports {
+            by_node: answers,
             lost: self.lost.iter().copied().collect(),
-            repairs: true,
-            ..Survey::default()
+            repair_enabled: true,
+            ..NodeReports::default()
         }
     }
 
     fn order(&mut self, order: &Order) {
         let survey = self.survey();
-        carry_out(&mut self.map, &survey, order).unwrap();
+        execute(&mut self.map, &survey, order).unwrap();
     }
 
     fn leave(&mut self, node_id: u64) {
@@ -145,8 +147,11 @@ impl World {
                 "it travels as changes"
             );
             for node in &self.map.nodes {
-                let gets =
-                    self.map.moves.iter().filter(|one| moves::ends(&self.map, one).1 == node.id);
+                let gets = self
+                    .map
+                    .moves
+                    .iter()
+                    .filter(|one| moves::endpoints(&self.map, one).1 == node.id);
                 assert!(gets.count() <= moves::MOVES_PER_NODE);
             }
         }
@@ -214,7 +219,7 @@ fn damage_is_repaired_only_from_a_sound_majority() {
     let buried = [(1, 0), (2, 1), (2, 2)]
         .map(|(shard, at)| world.map.is_tombstoned(shard, world.damaged[at]));
     assert_eq!(buried, [true, false, false]);
-    let obstacles = outlook(&world.map, &world.survey()).obstacles;
+    let obstacles = compute_schedule(&world.map, &world.survey()).obstacles;
     assert_eq!(
         obstacles,
         ["shard 2 cannot change until a majority of replicas is healthy and reachable"]
@@ -240,10 +245,10 @@ fn only_a_majority_at_the_same_index_outvotes_a_replica() {
     let all = &world.map.meta_replicas;
     let compared = |digests: [(u64, &'static str); 3]| {
         let mut survey = world.survey();
-        for (answer, (applied, digest)) in survey.answers.values_mut().zip(digests) {
+        for (answer, (applied, digest)) in survey.by_node.values_mut().zip(digests) {
             answer.replicas[0].digests = vec![DigestMark { applied, digest: digest.into() }];
         }
-        [0, 1, 2].map(|at| survey.compare(0, all, &all[at]).map(|(_, agrees)| agrees))
+        [0, 1, 2].map(|at| survey.compare_digest(0, all, &all[at]).map(|(_, agrees)| agrees))
     };
     assert_eq!(compared([(5, "x"), (5, "a"), (5, "a")]), [Some(false), Some(true), Some(true)]);
     assert_eq!(compared([(4, "x"), (5, "a"), (5, "a")]), [None, Some(true), Some(true)]);
@@ -263,11 +268,14 @@ fn labels_never_leave_the_meta_group_on_one_node() {
 fn a_busy_shard_is_split_unless_that_did_not_help_before() {
     let mut world = World::new(3, 1);
     let mut advance = |loads: &[(u64, u64)]| {
-        let survey =
-            Survey { load: loads.iter().copied().collect(), split_load: 100, ..world.survey() };
+        let survey = NodeReports {
+            load: loads.iter().copied().collect(),
+            split_load: 100,
+            ..world.survey()
+        };
         resharding::advance(&mut world.map, &survey);
         let one = world.map.reshardings.first()?.clone();
-        resharding::exchange(&mut world.map, one.id());
+        resharding::swap_standby(&mut world.map, one.id());
         resharding::end(&mut world.map, one.id(), "");
         let line = |&child| ShardLineage { child, parent: one.parents[0], ..Default::default() };
         world.map.lineage.extend(one.children.iter().map(line));

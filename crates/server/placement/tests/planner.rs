@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use quorate_placement::{
-    BlockedReason, Candidate, Change, ClusterModel, Liveness, MoveReason, NodeModel, Plan,
+    BlockedReason, Candidate, ClusterModel, Liveness, MoveReason, NodeModel, Plan, ReplicaChange,
     ShardModel, place, plan,
 };
 use quorate_proto::v1::{ClusterMap, MapReplica, MapShard};
@@ -32,12 +32,12 @@ fn serving(nodes: &[NodeModel]) -> BTreeSet<u64> {
 }
 
 /// Changes a shard, which the step must be able to do.
-fn carry_out(shard: &mut ShardModel, change: Change, serving: &BTreeSet<u64>) {
+fn carry_out(shard: &mut ShardModel, change: ReplicaChange, serving: &BTreeSet<u64>) {
     let (from, to) = match change {
-        Change::Add(to) => (None, Some(to)),
-        Change::Remove(from) => (Some(from), None),
-        Change::Replace(from, to) => (Some(from), Some(to)),
-        Change::Lead(node) => {
+        ReplicaChange::Add(to) => (None, Some(to)),
+        ReplicaChange::Remove(from) => (Some(from), None),
+        ReplicaChange::Replace(from, to) => (Some(from), Some(to)),
+        ReplicaChange::TransferLeader(node) => {
             assert!(
                 shard.voters.contains(&node) && serving.contains(&node),
                 "{node} leads {shard:?}"
@@ -84,8 +84,8 @@ fn settle(cluster: &mut ClusterModel, at_once: usize) -> Course {
             // Shards are listed by their ids, from 1 on.
             carry_out(&mut cluster.shards[step.shard as usize - 1], step.change, &serving);
             match step.change {
-                Change::Lead(_) => course.leaders += 1,
-                _ => *course.moved.entry(step.why).or_default() += 1,
+                ReplicaChange::TransferLeader(_) => course.leaders += 1,
+                _ => *course.moved.entry(step.reason).or_default() += 1,
             }
         }
     }
@@ -154,7 +154,7 @@ fn what_is_closest_to_losing_its_majority_comes_first() {
     let lost = |shard: u64| {
         cluster.shards[shard as usize - 1].voters.iter().filter(|node| **node <= 2).count()
     };
-    let repairs = plan.steps.iter().filter(|step| step.why == MoveReason::Lost);
+    let repairs = plan.steps.iter().filter(|step| step.reason == MoveReason::Lost);
     let of_steps: Vec<usize> = repairs.map(|step| lost(step.shard)).collect();
     assert_eq!((of_steps.first(), of_steps.last()), (Some(&2), Some(&1)));
     assert!(of_steps.is_sorted_by(|a, b| a >= b), "{of_steps:?}");

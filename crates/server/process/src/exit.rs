@@ -83,7 +83,7 @@ impl Fatal {
 impl From<&StorageError> for Fatal {
     /// Classifies a storage failure in a running node.
     fn from(error: &StorageError) -> Self {
-        if error.is_barrier_failure() {
+        if error.is_sync_failure() {
             Self::Fsync(error.to_string())
         } else if error.is_damage() {
             // Startup reads all data shared between replicas, so it detects this damage again.

@@ -14,52 +14,52 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use prost::Message;
-use quorate_auth::{Needs, Principal, change};
+use quorate_auth::{Principal, RequiredPermissions, change};
 use quorate_proto::v1::auth_server::Auth;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{self as wire, AuthMode, AuthReport, AuthState, Failure, Reason, Right};
 use quorate_proto::version::AUTH_LEVEL;
-use quorate_store::context::Context;
-use quorate_store::node_context::{Shared, duration};
+use quorate_store::context::RequestContext;
+use quorate_store::node_context::{NodeContext, duration};
 use tonic::{Request, Response, Status};
 
-use self::cache::AuthCopy;
+use self::cache::AuthCache;
 use self::records::AUTH_KEY;
-use crate::middleware::Calls;
+use crate::middleware::Middleware;
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The Auth service of a node.
 #[derive(Clone)]
 pub struct AuthService {
-    middleware: Calls,
-    cache: AuthCopy,
+    middleware: Middleware,
+    cache: AuthCache,
     has_secret: bool,
 }
 
 impl AuthService {
     /// Creates the service. Authentication can be enabled only if the cluster has a secret.
     #[must_use]
-    pub fn new(middleware: Calls, cache: AuthCopy, has_secret: bool) -> Self {
+    pub fn new(middleware: Middleware, cache: AuthCache, has_secret: bool) -> Self {
         Self { middleware, cache, has_secret }
     }
 
     fn check(
         &self,
         state: &AuthState,
-        context: &Context,
+        context: &RequestContext,
         right: Right,
-        request: &dyn Needs,
+        request: &dyn RequiredPermissions,
     ) -> Result<Option<Arc<Principal>>, Failure> {
         let caller = context.caller.clone().unwrap_or_default();
-        self.middleware.guard().check_by(state, &caller, right, request)
+        self.middleware.guard().reauthorize(state, &caller, right, request)
     }
 
     /// Commits an edit and propagates it to every node.
     async fn publish<T>(
         &self,
-        shared: &Arc<Shared>,
-        context: &Context,
+        shared: &Arc<NodeContext>,
+        context: &RequestContext,
         edit: impl FnMut(&mut AuthState) -> Result<T, Failure>,
     ) -> Result<(AuthReport, T), Failure> {
         let (revision, result) = commit(shared, context, edit).await?;
@@ -69,8 +69,8 @@ impl AuthService {
 
     async fn change(
         &self,
-        shared: &Arc<Shared>,
-        context: &Context,
+        shared: &Arc<NodeContext>,
+        context: &RequestContext,
         change: Option<Change>,
     ) -> Result<wire::ChangeAuthResponse, Failure> {
         let unknown = || Failure::of(Reason::BadRequest, "the change is missing or unknown");
@@ -80,7 +80,7 @@ impl AuthService {
             | Change::SetPassword(wire::SetPassword { password, .. })
                 if !password.is_empty() =>
             {
-                Some(guard.hash(password).await?)
+                Some(guard.hash_password(password).await?)
             }
             Change::Enable(true) => return self.enable(shared, context).await,
             _ => None,
@@ -95,8 +95,8 @@ impl AuthService {
 
     async fn enable(
         &self,
-        shared: &Arc<Shared>,
-        context: &Context,
+        shared: &Arc<NodeContext>,
+        context: &RequestContext,
     ) -> Result<wire::ChangeAuthResponse, Failure> {
         let refused = |message: String| Failure::of(Reason::ChangeRefused, message);
         if !self.has_secret {
@@ -144,8 +144,8 @@ impl AuthService {
 
 /// Commits an edit of the latest state and returns the new revision. `edit` is rerun on a conflict.
 pub(crate) async fn commit<T>(
-    shared: &Arc<Shared>,
-    context: &Context,
+    shared: &Arc<NodeContext>,
+    context: &RequestContext,
     mut edit: impl FnMut(&mut AuthState) -> Result<T, Failure>,
 ) -> Result<(u64, T), Failure> {
     let version = shared.map()?.cluster_version();
@@ -158,7 +158,7 @@ pub(crate) async fn commit<T>(
     loop {
         let (old, mut state) = records::read::<AuthState>(shared, context, AUTH_KEY, 0).await?;
         let result = edit(&mut state)?;
-        change::seal(&mut state, SystemTime::now())?;
+        change::finalize(&mut state, SystemTime::now())?;
         if records::swap(shared, context, AUTH_KEY, old, state.encode_to_vec().into()).await? {
             return Ok((state.revision, result));
         }
@@ -169,12 +169,16 @@ pub(crate) async fn commit<T>(
 impl Auth for AuthService {
     async fn login(&self, call: Request<wire::LoginRequest>) -> RpcResult<wire::LoginResponse> {
         let guard = self.middleware.guard();
-        let run = async |shared: Arc<Shared>, context: Context, it: wire::LoginRequest| {
-            let caller = context.caller.unwrap_or_default();
-            let user = guard.verify(&caller, &it.user, &it.password).await?;
-            let ttl = shared.config.login_ttl;
-            Ok(wire::LoginResponse { token: guard.sign(&user, ttl)?, ttl: Some(duration(ttl)) })
-        };
+        let run =
+            async |shared: Arc<NodeContext>, context: RequestContext, it: wire::LoginRequest| {
+                let caller = context.caller.unwrap_or_default();
+                let user = guard.verify_password(&caller, &it.user, &it.password).await?;
+                let ttl = shared.config.login_ttl;
+                Ok(wire::LoginResponse {
+                    token: guard.issue_token(&user, ttl)?,
+                    ttl: Some(duration(ttl)),
+                })
+            };
         self.middleware.unary(call, run).await
     }
 
@@ -183,10 +187,12 @@ impl Auth for AuthService {
         call: Request<wire::ChangePasswordRequest>,
     ) -> RpcResult<wire::ChangePasswordResponse> {
         let guard = self.middleware.guard();
-        let run = async |shared: Arc<Shared>, context: Context, it: wire::ChangePasswordRequest| {
+        let run = async |shared: Arc<NodeContext>,
+                         context: RequestContext,
+                         it: wire::ChangePasswordRequest| {
             let caller = context.caller.clone().unwrap_or_default();
-            let known = guard.verify_slowly(&caller, &it.user, &it.password).await?;
-            let new = guard.hash(&it.new_password).await?;
+            let known = guard.verify_password_throttled(&caller, &it.user, &it.password).await?;
+            let new = guard.hash_password(&it.new_password).await?;
             let replace = |state: &mut AuthState| {
                 // The password was verified against the cache, which may be older than this state.
                 let user = state.users.iter_mut().find(|user| user.password == known.password);
@@ -204,7 +210,7 @@ impl Auth for AuthService {
         call: Request<wire::WhoAmIRequest>,
     ) -> RpcResult<wire::WhoAmIResponse> {
         let guard = self.middleware.guard();
-        let run = async |_, context: Context, _| {
+        let run = async |_, context: RequestContext, _| {
             let known = guard.identify(&context.caller.unwrap_or_default());
             let (principal, grants) =
                 known.map(|it| (it.name.clone(), it.grants().to_vec())).unwrap_or_default();
@@ -221,7 +227,7 @@ impl Auth for AuthService {
         &self,
         call: Request<wire::GetAuthRequest>,
     ) -> RpcResult<wire::GetAuthResponse> {
-        let run = async |shared: Arc<Shared>, context: Context, _| {
+        let run = async |shared: Arc<NodeContext>, context: RequestContext, _| {
             let (_, state) = records::read(&shared, &context, AUTH_KEY, 0).await?;
             Ok(wire::GetAuthResponse { state: Some(change::without_secrets(state)) })
         };
@@ -232,7 +238,9 @@ impl Auth for AuthService {
         &self,
         call: Request<wire::ChangeAuthRequest>,
     ) -> RpcResult<wire::ChangeAuthResponse> {
-        let run = async |shared: Arc<Shared>, context: Context, it: wire::ChangeAuthRequest| {
+        let run = async |shared: Arc<NodeContext>,
+                         context: RequestContext,
+                         it: wire::ChangeAuthRequest| {
             self.change(&shared, &context, it.change).await
         };
         self.middleware.unary(call, run).await
@@ -242,7 +250,9 @@ impl Auth for AuthService {
         &self,
         call: Request<wire::ChangeGrantRequest>,
     ) -> RpcResult<wire::ChangeGrantResponse> {
-        let run = async |shared: Arc<Shared>, context: Context, it: wire::ChangeGrantRequest| {
+        let run = async |shared: Arc<NodeContext>,
+                         context: RequestContext,
+                         it: wire::ChangeGrantRequest| {
             let grant = |state: &mut AuthState| {
                 let caller = self.check(state, &context, Right::Discover, &it)?;
                 change::grant(state, &it, caller.as_deref())
@@ -257,7 +267,9 @@ impl Auth for AuthService {
         &self,
         call: Request<wire::GetAuditAnchorRequest>,
     ) -> RpcResult<wire::GetAuditAnchorResponse> {
-        let run = async |shared: Arc<Shared>, context: Context, it: wire::GetAuditAnchorRequest| {
+        let run = async |shared: Arc<NodeContext>,
+                         context: RequestContext,
+                         it: wire::GetAuditAnchorRequest| {
             let (_, anchor) = records::read(&shared, &context, &anchor::key(it.node_id), 0).await?;
             Ok(wire::GetAuditAnchorResponse { anchor: Some(anchor) })
         };

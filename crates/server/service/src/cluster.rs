@@ -27,36 +27,36 @@ use quorate_proto::version::{VERSION, build};
 use quorate_raft::{GroupId, NodeId, ProgressKind, RoleKind, Status as RaftStatus};
 use quorate_storage::{Disk, DiskLevel, Space};
 use quorate_store::admin;
-use quorate_store::node_context::{Shared, duration};
+use quorate_store::node_context::{NodeContext, duration};
 use tonic::{Request, Response, Status};
 
 use crate::health::Health;
-use crate::middleware::Calls;
+use crate::middleware::Middleware;
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The Cluster service. GetInfo, GetMap and GetStatus are served in every phase.
 #[derive(Clone)]
 pub struct ClusterService {
-    middleware: Calls,
+    middleware: Middleware,
     config: Arc<Config>,
     health: Health,
-    admin: admin::Orders,
+    admin: admin::AdminHandler,
 }
 
 impl ClusterService {
     /// Creates the service.
     #[must_use]
     pub fn new(
-        middleware: Calls,
+        middleware: Middleware,
         config: Arc<Config>,
         health: Health,
-        admin: admin::Orders,
+        admin: admin::AdminHandler,
     ) -> Self {
         Self { middleware, config, health, admin }
     }
 
-    fn info(&self, shared: Option<&Shared>) -> GetInfoResponse {
+    fn info(&self, shared: Option<&NodeContext>) -> GetInfoResponse {
         let map = shared.and_then(|shared| shared.map.get());
         GetInfoResponse {
             node_id: self.config.node_id.0,
@@ -79,7 +79,7 @@ impl ClusterService {
         }
     }
 
-    fn map(&self, shared: Option<&Shared>, request: &GetMapRequest) -> GetMapResponse {
+    fn map(&self, shared: Option<&NodeContext>, request: &GetMapRequest) -> GetMapResponse {
         let newer_than = request.newer_than;
         let map = shared.and_then(|shared| shared.map.get());
         let epoch = map.as_ref().map_or(0, |map| map.epoch());
@@ -100,7 +100,7 @@ impl ClusterService {
         }
     }
 
-    async fn status(&self, shared: Option<&Shared>, omit_replicas: bool) -> GetStatusResponse {
+    async fn status(&self, shared: Option<&NodeContext>, omit_replicas: bool) -> GetStatusResponse {
         let life = self.middleware.life();
         let mut status = GetStatusResponse {
             node_id: self.config.node_id.0,
@@ -206,7 +206,7 @@ fn limits_of(config: &Config) -> Limits {
     }
 }
 
-fn leaders(shared: &Shared) -> Vec<ShardLeader> {
+fn leaders(shared: &NodeContext) -> Vec<ShardLeader> {
     let shards = shared.engine.shards().all();
     let known = shards.values().filter_map(|shard| {
         let leadership = shard.leadership();
@@ -216,7 +216,7 @@ fn leaders(shared: &Shared) -> Vec<ShardLeader> {
     known.collect()
 }
 
-async fn describe(shared: &Shared, status: &mut GetStatusResponse, omit_replicas: bool) {
+async fn describe(shared: &NodeContext, status: &mut GetStatusResponse, omit_replicas: bool) {
     let map = shared.map.get();
     status.cluster_id = shared.cluster_id.clone();
     status.history = map.as_ref().map_or_else(Bytes::new, |map| map.proto().history.clone());
@@ -230,7 +230,7 @@ async fn describe(shared: &Shared, status: &mut GetStatusResponse, omit_replicas
     status.queues = vec![QueueStatus {
         name: "engine".into(),
         depth: shared.engine.queued_bytes(),
-        capacity: shared.config.memory.commands_queued(),
+        capacity: shared.config.memory.proposal_budget(),
         unit: "bytes".into(),
     }];
     if omit_replicas {
@@ -256,7 +256,7 @@ async fn describe(shared: &Shared, status: &mut GetStatusResponse, omit_replicas
 fn replica(shard: &Shard, raft: &RaftStatus) -> ReplicaStatus {
     let state = shard.reader.status();
     let role = match raft.role {
-        RoleKind::Follower if shard.leadership().is_outside => ReplicaRole::Learner,
+        RoleKind::Follower if shard.leadership().is_non_voter => ReplicaRole::Learner,
         RoleKind::Follower => ReplicaRole::Follower,
         RoleKind::PreCandidate => ReplicaRole::PreCandidate,
         RoleKind::Candidate => ReplicaRole::Candidate,
@@ -288,7 +288,7 @@ fn replica(shard: &Shard, raft: &RaftStatus) -> ReplicaStatus {
         digest_applied: state.applied.index.0,
         marks: shard
             .reader
-            .marks()
+            .digest_history()
             .into_iter()
             .map(|(index, digest)| DigestMark {
                 applied: index.0,
@@ -336,7 +336,7 @@ pub fn disk_status(used: u64, space: &Space, disk: &Disk) -> DiskStatus {
         total_bytes: space.total,
         reserve_bytes: space.reserve(),
         writes_refused: level > DiskLevel::Ok,
-        reusable_bytes: disk.room(),
+        reusable_bytes: disk.reusable_bytes(),
         level: match level {
             DiskLevel::Ok => wire::DiskLevel::Ok,
             DiskLevel::Low => wire::DiskLevel::Low,

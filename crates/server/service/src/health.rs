@@ -6,7 +6,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::v1::{DiskStatus, NodePhase, PeerStatus};
-use quorate_store::node_context::{Lifecycle, SharedCell};
+use quorate_store::node_context::{Lifecycle, NodeContextCell};
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
@@ -24,7 +24,7 @@ pub trait PeerSource: Send + Sync {
 /// The node's health. Cheap to clone.
 #[derive(Clone)]
 pub struct Health {
-    cell: SharedCell,
+    cell: NodeContextCell,
     life: Arc<Lifecycle>,
     peers: Arc<ArcSwapOption<Box<dyn PeerSource>>>,
     disk: Arc<ArcSwap<Option<DiskStatus>>>,
@@ -34,8 +34,8 @@ pub struct Health {
 impl Health {
     /// Creates the health state of a starting node.
     #[must_use]
-    pub fn new(cell: SharedCell) -> Self {
-        let life = cell.life.clone();
+    pub fn new(cell: NodeContextCell) -> Self {
+        let life = cell.lifecycle.clone();
         Self { cell, life, peers: Arc::default(), disk: Arc::default(), warnings: Arc::default() }
     }
 

@@ -16,33 +16,33 @@ use quorate_proto::v1::{
     ScanResponse,
 };
 use quorate_raft::GroupId;
-use quorate_state_machine::{BirthWish, LogTime};
+use quorate_state_machine::{CreationBounds, LogTime};
 use quorate_store::Store;
-use quorate_store::context::{Context, ResponseStream};
+use quorate_store::context::{RequestContext, ResponseStream};
 use quorate_store::forward::CHUNK_HEADER;
-use quorate_store::node_context::{Shared, duration};
+use quorate_store::node_context::{NodeContext, duration};
 use quorate_store::scan::ONLY_SHARD_HEADER;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::middleware::{CallerConnection, Calls, KvOperation};
+use crate::middleware::{CallerConnection, KvOperation, Middleware};
 use writes::ConvertedWrite;
 
 /// The Kv service. Requests fail with STARTING until the node is ready.
 #[derive(Clone)]
 pub struct KvService {
-    middleware: Calls,
+    middleware: Middleware,
 }
 
 impl KvService {
     /// Creates the service.
     #[must_use]
-    pub fn new(middleware: Calls) -> Self {
+    pub fn new(middleware: Middleware) -> Self {
         Self { middleware }
     }
 
     /// The service's middleware, for the [`direct`] fast path.
     #[must_use]
-    pub fn calls(&self) -> &Calls {
+    pub fn middleware(&self) -> &Middleware {
         &self.middleware
     }
 }
@@ -133,7 +133,11 @@ impl KvOperation for GetRequest {
         Some(requested_level(self.read.as_ref()))
     }
 
-    async fn execute(self, store: &Store, context: &Context) -> Result<GetResponse, Failure> {
+    async fn execute(
+        self,
+        store: &Store,
+        context: &RequestContext,
+    ) -> Result<GetResponse, Failure> {
         store.read(context, &self).await
     }
 }
@@ -156,25 +160,25 @@ fn header<T: FromStr, R>(request: &Request<R>, name: &str) -> Option<T> {
 /// The id identifies the client by its address, for the session table's quotas, and is bound to the
 /// authenticated principal.
 fn open_session(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     request: &OpenSessionRequest,
 ) -> OpenSessionResponse {
     let clock = LogTime::from_millis(shared.clocks.median_ms(shared.clock.moment()));
     let shard = shared.engine.shards().get(GroupId(request.shard)).filter(|_| request.shard != 0);
     let applied = shard.map_or(0, |shard| shard.reader.status().log_time);
-    let wish = BirthWish {
+    let wish = CreationBounds {
         not_before: LogTime(request.not_before),
         not_after: LogTime(request.not_after),
     };
-    let id = shared.sessions.mint(clock.max(LogTime(applied)), wish, rand::random());
+    let id = shared.sessions.generate(clock.max(LogTime(applied)), wish, rand::random());
     let key = &shared.rules.session_key;
     let client = key.client(context.caller.as_ref().and_then(|caller| caller.address));
     let client = context.principal.map_or(client, |owner| key.bind(client, &owner));
-    let wire = key.seal(&id, &client);
+    let wire = key.sign(&id, &client);
     OpenSessionResponse {
         session_id: Bytes::copy_from_slice(&wire),
-        born: id.birth().0,
+        born: id.created_at().0,
         ttl: Some(duration(SESSION_TTL)),
     }
 }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use futures::Stream;
 use prost::Message;
-use quorate_auth::{Ask, Caller, Guard, Pass, Rule};
+use quorate_auth::{AccessRule, AuthPermit, AuthRequest, Authorizer, Caller};
 use quorate_bugs::Bugs;
 use quorate_proto::escape;
 use quorate_proto::limits::VALUE_BYTES_CEILING;
@@ -24,12 +24,12 @@ use quorate_proto::v1::{Failure, ReadLevel, Reason};
 use quorate_state_machine::Map;
 use quorate_store::Store;
 use quorate_store::admission::AdmissionPermit;
-use quorate_store::context::{ANONYMOUS, Context, ResponseStream};
+use quorate_store::context::{ANONYMOUS, RequestContext, ResponseStream};
 use quorate_store::metrics::{ServiceMetrics, ShedReason};
 use quorate_store::node_context::{
-    AnswerBudget, DrainGuard, Lifecycle, Shared, SharedCell, duration,
+    DrainGuard, Lifecycle, NodeContext, NodeContextCell, ResponseBudget, duration,
 };
-use quorate_store::outcome::Subject;
+use quorate_store::outcome::OutcomeScope;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Response, Status, Streaming};
@@ -46,8 +46,8 @@ const REJECTION_DELAY: Duration = Duration::from_millis(100);
 
 /// The middleware, shared by all services. Cheap to clone.
 #[derive(Clone)]
-pub struct Calls {
-    cell: Arc<SharedCell>,
+pub struct Middleware {
+    cell: Arc<NodeContextCell>,
     metrics: Arc<ServiceMetrics>,
 }
 
@@ -58,10 +58,10 @@ pub trait Connection: Send + Sync {
     fn begin(&self) -> Box<dyn Send>;
 
     /// Whether the other end has authenticated as a node of the cluster.
-    fn is_of_node(&self) -> bool;
+    fn is_peer(&self) -> bool;
 
     /// Cancelled when the connection should close, which asks its Pipelines to end.
-    fn leaving(&self) -> &CancellationToken;
+    fn closing(&self) -> &CancellationToken;
 }
 
 /// The request extension in which the listener passes the connection.
@@ -70,43 +70,43 @@ pub struct CallerConnection(pub Arc<dyn Connection>);
 
 /// What the listener knows about a request besides its message.
 #[derive(Clone, Copy)]
-pub struct Origin<'a> {
+pub struct RequestOrigin<'a> {
     /// The request headers.
     pub metadata: &'a MetadataMap,
     /// The caller, or `None` if another node forwarded the request.
     pub caller: Option<&'a Arc<Caller>>,
     /// Counts the request if no handler does.
-    pub arrival: Option<&'a Arrival>,
+    pub arrival: Option<&'a RequestTracker>,
 }
 
-impl<'a> Origin<'a> {
+impl<'a> RequestOrigin<'a> {
     fn of<R>(request: &'a Request<R>) -> Self {
         Self::of_parts(request.metadata(), request.extensions())
     }
 
     fn of_parts(metadata: &'a MetadataMap, extensions: &'a Extensions) -> Self {
-        let is_of_node = extensions.get().is_some_and(|it: &CallerConnection| it.0.is_of_node());
+        let is_of_node = extensions.get().is_some_and(|it: &CallerConnection| it.0.is_peer());
         let caller = (!is_of_node).then(|| extensions.get::<Arc<Caller>>().unwrap_or(&ANONYMOUS));
-        Self { metadata, caller, arrival: extensions.get::<Arc<Arrival>>().map(Arc::as_ref) }
+        Self { metadata, caller, arrival: extensions.get::<Arc<RequestTracker>>().map(Arc::as_ref) }
     }
 }
 
-impl Calls {
+impl Middleware {
     /// Creates the middleware. It is usable before the node has opened its storage.
     #[must_use]
-    pub fn new(cell: SharedCell, metrics: Arc<ServiceMetrics>) -> Self {
+    pub fn new(cell: NodeContextCell, metrics: Arc<ServiceMetrics>) -> Self {
         Self { cell: Arc::new(cell), metrics }
     }
 
     /// The lifecycle of the node.
     #[must_use]
     pub fn life(&self) -> &Arc<Lifecycle> {
-        &self.cell.life
+        &self.cell.lifecycle
     }
 
     /// The authorizer.
     #[must_use]
-    pub fn guard(&self) -> &Arc<Guard> {
+    pub fn guard(&self) -> &Arc<Authorizer> {
         &self.cell.guard
     }
 
@@ -117,14 +117,14 @@ impl Calls {
     pub async fn unary<R, T, F>(
         &self,
         request: Request<R>,
-        run: impl FnOnce(Arc<Shared>, Context, R) -> F,
+        run: impl FnOnce(Arc<NodeContext>, RequestContext, R) -> F,
     ) -> Result<Response<T>, Status>
     where
         R: RequestInfo,
         T: Message,
         F: Future<Output = Result<T, Failure>>,
     {
-        let origin = Origin::of(&request);
+        let origin = RequestOrigin::of(&request);
         let mut call = self.begin(None, origin, request.get_ref());
         let (shared, _in_flight) = match self.admit(&mut call, origin, request.get_ref()) {
             Ok(admitted) => admitted,
@@ -146,13 +146,13 @@ impl Calls {
         request: Request<R::Request>,
     ) -> Result<Response<R::Response>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        self.execute(Origin::of_parts(&metadata, &extensions), R::from(request)).await
+        self.execute(RequestOrigin::of_parts(&metadata, &extensions), R::from(request)).await
     }
 
     /// Like [`Self::operation`], for a request that is already converted.
     pub(crate) async fn execute<R: KvOperation>(
         &self,
-        origin: Origin<'_>,
+        origin: RequestOrigin<'_>,
         request: R,
     ) -> Result<Response<R::Response>, Status> {
         let mut call = self.begin(request.read_level(), origin, &request);
@@ -170,7 +170,7 @@ impl Calls {
     /// sent.
     pub async fn pipelined<R: KvOperation>(
         &self,
-        context: Context,
+        context: RequestContext,
         request: R,
     ) -> (Result<R::Response, Failure>, Option<Arc<DrainGuard>>) {
         let mut call = self.call(request.read_level(), context, &request);
@@ -201,7 +201,7 @@ impl Calls {
     /// Counts and reports a pipelined operation that its stream has rejected.
     pub fn reject_pipelined<R: KvOperation>(
         &self,
-        context: &Context,
+        context: &RequestContext,
         request: &R,
         failure: Failure,
     ) -> Failure {
@@ -210,8 +210,8 @@ impl Calls {
 
     /// The budget for unread responses; `None` until storage is open.
     #[must_use]
-    pub fn answers(&self) -> Option<Arc<dyn AnswerBudget>> {
-        Some(self.cell.get()?.answers.clone())
+    pub fn answers(&self) -> Option<Arc<dyn ResponseBudget>> {
+        Some(self.cell.get()?.response_budget.clone())
     }
 
     /// The active seeded bugs.
@@ -240,7 +240,7 @@ impl Calls {
     pub async fn bidi_stream<R, T, S>(
         &self,
         request: Request<Streaming<R>>,
-        run: impl FnOnce(Context, Streaming<R>) -> S,
+        run: impl FnOnce(RequestContext, Streaming<R>) -> S,
     ) -> Result<Response<ResponseStream<T>>, Status>
     where
         R: RequestInfo + Default,
@@ -248,7 +248,7 @@ impl Calls {
         S: Stream<Item = Result<T, Failure>> + Send + 'static,
     {
         // No message has arrived yet, so the stream is checked like an empty one.
-        let mut call = self.begin(None, Origin::of(&request), &R::default());
+        let mut call = self.begin(None, RequestOrigin::of(&request), &R::default());
         if let Err(failure) = self.enter(&mut call, &R::default()) {
             return Err(call.reject(request, failure).await);
         }
@@ -267,7 +267,7 @@ impl Calls {
         &self,
         level: ReadLevel,
         request: Request<R>,
-        run: impl FnOnce(Arc<Shared>, Context, Option<AdmissionPermit>, R) -> F,
+        run: impl FnOnce(Arc<NodeContext>, RequestContext, Option<AdmissionPermit>, R) -> F,
     ) -> Result<Response<ResponseStream<T>>, Status>
     where
         R: RequestInfo,
@@ -275,7 +275,7 @@ impl Calls {
         S: Stream<Item = Result<T, Failure>> + Send + 'static,
         F: Future<Output = Result<S, Failure>>,
     {
-        let origin = Origin::of(&request);
+        let origin = RequestOrigin::of(&request);
         let mut call = self.begin(Some(level), origin, request.get_ref());
         let (shared, (guard, permit)) = match self.admit(&mut call, origin, request.get_ref()) {
             Ok(admitted) => admitted,
@@ -294,14 +294,14 @@ impl Calls {
     pub async fn in_any_phase<R, T, F>(
         &self,
         request: Request<R>,
-        run: impl FnOnce(Option<Arc<Shared>>, R) -> F,
+        run: impl FnOnce(Option<Arc<NodeContext>>, R) -> F,
     ) -> Result<Response<T>, Status>
     where
         R: RequestInfo,
         T: Message,
         F: Future<Output = Result<T, Failure>>,
     {
-        let mut call = self.begin(None, Origin::of(&request), request.get_ref());
+        let mut call = self.begin(None, RequestOrigin::of(&request), request.get_ref());
         let allowed = self.authorize(&mut call, request.get_ref());
         let features = request.get_ref().required_features();
         if let Err(failure) = allowed.and_then(|()| check_features(features)) {
@@ -316,23 +316,28 @@ impl Calls {
     fn begin<R: RequestInfo>(
         &self,
         level: Option<ReadLevel>,
-        origin: Origin<'_>,
+        origin: RequestOrigin<'_>,
         request: &R,
     ) -> ActiveRequest {
         if let Some(arrival) = origin.arrival {
             arrival.handled.store(true, Ordering::Relaxed);
         }
-        self.call(level, Context::of_caller(origin.metadata, origin.caller.cloned()), request)
+        self.call(
+            level,
+            RequestContext::of_caller(origin.metadata, origin.caller.cloned()),
+            request,
+        )
     }
 
     fn call<R: RequestInfo>(
         &self,
         level: Option<ReadLevel>,
-        context: Context,
+        context: RequestContext,
         request: &R,
     ) -> ActiveRequest {
         let (method, scope, middleware) = (R::METHOD, request.outcome_scope(), self.clone());
-        let (code, reason, pass) = (Code::Cancelled as i32, Reason::Unspecified, Pass::default());
+        let (code, reason, pass) =
+            (Code::Cancelled as i32, Reason::Unspecified, AuthPermit::default());
         ActiveRequest {
             context,
             method,
@@ -353,9 +358,9 @@ impl Calls {
         request: &R,
     ) -> Result<(), Failure> {
         let Some(caller) = &call.context.caller else { return Ok(()) };
-        let pass = self.cell.guard.admit(Ask {
+        let pass = self.cell.guard.admit(AuthRequest {
             caller,
-            rule: Rule::of(call.method),
+            rule: AccessRule::of(call.method),
             request: request.permissions(),
             request_id: &call.context.request_id,
             map_epoch: self.cell.map_epoch(),
@@ -370,9 +375,9 @@ impl Calls {
     fn admit<R: RequestInfo>(
         &self,
         call: &mut ActiveRequest,
-        origin: Origin<'_>,
+        origin: RequestOrigin<'_>,
         request: &R,
-    ) -> Result<(Arc<Shared>, InFlightGuards), Failure> {
+    ) -> Result<(Arc<NodeContext>, InFlightGuards), Failure> {
         let (shared, in_flight) = self.enter(call, request)?;
         if let Some(arrival) = origin.arrival {
             // A request is admitted only once, so the cell is empty.
@@ -387,10 +392,10 @@ impl Calls {
         &self,
         call: &mut ActiveRequest,
         request: &R,
-    ) -> Result<(Arc<Shared>, InFlightGuards), Failure> {
+    ) -> Result<(Arc<NodeContext>, InFlightGuards), Failure> {
         self.authorize(call, request)?;
         let ActiveRequest { method, level, ref context, .. } = *call;
-        let guard = Arc::new(self.cell.life.call());
+        let guard = Arc::new(self.cell.lifecycle.call());
         let shared = self.check_phase(level)?;
         check_features(request.required_features())?;
         match shared.admission.admit(method, context, request.held_bytes()) {
@@ -402,10 +407,10 @@ impl Calls {
         }
     }
 
-    fn check_phase(&self, level: Option<ReadLevel>) -> Result<Arc<Shared>, Failure> {
+    fn check_phase(&self, level: Option<ReadLevel>) -> Result<Arc<NodeContext>, Failure> {
         match level {
             // A draining node rejects even stale reads, which would delay it and then be cut off.
-            Some(ReadLevel::Stale) if !self.cell.life.refuses() => self.cell.open(),
+            Some(ReadLevel::Stale) if !self.cell.lifecycle.refuses() => self.cell.open(),
             _ => self.cell.serving(),
         }
     }
@@ -416,7 +421,7 @@ type InFlightGuards = (Arc<DrainGuard>, Option<AdmissionPermit>);
 
 /// Tracks a client request from its arrival. If no handler ever sees the request, because it is
 /// rejected by the listener, malformed, unknown or abandoned, it is counted when this is dropped.
-pub struct Arrival {
+pub struct RequestTracker {
     metrics: Arc<ServiceMetrics>,
     /// `None` if the method is unknown.
     method: Option<Method>,
@@ -428,7 +433,7 @@ pub struct Arrival {
     guard: OnceLock<Arc<DrainGuard>>,
 }
 
-impl Arrival {
+impl RequestTracker {
     /// Starts tracking a request, or returns `None` if `path` is not in the client API. The result
     /// belongs in the request's extensions.
     #[must_use]
@@ -456,7 +461,7 @@ impl Arrival {
     }
 }
 
-impl Drop for Arrival {
+impl Drop for RequestTracker {
     fn drop(&mut self) {
         if *self.handled.get_mut() {
             return;
@@ -471,14 +476,14 @@ impl Drop for Arrival {
 
 /// A request in flight. It is counted on drop, as CANCELLED unless it has finished.
 struct ActiveRequest {
-    context: Context,
+    context: RequestContext,
     method: Method,
     level: Option<ReadLevel>,
-    scope: Subject,
-    middleware: Calls,
+    scope: OutcomeScope,
+    middleware: Middleware,
     code: i32,
     reason: Reason,
-    pass: Pass,
+    pass: AuthPermit,
     /// Whether a principal's limit or the audit log rejected the request.
     is_limited: bool,
 }

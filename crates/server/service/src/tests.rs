@@ -28,9 +28,9 @@ use quorate_config::{Environment, Key, Layers, resolve};
 use quorate_multiraft::MapCell;
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::testing::TEST_LIMITS;
-use quorate_multiraft::{BARRIER_MAX, Engine, EngineMetrics, FatalHook, Outbox, Parts};
+use quorate_multiraft::{Engine, EngineMetrics, EngineOptions, FatalHook, Outbox, SYNC_TIMEOUT};
 use quorate_multiraft::{create_replicas, replica_init};
-use quorate_placement::{Founding, first_map};
+use quorate_placement::{BootstrapConfig, first_map};
 use quorate_proto::v1::kv_server::{Kv, KvServer};
 use quorate_proto::v1::{
     ClusterMap, Failure, GetRequest, MapNode, NodePhase, OpenSessionRequest, Outcome, PutRequest,
@@ -38,15 +38,15 @@ use quorate_proto::v1::{
 };
 use quorate_proto::version::FEATURE_LEVEL;
 use quorate_raft::{GroupId, NodeId};
-use quorate_state_machine::{LogTime, Map, SessionId, SessionKey, SessionMint, voters_of};
+use quorate_state_machine::{LogTime, Map, SessionId, SessionIdGenerator, SessionKey, voters_of};
 use quorate_storage::{Database, DatabaseOptions, DeltaBudget, LogBackend, RecordLog};
 use quorate_store::Store;
-use quorate_store::admission::Admissions;
-use quorate_store::context::{Context, HOPS_MAX};
+use quorate_store::admission::AdmissionControl;
+use quorate_store::context::{HOPS_MAX, RequestContext};
 use quorate_store::forward::Forwarder;
 use quorate_store::metrics::ServiceMetrics;
-use quorate_store::node_context::{AnswerBudget, Shared, SharedCell};
-use quorate_store::pinned_leaders::Transfers;
+use quorate_store::node_context::{NodeContext, NodeContextCell, ResponseBudget};
+use quorate_store::pinned_leaders::PinnedLeaders;
 use quorate_store::routing;
 use quorate_store::scan::merge_scripted;
 use quorate_store::validate::RequestRules;
@@ -58,7 +58,7 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Server;
 
 use super::kv::KvService;
-use crate::middleware::Calls;
+use crate::middleware::Middleware;
 
 const CLUSTER: [u8; 16] = [7; 16];
 const SESSION_KEY: SessionKey = SessionKey::from_bytes([7; 32]);
@@ -78,21 +78,21 @@ impl Default for TestBudget {
     }
 }
 
-impl AnswerBudget for TestBudget {
-    fn take(&self, bytes: u64) -> bool {
+impl ResponseBudget for TestBudget {
+    fn try_reserve(&self, bytes: u64) -> bool {
         let used = self.used.fetch_add(bytes, Ordering::SeqCst) + bytes;
         let fits = used <= self.limit.load(Ordering::SeqCst);
         if !fits {
-            self.give_back(bytes);
+            self.release(bytes);
         }
         fits
     }
 
-    fn give_back(&self, bytes: u64) {
+    fn release(&self, bytes: u64) {
         self.used.fetch_sub(bytes, Ordering::SeqCst);
     }
 
-    fn refused(&self) {}
+    fn record_rejection(&self) {}
 }
 
 /// Peers that receive nothing.
@@ -111,7 +111,7 @@ fn holder(address: &str) -> MapNode {
 
 /// A map with this number of shards, each with a replica on every one of these nodes.
 fn map_of(holders: Vec<MapNode>, shards: u64) -> ClusterMap {
-    first_map(&Founding {
+    first_map(&BootstrapConfig {
         cluster_id: CLUSTER,
         cluster_name: "quorate".into(),
         shards,
@@ -123,9 +123,9 @@ fn map_of(holders: Vec<MapNode>, shards: u64) -> ClusterMap {
 
 /// Node 1 of a map holds the one replica of its one shard; the others pass everything on to it.
 struct Node {
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
     kv: KvService,
-    orders: mpsc::Receiver<quorate_multiraft::SnapshotOrder>,
+    orders: mpsc::Receiver<quorate_multiraft::SnapshotRequest>,
     dir: tempfile::TempDir,
 }
 
@@ -135,7 +135,7 @@ impl Node {
     }
 
     /// A node of a map in which each of `holders` has a replica of the shard, with another engine.
-    fn with(id: u64, holders: Vec<MapNode>, change: impl FnOnce(&mut Parts)) -> Self {
+    fn with(id: u64, holders: Vec<MapNode>, change: impl FnOnce(&mut EngineOptions)) -> Self {
         Self::of_shards(id, holders, 1, change)
     }
 
@@ -144,7 +144,7 @@ impl Node {
         id: u64,
         holders: Vec<MapNode>,
         shards: u64,
-        change: impl FnOnce(&mut Parts),
+        change: impl FnOnce(&mut EngineOptions),
     ) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let flags = BTreeMap::from([(Key::DataDir, dir.path().display().to_string())]);
@@ -158,7 +158,7 @@ impl Node {
         let budget = Arc::new(DeltaBudget::new(config.memory.delta));
         let (map, metrics) = (MapCell::default(), Arc::new(ServiceMetrics::unregistered()));
         let (snapshots, orders) = mpsc::channel(1);
-        let mut parts = Parts {
+        let mut parts = EngineOptions {
             node: config.node_id,
             seed: 1,
             raft: quorate_raft::Config::default(),
@@ -170,7 +170,7 @@ impl Node {
             snapshots,
             metrics: Arc::new(EngineMetrics::unregistered()),
             fatal: FatalHook(|error| panic!("the storage failed: {error}")),
-            barrier_max: BARRIER_MAX,
+            sync_timeout: SYNC_TIMEOUT,
         };
         change(&mut parts);
         let engine = Engine::start(parts).expect("an engine");
@@ -183,36 +183,36 @@ impl Node {
         });
         create_replicas(&sled, &budget, &engine, NodeId(id), replicas.collect())
             .expect("its replicas");
-        let cell = SharedCell::default();
-        let shared = Arc::new(Shared {
+        let cell = NodeContextCell::default();
+        let shared = Arc::new(NodeContext {
             node: config.node_id,
             cluster_id: CLUSTER.to_vec().into(),
             engine,
             map,
-            forward: Forwarder::new(Box::new(|_, _| true), Default::default()),
-            departs: Box::new(|_| false),
+            forwarder: Forwarder::new(Box::new(|_, _| true), Default::default()),
+            is_draining: Box::new(|_| false),
             read_threads: Arc::new(Semaphore::new(16)),
             scan_threads: Arc::new(Semaphore::new(SCAN_THREADS)),
-            sessions: SessionMint::new(id),
+            sessions: SessionIdGenerator::new(id),
             budget,
             rules: RequestRules {
                 value_bytes_max: config.max_value_size.0,
                 session_key: SESSION_KEY,
             },
             metrics,
-            admission: Admissions::new(config.memory.requests_held()),
-            answers: Arc::new(TestBudget::default()),
-            life: cell.life.clone(),
-            transfers: Transfers::default(),
+            admission: AdmissionControl::new(config.memory.admission_budget()),
+            response_budget: Arc::new(TestBudget::default()),
+            lifecycle: cell.lifecycle.clone(),
+            pinned_leaders: PinnedLeaders::default(),
             disk: Arc::default(),
             damaged: Mutex::default(),
             clock: Clock,
             clocks: Arc::default(),
             config,
         });
-        shared.life.enter(NodePhase::Ready, "");
+        shared.lifecycle.enter(NodePhase::Ready, "");
         cell.set(shared.clone());
-        let kv = KvService::new(Calls::new(cell, shared.metrics.clone()));
+        let kv = KvService::new(Middleware::new(cell, shared.metrics.clone()));
         Self { shared, kv, orders, dir }
     }
 
@@ -238,36 +238,36 @@ impl Node {
 }
 
 /// The service over a node's engine with another core.
-fn changed(node: &Node, change: impl FnOnce(&mut Shared)) -> KvService {
+fn changed(node: &Node, change: impl FnOnce(&mut NodeContext)) -> KvService {
     let shared = &node.shared;
-    let cell = SharedCell::default();
-    let mut changed = Shared {
+    let cell = NodeContextCell::default();
+    let mut changed = NodeContext {
         config: shared.config.clone(),
         node: shared.node,
         cluster_id: shared.cluster_id.clone(),
         engine: shared.engine.clone(),
         map: shared.map.clone(),
-        forward: Forwarder::new(Box::new(|_, _| true), Default::default()),
-        departs: Box::new(|_| false),
+        forwarder: Forwarder::new(Box::new(|_, _| true), Default::default()),
+        is_draining: Box::new(|_| false),
         read_threads: shared.read_threads.clone(),
         scan_threads: shared.scan_threads.clone(),
-        sessions: SessionMint::new(shared.node.0),
+        sessions: SessionIdGenerator::new(shared.node.0),
         budget: shared.budget.clone(),
         rules: shared.rules,
         metrics: shared.metrics.clone(),
-        admission: Admissions::new(u64::MAX),
-        answers: shared.answers.clone(),
-        life: cell.life.clone(),
-        transfers: Transfers::default(),
+        admission: AdmissionControl::new(u64::MAX),
+        response_budget: shared.response_budget.clone(),
+        lifecycle: cell.lifecycle.clone(),
+        pinned_leaders: PinnedLeaders::default(),
         disk: Arc::default(),
         damaged: Mutex::default(),
         clock: Clock,
         clocks: shared.clocks.clone(),
     };
-    changed.life.enter(NodePhase::Ready, "");
+    changed.lifecycle.enter(NodePhase::Ready, "");
     change(&mut changed);
     cell.set(Arc::new(changed));
-    KvService::new(Calls::new(cell, shared.metrics.clone()))
+    KvService::new(Middleware::new(cell, shared.metrics.clone()))
 }
 
 /// A server, which ends with its test.
@@ -297,10 +297,10 @@ async fn served_and_asked() -> (Node, Node, Serving) {
 type Messages = BoxStream<'static, Result<ScanResponse, Failure>>;
 
 /// The context of a call with this time-out, in its wire form.
-fn context(timeout: &str) -> Context {
+fn context(timeout: &str) -> RequestContext {
     let mut metadata = MetadataMap::new();
     metadata.insert("grpc-timeout", timeout.parse().expect("ascii"));
-    Context::of(&metadata)
+    RequestContext::of(&metadata)
 }
 
 /// Runs a test on a node by itself.
@@ -351,8 +351,11 @@ fn scans_that_nobody_reads_hold_no_thread_and_end_their_page_in_time() {
         let whole = page(node.scan("10S", ScanRequest::default()).await).await;
         assert_eq!((whole.0.len(), whole.1.next_page_token.len()), (keys.len(), 0));
         tokio::task::spawn_blocking(|| {}).await.expect("it runs");
-        assert!(node.shared.life.calls() >= unread.len(), "no thread was free until a scan ended");
-        until("the unread scans expire", || node.shared.life.calls() == 0).await;
+        assert!(
+            node.shared.lifecycle.in_flight() >= unread.len(),
+            "no thread was free until a scan ended"
+        );
+        until("the unread scans expire", || node.shared.lifecycle.in_flight() == 0).await;
         for scan in unread {
             let (mut found, last) = page(scan).await;
             assert!(!found.is_empty() && found.len() < keys.len(), "{} rows", found.len());
@@ -479,7 +482,7 @@ fn a_scan_through_another_node_is_the_same_scan() {
 
         // It is not read until its time is up: the page ends, and the next one continues after it.
         let unread = asked.scan("3S", all()).await;
-        until("the unread scan expires", || asked.shared.life.calls() == 0).await;
+        until("the unread scan expires", || asked.shared.lifecycle.in_flight() == 0).await;
         let (mut found, last) = page(unread).await;
         assert!(!found.is_empty() && found.len() < keys.len(), "{} rows", found.len());
         let rest = ScanRequest { page_token: last.next_page_token, ..all() };
@@ -556,11 +559,11 @@ fn a_node_without_a_replica_goes_round_a_node_that_does_not_answer() {
         assert_eq!(routing::other_replicas(&asked.shared, &owner).last(), Some(&silent_id));
         put("b", long, None).await.expect("it is written");
         // Without that memory, a read and a write of a session go on after their share of the time.
-        asked.shared.forward.leaders.record_success(NodeId(3), None);
-        asked.shared.forward.leaders.record_success(NodeId(4), None);
+        asked.shared.forwarder.leaders.record_success(NodeId(3), None);
+        asked.shared.forwarder.leaders.record_success(NodeId(4), None);
         put("c", long, Some(1)).await.expect("it is written");
-        asked.shared.forward.leaders.record_success(NodeId(3), None);
-        asked.shared.forward.leaders.record_success(NodeId(4), None);
+        asked.shared.forwarder.leaders.record_success(NodeId(3), None);
+        asked.shared.forwarder.leaders.record_success(NodeId(4), None);
         let get = GetRequest { key: Bytes::from_static(b"c"), ..GetRequest::default() };
         assert!(asked.kv.get(Request::new(get)).await.expect("an answer").get_ref().found);
         server.abort();

@@ -44,10 +44,10 @@ use quorate_storage::{RowKey, RowKind};
 use super::{
     codec::{RowReader, put_varint},
     command::PrincipalTag,
-    error::Damaged,
+    error::DecodeError,
     log_time::LogTime,
     operation::{NotANumber, OperationResult},
-    response::Done,
+    response::WriteResult,
 };
 use crate::{session_id::SessionId, session_key::ClientTag};
 
@@ -151,11 +151,11 @@ pub enum CachedOutcome {
     /// The write was rejected and changed nothing.
     NotANumber(NotANumber),
     /// The write was evaluated.
-    Completed(Done),
+    Completed(WriteResult),
 }
 
-impl From<Result<Done, NotANumber>> for CachedOutcome {
-    fn from(decided: Result<Done, NotANumber>) -> Self {
+impl From<Result<WriteResult, NotANumber>> for CachedOutcome {
+    fn from(decided: Result<WriteResult, NotANumber>) -> Self {
         match decided {
             Ok(done) => Self::Completed(done),
             Err(why) => Self::NotANumber(why),
@@ -169,13 +169,13 @@ pub fn response_key(session: &SessionId, sequence: u64) -> RowKey {
 }
 
 /// Decodes the session and sequence from a row key.
-pub fn decode_response_key(key: &RowKey) -> Result<(SessionId, u64), Damaged> {
+pub fn decode_response_key(key: &RowKey) -> Result<(SessionId, u64), DecodeError> {
     let parts = || {
         let (id, sequence) = key.key().split_at_checked(SESSION_ID_BYTES)?;
         Some((SessionId::from_slice(id)?, u64::from_be_bytes(sequence.try_into().ok()?)))
     };
     parts().ok_or_else(|| {
-        Damaged::new("the key of a session row", "it is not a session id and a sequence")
+        DecodeError::new("the key of a session row", "it is not a session id and a sequence")
     })
 }
 
@@ -186,7 +186,7 @@ impl CachedResponse {
     }
 
     /// Decodes a row. Never panics on arbitrary input.
-    pub fn decode(row: Bytes) -> Result<Self, Damaged> {
+    pub fn decode(row: Bytes) -> Result<Self, DecodeError> {
         let mut reader = RowReader::new(row, "a session row");
         let format = reader.u8()?;
         if !(FORMAT_1..=FORMAT_3).contains(&format) {
@@ -266,7 +266,7 @@ pub(super) fn encode_row(
     out
 }
 
-fn decode_not_a_number(reader: &mut RowReader) -> Result<NotANumber, Damaged> {
+fn decode_not_a_number(reader: &mut RowReader) -> Result<NotANumber, DecodeError> {
     let operation = reader.varint()? as usize;
     let overflow = match reader.u8()? {
         0 => false,
@@ -276,7 +276,7 @@ fn decode_not_a_number(reader: &mut RowReader) -> Result<NotANumber, Damaged> {
     Ok(NotANumber { operation, overflow })
 }
 
-fn decode_write_result(reader: &mut RowReader, applied: bool) -> Result<Done, Damaged> {
+fn decode_write_result(reader: &mut RowReader, applied: bool) -> Result<WriteResult, DecodeError> {
     let index = reader.varint()?;
     let log_time = LogTime(reader.u64()?);
     let count = reader.varint()?;
@@ -285,5 +285,5 @@ fn decode_write_result(reader: &mut RowReader, applied: bool) -> Result<Done, Da
     for _ in 0..count {
         results.push(OperationResult::decode(reader, index, log_time)?);
     }
-    Ok(Done { applied, replayed: true, index, log_time, results })
+    Ok(WriteResult { applied, replayed: true, index, log_time, results })
 }

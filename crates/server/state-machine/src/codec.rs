@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::error::Damaged;
+use super::error::DecodeError;
 
 /// Appends `value` as a LEB128 variable-length integer, 1 to 10 bytes.
 pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
@@ -35,11 +35,11 @@ impl RowReader {
     }
 
     /// Returns a corruption error for this row.
-    pub(super) fn damaged(&self, detail: &'static str) -> Damaged {
-        Damaged::new(self.what, detail)
+    pub(super) fn damaged(&self, detail: &'static str) -> DecodeError {
+        DecodeError::new(self.what, detail)
     }
 
-    fn take(&mut self, len: usize) -> Result<Bytes, Damaged> {
+    fn take(&mut self, len: usize) -> Result<Bytes, DecodeError> {
         if self.rest.len() < len {
             return Err(self.damaged("it is truncated"));
         }
@@ -47,24 +47,24 @@ impl RowReader {
     }
 
     /// Reads one byte.
-    pub(super) fn u8(&mut self) -> Result<u8, Damaged> {
+    pub(super) fn u8(&mut self) -> Result<u8, DecodeError> {
         Ok(self.take(1)?[0])
     }
 
     /// Reads a little-endian `u64`.
-    pub(super) fn u64(&mut self) -> Result<u64, Damaged> {
+    pub(super) fn u64(&mut self) -> Result<u64, DecodeError> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
     /// Reads `N` bytes.
-    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], Damaged> {
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let mut array = [0; N];
         array.copy_from_slice(&self.take(N)?);
         Ok(array)
     }
 
     /// Reads a LEB128 integer. Only the shortest form is accepted, so that encodings are canonical.
-    pub(super) fn varint(&mut self) -> Result<u64, Damaged> {
+    pub(super) fn varint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0u64;
         for shift in (0..70).step_by(7) {
             let byte = self.u8()?;
@@ -84,7 +84,7 @@ impl RowReader {
     }
 
     /// Reads a length-prefixed byte string without copying it.
-    pub(super) fn bytes(&mut self) -> Result<Bytes, Damaged> {
+    pub(super) fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         let len = self.varint()?;
         let len = usize::try_from(len).map_err(|_| self.damaged("a length is too large"))?;
         self.take(len)
@@ -96,7 +96,7 @@ impl RowReader {
     }
 
     /// Succeeds if no bytes remain.
-    pub(super) fn end(self) -> Result<(), Damaged> {
+    pub(super) fn end(self) -> Result<(), DecodeError> {
         if self.rest.is_empty() { Ok(()) } else { Err(self.damaged("it has trailing bytes")) }
     }
 }

@@ -13,7 +13,7 @@ use quorate_proto::raft::v1::{
 use quorate_proto::v1::{ClusterMap, Condition, MapChange, condition::Expect};
 use quorate_proto::version::{AUTH_LEVEL, SHAPE_LEVEL, feature_level};
 
-use crate::error::{ApplyError, Damaged};
+use crate::error::{ApplyError, DecodeError};
 use crate::operation::dispatch;
 
 pub use quorate_proto::raft::v1::{CommandOperation, command_operation::Kind};
@@ -86,7 +86,7 @@ pub fn encode_swap(key: Bytes, revision: u64, value: Bytes) -> Bytes {
 
 /// Sets the principal that owns the command's session. Does nothing without a session. Requires
 /// cluster version [`AUTH_LEVEL`].
-pub fn give_principal(command: &mut Command, principal: &PrincipalTag) {
+pub fn set_principal(command: &mut Command, principal: &PrincipalTag) {
     if command.session.is_none() {
         return;
     }
@@ -103,7 +103,7 @@ pub fn give_principal(command: &mut Command, principal: &PrincipalTag) {
 /// # Panics
 /// If the command has no older form, because older nodes would stop their replicas on it. Callers
 /// must reject such requests as unsupported first.
-pub fn fit(command: &mut Command, cluster_version: u32) {
+pub fn downgrade_to(command: &mut Command, cluster_version: u32) {
     let level = command.feature_level;
     // A principal proves the cluster version, even if this node's map is stale.
     if level <= cluster_version.max(BASE_LEVEL)
@@ -131,8 +131,9 @@ pub fn encode(command: &mut Command, shard: u64, shard_epoch: u64) -> Bytes {
 
 /// Decodes a command without copying its byte strings.
 pub(crate) fn decode(index: u64, payload: Bytes) -> Result<Command, ApplyError> {
-    let command = Command::decode(payload)
-        .map_err(|error| Damaged::new("a command entry", format!("at index {index}: {error}")))?;
+    let command = Command::decode(payload).map_err(|error| {
+        DecodeError::new("a command entry", format!("at index {index}: {error}"))
+    })?;
     if command.version != COMMAND_VERSION {
         return Err(ApplyError::unknown(
             index,

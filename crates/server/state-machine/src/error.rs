@@ -6,16 +6,16 @@ use thiserror::Error;
 /// Stored bytes that do not decode.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{what} is damaged: {detail}")]
-pub struct Damaged {
+pub struct DecodeError {
     what: &'static str,
     detail: String,
 }
 
-impl Damaged {
+impl DecodeError {
     /// Creates an error for the stored item `what`.
     #[must_use]
-    pub fn new(what: &'static str, detail: impl Into<String>) -> Damaged {
-        Damaged { what, detail: detail.into() }
+    pub fn new(what: &'static str, detail: impl Into<String>) -> DecodeError {
+        DecodeError { what, detail: detail.into() }
     }
 }
 
@@ -36,7 +36,7 @@ pub enum ApplyError {
     },
     /// The entry or a row that it needs does not decode.
     #[error(transparent)]
-    Damaged(#[from] Damaged),
+    Damaged(#[from] DecodeError),
     /// Storage failed, which affects the whole node.
     #[error(transparent)]
     Storage(StorageError),
@@ -53,7 +53,7 @@ impl From<StorageError> for ApplyError {
     /// of the whole database.
     fn from(error: StorageError) -> ApplyError {
         if error.is_damage() && !error.is_fatal() {
-            Damaged::new("the state of the replica", error.to_string()).into()
+            DecodeError::new("the state of the replica", error.to_string()).into()
         } else {
             Self::Storage(error)
         }

@@ -15,11 +15,11 @@ use super::{
     error::ApplyError,
     log_time::LogTime,
     operation::{
-        EvalContext, Mutation, NotANumber, OperationResult, Previous, ReadValue, ResponseBudget,
-        dispatch,
+        EvalContext, Mutation, NotANumber, OperationResult, PreviousValue, ReadValue,
+        ResponseBudget, dispatch,
     },
     record::Record,
-    response::{Done, Refusal},
+    response::{Rejection, WriteResult},
     rows::RowTransaction,
 };
 
@@ -36,12 +36,12 @@ pub struct EntryPosition {
 ///
 /// # Errors
 /// [`ApplyError::UnknownFeature`] for a feature of a newer version, which this one must not skip.
-pub fn check_write(write: &Write, index: u64) -> Result<Result<(), Refusal>, ApplyError> {
+pub fn check_write(write: &Write, index: u64) -> Result<Result<(), Rejection>, ApplyError> {
     let unknown = |what: &str, at: usize| ApplyError::UnknownFeature {
         index,
         detail: format!("operation {at} of the write has an unknown {what}"),
     };
-    let malformed = |detail: String| Ok(Err(Refusal::Malformed { detail }));
+    let malformed = |detail: String| Ok(Err(Rejection::Malformed { detail }));
     if write.operations.is_empty() {
         return malformed("it has no operations".to_owned());
     }
@@ -76,7 +76,7 @@ pub fn execute(
     entry: EntryPosition,
     rows: &mut impl RowTransaction,
     bugs: Bugs,
-) -> Result<Result<Done, NotANumber>, ApplyError> {
+) -> Result<Result<WriteResult, NotANumber>, ApplyError> {
     let mut steps = Vec::with_capacity(write.operations.len());
     for operation in &write.operations {
         let mut step = PendingOperation::read(operation, rows)?;
@@ -111,7 +111,13 @@ pub fn execute(
     for (step, result) in steps.into_iter().zip(&mut results) {
         step.apply(entry, result, rows)?;
     }
-    Ok(Ok(Done { applied, replayed: false, index: entry.index, log_time: entry.log_time, results }))
+    Ok(Ok(WriteResult {
+        applied,
+        replayed: false,
+        index: entry.index,
+        log_time: entry.log_time,
+        results,
+    }))
 }
 
 /// An operation, the state of its key before the write, and the change to make.
@@ -151,7 +157,7 @@ impl<'a> PendingOperation<'a> {
         if self.operation.kind.as_ref().is_some_and(|kind| dispatch(kind, |op| op.is_read())) {
             result.read = ReadValue::Omitted;
         } else if self.operation.return_previous {
-            result.previous = Some(Previous {
+            result.previous = Some(PreviousValue {
                 value: budget.take(&record.value),
                 revision: record.revision,
                 create_revision: record.create_revision,

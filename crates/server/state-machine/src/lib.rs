@@ -45,18 +45,18 @@ mod summary;
 #[cfg(test)]
 mod tests;
 
-pub use error::{ApplyError, Damaged};
+pub use error::{ApplyError, DecodeError};
 pub use execute::check_write;
-pub use log_time::{FROM_MEDIAN_MAX_MS, LogTime, median, next_stamp};
-pub use machine::{Applied, Ownership, StateMachine};
+pub use log_time::{CLOCK_SKEW_MAX_MS, LogTime, median, next_stamp};
+pub use machine::{AppliedEntry, Ownership, StateMachine};
 pub use map::{Map, voters_of};
 pub use map_state::rows_of_map;
-pub use operation::{NotANumber, OperationResult, Previous, ReadValue};
+pub use operation::{NotANumber, OperationResult, PreviousValue, ReadValue};
 pub use record::Record;
-pub use response::{Done, Full, Refusal, WriteAnswer};
-pub use row_kind::{inherit_sessions, meta::Seal, row_destination, session::Remembered};
+pub use response::{CommandResponse, Rejection, SessionLimitExceeded, WriteResult};
+pub use row_kind::{inherited_rows, meta::Seal, row_destination, session::ResponseSummary};
 pub use rows::{MemoryRows, RowTransaction};
-pub use session_id::{BirthWish, SessionId, SessionMint, WriteKey};
-pub use session_key::{ClientTag, SessionKey, WireSessionId};
+pub use session_id::{CreationBounds, SessionId, SessionIdGenerator, WriteKey};
+pub use session_key::{ClientTag, SessionKey, SignedSessionId};
 pub use sessions::SessionLimits;
-pub use summary::{ActionBrief, CommandBrief, OperationBrief};
+pub use summary::{ActionSummary, CommandSummary, OperationSummary};

@@ -8,7 +8,7 @@ use std::fmt;
 
 /// The largest distance of a stamp from the median of the voters' clocks, in milliseconds. A clock
 /// that is further from the median than this is reported as wrong.
-pub const FROM_MEDIAN_MAX_MS: u64 = 500;
+pub const CLOCK_SKEW_MAX_MS: u64 = 500;
 
 /// Unix milliseconds << 16 | a logical counter, which carries into the milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -56,8 +56,8 @@ impl fmt::Display for LogTime {
 pub fn next_stamp(last: LogTime, own_ms: u64, voter_clocks_ms: &mut [u64]) -> LogTime {
     let now_ms = match median(voter_clocks_ms) {
         Some(median) => own_ms.clamp(
-            median.saturating_sub(FROM_MEDIAN_MAX_MS),
-            median.saturating_add(FROM_MEDIAN_MAX_MS),
+            median.saturating_sub(CLOCK_SKEW_MAX_MS),
+            median.saturating_add(CLOCK_SKEW_MAX_MS),
         ),
         None => own_ms,
     };

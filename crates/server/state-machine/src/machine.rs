@@ -17,11 +17,11 @@ use quorate_storage::{RowKey, RowKind, ShardSpan, ShardStore, StorageError};
 use super::{
     cached_response::{CachedOutcome, Fingerprint},
     command::{self, DIGEST_LEVEL, PrincipalTag},
-    error::{ApplyError, Damaged},
+    error::{ApplyError, DecodeError},
     execute::{self, EntryPosition},
     log_time::LogTime,
     map_state::MapState,
-    response::{Done, Refusal, WriteAnswer},
+    response::{CommandResponse, Rejection, WriteResult},
     row_kind::{ShardState, meta::Seal, rows_to_load},
     rows::RowTransaction,
     sessions::{SessionCheck, SessionLimits, SessionRequest, SessionTable},
@@ -40,13 +40,13 @@ pub struct Ownership {
 }
 
 impl Ownership {
-    fn sealed(&self) -> WriteAnswer {
-        WriteAnswer::Refused(self.wrong_shard("the shard is sealed for a split or merge"))
+    fn sealed(&self) -> CommandResponse {
+        CommandResponse::Rejected(self.wrong_shard("the shard is sealed for a split or merge"))
     }
 
-    fn wrong_shard(&self, what: &str) -> Refusal {
+    fn wrong_shard(&self, what: &str) -> Rejection {
         let Ownership { shard, shard_epoch, span } = self;
-        Refusal::WrongShard {
+        Rejection::WrongShard {
             detail: format!("{what}; this is shard {shard} in epoch {shard_epoch}, with {span}"),
         }
     }
@@ -54,13 +54,13 @@ impl Ownership {
 
 /// The result of applying an entry.
 #[derive(Debug)]
-pub enum Applied {
+pub enum AppliedEntry {
     /// An empty entry of a new leader.
     Noop,
     /// A membership change, which the caller stores with the transaction.
     Membership(Membership),
     /// A command and its response.
-    Command(WriteAnswer),
+    Command(CommandResponse),
 }
 
 /// The in-memory state of a group. After every entry it equals the state loaded from the rows.
@@ -95,11 +95,8 @@ impl StateMachine {
         if header.group == GroupId(0) {
             return Self::load_meta(store.rows(RowKind::Meta)?);
         }
-        let ownership = Ownership {
-            shard: header.group.0,
-            shard_epoch: header.shard_epoch,
-            span: header.range,
-        };
+        let ownership =
+            Ownership { shard: header.group.0, shard_epoch: header.shard_epoch, span: header.span };
         let rows = rows_to_load(store, inherited).filter(|row| {
             let is = |kind| row.as_ref().is_ok_and(|(key, _)| key.kind() == kind);
             !bugs.when(Bug::ForgetsSessions, || is(RowKind::Session))
@@ -176,7 +173,7 @@ impl StateMachine {
         &mut self,
         entry: &Entry,
         rows: &mut impl RowTransaction,
-    ) -> Result<Applied, ApplyError> {
+    ) -> Result<AppliedEntry, ApplyError> {
         let position = EntryPosition { index: entry.index.0, log_time: LogTime(entry.stamp) };
         if let GroupState::Shard { state, .. } = &mut self.group
             && state.seal.is_none()
@@ -184,11 +181,11 @@ impl StateMachine {
             state.sessions.expire(position.log_time, rows, self.bugs)?;
         }
         match entry.kind {
-            EntryKind::Noop => Ok(Applied::Noop),
+            EntryKind::Noop => Ok(AppliedEntry::Noop),
             EntryKind::Membership => {
                 let membership = Membership::decode(&entry.payload)
-                    .map_err(|error| Damaged::new("a membership entry", error.to_string()))?;
-                Ok(Applied::Membership(membership))
+                    .map_err(|error| DecodeError::new("a membership entry", error.to_string()))?;
+                Ok(AppliedEntry::Membership(membership))
             }
             EntryKind::Command => {
                 let command = command::decode(position.index, entry.payload.clone())?;
@@ -200,7 +197,7 @@ impl StateMachine {
                     let seal = state.seal.insert(Seal { at: entry.id(), log_time: entry.stamp });
                     rows.put(&Seal::key(), seal.encode())?;
                 }
-                Ok(Applied::Command(self.apply_command(command, position, rows)?))
+                Ok(AppliedEntry::Command(self.apply_command(command, position, rows)?))
             }
         }
     }
@@ -210,7 +207,7 @@ impl StateMachine {
         command: Command,
         position: EntryPosition,
         rows: &mut impl RowTransaction,
-    ) -> Result<WriteAnswer, ApplyError> {
+    ) -> Result<CommandResponse, ApplyError> {
         let Command { shard, shard_epoch, session, action, feature_level: level, .. } = command;
         let bugs = self.bugs;
         let Some(action) = action else {
@@ -233,7 +230,7 @@ impl StateMachine {
         let principal = PrincipalTag::try_from(&command.principal[..]).ok();
         if !command.principal.is_empty() && (level < AUTH_LEVEL || principal.is_none()) {
             let detail = format!("its principal is invalid at feature level {level}");
-            return Ok(WriteAnswer::Refused(Refusal::Malformed { detail }));
+            return Ok(CommandResponse::Rejected(Rejection::Malformed { detail }));
         }
         let (ownership, state) = match &mut self.group {
             GroupState::Shard { ownership, state } => (&*ownership, state),
@@ -247,17 +244,17 @@ impl StateMachine {
                             Ok(()) => {
                                 response_of(execute::execute(&write, position, rows, bugs)?.into())
                             }
-                            Err(rejection) => WriteAnswer::Refused(rejection),
+                            Err(rejection) => CommandResponse::Rejected(rejection),
                         })
                     }
                     Action::Write(_) | Action::Cancel(_) | Action::Seal(_) => {
                         let detail = "this is the meta group, which owns no client keys".to_owned();
-                        Ok(WriteAnswer::Refused(Refusal::WrongShard { detail }))
+                        Ok(CommandResponse::Rejected(Rejection::WrongShard { detail }))
                     }
                 };
             }
         };
-        let wrong_shard = |why: &str| Ok(WriteAnswer::Refused(ownership.wrong_shard(why)));
+        let wrong_shard = |why: &str| Ok(CommandResponse::Rejected(ownership.wrong_shard(why)));
         let sessions = &mut state.sessions;
         let command = ShardCommand {
             ownership,
@@ -300,19 +297,19 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         mut self,
         write: &Write,
         session: Option<&CommandSession>,
-    ) -> Result<WriteAnswer, ApplyError> {
+    ) -> Result<CommandResponse, ApplyError> {
         if let Err(rejection) = execute::check_write(write, self.position.index)? {
-            return Ok(WriteAnswer::Refused(rejection));
+            return Ok(CommandResponse::Rejected(rejection));
         }
         let session = session
             .map(|session| session_request(self.level, self.principal, session, Some(write)));
         let session = match session.transpose() {
             Ok(session) => session,
-            Err(rejection) => return Ok(WriteAnswer::Refused(rejection)),
+            Err(rejection) => return Ok(CommandResponse::Rejected(rejection)),
         };
         let Some(session) = session else {
             return match self.check_ownership(write) {
-                Err(rejection) => Ok(WriteAnswer::Refused(rejection)),
+                Err(rejection) => Ok(CommandResponse::Rejected(rejection)),
                 Ok(()) => Ok(response_of(self.execute(write)?)),
             };
         };
@@ -326,10 +323,10 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             return Ok(response_of(self.sessions.replay(&session, self.rows)?));
         }
         if let Err(rejection) = self.check_ownership(write) {
-            return Ok(WriteAnswer::Refused(rejection));
+            return Ok(CommandResponse::Rejected(rejection));
         }
         if let SessionCheck::Rejected(rejection) = admission {
-            return Ok(WriteAnswer::Refused(rejection));
+            return Ok(CommandResponse::Rejected(rejection));
         }
         let outcome = self.execute(write)?;
         self.sessions.record(&session, &outcome, self.rows)?;
@@ -340,43 +337,44 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         Ok(execute::execute(write, self.position, self.rows, self.bugs)?.into())
     }
 
-    fn cancel(self, session: Option<&CommandSession>) -> Result<WriteAnswer, ApplyError> {
+    fn cancel(self, session: Option<&CommandSession>) -> Result<CommandResponse, ApplyError> {
         let session = match session
             .map(|session| session_request(self.level, self.principal, session, None))
         {
             Some(Ok(session)) => session,
-            Some(Err(rejection)) => return Ok(WriteAnswer::Refused(rejection)),
+            Some(Err(rejection)) => return Ok(CommandResponse::Rejected(rejection)),
             None => {
                 let detail = "a Cancel names no session".to_owned();
-                return Ok(WriteAnswer::Refused(Refusal::Malformed { detail }));
+                return Ok(CommandResponse::Rejected(Rejection::Malformed { detail }));
             }
         };
         let admission = self.sessions.admit(&session, self.position.log_time);
         if admission == SessionCheck::Duplicate {
             let outcome = self.sessions.replay(&session, self.rows)?;
-            let just_now =
-                |done: &Done| self.position.log_time.millis() < done.log_time.millis() + 1_000;
+            let just_now = |done: &WriteResult| {
+                self.position.log_time.millis() < done.log_time.millis() + 1_000
+            };
             if let CachedOutcome::Completed(done) = &outcome
                 && just_now(done)
                 && self.bugs.is(Bug::CancelOverlooksWrite)
             {
-                return Ok(WriteAnswer::Barred);
+                return Ok(CommandResponse::Cancelled);
             }
             return Ok(response_of(outcome));
         }
         if let Err(rejection) = self.check_epoch() {
-            return Ok(WriteAnswer::Refused(rejection));
+            return Ok(CommandResponse::Rejected(rejection));
         }
         if let SessionCheck::Rejected(rejection) = admission {
-            return Ok(WriteAnswer::Refused(rejection));
+            return Ok(CommandResponse::Rejected(rejection));
         }
         if !self.bugs.is(Bug::CancelBarsNothing) {
             self.sessions.record(&session, &CachedOutcome::Cancelled, self.rows)?;
         }
-        Ok(WriteAnswer::Barred)
+        Ok(CommandResponse::Cancelled)
     }
 
-    fn check_epoch(&self) -> Result<(), Refusal> {
+    fn check_epoch(&self) -> Result<(), Rejection> {
         if self.shard_epoch == self.ownership.shard_epoch {
             Ok(())
         } else {
@@ -386,7 +384,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         }
     }
 
-    fn check_ownership(&self, write: &Write) -> Result<(), Refusal> {
+    fn check_ownership(&self, write: &Write) -> Result<(), Rejection> {
         self.check_epoch()?;
         for (at, operation) in write.operations.iter().enumerate() {
             if !self.ownership.span.contains(&operation.key) {
@@ -406,8 +404,8 @@ fn session_request<'a>(
     principal: Option<PrincipalTag>,
     session: &CommandSession,
     write: Option<&'a Write>,
-) -> Result<SessionRequest<'a>, Refusal> {
-    let bad = |what: &str, bytes: &[u8]| Refusal::Malformed {
+) -> Result<SessionRequest<'a>, Rejection> {
+    let bad = |what: &str, bytes: &[u8]| Rejection::Malformed {
         detail: format!("its {what} is {} bytes long", bytes.len()),
     };
     let id = SessionId::from_slice(&session.id).ok_or_else(|| bad("session id", &session.id))?;
@@ -427,10 +425,10 @@ fn session_request<'a>(
     Ok(SessionRequest { id, sequence, answered_below, last, fingerprint, operations })
 }
 
-fn response_of(stored: CachedOutcome) -> WriteAnswer {
+fn response_of(stored: CachedOutcome) -> CommandResponse {
     match stored {
-        CachedOutcome::Completed(done) => WriteAnswer::Done(done),
-        CachedOutcome::NotANumber(why) => WriteAnswer::Refused(Refusal::NotANumber(why)),
-        CachedOutcome::Cancelled => WriteAnswer::Barred,
+        CachedOutcome::Completed(done) => CommandResponse::Completed(done),
+        CachedOutcome::NotANumber(why) => CommandResponse::Rejected(Rejection::NotANumber(why)),
+        CachedOutcome::Cancelled => CommandResponse::Cancelled,
     }
 }

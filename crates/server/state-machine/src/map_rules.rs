@@ -74,7 +74,7 @@ pub fn check_change(old: Option<&ClusterMap>, new: &ClusterMap) -> Result<(), In
 ///
 /// # Errors
 /// The first violated rule.
-pub fn check_parts(old: &ClusterMap, new: &ClusterMap) -> Result<(), InvalidMap> {
+pub fn check_incremental(old: &ClusterMap, new: &ClusterMap) -> Result<(), InvalidMap> {
     let version = old.cluster_version;
     rule!(version >= SHAPE_LEVEL, "cluster version {version} has no incremental map changes");
     check(new)?;

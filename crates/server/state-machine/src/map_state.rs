@@ -24,9 +24,9 @@ use quorate_proto::{
 use quorate_storage::{RowKey, RowKind, StorageError};
 
 use super::{
-    error::{ApplyError, Damaged},
+    error::{ApplyError, DecodeError},
     map_rules,
-    response::{Refusal, WriteAnswer},
+    response::{CommandResponse, Rejection},
     rows::RowTransaction,
 };
 
@@ -90,28 +90,28 @@ impl MapState {
         &mut self,
         change: ChangeMap,
         rows: &mut impl RowTransaction,
-    ) -> Result<WriteAnswer, ApplyError> {
+    ) -> Result<CommandResponse, ApplyError> {
         if change.expected_epoch != self.epoch() {
-            return Ok(WriteAnswer::MapConflict { epoch: self.epoch() });
+            return Ok(CommandResponse::MapConflict { epoch: self.epoch() });
         }
         let (old, is_whole) = (self.map.as_deref(), change.changes.is_empty());
         let map =
             if is_whole { change.map } else { old.and_then(|old| old.changed_by(change.changes)) };
         let Some(map) = map else {
-            return Ok(WriteAnswer::Refused(Refusal::Malformed {
+            return Ok(CommandResponse::Rejected(Rejection::Malformed {
                 detail: "it has no map".to_owned(),
             }));
         };
         let checked = match old {
-            Some(old) if !is_whole => map_rules::check_parts(old, &map),
+            Some(old) if !is_whole => map_rules::check_incremental(old, &map),
             _ => map_rules::check_change(old, &map),
         };
         if let Err(broken) = checked {
-            return Ok(WriteAnswer::Refused(Refusal::BadMap { detail: broken.to_string() }));
+            return Ok(CommandResponse::Rejected(Rejection::BadMap { detail: broken.to_string() }));
         }
         let epoch = map.epoch;
         self.write(map, rows)?;
-        Ok(WriteAnswer::MapChanged { epoch })
+        Ok(CommandResponse::MapChanged { epoch })
     }
 
     fn write(&mut self, map: ClusterMap, rows: &mut impl RowTransaction) -> Result<(), ApplyError> {
@@ -188,13 +188,13 @@ fn encode(message: &impl Message) -> Bytes {
     Bytes::from(out)
 }
 
-fn decode<M: Message + Default>(row: &Bytes) -> Result<M, Damaged> {
+fn decode<M: Message + Default>(row: &Bytes) -> Result<M, DecodeError> {
     match row.split_first() {
         Some((&FORMAT, _)) => M::decode(row.slice(1..)).map_err(|error| damaged(error.to_string())),
         _ => Err(damaged("a row's format is not 1")),
     }
 }
 
-fn damaged(detail: impl Into<String>) -> Damaged {
-    Damaged::new("the cluster map", detail)
+fn damaged(detail: impl Into<String>) -> DecodeError {
+    DecodeError::new("the cluster map", detail)
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorate_proto::raft::v1::command_operation::Kind;
 
 use crate::codec::{RowReader, put_bytes, put_varint};
-use crate::error::Damaged;
+use crate::error::DecodeError;
 use crate::log_time::LogTime;
 use crate::record::Record;
 
@@ -91,7 +91,7 @@ pub struct OperationResult {
     /// The log time of the entry at `revision`; 0 means none.
     pub log_time: LogTime,
     /// The key's value before the write; `None` means not requested, or absent.
-    pub previous: Option<Previous>,
+    pub previous: Option<PreviousValue>,
     /// The new value after an applied increment.
     pub number: Option<i64>,
     /// The value that a get read.
@@ -100,7 +100,7 @@ pub struct OperationResult {
 
 /// The value of a key before a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Previous {
+pub struct PreviousValue {
     /// The value, or `None` if it exceeded the size limit of the response or of the cache.
     pub value: Option<Bytes>,
     /// The revision of that value.
@@ -202,7 +202,7 @@ impl OperationResult {
         reader: &mut RowReader,
         index: u64,
         log_time: LogTime,
-    ) -> Result<Self, Damaged> {
+    ) -> Result<Self, DecodeError> {
         let flags = reader.u8()?;
         let is = |flag: u8| flags & flag != 0;
         if flags & !flag::ALL != 0 || (is(flag::PREVIOUS_VALUE) && !is(flag::PREVIOUS)) {
@@ -215,7 +215,7 @@ impl OperationResult {
         };
         let create_revision = reader.varint()?;
         let previous = if is(flag::PREVIOUS) {
-            Some(Previous {
+            Some(PreviousValue {
                 revision: reader.varint()?,
                 create_revision: reader.varint()?,
                 log_time: LogTime(reader.u64()?),

@@ -16,7 +16,7 @@
 
 use bytes::Bytes;
 
-use super::{codec::RowReader, error::Damaged};
+use super::{codec::RowReader, error::DecodeError};
 
 const FORMAT: u8 = 1;
 const FLAG_EXPIRY: u8 = 1;
@@ -60,7 +60,7 @@ impl Record {
     ///
     /// # Errors
     /// The bytes are not a record.
-    pub fn decode(row: Bytes) -> Result<Record, Damaged> {
+    pub fn decode(row: Bytes) -> Result<Record, DecodeError> {
         let mut reader = RowReader::new(row, "a value record");
         if reader.u8()? != FORMAT {
             return Err(reader.damaged("its format is not 1"));

@@ -9,14 +9,14 @@ use crate::operation::{NotANumber, OperationResult};
 
 /// The response to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WriteAnswer {
+pub enum CommandResponse {
     /// The write was evaluated: either all operations were applied, or a condition failed and none
     /// was.
-    Done(Done),
+    Completed(WriteResult),
     /// The cancelled sequence was not applied and never will be.
-    Barred,
+    Cancelled,
     /// The command was rejected and changed nothing.
-    Refused(Refusal),
+    Rejected(Rejection),
     /// The cluster map was changed.
     MapChanged {
         /// The new map's epoch.
@@ -31,7 +31,7 @@ pub enum WriteAnswer {
 
 /// The result of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Done {
+pub struct WriteResult {
     /// Whether all conditions held. If not, no operation was applied.
     pub applied: bool,
     /// Whether this is the cached response to an earlier attempt.
@@ -46,7 +46,7 @@ pub struct Done {
 
 /// The session limit that a write exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Full {
+pub enum SessionLimitExceeded {
     /// The session has too many unacknowledged sequences.
     Session {
         /// The limit.
@@ -58,7 +58,7 @@ pub enum Full {
         bytes: u64,
     },
     /// The client has used its quota: its sessions occupy at least as much as the table has free.
-    Share {
+    ClientQuota {
         /// The bytes used by the client's sessions.
         own: u64,
         /// The free bytes in the table, which are the client's current limit.
@@ -66,9 +66,9 @@ pub enum Full {
     },
 }
 
-/// The reason a command was rejected without effect. Only [`Refusal::NotANumber`] is cached.
+/// The reason a command was rejected without effect. Only [`Rejection::NotANumber`] is cached.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum Rejection {
     /// The command's shard, epoch or key does not belong to this group.
     WrongShard {
         /// The mismatch, and what the group owns.
@@ -99,7 +99,7 @@ pub enum Refusal {
         sequence: u64,
     },
     /// The sequence was cancelled before the write arrived.
-    SequenceBarred {
+    SequenceCancelled {
         /// The sequence.
         sequence: u64,
     },
@@ -109,7 +109,7 @@ pub enum Refusal {
         sequence: u64,
     },
     /// The session, the session table or the client's quota is full.
-    SessionsFull(Full),
+    SessionsFull(SessionLimitExceeded),
     /// An increment found a non-numeric value or would overflow. Retries within a session get the
     /// same rejection, even if the value has changed.
     NotANumber(NotANumber),
@@ -125,22 +125,22 @@ pub enum Refusal {
     },
 }
 
-impl Refusal {
+impl Rejection {
     /// Returns the reason in the API's error table.
     #[must_use]
     pub fn reason(&self) -> Reason {
         match self {
-            Refusal::WrongShard { .. } => Reason::WrongShard,
-            Refusal::SessionExpired { .. } => Reason::SessionExpired,
-            Refusal::SessionFromFuture { .. } => Reason::SessionFromFuture,
-            Refusal::SessionForeign => Reason::SessionForeign,
-            Refusal::SequencePast { .. }
-            | Refusal::SessionEnded { .. }
-            | Refusal::SequenceBarred { .. } => Reason::SequencePast,
-            Refusal::SequenceReused { .. } => Reason::SequenceReused,
-            Refusal::SessionsFull(_) => Reason::SessionsFull,
-            Refusal::NotANumber(_) => Reason::NotANumber,
-            Refusal::Malformed { .. } | Refusal::BadMap { .. } => Reason::BadRequest,
+            Rejection::WrongShard { .. } => Reason::WrongShard,
+            Rejection::SessionExpired { .. } => Reason::SessionExpired,
+            Rejection::SessionFromFuture { .. } => Reason::SessionFromFuture,
+            Rejection::SessionForeign => Reason::SessionForeign,
+            Rejection::SequencePast { .. }
+            | Rejection::SessionEnded { .. }
+            | Rejection::SequenceCancelled { .. } => Reason::SequencePast,
+            Rejection::SequenceReused { .. } => Reason::SequenceReused,
+            Rejection::SessionsFull(_) => Reason::SessionsFull,
+            Rejection::NotANumber(_) => Reason::NotANumber,
+            Rejection::Malformed { .. } | Rejection::BadMap { .. } => Reason::BadRequest,
         }
     }
 
@@ -149,11 +149,11 @@ impl Refusal {
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         match self {
-            Refusal::SessionExpired { .. }
-            | Refusal::SessionForeign
-            | Refusal::SequencePast { .. }
-            | Refusal::SessionEnded { .. }
-            | Refusal::SequenceReused { .. } => Outcome::AttemptNotApplied,
+            Rejection::SessionExpired { .. }
+            | Rejection::SessionForeign
+            | Rejection::SequencePast { .. }
+            | Rejection::SessionEnded { .. }
+            | Rejection::SequenceReused { .. } => Outcome::AttemptNotApplied,
             _ => Outcome::NotApplied,
         }
     }
@@ -162,9 +162,11 @@ impl Refusal {
     #[must_use]
     pub fn limit(&self) -> Option<u64> {
         match self {
-            Refusal::SessionsFull(Full::Session { sequences }) => Some(*sequences as u64),
-            Refusal::SessionsFull(Full::Table { bytes }) => Some(*bytes),
-            Refusal::SessionsFull(Full::Share { free, .. }) => Some(*free),
+            Rejection::SessionsFull(SessionLimitExceeded::Session { sequences }) => {
+                Some(*sequences as u64)
+            }
+            Rejection::SessionsFull(SessionLimitExceeded::Table { bytes }) => Some(*bytes),
+            Rejection::SessionsFull(SessionLimitExceeded::ClientQuota { free, .. }) => Some(*free),
             _ => None,
         }
     }
@@ -174,7 +176,7 @@ impl Refusal {
     #[must_use]
     pub fn log_time(&self) -> Option<LogTime> {
         match self {
-            Refusal::SessionExpired { log_time } | Refusal::SessionFromFuture { log_time } => {
+            Rejection::SessionExpired { log_time } | Rejection::SessionFromFuture { log_time } => {
                 Some(*log_time)
             }
             _ => None,
@@ -182,59 +184,59 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::WrongShard { detail } => write!(f, "{detail}; fetch the cluster map again"),
-            Refusal::SessionForeign => {
+            Rejection::WrongShard { detail } => write!(f, "{detail}; fetch the cluster map again"),
+            Rejection::SessionForeign => {
                 write!(f, "the session does not belong to this principal; open a new one")
             }
-            Refusal::SessionExpired { log_time } => {
+            Rejection::SessionExpired { log_time } => {
                 write!(f, "the session has expired (shard log time {log_time}); open a new one")
             }
-            Refusal::SessionFromFuture { log_time } => write!(
+            Rejection::SessionFromFuture { log_time } => write!(
                 f,
                 "the session was created more than a second ahead of the shard's log time, \
                  {log_time}, by a node with a fast clock; open a new one with that time as the \
                  upper bound, or use another node"
             ),
-            Refusal::SequencePast { sequence, answered_below } => write!(
+            Rejection::SequencePast { sequence, answered_below } => write!(
                 f,
                 "sequence {sequence} is no longer cached: the client acknowledged all sequences \
                  below {answered_below}"
             ),
-            Refusal::SessionEnded { sequence } => {
+            Rejection::SessionEnded { sequence } => {
                 write!(f, "sequence {sequence} is invalid: another write closed the session")
             }
-            Refusal::SequenceBarred { sequence } => {
+            Rejection::SequenceCancelled { sequence } => {
                 write!(f, "sequence {sequence} was cancelled and will never be applied")
             }
-            Refusal::SequenceReused { sequence } => {
+            Rejection::SequenceReused { sequence } => {
                 write!(f, "sequence {sequence} was already used for different operations")
             }
-            Refusal::SessionsFull(Full::Session { sequences }) => write!(
+            Rejection::SessionsFull(SessionLimitExceeded::Session { sequences }) => write!(
                 f,
                 "the session has reached its limit of {sequences} unacknowledged sequences"
             ),
-            Refusal::SessionsFull(Full::Table { bytes }) => write!(
+            Rejection::SessionsFull(SessionLimitExceeded::Table { bytes }) => write!(
                 f,
                 "the shard's session table has reached its limit of {bytes} bytes; space is freed \
                  when sessions expire"
             ),
-            Refusal::SessionsFull(Full::Share { own, free }) => write!(
+            Rejection::SessionsFull(SessionLimitExceeded::ClientQuota { own, free }) => write!(
                 f,
                 "session quota exceeded: this client address uses {own} bytes of the shard's \
                  session table, and may not use more than the {free} bytes that are free; space is \
                  freed when sessions expire"
             ),
-            Refusal::NotANumber(NotANumber { overflow: false, .. }) => {
+            Rejection::NotANumber(NotANumber { overflow: false, .. }) => {
                 f.write_str("the value is not a decimal signed 64-bit number")
             }
-            Refusal::NotANumber(NotANumber { overflow: true, .. }) => {
+            Rejection::NotANumber(NotANumber { overflow: true, .. }) => {
                 f.write_str("the sum does not fit a signed 64-bit number")
             }
-            Refusal::Malformed { detail } => write!(f, "the command is malformed: {detail}"),
-            Refusal::BadMap { detail } => write!(f, "invalid cluster map: {detail}"),
+            Rejection::Malformed { detail } => write!(f, "the command is malformed: {detail}"),
+            Rejection::BadMap { detail } => write!(f, "invalid cluster map: {detail}"),
         }
     }
 }

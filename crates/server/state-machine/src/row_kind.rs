@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_storage::{Destination, RowKey, RowKind, ShardStore, StorageError};
 
-use crate::error::{ApplyError, Damaged};
+use crate::error::{ApplyError, DecodeError};
 use crate::sessions::{SessionLimits, SessionTable};
 
 type Row = (RowKey, Bytes);
@@ -32,7 +32,7 @@ trait RowPolicy {
 
     /// Appends the broadcast rows that a child inherits to `merged`, in key order. `rows` is sorted
     /// by key and then by parent, without identical rows. By default the first parent wins.
-    fn merge(&self, rows: &[ParentRow<'_>], merged: &mut Vec<Row>) -> Result<(), Damaged> {
+    fn merge(&self, rows: &[ParentRow<'_>], merged: &mut Vec<Row>) -> Result<(), DecodeError> {
         merged.extend(rows.chunk_by(|a, b| a.key == b.key).map(|same| same[0].to_row()));
         Ok(())
     }
@@ -43,7 +43,7 @@ trait RowPolicy {
     }
 
     /// Adds a stored row to the in-memory state.
-    fn load(&self, _: &mut ShardState, _: &RowKey, _: Bytes) -> Result<(), Damaged> {
+    fn load(&self, _: &mut ShardState, _: &RowKey, _: Bytes) -> Result<(), DecodeError> {
         Ok(())
     }
 }
@@ -117,7 +117,7 @@ pub fn row_destination(key: &RowKey) -> Destination<'_> {
 ///
 /// # Errors
 /// A row that has to be reconciled is corrupt.
-pub fn inherit_sessions(parents: &[BTreeMap<RowKey, Bytes>]) -> Result<Vec<Row>, ApplyError> {
+pub fn inherited_rows(parents: &[BTreeMap<RowKey, Bytes>]) -> Result<Vec<Row>, ApplyError> {
     let mut rows = Vec::new();
     for (parent, broadcast) in parents.iter().enumerate() {
         rows.extend(broadcast.iter().map(|(key, value)| ParentRow { parent, key, value }));

@@ -56,7 +56,7 @@ impl SessionId {
 
     /// Returns the log time at which the session was created.
     #[must_use]
-    pub fn birth(&self) -> LogTime {
+    pub fn created_at(&self) -> LogTime {
         let mut birth = [0; 8];
         birth.copy_from_slice(&self.0[..8]);
         LogTime(u64::from_be_bytes(birth))
@@ -77,23 +77,23 @@ impl fmt::Debug for SessionId {
 
 /// Generates session ids for one node.
 #[derive(Debug)]
-pub struct SessionMint {
+pub struct SessionIdGenerator {
     node: u32,
     counter: AtomicU32,
 }
 
-impl SessionMint {
+impl SessionIdGenerator {
     /// Creates a generator. Truncating the node id to 32 bits is safe, because the random part
     /// keeps ids distinct.
     #[must_use]
-    pub fn new(node: u64) -> SessionMint {
-        SessionMint { node: node as u32, counter: AtomicU32::new(0) }
+    pub fn new(node: u64) -> SessionIdGenerator {
+        SessionIdGenerator { node: node as u32, counter: AtomicU32::new(0) }
     }
 
     /// Generates an id created at `clock`, the node's estimate of the log time, clamped to
     /// `bounds`.
     #[must_use]
-    pub fn mint(&self, clock: LogTime, bounds: BirthWish, random: u64) -> SessionId {
+    pub fn generate(&self, clock: LogTime, bounds: CreationBounds, random: u64) -> SessionId {
         let latest =
             if bounds.not_after == LogTime(0) { clock } else { clock.min(bounds.not_after) };
         let counter = self.counter.fetch_add(1, Ordering::Relaxed);
@@ -107,7 +107,7 @@ impl SessionMint {
 ///
 /// The bounds need not be trusted: shards check the creation time against their own log time.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct BirthWish {
+pub struct CreationBounds {
     /// The earliest time, from `SESSION_EXPIRED`. Takes precedence over `not_after`.
     pub not_before: LogTime,
     /// The latest time, from `SESSION_FROM_FUTURE`.
@@ -129,27 +129,27 @@ mod tests {
             0x2122_2324_2526_2728,
         );
         assert_eq!(id.to_string(), "01020304050607080a0b0c0d111213142122232425262728");
-        assert_eq!(id.birth(), LogTime(0x0102_0304_0506_0708));
+        assert_eq!(id.created_at(), LogTime(0x0102_0304_0506_0708));
         assert_eq!(SessionId::from_slice(id.as_bytes()), Some(id));
         assert_eq!(SessionId::from_slice(&id.as_bytes()[1..]), None);
     }
 
     #[test]
     fn ids_differ_by_the_counter_even_if_all_else_is_equal() {
-        let mint = SessionMint::new(3);
+        let mint = SessionIdGenerator::new(3);
         let clock = LogTime::from_millis(1_000);
         assert_ne!(
-            mint.mint(clock, BirthWish::default(), 7),
-            mint.mint(clock, BirthWish::default(), 7)
+            mint.generate(clock, CreationBounds::default(), 7),
+            mint.generate(clock, CreationBounds::default(), 7)
         );
     }
 
     #[test]
     fn slow_clocks_and_fast_ones_yield_to_the_log_time_of_a_shard() {
-        let mint = SessionMint::new(3);
+        let mint = SessionIdGenerator::new(3);
         let (early, late) = (LogTime::from_millis(1_000), LogTime::from_millis(900_000));
         let born = |clock, not_before, not_after| {
-            mint.mint(clock, BirthWish { not_before, not_after }, 7).birth()
+            mint.generate(clock, CreationBounds { not_before, not_after }, 7).created_at()
         };
         assert_eq!(born(early, late, LogTime(0)), late);
         assert_eq!(born(late, early, LogTime(0)), late);

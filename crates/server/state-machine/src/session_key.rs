@@ -38,7 +38,7 @@ const SIGNED_BYTES: usize = SESSION_ID_BYTES + CLIENT_TAG_BYTES;
 const OWNED: &[u8; 4] = b"OWN1";
 
 /// A signed session id, as sent to clients.
-pub type WireSessionId = [u8; SESSION_WIRE_BYTES];
+pub type SignedSessionId = [u8; SESSION_WIRE_BYTES];
 
 /// An opaque client identifier, used for session quotas.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -116,7 +116,7 @@ impl SessionKey {
 
     /// Signs a session id for `client`.
     #[must_use]
-    pub fn seal(&self, id: &SessionId, client: &ClientTag) -> WireSessionId {
+    pub fn sign(&self, id: &SessionId, client: &ClientTag) -> SignedSessionId {
         let mut wire = [0; SESSION_WIRE_BYTES];
         wire[..SESSION_ID_BYTES].copy_from_slice(id.as_bytes());
         wire[SESSION_ID_BYTES..SIGNED_BYTES].copy_from_slice(client.as_bytes());
@@ -127,7 +127,7 @@ impl SessionKey {
 
     /// Verifies a signed id and returns its parts, or `None` if this cluster did not sign it.
     #[must_use]
-    pub fn open(&self, wire: &[u8]) -> Option<(SessionId, ClientTag)> {
+    pub fn verify(&self, wire: &[u8]) -> Option<(SessionId, ClientTag)> {
         let (sealed, mac) = wire.split_at_checked(SIGNED_BYTES)?;
         if !verify_128(&self.0, &[sealed], mac) {
             return None;
@@ -160,14 +160,14 @@ mod tests {
     #[test]
     fn the_bytes_of_a_sealed_id_are_fixed() {
         let id = SessionId::from_parts(LogTime(1), 2, 3, 4);
-        let wire = key().seal(&id, &tag("10.0.0.1"));
+        let wire = key().sign(&id, &tag("10.0.0.1"));
         let expected = [
             "0000000000000001 00000002 00000003 0000000000000004", // the stored id
             "0189c3be74032cf532c82045820adb9b",                    // tag
             "c309194e82ec2da5a5ac3999f90868ac",                    // MAC
         ];
         assert_eq!(hex::encode(wire), expected.concat().replace(' ', ""));
-        assert_eq!(key().open(&wire), Some((id, tag("10.0.0.1"))));
+        assert_eq!(key().verify(&wire), Some((id, tag("10.0.0.1"))));
         assert_eq!(format!("{:?}", key()), "SessionKey");
     }
 
@@ -179,18 +179,18 @@ mod tests {
 
     #[test]
     fn nobody_else_makes_or_changes_an_id() {
-        let wire = key().seal(&SessionId::from_parts(LogTime(1), 2, 3, 4), &tag("10.0.0.1"));
+        let wire = key().sign(&SessionId::from_parts(LogTime(1), 2, 3, 4), &tag("10.0.0.1"));
         for at in 0..wire.len() {
             let mut forged = wire;
             forged[at] ^= 1;
-            assert_eq!(key().open(&forged), None, "byte {at}");
+            assert_eq!(key().verify(&forged), None, "byte {at}");
         }
         for length in 0..wire.len() {
-            assert_eq!(key().open(&wire[..length]), None, "{length} bytes");
+            assert_eq!(key().verify(&wire[..length]), None, "{length} bytes");
         }
-        assert_eq!(key().open(&[&wire[..], &[0]].concat()), None);
+        assert_eq!(key().verify(&[&wire[..], &[0]].concat()), None);
         let other = SessionKey::of(&ClusterSecret::from_bytes([8; 32]));
-        assert_eq!(other.open(&wire), None, "of another cluster");
+        assert_eq!(other.verify(&wire), None, "of another cluster");
     }
 
     #[test]

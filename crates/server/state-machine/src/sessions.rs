@@ -30,9 +30,9 @@ use super::{
     cached_response::{
         CachedOutcome, CachedResponse, Fingerprint, decode_response_key, encode_row, response_key,
     },
-    error::{ApplyError, Damaged},
+    error::{ApplyError, DecodeError},
     log_time::LogTime,
-    response::{Full, Refusal},
+    response::{Rejection, SessionLimitExceeded},
     rows::RowTransaction,
 };
 use crate::{session_id::SessionId, session_key::ClientTag};
@@ -110,7 +110,7 @@ pub enum SessionCheck {
     /// A new sequence: execute the command, then call [`SessionTable::record`].
     New,
     /// The command is rejected.
-    Rejected(Refusal),
+    Rejected(Rejection),
 }
 
 /// The index of a shard's session rows.
@@ -177,7 +177,7 @@ impl SessionTable {
     }
 
     /// Indexes a stored row. Rows may be loaded in any order.
-    pub(crate) fn load_row(&mut self, key: &RowKey, value: Bytes) -> Result<(), Damaged> {
+    pub(crate) fn load_row(&mut self, key: &RowKey, value: Bytes) -> Result<(), DecodeError> {
         let (id, sequence) = decode_response_key(key)?;
         let bytes = row_cost(key, &value);
         let row = CachedResponse::decode(value)?;
@@ -199,7 +199,7 @@ impl SessionTable {
     }
 
     /// Returns each session with its highest cached sequence.
-    pub fn highest(&self) -> impl Iterator<Item = (SessionId, u64)> {
+    pub fn highest_sequences(&self) -> impl Iterator<Item = (SessionId, u64)> {
         self.sessions.iter().filter_map(|(id, it)| Some((*id, it.rows.back()?.sequence)))
     }
 
@@ -282,15 +282,19 @@ impl SessionTable {
     #[must_use]
     pub fn admit(&self, command: &SessionRequest<'_>, now: LogTime) -> SessionCheck {
         let SessionRequest { id, sequence, .. } = *command;
-        let from_future = LogTime(now.0.saturating_add(self.limits.future_ms << 16)) < id.birth();
+        let from_future =
+            LogTime(now.0.saturating_add(self.limits.future_ms << 16)) < id.created_at();
         if from_future {
-            return SessionCheck::Rejected(Refusal::SessionFromFuture { log_time: now });
+            return SessionCheck::Rejected(Rejection::SessionFromFuture { log_time: now });
         }
         if expired(&id, now, self.limits.ttl_ms) {
-            return SessionCheck::Rejected(Refusal::SessionExpired { log_time: now });
+            return SessionCheck::Rejected(Rejection::SessionExpired { log_time: now });
         }
         let past = |floor: u64| {
-            SessionCheck::Rejected(Refusal::SequencePast { sequence, answered_below: floor.max(1) })
+            SessionCheck::Rejected(Rejection::SequencePast {
+                sequence,
+                answered_below: floor.max(1),
+            })
         };
         if sequence == 0 {
             return past(1);
@@ -298,13 +302,13 @@ impl SessionTable {
         if let Some(session) = self.sessions.get(&id) {
             let owner = session.rows.front().and_then(|row| row.fingerprint.principal());
             if owner != command.fingerprint.principal() {
-                return SessionCheck::Rejected(Refusal::SessionForeign);
+                return SessionCheck::Rejected(Rejection::SessionForeign);
             }
             if let Ok(at) = session.position(sequence) {
                 return duplicate(&session.rows[at], command);
             }
             if session.ended {
-                return SessionCheck::Rejected(Refusal::SessionEnded { sequence });
+                return SessionCheck::Rejected(Rejection::SessionEnded { sequence });
             }
             if sequence < session.floor {
                 return past(session.floor);
@@ -322,19 +326,19 @@ impl SessionTable {
             freed = session.rows.range(..gone).map(|row| u64::from(row.bytes)).sum();
         }
         let SessionLimits { unanswered_max, bytes_max, .. } = self.limits;
-        let full = |full| SessionCheck::Rejected(Refusal::SessionsFull(full));
+        let full = |full| SessionCheck::Rejected(Rejection::SessionsFull(full));
         if kept >= unanswered_max {
-            return full(Full::Session { sequences: unanswered_max });
+            return full(SessionLimitExceeded::Session { sequences: unanswered_max });
         }
         if self.bytes - freed >= bytes_max {
-            return full(Full::Table { bytes: bytes_max });
+            return full(SessionLimitExceeded::Table { bytes: bytes_max });
         }
         let replaces = freed > 0 && command.is_small();
         if let Some(client) = command.fingerprint.client().filter(|_| !replaces) {
             let (own, free) = (self.client_bytes(&client), bytes_max.saturating_sub(self.bytes));
             // Saturating, because freed rows of level 1 were not charged to any client.
             if own.saturating_sub(freed) >= free + freed {
-                return full(Full::Share { own, free });
+                return full(SessionLimitExceeded::ClientQuota { own, free });
             }
         }
         SessionCheck::New
@@ -389,7 +393,7 @@ impl SessionTable {
         let missing = || {
             let what =
                 format!("sequence {} of session {} is missing", command.sequence, command.id);
-            Damaged::new("the session table", what)
+            DecodeError::new("the session table", what)
         };
         let mut row = CachedResponse::decode(rows.get(&key)?.ok_or_else(missing)?)?;
         let session = self.sessions.get_mut(&command.id).ok_or_else(missing)?;
@@ -420,7 +424,7 @@ impl SessionTable {
 }
 
 fn expired(id: &SessionId, now: LogTime, ttl_ms: u64) -> bool {
-    id.birth().0.saturating_add(ttl_ms << 16) <= now.0
+    id.created_at().0.saturating_add(ttl_ms << 16) <= now.0
 }
 
 fn duplicate(row: &IndexedRow, command: &SessionRequest<'_>) -> SessionCheck {
@@ -428,9 +432,11 @@ fn duplicate(row: &IndexedRow, command: &SessionRequest<'_>) -> SessionCheck {
     match command.operations {
         // A cancel returns the cached outcome regardless of content.
         None => SessionCheck::Duplicate,
-        Some(_) if row.cancelled => SessionCheck::Rejected(Refusal::SequenceBarred { sequence }),
+        Some(_) if row.cancelled => {
+            SessionCheck::Rejected(Rejection::SequenceCancelled { sequence })
+        }
         Some(operations) if !row.fingerprint.matches(&command.fingerprint, operations) => {
-            SessionCheck::Rejected(Refusal::SequenceReused { sequence })
+            SessionCheck::Rejected(Rejection::SequenceReused { sequence })
         }
         Some(_) => SessionCheck::Duplicate,
     }

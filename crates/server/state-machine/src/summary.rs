@@ -7,24 +7,24 @@ use quorate_proto::{
 };
 
 use crate::command::decode;
-use crate::error::{ApplyError, Damaged};
+use crate::error::{ApplyError, DecodeError};
 use crate::operation::dispatch;
 use crate::session_id::SessionId;
 
 /// A redacted description of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CommandBrief {
+pub struct CommandSummary {
     /// Session and sequence; `None` for a command without a session.
     pub session: Option<(SessionId, u64)>,
     /// The requested action.
-    pub action: ActionBrief,
+    pub action: ActionSummary,
 }
 
 /// A redacted description of a command's action.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ActionBrief {
+pub enum ActionSummary {
     /// An atomic write.
-    Write(Vec<OperationBrief>),
+    Write(Vec<OperationSummary>),
     /// Cancels a sequence unless it was already applied.
     Cancel,
     /// Changes the cluster map.
@@ -35,7 +35,7 @@ pub enum ActionBrief {
 
 /// One operation of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OperationBrief {
+pub struct OperationSummary {
     /// The operation's name, such as `put`.
     pub name: &'static str,
     /// The hash of the key, which decides the shard.
@@ -44,19 +44,19 @@ pub struct OperationBrief {
     pub conditional: bool,
 }
 
-impl CommandBrief {
+impl CommandSummary {
     /// Summarizes the payload of the command entry at `index`.
     ///
     /// # Errors
     /// The payload is corrupt or was written by a newer version.
-    pub fn read(index: u64, payload: Bytes) -> Result<CommandBrief, ApplyError> {
+    pub fn read(index: u64, payload: Bytes) -> Result<CommandSummary, ApplyError> {
         let command = decode(index, payload)?;
-        let damaged = |what: String| Damaged::new("a command entry", what);
+        let damaged = |what: String| DecodeError::new("a command entry", what);
         let session = command.session.map(|session| {
             let id = SessionId::from_slice(&session.id).ok_or_else(|| {
                 damaged(format!("at index {index}: its session id has a wrong length"))
             })?;
-            Ok::<_, Damaged>((id, session.sequence))
+            Ok::<_, DecodeError>((id, session.sequence))
         });
         let action = match command.action {
             Some(Action::Write(write)) => {
@@ -65,21 +65,21 @@ impl CommandBrief {
                         ApplyError::unknown(index, "the kind of an operation is unknown")
                     })
                 });
-                ActionBrief::Write(operations.collect::<Result<_, _>>()?)
+                ActionSummary::Write(operations.collect::<Result<_, _>>()?)
             }
-            Some(Action::Cancel(_)) => ActionBrief::Cancel,
-            Some(Action::ChangeMap(_)) => ActionBrief::ChangeMap,
-            Some(Action::Seal(_)) => ActionBrief::Seal,
+            Some(Action::Cancel(_)) => ActionSummary::Cancel,
+            Some(Action::ChangeMap(_)) => ActionSummary::ChangeMap,
+            Some(Action::Seal(_)) => ActionSummary::Seal,
             None => return Err(ApplyError::unknown(index, "its action is unknown")),
         };
-        Ok(CommandBrief { session: session.transpose()?, action })
+        Ok(CommandSummary { session: session.transpose()?, action })
     }
 }
 
-fn summarize(operation: &CommandOperation) -> Option<OperationBrief> {
+fn summarize(operation: &CommandOperation) -> Option<OperationSummary> {
     let name = dispatch(operation.kind.as_ref()?, |operation| operation.name());
     let conditional = operation.condition.is_some();
-    Some(OperationBrief { name, key_hash: key_hash(&operation.key), conditional })
+    Some(OperationSummary { name, key_hash: key_hash(&operation.key), conditional })
 }
 
 #[cfg(test)]
@@ -99,8 +99,8 @@ mod tests {
         CommandSession { id: vec![7; 24].into(), sequence: 9, ..CommandSession::default() }
     }
 
-    fn read(command: &mut Command) -> CommandBrief {
-        CommandBrief::read(3, encode(command, 5, 1)).unwrap()
+    fn read(command: &mut Command) -> CommandSummary {
+        CommandSummary::read(3, encode(command, 5, 1)).unwrap()
     }
 
     #[test]
@@ -109,31 +109,31 @@ mod tests {
         let put = operation("secret", Kind::Put("of a user".into()), condition);
         let brief = read(&mut write(vec![put], Some(session())));
         let key_hash = key_hash(b"secret");
-        let expected = OperationBrief { name: "put", key_hash, conditional: true };
-        assert_eq!(brief.action, ActionBrief::Write(vec![expected]));
+        let expected = OperationSummary { name: "put", key_hash, conditional: true };
+        assert_eq!(brief.action, ActionSummary::Write(vec![expected]));
         let id = SessionId::from_slice(&[7; 24]).unwrap();
         assert_eq!(brief.session, Some((id, 9)));
         let said = format!("{brief:?}");
         assert!(!said.contains("secret") && !said.contains("of a user"), "{said}");
 
-        assert_eq!(read(&mut cancel(session())).action, ActionBrief::Cancel);
+        assert_eq!(read(&mut cancel(session())).action, ActionSummary::Cancel);
         let map = encode_change_map(0, ClusterMap::default());
-        let brief = CommandBrief::read(3, map).unwrap();
-        assert_eq!(brief, CommandBrief { session: None, action: ActionBrief::ChangeMap });
+        let brief = CommandSummary::read(3, map).unwrap();
+        assert_eq!(brief, CommandSummary { session: None, action: ActionSummary::ChangeMap });
     }
 
     #[test]
     fn a_command_of_a_newer_version_is_not_damage() {
         let mut newer = cancel(session());
         newer.version += 1;
-        let error = CommandBrief::read(3, encode(&mut newer, 5, 1)).unwrap_err();
+        let error = CommandSummary::read(3, encode(&mut newer, 5, 1)).unwrap_err();
         assert!(matches!(error, ApplyError::UnknownFeature { index: 3, .. }), "{error}");
         let mut unknown = write(vec![CommandOperation::default()], None);
-        let error = CommandBrief::read(4, encode(&mut unknown, 5, 1)).unwrap_err();
+        let error = CommandSummary::read(4, encode(&mut unknown, 5, 1)).unwrap_err();
         assert!(matches!(error, ApplyError::UnknownFeature { index: 4, .. }), "{error}");
         let mut cut = cancel(session()).encode_to_vec();
         cut.truncate(cut.len() - 3);
-        let error = CommandBrief::read(5, cut.into()).unwrap_err();
+        let error = CommandSummary::read(5, cut.into()).unwrap_err();
         assert!(matches!(error, ApplyError::Damaged(_)), "{error}");
     }
 }

@@ -136,7 +136,7 @@ impl LogAndState {
                 group: GroupId(group),
                 replica: replica(GroupId(group)),
                 membership: Membership::of_voters([Replica::new(ReplicaId(1), NodeId(1))]),
-                range: ShardSpan::ALL,
+                span: ShardSpan::ALL,
                 shard_epoch: 1,
             };
             ShardStore::create(&log.database, init, Arc::clone(&budget)).unwrap()

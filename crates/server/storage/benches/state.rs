@@ -77,7 +77,7 @@ fn main() {
         group: GroupId(1),
         replica: ReplicaId(1),
         membership: Membership::of_voters([Replica::new(ReplicaId(1), NodeId(1))]),
-        range: ShardSpan::ALL,
+        span: ShardSpan::ALL,
         shard_epoch: 1,
     };
     let budget = Arc::new(DeltaBudget::default());
@@ -97,7 +97,7 @@ fn main() {
     });
     measure("put, old row in the cache", count, || keys.iter().for_each(|key| bench.put(key)));
     measure("checkpoint, rows are there", count, || bench.checkpoint());
-    measure("cleaning", count, || bench.store.clean().unwrap().run().unwrap());
+    measure("cleaning", count, || bench.store.gc_job().unwrap().run().unwrap());
     // Another store over the same files has nothing cached.
     drop((reader, bench));
     let budget = Arc::new(DeltaBudget::default());

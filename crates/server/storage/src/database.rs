@@ -14,7 +14,7 @@
 //!   unknown, so nothing is retried until the files are reopened;
 //! - reports a bad page checksum, or a panic during a read, as corruption of that tree only, and
 //!   leaves the consequence to the caller;
-//! - reports writes that sled silently drops from a corrupt file as a [`Loss`].
+//! - reports writes that sled silently drops from a corrupt file as a [`DataLoss`].
 
 mod call;
 mod discard;
@@ -39,10 +39,10 @@ use crate::error::{Result, StorageError};
 use crate::space::{Disk, Space, SpaceProbe};
 
 pub use self::call::panic_is_caught;
-pub use self::loss::Loss;
+pub use self::loss::DataLoss;
 pub use self::open::SEGMENT_BYTES;
 pub use self::sync::UNSYNCED_BYTES_MAX;
-pub use self::sync_monitor::{SyncHook, Syncs};
+pub use self::sync_monitor::{SyncHook, SyncMonitor};
 pub use self::tree::{SLED_KEY_BYTES_MAX, SLED_VALUE_BYTES_MAX, Tree, TreeRange, Value};
 
 use self::call::{caught, failure, retrying};
@@ -102,12 +102,12 @@ struct Inner {
     space: SpaceProbe,
     disk: Arc<Disk>,
     poisoned: OnceLock<Arc<str>>,
-    syncs: Arc<Syncs>,
+    syncs: Arc<SyncMonitor>,
     group_commit: GroupCommit,
     watermark: SyncWatermark,
     /// Total writes since opening. Each may leave a page fragment in some segment.
     writes: AtomicU64,
-    /// Total pages moved by [`Database::collect`].
+    /// Total pages moved by [`Database::compact`].
     collected: AtomicU64,
     bugs: Bugs,
 }
@@ -129,9 +129,9 @@ impl Database {
         // Check before opening too, because sled deletes unreferenced blobs.
         find_blob(dir)?;
         let file_path = dir.join("db");
-        let syncs = Arc::new(Syncs::new(options.before_sync));
+        let syncs = Arc::new(SyncMonitor::new(options.before_sync));
         if segments::has_gap(dir).map_err(|error| StorageError::io("read", &file_path, error))? {
-            Loss::Gap.record(dir, &syncs)?;
+            DataLoss::Gap.record(dir, &syncs)?;
         }
         let db = open_waiting(dir, options.cache_bytes)?;
         let watermark = SyncWatermark::open(&db, dir, &syncs)?;
@@ -163,7 +163,7 @@ impl Database {
         }));
         database.check_blobs()?;
         // A killed process may have left the recovered data only in the page cache.
-        database.barrier()?;
+        database.sync()?;
         Ok(database)
     }
 
@@ -175,7 +175,7 @@ impl Database {
 
     /// Returns the monitor of in-flight syncs, which covers the log files and `MARK` too.
     #[must_use]
-    pub fn syncs(&self) -> &Arc<Syncs> {
+    pub fn sync_monitor(&self) -> &Arc<SyncMonitor> {
         &self.0.syncs
     }
 
@@ -210,7 +210,7 @@ impl Database {
         // rows. Opening it lists it again, or creates an empty one that the next attempt drops.
         let db = &self.0.db;
         let attempt = || db.drop_tree(name).or_else(|error| db.open_tree(name).and(Err(error)));
-        if self.write("drop", name, attempt)? { self.barrier() } else { Ok(()) }
+        if self.write("drop", name, attempt)? { self.sync() } else { Ok(()) }
     }
 
     /// Returns the names of all trees, in order.

@@ -30,10 +30,10 @@ pub enum StorageError {
         /// sled's error message.
         message: String,
     },
-    /// A sync failed or [hung](crate::Syncs::hanging). It is never retried, because after a failed
+    /// A sync failed or [hung](crate::SyncMonitor::hanging). It is never retried, because after a failed
     /// fsync the kernel may treat unwritten pages as clean.
     #[error("a write could not be made durable ({stage} of {}): {message}", path.display())]
-    Barrier {
+    SyncFailed {
         /// Which step of the sync failed: "flush", "fdatasync", "fsync" or "write".
         stage: &'static str,
         /// The file that was being synced.
@@ -163,8 +163,8 @@ impl StorageError {
 
     /// Returns whether a sync failed or hung, for which a node has a dedicated exit code.
     #[must_use]
-    pub fn is_barrier_failure(&self) -> bool {
-        matches!(self, Self::Barrier { .. })
+    pub fn is_sync_failure(&self) -> bool {
+        matches!(self, Self::SyncFailed { .. })
     }
 }
 

@@ -21,7 +21,7 @@
 //! | `log/<first sequence>.log` | the same records, with `--log-store file` |
 //! | `sled/`, tree `node` | records of the node: see [`NodeRecords`] |
 //! | `sled/`, other trees | rows and headers of shards: see `state` |
-//! | `sled/WATERMARK`, `sled/LOST_*` | the count of syncs, and a [`Loss`] that was found |
+//! | `sled/WATERMARK`, `sled/LOST_*` | the count of syncs, and a [`DataLoss`] that was found |
 //! | `MARK` | two slots with the last durable sequence of the log |
 //!
 //! # Durability
@@ -56,24 +56,24 @@ pub mod testing;
 mod watermark;
 
 pub use database::{
-    Database, DatabaseOptions, FatalHook, Loss, SEGMENT_BYTES, SLED_KEY_BYTES_MAX,
-    SLED_VALUE_BYTES_MAX, SyncHook, Syncs, Tree, TreeRange, UNSYNCED_BYTES_MAX, Value,
+    DataLoss, Database, DatabaseOptions, FatalHook, SEGMENT_BYTES, SLED_KEY_BYTES_MAX,
+    SLED_VALUE_BYTES_MAX, SyncHook, SyncMonitor, Tree, TreeRange, UNSYNCED_BYTES_MAX, Value,
     panic_is_caught,
 };
 pub use error::{Result, StorageError};
 pub use keys::{ROW_KEY_BYTES_MAX, RowKey, RowKind};
 pub use log::{
-    LogBackend, LogProblem, LogReading, LogTuning, Migrated, RecordLog, RecoveredGroup, ReplicaKey,
-    Section, SectionKind, log_backend, migrate_log, read_log,
+    LogBackend, LogContents, LogProblem, LogTuning, Migrated, RecordLog, RecoveredGroup,
+    ReplicaKey, Section, SectionKind, log_backend, migrate_log, read_log,
 };
 pub use node_records::NodeRecords;
 pub use space::{Disk, DiskLevel, Space, SpaceProbe};
 pub use state::snapshot::{Installed, Installer, SnapshotSource};
 pub use state::{
-    CheckpointJob, Counts, DeltaBudget, DeltaLevel, Destination, Finished, Frontier, GcJob, Lookup,
-    Offspring, RECORD_BYTES_MAX, Remains, SCAN_PINS_MAX, SNAPSHOT_PINS_MAX, Scan, ScanPin,
-    ScanRange, ShardHeader, ShardInit, ShardReader, ShardSpan, ShardStatus, ShardStore,
-    Transaction, Users,
+    AppliedState, CheckpointJob, DeltaBudget, DeltaLevel, Destination, FinishedCheckpoint, GcJob,
+    Lookup, OpenHandles, OrphanTree, RECORD_BYTES_MAX, ReshardCopy, RowCounts, SCAN_PINS_MAX,
+    SNAPSHOT_PINS_MAX, Scan, ScanPin, ScanRange, ShardHeader, ShardInit, ShardReader, ShardSpan,
+    ShardStatus, ShardStore, Transaction,
 };
 
 /// Returns the name and version of each format. This build reads and writes only these versions.

@@ -40,7 +40,7 @@ use std::path::Path;
 
 use quorate_raft::{Entry, GroupId, HardState, Index, LogId, ReplicaId};
 
-pub use self::inspect::{LogProblem, LogReading, log_backend, read_log};
+pub use self::inspect::{LogContents, LogProblem, log_backend, read_log};
 pub use self::migrate::{Migrated, migrate_log};
 
 use self::file_store::FileStore;
@@ -230,7 +230,7 @@ impl RecordLog {
         dir: &Path,
     ) -> Result<(Self, BTreeMap<ReplicaKey, RecoveredGroup>)> {
         let mut store = backend.open(tuning, database, dir)?;
-        let watermark = LogWatermark::open(dir, database.syncs().clone())?;
+        let watermark = LogWatermark::open(dir, database.sync_monitor().clone())?;
         if let Some(recorded) = watermark.as_ref().map(LogWatermark::backend)
             && recorded != backend.number()
         {
@@ -250,7 +250,7 @@ impl RecordLog {
                 let what = format!("{} holds a log but no file MARK", dir.display());
                 return Err(StorageError::damaged(what));
             }
-            None => LogWatermark::create(dir, backend.number(), database.syncs().clone())?,
+            None => LogWatermark::create(dir, backend.number(), database.sync_monitor().clone())?,
         };
         watermark.set(liveness.next() - 1).map_err(|error| database.fail(error))?;
         let (durable_head, durable_bytes) = (liveness.head(), liveness.bytes());
@@ -371,7 +371,7 @@ impl RecordLog {
     /// Returns the bytes of [`RecordLog::stored_bytes`] that are in the database: all, or none with
     /// the file backend.
     #[must_use]
-    pub fn engine_bytes(&self) -> u64 {
+    pub fn database_bytes(&self) -> u64 {
         if self.in_database { self.store.stored_bytes() } else { 0 }
     }
 

@@ -79,9 +79,9 @@ impl NodeRecords {
         for (number, piece) in pieces::split(&codec::encode(FORMAT, &record)?) {
             self.tree.insert(&piece_key(&stem, number), piece)?;
         }
-        self.database.barrier()?;
+        self.database.sync()?;
         self.tree.insert(&pointer_key(name), &codec::encode(FORMAT, &Pointer { generation })?)?;
-        self.database.barrier()?;
+        self.database.sync()?;
         if let Some(old) = old {
             let stem = generation_key(name, old);
             for item in self.tree.range(piece_key(&stem, 0)..=piece_key(&stem, u16::MAX)) {

@@ -165,7 +165,7 @@ impl Disk {
     }
 
     /// Updates the level from the file system's space and the length of the database's file.
-    pub fn look(&self, space: Space, file: u64) -> DiskLevel {
+    pub fn update(&self, space: Space, file: u64) -> DiskLevel {
         let mut usage = self.usage.lock();
         usage.update(space, file);
         self.update_level(&usage)
@@ -182,7 +182,7 @@ impl Disk {
 
     /// Returns the bytes that can be written without growing the database's file, as an estimate.
     #[must_use]
-    pub fn room(&self) -> u64 {
+    pub fn reusable_bytes(&self) -> u64 {
         self.usage.lock().reusable()
     }
 
@@ -254,7 +254,7 @@ mod tests {
     }
 
     fn look(disk: &Disk, free: u64, file: u64) -> DiskLevel {
-        disk.look(Space { total: 1024 * MIB, free: free * MIB }, file * MIB)
+        disk.update(Space { total: 1024 * MIB, free: free * MIB }, file * MIB)
     }
 
     #[test]
@@ -263,7 +263,7 @@ mod tests {
         look(&disk, 900, 8);
         disk.set_live(Some(300 * MIB));
         look(&disk, 250, 700);
-        assert_eq!((disk.level(), disk.room()), (DiskLevel::Low, 0));
+        assert_eq!((disk.level(), disk.reusable_bytes()), (DiskLevel::Low, 0));
         // The reserve and an eighth of it must be free before user data is accepted again.
         assert_eq!(disk.set_live(Some(263 * MIB)), DiskLevel::Low);
         assert_eq!(disk.set_live(Some(262 * MIB)), DiskLevel::Ok);
@@ -278,14 +278,14 @@ mod tests {
         look(&disk, 250, 700);
         disk.set_live(Some(300 * MIB));
         disk.set_live(Some(100 * MIB));
-        assert_eq!((disk.level(), disk.room()), (DiskLevel::Ok, 200 * MIB));
+        assert_eq!((disk.level(), disk.reusable_bytes()), (DiskLevel::Ok, 200 * MIB));
         look(&disk, 242, 708);
-        assert_eq!((disk.level(), disk.room()), (DiskLevel::Ok, 150 * MIB));
+        assert_eq!((disk.level(), disk.reusable_bytes()), (DiskLevel::Ok, 150 * MIB));
         // An eighth of the reserve at once.
         assert_eq!(look(&disk, 210, 740), DiskLevel::Low);
-        assert_eq!(disk.room(), 0);
+        assert_eq!(disk.reusable_bytes(), 0);
         assert_eq!(disk.set_live(Some(50 * MIB)), DiskLevel::Low);
-        assert_eq!(disk.room(), 50 * MIB);
+        assert_eq!(disk.reusable_bytes(), 50 * MIB);
         // The last quarter ignores the estimate of reusable space.
         disk.set_live(Some(0));
         assert_eq!(look(&disk, 63, 740), DiskLevel::Critical);
@@ -297,20 +297,20 @@ mod tests {
         look(&disk, 250, 800);
         disk.set_live(Some(400 * MIB));
         disk.set_live(Some(10 * MIB));
-        assert_eq!(disk.room(), 390 * MIB);
+        assert_eq!(disk.reusable_bytes(), 390 * MIB);
         // Space returned to the file system is free and no longer in the file.
         look(&disk, 650, 400);
-        assert_eq!(disk.room(), 190 * MIB);
+        assert_eq!(disk.reusable_bytes(), 190 * MIB);
         look(&disk, 1040, 10);
-        assert_eq!(disk.room(), 0);
+        assert_eq!(disk.reusable_bytes(), 0);
     }
 
     #[test]
     fn a_file_with_few_live_bytes_has_room() {
         let disk = Disk::default();
         look(&disk, 250, 700);
-        assert_eq!((disk.level(), disk.room()), (DiskLevel::Low, 0));
+        assert_eq!((disk.level(), disk.reusable_bytes()), (DiskLevel::Low, 0));
         assert_eq!(disk.set_live(Some(20 * MIB)), DiskLevel::Ok);
-        assert_eq!(disk.room(), 155 * MIB);
+        assert_eq!(disk.reusable_bytes(), 155 * MIB);
     }
 }

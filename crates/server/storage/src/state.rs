@@ -21,7 +21,7 @@
 //!
 //! **An install** writes a new tree and switches to it by the header (see [`snapshot`]).
 //!
-//! **A split or a merge** copies rows into the trees of new shards ([`Offspring`]).
+//! **A split or a merge** copies rows into the trees of new shards ([`ReshardCopy`]).
 
 mod budget;
 mod cache;
@@ -52,13 +52,13 @@ pub(crate) const FORMATS: [(&str, u8); 2] =
     [("shard_header", header::FORMAT), ("row_version", versions::FORMAT)];
 
 pub use budget::{DeltaBudget, DeltaLevel};
-pub use checkpoint::{CheckpointJob, Finished};
+pub use checkpoint::{CheckpointJob, FinishedCheckpoint};
 pub use gc::GcJob;
-pub use header::{Counts, Frontier, ShardHeader, ShardSpan};
+pub use header::{AppliedState, RowCounts, ShardHeader, ShardSpan};
 pub use pins::{SCAN_PINS_MAX, SNAPSHOT_PINS_MAX};
 pub use reader::{ShardReader, ShardStatus};
-pub use removal::{Remains, Users};
-pub use reshard::{Destination, Offspring};
+pub use removal::{OpenHandles, OrphanTree};
+pub use reshard::{Destination, ReshardCopy};
 pub use scan::{Scan, ScanRange};
 pub use scan_pin::ScanPin;
 pub use store::{ShardInit, ShardStore};

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use bincode::{BorrowDecode, Encode};
 
-use crate::database::Syncs;
+use crate::database::SyncMonitor;
 use crate::error::{Result, StorageError};
 use crate::{codec, crash};
 
@@ -42,12 +42,12 @@ pub(crate) struct LogWatermark {
     path: PathBuf,
     newest: Slot,
     written_at: Instant,
-    syncs: Arc<Syncs>,
+    syncs: Arc<SyncMonitor>,
 }
 
 impl LogWatermark {
     /// Opens the watermark in the data directory `dir`, if it exists.
-    pub fn open(dir: &Path, syncs: Arc<Syncs>) -> Result<Option<Self>> {
+    pub fn open(dir: &Path, syncs: Arc<SyncMonitor>) -> Result<Option<Self>> {
         let path = dir.join("MARK");
         let file = match File::options().read(true).write(true).open(&path) {
             Ok(file) => file,
@@ -73,7 +73,7 @@ impl LogWatermark {
     }
 
     /// Creates the watermark of an empty log.
-    pub fn create(dir: &Path, backend: u8, syncs: Arc<Syncs>) -> Result<Self> {
+    pub fn create(dir: &Path, backend: u8, syncs: Arc<SyncMonitor>) -> Result<Self> {
         let path = dir.join("MARK");
         let new = dir.join("MARK.new");
         let newest = Slot { generation: 1, sequence: 0, backend };
@@ -148,7 +148,7 @@ impl LogWatermark {
             })
             .map_err(|error| StorageError::io("write to", &self.path, error))?;
         crash::point("mark.sync");
-        self.syncs.data(&self.path, &self.file).map_err(|error| StorageError::Barrier {
+        self.syncs.data(&self.path, &self.file).map_err(|error| StorageError::SyncFailed {
             stage: "fdatasync",
             path: self.path.clone(),
             message: error.to_string(),

@@ -48,14 +48,14 @@ fn after_a_load_of_several_threads_what_they_have_replaced_is_given_back() {
                     value[..8].copy_from_slice(&key.to_be_bytes());
                     tree.insert(&(key % 256).to_be_bytes(), &value).unwrap();
                 }
-                database.barrier().unwrap();
+                database.sync().unwrap();
                 gate.wait();
                 gate.wait();
             });
         }
         gate.wait();
         for _ in 0..16 {
-            database.give_back();
+            database.reclaim_memory();
         }
         let grown = resident() - before;
         gate.wait();

@@ -22,8 +22,8 @@ fn a_mostly_free_file_becomes_short() {
     for i in (0..VALUES).filter(|i| !kept(i)) {
         tree.remove(&i.to_be_bytes()).unwrap();
     }
-    while database.collect(512).unwrap() == 512 {}
-    database.barrier().unwrap();
+    while database.compact(512).unwrap() == 512 {}
+    database.sync().unwrap();
     let before = fs::metadata(dir.path().join("db")).unwrap().len();
     // A thread of the database cuts the file off, at its own time.
     let (mut lengths, begun) = (vec![before], Instant::now());

@@ -7,8 +7,9 @@ use futures::future::BoxFuture;
 use quorate_proto::order::Order;
 use quorate_proto::v1::{Failure, ShapeReport};
 
-use crate::context::Context;
+use crate::context::RequestContext;
 
 /// Executes an administrative request on the meta group's leader.
-pub type Orders =
-    Arc<dyn Fn(Context, Order) -> BoxFuture<'static, Result<ShapeReport, Failure>> + Send + Sync>;
+pub type AdminHandler = Arc<
+    dyn Fn(RequestContext, Order) -> BoxFuture<'static, Result<ShapeReport, Failure>> + Send + Sync,
+>;

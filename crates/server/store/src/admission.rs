@@ -19,7 +19,7 @@ use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::{QuotaUsage, limit_for};
 use tokio::time::Instant;
 
-use crate::context::Context;
+use crate::context::RequestContext;
 
 /// The acceptable queueing delay.
 const TARGET: Duration = Duration::from_millis(50);
@@ -60,14 +60,14 @@ struct DelayWindow {
 /// A node's concurrency limits. Reads and writes wait for different resources, so they are limited
 /// independently.
 #[derive(Debug)]
-pub struct Admissions {
+pub struct AdmissionControl {
     /// The limit for writes.
     pub writes: Arc<ConcurrencyLimiter>,
     /// The limit for point reads. Scans are limited separately.
     pub reads: Arc<ConcurrencyLimiter>,
 }
 
-impl Admissions {
+impl AdmissionControl {
     /// Allows `held_max` bytes of write requests in flight, and a quarter of that for MultiGet. A
     /// Get is small and counts only towards the concurrency.
     #[must_use]
@@ -93,7 +93,7 @@ impl Admissions {
     pub fn admit(
         &self,
         method: Method,
-        context: &Context,
+        context: &RequestContext,
         bytes: u64,
     ) -> Result<Option<AdmissionPermit>, Failure> {
         self.of(method).map(|admission| admission.admit(context, bytes)).transpose()
@@ -143,7 +143,7 @@ impl ConcurrencyLimiter {
     /// OVERLOADED if a limit is reached, or the deadline is nearer than the minimum delay.
     pub fn admit(
         self: &Arc<Self>,
-        context: &Context,
+        context: &RequestContext,
         bytes: u64,
     ) -> Result<AdmissionPermit, Failure> {
         let in_flight = self.in_flight.fetch_add(1, Ordering::AcqRel) + 1;
@@ -271,10 +271,10 @@ mod tests {
 
     use super::*;
 
-    fn context(timeout: &str) -> Context {
+    fn context(timeout: &str) -> RequestContext {
         let mut metadata = MetadataMap::new();
         metadata.insert("grpc-timeout", timeout.parse().expect("ascii"));
-        Context::of(&metadata)
+        RequestContext::of(&metadata)
     }
 
     /// The result of offering load to a simulated node that completes `rate` requests per second,

@@ -48,7 +48,7 @@ pub static ANONYMOUS: LazyLock<Arc<Caller>> = LazyLock::new(Arc::default);
 
 /// The state that accompanies a request through the node.
 #[derive(Clone, Debug)]
-pub struct Context {
+pub struct RequestContext {
     /// The request's id.
     pub request_id: String,
     /// The caller's trace context.
@@ -72,7 +72,7 @@ pub struct Context {
     pub stages: Arc<Mutex<Stages>>,
 }
 
-impl Context {
+impl RequestContext {
     /// Creates a context for the node's own work, with a new request id and the default timeout.
     #[must_use]
     pub fn internal() -> Self {
@@ -273,7 +273,7 @@ mod tests {
             if let Some(timeout) = timeout {
                 metadata.insert("grpc-timeout", timeout.parse().expect("ascii"));
             }
-            let context = Context::of(&metadata);
+            let context = RequestContext::of(&metadata);
             context.deadline - context.started
         };
         assert_eq!(deadline(None), Duration::from_secs(5));
@@ -287,7 +287,7 @@ mod tests {
         let context = |hops: &str| {
             let mut metadata = MetadataMap::new();
             metadata.insert(HOPS, hops.parse().expect("ascii"));
-            Context::of(&metadata)
+            RequestContext::of(&metadata)
         };
         for (came_with, leaves_with) in [("0", "1"), ("1", "2"), ("-1", "1"), ("x", "1")] {
             let mut metadata = MetadataMap::new();
@@ -304,11 +304,11 @@ mod tests {
     #[tokio::test]
     async fn a_principal_is_taken_from_nodes_alone() {
         let mut metadata = MetadataMap::new();
-        let context = Context { principal: Some([7; 16]), ..Context::of(&metadata) };
+        let context = RequestContext { principal: Some([7; 16]), ..RequestContext::of(&metadata) };
         context.forward_into(&mut metadata).expect("it is passed on");
         let operation = PipelineOperation { principal: vec![8; 16].into(), ..Default::default() };
         let tags = |caller| {
-            let call = Context::of_caller(&metadata, caller);
+            let call = RequestContext::of_caller(&metadata, caller);
             let stream = StreamSlot::new(Arc::new(tokio::sync::Semaphore::new(1)));
             (call.principal, call.of_operation(&mut operation.clone(), stream.into()).principal)
         };
@@ -320,12 +320,12 @@ mod tests {
     fn the_callers_request_id_is_kept_within_reason() {
         let mut metadata = MetadataMap::new();
         metadata.insert(REQUEST_ID, "mine".parse().expect("ascii"));
-        assert_eq!(Context::of(&metadata).request_id, "mine");
+        assert_eq!(RequestContext::of(&metadata).request_id, "mine");
         let mut signed = MetadataMap::new();
-        Context::of(&metadata).echo_request_id(&mut signed);
+        RequestContext::of(&metadata).echo_request_id(&mut signed);
         let returned = signed.get(REQUEST_ID).expect("it is returned");
         assert_eq!((returned, returned.is_sensitive()), (&"mine".parse().expect("ascii"), true));
         metadata.insert(REQUEST_ID, "x".repeat(129).parse().expect("ascii"));
-        assert_eq!(Context::of(&metadata).request_id.len(), 16);
+        assert_eq!(RequestContext::of(&metadata).request_id.len(), 16);
     }
 }

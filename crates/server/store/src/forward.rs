@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_pipeline::{Answer, Lane, Operation, Unanswered};
+use quorate_pipeline::{Answer, Operation, PipelineError, PipelineSender};
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::cluster_client::ClusterClient;
@@ -23,7 +23,7 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use crate::context::{Context, PRINCIPAL, REQUEST_ID, TRACEPARENT};
+use crate::context::{PRINCIPAL, REQUEST_ID, RequestContext, TRACEPARENT};
 use leader_cache::LeaderCache;
 
 /// The interval between pings on an idle connection.
@@ -125,9 +125,9 @@ pub(crate) fn kv(channel: Channel) -> KvClient<Channel> {
 
 /// Lazily opened connections to the other nodes' peer listeners.
 pub struct Forwarder {
-    channels: Mutex<BTreeMap<(NodeId, Purpose), (String, Channel)>>,
+    channels: Mutex<BTreeMap<(NodeId, ConnectionClass), (String, Channel)>>,
     /// Pipelines to other nodes, keyed by node and hop count.
-    pipelines: Mutex<BTreeMap<(NodeId, u32), (String, Lane)>>,
+    pipelines: Mutex<BTreeMap<(NodeId, u32), (String, PipelineSender)>>,
     /// What responses have revealed about leaders and unreachable nodes.
     pub leaders: LeaderCache,
     /// Limits the scans that read remote shards.
@@ -143,9 +143,9 @@ pub type AddCredentials = Box<dyn Fn(NodeId, &mut MetadataMap) -> bool + Send + 
 /// The traffic that a connection carries. A slowly read scan fills the flow-control windows of its
 /// connection, so no other request may share it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Purpose {
+pub enum ConnectionClass {
     /// Unary RPCs.
-    Calls,
+    Unary,
     /// Pipelines.
     Operations,
     /// The nth connection for shard scans, each with [`SCANS_PER_CONNECTION`] streams per scan.
@@ -214,7 +214,7 @@ impl Forwarder {
     ///
     /// # Errors
     /// NO_LEADER if this node has never been connected to `node`, which would reject the request.
-    pub fn prove(&self, node: NodeId, metadata: &mut MetadataMap) -> Result<(), Failure> {
+    pub fn add_credentials(&self, node: NodeId, metadata: &mut MetadataMap) -> Result<(), Failure> {
         match (self.credentials)(node, metadata) {
             true => Ok(()),
             false => {
@@ -231,7 +231,7 @@ impl Forwarder {
     pub fn client(
         &self,
         node: NodeId,
-        purpose: Purpose,
+        purpose: ConnectionClass,
         address: &str,
     ) -> Result<KvClient<Channel>, Failure> {
         self.channel(node, purpose, address).map(kv)
@@ -244,7 +244,7 @@ impl Forwarder {
     pub fn channel(
         &self,
         node: NodeId,
-        purpose: Purpose,
+        purpose: ConnectionClass,
         address: &str,
     ) -> Result<Channel, Failure> {
         let mut channels = self.channels.lock();
@@ -263,7 +263,7 @@ impl Forwarder {
     /// Forwards a request to `node`.
     pub async fn forward<R: Forward>(
         &self,
-        context: &Context,
+        context: &RequestContext,
         node: NodeId,
         address: &str,
         message: &R,
@@ -289,15 +289,16 @@ impl Forwarder {
     /// Forwards a request as a separate RPC.
     async fn call<R: Forward>(
         &self,
-        context: &Context,
+        context: &RequestContext,
         node: NodeId,
         address: &str,
         message: &R,
     ) -> Result<Forwarded<R::Response>, Forwarded<R::Response>> {
         let mut request = Request::new(());
         context.forward_into(request.metadata_mut()).map_err(Forwarded::Failed)?;
-        self.prove(node, request.metadata_mut()).map_err(Forwarded::NotSent)?;
-        let channel = self.channel(node, Purpose::Calls, address).map_err(Forwarded::NotSent)?;
+        self.add_credentials(node, request.metadata_mut()).map_err(Forwarded::NotSent)?;
+        let channel =
+            self.channel(node, ConnectionClass::Unary, address).map_err(Forwarded::NotSent)?;
         let left = context.remaining();
         request.set_timeout(left);
         // Also enforce the timeout locally, because a paused node never responds.
@@ -311,7 +312,7 @@ impl Forwarder {
     /// Forwards a request on the Pipeline to `node`, after those already sent.
     async fn forward_pipelined<R: Forward>(
         &self,
-        context: &Context,
+        context: &RequestContext,
         node: NodeId,
         address: &str,
         message: &R,
@@ -333,8 +334,8 @@ impl Forwarder {
                 Some(answer) => Forwarded::Ok(answer),
                 None => Forwarded::Lost(lost(R::ON_LOSS, false, node, "unexpected response type")),
             },
-            Ok(Err(Unanswered::NotSent(status))) => stream_rejected(node, &status),
-            Ok(Err(Unanswered::Lost(status))) => {
+            Ok(Err(PipelineError::NotSent(status))) => stream_rejected(node, &status),
+            Ok(Err(PipelineError::Lost(status))) => {
                 Forwarded::Lost(lost(R::ON_LOSS, false, node, status.message()))
             }
             Err(_) if pending.was_sent() => {
@@ -347,10 +348,10 @@ impl Forwarder {
     /// Returns the Pipeline to a node, opening it if necessary.
     fn pipeline<T>(
         &self,
-        context: &Context,
+        context: &RequestContext,
         node: NodeId,
         address: &str,
-    ) -> Result<Lane, Forwarded<T>> {
+    ) -> Result<PipelineSender, Forwarded<T>> {
         let mut pipelines = self.pipelines.lock();
         if let Some((known, pipeline)) = pipelines.get(&(node, context.hops))
             && known == address
@@ -364,9 +365,9 @@ impl Forwarder {
         metadata.remove(REQUEST_ID);
         metadata.remove(TRACEPARENT);
         metadata.remove(PRINCIPAL);
-        self.prove(node, &mut metadata).map_err(Forwarded::NotSent)?;
-        let client = self.client(node, Purpose::Operations, address);
-        let pipeline = Lane::open(client.map_err(Forwarded::NotSent)?, metadata);
+        self.add_credentials(node, &mut metadata).map_err(Forwarded::NotSent)?;
+        let client = self.client(node, ConnectionClass::Operations, address);
+        let pipeline = PipelineSender::open(client.map_err(Forwarded::NotSent)?, metadata);
         pipelines.insert((node, context.hops), (address.to_owned(), pipeline.clone()));
         Ok(pipeline)
     }
@@ -426,10 +427,10 @@ fn lost(loss: LostResponse, timed_out: bool, node: NodeId, why: &str) -> Failure
     }
 }
 
-fn endpoint(purpose: Purpose, address: &str) -> Result<Endpoint, Failure> {
+fn endpoint(purpose: ConnectionClass, address: &str) -> Result<Endpoint, Failure> {
     let (stream_window, connection_window) = match purpose {
-        Purpose::Calls | Purpose::Operations => (1 << 20, 8 << 20),
-        Purpose::Scans(_) => {
+        ConnectionClass::Unary | ConnectionClass::Operations => (1 << 20, 8 << 20),
+        ConnectionClass::Scans(_) => {
             (SCAN_WINDOW_BYTES, SCAN_WINDOW_BYTES * (SCANS_MAX * SCANS_PER_CONNECTION) as u32)
         }
     };
@@ -488,7 +489,7 @@ mod tests {
         };
         assert!(failure.message.contains("has not proved the secret"), "{failure:?}");
         let forwarder = Forwarder::new(Box::new(|_, _| false), Default::default());
-        let context = Context::of(&MetadataMap::new());
+        let context = RequestContext::of(&MetadataMap::new());
         let passed = forwarder.forward(&context, NodeId(2), "127.0.0.1:1", &put(0)).await;
         let Forwarded::NotSent(failure) = passed else { panic!("{passed:?}") };
         assert!(failure.message.contains("never connected to node 2"), "{failure:?}");
@@ -503,7 +504,7 @@ mod tests {
         let forward = || {
             let (forwarder, address) = (forwarder.clone(), address.clone());
             tokio::spawn(async move {
-                let context = Context::of(&MetadataMap::new());
+                let context = RequestContext::of(&MetadataMap::new());
                 // Large writes use separate RPCs.
                 let put = put(quorate_raft::SMALL_BYTES as usize + 1);
                 forwarder.forward(&context, NodeId(2), &address, &put).await

@@ -25,9 +25,9 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::admission::AdmissionPermit;
-use crate::context::{Context, read_timeout};
-use crate::node_context::Shared;
-use crate::outcome::Subject;
+use crate::context::{RequestContext, read_timeout};
+use crate::node_context::NodeContext;
+use crate::outcome::OutcomeScope;
 use crate::read::{Consistency, ReadRoute, damaged_failure, from_disk, ready, storage_failure};
 use crate::routing::{self, LEADER_TIMEOUT};
 use crate::validate::{check_key, keyspace_id, over_limit};
@@ -48,15 +48,15 @@ const ROWS_AT_ONCE: usize = 32;
 
 /// Implements [`Store::read_many`](crate::Store::read_many).
 pub fn multi_get(
-    shared: &Arc<Shared>,
-    context: &Context,
+    shared: &Arc<NodeContext>,
+    context: &RequestContext,
     permit: Option<AdmissionPermit>,
     request: MultiGetRequest,
     chunk_bytes: Option<usize>,
 ) -> Result<impl Stream<Item = Result<MultiGetResponse, Failure>> + Send + use<>, Failure> {
     let mut state = MultiGetState::of(shared, context, request, chunk_bytes)?;
     let (made, first) = oneshot::channel();
-    let guard = shared.life.call();
+    let guard = shared.lifecycle.call();
     tokio::spawn(async move {
         let _held = (permit, guard);
         let mut made = made;
@@ -93,7 +93,7 @@ struct ShardKeys {
 
 /// Groups keys by shard. Also returns the index of each key's group.
 fn group_by_shard(
-    shared: &Shared,
+    shared: &NodeContext,
     map: &Map,
     keys: &[Bytes],
     hint: Option<&RouteHint>,
@@ -134,8 +134,8 @@ enum KeySource {
 
 /// A MultiGet in progress.
 struct MultiGetState {
-    shared: Arc<Shared>,
-    context: Context,
+    shared: Arc<NodeContext>,
+    context: RequestContext,
     level: Consistency,
     keyspace: u32,
     /// The request without its keys, as a template for forwarding.
@@ -161,8 +161,8 @@ struct MultiGetState {
 
 impl MultiGetState {
     fn of(
-        shared: &Arc<Shared>,
-        context: &Context,
+        shared: &Arc<NodeContext>,
+        context: &RequestContext,
         mut request: MultiGetRequest,
         chunk_bytes: Option<usize>,
     ) -> Result<Self, Failure> {
@@ -234,9 +234,9 @@ impl MultiGetState {
 
     /// A context with three quarters of the remaining time, so that one slow shard leaves time for
     /// the others.
-    fn shard_context(&self) -> Context {
+    fn shard_context(&self) -> RequestContext {
         let deadline = Instant::now() + self.context.remaining() / 4 * 3;
-        Context { deadline, ..self.context.clone() }
+        RequestContext { deadline, ..self.context.clone() }
     }
 
     /// Establishes the read level on each local shard. Returns `false` if one was split or merged.
@@ -246,7 +246,7 @@ impl MultiGetState {
             let shard = shared.engine.shards().get(GroupId(part.owner.id));
             let context = &context;
             async move {
-                let shard = shard.filter(|shard| shard.serves())?;
+                let shard = shard.filter(|shard| shard.is_serving())?;
                 let ready = ready(shared, context, &shard, level).await;
                 Some((shard, ready))
             }
@@ -273,7 +273,7 @@ impl MultiGetState {
             0 => Failure { shard: self.parts[part].owner.id, ..failure },
             _ => failure,
         };
-        Subject::Read.report(self.shared.complete(failure))
+        OutcomeScope::Read.report(self.shared.complete(failure))
     }
 
     /// Extends the token to cover the rows read locally.
@@ -387,7 +387,7 @@ impl MultiGetState {
                 Ok(row) => self.result(&shard, row),
                 Err(error) => {
                     let failure = storage_failure(&self.shared, &shard, &error);
-                    failed(Subject::Read.report(self.shared.complete(failure)))
+                    failed(OutcomeScope::Read.report(self.shared.complete(failure)))
                 }
             };
             self.pending.push_back(result);
@@ -409,7 +409,7 @@ impl MultiGetState {
             },
             Err(damaged) => {
                 shard.set_damaged(&damaged.to_string());
-                failed(Subject::Read.report(self.shared.complete(damaged_failure(shard))))
+                failed(OutcomeScope::Read.report(self.shared.complete(damaged_failure(shard))))
             }
         }
     }
@@ -461,7 +461,7 @@ impl MultiGetState {
     /// Fetches the next chunk of a remote shard.
     async fn fetch_chunk(
         &self,
-        context: &Context,
+        context: &RequestContext,
         part: usize,
     ) -> Result<MultiGetResponse, Failure> {
         let part = &self.parts[part];

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_auth::Guard;
+use quorate_auth::Authorizer;
 use quorate_config::Config;
 use quorate_multiraft::MapCell;
 use quorate_multiraft::clock::Clock;
@@ -20,19 +20,19 @@ use quorate_proto::v1::{
 };
 use quorate_raft::{GroupId, Index, NodeId, ReplicaId, Term};
 use quorate_state_machine::Map;
-use quorate_state_machine::SessionMint;
+use quorate_state_machine::SessionIdGenerator;
 use quorate_storage::{DeltaBudget, Disk, DiskLevel};
 use tokio::sync::{Notify, Semaphore};
 
-use crate::admission::Admissions;
+use crate::admission::AdmissionControl;
 use crate::forward::Forwarder;
 use crate::metrics::{ServiceMetrics, ShedReason};
 use crate::outcome::retry_after;
-use crate::pinned_leaders::Transfers;
+use crate::pinned_leaders::PinnedLeaders;
 use crate::validate::RequestRules;
 
 /// The shared state of a node that has opened its storage.
-pub struct Shared {
+pub struct NodeContext {
     /// The settings.
     pub config: Config,
     /// This node's id.
@@ -44,16 +44,16 @@ pub struct Shared {
     /// The newest cluster map.
     pub map: MapCell,
     /// Forwards requests to other nodes.
-    pub forward: Forwarder,
+    pub forwarder: Forwarder,
     /// Whether another node is draining, or has drained and not yet returned.
-    pub departs: IsDraining,
+    pub is_draining: IsDraining,
     /// Limits the blocking threads of point reads. They have their own quota, because other
     /// blocking work, notably DNS resolution, can hang indefinitely.
     pub read_threads: Arc<Semaphore>,
     /// Limits the blocking threads of all scans.
     pub scan_threads: Arc<Semaphore>,
     /// Mints session ids.
-    pub sessions: SessionMint,
+    pub sessions: SessionIdGenerator,
     /// The memory budget of the deltas.
     pub budget: Arc<DeltaBudget>,
     /// The settings for request validation.
@@ -61,13 +61,13 @@ pub struct Shared {
     /// Metrics.
     pub metrics: Arc<ServiceMetrics>,
     /// The concurrency limits for reads and writes.
-    pub admission: Admissions,
+    pub admission: AdmissionControl,
     /// The memory budget of unread responses.
-    pub answers: Arc<dyn AnswerBudget>,
+    pub response_budget: Arc<dyn ResponseBudget>,
     /// The lifecycle of the node.
-    pub life: Arc<Lifecycle>,
+    pub lifecycle: Arc<Lifecycle>,
     /// Leaderships that an operator has pinned.
-    pub transfers: Transfers,
+    pub pinned_leaders: PinnedLeaders,
     /// How much of the disk's reserve is left.
     pub disk: Arc<Disk>,
     /// Replicas whose stored state failed to open. They serve no requests.
@@ -82,34 +82,34 @@ pub struct Shared {
 pub type IsDraining = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
 
 /// The node-wide memory budget for responses that clients have not yet read.
-pub trait AnswerBudget: Send + Sync {
+pub trait ResponseBudget: Send + Sync {
     /// Reserves `bytes`, and returns whether they fit.
-    fn take(&self, bytes: u64) -> bool;
+    fn try_reserve(&self, bytes: u64) -> bool;
 
     /// Releases a reservation.
-    fn give_back(&self, bytes: u64);
+    fn release(&self, bytes: u64);
 
     /// Counts a response that was rejected or stripped of its values because it did not fit.
-    fn refused(&self);
+    fn record_rejection(&self);
 }
 
 /// A reservation in the response budget, released on drop.
 pub struct ResponseReservation {
-    budget: Arc<dyn AnswerBudget>,
+    budget: Arc<dyn ResponseBudget>,
     bytes: u64,
 }
 
 impl ResponseReservation {
     /// Reserves `bytes`, or returns `None` if they do not fit.
     #[must_use]
-    pub fn take(budget: &Arc<dyn AnswerBudget>, bytes: u64) -> Option<Self> {
-        budget.take(bytes).then(|| Self { budget: budget.clone(), bytes })
+    pub fn take(budget: &Arc<dyn ResponseBudget>, bytes: u64) -> Option<Self> {
+        budget.try_reserve(bytes).then(|| Self { budget: budget.clone(), bytes })
     }
 }
 
 impl Drop for ResponseReservation {
     fn drop(&mut self) {
-        self.budget.give_back(self.bytes);
+        self.budget.release(self.bytes);
     }
 }
 
@@ -172,8 +172,8 @@ impl Lifecycle {
     /// Starts rejecting new requests; until then a draining node keeps serving.
     ///
     /// A request is counted before it checks this flag, and both use `SeqCst`. It is therefore
-    /// either rejected or visible to [`Self::calls`].
-    pub fn refuse(&self) {
+    /// either rejected or visible to [`Self::in_flight`].
+    pub fn start_rejecting(&self) {
         self.refusing.store(true, Ordering::SeqCst);
         self.refuses.notify_waiters();
     }
@@ -213,7 +213,7 @@ impl Lifecycle {
 
     /// How many client calls are being served.
     #[must_use]
-    pub fn calls(&self) -> usize {
+    pub fn in_flight(&self) -> usize {
         self.in_flight.load(Ordering::SeqCst)
     }
 }
@@ -228,7 +228,7 @@ impl Drop for DrainGuard {
     }
 }
 
-impl Shared {
+impl NodeContext {
     /// The cluster map.
     ///
     /// # Errors
@@ -265,13 +265,13 @@ impl Shared {
     /// # Errors
     /// STARTING or DRAINING.
     pub fn check_serving(&self) -> Result<(), Failure> {
-        match self.life.phase() {
+        match self.lifecycle.phase() {
             NodePhase::Ready => Ok(()),
-            NodePhase::Draining if !self.life.refuses() => Ok(()),
+            NodePhase::Draining if !self.lifecycle.refuses() => Ok(()),
             NodePhase::Draining => {
                 Err(self.failure(Reason::Draining, "the node is shutting down; try another node"))
             }
-            _ => Err(self.complete(starting(&self.life.detail()))),
+            _ => Err(self.complete(starting(&self.lifecycle.detail()))),
         }
     }
 
@@ -304,7 +304,7 @@ impl Shared {
     /// # Errors
     /// NO_QUORUM.
     pub fn check_quorum(&self, owner: &MapShard) -> Result<(), Failure> {
-        let departs = |voter: &&MapReplica| (self.departs)(NodeId(voter.node_id));
+        let departs = |voter: &&MapReplica| (self.is_draining)(NodeId(voter.node_id));
         let depart = voters(&owner.replicas).filter(departs).count();
         let voters = voters(&owner.replicas).count();
         if depart * 2 < voters {
@@ -346,7 +346,10 @@ impl Shared {
     /// The session token for rows just read without a pin, which may be newer than their receipt.
     #[must_use]
     pub fn token_of_rows(&self, shard: &Shard, receipt: &Receipt) -> SessionToken {
-        self.token(&Receipt { index: shard.claim(shard.reader.seen()).0, ..receipt.clone() })
+        self.token(&Receipt {
+            index: shard.clamp_to_seal(shard.reader.observed_index()).0,
+            ..receipt.clone()
+        })
     }
 }
 
@@ -359,19 +362,19 @@ pub fn duration(of: Duration) -> prost_types::Duration {
 /// Holds the node context once storage is open. Until then, requests fail with STARTING or
 /// STORAGE_FAILED.
 #[derive(Clone, Default)]
-pub struct SharedCell {
-    shared: Arc<ArcSwap<Option<Arc<Shared>>>>,
+pub struct NodeContextCell {
+    shared: Arc<ArcSwap<Option<Arc<NodeContext>>>>,
     /// The node's lifecycle, available from process start.
-    pub life: Arc<Lifecycle>,
+    pub lifecycle: Arc<Lifecycle>,
     /// Authorizes requests, also from process start.
-    pub guard: Arc<Guard>,
+    pub guard: Arc<Authorizer>,
 }
 
-impl SharedCell {
+impl NodeContextCell {
     /// Creates an empty cell.
     #[must_use]
-    pub fn new(guard: Arc<Guard>) -> Self {
-        Self { shared: Arc::default(), life: Arc::default(), guard }
+    pub fn new(guard: Arc<Authorizer>) -> Self {
+        Self { shared: Arc::default(), lifecycle: Arc::default(), guard }
     }
 
     /// The epoch of the node's map, or 0 if it has none.
@@ -381,13 +384,13 @@ impl SharedCell {
     }
 
     /// Makes the shared state available to all services.
-    pub fn set(&self, shared: Arc<Shared>) {
+    pub fn set(&self, shared: Arc<NodeContext>) {
         self.shared.store(Arc::new(Some(shared)));
     }
 
     /// The shared state, if the node has opened its storage.
     #[must_use]
-    pub fn get(&self) -> Option<Arc<Shared>> {
+    pub fn get(&self) -> Option<Arc<NodeContext>> {
         self.shared.load().as_ref().clone()
     }
 
@@ -395,7 +398,7 @@ impl SharedCell {
     ///
     /// # Errors
     /// STARTING, DRAINING or STORAGE_FAILED.
-    pub fn serving(&self) -> Result<Arc<Shared>, Failure> {
+    pub fn serving(&self) -> Result<Arc<NodeContext>, Failure> {
         if let Some(shared) = self.get() {
             shared.check_serving()?;
             return Ok(shared);
@@ -407,12 +410,12 @@ impl SharedCell {
     ///
     /// # Errors
     /// STARTING, or STORAGE_FAILED if it will never open.
-    pub fn open(&self) -> Result<Arc<Shared>, Failure> {
+    pub fn open(&self) -> Result<Arc<NodeContext>, Failure> {
         if let Some(shared) = self.get() {
             return Ok(shared);
         }
-        let detail = self.life.detail();
-        Err(match self.life.phase() {
+        let detail = self.lifecycle.detail();
+        Err(match self.lifecycle.phase() {
             NodePhase::StorageFailed => Failure::of(
                 Reason::StorageFailed,
                 format!("the node could not open its storage; try another node: {detail}"),

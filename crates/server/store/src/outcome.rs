@@ -4,7 +4,7 @@
 //! attempt cannot know whether an earlier one was applied or is still in flight. Such a failure
 //! therefore says "not applied" only if the session records that, and otherwise "this attempt not
 //! applied". A write without a session has only one attempt. Every failure passes through
-//! [`Subject::report`], so the code that rejects a write can ignore the difference.
+//! [`OutcomeScope::report`], so the code that rejects a write can ignore the difference.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use quorate_proto::v1::{Failure, Outcome};
 
 /// What the outcome of a failure refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Subject {
+pub enum OutcomeScope {
     /// Nothing, because the request is not a write.
     Read,
     /// A write that is sent once.
@@ -22,11 +22,11 @@ pub enum Subject {
     Attempt,
 }
 
-impl Subject {
+impl OutcomeScope {
     /// The scope of a request that has not been decoded. A write may have a session, so it gets the
     /// weaker scope of an attempt.
     #[must_use]
-    pub fn of_unread(method: Method) -> Self {
+    pub fn of_method(method: Method) -> Self {
         match method.class() {
             MethodClass::KeyWrite | MethodClass::Multiplexed => Self::Attempt,
             MethodClass::KeyRead | MethodClass::Idempotent => Self::Read,
@@ -38,11 +38,11 @@ impl Subject {
     #[must_use]
     pub fn report(self, failure: Failure) -> Failure {
         let outcome = match (self, failure.outcome()) {
-            (Subject::Attempt, Outcome::NotApplied) if !failure.is_cached() => {
+            (OutcomeScope::Attempt, Outcome::NotApplied) if !failure.is_cached() => {
                 Outcome::AttemptNotApplied
             }
-            (Subject::Write, Outcome::AttemptNotApplied) => Outcome::NotApplied,
-            (Subject::Read, _) => Outcome::Unspecified,
+            (OutcomeScope::Write, Outcome::AttemptNotApplied) => Outcome::NotApplied,
+            (OutcomeScope::Read, _) => Outcome::Unspecified,
             _ => return failure,
         };
         Failure { outcome: outcome as i32, ..failure }
@@ -66,7 +66,8 @@ mod tests {
     /// write without a session is never reported as a mere attempt.
     #[test]
     fn an_attempt_is_not_the_write() {
-        let said = |subject: Subject, failure: &Failure| subject.report(failure.clone()).outcome();
+        let said =
+            |subject: OutcomeScope, failure: &Failure| subject.report(failure.clone()).outcome();
         for row in &REASONS {
             let failure = Failure::of(row.reason, "why");
             let of_attempt = match row.outcome {
@@ -79,14 +80,19 @@ mod tests {
                 Outcome::AttemptNotApplied => Outcome::NotApplied,
                 outcome => outcome,
             };
-            assert_eq!(said(Subject::Attempt, &failure), of_attempt, "{:?}", row.reason);
-            assert_eq!(said(Subject::Write, &failure), of_write, "{:?}", row.reason);
-            assert_eq!(said(Subject::Read, &failure), Outcome::Unspecified, "{:?}", row.reason);
+            assert_eq!(said(OutcomeScope::Attempt, &failure), of_attempt, "{:?}", row.reason);
+            assert_eq!(said(OutcomeScope::Write, &failure), of_write, "{:?}", row.reason);
+            assert_eq!(
+                said(OutcomeScope::Read, &failure),
+                Outcome::Unspecified,
+                "{:?}",
+                row.reason
+            );
         }
         let barred = Failure {
             outcome: Outcome::NotApplied as i32,
             ..Failure::of(Reason::SequencePast, "barred by Cancel")
         };
-        assert_eq!(said(Subject::Attempt, &barred), Outcome::NotApplied);
+        assert_eq!(said(OutcomeScope::Attempt, &barred), Outcome::NotApplied);
     }
 }

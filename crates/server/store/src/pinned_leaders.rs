@@ -11,20 +11,20 @@ const TRANSFERS_MAX: usize = 16;
 
 /// The state of operator-requested leader transfers.
 #[derive(Debug)]
-pub struct Transfers {
+pub struct PinnedLeaders {
     /// Limits the transfers that this node prepares as leader.
     pub permits: Semaphore,
     /// The term for which each leadership is pinned.
     pinned: Mutex<BTreeMap<GroupId, Term>>,
 }
 
-impl Default for Transfers {
+impl Default for PinnedLeaders {
     fn default() -> Self {
         Self { permits: Semaphore::new(TRANSFERS_MAX), pinned: Mutex::default() }
     }
 }
 
-impl Transfers {
+impl PinnedLeaders {
     /// Pins the group's leadership to this node. The pin ends with the term, so it is not
     /// persisted.
     pub fn pin(&self, group: GroupId, term: Term) {
@@ -33,7 +33,7 @@ impl Transfers {
 
     /// Whether the group's leadership is pinned to this node in this term.
     #[must_use]
-    pub fn keeps(&self, group: GroupId, term: Term) -> bool {
+    pub fn is_pinned(&self, group: GroupId, term: Term) -> bool {
         self.pinned.lock().get(&group) == Some(&term)
     }
 }
@@ -44,12 +44,12 @@ mod tests {
 
     #[test]
     fn a_pin_ends_with_its_term() {
-        let transfers = Transfers::default();
+        let transfers = PinnedLeaders::default();
         let (group, term) = (GroupId(2), Term(5));
         transfers.pin(group, term);
-        assert!(transfers.keeps(group, term));
-        assert!(!transfers.keeps(group, Term(6)) && !transfers.keeps(GroupId(1), term));
+        assert!(transfers.is_pinned(group, term));
+        assert!(!transfers.is_pinned(group, Term(6)) && !transfers.is_pinned(GroupId(1), term));
         transfers.pin(group, Term(6));
-        assert!(!transfers.keeps(group, term));
+        assert!(!transfers.is_pinned(group, term));
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use quorate_bugs::Bug;
-use quorate_multiraft::{ReadGrant, ReadRequest, Shard};
+use quorate_multiraft::{ReadGrant, ReadIndexRequest, Shard};
 use quorate_proto::limits::TOKEN_PARTS_MAX;
 use quorate_proto::v1::{
     Failure, GetRequest, GetResponse, ReadLevel, ReadOptions, Reason, Receipt, SessionToken,
@@ -19,9 +19,9 @@ use quorate_storage::{Lookup, RowKey, RowKind, StorageError};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use crate::context::{Context, read_timeout};
+use crate::context::{RequestContext, read_timeout};
 use crate::metrics::ShedReason;
-use crate::node_context::{Shared, duration};
+use crate::node_context::{NodeContext, duration};
 use crate::outcome::retry_after;
 use crate::routing::{self, LEADER_TIMEOUT, LeaderLocation, no_leader, wait_for_change};
 use crate::validate::{check_key, keyspace_id};
@@ -52,7 +52,7 @@ impl Consistency {
     ///
     /// # Errors
     /// BAD_LEVEL, BAD_TOKEN or TOKEN_FOREIGN.
-    pub fn of(shared: &Shared, options: Option<&ReadOptions>) -> Result<Self, Failure> {
+    pub fn of(shared: &NodeContext, options: Option<&ReadOptions>) -> Result<Self, Failure> {
         let Some(options) = options else { return Ok(Self::Linearizable) };
         let bad = |field: &str, message: String| {
             let field = field.to_owned();
@@ -108,7 +108,7 @@ fn check_unused_token(token: &SessionToken) -> Result<(), Failure> {
     Err(Failure { field, limit, ..Failure::of(Reason::BadToken, message) })
 }
 
-fn check_token(shared: &Shared, token: &SessionToken) -> Result<(), Failure> {
+fn check_token(shared: &NodeContext, token: &SessionToken) -> Result<(), Failure> {
     let bad = |field: String, message: String| {
         Err(Failure { field, ..Failure::of(Reason::BadToken, message) })
     };
@@ -134,7 +134,7 @@ fn check_token(shared: &Shared, token: &SessionToken) -> Result<(), Failure> {
         let message = "the token belongs to another cluster, or to another history of this one";
         return Err(Failure::of(Reason::TokenForeign, message));
     }
-    shared.map.heard_of(token.map_epoch);
+    shared.map.observe_epoch(token.map_epoch);
     Ok(())
 }
 
@@ -150,8 +150,8 @@ pub enum ReadRoute {
 
 /// Serves a Get from the local replica, or forwards it.
 pub(crate) async fn get(
-    shared: &Arc<Shared>,
-    context: &Context,
+    shared: &Arc<NodeContext>,
+    context: &RequestContext,
     request: &GetRequest,
 ) -> Result<GetResponse, Failure> {
     check_key("key", &request.key)?;
@@ -162,7 +162,8 @@ pub(crate) async fn get(
         let owner = map.shard_of(&request.key);
         routing::check_hint(shared, request.route.as_ref(), owner)?;
         let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
-        let shard = shared.engine.shards().get(GroupId(owner.id)).filter(|shard| shard.serves());
+        let shard =
+            shared.engine.shards().get(GroupId(owner.id)).filter(|shard| shard.is_serving());
         let Some(shard) = shard else {
             reserve_response(shared, context).await?;
             return routing::forward_to_replicas(shared, context, owner, request, leader_deadline)
@@ -188,7 +189,7 @@ pub(crate) async fn get(
 }
 
 /// In a Pipeline, reserves response buffer space for a value.
-async fn reserve_response(shared: &Shared, context: &Context) -> Result<(), Failure> {
+async fn reserve_response(shared: &NodeContext, context: &RequestContext) -> Result<(), Failure> {
     let Some(stream) = &context.stream_slot else { return Ok(()) };
     let bytes = shared.rules.value_bytes_max;
     if stream.try_reserve(bytes) {
@@ -202,7 +203,7 @@ async fn reserve_response(shared: &Shared, context: &Context) -> Result<(), Fail
 
 /// Builds the response for a row that was read after `receipt` was created.
 pub fn respond(
-    shared: &Shared,
+    shared: &NodeContext,
     shard: &Shard,
     receipt: Receipt,
     row: Option<Bytes>,
@@ -232,30 +233,30 @@ pub fn respond(
 /// # Errors
 /// NO_LEADER, READ_TIMEOUT, TOKEN_AHEAD or TOO_STALE.
 pub async fn ready(
-    shared: &Arc<Shared>,
-    context: &Context,
+    shared: &Arc<NodeContext>,
+    context: &RequestContext,
     shard: &Shard,
     level: &Consistency,
 ) -> Result<ReadRoute, Failure> {
     // A non-voter can be arbitrarily far behind, and a voter can be demoted while the read waits.
-    if shard.leadership().is_outside {
+    if shard.leadership().is_non_voter {
         return Ok(ReadRoute::Forward);
     }
     match establish_level(shared, context, shard, level).await {
-        Err(_) if shard.leadership().is_outside => Ok(ReadRoute::Forward),
+        Err(_) if shard.leadership().is_non_voter => Ok(ReadRoute::Forward),
         ready => ready,
     }
 }
 
 async fn establish_level(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     shard: &Shard,
     level: &Consistency,
 ) -> Result<ReadRoute, Failure> {
     shard.stats.reads.fetch_add(1, Ordering::Relaxed);
-    if shard.gate.applied() < shard.reads_from() {
-        wait_applied(context, shard, shard.reads_from()).await?;
+    if shard.applied_index.applied() < shard.min_read_index() {
+        wait_applied(context, shard, shard.min_read_index()).await?;
     }
     let is_sealed = || shard.seal().is_some() && !shared.config.bugs.is(Bug::SealedAnswersReads);
     let mut age = None;
@@ -288,14 +289,14 @@ async fn establish_level(
     let term = shard.leadership().term;
     // Taken before the row is read: the row may be newer than the receipt says, never older. The
     // token is taken after it.
-    let index = shard.claim(shard.reader.applied());
+    let index = shard.clamp_to_seal(shard.reader.applied());
     let receipt = shared.receipt(shard, level.delivered(), term, index);
     Ok(ReadRoute::Local(Receipt { age_bound: age.map(duration), ..receipt }))
 }
 
 /// Whether the token may name a child of this shard, which only the leader can rule out. A token
 /// that names a parent is always satisfied, because a child starts with all its parents' writes.
-fn names_newer_shard(shared: &Shared, token: &SessionToken, shard: &Shard) -> bool {
+fn names_newer_shard(shared: &NodeContext, token: &SessionToken, shard: &Shard) -> bool {
     let Some(map) = shared.map.get() else { return false };
     let is_unknown = |id| map.shard(GroupId(id)).is_none();
     let mut younger = token.parts.iter().filter(|part| part.shard > shard.group.0).peekable();
@@ -307,8 +308,8 @@ fn names_newer_shard(shared: &Shared, token: &SessionToken, shard: &Shard) -> bo
 
 /// Waits until this replica has applied every write acknowledged so far.
 async fn wait_for_read_index(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     shard: &Shard,
     by_lease: bool,
 ) -> Result<(), Failure> {
@@ -326,21 +327,21 @@ async fn wait_for_read_index(
 
 /// An upper bound on the staleness of the applied state, if known.
 fn local_staleness(shard: &Shard) -> Option<Duration> {
-    shard.age().filter(|(_, index)| shard.gate.applied() >= *index).map(|(age, _)| age)
+    shard.age().filter(|(_, index)| shard.applied_index.applied() >= *index).map(|(age, _)| age)
 }
 
 /// Waits until the replica's staleness is within the bound, and returns it. As in a receipt,
 /// staleness is measured from the start of the read.
 async fn wait_until_fresh(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     shard: &Shard,
     bound: Duration,
 ) -> Result<Duration, Failure> {
     if let Some((age, index)) = shard.age().filter(|(age, _)| *age <= bound) {
         // The missing entries are committed and should be applied soon.
         let until = context.deadline.min(Instant::now() + bound.saturating_sub(age));
-        let _ = timeout_at(until, shard.gate.wait(index)).await;
+        let _ = timeout_at(until, shard.applied_index.wait(index)).await;
     }
     if let Some(age) = local_staleness(shard).filter(|age| *age <= bound) {
         return Ok(age);
@@ -362,8 +363,8 @@ async fn wait_until_fresh(
 
 /// The index that a linearizable read of this shard has to see (Raft thesis §6.4).
 async fn read_index(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     shard: &Shard,
     by_lease: bool,
 ) -> Result<Index, Failure> {
@@ -371,13 +372,13 @@ async fn read_index(
     let mut leadership = shard.watch_leadership();
     loop {
         let now = *leadership.borrow_and_update();
-        if now.is_outside {
+        if now.is_non_voter {
             return Err(no_leader(shard, LEFT_GROUP));
         }
         let place = routing::leader_of(shard, now);
         if place != LeaderLocation::Unknown {
             let (grant, granted) = oneshot::channel();
-            if !shared.engine.read(ReadRequest { group: shard.group, by_lease, grant }) {
+            if !shared.engine.read(ReadIndexRequest { group: shard.group, by_lease, grant }) {
                 shared.metrics.shed(ShedReason::Reads).inc();
                 let message = "the read queue is full; retry later";
                 return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
@@ -398,15 +399,20 @@ async fn read_index(
     }
 }
 
-async fn wait_applied(context: &Context, shard: &Shard, index: Index) -> Result<(), Failure> {
-    if shard.gate.applied() >= index {
+async fn wait_applied(
+    context: &RequestContext,
+    shard: &Shard,
+    index: Index,
+) -> Result<(), Failure> {
+    if shard.applied_index.applied() >= index {
         return Ok(());
     }
     let applied = async {
-        let left = async { shard.watch_leadership().wait_for(|now| now.is_outside).await.is_ok() };
+        let left =
+            async { shard.watch_leadership().wait_for(|now| now.is_non_voter).await.is_ok() };
         tokio::select! {
             biased;
-            () = shard.gate.wait(index) => Ok(()),
+            () = shard.applied_index.wait(index) => Ok(()),
             _ = left => Err(no_leader(shard, LEFT_GROUP)),
         }
     };
@@ -419,12 +425,12 @@ async fn wait_applied(context: &Context, shard: &Shard, index: Index) -> Result<
 /// Waits for the token's index. A follower returns `false` after half of the remaining time, so
 /// that the read can still be forwarded.
 async fn wait_for_token(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     shard: &Shard,
     wanted: Index,
 ) -> Result<bool, Failure> {
-    if shard.gate.applied() >= wanted || shared.config.bugs.is(Bug::IgnoresToken) {
+    if shard.applied_index.applied() >= wanted || shared.config.bugs.is(Bug::IgnoresToken) {
         return Ok(true);
     }
     if shard.leadership().leader == Some(shard.replica.node) {
@@ -443,7 +449,7 @@ async fn wait_for_token(
         return Ok(true);
     }
     let half = Instant::now() + context.remaining() / 2;
-    let reached = timeout_at(half, shard.gate.wait(wanted)).await.is_ok();
+    let reached = timeout_at(half, shard.applied_index.wait(wanted)).await.is_ok();
     Ok(reached || shared.config.bugs.is(Bug::AnswersBehindToken))
 }
 
@@ -452,8 +458,8 @@ async fn wait_for_token(
 /// # Errors
 /// READ_TIMEOUT if the disk is too slow, or REPLICA_DAMAGED. A disk failure terminates the process.
 pub async fn row(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     shard: &Arc<Shard>,
     key: RowKey,
 ) -> Result<Option<Bytes>, Failure> {
@@ -475,7 +481,7 @@ pub async fn row(
 /// # Errors
 /// READ_TIMEOUT if it does not start and finish before the deadline.
 pub async fn from_disk<T: Send + 'static>(
-    context: &Context,
+    context: &RequestContext,
     threads: &Arc<Semaphore>,
     read: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
@@ -493,7 +499,7 @@ pub async fn from_disk<T: Send + 'static>(
 }
 
 /// Handles a storage error during a read: marks the replica as damaged, or stops the node if fatal.
-pub fn storage_failure(shared: &Shared, shard: &Shard, error: &StorageError) -> Failure {
+pub fn storage_failure(shared: &NodeContext, shard: &Shard, error: &StorageError) -> Failure {
     if error.is_fatal() {
         shared.engine.fail(error);
     }
@@ -532,9 +538,9 @@ mod tests {
         drop(release);
     }
 
-    fn context(timeout: &str) -> Context {
+    fn context(timeout: &str) -> RequestContext {
         let mut metadata = MetadataMap::new();
         metadata.insert("grpc-timeout", timeout.parse().expect("ascii"));
-        Context::of(&metadata)
+        RequestContext::of(&metadata)
     }
 }

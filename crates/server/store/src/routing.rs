@@ -9,9 +9,9 @@ use quorate_raft::{GroupId, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::context::Context;
+use crate::context::RequestContext;
 use crate::forward::{Forward, Forwarded, LostResponse, is_not_serving};
-use crate::node_context::Shared;
+use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 
 /// How long a request waits for a leader: twice the longest election timeout. After that, the
@@ -24,12 +24,12 @@ pub const RETRY_DELAY: Duration = Duration::from_millis(50);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderLocation {
     /// On this node.
-    Here,
+    Local,
     /// On this node, but not accepting writes: it has just been elected, or it cannot apply entries
     /// and is transferring the leadership.
     LocalNotReady,
     /// On another node.
-    At(NodeId),
+    Remote(NodeId),
     /// No leader is known.
     Unknown,
 }
@@ -38,8 +38,8 @@ pub enum LeaderLocation {
 #[must_use]
 pub fn leader_of(shard: &Shard, leadership: Leadership) -> LeaderLocation {
     match leadership.leader {
-        Some(node) if node != shard.replica.node => LeaderLocation::At(node),
-        Some(_) if leadership.is_leader && shard.serves() => LeaderLocation::Here,
+        Some(node) if node != shard.replica.node => LeaderLocation::Remote(node),
+        Some(_) if leadership.is_leader && shard.is_serving() => LeaderLocation::Local,
         Some(_) => LeaderLocation::LocalNotReady,
         None => LeaderLocation::Unknown,
     }
@@ -51,7 +51,7 @@ pub fn leader_of(shard: &Shard, leadership: Leadership) -> LeaderLocation {
 /// # Errors
 /// WRONG_SHARD if the cluster, the shard or its epoch does not match.
 pub fn check_hint(
-    shared: &Shared,
+    shared: &NodeContext,
     hint: Option<&RouteHint>,
     owner: &MapShard,
 ) -> Result<(), Failure> {
@@ -71,7 +71,7 @@ pub fn check_hint(
             hex::encode(&shared.cluster_id)
         ));
     }
-    shared.map.heard_of(hint.map_epoch);
+    shared.map.observe_epoch(hint.map_epoch);
     if hint.shard != 0 && hint.shard != owner.id {
         return wrong(format!("the key is in shard {}, not in {}", owner.id, hint.shard));
     }
@@ -96,8 +96,8 @@ pub fn no_leader(shard: &Shard, why: &str) -> Failure {
 /// # Errors
 /// NO_LEADER after [`LEADER_TIMEOUT`] or at the deadline.
 pub async fn wait_for_children(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     shard: u64,
 ) -> Result<(), Failure> {
     let (mut maps, leader_deadline) =
@@ -121,7 +121,7 @@ pub async fn wait_for_change(
     let until = match location {
         // There is no leader to retry.
         LeaderLocation::Unknown => leader_deadline,
-        LeaderLocation::Here | LeaderLocation::LocalNotReady | LeaderLocation::At(_) => {
+        LeaderLocation::Local | LeaderLocation::LocalNotReady | LeaderLocation::Remote(_) => {
             leader_deadline.min(Instant::now() + RETRY_DELAY)
         }
     };
@@ -132,9 +132,9 @@ pub async fn wait_for_change(
 /// The other nodes with a replica of the shard, in the order in which to try them: the known
 /// leader, voters in map order (preferred leader first), learners, and recently unreachable nodes.
 #[must_use]
-pub fn other_replicas(shared: &Shared, owner: &MapShard) -> Vec<NodeId> {
+pub fn other_replicas(shared: &NodeContext, owner: &MapShard) -> Vec<NodeId> {
     let shard = shared.engine.shards().get(GroupId(owner.id));
-    let known = &shared.forward.leaders;
+    let known = &shared.forwarder.leaders;
     let leader = match shard {
         Some(shard) => shard.leadership().leader,
         None => known.leader(owner.id),
@@ -155,8 +155,8 @@ pub fn other_replicas(shared: &Shared, owner: &MapShard) -> Vec<NodeId> {
 /// The failure from the node that was reached, or NO_LEADER if none was. If the last node tried is
 /// not serving, its failure is returned.
 pub async fn forward_to_replicas<R: Forward>(
-    shared: &Arc<Shared>,
-    context: &Context,
+    shared: &Arc<NodeContext>,
+    context: &RequestContext,
     owner: &MapShard,
     request: &R,
     leader_deadline: Instant,
@@ -166,8 +166,8 @@ pub async fn forward_to_replicas<R: Forward>(
 }
 
 async fn try_replicas<R: Forward>(
-    shared: &Arc<Shared>,
-    context: &Context,
+    shared: &Arc<NodeContext>,
+    context: &RequestContext,
     owner: &MapShard,
     request: &R,
     leader_deadline: Instant,
@@ -181,7 +181,7 @@ async fn try_replicas<R: Forward>(
         let share = left / (nodes.len() - at) as u32;
         // The last node gets all the remaining time.
         let attempt = match may_repeat && at + 1 < nodes.len() {
-            true => Context { deadline: Instant::now() + share, ..context.clone() },
+            true => RequestContext { deadline: Instant::now() + share, ..context.clone() },
             false => context.clone(),
         };
         match forward_to(shared, &attempt, *node, request).await {
@@ -212,8 +212,8 @@ async fn try_replicas<R: Forward>(
 
 /// Forwards a request to a node in the map.
 pub async fn forward_to<R: Forward>(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     node: NodeId,
     request: &R,
 ) -> Forwarded<R::Response> {
@@ -224,5 +224,5 @@ pub async fn forward_to<R: Forward>(
         return Forwarded::NotSent(Failure::of(Reason::NoLeader, message));
     };
     shared.metrics.calls.forwarded.inc();
-    shared.forward.forward(context, node, &address.peer_address, request).await
+    shared.forwarder.forward(context, node, &address.peer_address, request).await
 }

@@ -21,10 +21,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Request;
 
-use crate::context::Context;
-use crate::forward::{Purpose, SCANS_PER_CONNECTION, is_not_serving};
+use crate::context::RequestContext;
+use crate::forward::{ConnectionClass, SCANS_PER_CONNECTION, is_not_serving};
 use crate::metrics::ShedReason;
-use crate::node_context::Shared;
+use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 use crate::read::{Consistency, ReadRoute, ready, storage_failure};
 use crate::routing;
@@ -42,8 +42,8 @@ const RESPONSES_BUFFERED: usize = 2;
 
 /// Implements [`Store::scan`](crate::Store::scan).
 pub(crate) async fn scan(
-    shared: &Arc<Shared>,
-    context: &Context,
+    shared: &Arc<NodeContext>,
+    context: &RequestContext,
     request: ScanRequest,
     only: Option<GroupId>,
 ) -> Result<impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<>, Failure> {
@@ -84,8 +84,8 @@ pub(crate) async fn scan(
 /// Spawns the merge and returns its messages. The last one has its own channel, so that a slow
 /// client cannot keep the merge from ending.
 fn spawn_merge(
-    shared: &Arc<Shared>,
-    context: &Context,
+    shared: &Arc<NodeContext>,
+    context: &RequestContext,
     plan: ScanPlan,
     sources: Vec<RowSource>,
     is_forwarded: bool,
@@ -94,7 +94,7 @@ fn spawn_merge(
     let (end, ended) = oneshot::channel();
     let merge =
         ScanMerge::new(shared.clone(), context.clone(), plan, sources, sender, is_forwarded);
-    let call = shared.life.call();
+    let call = shared.lifecycle.call();
     tokio::spawn(async move {
         let _call = call;
         // There is no last message if the client has disconnected.
@@ -113,8 +113,8 @@ fn spawn_merge(
 /// Merges scripted responses of remote shards.
 #[cfg(feature = "testing")]
 pub fn merge_scripted(
-    shared: &Arc<Shared>,
-    context: &Context,
+    shared: &Arc<NodeContext>,
+    context: &RequestContext,
     request: &ScanRequest,
     shards: Vec<crate::context::ResponseStream<ScanResponse>>,
 ) -> impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<> {
@@ -133,7 +133,7 @@ enum OpenedShard {
 
 impl OpenedShard {
     /// Pins a local shard. A remote one is already pinned by its node.
-    fn pin(self, shared: &Shared, plan: &ScanPlan) -> Result<RowSource, Failure> {
+    fn pin(self, shared: &NodeContext, plan: &ScanPlan) -> Result<RowSource, Failure> {
         let (shard, receipt) = match self {
             Self::Local(shard, receipt) => (shard, receipt),
             Self::Remote(remote) => return Ok(RowSource::Remote(remote)),
@@ -148,7 +148,7 @@ impl OpenedShard {
             }
             error => storage_failure(shared, &shard, &error),
         })?;
-        let receipt = Receipt { index: shard.claim(pin.index()).0, ..receipt };
+        let receipt = Receipt { index: shard.clamp_to_seal(pin.index()).0, ..receipt };
         let rows = Box::new(pin.scan(&plan.range, plan.reverse));
         Ok(RowSource::Local { shard, rows, receipt })
     }
@@ -165,11 +165,11 @@ struct RemoteStreams {
 
 impl RemoteStreams {
     /// The connection to a node for one more stream.
-    fn connection(&self, node: NodeId) -> Purpose {
+    fn connection(&self, node: NodeId) -> ConnectionClass {
         let mut opened = self.opened.lock();
         let opened = opened.entry(node).or_default();
         *opened += 1;
-        Purpose::Scans(((*opened - 1) / SCANS_PER_CONNECTION) as u32)
+        ConnectionClass::Scans(((*opened - 1) / SCANS_PER_CONNECTION) as u32)
     }
 }
 
@@ -179,8 +179,8 @@ fn not_in_map(shard: u64) -> Failure {
 
 /// A scan whose shards are being opened.
 struct ScanOpener<'a> {
-    shared: &'a Arc<Shared>,
-    context: &'a Context,
+    shared: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
     level: &'a Consistency,
     request: &'a ScanRequest,
     plan: &'a ScanPlan,
@@ -207,7 +207,7 @@ impl ScanOpener<'_> {
 
     async fn open(&self, remote: &RemoteStreams, owner: &MapShard) -> Result<OpenedShard, Failure> {
         let shards = self.shared.engine.shards();
-        if let Some(shard) = shards.get(GroupId(owner.id)).filter(|shard| shard.serves()) {
+        if let Some(shard) = shards.get(GroupId(owner.id)).filter(|shard| shard.is_serving()) {
             match ready(self.shared, self.context, &shard, self.level).await? {
                 ReadRoute::Local(receipt) => return Ok(OpenedShard::Local(shard, receipt)),
                 ReadRoute::Reroute => return Err(not_in_map(owner.id)),
@@ -219,7 +219,7 @@ impl ScanOpener<'_> {
 
     async fn permit(&self, remote: &RemoteStreams) -> Result<Arc<OwnedSemaphorePermit>, Failure> {
         let take = async {
-            let permits = self.shared.forward.scans.clone();
+            let permits = self.shared.forwarder.scans.clone();
             // The semaphore is never closed.
             permits.acquire_owned().await.map(Arc::new).map_err(|_| ())
         };
@@ -252,7 +252,7 @@ impl ScanOpener<'_> {
             let Some(address) = map.node(node).map(|node| node.peer_address.clone()) else {
                 continue;
             };
-            let mut client = shared.forward.client(node, remote.connection(node), &address)?;
+            let mut client = shared.forwarder.client(node, remote.connection(node), &address)?;
             let message = ScanRequest {
                 prefix: Bytes::new(),
                 start: plan.range.start.clone(),
@@ -269,7 +269,7 @@ impl ScanOpener<'_> {
             if let Err(failure) = context.forward_into(call.metadata_mut()) {
                 return Err(Failure { shard: owner.id, ..failure });
             }
-            if let Err(failure) = shared.forward.prove(node, call.metadata_mut()) {
+            if let Err(failure) = shared.forwarder.add_credentials(node, call.metadata_mut()) {
                 last = failure.message;
                 continue;
             }

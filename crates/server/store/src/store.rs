@@ -9,8 +9,8 @@ use quorate_proto::v1::{
 use quorate_raft::GroupId;
 
 use crate::admission::AdmissionPermit;
-use crate::context::Context;
-use crate::node_context::Shared;
+use crate::context::RequestContext;
+use crate::node_context::NodeContext;
 use crate::write::{self, ValidatedWrite, WriteCommand, WriteOutput};
 use crate::{multi_get, read, scan};
 
@@ -20,13 +20,13 @@ use crate::{multi_get, read, scan};
 /// apply them to client requests, and the node's own work is exempt on this node.
 #[derive(Clone)]
 pub struct Store {
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
 }
 
 impl Store {
     /// Creates a handle that works through this node.
     #[must_use]
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<NodeContext>) -> Self {
         Self { shared }
     }
 
@@ -38,7 +38,7 @@ impl Store {
     /// The failure's outcome says whether this attempt may have been applied.
     pub fn propose(
         &self,
-        context: &Context,
+        context: &RequestContext,
         command: WriteCommand,
     ) -> impl Future<Output = Result<WriteOutput, Failure>> + Send {
         // Validated outside the future, which then holds only one copy of the command.
@@ -55,7 +55,7 @@ impl Store {
     /// The request is invalid, or no replica can serve that level before the deadline.
     pub fn read(
         &self,
-        context: &Context,
+        context: &RequestContext,
         request: &GetRequest,
     ) -> impl Future<Output = Result<GetResponse, Failure>> + Send {
         read::get(&self.shared, context, request)
@@ -70,7 +70,7 @@ impl Store {
     /// The request is invalid. A key that cannot be read has a failure in its own result.
     pub fn read_many(
         &self,
-        context: &Context,
+        context: &RequestContext,
         permit: Option<AdmissionPermit>,
         request: MultiGetRequest,
         chunk_bytes: Option<usize>,
@@ -86,7 +86,7 @@ impl Store {
     /// The request is invalid, or a shard cannot be read at the requested level.
     pub async fn scan(
         &self,
-        context: &Context,
+        context: &RequestContext,
         request: ScanRequest,
         only_shard: Option<GroupId>,
     ) -> Result<impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<>, Failure> {

@@ -142,7 +142,7 @@ pub(crate) fn check_session_id(
     id: &Bytes,
     rules: &RequestRules,
 ) -> Result<(Bytes, Bytes), Failure> {
-    if let Some((stored, client)) = rules.session_key.open(id) {
+    if let Some((stored, client)) = rules.session_key.verify(id) {
         let stored = Bytes::copy_from_slice(stored.as_bytes());
         return Ok((stored, Bytes::copy_from_slice(client.as_bytes())));
     }

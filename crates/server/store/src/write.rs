@@ -10,18 +10,18 @@ mod validated;
 use std::sync::Arc;
 
 use quorate_bugs::Bug;
-use quorate_multiraft::{Answer, Claim, Proposal, RefusedProposal, Shard};
+use quorate_multiraft::{CancelFlag, Proposal, ProposalOutcome, ProposalRejection, Shard};
 use quorate_proto::v1::{Failure, MapShard, Outcome, Reason, Receipt};
 use quorate_raft::{GroupId, LogId};
-use quorate_state_machine::{Refusal, WriteAnswer, WriteKey};
+use quorate_state_machine::{CommandResponse, Rejection, WriteKey};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
-use crate::context::Context;
+use crate::context::RequestContext;
 use crate::forward::Forwarded;
 use crate::metrics::ShedReason;
-use crate::node_context::Shared;
+use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 use crate::routing::{
     self, LEADER_TIMEOUT, LeaderLocation, forward_to, no_leader, wait_for_change,
@@ -35,21 +35,21 @@ pub use validated::ValidatedWrite;
 /// The result of one attempt to write.
 enum WriteAttempt {
     /// This node proposed the command.
-    Local(Receipt, WriteAnswer),
+    Local(Receipt, CommandResponse),
     /// This node forwarded the command.
     Remote(WriteOutput),
 }
 
 /// Routes a write to the leader of its shard, following splits and merges, and awaits the result.
 pub(crate) async fn write(
-    shared: &Arc<Shared>,
-    context: &Context,
+    shared: &Arc<NodeContext>,
+    context: &RequestContext,
     command: &mut ValidatedWrite,
 ) -> Result<WriteOutput, Failure> {
     if let Some(principal) = &context.principal {
         // A shard learns the owner only from the first write, so the id is checked here.
         if command.client().is_some_and(|tag| shared.rules.session_key.is_foreign(tag, principal)) {
-            return Err(output::failure(&Refusal::SessionForeign, false));
+            return Err(output::failure(&Rejection::SessionForeign, false));
         }
         command.give_principal(principal);
     }
@@ -102,7 +102,7 @@ pub(crate) async fn write(
 /// Whether the shard rejected the write because it is sealed or does not own all the keys.
 fn is_misplaced(written: &Result<WriteAttempt, Failure>) -> bool {
     match written {
-        Ok(WriteAttempt::Local(_, WriteAnswer::Refused(Refusal::WrongShard { .. }))) => true,
+        Ok(WriteAttempt::Local(_, CommandResponse::Rejected(Rejection::WrongShard { .. }))) => true,
         Ok(_) => false,
         Err(failure) => failure.reason() == Reason::WrongShard,
     }
@@ -117,8 +117,8 @@ struct WriteTarget<'a> {
 }
 
 async fn write_to(
-    shared: &Arc<Shared>,
-    context: &Context,
+    shared: &Arc<NodeContext>,
+    context: &RequestContext,
     WriteTarget { owner, shard, cluster_version }: WriteTarget<'_>,
     command: &mut ValidatedWrite,
 ) -> Result<WriteAttempt, Failure> {
@@ -131,14 +131,14 @@ async fn write_to(
     let mut leadership = shard.watch_leadership();
     loop {
         let now = *leadership.borrow_and_update();
-        if now.is_outside {
+        if now.is_non_voter {
             let forwarded =
                 routing::forward_to_replicas(shared, context, owner, command, leader_deadline);
             return forwarded.await.map(WriteAttempt::Remote);
         }
         let location = routing::leader_of(shard, now);
         let cause = match location {
-            LeaderLocation::Here => {
+            LeaderLocation::Local => {
                 shared.check_quorum(owner)?;
                 shared
                     .check_capacity(command.options.frees_space(), command.options.held_bytes())?;
@@ -148,15 +148,17 @@ async fn write_to(
                     None => "its leader has just changed".to_owned(),
                 }
             }
-            LeaderLocation::At(node) => match forward_to(shared, context, node, command).await {
-                Forwarded::Ok(answer) => return Ok(WriteAttempt::Remote(answer)),
-                Forwarded::Lost(failure) if shared.config.bugs.is(Bug::RetriesAsNewWrite) => {
-                    command.forget_session();
-                    failure.message
+            LeaderLocation::Remote(node) => {
+                match forward_to(shared, context, node, command).await {
+                    Forwarded::Ok(answer) => return Ok(WriteAttempt::Remote(answer)),
+                    Forwarded::Lost(failure) if shared.config.bugs.is(Bug::RetriesAsNewWrite) => {
+                        command.forget_session();
+                        failure.message
+                    }
+                    Forwarded::Failed(failure) | Forwarded::Lost(failure) => return Err(failure),
+                    Forwarded::NotSent(failure) => failure.message,
                 }
-                Forwarded::Failed(failure) | Forwarded::Lost(failure) => return Err(failure),
-                Forwarded::NotSent(failure) => failure.message,
-            },
+            }
             LeaderLocation::LocalNotReady => {
                 "its leader, this node, is not accepting writes".to_owned()
             }
@@ -170,12 +172,12 @@ async fn write_to(
 }
 
 /// Cancels a proposal on drop, if it is still queued.
-struct CancelOnDrop(Claim);
+struct CancelOnDrop(CancelFlag);
 
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         // This fails harmlessly if the event loop has already taken the proposal.
-        let _ = self.0.decides();
+        let _ = self.0.try_claim();
     }
 }
 
@@ -185,18 +187,18 @@ impl Drop for CancelOnDrop {
 /// # Errors
 /// The failure's outcome says whether the command may have been applied.
 pub async fn propose_local(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     shard: &Shard,
     payload: bytes::Bytes,
     write: Option<WriteKey>,
-) -> Result<Option<(Receipt, WriteAnswer)>, Failure> {
+) -> Result<Option<(Receipt, CommandResponse)>, Failure> {
     let (sender, receiver) = oneshot::channel();
     let started = Instant::now();
     // Dropping this future, as a disconnecting client does, cancels the proposal.
-    let claim = CancelOnDrop(Claim::default());
+    let claim = CancelOnDrop(CancelFlag::default());
     let proposal =
-        Proposal { group: shard.group, payload, write, answer: sender, claim: claim.0.clone() };
+        Proposal { group: shard.group, payload, write, reply: sender, cancel: claim.0.clone() };
     let proposed = shared.engine.propose(proposal);
     context.mark_dispatched();
     if proposed.is_err() {
@@ -207,8 +209,8 @@ pub async fn propose_local(
     let answer = match timeout_at(context.deadline, receiver).await {
         Ok(Ok(answer)) => answer,
         // The replica stopped, or the node is shutting down.
-        Ok(Err(_)) => Answer::Unknown,
-        Err(_) if claim.0.decides() || shared.config.bugs.is(Bug::SaysNotProposed) => {
+        Ok(Err(_)) => ProposalOutcome::Unknown,
+        Err(_) if claim.0.try_claim() || shared.config.bugs.is(Bug::SaysNotProposed) => {
             shared.metrics.shed(ShedReason::Deadline).inc();
             shared.admission.writes.observe(started.elapsed());
             let message = "the deadline passed while the write was queued; it was not proposed";
@@ -217,27 +219,27 @@ pub async fn propose_local(
         Err(_) => return Err(unknown(shard, Code::DeadlineExceeded, "before it committed")),
     };
     match answer {
-        Answer::Applied { at: LogId { term, index }, answer, .. } => {
+        ProposalOutcome::Applied { at: LogId { term, index }, answer, .. } => {
             shared.admission.writes.observe(started.elapsed());
             shared.metrics.calls.proposal_seconds.observe_duration(started.elapsed());
             let level = quorate_proto::v1::ReadLevel::Linearizable;
             Ok(Some((shared.receipt(shard, level, term, index), answer)))
         }
-        Answer::Refused(
-            RefusedProposal::NotLeader(_)
-            | RefusedProposal::Transferring
-            | RefusedProposal::LocalNotReady
-            | RefusedProposal::NoReplica,
+        ProposalOutcome::Rejected(
+            ProposalRejection::NotLeader(_)
+            | ProposalRejection::Transferring
+            | ProposalRejection::LocalNotReady
+            | ProposalRejection::NoReplica,
         ) => Ok(None),
-        Answer::Refused(RefusedProposal::Full) => {
+        ProposalOutcome::Rejected(ProposalRejection::Full) => {
             shared.metrics.shed(ShedReason::Uncommitted).inc();
             let message = "the shard has too many uncommitted entries; retry later";
             Err(retry_after(Failure::of(Reason::Overloaded, message), 100))
         }
-        Answer::Refused(RefusedProposal::TooLarge) => {
+        ProposalOutcome::Rejected(ProposalRejection::TooLarge) => {
             Err(Failure::of(Reason::TooLarge, "the write exceeds the maximum size of a log entry"))
         }
-        Answer::Lost => {
+        ProposalOutcome::Lost => {
             let message = format!(
                 "the leader of shard {} changed, and the new one does not have the write; it was \
                  certainly not applied",
@@ -247,7 +249,7 @@ pub async fn propose_local(
                 Failure { shard: shard.group.0, ..Failure::of(Reason::NoLeader, message) };
             Err(failure)
         }
-        Answer::Unknown => {
+        ProposalOutcome::Unknown => {
             Err(unknown(shard, Code::Unknown, "when this replica stopped following its entry"))
         }
     }

@@ -14,7 +14,7 @@ use super::fence::{FenceDecision, INACTIVITY_TIMEOUT, PeerRejection, ProcessFenc
 use super::hello::PeerHello;
 use super::liveness::{LivenessReport, PastInstant, PeerProcess};
 use super::peer::Peer;
-use super::watermarks::{PeerWatermarks, Remembered, StartId};
+use super::watermarks::{PeerWatermark, PeerWatermarks, StartId};
 
 /// How long a new process waits for its predecessor's connections to close. Those of a killed
 /// process close immediately, but a busy machine may notice the new process first.
@@ -234,7 +234,7 @@ fn needs_probe_rejection(hello: &PeerHello, other: &PeerProcess) -> PeerRejectio
     }
 }
 
-fn rollback_rejection(hello: &PeerHello, remembered: &Remembered) -> PeerRejection {
+fn rollback_rejection(hello: &PeerHello, remembered: &PeerWatermark) -> PeerRejection {
     let node = hello.node.0;
     PeerRejection {
         reason: wire::RefusalReason::WentBack,

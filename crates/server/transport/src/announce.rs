@@ -13,7 +13,7 @@ use quorate_raft::NodeId;
 use super::TransportState;
 use super::liveness::{LivenessReport, PastInstant, PeerProcess, REPORT_LIFETIME};
 use super::peer::Peer;
-use super::watermarks::{Remembered, StartId};
+use super::watermarks::{PeerWatermark, StartId};
 
 /// How often the durable log position is checked for changes.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
@@ -94,7 +94,7 @@ fn report(by: NodeId, live: &wire::LiveProcess) -> Option<LivenessReport> {
         by,
         received_at,
         process: PeerProcess { incarnation, start, address, accepted },
-        watermark: Remembered {
+        watermark: PeerWatermark {
             boot_counter: live.boot_counter,
             start,
             log_sequence: live.log_sequence,

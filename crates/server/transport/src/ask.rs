@@ -5,9 +5,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
-use super::handshake::{Entrance, HandshakeServer};
-use super::peer_auth::{Claim, Credentials, nonce};
-use super::{Greeter, PEER_MESSAGE_BYTES_MAX, dial};
+use super::handshake::{HandshakeServer, OnAuthenticated};
+use super::peer_auth::{PeerCredentials, Transcript, nonce};
+use super::{AskHandler, PEER_MESSAGE_BYTES_MAX, dial};
 
 /// Messages in each direction: the request and the proof, or the challenge and the response.
 pub(super) const MESSAGES: usize = 2;
@@ -19,10 +19,10 @@ pub(super) const MESSAGES: usize = 2;
 pub async fn ask(
     address: &str,
     request: wire::AskRequest,
-    key: &Credentials,
+    key: &PeerCredentials,
 ) -> Result<wire::AskResponse, String> {
     let request = wire::AskRequest { nonce: nonce(), proof: None, ..request };
-    let transcript = Claim::of_ask(&request);
+    let transcript = Transcript::of_ask(&request);
     let channel = dial::connect(key.dialer(), address).await.map_err(|error| error.message)?;
     let mut client = wire::peer_client::PeerClient::new(channel)
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
@@ -33,7 +33,7 @@ pub async fn ask(
     let mut responses = client.ask(ReceiverStream::new(stream)).await.map_err(status)?.into_inner();
     let first = responses.message().await.map_err(status)?;
     let challenge = first.and_then(|first| first.challenge).ok_or("the peer sent no challenge")?;
-    let proof = Some(transcript.answer(key, &challenge)?);
+    let proof = Some(transcript.respond(key, &challenge)?);
     let _ = requests.try_send(wire::AskRequest { proof, ..wire::AskRequest::default() });
     responses.message().await.map_err(status)?.ok_or_else(|| "the peer sent no response".to_owned())
 }
@@ -43,12 +43,12 @@ pub(super) async fn answer(
     request: Request<Streaming<wire::AskRequest>>,
     responses: &mpsc::Sender<Result<wire::AskResponse, Status>>,
     handshake: &HandshakeServer,
-    ask_handler: &dyn Greeter,
+    ask_handler: &dyn AskHandler,
 ) -> Result<(), Status> {
-    let on_authenticated = Entrance::of(&request);
+    let on_authenticated = OnAuthenticated::of(&request);
     let mut requests = request.into_inner();
     let Some(request) = requests.message().await? else { return Ok(()) };
-    let (node, transcript) = (request.from_node, Claim::of_ask(&request));
+    let (node, transcript) = (request.from_node, Transcript::of_ask(&request));
     if !transcript.has_nonce() {
         let message = format!(
             "node {node} uses wire version 1, which has no authentication; upgrade that node"
@@ -64,6 +64,6 @@ pub(super) async fn answer(
     handshake.verify_proof(node, &pending, proof).map_err(Status::unauthenticated)?;
     on_authenticated.check(node).map_err(Status::unauthenticated)?;
     on_authenticated.enter(node).map_err(Status::resource_exhausted)?;
-    let _ = responses.try_send(Ok(ask_handler.answer(request).await));
+    let _ = responses.try_send(Ok(ask_handler.respond(request).await));
     Ok(())
 }

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use super::hello::PeerHello;
 use super::liveness::{LivenessReport, LivenessReports, PastInstant, PeerProcess, REPORT_LIFETIME};
-use super::watermarks::{PeerWatermarks, Remembered, StartId};
+use super::watermarks::{PeerWatermark, PeerWatermarks, StartId};
 
 /// A process is considered unresponsive after this long without activity. HTTP/2 pings take as long
 /// to detect a half-open connection.
@@ -49,7 +49,7 @@ pub(super) struct ProcessFence {
     /// Its connections, in both directions.
     pub(super) connections: usize,
     /// The watermark before `last` was accepted.
-    previous: Option<Remembered>,
+    previous: Option<PeerWatermark>,
     /// Whether a probe has found that `last` no longer responds.
     gone: bool,
     /// The other nodes' reports about this peer.
@@ -68,7 +68,7 @@ pub(super) enum FenceDecision {
     /// Another process was accepted earlier, and its address must be probed first.
     NeedsProbe(PeerProcess),
     /// The process is behind this watermark.
-    RolledBack(Remembered),
+    RolledBack(PeerWatermark),
 }
 
 impl ProcessFence {
@@ -99,7 +99,7 @@ impl ProcessFence {
         uptime: Duration,
         now: Instant,
     ) -> FenceDecision {
-        let watermark = Remembered {
+        let watermark = PeerWatermark {
             boot_counter: hello.boot_counter,
             start: hello.start,
             log_sequence: hello.log_sequence,
@@ -168,7 +168,7 @@ impl ProcessFence {
     fn decide_original(
         &mut self,
         hello: &PeerHello,
-        watermark: Remembered,
+        watermark: PeerWatermark,
         last: PeerProcess,
         at_known_address: bool,
         watermarks: &PeerWatermarks,
@@ -191,7 +191,7 @@ impl ProcessFence {
             return FenceDecision::NeedsProbe(last);
         }
         let previous = self.previous.unwrap_or_default();
-        let original = Remembered {
+        let original = PeerWatermark {
             boot_counter: watermark.boot_counter.max(previous.boot_counter),
             start: watermark.start,
             log_sequence: watermark.log_sequence.max(previous.log_sequence),
@@ -214,7 +214,7 @@ impl ProcessFence {
 
     /// Returns whether a process at this position may displace `last`. One that is behind the
     /// earlier watermark is itself an old copy.
-    fn may_displace(&self, watermark: &Remembered) -> bool {
+    fn may_displace(&self, watermark: &PeerWatermark) -> bool {
         self.previous.is_none_or(|previous| !is_rolled_back(&previous, watermark))
     }
 
@@ -272,7 +272,7 @@ impl ProcessFence {
 
 /// Returns whether a process is behind the watermark of another. A process is never compared with
 /// itself, because its reports on different connections may be reordered.
-fn is_rolled_back(stored: &Remembered, watermark: &Remembered) -> bool {
+fn is_rolled_back(stored: &PeerWatermark, watermark: &PeerWatermark) -> bool {
     stored.start != watermark.start
         && (watermark.boot_counter <= stored.boot_counter
             || watermark.log_sequence < stored.log_sequence)

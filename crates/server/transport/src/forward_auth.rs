@@ -15,12 +15,12 @@ use quorate_proto::secret;
 use quorate_raft::NodeId;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
-use super::peer_auth::{Credentials, invalid_proof_error};
+use super::peer_auth::{PeerCredentials, invalid_proof_error};
 use super::watermarks::StartId;
 
 /// The header that carries the proof. Its space-separated parts are the sender's node id, the
 /// receiver's start id in hex, and the MAC in hex.
-pub const CALL_PROOF: &str = "quorate-peer-proof";
+pub const FORWARD_PROOF_HEADER: &str = "quorate-peer-proof";
 
 /// The error for a request without the header.
 const MISSING: &str = "this listener is only for nodes, and the request does not prove the \
@@ -31,7 +31,7 @@ pub(super) type ForwardProof = MetadataValue<Ascii>;
 
 /// Creates the header value for requests to one process of a node. It is always valid ASCII.
 pub(super) fn prove(
-    key: &Credentials,
+    key: &PeerCredentials,
     from: NodeId,
     to: NodeId,
     start: StartId,
@@ -46,12 +46,12 @@ pub(super) fn prove(
 /// # Errors
 /// The header is missing, malformed, outdated or has an invalid MAC.
 pub(super) fn check(
-    key: &Credentials,
+    key: &PeerCredentials,
     to: NodeId,
     start: StartId,
     metadata: &MetadataMap,
 ) -> Result<u64, String> {
-    let given = metadata.get(CALL_PROOF).ok_or(MISSING)?;
+    let given = metadata.get(FORWARD_PROOF_HEADER).ok_or(MISSING)?;
     let given = given.to_str().ok().and_then(parse);
     let (from, for_start, mac) = given.ok_or("the proof of the cluster's secret is malformed")?;
     if for_start != start {
@@ -90,13 +90,13 @@ mod tests {
 
     use super::*;
 
-    fn key(byte: u8) -> Credentials {
-        Credentials::of(&ClusterSecret::from_bytes([byte; 32]))
+    fn key(byte: u8) -> PeerCredentials {
+        PeerCredentials::from_secret(&ClusterSecret::from_bytes([byte; 32]))
     }
 
     fn checked(text: &str) -> Result<u64, String> {
         let mut metadata = MetadataMap::new();
-        metadata.insert(CALL_PROOF, text.parse().unwrap());
+        metadata.insert(FORWARD_PROOF_HEADER, text.parse().unwrap());
         check(&key(1), NodeId(2), StartId(7), &metadata)
     }
 

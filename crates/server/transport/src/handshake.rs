@@ -13,18 +13,20 @@ use tracing::warn;
 use super::admission::ConnectionGuard;
 use super::fence::PeerRejection;
 use super::peer::Peer;
-use super::peer_auth::{AuthFailures, Claim, Credentials, PendingChallenge, invalid_proof_error};
+use super::peer_auth::{
+    AuthFailures, PeerCredentials, PendingChallenge, Transcript, invalid_proof_error,
+};
 use super::{PeerHello, TransportState, forward_auth};
 
 /// A listener's callback for authenticated streams, which moves their connection to a slot reserved
 /// for peers. It is optional, and is passed in the request's extensions.
 #[derive(Clone, Default)]
-pub struct Entrance {
+pub struct OnAuthenticated {
     certified: Option<u64>,
     enter: Option<Arc<dyn Fn() -> Result<(), String> + Send + Sync>>,
 }
 
-impl Entrance {
+impl OnAuthenticated {
     /// `certified` is the node id in the connection's certificate, if any. `enter` acquires the
     /// slot or explains why it cannot, and is called for each stream.
     pub fn new(
@@ -66,14 +68,14 @@ const REFUSALS_MAX: usize = 64;
 
 /// Authenticates and admits incoming streams and forwarded requests.
 pub(super) struct HandshakeServer {
-    key: Credentials,
+    key: PeerCredentials,
     /// The last rejection message for each authenticated node.
     refusals: Mutex<BTreeMap<u64, String>>,
     auth_failures: AuthFailures,
 }
 
 impl HandshakeServer {
-    pub fn new(key: Credentials) -> Self {
+    pub fn new(key: PeerCredentials) -> Self {
         Self { key, refusals: Mutex::default(), auth_failures: AuthFailures::default() }
     }
 
@@ -87,7 +89,7 @@ impl HandshakeServer {
         self.auth_failures.record(message);
     }
 
-    pub fn key(&self) -> &Credentials {
+    pub fn key(&self) -> &PeerCredentials {
         &self.key
     }
 
@@ -115,7 +117,7 @@ impl HandshakeServer {
         shared: &TransportState,
         hello: &wire::Hello,
     ) -> Result<(wire::Challenge, PendingChallenge), String> {
-        let transcript = Claim::of_hello(hello);
+        let transcript = Transcript::of_hello(hello);
         let checked = shared.check_versions(hello).and_then(|()| match transcript.has_nonce() {
             true => Ok(()),
             false => Err(format!("the Hello of node {} has no nonce", hello.from_node)),

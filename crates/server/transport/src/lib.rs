@@ -67,15 +67,17 @@ use quorate_proto::ids::{ClusterId, Incarnation};
 use quorate_proto::raft::v1::{AskRequest, AskResponse, Departure};
 
 pub use ask::ask;
-pub use forward_auth::CALL_PROOF;
-pub use handshake::Entrance;
+pub use forward_auth::FORWARD_PROOF_HEADER;
+pub use handshake::OnAuthenticated;
 pub use hello::{PeerHello, WIRE_VERSION_MAX, WIRE_VERSION_MIN};
-pub use peer_auth::Credentials;
+pub use peer_auth::PeerCredentials;
 pub use service::PeerService;
 pub use snapshot::{
     CHUNK_BYTES_MAX, SnapshotError, SnapshotHeader, SnapshotPermit, SnapshotSink, SnapshotSource,
 };
-pub use watermarks::{Memories, MemoryStore, Recollection, Remembered, SAVE_INTERVAL, StartId};
+pub use watermarks::{
+    PeerWatermark, SAVE_INTERVAL, StartId, StoredWatermarks, WatermarkMap, WatermarkStore,
+};
 
 use peer::Peer;
 use watermarks::PeerWatermarks;
@@ -116,7 +118,7 @@ pub trait Inbound: Send + Sync + 'static {
 
     /// Called once if a peer shows that this node's data directory was rolled back, so that votes
     /// and acknowledgements may be lost. The transport has already stopped.
-    fn went_back(&self, why: &str);
+    fn rolled_back(&self, why: &str);
 
     /// Delivers the messages of one frame from an accepted peer.
     fn deliver(&self, from: NodeId, lane: Lane, messages: Vec<Envelope>);
@@ -124,7 +126,7 @@ pub trait Inbound: Send + Sync + 'static {
     /// Returns a future to await before the next bulk frame is read, if the node's inbox is full.
     /// This applies backpressure to peers, while frames are still acknowledged. The control lane
     /// never waits.
-    fn bulk_room(&self) -> Option<BoxFuture<'static, ()>>;
+    fn bulk_backpressure(&self) -> Option<BoxFuture<'static, ()>>;
 
     /// Called when bulk messages to this replica were dropped or may be lost: once per cause, not
     /// once per message.
@@ -138,7 +140,7 @@ pub trait Inbound: Send + Sync + 'static {
 
     /// Called when the host of `node` refuses a reconnect, which means that the process has exited.
     /// Called at most once per established control connection.
-    fn peer_refused(&self, node: NodeId);
+    fn peer_exited(&self, node: NodeId);
 
     /// Called with the map epoch and address of an authenticated node of this cluster, which may
     /// not be a known peer yet.
@@ -174,11 +176,11 @@ pub struct TransportConfig {
     /// The maximum frame size, in bytes. A single message may exceed it. Default 1 MiB.
     pub frame_bytes_max: usize,
     /// Disconnect a peer that reads frames but acknowledges none for this long. Default 5 s.
-    pub silence_max: Duration,
+    pub ack_timeout: Duration,
     /// How long a snapshot transfer may make no progress. Default 15 s.
     pub snapshot_stall_max: Duration,
     /// The delay before redialling after a rejected Hello. Default 5 s.
-    pub refused_pause: Duration,
+    pub rejection_backoff: Duration,
     /// The minimum and maximum of the jittered exponential reconnect delay. Default 50 ms to 1 s.
     pub backoff: (Duration, Duration),
 }
@@ -194,9 +196,9 @@ impl TransportConfig {
             seeds: BTreeMap::new(),
             bulk_queue_bytes: 8 * 1024 * 1024,
             frame_bytes_max: 1024 * 1024,
-            silence_max: Duration::from_secs(5),
+            ack_timeout: Duration::from_secs(5),
             snapshot_stall_max: Duration::from_secs(15),
-            refused_pause: Duration::from_secs(5),
+            rejection_backoff: Duration::from_secs(5),
             backoff: (Duration::from_millis(50), Duration::from_secs(1)),
         }
     }
@@ -256,16 +258,16 @@ pub struct LocalNode {
     /// The feature level of its binary.
     pub feature_level: u32,
     /// The credentials with which it authenticates to peers.
-    pub key: Credentials,
+    pub credentials: PeerCredentials,
 }
 
 /// Handles `Ask` requests for a node's identity, before and after bootstrap.
-pub trait Greeter: Send + Sync + 'static {
+pub trait AskHandler: Send + Sync + 'static {
     /// Returns the local node id.
     fn node(&self) -> NodeId;
 
     /// Responds with the node's current state.
-    fn answer(&self, request: AskRequest) -> BoxFuture<'_, AskResponse>;
+    fn respond(&self, request: AskRequest) -> BoxFuture<'_, AskResponse>;
 }
 
 /// State shared by all of a node's connections.
@@ -303,7 +305,7 @@ impl TransportState {
         if self.fenced.set(why.to_owned()).is_ok() {
             error!(why, "transport: ended");
             self.stop.cancel();
-            self.inbound.went_back(why);
+            self.inbound.rolled_back(why);
         }
     }
 }
@@ -339,7 +341,7 @@ impl Transport {
         config: TransportConfig,
         local: LocalNode,
         peers: &PeerTargets,
-        stored: Recollection,
+        stored: StoredWatermarks,
         inbound: Arc<dyn Inbound>,
     ) -> Result<Self, String> {
         let cluster_version = config.cluster_version.into();
@@ -414,13 +416,13 @@ impl Transport {
     }
 
     /// Announces this node's shutdown stage to all peers immediately.
-    pub fn depart(&self, departure: Departure) {
+    pub fn announce_shutdown(&self, departure: Departure) {
         self.shared.departure.store(departure.into(), Ordering::Relaxed);
         self.shared.announce.notify_one();
     }
 
     /// Returns whether a peer has announced its shutdown and has not restarted since.
-    pub fn departs(&self, node: NodeId) -> bool {
+    pub fn is_shutting_down(&self, node: NodeId) -> bool {
         let peer = self.shared.peer(node);
         peer.is_some_and(|peer| peer.state.lock().departure != Departure::Unspecified)
     }
@@ -461,17 +463,17 @@ impl Transport {
     ///
     /// # Errors
     /// The node is not a peer.
-    pub async fn snapshot_turn(&self, to: NodeId) -> Result<SnapshotPermit, SnapshotError> {
+    pub async fn snapshot_permit(&self, to: NodeId) -> Result<SnapshotPermit, SnapshotError> {
         snapshot::acquire_permit(&self.shared, to).await
     }
 
     /// Adds the authentication header to a request that is forwarded to `node`. Returns `false` if
     /// this node has never been connected to `node`, which would then reject the request.
-    pub fn prove_call(&self, node: NodeId, metadata: &mut MetadataMap) -> bool {
+    pub fn sign_forwarded(&self, node: NodeId, metadata: &mut MetadataMap) -> bool {
         let shared = &self.shared;
         let proof = shared.peer(node).and_then(|peer| peer.forward_proof(&shared.local));
         proof.is_some_and(|proof| {
-            metadata.insert(CALL_PROOF, proof);
+            metadata.insert(FORWARD_PROOF_HEADER, proof);
             true
         })
     }
@@ -488,7 +490,7 @@ impl Transport {
 
     /// Persists the peers' watermarks for the last time, blocking on the disk. No connection is
     /// accepted afterwards.
-    pub fn close_memory(&self) {
+    pub fn close_watermarks(&self) {
         self.shared.watermarks.close();
     }
 

@@ -13,7 +13,7 @@ use super::fence::PeerRejection;
 use super::hello::HANDSHAKE_TIMEOUT;
 use super::outbox::{FrameStream, LaneQueue, Outbox};
 use super::peer::{LinkState, Peer};
-use super::peer_auth::{Claim, UNTRUSTED_MESSAGE_CHARS_MAX};
+use super::peer_auth::{Transcript, UNTRUSTED_MESSAGE_CHARS_MAX};
 use super::watermarks::StartId;
 use super::{Lane, PeerHello, PeerTarget, TransportState, dial, hello};
 
@@ -109,7 +109,7 @@ impl<Q: LaneQueue> Link<Q> {
                     if error.refused && failed_at.take().is_some() && is_recent && self.is_control()
                     {
                         info!(peer = self.peer.node.0, "peer: ended; its host refuses to connect");
-                        self.shared.inbound.peer_refused(self.peer.node);
+                        self.shared.inbound.peer_exited(self.peer.node);
                     }
                     let message = format!("cannot reach {}: {}", target.address, error.message);
                     // Nodes that start together take a moment to become reachable.
@@ -119,7 +119,7 @@ impl<Q: LaneQueue> Link<Q> {
                     let PeerRejection { reason, message } = refused;
                     failed_at = None;
                     self.log_error(&format!("refused: {message}"), true);
-                    let refused_pause = self.shared.config.refused_pause;
+                    let refused_pause = self.shared.config.rejection_backoff;
                     let refused_pause = match reason {
                         // The other process may have exited already, so do not delay a restart.
                         wire::RefusalReason::AnotherProcess => refused_pause.min(pause_max),
@@ -176,7 +176,7 @@ impl<Q: LaneQueue> Link<Q> {
 
     /// Runs one connection, from dialling until it closes.
     async fn connection_to(&self, target: &PeerTarget, at_known_address: bool) -> LinkOutcome {
-        let dialer = self.shared.local.key.dialer().to_node(self.peer.node.0);
+        let dialer = self.shared.local.credentials.dialer().to_node(self.peer.node.0);
         let channel = match dial::connect(&dialer, &target.address).await {
             Ok(channel) => channel,
             Err(error) => return LinkOutcome::Unreachable(error),
@@ -184,7 +184,7 @@ impl<Q: LaneQueue> Link<Q> {
         let generation = self.outbox.begin();
         let lane = hello::lane_to_wire(self.lane);
         let mine = self.shared.hello(self.peer.node, target.incarnation, lane);
-        let transcript = Claim::of_hello(&mine);
+        let transcript = Transcript::of_hello(&mine);
         let (requests, opening) = mpsc::channel(HANDSHAKE_MESSAGES);
         // The channel has capacity for the whole handshake.
         let _ = requests.try_send(wire::link_request::Content::Hello(mine));
@@ -199,9 +199,10 @@ impl<Q: LaneQueue> Link<Q> {
                     Some(Content::Challenge(challenge)) => challenge,
                     first => return Err(self.on_missing_challenge(target, first)),
                 };
-            let proof = transcript.answer(&self.shared.local.key, &challenge).map_err(|why| {
-                LinkOutcome::Unverified(format!("{}: {why}", target.address).into())
-            })?;
+            let proof =
+                transcript.respond(&self.shared.local.credentials, &challenge).map_err(|why| {
+                    LinkOutcome::Unverified(format!("{}: {why}", target.address).into())
+                })?;
             let _ = requests.try_send(wire::link_request::Content::Proof(proof));
             // Frames follow.
             drop(requests);
@@ -291,7 +292,7 @@ impl<Q: LaneQueue> Link<Q> {
         mut responses: tonic::Streaming<wire::LinkResponse>,
         connection: ConnectionGuard,
     ) -> String {
-        let silence_max = self.shared.config.silence_max;
+        let silence_max = self.shared.config.ack_timeout;
         let mut check = tokio::time::interval(silence_max / 4);
         check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {

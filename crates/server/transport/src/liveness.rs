@@ -39,7 +39,7 @@ use std::time::{Duration, Instant};
 use quorate_proto::ids::Incarnation;
 use quorate_raft::NodeId;
 
-use super::watermarks::{Remembered, StartId};
+use super::watermarks::{PeerWatermark, StartId};
 
 /// How long a report is valid, and how recently a process must have been active to be reported.
 pub(super) const REPORT_LIFETIME: Duration = Duration::from_secs(3);
@@ -88,7 +88,7 @@ pub(super) struct LivenessReport {
     pub received_at: Instant,
     pub process: PeerProcess,
     /// The reporter's watermark for the process.
-    pub watermark: Remembered,
+    pub watermark: PeerWatermark,
 }
 
 /// The latest report from each other node about one peer.
@@ -143,7 +143,7 @@ mod tests {
         let (start, age) = (StartId(start), Duration::from_secs(age_s));
         let (address, accepted) = (String::new(), Some(PastInstant::ago(age, received_at)));
         let process = PeerProcess { incarnation: NODE, start, address, accepted };
-        let watermark = Remembered { boot_counter: 1, start, log_sequence: 1 };
+        let watermark = PeerWatermark { boot_counter: 1, start, log_sequence: 1 };
         Some(LivenessReport { by: NodeId(by), received_at, process, watermark })
     }
 

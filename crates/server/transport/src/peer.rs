@@ -126,7 +126,7 @@ impl Peer {
         if let Some((_, proof)) = known.as_ref().filter(|(of, _)| *of == start) {
             return Some(proof.clone());
         }
-        let proof = forward_auth::prove(&local.key, local.node, self.node, start)?;
+        let proof = forward_auth::prove(&local.credentials, local.node, self.node, start)?;
         *known = Some((start, proof.clone()));
         Some(proof)
     }

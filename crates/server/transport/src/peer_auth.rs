@@ -32,16 +32,16 @@ const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node's peer credentials: keys derived from the cluster secret, and its TLS settings.
 #[derive(Clone)]
-pub struct Credentials {
+pub struct PeerCredentials {
     streams: [u8; 32],
     calls: [u8; 32],
     dialer: Dialer,
 }
 
-impl Credentials {
+impl PeerCredentials {
     /// Derives the keys from the cluster secret.
     #[must_use]
-    pub fn of(secret: &ClusterSecret) -> Self {
+    pub fn from_secret(secret: &ClusterSecret) -> Self {
         let (streams, calls) = (secret.derive(PEER_LABEL), secret.derive(CALL_LABEL));
         Self { streams, calls, dialer: Dialer::default() }
     }
@@ -69,7 +69,7 @@ impl Credentials {
     }
 }
 
-impl std::fmt::Debug for Credentials {
+impl std::fmt::Debug for PeerCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Credentials")
     }
@@ -97,12 +97,12 @@ impl Side {
 }
 
 /// The canonical encoding of a stream's opening request, which both proofs cover.
-pub(crate) struct Claim {
+pub(crate) struct Transcript {
     nonce: Bytes,
     bytes: Vec<u8>,
 }
 
-impl Claim {
+impl Transcript {
     /// Encodes a Hello.
     pub fn of_hello(hello: &wire::Hello) -> Self {
         let mut transcript = Self { nonce: hello.nonce.clone(), bytes: b"link\0".to_vec() };
@@ -146,7 +146,7 @@ impl Claim {
     }
 
     /// On the server, creates the challenge and the state for verifying the client's proof.
-    pub fn challenge(self, key: &Credentials) -> (wire::Challenge, PendingChallenge) {
+    pub fn challenge(self, key: &PeerCredentials) -> (wire::Challenge, PendingChallenge) {
         let server_nonce = nonce();
         let proof = secret::mac(key.stream_key(), &self.mac_input(Side::Server, &server_nonce));
         let challenge =
@@ -158,9 +158,9 @@ impl Claim {
     ///
     /// # Errors
     /// The server's proof is invalid.
-    pub fn answer(
+    pub fn respond(
         &self,
-        key: &Credentials,
+        key: &PeerCredentials,
         challenge: &wire::Challenge,
     ) -> Result<wire::Proof, String> {
         let server_nonce = &challenge.nonce;
@@ -185,8 +185,8 @@ impl Claim {
 
 /// A challenge that awaits the client's proof.
 pub(crate) struct PendingChallenge {
-    key: Credentials,
-    transcript: Claim,
+    key: PeerCredentials,
+    transcript: Transcript,
     nonce: Bytes,
 }
 
@@ -248,25 +248,25 @@ mod tests {
         wire::Hello { from_node: 1, to_node: 2, start_id: 7, nonce: nonce(), ..Default::default() }
     }
 
-    fn key(byte: u8) -> Credentials {
-        Credentials::of(&ClusterSecret::from_bytes([byte; 32]))
+    fn key(byte: u8) -> PeerCredentials {
+        PeerCredentials::from_secret(&ClusterSecret::from_bytes([byte; 32]))
     }
 
     #[test]
     fn who_knows_the_secret_proves_it_on_both_sides() {
         let hello = hello();
-        let (challenge, pending) = Claim::of_hello(&hello).challenge(&key(1));
-        let proof = Claim::of_hello(&hello).answer(&key(1), &challenge).unwrap();
+        let (challenge, pending) = Transcript::of_hello(&hello).challenge(&key(1));
+        let proof = Transcript::of_hello(&hello).respond(&key(1), &challenge).unwrap();
         assert!(pending.verify(&proof));
         assert!(!pending.verify(&wire::Proof::default()));
         // The server's own proof, reflected.
         assert!(!pending.verify(&wire::Proof { proof: challenge.proof.clone() }));
         // Another secret, on either side.
-        assert!(Claim::of_hello(&hello).answer(&key(2), &challenge).is_err());
-        let (foreign, _) = Claim::of_hello(&hello).challenge(&key(2));
-        assert!(Claim::of_hello(&hello).answer(&key(1), &foreign).is_err());
+        assert!(Transcript::of_hello(&hello).respond(&key(2), &challenge).is_err());
+        let (foreign, _) = Transcript::of_hello(&hello).challenge(&key(2));
+        assert!(Transcript::of_hello(&hello).respond(&key(1), &foreign).is_err());
         // A replay: the server chooses a new nonce.
-        let (_, again) = Claim::of_hello(&hello).challenge(&key(1));
+        let (_, again) = Transcript::of_hello(&hello).challenge(&key(1));
         assert!(!again.verify(&proof));
     }
 
@@ -290,16 +290,19 @@ mod tests {
         for change in changes {
             let mut other = honest.clone();
             change(&mut other);
-            let (challenge, pending) = Claim::of_hello(&honest).challenge(&key(1));
-            assert!(Claim::of_hello(&other).answer(&key(1), &challenge).is_err(), "{other:?}");
-            let transcript = Claim::of_hello(&other);
+            let (challenge, pending) = Transcript::of_hello(&honest).challenge(&key(1));
+            assert!(
+                Transcript::of_hello(&other).respond(&key(1), &challenge).is_err(),
+                "{other:?}"
+            );
+            let transcript = Transcript::of_hello(&other);
             let mac_input = transcript.mac_input(Side::Client, &challenge.nonce);
             let proof = Bytes::copy_from_slice(&secret::mac(key(1).stream_key(), &mac_input));
             assert!(!pending.verify(&wire::Proof { proof }), "{other:?}");
         }
         // The encoding is unambiguous, and differs between Ask and Hello.
         let ask = |name: &str, incarnation: &'static [u8]| {
-            Claim::of_ask(&wire::AskRequest {
+            Transcript::of_ask(&wire::AskRequest {
                 cluster_name: name.to_owned(),
                 from_incarnation: Bytes::from_static(incarnation),
                 ..Default::default()
@@ -307,7 +310,7 @@ mod tests {
             .bytes
         };
         assert_ne!(ask("ab", b""), ask("b", b"a"));
-        let empty = Claim::of_hello(&wire::Hello::default()).bytes;
+        let empty = Transcript::of_hello(&wire::Hello::default()).bytes;
         assert!(!empty.starts_with(b"ask\0"));
     }
 
@@ -329,7 +332,7 @@ mod tests {
             nonce: Bytes::from_static(&[9; 32]),
             ..Default::default()
         };
-        let transcript = Claim::of_hello(&hello);
+        let transcript = Transcript::of_hello(&hello);
         let mut expected = b"link\0".to_vec();
         let fields: [&[u8]; 11] = [
             &[1; 16],

@@ -18,12 +18,12 @@ use tracing::{debug, warn};
 use super::admission::ConnectionGuard;
 use super::ask;
 use super::fence::PeerRejection;
-use super::handshake::{Entrance, HandshakeServer};
+use super::handshake::{HandshakeServer, OnAuthenticated};
 use super::hello::HANDSHAKE_TIMEOUT;
 use super::peer::Peer;
-use super::peer_auth::{Credentials, PendingChallenge};
+use super::peer_auth::{PeerCredentials, PendingChallenge};
 use super::{
-    Greeter, Lane, PEER_MESSAGE_BYTES_MAX, Transport, TransportState, convert, dial, snapshot,
+    AskHandler, Lane, PEER_MESSAGE_BYTES_MAX, Transport, TransportState, convert, dial, snapshot,
 };
 
 /// The minimum interval between acknowledgements.
@@ -41,7 +41,7 @@ pub struct PeerService {
 }
 
 struct ServiceState {
-    ask_handler: Arc<dyn Greeter>,
+    ask_handler: Arc<dyn AskHandler>,
     transport: ArcSwapOption<TransportState>,
     handshake: HandshakeServer,
 }
@@ -56,28 +56,32 @@ impl std::fmt::Debug for PeerService {
 
 impl PeerService {
     /// Creates a service that serves only `Ask` until it is attached.
-    pub fn new(ask_handler: Arc<dyn Greeter>, key: Credentials) -> Self {
+    pub fn new(ask_handler: Arc<dyn AskHandler>, key: PeerCredentials) -> Self {
         let (transport, handshake) = (ArcSwapOption::empty(), HandshakeServer::new(key));
         Self { inner: Arc::new(ServiceState { ask_handler, transport, handshake }) }
     }
 
     /// Returns how many streams and requests have failed authentication since startup.
-    pub fn unproven(&self) -> u64 {
+    pub fn auth_failures(&self) -> u64 {
         self.inner.handshake.failure_count()
     }
 
     /// Counts and logs a client whose certificate the listener has rejected.
-    pub fn refused(&self, message: &str) {
+    pub fn record_auth_failure(&self, message: &str) {
         self.inner.handshake.record_failure(message);
     }
 
     /// Authenticates a forwarded request, and checks that its sender matches the connection's
     /// certificate, if any. Call this before doing any work for the request. Failures are counted
-    /// in [`Self::unproven`].
+    /// in [`Self::auth_failures`].
     ///
     /// # Errors
     /// UNAUTHENTICATED. Before [`Self::attach`], every request fails without being counted.
-    pub fn check_call(&self, metadata: &MetadataMap, certified: Option<u64>) -> Result<(), Status> {
+    pub fn verify_forwarded(
+        &self,
+        metadata: &MetadataMap,
+        certified: Option<u64>,
+    ) -> Result<(), Status> {
         let Some(shared) = self.inner.transport.load_full() else {
             let node = self.inner.ask_handler.node().0;
             let message = format!("node {node} is starting, and accepts no forwarded requests yet");
@@ -150,7 +154,7 @@ impl wire::peer_server::Peer for PeerService {
         request: Request<Streaming<wire::LinkRequest>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
         let shared = self.shared()?;
-        let on_authenticated = Entrance::of(&request);
+        let on_authenticated = OnAuthenticated::of(&request);
         let mut incoming = request.into_inner();
         let first = timeout(HANDSHAKE_TIMEOUT, incoming.message())
             .await
@@ -221,7 +225,7 @@ struct PendingLink {
     shared: Arc<TransportState>,
     hello: wire::Hello,
     lane: Lane,
-    on_authenticated: Entrance,
+    on_authenticated: OnAuthenticated,
     responses: mpsc::Sender<Result<wire::LinkResponse, Status>>,
 }
 
@@ -313,7 +317,7 @@ impl LinkReader {
         loop {
             let next = async {
                 if self.lane == Lane::Bulk
-                    && let Some(room) = self.shared.inbound.bulk_room()
+                    && let Some(room) = self.shared.inbound.bulk_backpressure()
                 {
                     room.await;
                 }

@@ -23,10 +23,10 @@ use tokio::time::timeout;
 use tonic::{Request, Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::handshake::{Entrance, HandshakeServer};
+use super::handshake::{HandshakeServer, OnAuthenticated};
 use super::hello::HANDSHAKE_TIMEOUT;
 use super::peer::Peer;
-use super::peer_auth::{Claim, UNTRUSTED_MESSAGE_CHARS_MAX};
+use super::peer_auth::{Transcript, UNTRUSTED_MESSAGE_CHARS_MAX};
 use super::{TransportState, convert, dial};
 
 /// The largest chunk on the wire, in bytes. Larger chunks from the source are split.
@@ -66,7 +66,7 @@ pub trait SnapshotSource: Send + 'static {
     fn next_chunk(&mut self) -> Result<Option<Bytes>, String>;
 
     /// Returns whether the receiver should throttle the latest chunk in favour of client traffic.
-    fn gives_way(&self) -> bool {
+    fn is_throttled(&self) -> bool {
         false
     }
 }
@@ -74,7 +74,7 @@ pub trait SnapshotSource: Send + 'static {
 /// Consumes the chunks of an incoming snapshot. Called on a blocking thread; the last call is
 /// either [`SnapshotSink::finish`] or [`SnapshotSink::abort`].
 pub trait SnapshotSink: Send {
-    /// Writes a verified chunk, with the value of [`SnapshotSource::gives_way`] for it.
+    /// Writes a verified chunk, with the value of [`SnapshotSource::is_throttled`] for it.
     ///
     /// # Errors
     /// The error is returned to the sender, and `abort` is called.
@@ -146,12 +146,12 @@ impl SnapshotPermit {
         source: impl SnapshotSource,
     ) -> Result<u64, SnapshotError> {
         let target = self.peer.target();
-        let dialer = self.shared.local.key.dialer().to_node(self.peer.node.0);
+        let dialer = self.shared.local.credentials.dialer().to_node(self.peer.node.0);
         let channel = dial::connect(&dialer, &target.address)
             .await
             .map_err(|error| SnapshotError::Disconnected(error.message))?;
         let hello = self.shared.hello(self.peer.node, target.incarnation, wire::Lane::Snapshot);
-        let transcript = Claim::of_hello(&hello);
+        let transcript = Transcript::of_hello(&hello);
         let start = wire::SnapshotStart {
             hello: Some(hello),
             group: header.group.0,
@@ -184,7 +184,7 @@ impl SnapshotPermit {
                 let refusal = first.refusal.chars().take(UNTRUSTED_MESSAGE_CHARS_MAX).collect();
                 return Err(SnapshotError::Refused(refusal));
             };
-            let proof = transcript.answer(&self.shared.local.key, &challenge);
+            let proof = transcript.respond(&self.shared.local.credentials, &challenge);
             // No chunk is sent before the proof. The stream may already have closed.
             let _ = prove.send(proof.map_err(SnapshotError::Refused)?);
             let outcome = responses.message().await.map_err(disconnected)?;
@@ -238,7 +238,7 @@ fn read_source(
     loop {
         let step = match source.next_chunk()? {
             Some(chunk) if chunk.is_empty() => continue,
-            Some(chunk) => SourceItem::Chunk(chunk, source.gives_way()),
+            Some(chunk) => SourceItem::Chunk(chunk, source.is_throttled()),
             None => SourceItem::End,
         };
         let last = matches!(step, SourceItem::End);
@@ -367,7 +367,7 @@ pub(super) async fn receive(
     request: Request<Streaming<wire::SnapshotRequest>>,
     responses: &mpsc::Sender<Result<wire::SnapshotResponse, Status>>,
 ) -> Result<Result<(), String>, Status> {
-    let on_authenticated = Entrance::of(&request);
+    let on_authenticated = OnAuthenticated::of(&request);
     let mut incoming = request.into_inner();
     let first = timeout(HANDSHAKE_TIMEOUT, incoming.message()).await.map_err(|_| {
         Status::deadline_exceeded("timed out waiting for the start of the snapshot")

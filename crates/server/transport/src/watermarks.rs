@@ -59,7 +59,7 @@ impl fmt::Display for StartId {
 
 /// The watermark of one incarnation: the most that its processes have reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Remembered {
+pub struct PeerWatermark {
     /// The boot counter of the last accepted process.
     pub boot_counter: u64,
     /// The start id of that process.
@@ -69,20 +69,20 @@ pub struct Remembered {
 }
 
 /// The watermarks of all past and present peers, by incarnation.
-pub type Memories = BTreeMap<Incarnation, Remembered>;
+pub type WatermarkMap = BTreeMap<Incarnation, PeerWatermark>;
 
 /// Durable storage for watermarks.
-pub trait MemoryStore: Send + Sync + 'static {
+pub trait WatermarkStore: Send + Sync + 'static {
     /// Durably replaces the stored watermarks. May block, and must exit the process on failure.
-    fn keep(&self, memories: &Memories);
+    fn save(&self, memories: &WatermarkMap);
 }
 
 /// The watermarks loaded at startup, and their storage.
-pub struct Recollection {
+pub struct StoredWatermarks {
     /// The watermarks that the previous process stored.
-    pub memories: Memories,
+    pub watermarks: WatermarkMap,
     /// Persists later changes.
-    pub store: Arc<dyn MemoryStore>,
+    pub store: Arc<dyn WatermarkStore>,
 }
 
 /// The current watermarks, and the thread that persists them.
@@ -99,7 +99,7 @@ const CLOSED: u64 = u64::MAX;
 
 #[derive(Default)]
 struct WatermarkState {
-    memories: Memories,
+    memories: WatermarkMap,
     /// Incremented by each change.
     version: u64,
     /// The version at which an accepted process last changed.
@@ -123,8 +123,8 @@ impl PeerWatermarks {
     ///
     /// # Errors
     /// The thread cannot be spawned.
-    pub fn start(stored: Recollection) -> Result<Arc<Self>, String> {
-        let Recollection { memories, store } = stored;
+    pub fn start(stored: StoredWatermarks) -> Result<Arc<Self>, String> {
+        let StoredWatermarks { watermarks: memories, store } = stored;
         let watermarks = Arc::new(Self {
             inner: Mutex::new(WatermarkState { memories, ..WatermarkState::default() }),
             changed: Condvar::new(),
@@ -141,12 +141,12 @@ impl PeerWatermarks {
     }
 
     /// Returns the watermark of an incarnation.
-    pub fn get(&self, incarnation: Incarnation) -> Option<Remembered> {
+    pub fn get(&self, incarnation: Incarnation) -> Option<PeerWatermark> {
         self.inner.lock().memories.get(&incarnation).copied()
     }
 
     /// Records an accepted process, which is either the recorded one or not behind the watermark.
-    pub fn record_accepted(&self, incarnation: Incarnation, watermark: Remembered) {
+    pub fn record_accepted(&self, incarnation: Incarnation, watermark: PeerWatermark) {
         let mut inner = self.inner.lock();
         let stored = inner.memories.entry(incarnation).or_default();
         let before = *stored;
@@ -164,7 +164,7 @@ impl PeerWatermarks {
     }
 
     /// Replaces the watermark of a clone with that of the original, even if that lowers it.
-    pub fn overwrite(&self, incarnation: Incarnation, original: Remembered) {
+    pub fn overwrite(&self, incarnation: Incarnation, original: PeerWatermark) {
         let mut inner = self.inner.lock();
         inner.memories.insert(incarnation, original);
         inner.mark_dirty();
@@ -234,11 +234,11 @@ impl PeerWatermarks {
         self.changed.notify_one();
     }
 
-    fn run(&self, store: &dyn MemoryStore) {
+    fn run(&self, store: &dyn WatermarkStore) {
         loop {
             let (version, memories, closing) = self.wait_until_due();
             if let Some(memories) = memories {
-                store.keep(&memories);
+                store.save(&memories);
                 self.saved.send_replace(version);
             }
             if closing {
@@ -250,7 +250,7 @@ impl PeerWatermarks {
 
     /// Blocks until a save is due. Returns the version, the watermarks if they have changed, and
     /// whether to stop afterwards.
-    fn wait_until_due(&self) -> (u64, Option<Memories>, bool) {
+    fn wait_until_due(&self) -> (u64, Option<WatermarkMap>, bool) {
         let mut inner = self.inner.lock();
         let due = |inner: &WatermarkState| match inner.dirty_since {
             Some(_) if inner.urgent_version > *self.saved.borrow() => Some(Instant::now()),
@@ -277,23 +277,23 @@ mod tests {
 
     /// Records every save.
     #[derive(Default)]
-    struct RecordingStore(Mutex<Vec<Memories>>);
+    struct RecordingStore(Mutex<Vec<WatermarkMap>>);
 
-    impl MemoryStore for RecordingStore {
-        fn keep(&self, memories: &Memories) {
+    impl WatermarkStore for RecordingStore {
+        fn save(&self, memories: &WatermarkMap) {
             self.0.lock().push(memories.clone());
         }
     }
 
     fn watermarks() -> (Arc<RecordingStore>, Arc<PeerWatermarks>) {
         let kept = Arc::new(RecordingStore::default());
-        let store: Arc<dyn MemoryStore> = kept.clone();
-        let stored = Recollection { memories: Memories::default(), store };
+        let store: Arc<dyn WatermarkStore> = kept.clone();
+        let stored = StoredWatermarks { watermarks: WatermarkMap::default(), store };
         (kept, PeerWatermarks::start(stored).unwrap())
     }
 
-    fn watermark(boot_counter: u64, start: u64, log_sequence: u64) -> Remembered {
-        Remembered { boot_counter, start: StartId(start), log_sequence }
+    fn watermark(boot_counter: u64, start: u64, log_sequence: u64) -> PeerWatermark {
+        PeerWatermark { boot_counter, start: StartId(start), log_sequence }
     }
 
     #[tokio::test]
@@ -324,7 +324,7 @@ mod tests {
         assert_eq!(watermarks.get(PEER), Some(watermark(3, 1, 4_999)));
         watermarks.close();
         let kept = kept.0.lock();
-        assert_eq!(kept.last().unwrap(), &Memories::from([(PEER, watermark(3, 1, 4_999))]));
+        assert_eq!(kept.last().unwrap(), &WatermarkMap::from([(PEER, watermark(3, 1, 4_999))]));
         // One for the process, one at the end, and one for each second that this took.
         assert!(kept.len() < 20, "{} writes", kept.len());
     }

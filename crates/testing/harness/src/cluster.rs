@@ -359,7 +359,7 @@ impl Cluster {
         self.nodes.iter().any(|node| node.id == id && node.process.is_some())
     }
 
-    /// Whether the node's process has exited. [`Cluster::wait_end`] returns its status.
+    /// Whether the node's process has exited. [`Cluster::wait_exit`] returns its status.
     #[must_use]
     pub fn has_exited(&self, id: u64) -> bool {
         // An exited process is a zombie until it is reaped.
@@ -380,14 +380,14 @@ impl Cluster {
     /// Kills a node with SIGKILL.
     pub fn kill(&mut self, id: u64) -> Exit {
         self.signal(id, Signal::KILL);
-        self.wait_end(id)
+        self.wait_exit(id)
     }
 
     /// Kills several nodes simultaneously.
     pub fn kill_together(&mut self, ids: &[u64]) {
         ids.iter().for_each(|id| self.signal(*id, Signal::KILL));
         for id in ids {
-            assert_eq!(self.wait_end(*id), Exit::Signal(9), "node {id} was killed");
+            assert_eq!(self.wait_exit(*id), Exit::Signal(9), "node {id} was killed");
         }
     }
 
@@ -415,7 +415,7 @@ impl Cluster {
     /// Sends SIGTERM to a node and waits for it to exit.
     pub fn stop(&mut self, id: u64) -> Exit {
         self.send_sigterm(id);
-        self.wait_end(id)
+        self.wait_exit(id)
     }
 
     /// Sends SIGTERM to a node without waiting for it to exit.
@@ -439,7 +439,7 @@ impl Cluster {
     }
 
     /// Waits for a node to exit.
-    pub fn wait_end(&mut self, id: u64) -> Exit {
+    pub fn wait_exit(&mut self, id: u64) -> Exit {
         let node = self.node_mut(id);
         let mut process = node.process.take().expect("the node runs");
         let status = process.wait().expect("the process is this test's child");
@@ -459,7 +459,7 @@ impl Cluster {
         until(&format!("node {id} ends"), timeout, || {
             process.try_wait().expect("the process is this test's child").map(|_| ())
         });
-        self.wait_end(id)
+        self.wait_exit(id)
     }
 
     /// Pauses a node with SIGSTOP.

@@ -308,7 +308,7 @@ fn end(
         let (mut entries, mut damage) = (Vec::new(), Vec::new());
         cluster.ids().into_iter().for_each(|id| cluster.send_sigterm(id));
         for id in cluster.ids() {
-            let exit = cluster.wait_end(id);
+            let exit = cluster.wait_exit(id);
             if exit != Exit::Code(0) {
                 violations.push(format!("n{id} exited with {exit:?} on SIGTERM"));
             }
@@ -453,7 +453,7 @@ impl ActiveRun<'_> {
         let cluster = &mut self.testbed.cluster;
         for id in cluster.ids() {
             if cluster.is_running(id) && cluster.has_exited(id) {
-                let exit = cluster.wait_end(id);
+                let exit = cluster.wait_exit(id);
                 let state = quorate_checker::FaultState::Installed;
                 self.workers.record_fault("end", &format!("n{id}"), state, &[id]);
                 // Out of memory, the node is either killed or exits on a failed write.

@@ -47,7 +47,7 @@ pub fn lease(count: usize) -> Vec<Port> {
 /// # Panics
 /// If no port is free.
 #[must_use]
-pub fn lease_for_good() -> String {
+pub fn lease_until_exit() -> String {
     lease(1).leak()[0].address()
 }
 

@@ -10,23 +10,23 @@ use quorate_proto::v1::{AddUser, AuthState, PasswordHash};
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::{Value, json};
 
-use super::auth::{Caller, Guard, GuardParts, Jwt, JwtSettings, change};
+use super::auth::{Authorizer, AuthorizerConfig, Caller, JwtSettings, JwtValidator, change};
 
 /// The key of an identity provider.
 static KEY: LazyLock<Ed25519KeyPair> =
     LazyLock::new(|| Ed25519KeyPair::from_seed_unchecked(&[1; 32]).expect("a seed"));
 
 /// Knows that provider, and the user `ada`.
-static GUARD: LazyLock<Guard> = LazyLock::new(|| {
+static GUARD: LazyLock<Authorizer> = LazyLock::new(|| {
     let (mut state, now) = (AuthState::default(), SystemTime::now());
     let ada = Change::AddUser(AddUser { user: "ada".into(), ..AddUser::default() });
     change::apply(&mut state, &ada, Some(PasswordHash::default()), now).expect("a user");
-    change::seal(&mut state, now).expect("a signing key");
+    change::finalize(&mut state, now).expect("a signing key");
     let (file, x) = (tempfile::NamedTempFile::new(), BASE64.encode(KEY.public_key()));
     let keys = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": x}]});
     let file = file.expect("a file");
     std::fs::write(&file, keys.to_string()).expect("it is ours");
-    let jwt = Jwt::read(JwtSettings {
+    let jwt = JwtValidator::read(JwtSettings {
         keys: file.path().to_owned(),
         issuer: "idp".into(),
         audience: "quorate".into(),
@@ -34,7 +34,7 @@ static GUARD: LazyLock<Guard> = LazyLock::new(|| {
         roles_claim: "roles".into(),
     });
     let jwt = Some(jwt.expect("the keys"));
-    Guard::new(GuardParts { state: Some(state), jwt, ..GuardParts::default() })
+    Authorizer::new(AuthorizerConfig { state: Some(state), jwt, ..AuthorizerConfig::default() })
 });
 
 fn is_taken(token: String) -> bool {

@@ -1,7 +1,7 @@
 //! Fuzz targets for client requests.
 
 use bytes::Bytes;
-use quorate_auth::{Need, Needs};
+use quorate_auth::{RequiredPermission, RequiredPermissions};
 use quorate_proto::span::ShardSpan;
 use quorate_proto::v1::*;
 use quorate_raft::{Entry, EntryKind, Index, Term};
@@ -43,8 +43,8 @@ fn checked<R: WriteRequest>(data: &mut &[u8]) -> Option<ValidatedWrite> {
     let request = R::decode_length_delimited(data).ok()?.into_command();
     let draft = ValidatedWrite::new(request.clone(), &rules).ok()?;
     let mut named = Vec::new();
-    request.needs(&mut |need| {
-        if let Need::Key(_, key) = need {
+    request.for_each_permission(&mut |need| {
+        if let RequiredPermission::Key(_, key) = need {
             named.push(key.to_vec());
         }
     });

@@ -16,7 +16,7 @@ fn empty() -> (ShardStore, tempfile::TempDir) {
     let directory = tempfile::tempdir().expect("a directory");
     let database = Database::open(directory.path(), DatabaseOptions::default()).expect("sled");
     let (group, replica, range) = (GroupId(7), ReplicaId(4), ShardSpan::from_hashes(0, 9));
-    let init = ShardInit { group, replica, membership: members(), range, shard_epoch: 1 };
+    let init = ShardInit { group, replica, membership: members(), span: range, shard_epoch: 1 };
     let store = ShardStore::create(&database, init, Arc::new(DeltaBudget::new(1 << 20)));
     (store.expect("a replica"), directory)
 }

@@ -105,16 +105,16 @@ async fn open(hello: wire::Hello, frames: Vec<wire::Frame>, proves: bool) -> boo
         cluster_id: ClusterId::from_bytes(&[1; 16]).expect("16 bytes"),
         cluster_name: "quorate".to_owned(),
         feature_level: 1,
-        key: Credentials::of(&secret),
+        credentials: PeerCredentials::from_secret(&secret),
     };
     let peers = BTreeMap::from([(NodeId(2), PeerTarget { address: NOWHERE.into(), incarnation })]);
-    let memory = Recollection { memories: Memories::new(), store: node.clone() };
+    let memory = StoredWatermarks { watermarks: WatermarkMap::new(), store: node.clone() };
     let config = TransportConfig::new(NOWHERE, NOWHERE);
     let transport = Transport::start(config, local, &peers, memory, node.clone()).expect("threads");
-    let service = PeerService::new(node.clone(), Credentials::of(&secret));
+    let service = PeerService::new(node.clone(), PeerCredentials::from_secret(&secret));
     service.attach(&transport);
 
-    let claim = peer_auth::Claim::of_hello(&hello);
+    let claim = peer_auth::Transcript::of_hello(&hello);
     let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
     let send = move |content| drop(sender.send(wire::LinkRequest { content: Some(content) }));
     send(Content::Hello(hello));
@@ -123,7 +123,8 @@ async fn open(hello: wire::Hello, frames: Vec<wire::Frame>, proves: bool) -> boo
         let mut answers = answers.into_inner();
         let first = answers.message().await.ok().flatten().and_then(|answer| answer.content);
         if let Some(link_response::Content::Challenge(challenge)) = first {
-            let true_one = claim.answer(&peer_auth::Credentials::of(&secret), &challenge);
+            let true_one =
+                claim.respond(&peer_auth::PeerCredentials::from_secret(&secret), &challenge);
             // A stranger can at best send back the proof of the node.
             let reflected = wire::Proof { proof: challenge.proof };
             send(Content::Proof(if proves { true_one.expect("its secret") } else { reflected }));
@@ -145,7 +146,7 @@ impl Inbound for Node {
     fn log_sequence(&self) -> u64 {
         1
     }
-    fn went_back(&self, _: &str) {
+    fn rolled_back(&self, _: &str) {
         self.has_heard.store(true, Ordering::SeqCst);
     }
     fn deliver(&self, _: NodeId, _: Lane, _: Vec<quorate_raft::Envelope>) {
@@ -157,11 +158,11 @@ impl Inbound for Node {
     fn map_seen(&self, _: u64, _: &str) {
         self.has_heard.store(true, Ordering::SeqCst);
     }
-    fn bulk_room(&self) -> Option<BoxFuture<'static, ()>> {
+    fn bulk_backpressure(&self) -> Option<BoxFuture<'static, ()>> {
         None
     }
     fn bulk_dropped(&self, _: GroupId, _: ReplicaId) {}
-    fn peer_refused(&self, _: NodeId) {}
+    fn peer_exited(&self, _: NodeId) {}
     fn begin_snapshot(
         &self,
         _: NodeId,
@@ -171,15 +172,15 @@ impl Inbound for Node {
     }
 }
 
-impl MemoryStore for Node {
-    fn keep(&self, _: &Memories) {}
+impl WatermarkStore for Node {
+    fn save(&self, _: &WatermarkMap) {}
 }
 
-impl Greeter for Node {
+impl AskHandler for Node {
     fn node(&self) -> NodeId {
         NodeId(1)
     }
-    fn answer(&self, _: wire::AskRequest) -> BoxFuture<'_, wire::AskResponse> {
+    fn respond(&self, _: wire::AskRequest) -> BoxFuture<'_, wire::AskResponse> {
         unreachable!("a link has no questions")
     }
 }

@@ -151,7 +151,7 @@ async fn freeze(version: &Path, store: &str, kind: &str) {
             cluster.send_sigterm(id);
         }
         for id in cluster.ids() {
-            assert_eq!(cluster.wait_end(id), Exit::Code(0), "node {id}");
+            assert_eq!(cluster.wait_exit(id), Exit::Code(0), "node {id}");
         }
         cluster.start_all().await;
         write_more(&client, round).await;

@@ -3,7 +3,7 @@
 use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
-use quorate_placement::{Founding, first_map};
+use quorate_placement::{BootstrapConfig, first_map};
 use quorate_proto::hash::{even_range, key_hash, owner};
 use quorate_proto::reason::REASONS;
 use quorate_proto::v1::{MapNode, MapShard};
@@ -106,7 +106,7 @@ fn replicas_are_placed_where_they_were() {
             let labels = [("zone".to_owned(), zone.to_string())].into();
             MapNode { id, labels, ..MapNode::default() }
         };
-        let map = first_map(&Founding {
+        let map = first_map(&BootstrapConfig {
             cluster_id: [7; 16],
             cluster_name: "frozen".to_owned(),
             shards,

@@ -7,7 +7,7 @@ use std::process::Command;
 use quorate_tests::binaries::{self, repository};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::ports::{Port, lease_at};
-use quorate_tests::{Exit, Watched, until};
+use quorate_tests::{Exit, WatchedProcess, until};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -19,7 +19,7 @@ const OFFSETS: [u16; 11] = [0, 1, 2, 3, 50, 51, 52, 100, 101, 102, 103];
 
 pub struct Shell {
     /// The commands that ended in `&`, in order.
-    pub jobs: Vec<Watched>,
+    pub jobs: Vec<WatchedProcess>,
     exports: String,
     directory: TempDir,
     ports: Vec<Port>,
@@ -84,7 +84,7 @@ impl Shell {
         } else if let Some(server) = line.strip_suffix(" &") {
             // Without its redirection, a failing test shows the node's log.
             let server = server.split_once(" 2>").map_or(server, |(server, _)| server);
-            self.jobs.push(Watched::spawn(&mut self.server(server)));
+            self.jobs.push(WatchedProcess::spawn(&mut self.server(server)));
         } else {
             let may_lag =
                 ["stale", "kvctl status", "kvctl shards"].iter().any(|w| line.contains(w));
@@ -126,7 +126,7 @@ impl Shell {
     pub fn stop(&mut self) {
         self.jobs.iter().for_each(|job| job.signal(Signal::TERM));
         for mut job in self.jobs.drain(..) {
-            assert_eq!(job.wait_end(), Exit::Code(0));
+            assert_eq!(job.wait_exit(), Exit::Code(0));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reissuing and revoking with an [`Authority`].
+//! Reissuing and revoking with an [`CertificateAuthority`].
 
 use super::pki::*;
 use super::*;
@@ -17,7 +17,7 @@ fn a_replaced_certificate_can_be_revoked() {
         ours.client("ada.l", later()).unwrap();
         assert_eq!(fs::read_dir(directory.path().join("issued/client-ada.l")).unwrap().count(), 2);
         ours.revoke(&ours.predecessors(&file).unwrap()).unwrap();
-        assert_eq!(read(files).own_name(), Ok(Name::User("ada.l".into())));
+        assert_eq!(read(files).own_name(), Ok(CertIdentity::User("ada.l".into())));
         old.reload_checked(|_| Err("keep the old certificate".into())).unwrap_err();
         assert_eq!(old.own_name(), Err("it is revoked".into()));
     }
@@ -30,7 +30,7 @@ fn revoking_tells_cas_apart_by_key_and_continues_the_numbering() {
     let files = directory.files(&[], &[&ca, &other], Some(&crls));
     let node = read(files.clone());
     directory.write("ca.key", format!("\u{feff}{}", ca.key.serialize_pem()));
-    let ours = Authority::open(directory.0.path()).unwrap();
+    let ours = CertificateAuthority::open(directory.0.path()).unwrap();
     let revoke = |chain: &[&Cert]| ours.revoke(&[directory.write("user.crt", bundle(chain))]);
     let (ada, bob) = (ca.issue("ada", 2, later()), other.issue("bob", 7, later()));
     assert_has(&revoke(&[&bob]).unwrap_err(), "another CA");

@@ -1,4 +1,4 @@
-//! Builds the chains and revocation lists that [`Authority`] does not issue.
+//! Builds the chains and revocation lists that [`CertificateAuthority`] does not issue.
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer,

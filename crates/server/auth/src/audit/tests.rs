@@ -8,7 +8,7 @@ use quorate_proto::v1::MultiGetRequest;
 
 use super::chain::{ChainLink, file_of, file_starts};
 use super::*;
-use crate::{Caller, GuardParts, Rule};
+use crate::{AccessRule, AuthorizerConfig, Caller};
 
 /// A log of 20 lines in one file, with its anchor.
 fn log() -> (tempfile::TempDir, AuditAnchor) {
@@ -64,14 +64,15 @@ async fn refusals_and_long_keys_push_little_out_of_the_log() {
     let audit = open(directory.path(), false, false);
     let keys = (0..100).map(|number| vec![number; 4_000].into()).collect();
     let request = MultiGetRequest { keys, ..Default::default() };
-    let (caller, rule) = (&Caller::default(), Rule::of_path("/quorate.v1.Kv/MultiGet").unwrap());
-    let ask = Ask { caller, rule, request: &request, request_id: "r", map_epoch: 1 };
+    let (caller, rule) =
+        (&Caller::default(), AccessRule::of_path("/quorate.v1.Kv/MultiGet").unwrap());
+    let ask = AuthRequest { caller, rule, request: &request, request_id: "r", map_epoch: 1 };
     let denied = Failure::of(Reason::PermissionDenied, "");
     audit.refusal(ask, None, 1, &denied);
-    audit.written().await;
+    audit.flushed().await;
     let text = fs::read_to_string(file_of(directory.path(), 1)).unwrap();
     assert!(text.len() < 4_000 && text.contains(r#""more_keys":98"#), "{text}");
-    (0..5_000).for_each(|_| audit.refusal(Ask { request: &(), ..ask }, None, 1, &denied));
+    (0..5_000).for_each(|_| audit.refusal(AuthRequest { request: &(), ..ask }, None, 1, &denied));
     assert!(audit.0.metrics.audit_missed.get() > 2_000);
     assert_eq!(put(&audit), Ok(true));
 }
@@ -106,22 +107,22 @@ fn the_chain_continues_over_restarts_torn_lines_and_files() {
     assert_eq!(verify(directory, &anchor), Err(expected));
 }
 
-fn open(directory: &Path, blocks: bool, hashes_keys: bool) -> Audit {
+fn open(directory: &Path, blocks: bool, hashes_keys: bool) -> AuditLog {
     let (directory, levels) = (directory.to_owned(), [Level::All; 4]);
     let settings =
         AuditSettings { directory, node: 1, levels, hashes_keys, blocks, bytes_max: 1 << 20 };
-    Audit::open(settings, GuardParts::default().metrics).unwrap()
+    AuditLog::open(settings, AuthorizerConfig::default().metrics).unwrap()
 }
 
 /// Whether the put gets a line.
-fn put(audit: &Audit) -> Result<bool, Failure> {
+fn put(audit: &AuditLog) -> Result<bool, Failure> {
     let request = CommandOperation {
         key: "a\nb".into(),
         kind: Some(Kind::Put("hunter2".into())),
         ..Default::default()
     };
-    let (caller, rule) = (&Caller::default(), Rule::of_path("/quorate.v1.Kv/Put").unwrap());
-    let ask = Ask { caller, rule, request: &request, request_id: "r", map_epoch: 1 };
+    let (caller, rule) = (&Caller::default(), AccessRule::of_path("/quorate.v1.Kv/Put").unwrap());
+    let ask = AuthRequest { caller, rule, request: &request, request_id: "r", map_epoch: 1 };
     let entry = audit.begin(ask, None, 1)?;
     Ok(entry.map(|entry| entry.end(0, Reason::Unspecified)).is_some())
 }
@@ -133,7 +134,7 @@ async fn a_line_has_the_key_or_its_hash_and_never_the_value() {
         let directory = tempfile::tempdir().unwrap();
         let audit = open(directory.path(), false, hashes);
         put(&audit).unwrap();
-        audit.written().await;
+        audit.flushed().await;
         let text = fs::read_to_string(file_of(directory.path(), 1)).unwrap();
         let expected = format!(r#""call":"Put","keys":["{key}"],"outcome":"OK""#);
         assert!(text.contains(&expected) && !text.contains("hunter2"), "{text}");
@@ -158,7 +159,7 @@ async fn a_log_that_cannot_be_written_refuses_or_counts_calls_and_continues() {
         };
         assert_eq!(missed, if blocks { Err(Reason::Overloaded) } else { Ok(false) });
         fs::rename(&away, &directory).unwrap();
-        audit.written().await;
+        audit.flushed().await;
         let text = fs::read_to_string(file_of(&directory, 1)).unwrap();
         assert_eq!(text.matches(r#""call":"Put""#).count(), taken);
         assert!(text.contains(r#""missed":1,"#), "{text}");
@@ -174,7 +175,7 @@ async fn a_log_is_not_written_before_it_has_counted_its_missed_calls() {
     let audit = open(directory.path(), false, false);
     for count in 1..=3 {
         audit.0.record_missed();
-        audit.written().await;
+        audit.flushed().await;
         let text = fs::read_to_string(file_of(directory.path(), 1)).unwrap();
         assert_eq!(text.matches(r#""missed":1,"#).count(), count, "{text}");
     }
@@ -194,10 +195,10 @@ async fn control_characters_are_escaped_without_loss() {
     let audit = open(directory.path(), false, false);
     let raw = "a\x1b\n\x7f\\\u{9b}\u{2028}";
     let who = Principal { name: raw.into(), tag: [0; 16], rights: Default::default(), quota: None };
-    let (caller, rule) = (&Caller::default(), Rule::of_path("/quorate.v1.Kv/Put").unwrap());
-    let ask = Ask { caller, rule, request: &(), request_id: raw, map_epoch: 1 };
+    let (caller, rule) = (&Caller::default(), AccessRule::of_path("/quorate.v1.Kv/Put").unwrap());
+    let ask = AuthRequest { caller, rule, request: &(), request_id: raw, map_epoch: 1 };
     audit.refusal(ask, Some(&who), 1, &Failure::of(Reason::PermissionDenied, ""));
-    audit.written().await;
+    audit.flushed().await;
     let text = fs::read_to_string(file_of(directory.path(), 1)).unwrap();
     let line = text.lines().next_back().unwrap();
     assert!(line.chars().all(|c| c.is_ascii_graphic()), "{line:?}");

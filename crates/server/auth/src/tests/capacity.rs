@@ -10,10 +10,11 @@ fn change_as(state: &mut AuthState, user: &str, revoke: bool, grant: Grant) -> R
         revoke,
         ..Default::default()
     };
-    let caller = Guard::default().check_by(state, &certified(user), Right::Discover, &request)?;
+    let caller =
+        Authorizer::default().reauthorize(state, &certified(user), Right::Discover, &request)?;
     let mut edited = state.clone();
     change::grant(&mut edited, &request, caller.as_deref())?;
-    change::seal(&mut edited, SystemTime::now())?;
+    change::finalize(&mut edited, SystemTime::now())?;
     *state = edited;
     Ok(())
 }
@@ -54,7 +55,7 @@ fn a_full_state_still_takes_revocations_limits_and_signing_keys() {
     change_as(&mut state, "root", true, Grant::of_prefix(Right::Read, b"r/secret/")).unwrap();
     let limits = Some(PrincipalLimits { requests_per_second: 1, ..Default::default() });
     edit(&mut state, &Change::SetLimits(SetLimits { user: "ada".into(), limits })).unwrap();
-    change::seal(&mut state, SystemTime::now() + 25 * HOUR).unwrap();
+    change::finalize(&mut state, SystemTime::now() + 25 * HOUR).unwrap();
     let refused = edit(&mut state.clone(), &add_bob(Vec::new())).unwrap_err();
     assert_eq!((refused.reason(), refused.limit), (Reason::TooLarge, 1 << 20));
     assert!(refused.message.contains("the largest role, app,"), "{refused:?}");

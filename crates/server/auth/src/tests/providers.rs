@@ -19,7 +19,7 @@ fn verify(keys: &[&Value], token: &Value) -> Result<String, String> {
     name(&provider.guard(), token.as_str().unwrap())
 }
 
-fn has_a_role(guard: &Guard, token: &str) -> bool {
+fn has_a_role(guard: &Authorizer, token: &str) -> bool {
     !guard.identify(&bearer(token)).unwrap().grants().is_empty()
 }
 
@@ -53,7 +53,7 @@ fn a_service_account_gets_the_role_named_after_it() {
         edit(&mut state, &Change::AddRole(subject.into())).unwrap();
         let role = state.roles.iter_mut().find(|role| role.name == subject).unwrap();
         role.grants.push(Grant::of(Right::Read));
-        guard.adopt(state);
+        guard.install_state(state);
         assert!(has_a_role(&guard, &provider.sign("EdDSA", "sub", json!(subject))));
     }
     let too_long = "a".repeat(513);
@@ -107,7 +107,7 @@ fn errors_escape_control_characters_in_a_subject() {
     let (provider, mut state) = (Provider::new(1), state());
     state.limits = Some(PrincipalLimits { requests_per_second: 1, ..Default::default() });
     let guard = provider.guard();
-    guard.adopt(state);
+    guard.install_state(state);
     let caller = bearer(&provider.sign("EdDSA", "email", json!("é\x1b[2J\n\u{9b}\u{202e}")));
     let denied = ask(&guard, &caller, "AddNode", &()).unwrap_err();
     let limited = (0..1_000).find_map(|_| ask(&guard, &caller, "Get", &()).err()).unwrap();

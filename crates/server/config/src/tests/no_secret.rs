@@ -9,7 +9,7 @@ const INSECURE: (Key, &str) = (Key::Insecure, "true");
 
 fn check(flags: &[(Key, &str)]) -> Result<Config, String> {
     let config = Start { flags, ..Start::default() }.resolve().unwrap().config;
-    config.validate_shown().map(|()| config).map_err(|error| error.to_string())
+    config.validate_without_data_dir().map(|()| config).map_err(|error| error.to_string())
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use quorate_multiraft::scrub::{self, LastRun};
 use quorate_proto::map::voters;
 use quorate_proto::v1::ClusterMap;
-use quorate_storage::{Database, Loss, NodeRecords, StorageError};
+use quorate_storage::{DataLoss, Database, NodeRecords, StorageError};
 use tracing::warn;
 
 use crate::identity::{ClusterIdentity, Identity};
@@ -21,7 +21,7 @@ pub(super) fn check(
     map: Option<&ClusterMap>,
 ) -> Result<(), StorageError> {
     let Some(loss) = database.loss() else { return Ok(()) };
-    let is_certain = loss == Loss::Tail || scrub::last_run(records)? == Some(LastRun::Clean);
+    let is_certain = loss == DataLoss::Tail || scrub::last_run(records)? == Some(LastRun::Clean);
     let me = [identity.node_id().0];
     let is_only_voter = match map {
         Some(map) => map.groups().any(|(_, all)| voters(all).map(|it| it.node_id).eq(me)),

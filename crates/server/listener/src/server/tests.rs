@@ -198,8 +198,10 @@ impl TestServer {
         let Self { limits, calls_max, budget, timeouts, acceptor, routes } = self;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, metrics) = (listener.local_addr().unwrap(), ListenerMetrics::unregistered());
-        let calls =
-            quorate_service::middleware::Calls::new(Default::default(), metrics.service.clone());
+        let calls = quorate_service::middleware::Middleware::new(
+            Default::default(),
+            metrics.service.clone(),
+        );
         let service = KvService::new(calls);
         let table =
             RouteTable { routes: routes(service.clone()), peers: None, direct: Some(service) };

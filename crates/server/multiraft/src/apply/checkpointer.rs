@@ -14,7 +14,7 @@ use tracing::debug;
 
 use crate::apply::pool::{ApplyInput, ApplyPool};
 use crate::fatal::FatalHook;
-use crate::limits::Limits;
+use crate::limits::EngineLimits;
 use crate::log_writer::LogProgress;
 use crate::mailbox::combiner::Combiner;
 use crate::mailbox::input::Input;
@@ -101,7 +101,7 @@ pub(crate) struct Checkpointer {
     pub(crate) control: Arc<CheckpointControl>,
     pub(crate) shards: Arc<Shards>,
     pub(crate) budget: Arc<DeltaBudget>,
-    pub(crate) limits: Limits,
+    pub(crate) limits: EngineLimits,
     pub(crate) fatal: FatalHook,
     pub(crate) apply: Arc<ApplyPool>,
     pub(crate) loops: Vec<Arc<Combiner>>,
@@ -114,7 +114,7 @@ pub(crate) struct Checkpointer {
 /// Whether the log size calls for a checkpoint, given the bytes of the longest group's log, of all
 /// logs, and on disk. Records on disk can be twice as large as the logs, and include dead ones. No
 /// checkpoint frees the quarter of the limit that is retained for slow followers.
-fn log_needs_checkpoint(limits: &Limits, longest: u64, all: u64, stored: u64) -> bool {
+fn log_needs_checkpoint(limits: &EngineLimits, longest: u64, all: u64, stored: u64) -> bool {
     longest > limits.log_group / 2
         || all > limits.log_node / 2
         || (stored > limits.log_node && all > limits.log_node / 4)
@@ -151,7 +151,7 @@ impl Checkpointer {
                 None => {
                     refused.clear();
                     // Nothing else frees the database's old buffers once writes have stopped.
-                    self.database.give_back();
+                    self.database.reclaim_memory();
                     self.control.pause();
                     quiet = Some((Instant::now(), written));
                 }
@@ -192,7 +192,8 @@ impl Checkpointer {
         let mut live = self.progress.engine_bytes();
         for shard in self.shards.all().values() {
             // Nothing is removed from a shard that does not serve.
-            let idle = || (!shard.serves()).then(|| shard.reader.header().frontier.counts.bytes);
+            let idle =
+                || (!shard.is_serving()).then(|| shard.reader.header().applied_state.counts.bytes);
             live += shard.reader.occupied().or_else(idle)?;
         }
         Some(live)
@@ -200,7 +201,7 @@ impl Checkpointer {
 
     /// Runs one garbage collection step, short enough not to delay checkpoints.
     fn collect(&self) -> u64 {
-        self.database.collect(COLLECTED_PAGES).unwrap_or_else(|error| self.fatal.end(&error))
+        self.database.compact(COLLECTED_PAGES).unwrap_or_else(|error| self.fatal.exit(&error))
     }
 
     /// Reclaims the space of deleted rows: a checkpoint shortens the log and supersedes the rows,
@@ -210,12 +211,12 @@ impl Checkpointer {
             if is_past_checkpoint(shard) && self.has_space_for(shard) {
                 self.checkpoint(*group);
             }
-            let Some(job) = shard.serves().then(|| shard.reader.clean()).flatten() else {
+            let Some(job) = shard.is_serving().then(|| shard.reader.gc_job()).flatten() else {
                 continue;
             };
             match guarded(|| job.run()) {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) if error.is_fatal() => self.fatal.end(&error),
+                Ok(Err(error)) if error.is_fatal() => self.fatal.exit(&error),
                 Ok(Err(error)) => {
                     self.mark_damaged(*group, error.to_string());
                 }
@@ -236,7 +237,7 @@ impl Checkpointer {
             && self.disk.may_shrink()
             && !self.control.stopped()
         {
-            let length = self.database.shrink().unwrap_or_else(|error| self.fatal.end(&error));
+            let length = self.database.shrink().unwrap_or_else(|error| self.fatal.exit(&error));
             fruitless = if length < shortest { 0 } else { fruitless + 1 };
             shortest = shortest.min(length);
         }
@@ -299,7 +300,7 @@ impl Checkpointer {
         debug!(shard = group.0, "checkpoint: started");
         let finished = match guarded(|| job.run()) {
             Ok(Ok(finished)) => finished,
-            Ok(Err(error)) if error.is_fatal() => self.fatal.end(&error),
+            Ok(Err(error)) if error.is_fatal() => self.fatal.exit(&error),
             // Its tree cannot be read. Only this replica stops; the others continue.
             Ok(Err(error)) => return self.mark_damaged(group, error.to_string()),
             Err(panicked) => return self.mark_damaged(group, panicked.to_string()),
@@ -330,7 +331,7 @@ mod tests {
     #[test]
     fn the_log_is_over_by_group_by_node_and_by_the_records_on_disk() {
         let (group, node) = (64 << 20, 512 << 20);
-        let limits = Limits { log_group: group, log_node: node, request_queue: 0 };
+        let limits = EngineLimits { log_group: group, log_node: node, request_queue: 0 };
         assert!(!log_needs_checkpoint(&limits, group / 2, node / 2, node));
         assert!(log_needs_checkpoint(&limits, group / 2 + 1, group, group));
         assert!(log_needs_checkpoint(&limits, group / 2, node / 2 + 1, node));

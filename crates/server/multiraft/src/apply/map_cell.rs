@@ -62,15 +62,15 @@ impl MapCell {
         self.earlier.lock().iter().find(|map| map.epoch() == epoch).cloned()
     }
 
-    /// Reports an epoch seen in a request. A newer one wakes [`Self::newer_one`].
-    pub fn heard_of(&self, epoch: u64) {
+    /// Reports an epoch seen in a request. A newer one wakes [`Self::newer_epoch_observed`].
+    pub fn observe_epoch(&self, epoch: u64) {
         if epoch > self.epoch() {
             self.newer.notify_one();
         }
     }
 
     /// Waits until a newer epoch is reported.
-    pub async fn newer_one(&self) {
+    pub async fn newer_epoch_observed(&self) {
         self.newer.notified().await;
     }
 

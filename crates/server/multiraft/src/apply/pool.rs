@@ -9,12 +9,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use fnv::FnvHashMap;
-use quorate_bugs::{Step, crash_point};
+use quorate_bugs::{CrashPoint, crash_point};
 use quorate_raft::{GroupId, Index, Install, LogId, Membership, ReplicationSession, SnapshotMeta};
-use quorate_state_machine::{Applied, ApplyError, Map, StateMachine};
+use quorate_state_machine::{AppliedEntry, ApplyError, Map, StateMachine};
 use quorate_storage::{
-    CheckpointJob, DeltaBudget, DeltaLevel, Finished, Installer, ShardStore, SnapshotSource,
-    StorageError,
+    CheckpointJob, DeltaBudget, DeltaLevel, FinishedCheckpoint, Installer, ShardStore,
+    SnapshotSource, StorageError,
 };
 use tokio::sync::oneshot;
 use tracing::{error, info, warn};
@@ -31,7 +31,7 @@ use crate::metrics::EngineMetrics;
 use crate::panic_guard::guarded;
 use crate::replica::group::CommittedEntry;
 use crate::replica::snapshots::StagedSnapshots;
-use crate::request::{Answer, respond_all};
+use crate::request::{ProposalOutcome, respond_all};
 
 /// How often a thread that is blocked on the delta budget checks it again.
 const RESUME_INTERVAL: Duration = Duration::from_millis(50);
@@ -43,12 +43,12 @@ const MAX_RESPONSE_DELAY: Duration = Duration::from_millis(2);
 /// Responses to applied entries, batched to reduce wake-ups.
 #[derive(Default)]
 pub(crate) struct ResponseBatch {
-    waiting: Vec<(Vec<oneshot::Sender<Answer>>, Answer)>,
+    waiting: Vec<(Vec<oneshot::Sender<ProposalOutcome>>, ProposalOutcome)>,
     since: Option<Instant>,
 }
 
 impl ResponseBatch {
-    fn add(&mut self, waiters: Vec<oneshot::Sender<Answer>>, answer: Answer) {
+    fn add(&mut self, waiters: Vec<oneshot::Sender<ProposalOutcome>>, answer: ProposalOutcome) {
         if !waiters.is_empty() {
             self.waiting.push((waiters, answer));
             self.since.get_or_insert_with(Instant::now);
@@ -81,7 +81,7 @@ pub(crate) enum ApplyInput {
     /// Begin a checkpoint; the reply is `None` when there is nothing to write.
     Freeze { group: GroupId, reply: oneshot::Sender<Option<CheckpointJob>> },
     /// A checkpoint is durable; the reply is the log position that it covers.
-    Finish { group: GroupId, finished: Finished, reply: oneshot::Sender<LogId> },
+    Finish { group: GroupId, finished: FinishedCheckpoint, reply: oneshot::Sender<LogId> },
     /// Another thread found that the state cannot be read: the replica stops.
     Damaged { group: GroupId, why: String },
     /// Start receiving a snapshot into a new, still invisible generation.
@@ -286,7 +286,7 @@ impl ApplyThread {
                 let applied = last.map(|last| Input::Applied(group, last));
                 applied.into_iter().for_each(|applied| applier.event_loop.complete_inline(applied));
             }
-            Ok(Err(ApplyError::Storage(error))) => self.fatal.end(&error),
+            Ok(Err(ApplyError::Storage(error))) => self.fatal.exit(&error),
             Ok(Err(error)) => applier.stop(&error.to_string()),
             Err(panicked) => applier.stop(&panicked.to_string()),
         }
@@ -321,7 +321,7 @@ impl ApplyThread {
                 info!(shard = group.0, index = last.index.0, "snapshot: installed");
                 let applier = &self.appliers[&group];
                 applier.publish_map(&self.map);
-                applier.shard.gate.advance(last.index);
+                applier.shard.applied_index.advance(last.index);
                 applier.publish();
                 applier.event_loop.complete(Input::Installed(group, install.meta.clone()));
             }
@@ -353,13 +353,13 @@ impl Applier {
             let mut transaction = self.store.begin(at, entry.stamp);
             let applied = self.machine.apply_entry(&entry, &mut transaction)?;
             let result = match applied {
-                Applied::Noop => None,
-                Applied::Membership(membership) => {
+                AppliedEntry::Noop => None,
+                AppliedEntry::Membership(membership) => {
                     crash_point(crash_point_for(&membership));
                     transaction.set_membership(membership);
                     None
                 }
-                Applied::Command(result) => Some(result),
+                AppliedEntry::Command(result) => Some(result),
             };
             self.shard.set_seal(self.machine.seal());
             transaction.commit();
@@ -367,11 +367,12 @@ impl Applier {
             self.publish_map(map);
             last = Some(entry.index);
             if let Some(answer) = result {
-                responses.add(answers, Answer::Applied { at, log_time: entry.stamp, answer });
+                responses
+                    .add(answers, ProposalOutcome::Applied { at, log_time: entry.stamp, answer });
             }
         }
         if let Some(index) = last {
-            defer_wakeups(|| self.shard.gate.advance(index));
+            defer_wakeups(|| self.shard.applied_index.advance(index));
         }
         Ok(last)
     }
@@ -379,16 +380,16 @@ impl Applier {
     fn install(&mut self, installer: Installer) -> Result<(), InstallError> {
         let installed = match installer.finish() {
             Ok(installed) => installed,
-            Err(error) if error.is_fatal() => self.fatal.end(&error),
+            Err(error) if error.is_fatal() => self.fatal.exit(&error),
             Err(error) => return Err(error.into()),
         };
-        crash_point(Step::SnapshotInstalled);
+        crash_point(CrashPoint::SnapshotInstalled);
         self.store.adopt(installed);
         self.held = None;
         self.shard.set_scrubbing(false);
         self.machine = match StateMachine::load(&self.store, None) {
             Ok(machine) => machine,
-            Err(ApplyError::Storage(error)) => self.fatal.end(&error),
+            Err(ApplyError::Storage(error)) => self.fatal.exit(&error),
             Err(error) => {
                 // The bytes passed their checksums and the digest, so the sender has the same rows.
                 self.stop(&error.to_string());
@@ -402,7 +403,7 @@ impl Applier {
     fn begin_install(&self, meta: SnapshotMeta) -> Result<Installer, InstallError> {
         match self.store.begin_install(meta) {
             Ok(installer) => Ok(installer),
-            Err(error) if error.is_fatal() => self.fatal.end(&error),
+            Err(error) if error.is_fatal() => self.fatal.exit(&error),
             Err(error) => Err(error.into()),
         }
     }
@@ -434,11 +435,11 @@ impl Applier {
 }
 
 /// Returns the crash point for the stage of a move that this membership completes.
-fn crash_point_for(members: &Membership) -> Step {
+fn crash_point_for(members: &Membership) -> CrashPoint {
     match members.replicas().find(|replica| !members.is_voter(replica.id)) {
-        _ if members.is_joint() => Step::JointCommitted,
-        Some(_) => Step::LearnerCommitted,
-        None => Step::VotersCommitted,
+        _ if members.is_joint() => CrashPoint::JointCommitted,
+        Some(_) => CrashPoint::LearnerCommitted,
+        None => CrashPoint::VotersCommitted,
     }
 }
 
@@ -455,10 +456,10 @@ mod tests {
         let (mut answers, (waiter, mut answer)) = (ResponseBatch::default(), oneshot::channel());
         // However long this test takes.
         answers.since = Some(Instant::now() + Duration::from_secs(3600));
-        answers.add(vec![waiter], Answer::Lost);
+        answers.add(vec![waiter], ProposalOutcome::Lost);
         assert!(answer.try_recv().is_err());
         answers.since = Instant::now().checked_sub(MAX_RESPONSE_DELAY);
-        answers.add(Vec::new(), Answer::Lost);
+        answers.add(Vec::new(), ProposalOutcome::Lost);
         assert!(answer.try_recv().is_ok());
     }
 
@@ -471,7 +472,7 @@ mod tests {
             group,
             replica: replica.id,
             membership: Membership::of_voters([replica]),
-            range: ShardSpan::ALL,
+            span: ShardSpan::ALL,
             shard_epoch: 1,
         };
         let budget = Arc::new(DeltaBudget::new(1 << 20));

@@ -73,14 +73,20 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::Claim;
+    use crate::CancelFlag;
 
     const ONE: GroupId = GroupId(1);
     const OTHER: GroupId = GroupId(2);
 
     fn add(batcher: &mut ProposalBatcher, group: GroupId, bytes: usize) {
         let (payload, answer) = (Bytes::from(vec![0; bytes]), oneshot::channel().0);
-        batcher.add(Proposal { group, payload, write: None, answer, claim: Claim::default() });
+        batcher.add(Proposal {
+            group,
+            payload,
+            write: None,
+            reply: answer,
+            cancel: CancelFlag::default(),
+        });
     }
 
     /// Returns the groups of the next batch on a saturated CPU.

@@ -1,7 +1,7 @@
 //! Coalesces task wake-ups for a batch of responses.
 //!
 //! A woken thread often preempts its waker, so a task awaiting many responses would run once for
-//! each. Such a task uses a [`Bell`] instead, and the producer wraps the batch in
+//! each. Such a task uses a [`BatchWaker`] instead, and the producer wraps the batch in
 //! [`defer_wakeups`].
 
 use std::cell::RefCell;
@@ -15,7 +15,7 @@ use futures::task::AtomicWaker;
 
 thread_local! {
     /// The wakers notified inside [`defer_wakeups`]; `None` outside it.
-    static DEFERRED: RefCell<Option<Vec<Arc<Bell>>>> = const { RefCell::new(None) };
+    static DEFERRED: RefCell<Option<Vec<Arc<BatchWaker>>>> = const { RefCell::new(None) };
 }
 
 /// Delivers the deferred wake-ups on drop, including during a panic.
@@ -39,33 +39,33 @@ pub fn defer_wakeups<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Runs a future with coalesced wake-ups.
-pub async fn with_bell<F: Future>(future: F) -> F::Output {
-    let (mut future, batch_waker) = (pin!(future), Arc::<Bell>::default());
+pub async fn with_batch_waker<F: Future>(future: F) -> F::Output {
+    let (mut future, batch_waker) = (pin!(future), Arc::<BatchWaker>::default());
     let waker = Waker::from(batch_waker.clone());
     loop {
         batch_waker.reset();
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return output;
         }
-        batch_waker.rung().await;
+        batch_waker.notified().await;
     }
 }
 
 /// A waker that forwards only the first wake-up after each reset.
 #[derive(Debug, Default)]
-pub struct Bell {
+pub struct BatchWaker {
     is_notified: AtomicBool,
     task: AtomicWaker,
 }
 
-impl Bell {
+impl BatchWaker {
     /// Clears the notification. Poll every future that uses this waker afterwards.
     pub fn reset(&self) {
         self.is_notified.swap(false, Ordering::AcqRel);
     }
 
     /// Waits for a notification. If one is already pending, yields to other tasks first.
-    pub async fn rung(&self) {
+    pub async fn notified(&self) {
         let is_notified = || self.is_notified.load(Ordering::Acquire);
         if is_notified() {
             return tokio::task::yield_now().await;
@@ -80,7 +80,7 @@ impl Bell {
     }
 }
 
-impl Wake for Bell {
+impl Wake for BatchWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn a_task_is_woken_once_and_after_the_last_answer_even_if_a_panic_follows() {
         let (answers, waits): (Vec<_>, Vec<_>) = (0..3).map(|_| oneshot::channel()).unzip();
-        let (task, mut waiting) = (Arc::<Task>::default(), pin!(with_bell(join_all(waits))));
+        let (task, mut waiting) = (Arc::<Task>::default(), pin!(with_batch_waker(join_all(waits))));
         let waker = Waker::from(task.clone());
         let mut poll = || waiting.as_mut().poll(&mut Context::from_waker(&waker));
         assert!(poll().is_pending());

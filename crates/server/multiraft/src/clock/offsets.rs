@@ -77,7 +77,7 @@ pub fn reported(messages: &[Envelope]) -> Option<u64> {
 
 impl ClockOffsets {
     /// Records a clock report from `node`, in Unix milliseconds, that arrived at `now`.
-    pub fn note(&self, node: NodeId, theirs_ms: u64, now: Moment) {
+    pub fn record(&self, node: NodeId, theirs_ms: u64, now: Moment) {
         let from_boot_ms = difference(theirs_ms, now.boot_ms);
         let mut nodes = self.nodes.lock();
         let peer = nodes.entry(node).or_insert(PeerClock {
@@ -160,19 +160,19 @@ mod tests {
     fn the_report_with_the_shortest_transit_time_counts() {
         let offsets = ClockOffsets::default();
         // Their clock is 40 s ahead; the messages took 900, 1 and 300 ms.
-        offsets.note(PEER, 140_000, at(100_900, 900));
-        offsets.note(PEER, 141_000, at(101_001, 1_001));
-        offsets.note(PEER, 142_000, at(102_300, 2_300));
+        offsets.record(PEER, 140_000, at(100_900, 900));
+        offsets.record(PEER, 141_000, at(101_001, 1_001));
+        offsets.record(PEER, 142_000, at(102_300, 2_300));
         assert_eq!(offsets.publish(at(102_400, 2_400)), [(PEER, Some(39.999))]);
         // Their clock was corrected since and is now 2 s behind: the published offset is replaced.
-        offsets.note(PEER, 101_000, at(103_000, 3_000));
+        offsets.record(PEER, 101_000, at(103_000, 3_000));
         assert_eq!(offsets.publish(at(103_400, 3_400)), [(PEER, Some(-2.0))]);
     }
 
     #[test]
     fn a_node_that_stopped_reporting_has_no_offset_and_counts_in_the_median_for_an_hour() {
         let offsets = ClockOffsets::default();
-        offsets.note(PEER, 2_000, at(5_000, 1_000));
+        offsets.record(PEER, 2_000, at(5_000, 1_000));
         assert_eq!(offsets.publish(at(10_000, 6_000)), [(PEER, Some(-3.0))]);
         assert_eq!(offsets.publish(at(15_000, 11_000)), [(PEER, None)]);
         assert!(offsets.recent_ms(at(15_000, 11_000)).is_empty());
@@ -187,7 +187,7 @@ mod tests {
     fn a_change_of_the_own_clock_is_seen_immediately() {
         let offsets = ClockOffsets::default();
         for node in [2, 3] {
-            offsets.note(NodeId(node), 1_000_000, at(1_000_000, 500));
+            offsets.record(NodeId(node), 1_000_000, at(1_000_000, 500));
         }
         // The own clock was set an hour ahead since, and a second has passed.
         let now = at(4_601_000, 1_500);
@@ -203,7 +203,7 @@ mod tests {
             let offsets = ClockOffsets::default();
             let now = at(own, 77);
             for (node, clock) in (2..).zip(others) {
-                offsets.note(NodeId(node), *clock, now);
+                offsets.record(NodeId(node), *clock, now);
             }
             offsets.median_ms(now)
         };

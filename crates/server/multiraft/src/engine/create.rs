@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_bugs::{Step, crash_point};
+use quorate_bugs::{CrashPoint, crash_point};
 use quorate_raft::{GroupId, Membership, NodeId, Replica};
 use quorate_storage::{Database, DeltaBudget, ShardInit, ShardSpan, ShardStore, StorageError};
 
@@ -22,7 +22,7 @@ pub fn replica_init(
         group,
         replica: replica.id,
         membership: Membership::of_voters(replicas.iter().copied()),
-        range,
+        span: range,
         shard_epoch,
     })
 }
@@ -43,7 +43,7 @@ pub fn create_replicas(
         let group = init.group;
         let preferred = init.membership.voters().next().map(|first| first.node) == Some(me);
         let store = ShardStore::create(sled, init, budget.clone())?;
-        crash_point(Step::ReplicaCreated);
+        crash_point(CrashPoint::ReplicaCreated);
         if let Err(error) = engine.add(store, None, false) {
             // The state was just created and is empty, so this is a bug, not damage.
             return Err(StorageError::Invalid {

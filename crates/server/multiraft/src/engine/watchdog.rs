@@ -14,12 +14,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use quorate_storage::Syncs;
+use quorate_storage::SyncMonitor;
 
 use crate::fatal::FatalHook;
 
 /// A disk sync that takes longer than this is considered hung.
-pub const BARRIER_MAX: Duration = Duration::from_secs(30);
+pub const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// The polling interval.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -47,7 +47,7 @@ impl Watchdog {
     /// # Errors
     /// Fails if the thread cannot be spawned.
     pub(crate) fn start(
-        syncs: Arc<Syncs>,
+        syncs: Arc<SyncMonitor>,
         barrier_max: Duration,
         fatal: FatalHook,
     ) -> io::Result<Self> {
@@ -57,10 +57,10 @@ impl Watchdog {
         std::thread::Builder::new().name("watchdog".to_owned()).spawn(move || {
             let mut stopped = end.stopped.lock();
             while !*stopped {
-                let readings = syncs.count_reading();
+                let readings = syncs.tick();
                 busy_ms.store(seen(readings).as_millis() as u64, Ordering::Relaxed);
                 if let Some(error) = syncs.hanging(readings_max) {
-                    fatal.end(&error);
+                    fatal.exit(&error);
                 }
                 end.changed.wait_for(&mut stopped, WATCH_INTERVAL);
             }

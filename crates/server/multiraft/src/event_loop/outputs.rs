@@ -10,13 +10,13 @@ use crate::batching::lazy_replication::LazyReplication;
 use crate::log_writer::GroupWrite;
 use crate::metrics::EngineMetrics;
 use crate::replica::group::Group;
-use crate::replica::snapshots::SnapshotOrder;
+use crate::replica::snapshots::SnapshotRequest;
 
 /// Buffers the groups' outputs during an iteration.
 pub(crate) struct Outputs {
     number: usize,
     pub(super) apply_pool: Arc<ApplyPool>,
-    snapshots: mpsc::Sender<SnapshotOrder>,
+    snapshots: mpsc::Sender<SnapshotRequest>,
     pub(super) metrics: Arc<EngineMetrics>,
     pub(super) send: Vec<(NodeId, Envelope)>,
     pub(super) lazy_replication: LazyReplication,
@@ -28,7 +28,7 @@ impl Outputs {
     pub(crate) fn new(
         number: usize,
         apply_pool: Arc<ApplyPool>,
-        snapshots: mpsc::Sender<SnapshotOrder>,
+        snapshots: mpsc::Sender<SnapshotRequest>,
         metrics: Arc<EngineMetrics>,
     ) -> Self {
         let (send, lazy_replication, writes, apply) = Default::default();
@@ -55,7 +55,7 @@ impl Outputs {
         }
         for order in output.snapshots {
             let (to, session) = (order.to.id, order.session);
-            let order = SnapshotOrder { group: id, from: group.shard.replica, order };
+            let order = SnapshotRequest { group: id, from: group.shard.replica, send: order };
             if self.snapshots.try_send(order).is_err() {
                 // The queue is full. The core will request the snapshot again.
                 group.raft.snapshot_sent(now, to, session, false);

@@ -7,16 +7,16 @@ use quorate_raft::{
 use tokio::sync::oneshot;
 
 use crate::mailbox::inbox::Weighted;
-use crate::replica::change_replicas::{Reshape, Reshaped};
+use crate::replica::change_replicas::{ChangeReplicas, ChangeReplicasStatus};
 use crate::replica::group::Group;
-use crate::request::{Proposal, ReadRequest};
+use crate::request::{Proposal, ReadIndexRequest};
 
 /// An input to an event loop.
 #[derive(Debug)]
 pub(crate) enum Input {
     Messages(Vec<Envelope>),
     Propose(Proposal),
-    Read(ReadRequest),
+    Read(ReadIndexRequest),
     Persisted(Vec<(GroupId, PersistToken)>),
     Applied(GroupId, Index),
     Installed(GroupId, SnapshotMeta),
@@ -48,7 +48,7 @@ pub(crate) enum Input {
         done: oneshot::Sender<Result<(), TransferError>>,
     },
     Campaign(GroupId),
-    Reshape(GroupId, Box<Reshape>, oneshot::Sender<Reshaped>),
+    ChangeReplicas(GroupId, Box<ChangeReplicas>, oneshot::Sender<ChangeReplicasStatus>),
     Add(Box<Group>),
     /// The sender is dropped after the replica's last write completion.
     Remove(GroupId, oneshot::Sender<()>),

@@ -9,7 +9,7 @@ use quorate_raft::{
 
 /// The membership change for one move, taken from a map that was read during this leader's term.
 #[derive(Clone, Copy, Debug)]
-pub struct Reshape {
+pub struct ChangeReplicas {
     /// The leader's term.
     pub term: Term,
     /// The epoch of that map.
@@ -24,9 +24,9 @@ pub struct Reshape {
 
 /// The status of a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reshaped {
+pub enum ChangeReplicasStatus {
     /// The request is stale: this replica does not lead in that term, or has seen a newer map.
-    Late,
+    Stale,
     /// The learner has not caught up.
     Copying,
     /// A membership change or leadership transfer is in progress.
@@ -36,30 +36,35 @@ pub enum Reshaped {
     /// The new voters are committed.
     Done,
     /// The move was rolled back, provided that this replica is still the leader.
-    Undone,
+    RolledBack,
 }
 
-impl Reshape {
+impl ChangeReplicas {
     /// Takes the next step. `newest` is the epoch of the newest map that this replica has acted on.
-    pub(crate) fn step(&self, raft: &mut Raft, newest: &mut u64, now: Ticks) -> Reshaped {
+    pub(crate) fn step(
+        &self,
+        raft: &mut Raft,
+        newest: &mut u64,
+        now: Ticks,
+    ) -> ChangeReplicasStatus {
         if !raft.is_leader() || raft.term() != self.term || self.map_epoch < *newest {
-            return Reshaped::Late;
+            return ChangeReplicasStatus::Stale;
         }
         *newest = self.map_epoch;
         let mut change = MembershipChange::default();
         // An empty change succeeds only if the current membership is committed.
         if raft.membership().is_joint() || raft.change_membership(now, &change).is_err() {
-            return Reshaped::Switching;
+            return ChangeReplicasStatus::Switching;
         }
         let members = raft.membership();
         if self.add.is_none_or(|new| members.is_voter(new.id))
             && self.remove.is_none_or(|old| !members.contains(old))
         {
-            return Reshaped::Done;
+            return ChangeReplicasStatus::Done;
         }
         match (self.cancelled, self.add) {
             (true, Some(new)) if members.contains(new.id) => change.remove.push(new.id),
-            (true, _) => return Reshaped::Undone,
+            (true, _) => return ChangeReplicasStatus::RolledBack,
             (false, Some(new)) if !members.contains(new.id) => change.add.push(new),
             (false, _) => return self.switch(raft, now),
         }
@@ -67,7 +72,7 @@ impl Reshape {
     }
 
     /// Swaps the voters, if the new set has a healthy majority.
-    fn switch(&self, raft: &mut Raft, now: Ticks) -> Reshaped {
+    fn switch(&self, raft: &mut Raft, now: Ticks) -> ChangeReplicasStatus {
         let (me, mut others) = (raft.me().id, raft.status().progress);
         others.retain(|it| it.active && it.state == ProgressKind::Replicate);
         let follows = |id: ReplicaId| id == me || others.iter().any(|it| it.replica == id);
@@ -75,12 +80,12 @@ impl Reshape {
         // Finish catching up before any transfer. Only this leader retains the log since the
         // snapshot, so another would have to send a new one.
         if !new.is_none_or(|new| follows(new) && raft.has_caught_up(new)) {
-            return Reshaped::Copying;
+            return ChangeReplicasStatus::Copying;
         }
         let old = raft.membership().incoming();
         let voters = || old.iter().copied().chain(new).filter(|id| Some(*id) != self.remove);
         if voters().filter(|id| follows(*id)).count() * 2 <= voters().count() {
-            return Reshaped::Blocked;
+            return ChangeReplicasStatus::Blocked;
         }
         // A leader that is being removed transfers first, so that it can redirect clients as a
         // follower.
@@ -89,17 +94,17 @@ impl Reshape {
         if let Some(transferee) = transferees.max_by_key(|it| it.matched)
             && raft.transfer_leader(now, transferee.replica).is_ok()
         {
-            return Reshaped::Switching;
+            return ChangeReplicasStatus::Switching;
         }
         let (promote, remove) = (Vec::from_iter(new), Vec::from_iter(self.remove));
         begin(raft, &MembershipChange { promote, remove, ..MembershipChange::default() }, now)
     }
 }
 
-fn begin(raft: &mut Raft, change: &MembershipChange, now: Ticks) -> Reshaped {
+fn begin(raft: &mut Raft, change: &MembershipChange, now: Ticks) -> ChangeReplicasStatus {
     match raft.change_membership(now, change) {
-        Err(ChangeError::Silent(_) | ChangeError::Behind { .. }) => Reshaped::Copying,
-        Err(ChangeError::Misfit(_)) => Reshaped::Blocked,
-        Ok(_) | Err(_) => Reshaped::Switching,
+        Err(ChangeError::Silent(_) | ChangeError::Behind { .. }) => ChangeReplicasStatus::Copying,
+        Err(ChangeError::Misfit(_)) => ChangeReplicasStatus::Blocked,
+        Ok(_) | Err(_) => ChangeReplicasStatus::Switching,
     }
 }

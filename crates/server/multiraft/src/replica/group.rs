@@ -19,19 +19,19 @@ use tracing::{debug, error, info, warn};
 use crate::clock::TICK;
 use crate::metrics::EngineMetrics;
 use crate::replica::shard::{Leadership, Shard};
-use crate::request::{Answer, Proposal, ReadGrant, RefusedProposal, respond_all};
+use crate::request::{Proposal, ProposalOutcome, ProposalRejection, ReadGrant, respond_all};
 
 /// A committed entry and its waiting proposers, usually at most one.
 #[derive(Debug)]
 pub(crate) struct CommittedEntry {
     pub(crate) entry: Entry,
-    pub(crate) answers: Vec<oneshot::Sender<Answer>>,
+    pub(crate) answers: Vec<oneshot::Sender<ProposalOutcome>>,
 }
 
 /// The handlers that wait for a proposal.
 #[derive(Debug)]
 struct PendingProposal {
-    answers: Vec<oneshot::Sender<Answer>>,
+    answers: Vec<oneshot::Sender<ProposalOutcome>>,
     proposed: Instant,
     /// The id of the write, and its command.
     write: Option<(WriteKey, Bytes)>,
@@ -144,14 +144,15 @@ impl Group {
     /// Proposes a command or responds with the rejection. `clock` is the local wall clock in Unix
     /// milliseconds.
     pub(crate) fn propose(&mut self, now: Ticks, clock: u64, proposal: Proposal) {
-        if !proposal.claim.decides() {
+        if !proposal.cancel.try_claim() {
             // The caller cancelled or timed out while the proposal was queued.
             return;
         }
         // If this replica cannot apply, the entry would commit and its proposer get no answer.
-        if self.raft.is_leader() && !(self.accepts_proposals() && self.shard.serves()) {
+        if self.raft.is_leader() && !(self.accepts_proposals() && self.shard.is_serving()) {
             // The handler may have given up; ignore it.
-            let _ = proposal.answer.send(Answer::Refused(RefusedProposal::LocalNotReady));
+            let _ =
+                proposal.reply.send(ProposalOutcome::Rejected(ProposalRejection::LocalNotReady));
             return;
         }
         let Some(proposal) = self.join(proposal) else { return };
@@ -163,7 +164,7 @@ impl Group {
                 if let Some((key, _)) = &write {
                     self.writes.insert(*key, (index, term));
                 }
-                let answers = vec![proposal.answer];
+                let answers = vec![proposal.reply];
                 self.waiting.insert(
                     (index, term),
                     PendingProposal { answers, proposed: Instant::now(), write },
@@ -172,14 +173,14 @@ impl Group {
             Err(error) => {
                 let refused = match error {
                     ProposeError::NotLeader { hint } => {
-                        RefusedProposal::NotLeader(hint.map(|leader| leader.node))
+                        ProposalRejection::NotLeader(hint.map(|leader| leader.node))
                     }
-                    ProposeError::Transferring { .. } => RefusedProposal::Transferring,
-                    ProposeError::Full { .. } => RefusedProposal::Full,
-                    ProposeError::TooLarge { .. } => RefusedProposal::TooLarge,
+                    ProposeError::Transferring { .. } => ProposalRejection::Transferring,
+                    ProposeError::Full { .. } => ProposalRejection::Full,
+                    ProposeError::TooLarge { .. } => ProposalRejection::TooLarge,
                 };
                 // The handler may have given up; ignore it.
-                let _ = proposal.answer.send(Answer::Refused(refused));
+                let _ = proposal.reply.send(ProposalOutcome::Rejected(refused));
             }
         }
     }
@@ -194,7 +195,7 @@ impl Group {
         match waiting.filter(same) {
             // An entry of an older term may be lost, and this proposal would be lost with it.
             Some(waiting) if position.is_some_and(|(_, term)| *term == self.raft.term()) => {
-                waiting.answers.push(proposal.answer);
+                waiting.answers.push(proposal.reply);
                 None
             }
             _ => Some(proposal),
@@ -238,7 +239,7 @@ impl Group {
     /// scrubbing replica still votes and appends, but cannot checkpoint, so its log would grow
     /// without bound. Once full, it drops appends until it can apply again.
     pub(crate) fn is_full(&self, log_max: u64) -> bool {
-        !self.shard.serves() && self.raft.log_bytes() >= log_max
+        !self.shard.is_serving() && self.raft.log_bytes() >= log_max
     }
 
     /// Estimates the voters' current wall clocks, including ours. Each report is advanced by its
@@ -309,7 +310,7 @@ impl Group {
         grant_all(self.reads.remove(&id).unwrap_or_default(), grant);
     }
 
-    /// Pairs committed entries with their proposers, and sends [`Answer::Lost`] for proposals that
+    /// Pairs committed entries with their proposers, and sends [`ProposalOutcome::Lost`] for proposals that
     /// can no longer commit.
     ///
     /// A proposal is lost if another entry commits at its index, or if an entry of a later term
@@ -336,12 +337,12 @@ impl Group {
                         metrics.commit_seconds.observe_duration(now - waiting.proposed);
                         answers = waiting.answers;
                     } else {
-                        respond_all(waiting.answers, Answer::Lost);
+                        respond_all(waiting.answers, ProposalOutcome::Lost);
                     }
                 }
                 if new_term && !self.raft.bugs().is(Bug::AnswersByIndexAlone) {
                     while let Some((_, waiting)) = self.next_waiting_before(entry.term) {
-                        respond_all(waiting.answers, Answer::Lost);
+                        respond_all(waiting.answers, ProposalOutcome::Lost);
                     }
                 }
                 CommittedEntry { entry, answers }
@@ -349,10 +350,10 @@ impl Group {
             .collect()
     }
 
-    /// Sends [`Answer::Unknown`] for proposals up to `last`, whose entries a snapshot has replaced.
+    /// Sends [`ProposalOutcome::Unknown`] for proposals up to `last`, whose entries a snapshot has replaced.
     pub(crate) fn forget_waiters(&mut self, last: Index) {
         while let Some((_, waiting)) = self.next_waiting(last) {
-            respond_all(waiting.answers, Answer::Unknown);
+            respond_all(waiting.answers, ProposalOutcome::Unknown);
         }
     }
 
@@ -461,14 +462,14 @@ impl Group {
         self.leads = self.accepts_proposals();
         let members = self.raft.membership();
         self.shard.set_members(members);
-        if self.shard.leadership().is_outside {
-            self.shard.set_reads_from(self.raft.commit());
+        if self.shard.leadership().is_non_voter {
+            self.shard.set_min_read_index(self.raft.commit());
         }
         self.shard.set_leadership(Leadership {
             term: self.raft.term(),
             leader: self.raft.leader().map(|leader| leader.node),
             is_leader: self.leads,
-            is_outside: !members.is_voter(self.shard.replica.id) && !self.raft.is_leader(),
+            is_non_voter: !members.is_voter(self.shard.replica.id) && !self.raft.is_leader(),
         });
     }
 }

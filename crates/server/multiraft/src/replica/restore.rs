@@ -47,7 +47,7 @@ fn drop_conflicting_log(header: &ShardHeader, recovered: &mut RecoveredGroup) ->
 ///
 /// # Errors
 /// Fails if the write fails.
-pub fn settle_log<'a>(
+pub fn reset_conflicting_logs<'a>(
     log: &mut RecordLog,
     headers: impl IntoIterator<Item = &'a ShardHeader>,
     recovered: &mut BTreeMap<ReplicaKey, RecoveredGroup>,
@@ -119,7 +119,7 @@ pub(crate) fn restore(
             }
         }
     };
-    let (stamp, membership) = (header.frontier.log_time, header.membership.clone());
+    let (stamp, membership) = (header.applied_state.log_time, header.membership.clone());
     Ok(Restored { hard_state, base, applied, stamp, membership, entries })
 }
 
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
     use bytes::Bytes;
     use quorate_raft::{EntryKind, GroupId, HardState, Index, Membership, ReplicaId, Term};
-    use quorate_storage::{Database, DatabaseOptions, Frontier, LogBackend, ShardSpan};
+    use quorate_storage::{AppliedState, Database, DatabaseOptions, LogBackend, ShardSpan};
 
     fn header(applied: u64, term: u64, valid_from: u64) -> ShardHeader {
         ShardHeader {
@@ -136,12 +136,12 @@ mod tests {
             replica: ReplicaId(1),
             generation: 1,
             number: 1,
-            frontier: Frontier {
+            applied_state: AppliedState {
                 applied: LogId { term: Term(term), index: Index(applied) },
-                ..Frontier::default()
+                ..AppliedState::default()
             },
             membership: Membership::default(),
-            range: ShardSpan::ALL,
+            span: ShardSpan::ALL,
             shard_epoch: 1,
             log_valid_from: Index(valid_from),
         }
@@ -204,7 +204,7 @@ mod tests {
             Database::open(&dir.join("sled"), DatabaseOptions::default()).expect("it opens");
         let (mut log, mut groups) =
             RecordLog::open(LogBackend::Sled, &database, dir).expect("it opens");
-        settle_log(&mut log, [header], &mut groups).expect("written");
+        reset_conflicting_logs(&mut log, [header], &mut groups).expect("written");
         let recovered = groups.remove(&(header.group, header.replica));
         let restored = restore(header, recovered).expect("they fit");
         log.purge(header.group, header.replica, restored.base.index);

@@ -27,7 +27,7 @@ pub struct Leadership {
     /// of its term commits.
     pub is_leader: bool,
     /// Whether this replica is neither a voter nor the leader, so requests should go elsewhere.
-    pub is_outside: bool,
+    pub is_non_voter: bool,
 }
 
 /// Statistics of a replica. Each is updated independently, so they are not a consistent snapshot.
@@ -59,18 +59,18 @@ pub struct Shard {
     /// The replica, with this node.
     pub replica: Replica,
     /// The range that the shard owns, according to its own state.
-    pub range: ShardSpan,
+    pub span: ShardSpan,
     /// The epoch of that range.
     pub epoch: u64,
     /// Reads the applied state.
     pub reader: ShardReader,
     /// Lets readers wait for an applied index.
-    pub gate: AppliedIndexWaiter,
+    pub applied_index: AppliedIndexWaiter,
     /// Statistics for status, metrics and the checkpointer.
     pub stats: ShardStats,
     leadership: watch::Sender<Leadership>,
     members: Mutex<Membership>,
-    reads_from: AtomicU64,
+    min_read_index: AtomicU64,
     seal: OnceLock<Seal>,
     /// When the leader was lost; `None` while one is known.
     leaderless_since: Mutex<Option<Instant>>,
@@ -99,14 +99,14 @@ impl Shard {
         Self {
             group,
             replica,
-            range,
+            span: range,
             epoch,
             reader,
-            gate,
+            applied_index: gate,
             stats: ShardStats::default(),
             leadership,
             members: Mutex::default(),
-            reads_from: AtomicU64::new(0),
+            min_read_index: AtomicU64::new(0),
             seal: OnceLock::new(),
             leaderless_since: Mutex::new(Some(Instant::now())),
             freshness: Mutex::new(None),
@@ -151,12 +151,12 @@ impl Shard {
     /// The index that must be applied before serving any read. A new replica is promoted once it
     /// has the log, when it may still have applied less than its predecessor on this node.
     #[must_use]
-    pub fn reads_from(&self) -> Index {
-        Index(self.reads_from.load(Ordering::Acquire))
+    pub fn min_read_index(&self) -> Index {
+        Index(self.min_read_index.load(Ordering::Acquire))
     }
 
-    pub(crate) fn set_reads_from(&self, index: Index) {
-        self.reads_from.store(index.0, Ordering::Release);
+    pub(crate) fn set_min_read_index(&self, index: Index) {
+        self.min_read_index.store(index.0, Ordering::Release);
     }
 
     /// The seal that closed this shard, set before readers can observe its index. Later writes go
@@ -175,7 +175,7 @@ impl Shard {
     /// Clamps the index that a read reports to the seal, since later indexes belong to the
     /// children.
     #[must_use]
-    pub fn claim(&self, index: Index) -> Index {
+    pub fn clamp_to_seal(&self, index: Index) -> Index {
         self.seal().map_or(index, |seal| seal.at.index.min(index))
     }
 
@@ -228,7 +228,7 @@ impl Shard {
 
     /// Whether reads may be served from this replica's state.
     #[must_use]
-    pub fn serves(&self) -> bool {
+    pub fn is_serving(&self) -> bool {
         !self.is_damaged() && !self.is_scrubbing()
     }
 

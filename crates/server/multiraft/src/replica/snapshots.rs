@@ -8,13 +8,13 @@ use quorate_storage::Installer;
 
 /// A leader's request to send a snapshot.
 #[derive(Debug)]
-pub struct SnapshotOrder {
+pub struct SnapshotRequest {
     /// The group.
     pub group: GroupId,
     /// The sending replica.
     pub from: Replica,
     /// The receiver, with term and session.
-    pub order: SnapshotSend,
+    pub send: SnapshotSend,
 }
 
 /// Fully received snapshots awaiting installation. Only the newest per group is kept.

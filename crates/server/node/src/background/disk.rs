@@ -9,7 +9,7 @@ use quorate_controller::leadership::evict_leaders;
 use quorate_service::cluster::disk_status;
 use quorate_service::health::Health;
 use quorate_storage::{Database, DiskLevel, StorageError};
-use quorate_store::node_context::Shared;
+use quorate_store::node_context::NodeContext;
 use tracing::warn;
 
 use crate::metrics::Metrics;
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Publishes disk usage and evicts all leaders when free space falls to the reserve. The disk level
 /// itself is updated on every sync.
 pub(crate) async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
     metrics: Arc<Metrics>,
     health: Health,
     sled: Database,
@@ -32,7 +32,7 @@ pub(crate) async fn run(
         let (sled, data_dir) = (sled.clone(), shared.config.data_dir.clone());
         let seen = tokio::task::spawn_blocking(move || {
             let used = sled.disk_bytes()? + bytes_outside_database(&data_dir);
-            Ok::<_, StorageError>((sled.look_at_space()?, used))
+            Ok::<_, StorageError>((sled.refresh_space()?, used))
         });
         let (space, used) = match seen.await {
             Ok(Ok(seen)) => seen,
@@ -45,7 +45,7 @@ pub(crate) async fn run(
         let level = shared.disk.level();
         if before != level {
             let (free, reserve) = (space.free, space.reserve());
-            let room = shared.disk.room();
+            let room = shared.disk.reusable_bytes();
             let (level, before) = (level.name(), before.name());
             warn!(free, room, reserve, level, before, "disk: level changed");
         }

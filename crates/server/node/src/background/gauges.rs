@@ -8,7 +8,7 @@ use quorate_multiraft::clock::offsets::ClockOffsets;
 use quorate_placement::{Faults, Tolerance, groups_at_zone_risk};
 use quorate_proto::map::voters;
 use quorate_proto::v1::ClusterMap;
-use quorate_store::node_context::Shared;
+use quorate_store::node_context::NodeContext;
 use quorate_transport::{PeerService, Transport};
 
 use crate::metrics::{Metrics, NodeMetrics};
@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the node exits.
 pub async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
     metrics: Arc<Metrics>,
     transport: Transport,
     service: PeerService,
@@ -37,7 +37,7 @@ pub async fn run(
             tolerance(&metrics.node, map.proto());
         }
         let unproven = &metrics.node.peer_calls_unproven;
-        unproven.inc_by(service.unproven().saturating_sub(unproven.get()));
+        unproven.inc_by(service.auth_failures().saturating_sub(unproven.get()));
         clock_offsets(&metrics, &shared.clocks);
         let ahead_ms = shared.clocks.recent_ms(shared.clock.moment());
         watch.check(shared.node, ahead_ms).iter().for_each(ClockEvent::log);
@@ -46,7 +46,7 @@ pub async fn run(
     }
 }
 
-async fn groups(shared: &Shared, metrics: &NodeMetrics) {
+async fn groups(shared: &NodeContext, metrics: &NodeMetrics) {
     let shards = shared.engine.shards().all();
     let (mut leaders, mut leaderless, mut sessions) = (0, 0, 0);
     let mut damaged = shared.damaged.lock().len() as i64;
@@ -65,7 +65,7 @@ async fn groups(shared: &Shared, metrics: &NodeMetrics) {
     let (mut apply_lag, mut replication_lag) = (0, 0);
     for (group, status) in shared.engine.status().await {
         let Some(shard) = shards.get(&group) else { continue };
-        apply_lag = apply_lag.max(status.commit.0.saturating_sub(shard.gate.applied().0));
+        apply_lag = apply_lag.max(status.commit.0.saturating_sub(shard.applied_index.applied().0));
         let behind = status.progress.iter().map(|other| status.last.index.0 - other.matched.0);
         replication_lag = replication_lag.max(behind.max().unwrap_or(0));
     }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_auth::Guard;
+use quorate_auth::Authorizer;
 use quorate_proto::v1::NodePhase;
 use quorate_raft::GroupId;
-use quorate_store::node_context::Shared;
+use quorate_store::node_context::NodeContext;
 use tracing::info;
 
 /// Interval at which a starting node checks whether it is ready.
@@ -16,10 +16,10 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits until the node has caught up once with every shard that has a leader, then makes it ready.
-pub async fn become_ready(shared: Arc<Shared>, guard: Arc<Guard>) {
+pub async fn become_ready(shared: Arc<NodeContext>, guard: Arc<Authorizer>) {
     let started = Instant::now();
     let mut reports = 0;
-    while !matches!(shared.life.phase(), NodePhase::Draining | NodePhase::StorageFailed) {
+    while !matches!(shared.lifecycle.phase(), NodePhase::Draining | NodePhase::StorageFailed) {
         let waiting = match caught_up(&shared).await {
             None => "the cluster map is not known yet".to_owned(),
             Some(_) if !guard.is_confirmed() && started.elapsed() < CATCH_UP_TIMEOUT => {
@@ -29,7 +29,7 @@ pub async fn become_ready(shared: Arc<Shared>, guard: Arc<Guard>) {
                 // One shard without a quorum must not keep the node from serving the others.
                 let keep_waiting = started.elapsed() < CATCH_UP_TIMEOUT;
                 if (have == all || !keep_waiting)
-                    && shared.life.advance(NodePhase::Starting, NodePhase::Ready, "")
+                    && shared.lifecycle.advance(NodePhase::Starting, NodePhase::Ready, "")
                 {
                     info!("node: serving");
                 }
@@ -40,7 +40,7 @@ pub async fn become_ready(shared: Arc<Shared>, guard: Arc<Guard>) {
                 format!("{have} of {all} shards have leaders and are caught up here")
             }
         };
-        shared.life.advance(NodePhase::Starting, NodePhase::Starting, waiting.as_str());
+        shared.lifecycle.advance(NodePhase::Starting, NodePhase::Starting, waiting.as_str());
         if started.elapsed().as_secs() / 2 > reports {
             reports = started.elapsed().as_secs() / 2;
             info!(why = waiting, "node: waiting");
@@ -51,7 +51,7 @@ pub async fn become_ready(shared: Arc<Shared>, guard: Arc<Guard>) {
 
 /// Returns how many assigned shards know a leader and have applied their commit index, and how many
 /// are assigned. Excludes the meta group. Returns `None` if there is no map yet.
-async fn caught_up(shared: &Shared) -> Option<(usize, usize)> {
+async fn caught_up(shared: &NodeContext) -> Option<(usize, usize)> {
     let map = shared.map.get()?;
     let here = shared.engine.shards().all();
     let status: BTreeMap<_, _> = shared.engine.status().await.into_iter().collect();
@@ -61,7 +61,7 @@ async fn caught_up(shared: &Shared) -> Option<(usize, usize)> {
         let group = GroupId(shard.id);
         let known = here.get(&group).zip(status.get(&group));
         have += usize::from(known.is_some_and(|(shard, raft)| {
-            shard.leadership().leader.is_some() && shard.gate.applied() >= raft.commit
+            shard.leadership().leader.is_some() && shard.applied_index.applied() >= raft.commit
         }));
     }
     Some((have, all))

@@ -11,7 +11,7 @@ use quorate_multiraft::clock::Clock;
 use quorate_proto::ids::{ClusterId, Incarnation};
 use quorate_proto::raft::v1 as wire;
 use quorate_raft::NodeId;
-use quorate_transport::{Credentials, Greeter};
+use quorate_transport::{AskHandler, PeerCredentials};
 
 use super::{BootstrapPlan, PeerState};
 
@@ -37,12 +37,12 @@ impl BootstrapResponder {
     }
 }
 
-impl Greeter for BootstrapResponder {
+impl AskHandler for BootstrapResponder {
     fn node(&self) -> NodeId {
         self.identity.node_id()
     }
 
-    fn answer(&self, request: wire::AskRequest) -> BoxFuture<'_, wire::AskResponse> {
+    fn respond(&self, request: wire::AskRequest) -> BoxFuture<'_, wire::AskResponse> {
         Box::pin(async {
             wire::AskResponse {
                 node_id: self.identity.node_id().0,
@@ -62,7 +62,7 @@ impl Greeter for BootstrapResponder {
 pub(super) async fn ask_all(
     identity: &Identity,
     plan: &BootstrapPlan,
-    key: &Credentials,
+    key: &PeerCredentials,
 ) -> BTreeMap<NodeId, PeerState> {
     let peers = plan.initial_cluster.iter().filter(|(node, _)| **node != plan.me);
     join_all(peers.map(|(&node, address)| async move {
@@ -82,7 +82,7 @@ async fn ask(
     identity: &Identity,
     plan: &BootstrapPlan,
     node: NodeId,
-    key: &Credentials,
+    key: &PeerCredentials,
 ) -> Result<wire::AskResponse, String> {
     let request = wire::AskRequest {
         from_node: plan.me.0,

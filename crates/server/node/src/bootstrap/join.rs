@@ -12,7 +12,7 @@ use quorate_proto::raft::v1::{Applicant, AskRequest, AskResponse};
 use quorate_proto::v1::{ClusterMap, MapNode, MapNodeState};
 use quorate_proto::version::feature_level;
 use quorate_storage::Space;
-use quorate_transport::Credentials;
+use quorate_transport::PeerCredentials;
 
 use super::ask::formed_from_wire;
 
@@ -29,14 +29,14 @@ pub(super) enum JoinResult {
 /// Contacts the cluster on behalf of a node that has no storage and therefore no map.
 pub(super) struct Joiner<'a> {
     config: &'a Config,
-    key: &'a Credentials,
+    key: &'a PeerCredentials,
     me: MapNode,
     /// The discovered cluster and its newest known map.
     known: Option<(ClusterIdentity, ClusterMap)>,
 }
 
 impl<'a> Joiner<'a> {
-    pub(super) fn new(config: &'a Config, identity: &Identity, key: &'a Credentials) -> Self {
+    pub(super) fn new(config: &'a Config, identity: &Identity, key: &'a PeerCredentials) -> Self {
         Self { config, key, me: local_map_node(config, identity), known: None }
     }
 

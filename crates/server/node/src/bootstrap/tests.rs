@@ -12,7 +12,7 @@ use quorate_process::Fatal;
 use quorate_proto::ids::Incarnation;
 use quorate_proto::secret::ClusterSecret;
 use quorate_raft::NodeId;
-use quorate_transport::{Credentials, PeerService};
+use quorate_transport::{PeerCredentials, PeerService};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
@@ -21,8 +21,8 @@ use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn key() -> Credentials {
-    Credentials::of(&ClusterSecret::from_bytes([7; 32]))
+fn key() -> PeerCredentials {
+    PeerCredentials::from_secret(&ClusterSecret::from_bytes([7; 32]))
 }
 
 fn plan(me: u64, addresses: &[SocketAddr]) -> BootstrapPlan {
@@ -221,7 +221,7 @@ struct ControllerContext {
 }
 
 fn sites(count: u64) -> (Vec<ControllerContext>, Vec<SocketAddr>) {
-    let lease = |_| quorate_tests::ports::lease_for_good().parse().unwrap();
+    let lease = |_| quorate_tests::ports::lease_until_exit().parse().unwrap();
     let addresses: Vec<SocketAddr> = (0..count).map(lease).collect();
     let ctx = |(node, &address)| ControllerContext { node, dir: TempDir::new().unwrap(), address };
     ((1..).zip(&addresses).map(ctx).collect(), addresses)

@@ -18,7 +18,7 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use quorate_process::Fatal;
 use quorate_service::health::Health;
-use quorate_tls::{Acceptor, Standing};
+use quorate_tls::{Acceptor, TlsStatus};
 use tokio::net::TcpListener;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
@@ -128,9 +128,9 @@ async fn serve_bounded(
 
 async fn scrape(
     State(state): State<Arc<HttpState>>,
-    Extension(caller): Extension<Standing>,
+    Extension(caller): Extension<TlsStatus>,
 ) -> Response {
-    if !matches!(caller, Standing::Unasked | Standing::Certified(_)) {
+    if !matches!(caller, TlsStatus::NotRequired | TlsStatus::Verified(_)) {
         let why = "the metrics need TLS, and with --client-ca a valid certificate\n";
         return (StatusCode::FORBIDDEN, why).into_response();
     }

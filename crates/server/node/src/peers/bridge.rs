@@ -86,7 +86,7 @@ impl Inbound for EngineInbound {
         self.engine.log_progress().durable_sequence()
     }
 
-    fn went_back(&self, why: &str) {
+    fn rolled_back(&self, why: &str) {
         error!(why, "storage: older than before; the node stays up without taking part");
         self.life.enter(NodePhase::StorageFailed, why);
     }
@@ -94,7 +94,7 @@ impl Inbound for EngineInbound {
     fn deliver(&self, from: NodeId, _lane: Lane, mut messages: Vec<Envelope>) {
         // Sample the clock here, because queueing for an event loop would skew the offset.
         if let Some(clock) = offsets::reported(&messages) {
-            self.clocks.note(from, clock, Clock.moment());
+            self.clocks.record(from, clock, Clock.moment());
         }
         // Only a completed transfer may produce `InstallSnapshot`; otherwise there is no data to
         // install.
@@ -110,8 +110,8 @@ impl Inbound for EngineInbound {
         self.engine.deliver(messages);
     }
 
-    fn bulk_room(&self) -> Option<BoxFuture<'static, ()>> {
-        self.engine.room()
+    fn bulk_backpressure(&self) -> Option<BoxFuture<'static, ()>> {
+        self.engine.wait_for_capacity()
     }
 
     fn bulk_dropped(&self, group: GroupId, to: ReplicaId) {
@@ -128,14 +128,14 @@ impl Inbound for EngineInbound {
         self.peers.remove(node);
     }
 
-    fn peer_refused(&self, node: NodeId) {
+    fn peer_exited(&self, node: NodeId) {
         self.engine.peer_refused(node);
     }
 
     fn map_seen(&self, epoch: u64, address: &str) {
         if epoch > self.map.epoch() {
             self.map_source.set(address);
-            self.map.heard_of(epoch);
+            self.map.observe_epoch(epoch);
         }
     }
 
@@ -190,7 +190,7 @@ impl SnapshotSink for SnapshotReceiver {
         shard.stats.received_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         // Limit only a learner's first snapshot. A lagging voter is needed urgently, and a learner
         // that needs a second snapshot would fall behind again at the same rate.
-        let written = if shard.leadership().is_outside && shard.reader.applied().0 == 0 {
+        let written = if shard.leadership().is_non_voter && shard.reader.applied().0 == 0 {
             let copy_limiter = self.copy_limiter.clone();
             let pause = |bytes| copy_limiter.delay_after(bytes, gives_way, Instant::now());
             self.installer()?.write_paced(&chunk, pause)

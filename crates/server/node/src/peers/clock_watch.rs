@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_raft::NodeId;
-use quorate_state_machine::{FROM_MEDIAN_MAX_MS, median};
+use quorate_state_machine::{CLOCK_SKEW_MAX_MS, median};
 use tracing::{info, warn};
 
 /// Consecutive checks, one per second, before skew is reported. A delayed message briefly makes any
@@ -80,7 +80,7 @@ impl ClockWatch {
         let mut findings = Vec::new();
         for (node, ahead) in ahead_ms {
             let ahead = ahead.saturating_sub(middle);
-            if ahead.unsigned_abs() <= FROM_MEDIAN_MAX_MS {
+            if ahead.unsigned_abs() <= CLOCK_SKEW_MAX_MS {
                 if self.off.remove(&node).is_some_and(|off| off.logged) {
                     findings.push(ClockEvent::Corrected(node));
                 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_controller::{ClientLoad, LoadMonitor, META, is_ahead_of_log, may_throttle};
-use quorate_multiraft::{Shard, SnapshotOrder};
+use quorate_multiraft::{Shard, SnapshotRequest};
 use quorate_placement::moves;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::{GroupId, NodeId};
 use quorate_storage::SnapshotSource as StoredSnapshot;
-use quorate_store::node_context::Shared;
+use quorate_store::node_context::NodeContext;
 use quorate_transport::{SnapshotHeader, SnapshotSource, Transport};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -28,7 +28,7 @@ const META_WAIT: Duration = Duration::from_secs(2);
 
 /// State shared by all outgoing snapshots.
 struct SnapshotSender {
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
     transport: Transport,
     load_monitor: LoadMonitor,
     /// Bytes of log that a group retains for a snapshot's receiver.
@@ -63,7 +63,8 @@ impl SnapshotSender {
     /// shard's can take hours.
     async fn wait_for_meta_move(&self, group: GroupId, to: NodeId) {
         let is_its_turn = |map: &ClusterMap| {
-            group == META || map.move_of(META.0).is_none_or(|one| moves::ends(map, one).1 != to.0)
+            group == META
+                || map.move_of(META.0).is_none_or(|one| moves::endpoints(map, one).1 != to.0)
         };
         let mut maps = self.shared.map.watch();
         let turn = maps.wait_for(|map| map.as_ref().is_none_or(|map| is_its_turn(map.proto())));
@@ -83,16 +84,16 @@ impl SnapshotSender {
 /// Sends the requested snapshots until the engine stops. `retain_bytes` is the amount of log that a
 /// leader retains for a receiver.
 pub async fn send_snapshots(
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
     transport: Transport,
     retain_bytes: u64,
     metrics: Arc<Metrics>,
-    mut requests: mpsc::Receiver<SnapshotOrder>,
+    mut requests: mpsc::Receiver<SnapshotRequest>,
 ) {
     let (load_monitor, to_voters) = Default::default();
     let sender =
         Arc::new(SnapshotSender { shared, transport, load_monitor, retain_bytes, to_voters });
-    while let Some(SnapshotOrder { group, from, order }) = requests.recv().await {
+    while let Some(SnapshotRequest { group, from, send: order }) = requests.recv().await {
         let (sender, metrics) = (sender.clone(), metrics.clone());
         // A group has at most one request per follower, which bounds these tasks. The transport
         // runs one transfer per peer at a time.
@@ -123,7 +124,7 @@ async fn send_snapshot(
 ) -> Result<u64, String> {
     let (engine, transport) = (&sender.shared.engine, &sender.transport);
     sender.wait_for_meta_move(group, order.to.node).await;
-    let turn = transport.snapshot_turn(order.to.node).await.map_err(|error| error.to_string())?;
+    let turn = transport.snapshot_permit(order.to.node).await.map_err(|error| error.to_string())?;
     let shard = engine.shards().get(group).ok_or("the replica was removed")?;
     sender.checkpoint_if_needed(&shard).await;
     let source = engine.pin_snapshot(group).await.map_err(|error| error.to_string())?;
@@ -186,9 +187,9 @@ impl SnapshotSource for SnapshotTransfer {
         Ok(chunk)
     }
 
-    fn gives_way(&self) -> bool {
+    fn is_throttled(&self) -> bool {
         let Self { sender, chunks: Chunks { source, shard }, sent } = self;
-        let sent = *sent as f64 / source.header().frontier.counts.bytes.max(1) as f64;
+        let sent = *sent as f64 / source.header().applied_state.counts.bytes.max(1) as f64;
         sender.should_throttle(shard) && is_ahead_of_log(sent, sender.log_fraction(shard))
     }
 }

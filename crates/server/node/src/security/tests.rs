@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorate_tls::issue::Authority;
+use quorate_tls::issue::CertificateAuthority;
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn a_reload_refuses_what_a_start_refuses() {
     let (home, now) = (tempfile::tempdir().unwrap(), SystemTime::now());
     let end = now + 100 * DAY;
     let [ours, foreign] =
-        ["a", "b"].map(|it| Authority::create(&home.path().join(it), end).unwrap());
+        ["a", "b"].map(|it| CertificateAuthority::create(&home.path().join(it), end).unwrap());
     let files = Files { revoked: ours.revoke(&[]).ok(), ..ours.node(1, &[], end).unwrap() };
     let [clients, peers] = [(); 2].map(|()| Certificates::read(files.clone()).ok());
     let (tls, metrics) = (NodeTls { node: 1, clients, peers, plain_until: None }, Metrics::new());
@@ -22,7 +22,7 @@ fn a_reload_refuses_what_a_start_refuses() {
     let names = || [&tls.clients, &tls.peers].map(|it| it.as_ref().unwrap().own_name());
     let assert_refused = |part: &str| {
         assert_warns(part);
-        assert_eq!(names(), [Ok(Name::Node(1)), Ok(Name::Node(1))]);
+        assert_eq!(names(), [Ok(CertIdentity::Node(1)), Ok(CertIdentity::Node(1))]);
     };
     let (certificate, key) = files.identity.unwrap();
     for (other, part) in [

@@ -1,7 +1,7 @@
 //! Summaries of committed entries: operation and outcome, without keys or values.
 
 use quorate_raft::{Entry, EntryKind, GroupId, Index};
-use quorate_state_machine::{ActionBrief, ApplyError, CommandBrief, LogTime, Remembered};
+use quorate_state_machine::{ActionSummary, ApplyError, CommandSummary, LogTime, ResponseSummary};
 use quorate_storage::ShardReader;
 use serde::Serialize;
 
@@ -75,26 +75,26 @@ impl EntryLine {
             decided_at: None,
         };
         if entry.kind == EntryKind::Command {
-            let command = CommandBrief::read(entry.index.0, entry.payload.clone())?;
+            let command = CommandSummary::read(entry.index.0, entry.payload.clone())?;
             line.describe(&command);
             if let (Some((session, sequence)), Some(state)) = (command.session, state)
-                && let Some(row) = state.get(&Remembered::row_of(&session, sequence))?
+                && let Some(row) = state.get(&ResponseSummary::row_key(&session, sequence))?
             {
-                line.set_outcome(Remembered::read(row)?, state.applied());
+                line.set_outcome(ResponseSummary::read(row)?, state.applied());
             }
         }
         Ok(line)
     }
 
-    fn describe(&mut self, command: &CommandBrief) {
+    fn describe(&mut self, command: &CommandSummary) {
         if let Some((session, sequence)) = &command.session {
             (self.session, self.sequence) = (Some(session.to_string()), Some(*sequence));
         }
         self.operation = Some(match &command.action {
-            ActionBrief::Cancel => "cancel",
-            ActionBrief::ChangeMap => "change_map",
-            ActionBrief::Seal => "seal",
-            ActionBrief::Write(operations) => {
+            ActionSummary::Cancel => "cancel",
+            ActionSummary::ChangeMap => "change_map",
+            ActionSummary::Seal => "seal",
+            ActionSummary::Write(operations) => {
                 self.operations = operations.len() as u64;
                 self.conditional = operations.iter().any(|operation| operation.conditional);
                 let hashes = operations.iter().map(|one| format!("{:016x}", one.key_hash));
@@ -108,7 +108,7 @@ impl EntryLine {
     }
 
     /// Sets the outcome from a cached response in the state at index `applied`.
-    fn set_outcome(&mut self, remembered: Remembered, applied: Index) {
+    fn set_outcome(&mut self, remembered: ResponseSummary, applied: Index) {
         let mut decided = |index: u64, outcome| match index.cmp(&self.index) {
             std::cmp::Ordering::Equal => self.outcome = Some(outcome),
             std::cmp::Ordering::Less => {
@@ -118,14 +118,14 @@ impl EntryLine {
             std::cmp::Ordering::Greater => {}
         };
         match remembered {
-            Remembered::Applied { index } => decided(index, "applied"),
-            Remembered::ConditionFalse { index } => decided(index, "condition_false"),
+            ResponseSummary::Applied { index } => decided(index, "applied"),
+            ResponseSummary::ConditionFalse { index } => decided(index, "condition_false"),
             // The remaining outcomes carry no index, and cannot belong to an unapplied entry.
             _ if self.index > applied.0 => {}
-            Remembered::NotANumber => {
+            ResponseSummary::NotANumber => {
                 (self.outcome, self.reason) = (Some("refused"), Some("NOT_A_NUMBER"));
             }
-            Remembered::Barred => self.outcome = Some("barred"),
+            ResponseSummary::Cancelled => self.outcome = Some("barred"),
         }
     }
 }
@@ -138,7 +138,7 @@ mod tests {
 
     /// The outcome of the entry at index 5, in a state that has applied up to `applied`.
     fn end(
-        remembered: Remembered,
+        remembered: ResponseSummary,
         applied: u64,
     ) -> (Option<&'static str>, Option<&'static str>, Option<u64>) {
         let (index, term, payload) = (Index(5), Term(1), Bytes::new());
@@ -150,15 +150,18 @@ mod tests {
 
     #[test]
     fn an_outcome_is_of_the_entry_that_decided() {
-        let applied = |index| Remembered::Applied { index };
+        let applied = |index| ResponseSummary::Applied { index };
         assert_eq!(end(applied(5), 9), (Some("applied"), None, None));
         assert_eq!(end(applied(3), 9), (Some("repeated"), None, Some(3)));
         assert_eq!(end(applied(7), 9), (None, None, None), "this one was refused before");
-        let condition = Remembered::ConditionFalse { index: 5 };
+        let condition = ResponseSummary::ConditionFalse { index: 5 };
         assert_eq!(end(condition, 9), (Some("condition_false"), None, None));
-        assert_eq!(end(Remembered::Barred, 9), (Some("barred"), None, None));
-        assert_eq!(end(Remembered::NotANumber, 5), (Some("refused"), Some("NOT_A_NUMBER"), None));
-        assert_eq!(end(Remembered::NotANumber, 4), (None, None, None), "not applied yet");
-        assert_eq!(end(Remembered::Barred, 4), (None, None, None), "not applied yet");
+        assert_eq!(end(ResponseSummary::Cancelled, 9), (Some("barred"), None, None));
+        assert_eq!(
+            end(ResponseSummary::NotANumber, 5),
+            (Some("refused"), Some("NOT_A_NUMBER"), None)
+        );
+        assert_eq!(end(ResponseSummary::NotANumber, 4), (None, None, None), "not applied yet");
+        assert_eq!(end(ResponseSummary::Cancelled, 4), (None, None, None), "not applied yet");
     }
 }

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use quorate_multiraft::panic_guard::guarded;
 use quorate_multiraft::restored;
 use quorate_raft::{Entry, EntryKind, GroupId, Index, LogId, Membership, ReplicaId, Restored};
-use quorate_state_machine::{CommandBrief, LogTime, SessionId, StateMachine};
+use quorate_state_machine::{CommandSummary, LogTime, SessionId, StateMachine};
 use quorate_storage::{RecoveredGroup, ShardHeader, ShardReader, ShardStore, StorageError};
 
 use super::report::{Checkpoint, Group, GroupLog, Health, Problem, ProblemKind, Voter};
@@ -58,7 +58,8 @@ impl LogTip {
         let members = change.map_or(Ok(membership), |entry| Membership::decode(&entry.payload));
         let commands =
             entries.iter().filter(|it| it.kind == EntryKind::Command && it.index > applied.index);
-        let session = |it: &Entry| CommandBrief::read(it.index.0, it.payload.clone()).ok()?.session;
+        let session =
+            |it: &Entry| CommandSummary::read(it.index.0, it.payload.clone()).ok()?.session;
         for (id, sequence) in commands.filter_map(session) {
             let highest = sessions.entry(id).or_default();
             *highest = sequence.max(*highest);
@@ -155,7 +156,7 @@ impl InspectedGroup {
     }
 
     fn take_header(&mut self, header: &ShardHeader) {
-        let frontier = &header.frontier;
+        let frontier = &header.applied_state;
         let log_time = LogTime(frontier.log_time);
         let group = &mut self.group;
         group.replica_id = Some(header.replica.0);
@@ -182,11 +183,11 @@ impl InspectedGroup {
         match attempt(|| reader.recount(|_| {})) {
             Ok((header, counts, digest)) => {
                 self.group.digest_computed = Some(format!("{digest:032x}"));
-                if counts != header.frontier.counts || digest != header.frontier.digest {
+                if counts != header.applied_state.counts || digest != header.applied_state.digest {
                     let what = format!(
                         "the tree holds {} rows with digest {digest:032x}, but the header of the \
                          shard says {} rows with digest {:032x}",
-                        counts.rows, header.frontier.counts.rows, header.frontier.digest
+                        counts.rows, header.applied_state.counts.rows, header.applied_state.digest
                     );
                     self.add_problem(&tree, &what, ProblemKind::Damaged);
                 }
@@ -198,7 +199,8 @@ impl InspectedGroup {
         match attempt(|| StateMachine::load(store, None)) {
             Ok(machine) => {
                 self.group.sessions = Some(machine.sessions().map_or(0, |all| all.len() as u64));
-                self.sessions.extend(machine.sessions().into_iter().flat_map(|all| all.highest()));
+                self.sessions
+                    .extend(machine.sessions().into_iter().flat_map(|all| all.highest_sequences()));
                 self.map_epoch = machine.map().map(|map| map.epoch);
             }
             _ if is_known => {}

@@ -11,8 +11,8 @@ use quorate_process::Fatal;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::GroupId;
 use quorate_storage::{
-    Database, DatabaseOptions, DeltaBudget, LogBackend, LogReading, Loss, NodeRecords, ShardStore,
-    StorageError, formats, log_backend, read_log,
+    DataLoss, Database, DatabaseOptions, DeltaBudget, LogBackend, LogContents, NodeRecords,
+    ShardStore, StorageError, formats, log_backend, read_log,
 };
 
 use super::copy::Source;
@@ -207,7 +207,7 @@ impl Inspector<'_> {
         }
         let problem = match guarded_open(|| Database::open(&dir, DatabaseOptions::default())) {
             Ok(Ok(database)) => {
-                if database.loss() == Some(Loss::Tail) {
+                if database.loss() == Some(DataLoss::Tail) {
                     self.add_problem(self.problem(
                         &dir.join("db"),
                         ProblemKind::Damaged,
@@ -252,7 +252,11 @@ impl Inspector<'_> {
         Some(if has_files { LogBackend::File } else { LogBackend::Sled })
     }
 
-    fn read_log(&mut self, backend: LogBackend, database: Option<&Database>) -> Option<LogReading> {
+    fn read_log(
+        &mut self,
+        backend: LogBackend,
+        database: Option<&Database>,
+    ) -> Option<LogContents> {
         let scratch;
         let database = match (database, backend) {
             (Some(database), _) => database,
@@ -345,7 +349,7 @@ impl Inspector<'_> {
     fn read_groups(
         &mut self,
         database: Option<&Database>,
-        log: Option<LogReading>,
+        log: Option<LogContents>,
         map: &ClusterMap,
     ) {
         let log_is_intact = log.as_ref().is_some_and(|log| log.problems.is_empty());

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use prost::Message;
 use quorate_datadir::{MAP_RECORD, open_offline, superseded};
 use quorate_multiraft::clock::Clock;
-use quorate_multiraft::{replica_init, restored, settle_log};
-use quorate_placement::moves::{give_up, rebalance};
+use quorate_multiraft::{replica_init, reset_conflicting_logs, restored};
+use quorate_placement::moves::{mark_node_lost, rebalance};
 use quorate_process::Fatal;
 use quorate_proto::v1::{ClusterMap, MapNodeState, MapReplica};
 use quorate_proto::version::SHAPE_LEVEL;
@@ -17,7 +17,7 @@ use quorate_raft::{
 use quorate_service::auth::records::AUTH_KEY;
 use quorate_state_machine::{Record, rows_of_map, voters_of};
 use quorate_storage::{
-    Database, DatabaseOptions, DeltaBudget, NodeRecords, RecordLog, Remains, RowKey, RowKind,
+    Database, DatabaseOptions, DeltaBudget, NodeRecords, OrphanTree, RecordLog, RowKey, RowKind,
     Section, SectionKind, ShardSpan, ShardStore, StorageError, log_backend,
 };
 
@@ -55,7 +55,9 @@ impl Recovery {
 
     fn new_map(&self) -> ClusterMap {
         let mut map = self.map.clone();
-        self.lost_nodes().into_iter().for_each(|id| give_up(&mut map, id, MapNodeState::Vacant));
+        self.lost_nodes()
+            .into_iter()
+            .for_each(|id| mark_node_lost(&mut map, id, MapNodeState::Vacant));
         // An interrupted recovery may have used ids that are not in any map.
         let groups = self.survivors.values().flat_map(|survivor| &survivor.report.groups);
         let mut next_id =
@@ -93,7 +95,7 @@ impl Recovery {
         let create = |group, replicas: &[MapReplica], range, epoch| {
             let init = replica_init(GroupId(group), &voters_of(replicas), node, range, epoch);
             init.map(|init| {
-                Remains::set_aside(&database, init.group)?;
+                OrphanTree::detach(&database, init.group)?;
                 ShardStore::create(&database, init, budget.clone())
             })
             .transpose()
@@ -136,7 +138,7 @@ impl Recovery {
             let Some(saved) = saved.as_ref().filter(|it| it.node == node.0) else { continue };
             let (group, replica, last) = (GroupId(*shard), saved.replica, saved.tip.last);
             let store = stores.remove(&group).ok_or_else(changed)??;
-            settle_log(&mut log, [store.header()], &mut logs)?;
+            reset_conflicting_logs(&mut log, [store.header()], &mut logs)?;
             let state = restored(store.header(), logs.entry((group, replica)).or_default())
                 .map_err(|_| changed())?;
             log.purge(group, replica, state.base.index);

@@ -5,12 +5,12 @@ use quorate_proto::v1::{ClusterMap, Failure, MapResharding, MapShard};
 
 use super::{AdminResult, bad_request, refused};
 use crate::moves::cancel;
-use crate::reports::{Survey, group_names};
+use crate::reports::{NodeReports, group_names};
 use crate::resharding::{
     add, copy_blocker, describe, end, exceeds_split_threshold, is_sealed, kind, may_grow, middle,
 };
 
-pub(super) fn split(map: &mut ClusterMap, reports: &Survey, id: u64, at: u64) -> AdminResult {
+pub(super) fn split(map: &mut ClusterMap, reports: &NodeReports, id: u64, at: u64) -> AdminResult {
     let is_cut = || at == 0 || map.shards.iter().chain(map.standby()).any(|it| it.first == at);
     if let Some(message) = repeated_response(map, id, "split").filter(|_| is_cut()) {
         return Ok(message);
@@ -35,7 +35,7 @@ pub(super) fn split(map: &mut ClusterMap, reports: &Survey, id: u64, at: u64) ->
 
 pub(super) fn merge(
     map: &mut ClusterMap,
-    reports: &Survey,
+    reports: &NodeReports,
     id: u64,
     neighbour: u64,
 ) -> AdminResult {
@@ -74,7 +74,7 @@ pub(super) fn merge(
 
 pub(super) fn cancel_resharding(
     map: &mut ClusterMap,
-    reports: &Survey,
+    reports: &NodeReports,
     op: &MapResharding,
 ) -> AdminResult {
     if op.has_switched() || is_sealed(map, reports, op) {
@@ -119,7 +119,7 @@ fn position(map: &ClusterMap, field: &str, id: u64) -> Result<usize, Failure> {
     }
 }
 
-fn check_free(map: &ClusterMap, reports: &Survey, parents: &[u64]) -> Result<(), Failure> {
+fn check_free(map: &ClusterMap, reports: &NodeReports, parents: &[u64]) -> Result<(), Failure> {
     if let Some(op) = parents.iter().find_map(|id| map.resharding_of(*id)) {
         return refused(format!(
             "{}; wait for that with `kvctl moves --wait`",

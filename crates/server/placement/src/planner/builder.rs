@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::score::{BalanceScore, GAIN_MIN, Weight};
 use super::{
-    BlockedReason, Change, ClusterModel, Liveness, MoveReason, Plan, PlanStep, ShardModel,
+    BlockedReason, ClusterModel, Liveness, MoveReason, Plan, PlanStep, ReplicaChange, ShardModel,
 };
 
 /// Added to each replica's size, so that nearly empty shards are balanced by count.
@@ -268,7 +268,11 @@ impl<'a> PlanBuilder<'a> {
                 leaders.remove(from, weights[shard]);
                 leaders.add(to, weights[shard]);
                 self.voters[shard].sort_by_key(|node| *node != to);
-                self.push_step(shard, Change::Lead(self.cluster.nodes[to].id), MoveReason::Balance);
+                self.push_step(
+                    shard,
+                    ReplicaChange::TransferLeader(self.cluster.nodes[to].id),
+                    MoveReason::Balance,
+                );
             }
         }
     }
@@ -300,9 +304,9 @@ impl<'a> PlanBuilder<'a> {
     fn step(&mut self, shard: usize, from: Option<usize>, to: Option<usize>, why: MoveReason) {
         let id = |node: usize| self.cluster.nodes[node].id;
         let change = match (from, to) {
-            (Some(from), Some(to)) => Change::Replace(id(from), id(to)),
-            (Some(from), None) => Change::Remove(id(from)),
-            (None, Some(to)) => Change::Add(id(to)),
+            (Some(from), Some(to)) => ReplicaChange::Replace(id(from), id(to)),
+            (Some(from), None) => ReplicaChange::Remove(id(from)),
+            (None, Some(to)) => ReplicaChange::Add(id(to)),
             (None, None) => return,
         };
         if !self.push_step(shard, change, why) {
@@ -324,12 +328,16 @@ impl<'a> PlanBuilder<'a> {
     }
 
     /// Appends the shard's only step to the plan. Returns `false` if the plan is full.
-    fn push_step(&mut self, shard: usize, change: Change, why: MoveReason) -> bool {
+    fn push_step(&mut self, shard: usize, change: ReplicaChange, why: MoveReason) -> bool {
         if self.is_full() {
             return false;
         }
         self.has_step[shard] = true;
-        self.plan.steps.push(PlanStep { shard: self.cluster.shards[shard].id, change, why });
+        self.plan.steps.push(PlanStep {
+            shard: self.cluster.shards[shard].id,
+            change,
+            reason: why,
+        });
         true
     }
 

@@ -7,7 +7,7 @@ use quorate_proto::v1::{MapNode, MapNodeState};
 use super::ScheduleBuilder;
 use crate::planner::{BlockedReason, Liveness, PlanStep};
 use crate::reports::{group_names, holds_replicas, node_names, nodes_are};
-use crate::resharding::{copy_blocker, kind, obstacle};
+use crate::resharding::{copy_blocker, kind, stall_reason};
 use crate::tolerance::{
     Faults, disk_full_hint, domains, unreachable_hint, vacant_hint, zone_blocker,
 };
@@ -34,12 +34,12 @@ impl ScheduleBuilder<'_> {
             }));
         }
         all.extend(self.stalled_moves(steps));
-        let mut held = self.reports.answers.values().flat_map(|answer| &answer.replicas);
-        if !self.reports.repairs && held.any(|held| held.damaged) {
+        let mut held = self.reports.by_node.values().flat_map(|answer| &answer.replicas);
+        if !self.reports.repair_enabled && held.any(|held| held.damaged) {
             all.push("damaged replicas are not rebuilt while --repair-after is 0ms".to_owned());
         }
         all.extend(self.map.reshardings.iter().filter_map(|one| {
-            let why = obstacle(self.map, self.reports, one)
+            let why = stall_reason(self.map, self.reports, one)
                 .or_else(|| copy_blocker(self.map, self.reports, &one.parents))?;
             Some(format!("the {} of {} is blocked: {why}", kind(one), group_names(&one.parents)))
         }));
@@ -69,7 +69,7 @@ impl ScheduleBuilder<'_> {
 
     fn unreachable(&self) -> impl Iterator<Item = u64> {
         let nodes = self.map.nodes.iter().filter(|node| !node.is_gone()).map(|node| node.id);
-        nodes.filter(|id| !self.reports.answers.contains_key(id))
+        nodes.filter(|id| !self.reports.by_node.contains_key(id))
     }
 
     /// Explains why the nodes that lack a replica of these groups cannot take one.
@@ -82,7 +82,7 @@ impl ScheduleBuilder<'_> {
                 MapNodeState::Removed | MapNodeState::Leaving => continue,
                 MapNodeState::Vacant => &mut vacant,
                 _ if !is_in(node, &self.policy.replica_zones) => &mut excluded,
-                _ if !self.reports.answers.contains_key(&node.id) => &mut down,
+                _ if !self.reports.by_node.contains_key(&node.id) => &mut down,
                 _ if why == BlockedReason::NoSpace => &mut full,
                 _ => continue,
             };
@@ -111,13 +111,14 @@ impl ScheduleBuilder<'_> {
         let mut leaderless: Vec<u64> =
             self.map.moves.iter().map(|one| one.shard).chain(planned).collect();
         leaderless.retain(|group| {
-            let mut held = self.groups[group].iter().filter_map(|it| self.reports.held(*group, it));
+            let mut held =
+                self.groups[group].iter().filter_map(|it| self.reports.replica(*group, it));
             held.all(|held| held.leads_in == 0)
         });
         leaderless.sort_unstable();
         let leaderless = (!leaderless.is_empty())
             .then(|| format!("{} cannot change without a leader", group_names(&leaderless)));
-        let is_full = |id: &u64| self.reports.answers.get(id).is_some_and(|it| it.free_bytes == 0);
+        let is_full = |id: &u64| self.reports.by_node.get(id).is_some_and(|it| it.free_bytes == 0);
         let moves = self.map.moves.iter();
         let targets =
             moves.filter_map(|it| Some(self.map.replica(it.shard, it.add_replica_id)?.node_id));
@@ -133,7 +134,7 @@ impl ScheduleBuilder<'_> {
             return None;
         }
         let mut faults = Faults { unreachable: self.unreachable().collect(), ..Faults::default() };
-        for (node, answer) in &self.reports.answers {
+        for (node, answer) in &self.reports.by_node {
             let held = answer.replicas.iter().map(|held| held.bytes).sum();
             faults.check_disk(*node, held, answer.free_bytes, largest);
         }

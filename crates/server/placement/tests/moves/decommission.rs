@@ -1,7 +1,7 @@
 //! Taking a node out either completes, is refused, or names what it waits for.
 
-use quorate_placement::admin::carry_out;
-use quorate_placement::{moves, outlook};
+use quorate_placement::admin::execute;
+use quorate_placement::{compute_schedule, moves};
 use quorate_proto::order::Order;
 use quorate_proto::v1::{
     AddNodeRequest, DecommissionRequest, RemoveNodeRequest, ReplaceNodeRequest,
@@ -42,7 +42,7 @@ fn a_decommission_that_needs_a_lost_node_is_refused() {
     let mut world = World::new(4, 4);
     world.lose(4);
     let order = Order::Decommission(DecommissionRequest { node_id: 3, ..Default::default() });
-    let message = carry_out(&mut world.map.clone(), &world.survey(), &order).unwrap_err().message;
+    let message = execute(&mut world.map.clone(), &world.survey(), &order).unwrap_err().message;
     assert!(message.contains("2 of their 3 replicas, as n4 is unreachable"), "{message}");
 }
 
@@ -71,8 +71,8 @@ fn a_stalled_move_names_its_cause() {
     world.leave(3);
     let mut survey = world.survey();
     moves::advance(&mut world.map, &survey);
-    survey.answers.get_mut(&1).unwrap().replicas[0].leads_in = 0;
-    let obstacles = outlook(&world.map, &survey).obstacles;
+    survey.by_node.get_mut(&1).unwrap().replicas[0].leads_in = 0;
+    let obstacles = compute_schedule(&world.map, &survey).obstacles;
     assert_eq!(obstacles, ["the meta group cannot change without a leader"]);
     world.full.push(4);
     assert!(world.obstacles().lines().any(|it| it.starts_with("n4 is short of disk space")));
@@ -88,9 +88,9 @@ fn a_replica_that_has_applied_nothing_is_not_part_of_a_majority() {
         Order::RemoveNode(RemoveNodeRequest { node_id, even_so, ..Default::default() }),
     ] {
         let mut survey = world.survey();
-        carry_out(&mut world.map.clone(), &survey, &order).unwrap();
-        survey.answers.get_mut(&2).unwrap().replicas[1].applied = 0;
-        let message = carry_out(&mut world.map.clone(), &survey, &order).unwrap_err().message;
+        execute(&mut world.map.clone(), &survey, &order).unwrap();
+        survey.by_node.get_mut(&2).unwrap().replicas[1].applied = 0;
+        let message = execute(&mut world.map.clone(), &survey, &order).unwrap_err().message;
         assert!(message.contains("those on n2 have applied nothing"), "{message}");
     }
 }

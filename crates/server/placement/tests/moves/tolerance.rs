@@ -28,7 +28,7 @@ fn current_faults_use_up_the_tolerance() {
 #[test]
 fn lost_replicas_and_learners_do_not_vote() {
     let mut world = World::new(4, 1);
-    moves::give_up(&mut world.map, 3, MapNodeState::Removed);
+    moves::mark_node_lost(&mut world.map, 3, MapNodeState::Removed);
     let survey = world.survey();
     moves::advance(&mut world.map, &survey);
     assert_eq!(Tolerance::of(&world.map, &down(&[])).node_failures, 0);

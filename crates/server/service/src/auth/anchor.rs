@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use quorate_auth::audit::{self, Audit};
+use quorate_auth::audit::{self, AuditLog};
 use quorate_proto::v1::{AuditAnchor, Failure};
 use quorate_proto::version::AUTH_LEVEL;
-use quorate_store::context::Context;
-use quorate_store::node_context::Shared;
+use quorate_store::context::RequestContext;
+use quorate_store::node_context::NodeContext;
 use tracing::error;
 
 use super::records;
@@ -23,7 +23,7 @@ pub(super) fn key(node: u64) -> String {
 }
 
 /// Anchors the log periodically until the node shuts down.
-pub async fn keep(shared: Arc<Shared>, log: Audit) {
+pub async fn run(shared: Arc<NodeContext>, log: AuditLog) {
     let mut anchored = None;
     loop {
         let is_possible = shared.map.get().is_some_and(|map| map.cluster_version() >= AUTH_LEVEL);
@@ -41,14 +41,14 @@ pub async fn keep(shared: Arc<Shared>, log: Audit) {
 /// Replaces the anchor. The first one after a restart would hide offline tampering, so the log is
 /// first verified against the old anchor, and any fault is recorded in the new one.
 async fn advance(
-    shared: &Arc<Shared>,
-    log: &Audit,
+    shared: &Arc<NodeContext>,
+    log: &AuditLog,
     durable: AuditAnchor,
     is_first: bool,
 ) -> Result<bool, Failure> {
     let key = key(shared.node.0);
     let (revision, old) =
-        records::read::<AuditAnchor>(shared, &Context::internal(), &key, 0).await?;
+        records::read::<AuditAnchor>(shared, &RequestContext::internal(), &key, 0).await?;
     let mut faults = old.faults.clone();
     if is_first {
         let directory = log.directory().to_owned();
@@ -61,5 +61,5 @@ async fn advance(
         }
     }
     let anchor = AuditAnchor { faults, ..durable }.encode_to_vec();
-    records::swap(shared, &Context::internal(), &key, revision, anchor.into()).await
+    records::swap(shared, &RequestContext::internal(), &key, revision, anchor.into()).await
 }

@@ -18,8 +18,8 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{AuthMode, AuthState, Failure, Reason};
 use quorate_proto::version::AUTH_LEVEL;
-use quorate_store::context::Context;
-use quorate_store::node_context::{Shared, SharedCell};
+use quorate_store::context::RequestContext;
+use quorate_store::node_context::{NodeContext, NodeContextCell};
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 use tracing::{debug, info, warn};
@@ -39,10 +39,10 @@ pub type PersistAuth = Box<dyn Fn(&StoredAuth) + Send + Sync>;
 
 /// The node's cache of the auth state. Also implements the Records service for other nodes.
 #[derive(Clone)]
-pub struct AuthCopy(Arc<AuthCacheState>);
+pub struct AuthCache(Arc<AuthCacheState>);
 
 struct AuthCacheState {
-    cell: SharedCell,
+    cell: NodeContextCell,
     persist: PersistAuth,
     /// As in [`StoredAuth`].
     reset_of: u64,
@@ -52,10 +52,10 @@ struct AuthCacheState {
     record: AtomicU64,
 }
 
-impl AuthCopy {
+impl AuthCache {
     /// Creates the cache for the state that the cell's guard was started with.
     #[must_use]
-    pub fn new(cell: SharedCell, reset_of: u64, persist: PersistAuth) -> Self {
+    pub fn new(cell: NodeContextCell, reset_of: u64, persist: PersistAuth) -> Self {
         let (installing, record) = Default::default();
         Self(Arc::new(AuthCacheState { cell, persist, reset_of, installing, record }))
     }
@@ -67,7 +67,7 @@ impl AuthCopy {
     }
 
     /// Refreshes the cache until the node shuts down.
-    pub async fn keep(self, shared: Arc<Shared>) {
+    pub async fn run(self, shared: Arc<NodeContext>) {
         let (guard, mut maps) = (&self.0.cell.guard, shared.map.watch());
         let version = || shared.map.get().map(|map| map.cluster_version());
         let mut has_asked = false;
@@ -83,7 +83,7 @@ impl AuthCopy {
         loop {
             let is_enforced = guard.state().is_none_or(|it| it.mode() != AuthMode::Unspecified);
             if is_enforced || !has_asked {
-                let context = Context::internal();
+                let context = RequestContext::internal();
                 if let Err(failure) = self.refresh(&shared, &context).await {
                     debug!(why = failure.message, "auth state: not confirmed");
                     sleep(RETRY_INTERVAL).await;
@@ -97,11 +97,15 @@ impl AuthCopy {
         }
     }
 
-    async fn refresh(&self, shared: &Arc<Shared>, context: &Context) -> Result<(), Failure> {
+    async fn refresh(
+        &self,
+        shared: &Arc<NodeContext>,
+        context: &RequestContext,
+    ) -> Result<(), Failure> {
         let (asked, known) = (Instant::now(), self.0.record.load(Ordering::Acquire));
         let (record, state) = records::read(shared, context, AUTH_KEY, known).await?;
         if self.install(record, state).await {
-            self.0.cell.guard.confirm(asked);
+            self.0.cell.guard.renew_lease(asked);
         }
         Ok(())
     }
@@ -118,7 +122,7 @@ impl AuthCopy {
                     state: Some(state.clone()),
                     reset_of: inner.reset_of,
                 });
-                guard.adopt(state);
+                guard.install_state(state);
                 let mode = match mode {
                     AuthMode::Unspecified => "disabled",
                     AuthMode::Enabling => "enabling",
@@ -134,8 +138,8 @@ impl AuthCopy {
     /// Asks every node to adopt a committed revision, and returns those that have not.
     pub(super) async fn propagate(
         &self,
-        shared: &Arc<Shared>,
-        context: &Context,
+        shared: &Arc<NodeContext>,
+        context: &RequestContext,
         revision: u64,
     ) -> Vec<u64> {
         let mut is_here = self.refresh(shared, context).await.is_ok();
@@ -148,7 +152,7 @@ impl AuthCopy {
                 join_all(others.iter().map(|node| request_refresh(shared, *node, revision))).await;
             let newest = answers.iter().flatten().map(|it| it.map_epoch).fold(epoch, u64::max);
             if newest > epoch && context.remaining() > RETRY_INTERVAL {
-                shared.map.heard_of(newest);
+                shared.map.observe_epoch(newest);
                 sleep(RETRY_INTERVAL).await;
                 continue;
             }
@@ -162,9 +166,9 @@ impl AuthCopy {
 
     /// Rotates the signing key when it is due, and disables authentication if `kvnode auth reset`
     /// was run on a majority of the meta group.
-    async fn maintain(self, shared: Arc<Shared>) {
+    async fn maintain(self, shared: Arc<NodeContext>) {
         let state = self.0.cell.guard.state().unwrap_or_default();
-        let context = Context::internal();
+        let context = RequestContext::internal();
         let leads = shared.engine.shards().get(META).is_some_and(|it| it.leadership().is_leader);
         let is_enforced = state.mode() != AuthMode::Unspecified;
         let resets = is_enforced
@@ -189,7 +193,7 @@ impl AuthCopy {
 }
 
 /// Whether a majority of the meta group's voters has the same reset marker as this node.
-async fn is_reset(shared: &Shared, enabled_at: u64) -> bool {
+async fn is_reset(shared: &NodeContext, enabled_at: u64) -> bool {
     let voters = records::meta_voters(shared);
     let has_mark = async |node: &u64| {
         *node == shared.node.0
@@ -199,15 +203,19 @@ async fn is_reset(shared: &Shared, enabled_at: u64) -> bool {
     marked * 2 > voters.len()
 }
 
-async fn request_refresh(shared: &Shared, node: u64, revision: u64) -> Option<ConfirmAuthResponse> {
+async fn request_refresh(
+    shared: &NodeContext,
+    node: u64,
+    revision: u64,
+) -> Option<ConfirmAuthResponse> {
     let (mut client, request) = records::call(shared, node, ConfirmAuthRequest { revision })?;
     Some(timeout(PROPAGATE_TIMEOUT, client.confirm_auth(request)).await.ok()?.ok()?.into_inner())
 }
 
 #[tonic::async_trait]
-impl Records for AuthCopy {
+impl Records for AuthCache {
     async fn read_record(&self, call: Request<ReadRecordRequest>) -> RpcResult<ReadRecordResponse> {
-        let context = Context::of(call.metadata());
+        let context = RequestContext::of(call.metadata());
         let read =
             async { records::read_local(&self.0.cell.open()?, &context, call.get_ref()).await };
         let failed = |failure| ReadRecordResponse { failure: Some(failure), ..Default::default() };
@@ -217,7 +225,7 @@ impl Records for AuthCopy {
     async fn swap_record(&self, call: Request<SwapRecordRequest>) -> RpcResult<SwapRecordResponse> {
         let swapped = match self.0.cell.get() {
             Some(it) => {
-                records::swap_local(&it, &Context::of(call.metadata()), call.get_ref()).await
+                records::swap_local(&it, &RequestContext::of(call.metadata()), call.get_ref()).await
             }
             None => Err(Failure::of(Reason::NoLeader, "the node is starting")),
         };
@@ -235,7 +243,7 @@ impl Records for AuthCopy {
         if revision() < call.get_ref().revision {
             let shared = self.0.cell.get().ok_or_else(|| Status::unavailable("it is starting"))?;
             // The returned revision shows whether this succeeded.
-            let _ = self.refresh(&shared, &Context::of(call.metadata())).await;
+            let _ = self.refresh(&shared, &RequestContext::of(call.metadata())).await;
         }
         let (reset_of, map_epoch) = (self.0.reset_of, self.0.cell.map_epoch());
         Ok(Response::new(ConfirmAuthResponse { revision: revision(), reset_of, map_epoch }))

@@ -13,12 +13,12 @@ use quorate_proto::raft::v1::{
 use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::{GroupId, NodeId};
-use quorate_state_machine::WriteAnswer;
+use quorate_state_machine::CommandResponse;
 use quorate_state_machine::command::encode_swap;
 use quorate_storage::{RowKey, RowKind};
-use quorate_store::context::Context;
-use quorate_store::forward::Purpose;
-use quorate_store::node_context::Shared;
+use quorate_store::context::RequestContext;
+use quorate_store::forward::ConnectionClass;
+use quorate_store::node_context::NodeContext;
 use quorate_store::read::{self, Consistency, ReadRoute};
 use quorate_store::routing::{self, LeaderLocation, RETRY_DELAY};
 use quorate_store::write::{propose_local, rejected};
@@ -34,19 +34,20 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Prepares an authenticated request to a node in the map.
 pub(super) fn call<T>(
-    shared: &Shared,
+    shared: &NodeContext,
     node: u64,
     message: T,
 ) -> Option<(RecordsClient<Channel>, Request<T>)> {
     let (node, mut request, map) = (NodeId(node), Request::new(message), shared.map.get()?);
-    shared.forward.prove(node, request.metadata_mut()).ok()?;
-    let channel = shared.forward.channel(node, Purpose::Calls, &map.node(node)?.peer_address);
+    shared.forwarder.add_credentials(node, request.metadata_mut()).ok()?;
+    let channel =
+        shared.forwarder.channel(node, ConnectionClass::Unary, &map.node(node)?.peer_address);
     Some((RecordsClient::new(channel.ok()?), request))
 }
 
 /// The nodes of the meta group's voters: this node first, the others shuffled so that an
 /// unreachable one does not delay every request.
-pub(super) fn meta_voters(shared: &Shared) -> Vec<u64> {
+pub(super) fn meta_voters(shared: &NodeContext) -> Vec<u64> {
     let Some(map) = shared.map.get() else { return Vec::new() };
     let mut nodes: Vec<u64> = voters(&map.proto().meta_replicas).map(|it| it.node_id).collect();
     nodes.sort_by_cached_key(|node| (*node != shared.node.0, rand::random::<u8>()));
@@ -58,7 +59,7 @@ fn no_leader() -> Failure {
 }
 
 /// Waits for the next round of attempts.
-async fn pause(context: &Context) -> Result<(), Failure> {
+async fn pause(context: &RequestContext) -> Result<(), Failure> {
     if Instant::now() + RETRY_DELAY >= context.deadline {
         return Err(no_leader());
     }
@@ -69,8 +70,8 @@ async fn pause(context: &Context) -> Result<(), Failure> {
 /// Reads a record's revision and value linearizably. The value is the default if the record is
 /// absent or has the `known` revision.
 pub(super) async fn read<T: Message + Default>(
-    shared: &Arc<Shared>,
-    context: &Context,
+    shared: &Arc<NodeContext>,
+    context: &RequestContext,
     key: &str,
     known: u64,
 ) -> Result<(u64, T), Failure> {
@@ -97,11 +98,12 @@ pub(super) async fn read<T: Message + Default>(
 }
 
 pub(super) async fn read_local(
-    shared: &Arc<Shared>,
-    context: &Context,
+    shared: &Arc<NodeContext>,
+    context: &RequestContext,
     request: &ReadRecordRequest,
 ) -> Result<ReadRecordResponse, Failure> {
-    let meta = shared.engine.shards().get(META).filter(|it| it.serves()).ok_or_else(no_leader)?;
+    let meta =
+        shared.engine.shards().get(META).filter(|it| it.is_serving()).ok_or_else(no_leader)?;
     let ReadRoute::Local(receipt) =
         read::ready(shared, context, &meta, &Consistency::Linearizable).await?
     else {
@@ -116,8 +118,8 @@ pub(super) async fn read_local(
 
 /// Replaces a record if it has this revision, and returns whether it did.
 pub(super) async fn swap(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     key: &str,
     revision: u64,
     value: Bytes,
@@ -150,16 +152,16 @@ pub(super) async fn swap(
 }
 
 pub(super) async fn swap_local(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     request: &SwapRecordRequest,
 ) -> Result<bool, Failure> {
     let meta = shared.engine.shards().get(META);
-    let meta = meta.filter(|it| routing::leader_of(it, it.leadership()) == LeaderLocation::Here);
+    let meta = meta.filter(|it| routing::leader_of(it, it.leadership()) == LeaderLocation::Local);
     let SwapRecordRequest { key, revision, value } = request.clone();
     let command = encode_swap(key.into(), revision, value);
     match propose_local(shared, context, &*meta.ok_or_else(no_leader)?, command, None).await? {
-        Some((_, WriteAnswer::Done(done))) => Ok(done.applied),
+        Some((_, CommandResponse::Completed(done))) => Ok(done.applied),
         Some((_, other)) => Err(rejected(other, false)),
         None => Err(no_leader()),
     }

@@ -12,9 +12,9 @@ use quorate_multiraft::{Leadership, Shard};
 use quorate_proto::v1::{Failure, MapShard, Reason, TransferLeaderRequest, TransferLeaderResponse};
 use quorate_raft::{GroupId, NodeId, ProgressKind, Replica, Status, Term, TransferError};
 use quorate_state_machine::{Map, voters_of};
-use quorate_store::context::Context;
+use quorate_store::context::RequestContext;
 use quorate_store::forward::Forwarded;
-use quorate_store::node_context::Shared;
+use quorate_store::node_context::NodeContext;
 use quorate_store::outcome::retry_after;
 use quorate_store::routing::{
     LEADER_TIMEOUT, LeaderLocation, forward_to, forward_to_replicas, no_leader, wait_for_change,
@@ -37,17 +37,17 @@ const END_MARGIN: Duration = Duration::from_millis(200);
 /// BAD_REQUEST for an unknown shard or a target that is not a voter, NO_LEADER, or NOT_TRANSFERRED
 /// if the target is unreachable, lags, or does not take over in time.
 pub async fn transfer(
-    shared: &Arc<Shared>,
-    context: &Context,
+    shared: &Arc<NodeContext>,
+    context: &RequestContext,
     request: TransferLeaderRequest,
 ) -> Result<TransferLeaderResponse, Failure> {
     let margin = RESPONSE_MARGIN.min(context.remaining() / 10);
-    let context = &Context { deadline: context.deadline - margin, ..context.clone() };
+    let context = &RequestContext { deadline: context.deadline - margin, ..context.clone() };
     let map = shared.map()?;
     let owner = group_of(&map, request.shard)?;
     let target = target_of(&owner, request.to_node_id)?;
     let shard = shared.engine.shards().get(GroupId(owner.id));
-    let Some(shard) = shard.filter(|shard| !shard.leadership().is_outside) else {
+    let Some(shard) = shard.filter(|shard| !shard.leadership().is_non_voter) else {
         return forward_to_replicas(shared, context, &owner, &request, context.deadline).await;
     };
     let me = shared.node;
@@ -61,7 +61,7 @@ pub async fn transfer(
                 (LeaderLocation::LocalNotReady, "its leader has just been elected".to_owned())
             }
             Some(leader) if leader == me && target.node == me => {
-                shared.transfers.pin(shard.group, now.term);
+                shared.pinned_leaders.pin(shard.group, now.term);
                 return Ok(led_by(me, now.term));
             }
             Some(leader) if leader == me => {
@@ -80,7 +80,7 @@ pub async fn transfer(
                         return Err(failure);
                     }
                     Some(Forwarded::NotSent(failure)) => {
-                        (LeaderLocation::At(leader), failure.message)
+                        (LeaderLocation::Remote(leader), failure.message)
                     }
                     None => continue,
                 }
@@ -144,8 +144,8 @@ fn target_of(owner: &MapShard, node: u64) -> Result<Replica, Failure> {
 /// Forwards the request to the leader. Returns `None` if it is replaced without responding, as a
 /// paused node would be.
 async fn forward_unless_replaced(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     leader: NodeId,
     request: &TransferLeaderRequest,
     shard: &Shard,
@@ -169,15 +169,16 @@ async fn forward_unless_replaced(
 /// Transfers the leadership that this node holds in `term`. Returns once it has stepped down; the
 /// new leader need not be the target.
 async fn hand_over(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     shard: &Shard,
     target: Replica,
     term: Term,
 ) -> Result<(), Failure> {
     let (group, to) = (shard.group, target.node.0);
     let failed = |message: String| Err(not_transferred(group.0, message));
-    let Ok(_permit) = timeout_at(context.deadline, shared.transfers.permits.acquire()).await else {
+    let Ok(_permit) = timeout_at(context.deadline, shared.pinned_leaders.permits.acquire()).await
+    else {
         return failed(format!("node {} has too many transfers in progress", shared.node.0));
     };
     let silent_until = context.deadline.min(Instant::now() + LEADER_TIMEOUT);
@@ -220,8 +221,8 @@ fn leads(now: Leadership, node: NodeId, term: Term) -> bool {
 
 /// Waits for this node to step down after a transfer has started.
 async fn wait_for_step_down(
-    shared: &Shared,
-    context: &Context,
+    shared: &NodeContext,
+    context: &RequestContext,
     shard: &Shard,
     target: Replica,
     term: Term,
@@ -238,7 +239,7 @@ async fn wait_for_step_down(
     Err(not_transferred(shard.group.0, still_led(&why, shared, shard)))
 }
 
-fn still_led(why: &str, shared: &Shared, shard: &Shard) -> String {
+fn still_led(why: &str, shared: &NodeContext, shard: &Shard) -> String {
     format!("{why}; node {} still leads shard {}", shared.node.0, shard.group.0)
 }
 

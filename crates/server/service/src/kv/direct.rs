@@ -10,7 +10,7 @@ use quorate_proto::v1;
 use tonic::{Response, Status};
 
 use super::writes::ConvertedWrite;
-use crate::middleware::{Calls, KvOperation, Origin};
+use crate::middleware::{KvOperation, Middleware, RequestOrigin};
 
 /// The size of a gRPC message's prefix: a compression flag and a length.
 pub const PREFIX_BYTES: usize = 5;
@@ -20,7 +20,8 @@ pub type DirectResponse<'a> = BoxFuture<'a, Result<Response<Bytes>, Status>>;
 
 /// Starts a request from its whole body. Returns `None`, having done nothing, unless the body is
 /// exactly one valid, uncompressed message.
-pub type DirectHandler = for<'a> fn(&'a Calls, Origin<'a>, &Bytes) -> Option<DirectResponse<'a>>;
+pub type DirectHandler =
+    for<'a> fn(&'a Middleware, RequestOrigin<'a>, &Bytes) -> Option<DirectResponse<'a>>;
 
 /// Returns the fast-path handler for a request path, if it has one.
 #[must_use]
@@ -38,8 +39,8 @@ pub fn of_path(path: &str) -> Option<DirectHandler> {
 }
 
 fn begin<'a, R: KvOperation>(
-    middleware: &'a Calls,
-    origin: Origin<'a>,
+    middleware: &'a Middleware,
+    origin: RequestOrigin<'a>,
     body: &Bytes,
 ) -> Option<DirectResponse<'a>> {
     let request = R::from(decode::<R::Request>(body)?);

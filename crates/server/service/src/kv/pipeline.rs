@@ -22,7 +22,7 @@ use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt, poll};
 use prost::Message;
 use quorate_bugs::{Bug, Bugs};
-use quorate_multiraft::batching::waker::with_bell;
+use quorate_multiraft::batching::waker::with_batch_waker;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1::pipeline_answer::Result as Answer;
 use quorate_proto::v1::pipeline_operation::Operation;
@@ -30,9 +30,9 @@ use quorate_proto::v1::{
     self, Failure, PipelineAnswer, PipelineCredit, PipelineOperation, PipelineRequest,
     PipelineResponse, Reason,
 };
-use quorate_store::context::Context;
+use quorate_store::context::RequestContext;
 use quorate_store::node_context::{DrainGuard, ResponseReservation};
-use quorate_store::outcome::{Subject, retry_after};
+use quorate_store::outcome::{OutcomeScope, retry_after};
 use quorate_store::stream::sequencer::{self, ShardLock, WriteSequencer};
 use quorate_store::stream::{STREAM_BUFFER_BYTES, StreamSlot};
 use quorate_store::validate::over_limit;
@@ -43,7 +43,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::writes::{ConvertedWrite, WriteRequest};
-use crate::middleware::{CallerConnection, Calls, KvOperation, check_features, oversized};
+use crate::middleware::{CallerConnection, KvOperation, Middleware, check_features, oversized};
 
 /// A client's credit in operations. It equals a connection's concurrency limit, which an otherwise
 /// idle node always admits.
@@ -62,14 +62,14 @@ const TINY_BYTES: usize = 1 << 10;
 
 /// Spawns the task for a stream, and returns its response frames.
 pub fn serve(
-    middleware: Calls,
-    context: Context,
+    middleware: Middleware,
+    context: RequestContext,
     connection: Option<CallerConnection>,
     operations: Streaming<PipelineRequest>,
 ) -> impl Stream<Item = Result<PipelineResponse, Failure>> + Send + 'static {
     let (frames, answers) = mpsc::channel::<ResponseFrame>(1);
     let driver = PipelineDriver::new(middleware, context, connection);
-    tokio::spawn(with_bell(driver.run(operations, frames)));
+    tokio::spawn(with_batch_waker(driver.run(operations, frames)));
     // The listener polls only when it can take a frame, and charges it to the budget from then on.
     ReceiverStream::new(answers).map(|(frame, _held)| frame)
 }
@@ -94,9 +94,9 @@ type ResponseFrame = (Result<PipelineResponse, Failure>, Vec<Reservations>);
 
 /// The state of one stream.
 struct PipelineDriver {
-    middleware: Calls,
+    middleware: Middleware,
     /// The context of the stream.
-    context: Context,
+    context: RequestContext,
     connection: Option<CallerConnection>,
     /// Marks the connection as busy while any operation is in flight.
     busy_guard: Option<Box<dyn Send>>,
@@ -123,8 +123,12 @@ struct PipelineDriver {
 }
 
 impl PipelineDriver {
-    fn new(middleware: Calls, context: Context, connection: Option<CallerConnection>) -> Self {
-        let of_node = connection.as_ref().is_some_and(|connection| connection.0.is_of_node());
+    fn new(
+        middleware: Middleware,
+        context: RequestContext,
+        connection: Option<CallerConnection>,
+    ) -> Self {
+        let of_node = connection.as_ref().is_some_and(|connection| connection.0.is_peer());
         let times = if of_node { PEER_CREDIT_FACTOR } else { 1 };
         let granted =
             PipelineCredit { operations: OPERATIONS_MAX * times, bytes: BYTES_MAX * times };
@@ -162,7 +166,7 @@ impl PipelineDriver {
         let ends = async {
             let leaves = async {
                 match &connection {
-                    Some(connection) => connection.0.leaving().cancelled().await,
+                    Some(connection) => connection.0.closing().cancelled().await,
                     None => std::future::pending().await,
                 }
             };
@@ -171,7 +175,7 @@ impl PipelineDriver {
                 () = leaves => {}
             }
         };
-        let mut ends = std::pin::pin!(with_bell(ends));
+        let mut ends = std::pin::pin!(with_batch_waker(ends));
         loop {
             let idle = self.running.is_empty();
             if idle {
@@ -301,7 +305,7 @@ impl PipelineDriver {
     fn prepare<R: KvOperation>(
         &mut self,
         mut job: PipelinedOperation,
-        context: Context,
+        context: RequestContext,
         request: R,
         answer: fn(R::Response) -> Answer,
         rejection: Option<Failure>,
@@ -397,7 +401,7 @@ impl Completed {
 
 /// An operation in flight.
 struct PipelinedOperation {
-    middleware: Calls,
+    middleware: Middleware,
     stream: Arc<StreamSlot>,
     id: u64,
     credit: u64,
@@ -407,7 +411,7 @@ struct PipelinedOperation {
 impl PipelinedOperation {
     async fn execute<R: KvOperation>(
         mut self,
-        context: Context,
+        context: RequestContext,
         request: R,
         answer: fn(R::Response) -> Answer,
     ) -> Completed {
@@ -433,7 +437,7 @@ impl PipelinedOperation {
 
     fn reject<R: KvOperation>(
         &self,
-        context: &Context,
+        context: &RequestContext,
         request: &R,
         failure: Failure,
     ) -> Completed {
@@ -451,7 +455,7 @@ impl PipelinedOperation {
         {
             share = ResponseReservation::take(&all, length as u64);
             if share.is_none() {
-                all.refused();
+                all.record_rejection();
                 answer.result = answer.result.map(without_values);
                 length = answer.encoded_len();
             }
@@ -484,7 +488,7 @@ fn without_values(mut answer: Answer) -> Answer {
 fn over_response_budget() -> Failure {
     let message = "this node has no memory left for unread responses; the limit is a share of \
                    --memory; retry later";
-    Subject::Read.report(retry_after(Failure::of(Reason::Overloaded, message), 100))
+    OutcomeScope::Read.report(retry_after(Failure::of(Reason::Overloaded, message), 100))
 }
 
 fn too_large(bytes: usize) -> Failure {

@@ -6,14 +6,14 @@ use std::marker::PhantomData;
 use bytes::Bytes;
 use futures::FutureExt;
 use prost::Message;
-use quorate_auth::Needs;
+use quorate_auth::RequiredPermissions;
 use quorate_proto::method::{Method, MethodRequest};
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::raft::v1::{CommandOperation, DeleteKey};
 use quorate_proto::v1::{self, Failure, Reason, StoredValue, WriteSession};
 use quorate_store::Store;
-use quorate_store::context::Context;
-use quorate_store::outcome::Subject;
+use quorate_store::context::RequestContext;
+use quorate_store::outcome::OutcomeScope;
 use quorate_store::validate::invalid;
 use quorate_store::write::{
     WriteAction, WriteCommand, WriteOptions, WriteOutput, from_batch_operation,
@@ -185,7 +185,7 @@ impl<R: WriteRequest> From<R> for ConvertedWrite<R> {
 impl<R: WriteRequest> RequestInfo for ConvertedWrite<R> {
     const METHOD: Method = R::METHOD;
 
-    fn outcome_scope(&self) -> Subject {
+    fn outcome_scope(&self) -> OutcomeScope {
         self.0.outcome_scope()
     }
 
@@ -201,7 +201,7 @@ impl<R: WriteRequest> RequestInfo for ConvertedWrite<R> {
         &self.0.options.required_features
     }
 
-    fn permissions(&self) -> &dyn Needs {
+    fn permissions(&self) -> &dyn RequiredPermissions {
         &self.0
     }
 }
@@ -217,7 +217,7 @@ impl<R: WriteRequest> KvOperation for ConvertedWrite<R> {
     fn execute(
         self,
         store: &Store,
-        context: &Context,
+        context: &RequestContext,
     ) -> impl Future<Output = Result<R::Response, Failure>> + Send {
         store.propose(context, self.0).map(|output| {
             let mismatch = || Failure::of(Reason::Internal, "the result does not fit the method");

@@ -1,12 +1,12 @@
 //! What the middleware needs to know about a request.
 
-use quorate_auth::Needs;
+use quorate_auth::RequiredPermissions;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::method::{Method, MethodRequest};
 use quorate_proto::v1::{Failure, Feature, ReadLevel, Reason};
 use quorate_store::Store;
-use quorate_store::context::Context;
-use quorate_store::outcome::Subject;
+use quorate_store::context::RequestContext;
+use quorate_store::outcome::OutcomeScope;
 use quorate_store::write::WriteCommand;
 use tonic::{Code, Status};
 
@@ -18,7 +18,7 @@ pub trait RequestInfo {
     const METHOD: Method;
 
     /// What the outcome of a failure refers to.
-    fn outcome_scope(&self) -> Subject;
+    fn outcome_scope(&self) -> OutcomeScope;
 
     /// The bytes that count towards the node's memory limit while the request is in flight.
     fn held_bytes(&self) -> u64;
@@ -30,14 +30,14 @@ pub trait RequestInfo {
     fn required_features(&self) -> &[u32];
 
     /// The permissions that the caller must have.
-    fn permissions(&self) -> &dyn Needs;
+    fn permissions(&self) -> &dyn RequiredPermissions;
 }
 
-impl<R: MethodRequest + Needs> RequestInfo for R {
+impl<R: MethodRequest + RequiredPermissions> RequestInfo for R {
     const METHOD: Method = <R as MethodRequest>::METHOD;
 
-    fn outcome_scope(&self) -> Subject {
-        Subject::of_unread(<R as MethodRequest>::METHOD)
+    fn outcome_scope(&self) -> OutcomeScope {
+        OutcomeScope::of_method(<R as MethodRequest>::METHOD)
     }
 
     fn held_bytes(&self) -> u64 {
@@ -53,7 +53,7 @@ impl<R: MethodRequest + Needs> RequestInfo for R {
         MethodRequest::required_features(self)
     }
 
-    fn permissions(&self) -> &dyn Needs {
+    fn permissions(&self) -> &dyn RequiredPermissions {
         self
     }
 }
@@ -79,7 +79,7 @@ pub trait KvOperation: RequestInfo + From<Self::Request> + Send + Sync + 'static
     fn execute(
         self,
         store: &Store,
-        context: &Context,
+        context: &RequestContext,
     ) -> impl Future<Output = Result<Self::Response, Failure>> + Send;
 }
 

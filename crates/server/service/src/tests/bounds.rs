@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use quorate_auth::{Caller, Guard, GuardParts};
-use quorate_pipeline::{Answer, Lane, Operation, Unanswered};
+use quorate_auth::{Authorizer, AuthorizerConfig, Caller};
+use quorate_pipeline::{Answer, Operation, PipelineError, PipelineSender};
 use quorate_proto::limits::{DECODE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use quorate_proto::v1::condition::Expect;
 use quorate_proto::v1::kv_client::KvClient;
@@ -12,7 +12,7 @@ use quorate_proto::v1::{
 };
 use quorate_store::context::TRACEPARENT;
 use quorate_store::stream::StreamSlot;
-use quorate_tls::{Name, Standing};
+use quorate_tls::{CertIdentity, TlsStatus};
 
 use super::*;
 use crate::kv::writes::ConvertedWrite;
@@ -28,7 +28,7 @@ fn small_get() -> GetRequest {
 }
 
 /// The context of an operation on a stream with the context `stream`.
-fn pipelined(stream: &Context, mut operation: PipelineOperation) -> Context {
+fn pipelined(stream: &RequestContext, mut operation: PipelineOperation) -> RequestContext {
     operation.timeout = TIMEOUT.try_into().ok();
     stream.of_operation(&mut operation, StreamSlot::new(Arc::new(Semaphore::new(1 << 20))).into())
 }
@@ -41,7 +41,7 @@ fn traced(bytes: usize) -> PipelineOperation {
 fn an_oversized_traceparent_is_not_forwarded() {
     block_on(async {
         let (holder, asked, server) = served_and_asked().await;
-        let (calls, stream) = (asked.kv.calls(), context("30S"));
+        let (calls, stream) = (asked.kv.middleware(), context("30S"));
         let traced = |bytes| pipelined(&stream, traced(bytes));
         let (long, other) = tokio::join!(
             calls.pipelined(traced(DECODE_BYTES_MAX - 20), ConvertedWrite::from(small_put())),
@@ -62,11 +62,11 @@ fn an_oversized_traceparent_is_not_forwarded() {
 }
 
 /// Sends `put` between two small puts on one stream, which must succeed, and returns its result.
-async fn between_small_puts(put: PutRequest) -> Result<Answer, Unanswered> {
+async fn between_small_puts(put: PutRequest) -> Result<Answer, PipelineError> {
     let node = Node::start(1, "");
     let (address, server) = serve(&node.kv).await;
     let client = KvClient::connect(format!("http://{address}")).await.expect("a connection");
-    let lane = Lane::open(client, MetadataMap::new());
+    let lane = PipelineSender::open(client, MetadataMap::new());
     // The runtime has one thread, so all three are queued before the first frame is built.
     let [before, large, after] = [small_put(), put, small_put()].map(|put| {
         let operation = Some(Operation::Put(put));
@@ -94,25 +94,30 @@ async fn the_largest_valid_write_fails_no_other_on_its_stream() {
 async fn an_operation_that_no_node_decodes_is_not_sent() {
     let value = vec![1; DECODE_BYTES_MAX].into();
     let answer = between_small_puts(PutRequest { value, ..small_put() }).await;
-    assert!(matches!(answer, Err(Unanswered::NotSent(_))), "{answer:?}");
+    assert!(matches!(answer, Err(PipelineError::NotSent(_))), "{answer:?}");
 }
 
 /// The calls of `node` for a user with a limit of 100 bytes per second, and that user's context.
-fn limited(node: &Node) -> (Calls, Context) {
+fn limited(node: &Node) -> (Middleware, RequestContext) {
     let limits = Some(PrincipalLimits { bytes_per_second: 100, ..PrincipalLimits::default() });
     let user = User { name: "ada".into(), roles: vec!["root".into()], limits, ..User::default() };
     let state =
         AuthState { mode: AuthMode::Enabled.into(), users: vec![user], ..AuthState::default() };
-    let guard =
-        Guard::new(GuardParts { state: Some(state), lease: TIMEOUT, ..GuardParts::default() });
-    guard.confirm(Instant::now());
-    let cell = SharedCell::new(Arc::new(guard));
-    cell.life.enter(NodePhase::Ready, "");
+    let guard = Authorizer::new(AuthorizerConfig {
+        state: Some(state),
+        lease: TIMEOUT,
+        ..AuthorizerConfig::default()
+    });
+    guard.renew_lease(Instant::now());
+    let cell = NodeContextCell::new(Arc::new(guard));
+    cell.lifecycle.enter(NodePhase::Ready, "");
     cell.set(node.shared.clone());
-    let caller =
-        Caller { standing: Standing::Certified(Name::User("ada".into())), ..Caller::default() };
-    let context = Context::of_caller(&MetadataMap::new(), Some(Arc::new(caller)));
-    (Calls::new(cell, node.shared.metrics.clone()), context)
+    let caller = Caller {
+        tls_status: TlsStatus::Verified(CertIdentity::User("ada".into())),
+        ..Caller::default()
+    };
+    let context = RequestContext::of_caller(&MetadataMap::new(), Some(Arc::new(caller)));
+    (Middleware::new(cell, node.shared.metrics.clone()), context)
 }
 
 #[test]

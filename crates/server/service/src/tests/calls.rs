@@ -23,9 +23,9 @@ impl Young {
     fn new() -> Self {
         let mut registry = Registry::default();
         let metrics = Arc::new(ServiceMetrics::register(&mut registry));
-        let cell = SharedCell::default();
-        let life = cell.life.clone();
-        let calls = Calls::new(cell.clone(), metrics);
+        let cell = NodeContextCell::default();
+        let life = cell.lifecycle.clone();
+        let calls = Middleware::new(cell.clone(), metrics);
         let flags = BTreeMap::from([(Key::DataDir, "nowhere".to_owned())]);
         let layers = Layers::new(flags, &Environment::from_pairs([]), None).expect("the layers");
         let config = resolve(&layers, 256 << 20).expect("a configuration").config;
@@ -93,10 +93,10 @@ fn a_node_that_drains_does_not_become_ready() {
 
 #[test]
 fn a_node_that_starts_says_what_it_waits_for_if_it_knows() {
-    let cell = SharedCell::default();
+    let cell = NodeContextCell::default();
     let said = || cell.open().err().expect("its storage is not open").message;
     assert_eq!(said(), "the node is starting");
-    cell.life.enter(NodePhase::Starting, "it opens its storage");
+    cell.lifecycle.enter(NodePhase::Starting, "it opens its storage");
     assert_eq!(said(), "the node is starting: it opens its storage");
 }
 
@@ -112,13 +112,13 @@ fn a_drain_sees_a_call_before_that_has_read_the_phase() {
         });
     });
     let began = std::time::Instant::now();
-    while life.calls() == 0 {
+    while life.in_flight() == 0 {
         assert!(began.elapsed() < Duration::from_secs(10), "it reads the phase without a count");
         std::thread::yield_now();
     }
     drop(held);
     call.join().expect("it is rejected");
-    assert_eq!(life.calls(), 0);
+    assert_eq!(life.in_flight(), 0);
 }
 
 #[test]
@@ -127,19 +127,19 @@ fn a_scan_is_counted_at_its_end_and_once() {
         node.put("key", vec![1]).await;
         let mut registry = Registry::default();
         let metrics = Arc::new(ServiceMetrics::register(&mut registry));
-        let cell = SharedCell::default();
+        let cell = NodeContextCell::default();
         cell.set(node.shared.clone());
-        let life = cell.life.clone();
-        let kv = KvService::new(Calls::new(cell, metrics));
+        let life = cell.lifecycle.clone();
+        let kv = KvService::new(Middleware::new(cell, metrics));
         let begin = async || {
             let scan = kv.scan(Request::new(ScanRequest::default())).await;
             scan.expect("it begins").into_inner()
         };
         let read = begin().await;
-        assert_eq!(life.calls(), 1, "a drain waits for it");
+        assert_eq!(life.in_flight(), 1, "a drain waits for it");
         assert_eq!(counted(&registry), Vec::<String>::new(), "it was not read yet");
         page(read).await;
-        assert_eq!(life.calls(), 0);
+        assert_eq!(life.in_flight(), 0);
         assert_eq!(counted(&registry), ["method=Scan code=OK level=linearizable 1"]);
         drop(begin().await);
         assert_eq!(

@@ -106,7 +106,7 @@ fn keys_are_answered_in_their_order_at_each_level_here_and_through_another_node(
         let (results, last) = read(&asked.kv, MultiGetRequest::default()).await;
         assert_eq!((results.len(), last.receipts.len()), (0, 0), "no keys are no error");
 
-        let too_far = Context { hops: HOPS_MAX, ..context("5S") };
+        let too_far = RequestContext { hops: HOPS_MAX, ..context("5S") };
         let far = asked.store().read_many(&too_far, None, keys(["key0"]), None);
         let (results, _, last) = whole(Box::pin(far.expect("it begins"))).await;
         let failure = results[0].failure.as_ref().expect("it goes no further");
@@ -177,7 +177,7 @@ fn a_reader_that_stands_still_holds_no_place_and_no_thread() {
             let (results, ..) = whole(unread.pop().expect("one of them")).await;
             assert_eq!(results.len(), order.len(), "it continues when it is read");
             drop(unread);
-            assert_eq!(node.shared.life.calls(), 0);
+            assert_eq!(node.shared.lifecycle.in_flight(), 0);
         }
         server.abort();
         asked.stop();
@@ -224,7 +224,7 @@ fn what_is_wrong_with_a_request_is_named_by_its_field() {
 }
 
 /// A key of each of two shards.
-fn one_of_each(shared: &Shared) -> [String; 2] {
+fn one_of_each(shared: &NodeContext) -> [String; 2] {
     let map = shared.map().expect("a map");
     let shards: Vec<u64> = map.shards().iter().map(|shard| shard.id).collect();
     let key_of = |shard: u64| {

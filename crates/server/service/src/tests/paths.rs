@@ -10,7 +10,7 @@ use quorate_proto::v1::{
     DeleteRequest, IncrementRequest, PipelineOperation, PipelineRequest, RouteHint,
 };
 use quorate_store::context::{HOPS, REQUEST_ID};
-use quorate_store::outcome::Subject;
+use quorate_store::outcome::OutcomeScope;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
@@ -20,7 +20,7 @@ use super::*;
 /// A request, and what a failure of it is about.
 #[derive(Clone, Debug)]
 pub struct Asked {
-    pub subject: Subject,
+    pub subject: OutcomeScope,
     pub request: Sent,
 }
 
@@ -37,7 +37,7 @@ pub enum Sent {
 pub fn one(operation: Operation) -> Asked {
     let session = match &operation {
         Operation::Get(_) => {
-            return Asked { subject: Subject::Read, request: Sent::Operation(operation) };
+            return Asked { subject: OutcomeScope::Read, request: Sent::Operation(operation) };
         }
         Operation::Put(put) => &put.session,
         Operation::Delete(delete) => &delete.session,
@@ -45,7 +45,7 @@ pub fn one(operation: Operation) -> Asked {
         Operation::Increment(increment) => &increment.session,
         Operation::Batch(batch) => &batch.session,
     };
-    let subject = if session.is_some() { Subject::Attempt } else { Subject::Write };
+    let subject = if session.is_some() { OutcomeScope::Attempt } else { OutcomeScope::Write };
     Asked { subject, request: Sent::Operation(operation) }
 }
 
@@ -92,7 +92,7 @@ pub fn writes(common: &Common) -> Vec<Asked> {
     let WriteSession { id: session_id, sequence, .. } = session();
     let Common { key, keyspace, route, required_features } = common.clone();
     let cancel = CancelRequest { key, session_id, sequence, keyspace, route, required_features };
-    all.push(Asked { subject: Subject::Attempt, request: Sent::Cancel(cancel) });
+    all.push(Asked { subject: OutcomeScope::Attempt, request: Sent::Cancel(cancel) });
     all
 }
 
@@ -110,7 +110,7 @@ pub fn session() -> WriteSession {
 
 pub fn session_born(millis: u64) -> WriteSession {
     let id = SessionId::from_parts(LogTime::from_millis(millis), 1, 1, rand::random());
-    let id = Bytes::copy_from_slice(&SESSION_KEY.seal(&id, &SESSION_KEY.client(None)));
+    let id = Bytes::copy_from_slice(&SESSION_KEY.sign(&id, &SESSION_KEY.client(None)));
     WriteSession { id, sequence: 1, answered_below: 1, last: false }
 }
 

@@ -347,8 +347,8 @@ fn writes_keep_their_order_while_the_map_changes() {
             ..put(1, "k", vec![1])
         };
         stream.send(vec![hurried]).await;
-        let life = &served.node.shared.life;
-        until("it waits for its leader", || life.calls() == 1).await;
+        let life = &served.node.shared.lifecycle;
+        until("it waits for its leader", || life.in_flight() == 1).await;
         served.node.shared.map.offer(Map::new(newer));
         stream.send(vec![put(2, "k", vec![2])]).await;
         let mut order = Vec::new();
@@ -375,7 +375,7 @@ fn each_operation_has_its_own_time() {
         // This write starts earlier, so only a shorter timeout lets another one fail before it.
         let mut earlier = served.stream().await;
         earlier.send(vec![put(1, "k", vec![1])]).await;
-        until("it waits for its leader", || served.node.shared.life.calls() >= 1).await;
+        until("it waits for its leader", || served.node.shared.lifecycle.in_flight() >= 1).await;
         let begun = std::time::Instant::now();
         stream.send(vec![hurried, put(2, "k", vec![1])]).await;
         let first = tokio::select! {
@@ -410,10 +410,10 @@ fn a_reader_that_stands_still_stalls_its_own_stream_only() {
                 ..get(id, keys[id as usize % 4])
             };
             stream.send((1..=200).map(patient).collect()).await;
-            let life = &served.node.shared.life;
+            let life = &served.node.shared.lifecycle;
             let reads = &served.node.shared.admission.reads;
             let calls = 190 * (slow.len() + 1);
-            until("its reads wait", || life.calls() >= calls && reads.in_flight() == 0).await;
+            until("its reads wait", || life.in_flight() >= calls && reads.in_flight() == 0).await;
             slow.push(stream);
         }
         let mut other = served.stream().await;
@@ -441,7 +441,7 @@ fn answers_beyond_the_nodes_budget_lose_their_values() {
         node.put("large", vec![7; 100_000]).await;
         let answers = Arc::new(TestBudget::default());
         answers.limit.store(50_000, Ordering::SeqCst);
-        let kv = changed(&node, |shared| shared.answers = answers.clone());
+        let kv = changed(&node, |shared| shared.response_budget = answers.clone());
         let served = Served::of(Node { kv, ..node }).await;
         let mut stream = served.stream().await;
         let replace = PutRequest {
@@ -479,7 +479,7 @@ fn short_answers_need_no_room_in_the_nodes_budget() {
     run(|node| async {
         let answers = Arc::new(TestBudget::default());
         answers.limit.store(0, Ordering::SeqCst);
-        let kv = changed(&node, |shared| shared.answers = answers);
+        let kv = changed(&node, |shared| shared.response_budget = answers);
         let served = Served::of(Node { kv, ..node }).await;
         let mut stream = served.stream().await;
         stream.send((1..=200).map(|id| put(id, "k", vec![1])).collect()).await;
@@ -500,10 +500,10 @@ fn a_node_that_goes_down_asks_for_the_end_of_streams_and_answers_what_came() {
         let mut stream = served.stream().await;
         stream.send(vec![put(1, "k", vec![1])]).await;
         stream.answers(1).await;
-        let life = &served.node.shared.life;
-        assert_eq!(life.calls(), 0, "a drain waits for operations, not for streams");
+        let life = &served.node.shared.lifecycle;
+        assert_eq!(life.in_flight(), 0, "a drain waits for operations, not for streams");
         life.enter(NodePhase::Draining, "");
-        life.refuse();
+        life.start_rejecting();
         let frame = stream.message().await.expect("a frame").expect("the stream lasts");
         assert!(frame.ending, "{frame:?}");
         // What was on its way then is refused, so that it can be done elsewhere.
@@ -525,10 +525,10 @@ fn what_a_client_that_left_had_asked_for_is_dropped() {
         let shard = served.node.shared.engine.shards().get(GroupId(1)).expect("its shard");
         shard.set_damaged("for this test");
         stream.send((1..=10).map(|id| put(id, "k", vec![1])).collect()).await;
-        let life = served.node.shared.life.clone();
-        until("they are under way", || life.calls() >= 1).await;
+        let life = served.node.shared.lifecycle.clone();
+        until("they are under way", || life.in_flight() >= 1).await;
         drop(stream);
-        until("they are dropped", || life.calls() == 0).await;
+        until("they are dropped", || life.in_flight() == 0).await;
         served.stop();
     });
 }

@@ -16,7 +16,7 @@ use quorate_proto::v1::{
 };
 use quorate_raft::{Envelope, Index, Message};
 use quorate_storage::{DiskLevel, Space};
-use quorate_store::outcome::Subject;
+use quorate_store::outcome::OutcomeScope;
 use tonic::Code;
 
 use super::paths::{
@@ -134,9 +134,9 @@ impl Table {
         let ended = each.map(async |(way, asked)| (way, asked, way.ask(asked, timeout).await));
         for (way, asked, ended) in join_all(ended).await {
             let expected = match asked.subject {
-                Subject::Read => Outcome::Unspecified,
-                Subject::Write => outcomes[0],
-                Subject::Attempt => outcomes[1],
+                OutcomeScope::Read => Outcome::Unspecified,
+                OutcomeScope::Write => outcomes[0],
+                OutcomeScope::Attempt => outcomes[1],
             };
             let is_true = match &ended {
                 Ended::Failed(failure) => is(failure, reason, code, expected),
@@ -197,15 +197,15 @@ async fn whole_nodes(table: &mut Table, asked: &Node) {
     let node = Node::of_shards(1, vec![holder("")], SHARDS, |_| {});
     let everything = everything(&common("key"));
     let without_storage = |phase, detail: &str| {
-        let cell = SharedCell::default();
-        cell.life.enter(phase, detail);
-        KvService::new(Calls::new(cell, node.shared.metrics.clone()))
+        let cell = NodeContextCell::default();
+        cell.lifecycle.enter(phase, detail);
+        KvService::new(Middleware::new(cell, node.shared.metrics.clone()))
     };
     let in_phase = |phase| {
         changed(&node, |shared| {
-            shared.life.enter(phase, "");
+            shared.lifecycle.enter(phase, "");
             if phase == NodePhase::Draining {
-                shared.life.refuse();
+                shared.lifecycle.start_rejecting();
             }
         })
     };
@@ -226,7 +226,7 @@ async fn whole_nodes(table: &mut Table, asked: &Node) {
     let full = changed(&node, |shared| shared.budget = Arc::new(DeltaBudget::new(0)));
     let paths = paths::all(&full, asked).await;
     table.at("behind the checkpoints", &paths, Reason::Overloaded, &writes).await;
-    let left_alone = changed(&node, |shared| shared.departs = Box::new(|_| true));
+    let left_alone = changed(&node, |shared| shared.is_draining = Box::new(|_| true));
     let paths = paths::all(&left_alone, asked).await;
     table.at("while its quorum goes down", &paths, Reason::NoQuorum, &writes).await;
     let low = changed(&node, |shared| set_disk(shared, DiskLevel::Low));
@@ -248,13 +248,13 @@ async fn whole_nodes(table: &mut Table, asked: &Node) {
 }
 
 /// Makes the node see so much free space, of a disk of 1 GiB, that its level is `level`.
-fn set_disk(shared: &Shared, level: DiskLevel) {
+fn set_disk(shared: &NodeContext, level: DiskLevel) {
     let free = match level {
         DiskLevel::Ok => 1 << 30,
         DiskLevel::Low => 200 << 20,
         DiskLevel::Critical => 1 << 20,
     };
-    assert_eq!(shared.disk.look(Space { total: 1 << 30, free }, 0), level);
+    assert_eq!(shared.disk.update(Space { total: 1 << 30, free }, 0), level);
 }
 
 fn put(key: &'static str, value: Vec<u8>) -> PutRequest {
@@ -360,7 +360,7 @@ async fn reads(table: &mut Table, asked: &Node) {
     let scan = |page_token: &'static [u8]| {
         let page_token = Bytes::from_static(page_token);
         let request = Sent::Scan(ScanRequest { page_token, ..ScanRequest::default() });
-        [Asked { subject: Subject::Read, request }]
+        [Asked { subject: OutcomeScope::Read, request }]
     };
     table.at("after no page", &paths, Reason::BadPageToken, &scan(b"no token")).await;
 
@@ -451,7 +451,7 @@ impl Outbox for Voters {
 }
 
 /// A node that leads with them.
-async fn leading(voters: &Arc<Voters>, change: impl FnOnce(&mut Parts)) -> Node {
+async fn leading(voters: &Arc<Voters>, change: impl FnOnce(&mut EngineOptions)) -> Node {
     let holders = (1..=3).map(|id| MapNode { id, ..MapNode::default() }).collect();
     let node = Node::with(1, holders, |parts| {
         parts.outbox = voters.clone();

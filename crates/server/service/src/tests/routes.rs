@@ -32,7 +32,11 @@ fn a_node_hears_of_newer_maps_from_its_callers() {
         ] {
             let asked = format!("{request:?}");
             node.kv.get(request).await.expect("no epoch of a map is a reason to refuse");
-            assert_eq!(node.shared.map.newer_one().now_or_never().is_some(), newer, "{asked}");
+            assert_eq!(
+                node.shared.map.newer_epoch_observed().now_or_never().is_some(),
+                newer,
+                "{asked}"
+            );
         }
         node.stop();
     });
@@ -96,7 +100,7 @@ fn a_call_that_is_passed_on_keeps_its_id_its_trace_and_its_time() {
         for (name, value) in [(REQUEST_ID, "mine"), (TRACEPARENT, trace), (HOPS, "1")] {
             assert_eq!(arrived.get(name).expect(name), value);
         }
-        let left = Context::of(&arrived).remaining();
+        let left = RequestContext::of(&arrived).remaining();
         assert!(left > Duration::from_secs(6) && left < Duration::from_secs(20), "{left:?}");
         server.abort();
         asked.stop();

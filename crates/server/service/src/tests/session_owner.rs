@@ -2,14 +2,14 @@
 
 use quorate_auth::Caller;
 use quorate_proto::v1::{AuthMode, AuthState, CancelRequest, User};
-use quorate_tls::{Name, Standing};
+use quorate_tls::{CertIdentity, TlsStatus};
 
 use super::*;
 
 fn request_of<T>(user: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    let standing = Standing::Certified(Name::User(user.into()));
-    request.extensions_mut().insert(Arc::new(Caller { standing, ..Caller::default() }));
+    let standing = TlsStatus::Verified(CertIdentity::User(user.into()));
+    request.extensions_mut().insert(Arc::new(Caller { tls_status: standing, ..Caller::default() }));
     request
 }
 
@@ -20,13 +20,13 @@ fn enable_auth(node: &Node) {
         tag: format!("{name:16}").into(),
         ..User::default()
     });
-    let guard = node.kv.calls().guard();
-    guard.adopt(AuthState {
+    let guard = node.kv.middleware().guard();
+    guard.install_state(AuthState {
         users: users.into(),
         mode: AuthMode::Enabled.into(),
         ..Default::default()
     });
-    guard.confirm(std::time::Instant::now() + Duration::from_secs(3_600));
+    guard.renew_lease(std::time::Instant::now() + Duration::from_secs(3_600));
 }
 
 #[test]

@@ -21,7 +21,7 @@ fn for_shard(shard: u64) -> OpenSessionRequest {
 fn others_differ(node: &Node, by_ms: i64) {
     let now = Clock.moment();
     for other in [2, 3] {
-        node.shared.clocks.note(NodeId(other), now.wall_ms.saturating_add_signed(by_ms), now);
+        node.shared.clocks.record(NodeId(other), now.wall_ms.saturating_add_signed(by_ms), now);
     }
 }
 
@@ -140,7 +140,7 @@ fn an_id_names_the_client_that_it_was_opened_for() {
             let kv = node.kv.clone();
             async move {
                 let id = kv.open_session(request).await.expect("a session").into_inner().session_id;
-                let (_, client) = SESSION_KEY.open(&id).expect("the node has given it");
+                let (_, client) = SESSION_KEY.verify(&id).expect("the node has given it");
                 assert_eq!(client, SESSION_KEY.client(address));
                 client
             }

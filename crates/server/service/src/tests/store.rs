@@ -18,7 +18,7 @@ fn the_store_proposes_reads_and_scans_with_or_without_a_local_replica() {
         };
         // The large value is forwarded in a separate RPC, the small one in a Pipeline.
         for (node, bytes, sum) in [(&leader, 1, 2), (&gateway, 2, 4), (&gateway, 200_000, 6)] {
-            let (store, context) = (node.store(), Context::internal());
+            let (store, context) = (node.store(), RequestContext::internal());
             let put = operation("a", Kind::Put(vec![1; bytes].into()));
             let command = WriteCommand::batch(vec![put, operation("n", Kind::Increment(2))]);
             let output = store.propose(&context, command).await;

@@ -15,10 +15,10 @@ async fn ask(
     (shard, to_node_id): (u64, u64),
     hops: u32,
 ) -> Result<TransferLeaderResponse, Status> {
-    let mut cell = SharedCell::default();
-    cell.life = node.shared.life.clone();
+    let mut cell = NodeContextCell::default();
+    cell.lifecycle = node.shared.lifecycle.clone();
     cell.set(node.shared.clone());
-    let calls = Calls::new(cell.clone(), node.shared.metrics.clone());
+    let calls = Middleware::new(cell.clone(), node.shared.metrics.clone());
     let config = Arc::new(node.shared.config.clone());
     let service = ClusterService::new(
         calls,
@@ -43,13 +43,13 @@ fn the_leader_itself_answers_at_once_and_keeps_what_was_asked_for() {
         node.put("key", vec![1]).await;
         let term = node.shared.engine.shards().get(GroupId(1)).expect("it is here").leadership();
         let term = term.term;
-        assert!(!node.shared.transfers.keeps(GroupId(1), term));
+        assert!(!node.shared.pinned_leaders.is_pinned(GroupId(1), term));
         for to in [1, 0] {
             let answer = ask(&node, (1, to), HOPS_MAX).await.expect("it leads");
             assert_eq!((answer.leader_node_id, answer.term), (1, term.0));
         }
-        assert!(node.shared.transfers.keeps(GroupId(1), term));
-        assert!(!node.shared.transfers.keeps(GroupId(1), Term(term.0 + 1)));
+        assert!(node.shared.pinned_leaders.is_pinned(GroupId(1), term));
+        assert!(!node.shared.pinned_leaders.is_pinned(GroupId(1), Term(term.0 + 1)));
         node.stop();
     });
 }
@@ -68,7 +68,7 @@ fn a_transfer_that_cannot_be_is_refused_with_its_reason() {
             assert_eq!((failure.reason(), &*failure.field), (Reason::BadRequest, field));
             assert!(failure.message.contains(part), "{failure:?}");
         }
-        node.shared.life.enter(NodePhase::Starting, "it opens its storage");
+        node.shared.lifecycle.enter(NodePhase::Starting, "it opens its storage");
         let status = ask(&node, (1, 1), 0).await.expect_err("it starts");
         assert_eq!(failure(&status).reason(), Reason::Starting);
         node.stop();

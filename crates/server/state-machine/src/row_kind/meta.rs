@@ -6,7 +6,7 @@ use quorate_storage::{Destination, RowKey, RowKind};
 
 use super::{LoadFrom, RowPolicy, ShardState};
 use crate::codec::RowReader;
-use crate::error::Damaged;
+use crate::error::DecodeError;
 
 const FORMAT: u8 = 1;
 
@@ -21,7 +21,7 @@ impl RowPolicy for MetaRows {
         Some(LoadFrom::Store)
     }
 
-    fn load(&self, state: &mut ShardState, key: &RowKey, row: Bytes) -> Result<(), Damaged> {
+    fn load(&self, state: &mut ShardState, key: &RowKey, row: Bytes) -> Result<(), DecodeError> {
         if *key == Seal::key() {
             state.seal = Some(Seal::decode(row)?);
         }
@@ -58,7 +58,7 @@ impl Seal {
     ///
     /// # Errors
     /// The row is corrupt.
-    pub fn decode(row: Bytes) -> Result<Self, Damaged> {
+    pub fn decode(row: Bytes) -> Result<Self, DecodeError> {
         let mut reader = RowReader::new(row, "the seal of a shard");
         if reader.u8()? != FORMAT {
             return Err(reader.damaged("its format is not 1"));

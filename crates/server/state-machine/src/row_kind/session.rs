@@ -8,7 +8,7 @@ use quorate_storage::{Destination, RowKey};
 
 use super::{LoadFrom, ParentRow, Row, RowPolicy, ShardState};
 use crate::cached_response::{CachedOutcome, CachedResponse, decode_response_key, response_key};
-use crate::error::Damaged;
+use crate::error::DecodeError;
 use crate::session_id::SessionId;
 
 pub(super) struct SessionRows;
@@ -24,7 +24,7 @@ impl RowPolicy for SessionRows {
     ///   is valid for the other write. Its retries then report an unknown outcome.
     /// - Limits drop nothing. A session or table over its limit keeps all its responses, and
     ///   accepts no new sequences until it is below the limit again.
-    fn merge(&self, rows: &[ParentRow<'_>], merged: &mut Vec<Row>) -> Result<(), Damaged> {
+    fn merge(&self, rows: &[ParentRow<'_>], merged: &mut Vec<Row>) -> Result<(), DecodeError> {
         for session in rows.chunk_by(|a, b| session_of(a.key) == session_of(b.key)) {
             let rows = session.iter().map(ParentRow::to_row);
             // Requests are waiting, so skip decoding in the common case of a single source.
@@ -44,7 +44,7 @@ impl RowPolicy for SessionRows {
         Some(LoadFrom::InheritedOrStore)
     }
 
-    fn load(&self, state: &mut ShardState, key: &RowKey, row: Bytes) -> Result<(), Damaged> {
+    fn load(&self, state: &mut ShardState, key: &RowKey, row: Bytes) -> Result<(), DecodeError> {
         state.sessions.load_row(key, row)
     }
 }
@@ -56,7 +56,7 @@ fn session_of(key: &RowKey) -> Option<&[u8]> {
 /// Merges one session's rows from two parents, and returns them by sequence.
 fn merge_session(
     rows: impl Iterator<Item = Row>,
-) -> Result<BTreeMap<u64, CachedResponse>, Damaged> {
+) -> Result<BTreeMap<u64, CachedResponse>, DecodeError> {
     let mut session = BTreeMap::new();
     for (key, row) in rows {
         let ((_, sequence), row) = (decode_response_key(&key)?, CachedResponse::decode(row)?);
@@ -80,7 +80,7 @@ fn merge_session(
 
 /// A redacted description of a cached response, for log inspection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Remembered {
+pub enum ResponseSummary {
     /// The write was applied.
     Applied {
         /// The index of its entry. Later entries with the same sequence are retries.
@@ -88,19 +88,19 @@ pub enum Remembered {
     },
     /// A condition failed, and nothing was changed.
     ConditionFalse {
-        /// As in [`Remembered::Applied`].
+        /// As in [`ResponseSummary::Applied`].
         index: u64,
     },
     /// An increment found a non-numeric value or would have overflowed.
     NotANumber,
     /// The write was cancelled before it arrived.
-    Barred,
+    Cancelled,
 }
 
-impl Remembered {
+impl ResponseSummary {
     /// Returns the key of the row that caches the response to a sequence.
     #[must_use]
-    pub fn row_of(session: &SessionId, sequence: u64) -> RowKey {
+    pub fn row_key(session: &SessionId, sequence: u64) -> RowKey {
         response_key(session, sequence)
     }
 
@@ -108,12 +108,12 @@ impl Remembered {
     ///
     /// # Errors
     /// The row is corrupt.
-    pub fn read(row: Bytes) -> Result<Remembered, Damaged> {
+    pub fn read(row: Bytes) -> Result<ResponseSummary, DecodeError> {
         Ok(match CachedResponse::decode(row)?.stored {
             CachedOutcome::Completed(done) if done.applied => Self::Applied { index: done.index },
             CachedOutcome::Completed(done) => Self::ConditionFalse { index: done.index },
             CachedOutcome::NotANumber(_) => Self::NotANumber,
-            CachedOutcome::Cancelled => Self::Barred,
+            CachedOutcome::Cancelled => Self::Cancelled,
         })
     }
 }

@@ -15,8 +15,8 @@ use quorate_raft::{Entry, EntryKind, Index, Term};
 use quorate_storage::RowKind;
 
 use crate::{
-    Applied, ApplyError, ClientTag, LogTime, MemoryRows, Ownership, SessionId, SessionLimits,
-    StateMachine, WriteAnswer,
+    AppliedEntry, ApplyError, ClientTag, CommandResponse, LogTime, MemoryRows, Ownership,
+    SessionId, SessionLimits, StateMachine,
 };
 
 /// The log time at which tests begin, in milliseconds.
@@ -163,18 +163,18 @@ impl Shard {
         Self { machine, rows: MemoryRows::default(), index: 0, now_ms: START_MS }
     }
 
-    pub fn try_apply(&mut self, command: &Command) -> Result<WriteAnswer, ApplyError> {
+    pub fn try_apply(&mut self, command: &Command) -> Result<CommandResponse, ApplyError> {
         self.index += 1;
         let entry = entry(self.index, self.now_ms, command);
         let applied = self.machine.apply_entry(&entry, &mut self.rows)?;
         assert_eq!(self.machine, self.reloaded(), "after {command:?}");
         match applied {
-            Applied::Command(response) => Ok(response),
+            AppliedEntry::Command(response) => Ok(response),
             other => panic!("a command applied as {other:?}"),
         }
     }
 
-    pub fn apply(&mut self, command: &Command) -> WriteAnswer {
+    pub fn apply(&mut self, command: &Command) -> CommandResponse {
         self.try_apply(command).unwrap()
     }
 

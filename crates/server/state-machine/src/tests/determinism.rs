@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use quorate_storage::{RowKey, RowKind, StorageError};
 
 use super::build::{OWNERSHIP, SMALL, START_MS, Step, log};
-use crate::{Applied, MemoryRows, RowTransaction, StateMachine, WriteAnswer};
+use crate::{AppliedEntry, CommandResponse, MemoryRows, RowTransaction, StateMachine};
 
 /// Rows whose changes reach the base only when a batch of entries is done.
 struct Batched {
@@ -57,7 +57,7 @@ fn load(rows: &MemoryRows) -> StateMachine {
 
 /// Applies the log in batches of these lengths, cyclically; after a batch with `true` the replica
 /// restarts from its rows.
-fn replay(steps: &[Step], batches: &[(usize, bool)]) -> (MemoryRows, Vec<Option<WriteAnswer>>) {
+fn replay(steps: &[Step], batches: &[(usize, bool)]) -> (MemoryRows, Vec<Option<CommandResponse>>) {
     let mut rows = Batched { base: MemoryRows::default(), pending: BTreeMap::new() };
     let mut machine = load(&rows.base);
     let mut answers = Vec::new();
@@ -68,8 +68,8 @@ fn replay(steps: &[Step], batches: &[(usize, bool)]) -> (MemoryRows, Vec<Option<
         now_ms += step.after_ms;
         let entry = step.entry(at as u64 + 1, now_ms);
         answers.push(match machine.apply_entry(&entry, &mut rows).unwrap() {
-            Applied::Command(response) => Some(response),
-            Applied::Noop | Applied::Membership(_) => None,
+            AppliedEntry::Command(response) => Some(response),
+            AppliedEntry::Noop | AppliedEntry::Membership(_) => None,
         });
         left -= 1;
         if left == 0 {

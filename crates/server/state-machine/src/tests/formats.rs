@@ -12,7 +12,7 @@ use super::build::{
     value, when, within,
 };
 use crate::{
-    Done, LogTime, NotANumber, OperationResult, Previous, ReadValue,
+    LogTime, NotANumber, OperationResult, PreviousValue, ReadValue, WriteResult,
     cached_response::{
         CachedOutcome, CachedResponse, Fingerprint, decode_response_key, response_key,
     },
@@ -28,7 +28,7 @@ fn golden(fingerprint: Fingerprint) -> CachedResponse {
         revision: 300,
         create_revision: 2,
         log_time: LogTime(9),
-        previous: Some(Previous {
+        previous: Some(PreviousValue {
             value: Some(Bytes::from_static(b"old")),
             revision: 200,
             create_revision: 2,
@@ -54,7 +54,8 @@ fn golden(fingerprint: Fingerprint) -> CachedResponse {
         ..OperationResult::default()
     };
     let results = vec![put, number, get];
-    let done = Done { applied: true, replayed: true, index: 300, log_time: LogTime(9), results };
+    let done =
+        WriteResult { applied: true, replayed: true, index: 300, log_time: LogTime(9), results };
     CachedResponse {
         last: true,
         fingerprint,

@@ -16,7 +16,8 @@ use quorate_storage::RowKind;
 
 use super::build::{START_MS, command, entry, put, write};
 use crate::{
-    Applied, ApplyError, Map, MemoryRows, Refusal, StateMachine, WriteAnswer, map_rules, voters_of,
+    AppliedEntry, ApplyError, CommandResponse, Map, MemoryRows, Rejection, StateMachine, map_rules,
+    voters_of,
 };
 
 const LEARNER: i32 = MapReplicaRole::Learner as i32;
@@ -102,19 +103,19 @@ impl Meta {
         }
     }
 
-    fn apply(&mut self, command: &Command) -> WriteAnswer {
+    fn apply(&mut self, command: &Command) -> CommandResponse {
         self.index += 1;
         let entry = entry(self.index, START_MS, command);
         let applied = self.machine.apply_entry(&entry, &mut self.rows).unwrap();
         let reloaded = StateMachine::load_meta(self.rows.of_kind(RowKind::Meta)).unwrap();
         assert_eq!(self.machine, reloaded);
         match applied {
-            Applied::Command(response) => response,
+            AppliedEntry::Command(response) => response,
             other => panic!("{other:?}"),
         }
     }
 
-    fn change(&mut self, expected_epoch: u64, map: &ClusterMap) -> WriteAnswer {
+    fn change(&mut self, expected_epoch: u64, map: &ClusterMap) -> CommandResponse {
         let change = ChangeMap { expected_epoch, map: Some(map.clone()), changes: Vec::new() };
         self.apply(&Command { shard: 0, shard_epoch: 0, ..command(Action::ChangeMap(change)) })
     }
@@ -125,14 +126,14 @@ fn a_map_is_replaced_only_at_the_expected_epoch() {
     let mut meta = Meta::new();
     assert!(meta.machine.map().is_none());
     let first = first_map();
-    assert_eq!(meta.change(1, &first), WriteAnswer::MapConflict { epoch: 0 });
-    assert_eq!(meta.change(0, &first), WriteAnswer::MapChanged { epoch: 1 });
+    assert_eq!(meta.change(1, &first), CommandResponse::MapConflict { epoch: 0 });
+    assert_eq!(meta.change(0, &first), CommandResponse::MapChanged { epoch: 1 });
     assert_eq!(meta.machine.map().unwrap().as_ref(), &first);
     // The proposal of a second leader that also saw no map.
-    assert_eq!(meta.change(0, &first), WriteAnswer::MapConflict { epoch: 1 });
+    assert_eq!(meta.change(0, &first), CommandResponse::MapConflict { epoch: 1 });
     let second = split_map(&first);
-    assert_eq!(meta.change(1, &second), WriteAnswer::MapChanged { epoch: 2 });
-    assert_eq!(meta.change(1, &second), WriteAnswer::MapConflict { epoch: 2 });
+    assert_eq!(meta.change(1, &second), CommandResponse::MapChanged { epoch: 2 });
+    assert_eq!(meta.change(1, &second), CommandResponse::MapConflict { epoch: 2 });
     assert_eq!(meta.machine.map().unwrap().as_ref(), &second);
 }
 
@@ -155,7 +156,7 @@ fn a_change_writes_only_the_rows_that_differ() {
     let gone = merged.shards.remove(2);
     merged.shards[1].last = gone.last;
     merged.shards[1].epoch += 1;
-    assert_eq!(meta.change(2, &merged), WriteAnswer::MapChanged { epoch: 3 });
+    assert_eq!(meta.change(2, &merged), CommandResponse::MapChanged { epoch: 3 });
     assert_eq!(meta.rows.of_kind(RowKind::Meta).count(), 1 + 3 + 4);
 }
 
@@ -204,7 +205,7 @@ fn the_bytes_of_a_map_are_fixed() {
     let shard = "0801 19ffffffffffffffff 2001 2a0408021001";
 
     let mut meta = Meta::new();
-    assert_eq!(meta.change(0, &map), WriteAnswer::MapChanged { epoch: 1 });
+    assert_eq!(meta.change(0, &map), CommandResponse::MapChanged { epoch: 1 });
     let rows: Vec<(String, String)> = (meta.rows.of_kind(RowKind::Meta).map(Result::unwrap))
         .map(|(key, row)| (hex::encode(key.as_bytes()), hex::encode(row)))
         .collect();
@@ -227,7 +228,7 @@ fn a_map_that_breaks_a_rule_is_never_committed() {
     let mut meta = Meta::new();
     let mut gap = first_map();
     gap.shards[2].first += 1;
-    assert!(matches!(meta.change(0, &gap), WriteAnswer::Refused(Refusal::BadMap { .. })));
+    assert!(matches!(meta.change(0, &gap), CommandResponse::Rejected(Rejection::BadMap { .. })));
     assert!(meta.machine.map().is_none());
     assert_eq!(meta.rows, MemoryRows::default());
 }
@@ -279,7 +280,10 @@ fn states_roles_and_second_parents_are_kept_and_never_proposed() {
         assert!(broken.contains(sentence), "{broken:?} does not say {sentence:?}");
         let mut meta = Meta::new();
         let refused = meta.change(0, &map);
-        assert!(matches!(refused, WriteAnswer::Refused(Refusal::BadMap { .. })), "{refused:?}");
+        assert!(
+            matches!(refused, CommandResponse::Rejected(Rejection::BadMap { .. })),
+            "{refused:?}"
+        );
         // Rows that a newer version wrote are read, and nothing in them is lost.
         let rows = crate::map_state::rows_of_map(&map).into_iter().map(Ok);
         let loaded = StateMachine::load_meta(rows).unwrap();
@@ -322,7 +326,7 @@ fn a_newer_map_with_learners_is_valid_and_they_are_no_voters() {
 #[test]
 fn the_meta_group_owns_no_keys() {
     let response = Meta::new().apply(&write(vec![put("k", "v")]));
-    assert!(matches!(response, WriteAnswer::Refused(Refusal::WrongShard { .. })));
+    assert!(matches!(response, CommandResponse::Rejected(Rejection::WrongShard { .. })));
 }
 
 #[test]
@@ -480,10 +484,10 @@ proptest! {
     fn a_chain_of_splits_is_kept_and_reloaded(count in 1..12usize) {
         let mut meta = Meta::new();
         let mut map = first_map();
-        prop_assert_eq!(meta.change(0, &map), WriteAnswer::MapChanged { epoch: 1 });
+        prop_assert_eq!(meta.change(0, &map), CommandResponse::MapChanged { epoch: 1 });
         for _ in 0..count {
             let next = split_map(&map);
-            let changed = WriteAnswer::MapChanged { epoch: next.epoch };
+            let changed = CommandResponse::MapChanged { epoch: next.epoch };
             prop_assert_eq!(meta.change(map.epoch, &next), changed);
             map = next;
         }

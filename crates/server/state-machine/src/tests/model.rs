@@ -10,8 +10,9 @@ use quorate_proto::{
 
 use super::build::{OWNERSHIP, START_MS};
 use crate::{
-    Done, Full, LogTime, NotANumber, OperationResult, Previous, ReadValue, Refusal, SessionId,
-    SessionLimits, WriteAnswer, operation::increment::parse_number,
+    CommandResponse, LogTime, NotANumber, OperationResult, PreviousValue, ReadValue, Rejection,
+    SessionId, SessionLimitExceeded, SessionLimits, WriteResult,
+    operation::increment::parse_number,
 };
 
 #[derive(Clone, Debug)]
@@ -28,7 +29,7 @@ struct Said {
     sequence: u64,
     /// Of whichever level the command was: to compare by the contents is the rule of both.
     hash: [u8; 16],
-    response: WriteAnswer,
+    response: CommandResponse,
     /// Forgotten because the client reported it as answered.
     gone: bool,
 }
@@ -58,15 +59,16 @@ impl Model {
     }
 
     /// The answer to a command, with the sentences of WRONG_SHARD left empty.
-    pub fn apply(&mut self, command: &Command) -> WriteAnswer {
-        let wrong_shard = WriteAnswer::Refused(Refusal::WrongShard { detail: String::new() });
+    pub fn apply(&mut self, command: &Command) -> CommandResponse {
+        let wrong_shard =
+            CommandResponse::Rejected(Rejection::WrongShard { detail: String::new() });
         if command.shard != OWNERSHIP.shard {
             return wrong_shard;
         }
         let right_epoch = command.shard_epoch == OWNERSHIP.shard_epoch;
         let Some(session) = &command.session else {
             return match &command.action {
-                Some(Action::Cancel(_)) => WriteAnswer::Refused(Refusal::Malformed {
+                Some(Action::Cancel(_)) => CommandResponse::Rejected(Rejection::Malformed {
                     detail: "a Cancel names no session".to_owned(),
                 }),
                 _ if !right_epoch => wrong_shard,
@@ -82,12 +84,12 @@ impl Model {
         };
         match self.lookup(id, session.sequence, hash) {
             // A decision, remembered like any other answer.
-            Some(response @ WriteAnswer::Refused(Refusal::NotANumber(_))) => {
+            Some(response @ CommandResponse::Rejected(Rejection::NotANumber(_))) => {
                 self.forget(id, floor);
                 response
             }
-            Some(WriteAnswer::Refused(_)) if !right_epoch => wrong_shard,
-            Some(refused @ WriteAnswer::Refused(_)) => refused,
+            Some(CommandResponse::Rejected(_)) if !right_epoch => wrong_shard,
+            Some(refused @ CommandResponse::Rejected(_)) => refused,
             Some(response) => {
                 self.forget(id, floor);
                 response
@@ -97,12 +99,13 @@ impl Model {
                 let kept =
                     |said: &&Said| said.session == id && !said.gone && said.sequence >= floor;
                 if self.said.iter().filter(kept).count() >= self.limits.unanswered_max {
-                    let full = Full::Session { sequences: self.limits.unanswered_max };
-                    return WriteAnswer::Refused(Refusal::SessionsFull(full));
+                    let full =
+                        SessionLimitExceeded::Session { sequences: self.limits.unanswered_max };
+                    return CommandResponse::Rejected(Rejection::SessionsFull(full));
                 }
                 let response = match &command.action {
                     Some(Action::Write(write)) => self.write(&write.operations),
-                    _ => WriteAnswer::Barred,
+                    _ => CommandResponse::Cancelled,
                 };
                 let remembered = remembered(response.clone());
                 if session.last {
@@ -126,35 +129,40 @@ impl Model {
     }
 
     /// The answer to a session's sequence that needs no new decision.
-    fn lookup(&self, id: SessionId, sequence: u64, hash: Option<[u8; 16]>) -> Option<WriteAnswer> {
+    fn lookup(
+        &self,
+        id: SessionId,
+        sequence: u64,
+        hash: Option<[u8; 16]>,
+    ) -> Option<CommandResponse> {
         let log_time = LogTime::from_millis(self.now_ms);
-        let born_ms = id.birth().millis();
-        let refused = |rejection| Some(WriteAnswer::Refused(rejection));
+        let born_ms = id.created_at().millis();
+        let refused = |rejection| Some(CommandResponse::Rejected(rejection));
         if born_ms > self.now_ms + self.limits.future_ms {
-            return refused(Refusal::SessionFromFuture { log_time });
+            return refused(Rejection::SessionFromFuture { log_time });
         }
         if born_ms + self.limits.ttl_ms <= self.now_ms {
-            return refused(Refusal::SessionExpired { log_time });
+            return refused(Rejection::SessionExpired { log_time });
         }
         if sequence == 0 {
-            return refused(Refusal::SequencePast { sequence, answered_below: 1 });
+            return refused(Rejection::SequencePast { sequence, answered_below: 1 });
         }
         let same = |said: &&Said| (said.session, said.sequence, said.gone) == (id, sequence, false);
         if let Some(said) = self.said.iter().find(same) {
             return match hash {
-                Some(_) if said.response == WriteAnswer::Barred => {
-                    refused(Refusal::SequenceBarred { sequence })
+                Some(_) if said.response == CommandResponse::Cancelled => {
+                    refused(Rejection::SequenceCancelled { sequence })
                 }
-                Some(hash) if hash != said.hash => refused(Refusal::SequenceReused { sequence }),
+                Some(hash) if hash != said.hash => refused(Rejection::SequenceReused { sequence }),
                 _ => Some(said.response.clone()),
             };
         }
         if self.ended.contains(&id) {
-            return refused(Refusal::SessionEnded { sequence });
+            return refused(Rejection::SessionEnded { sequence });
         }
         let floor = self.floors.get(&id).copied().unwrap_or(0);
         if sequence < floor {
-            return refused(Refusal::SequencePast { sequence, answered_below: floor });
+            return refused(Rejection::SequencePast { sequence, answered_below: floor });
         }
         None
     }
@@ -167,7 +175,7 @@ impl Model {
         }
     }
 
-    fn write(&mut self, operations: &[CommandOperation]) -> WriteAnswer {
+    fn write(&mut self, operations: &[CommandOperation]) -> CommandResponse {
         let before = self.cells.clone();
         let holds = |operation: &CommandOperation| {
             let cell = before.get(&operation.key[..]);
@@ -195,7 +203,7 @@ impl Model {
             };
             let is_get = matches!(operation.kind, Some(Kind::Get(_)));
             if let Some(cell) = cell.filter(|_| operation.return_previous && !is_get) {
-                result.previous = Some(Previous {
+                result.previous = Some(PreviousValue {
                     value: Some(cell.value.clone().into()),
                     revision: cell.revision,
                     create_revision: cell.create_revision,
@@ -207,14 +215,20 @@ impl Model {
             }
             if applied && let Err(overflow) = self.carry_out(operation, cell, &mut result) {
                 self.cells = before;
-                return WriteAnswer::Refused(Refusal::NotANumber(NotANumber {
+                return CommandResponse::Rejected(Rejection::NotANumber(NotANumber {
                     operation: at,
                     overflow,
                 }));
             }
             results.push(result);
         }
-        WriteAnswer::Done(Done { applied, replayed: false, index: self.index, log_time, results })
+        CommandResponse::Completed(WriteResult {
+            applied,
+            replayed: false,
+            index: self.index,
+            log_time,
+            results,
+        })
     }
 
     fn carry_out(
@@ -257,8 +271,8 @@ impl Model {
 }
 
 /// The remembered form of an answer.
-fn remembered(response: WriteAnswer) -> WriteAnswer {
-    let WriteAnswer::Done(mut done) = response else { return response };
+fn remembered(response: CommandResponse) -> CommandResponse {
+    let CommandResponse::Completed(mut done) = response else { return response };
     done.replayed = true;
     let mut room = 1_024;
     for result in &mut done.results {
@@ -272,5 +286,5 @@ fn remembered(response: WriteAnswer) -> WriteAnswer {
             }
         }
     }
-    WriteAnswer::Done(done)
+    CommandResponse::Completed(done)
 }

@@ -7,12 +7,12 @@ use super::{
     build::{SMALL, Shard, Step, log},
     model::Model,
 };
-use crate::{Record, Refusal, WriteAnswer};
+use crate::{CommandResponse, Record, Rejection};
 
-fn without_message(response: WriteAnswer) -> WriteAnswer {
+fn without_message(response: CommandResponse) -> CommandResponse {
     match response {
-        WriteAnswer::Refused(Refusal::WrongShard { .. }) => {
-            WriteAnswer::Refused(Refusal::WrongShard { detail: String::new() })
+        CommandResponse::Rejected(Rejection::WrongShard { .. }) => {
+            CommandResponse::Rejected(Rejection::WrongShard { detail: String::new() })
         }
         other => other,
     }

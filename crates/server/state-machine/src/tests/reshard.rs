@@ -6,12 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_raft::{GroupId, LogId, Membership, ReplicaId, Term};
 use quorate_storage::{
-    Database, DatabaseOptions, Offspring, RowKey, RowKind, ShardInit, ShardSpan, ShardStore,
+    Database, DatabaseOptions, ReshardCopy, RowKey, RowKind, ShardInit, ShardSpan, ShardStore,
 };
 
 use super::build::{Shard, put, write};
 use super::sessions::add_in;
-use crate::{Seal, SessionLimits, StateMachine, inherit_sessions, row_destination};
+use crate::{Seal, SessionLimits, StateMachine, inherited_rows, row_destination};
 
 fn init(group: u64, first: u64, last: u64) -> ShardInit {
     let (group, replica, membership) = (GroupId(group), ReplicaId(group), Membership::default());
@@ -19,7 +19,7 @@ fn init(group: u64, first: u64, last: u64) -> ShardInit {
         group,
         replica,
         membership,
-        range: ShardSpan::from_hashes(first, last),
+        span: ShardSpan::from_hashes(first, last),
         shard_epoch: 1,
     }
 }
@@ -38,7 +38,7 @@ fn reshard(
     online: bool,
 ) -> Vec<ShardStore> {
     let readers = parents.iter().map(ShardStore::reader).collect();
-    let mut copy = Offspring::start(database, readers, children, row_destination).unwrap();
+    let mut copy = ReshardCopy::start(database, readers, children, row_destination).unwrap();
     if online {
         copy.copy(|_| true).unwrap();
     }
@@ -48,15 +48,15 @@ fn reshard(
         assert_eq!(StateMachine::load(parent, None).unwrap().seal(), Some(seal));
     }
     while !copy.copy(|_| false).unwrap() {}
-    let inherited = inherit_sessions(copy.sessions()).unwrap();
+    let inherited = inherited_rows(copy.broadcast_rows()).unwrap();
     let children = copy.finish((seal.at, seal.log_time), &inherited, &Arc::default()).unwrap();
     for child in &children {
-        child.reader().audit().unwrap();
+        child.reader().verify().unwrap();
         let machine = StateMachine::load(child, None).unwrap();
         assert_eq!(machine, StateMachine::load(child, Some(&inherited)).unwrap());
         assert_eq!((machine.seal(), machine.sessions().unwrap().len()), (None, 1));
         let mut keys = child.rows(RowKind::User).unwrap().map(|row| row.unwrap().0);
-        assert!(keys.all(|key| child.header().range.contains(key.key())));
+        assert!(keys.all(|key| child.header().span.contains(key.key())));
     }
     children
 }
@@ -77,7 +77,7 @@ fn a_split_and_a_merge_restore_the_original_rows() {
 
         let halves = vec![init(2, 0, u64::MAX / 2), init(3, u64::MAX / 2 + 1, u64::MAX)];
         let halves = reshard(&database, vec![parent], halves, online);
-        assert!(halves.iter().all(|half| half.frontier().counts.keys > 0));
+        assert!(halves.iter().all(|half| half.applied_state().counts.keys > 0));
         let merged = reshard(&database, halves, vec![init(4, 0, u64::MAX)], online);
         assert_eq!(merged[0].digest(), digest);
     }
@@ -87,6 +87,6 @@ fn a_split_and_a_merge_restore_the_original_rows() {
 fn the_default_merge_prefers_the_first_parent() {
     let row = |key: &[u8], value| (RowKey::new(RowKind::Meta, 0, key), Bytes::from_static(value));
     let parents = [[row(b"b", b"1"), row(b"c", b"1")], [row(b"a", b"2"), row(b"b", b"2")]];
-    let merged = inherit_sessions(&parents.map(BTreeMap::from)).unwrap();
+    let merged = inherited_rows(&parents.map(BTreeMap::from)).unwrap();
     assert_eq!(merged, [row(b"a", b"2"), row(b"b", b"1"), row(b"c", b"1")]);
 }

@@ -6,7 +6,7 @@ use quorate_storage::RowKind;
 
 use super::build::*;
 use super::sessions::{add_in, done, rejection};
-use crate::{Full, Refusal, RowTransaction, Seal, SessionLimits, inherit_sessions};
+use crate::{Rejection, RowTransaction, Seal, SessionLimitExceeded, SessionLimits, inherited_rows};
 
 fn shard_after(commands: impl IntoIterator<Item = Command>) -> Shard {
     let mut shard = Shard::new(SMALL);
@@ -18,7 +18,7 @@ fn child_of(parents: &[&Shard]) -> Shard {
     let mut child = Shard::new(parents[0].machine.sessions().unwrap().limits());
     let of = |parent: &&Shard| parent.rows.of_kind(RowKind::Session).map(Result::unwrap).collect();
     let rows: Vec<_> = parents.iter().map(of).collect();
-    inherit_sessions(&rows)
+    inherited_rows(&rows)
         .unwrap()
         .iter()
         .for_each(|(key, row)| child.rows.put(key, row.to_vec()).unwrap());
@@ -43,7 +43,7 @@ fn no_entry_after_a_seal_changes_a_row() {
     for command in
         [write(vec![put("a", "b")]), add_in(1, 1), within(cancel(), session(0), 2, 2), seal]
     {
-        assert!(matches!(rejection(shard.apply(&command)), Refusal::WrongShard { .. }));
+        assert!(matches!(rejection(shard.apply(&command)), Rejection::WrongShard { .. }));
     }
     assert_eq!(shard.rows, rows);
 }
@@ -55,7 +55,7 @@ fn halves_that_are_merged_again_remember_each_write_once() {
     upper.apply(&add_in(2, 2));
     upper.apply(&add_in(3, 2));
     let mut merged = child_of(&[&lower, &upper]);
-    assert!(matches!(rejection(merged.apply(&add_in(1, 0))), Refusal::SequencePast { .. }));
+    assert!(matches!(rejection(merged.apply(&add_in(1, 0))), Rejection::SequencePast { .. }));
     assert!([2, 3].iter().all(|sequence| done(merged.apply(&add_in(*sequence, 0))).replayed));
 }
 
@@ -64,7 +64,7 @@ fn a_session_with_two_writes_of_one_sequence_ends_in_a_merge() {
     let other = within(write(vec![put("other", "x")]), session(0), 1, 0);
     let mut merged = child_of(&[&shard_after([add_in(1, 0)]), &shard_after([other.clone()])]);
     for command in [add_in(1, 0), other, within(cancel(), session(0), 1, 0), add_in(2, 0)] {
-        assert!(matches!(rejection(merged.apply(&command)), Refusal::SessionEnded { .. }));
+        assert!(matches!(rejection(merged.apply(&command)), Rejection::SessionEnded { .. }));
     }
 }
 
@@ -77,7 +77,7 @@ fn a_merge_keeps_more_unanswered_writes_than_one_shard_takes() {
     assert!(
         [1, 2, 1_030].iter().all(|sequence| done(merged.apply(&add_in(*sequence, 0))).replayed)
     );
-    let full = Refusal::SessionsFull(Full::Session { sequences: 1_024 });
+    let full = Rejection::SessionsFull(SessionLimitExceeded::Session { sequences: 1_024 });
     assert_eq!(rejection(merged.apply(&add_in(1_031, 7))), full);
     assert!(!done(merged.apply(&add_in(1_031, 8))).replayed);
 }

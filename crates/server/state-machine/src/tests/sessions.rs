@@ -1,26 +1,29 @@
 //! The rules of exactly-once sessions, one test each.
 
 use super::build::*;
-use crate::{Done, Full, LogTime, ReadValue, Refusal, WriteAnswer, sessions::SessionLimits};
+use crate::{
+    CommandResponse, LogTime, ReadValue, Rejection, SessionLimitExceeded, WriteResult,
+    sessions::SessionLimits,
+};
 
 const LIMITS: SessionLimits = SessionLimits::LEVEL_1;
 const TTL_MS: u64 = LIMITS.ttl_ms;
 
-pub(super) fn rejection(response: WriteAnswer) -> Refusal {
+pub(super) fn rejection(response: CommandResponse) -> Rejection {
     match response {
-        WriteAnswer::Refused(rejection) => rejection,
+        CommandResponse::Rejected(rejection) => rejection,
         other => panic!("not refused: {other:?}"),
     }
 }
 
-pub(super) fn done(response: WriteAnswer) -> Done {
+pub(super) fn done(response: CommandResponse) -> WriteResult {
     match response {
-        WriteAnswer::Done(done) => done,
+        CommandResponse::Completed(done) => done,
         other => panic!("not decided: {other:?}"),
     }
 }
 
-fn number(response: WriteAnswer) -> i64 {
+fn number(response: CommandResponse) -> i64 {
     done(response).results[0].number.unwrap()
 }
 
@@ -39,7 +42,7 @@ fn a_retried_write_is_answered_and_not_applied_again() {
     let first = done(shard.apply(&command));
     let rows = shard.rows.clone();
     for _ in 0..3 {
-        assert_eq!(done(shard.apply(&command)), Done { replayed: true, ..first.clone() });
+        assert_eq!(done(shard.apply(&command)), WriteResult { replayed: true, ..first.clone() });
     }
     assert_eq!(shard.rows, rows);
     assert_eq!(number(shard.apply(&add_in(2, 0))), 2);
@@ -85,7 +88,7 @@ fn a_repeated_batch_has_no_values_of_its_gets_and_all_else() {
     let command = within(write(vec![get("k"), add("n", 2)]), session(0), 1, 0);
     let first = done(shard.apply(&command));
     assert_eq!(first.results[0].read, ReadValue::Value("v".into()));
-    let mut expected = Done { replayed: true, ..first };
+    let mut expected = WriteResult { replayed: true, ..first };
     expected.results[0].read = ReadValue::Omitted;
     assert_eq!(done(shard.apply(&command)), expected);
 }
@@ -95,7 +98,7 @@ fn other_operations_under_a_used_sequence_are_rejected() {
     let mut shard = Shard::new(LIMITS);
     shard.apply(&add_in(1, 0));
     let other = within(write(vec![add("n", 2)]), session(0), 1, 0);
-    assert_eq!(rejection(shard.apply(&other)), Refusal::SequenceReused { sequence: 1 });
+    assert_eq!(rejection(shard.apply(&other)), Rejection::SequenceReused { sequence: 1 });
     assert!(done(shard.apply(&add_in(1, 0))).replayed, "the answer is still there");
 }
 
@@ -133,7 +136,7 @@ fn a_chosen_collision_of_the_old_hash_is_another_write() {
     };
     let mut shard = Shard::new(LIMITS);
     done(shard.apply(&proposed(one.clone())));
-    let reused = Refusal::SequenceReused { sequence: 1 };
+    let reused = Rejection::SequenceReused { sequence: 1 };
     assert_eq!(rejection(shard.apply(&proposed(other))), reused);
     assert!(done(shard.apply(&proposed(one))).replayed);
 }
@@ -147,7 +150,7 @@ fn a_retry_of_another_level_is_compared_with_the_hash_of_the_row() {
         let other = within(write(vec![add("n", 2)]), session(0), 1, 0);
         shard.apply(&of_level(first, add_in(1, 0)));
         assert!(done(shard.apply(&of_level(again, add_in(1, 0)))).replayed);
-        let reused = Refusal::SequenceReused { sequence: 1 };
+        let reused = Rejection::SequenceReused { sequence: 1 };
         assert_eq!(rejection(shard.apply(&of_level(again, other))), reused);
         // The row keeps its format, also where the retry writes it anew.
         let third = of_level(first, add_in(3, 0));
@@ -166,13 +169,13 @@ fn answered_sequences_are_forgotten_and_past() {
     }
     shard.apply(&add_in(4, 3));
     for sequence in [1, 2] {
-        let past = Refusal::SequencePast { sequence, answered_below: 3 };
+        let past = Rejection::SequencePast { sequence, answered_below: 3 };
         assert_eq!(rejection(shard.apply(&add_in(sequence, 0))), past);
     }
     assert!(done(shard.apply(&add_in(3, 0))).replayed);
     assert_eq!(number(shard.apply(&add_in(5, 0))), 5);
     let zero = rejection(shard.apply(&add_in(0, 0)));
-    assert_eq!(zero, Refusal::SequencePast { sequence: 0, answered_below: 1 });
+    assert_eq!(zero, Rejection::SequencePast { sequence: 0, answered_below: 1 });
 }
 
 #[test]
@@ -182,10 +185,10 @@ fn a_replay_removes_answered_sequences_and_the_rows_record_it() {
         shard.apply(&add_in(sequence, 0));
     }
     assert!(done(shard.apply(&add_in(3, 3))).replayed);
-    assert!(matches!(rejection(shard.apply(&add_in(2, 0))), Refusal::SequencePast { .. }));
+    assert!(matches!(rejection(shard.apply(&add_in(2, 0))), Rejection::SequencePast { .. }));
     // Also after a restart, which `apply` has compared.
     shard.machine = shard.reloaded();
-    assert!(matches!(rejection(shard.apply(&add_in(2, 0))), Refusal::SequencePast { .. }));
+    assert!(matches!(rejection(shard.apply(&add_in(2, 0))), Rejection::SequencePast { .. }));
 }
 
 #[test]
@@ -200,7 +203,7 @@ fn a_session_lives_exactly_for_its_time_to_live_remembered_or_not() {
     let log_time = LogTime::from_millis(shard.now_ms);
     let unknown = within(write(vec![add("n", 1)]), session(0), 9, 0);
     for command in [add_in(1, 0), add_in(2, 0), unknown] {
-        assert_eq!(rejection(shard.apply(&command)), Refusal::SessionExpired { log_time });
+        assert_eq!(rejection(shard.apply(&command)), Rejection::SessionExpired { log_time });
     }
     let young = within(write(vec![add("n", 1)]), session(1), 1, 0);
     assert_eq!(number(shard.apply(&young)), 3);
@@ -211,7 +214,7 @@ fn a_birth_more_than_a_second_ahead_is_rejected() {
     let mut shard = Shard::new(LIMITS);
     let born_in = |ms| within(write(vec![add("n", 1)]), session(ms), 1, 0);
     let log_time = LogTime::from_millis(START_MS);
-    assert_eq!(rejection(shard.apply(&born_in(1_001))), Refusal::SessionFromFuture { log_time });
+    assert_eq!(rejection(shard.apply(&born_in(1_001))), Rejection::SessionFromFuture { log_time });
     assert_eq!(number(shard.apply(&born_in(1_000))), 1);
     shard.now_ms += 1;
     assert_eq!(number(shard.apply(&born_in(1_001))), 2);
@@ -248,7 +251,7 @@ fn a_session_holds_1024_unanswered_sequences() {
         shard.machine.apply_entry(&entry, &mut shard.rows).unwrap();
     }
     let rows = shard.rows.clone();
-    let full = Refusal::SessionsFull(Full::Session { sequences: 1_024 });
+    let full = Rejection::SessionsFull(SessionLimitExceeded::Session { sequences: 1_024 });
     assert_eq!(rejection(shard.apply(&add_in(1_025, 0))), full);
     assert_eq!(rejection(shard.apply(&add_in(1_025, 1))), full, "nothing below 1 was remembered");
     assert_eq!(shard.rows, rows);
@@ -265,11 +268,11 @@ fn a_full_table_rejects_new_sequences_and_evicts_nothing() {
         if born.is_multiple_of(2) { at_level_1(command) } else { by(born as u8, command) }
     };
     let mut taken = 0;
-    while let WriteAnswer::Done(_) = shard.apply(&in_session(taken, 1, 0)) {
+    while let CommandResponse::Completed(_) = shard.apply(&in_session(taken, 1, 0)) {
         taken += 1;
     }
     assert!((5..12).contains(&taken), "{taken} rows fill 1,000 bytes");
-    let full = Refusal::SessionsFull(Full::Table { bytes: 1_000 });
+    let full = Rejection::SessionsFull(SessionLimitExceeded::Table { bytes: 1_000 });
     assert_eq!(rejection(shard.apply(&in_session(taken, 1, 0))), full);
     assert_eq!(rejection(shard.apply(&in_session(0, 2, 0))), full);
     assert_eq!(rejection(shard.apply(&in_session(1, 2, 0))), full);
@@ -303,10 +306,10 @@ fn clients_that_take_all_they_can_leave_room_for_others() {
     let mut refused = 0;
     for born in 0..20 {
         for sequence in 1..=5 {
-            if let WriteAnswer::Refused(rejection) = shard.apply(&long(1, born, sequence)) {
+            if let CommandResponse::Rejected(rejection) = shard.apply(&long(1, born, sequence)) {
                 let (taken, own) = bytes(&shard, 1);
-                let full = Full::Share { own, free: max - taken };
-                assert_eq!(rejection, Refusal::SessionsFull(full));
+                let full = SessionLimitExceeded::ClientQuota { own, free: max - taken };
+                assert_eq!(rejection, Rejection::SessionsFull(full));
                 refused += 1;
             }
         }
@@ -316,7 +319,7 @@ fn clients_that_take_all_they_can_leave_room_for_others() {
     for number in 2..6 {
         let (taken, _) = bytes(&shard, number);
         let mut born = 20 * u64::from(number);
-        while let WriteAnswer::Done(_) = shard.apply(&long(number, born, 1)) {
+        while let CommandResponse::Completed(_) = shard.apply(&long(number, born, 1)) {
             born += 1;
         }
         let (all, own) = bytes(&shard, number);
@@ -342,15 +345,19 @@ fn a_session_continues_when_its_client_has_its_share() {
         by(number, within(write(vec![add("n", 1)]), session(born), sequence, below))
     };
     let mut born = 0;
-    while let WriteAnswer::Done(_) = shard.apply(&add_of(1, born, 1, 0)) {
+    while let CommandResponse::Completed(_) = shard.apply(&add_of(1, born, 1, 0)) {
         born += 1;
     }
     // Another one takes of what was free: the first has more than is left now.
-    while let WriteAnswer::Done(_) = shard.apply(&add_of(2, born, 1, 0)) {
+    while let CommandResponse::Completed(_) = shard.apply(&add_of(2, born, 1, 0)) {
         born += 1;
     }
-    let is_share =
-        |response| matches!(rejection(response), Refusal::SessionsFull(Full::Share { .. }));
+    let is_share = |response| {
+        matches!(
+            rejection(response),
+            Rejection::SessionsFull(SessionLimitExceeded::ClientQuota { .. })
+        )
+    };
     assert!(is_share(shard.apply(&add_of(1, 0, 2, 0))), "one row more");
     let before = bytes(&shard, 1);
     for sequence in 2..20 {
@@ -373,7 +380,7 @@ fn the_last_write_leaves_a_tombstone_with_its_answer() {
     assert_eq!(shard.rows.of_kind(quorate_storage::RowKind::Session).count(), 1);
     assert_eq!(number(shard.apply(&last_one)), 4, "asked again it answers");
     for sequence in [1, 2, 4, 5] {
-        let ended = Refusal::SessionEnded { sequence };
+        let ended = Rejection::SessionEnded { sequence };
         assert_eq!(rejection(shard.apply(&add_in(sequence, 0))), ended);
     }
 }
@@ -384,15 +391,15 @@ fn cancel_gives_the_answer_or_bars_the_sequence() {
     let first = done(shard.apply(&add_in(1, 0)));
     let cancel_of = |sequence| within(cancel(), session(0), sequence, 0);
     let answered = done(shard.apply(&cancel_of(1)));
-    assert_eq!(answered, Done { replayed: true, ..first });
+    assert_eq!(answered, WriteResult { replayed: true, ..first });
 
-    assert_eq!(shard.apply(&cancel_of(2)), WriteAnswer::Barred);
-    assert_eq!(shard.apply(&cancel_of(2)), WriteAnswer::Barred, "asked again");
-    assert_eq!(rejection(shard.apply(&add_in(2, 0))), Refusal::SequenceBarred { sequence: 2 });
+    assert_eq!(shard.apply(&cancel_of(2)), CommandResponse::Cancelled);
+    assert_eq!(shard.apply(&cancel_of(2)), CommandResponse::Cancelled, "asked again");
+    assert_eq!(rejection(shard.apply(&add_in(2, 0))), Rejection::SequenceCancelled { sequence: 2 });
     assert_eq!(number(shard.apply(&add_in(3, 3))), 2);
-    assert!(matches!(rejection(shard.apply(&cancel_of(2))), Refusal::SequencePast { .. }));
+    assert!(matches!(rejection(shard.apply(&cancel_of(2))), Rejection::SequencePast { .. }));
     shard.now_ms += TTL_MS;
-    assert!(matches!(rejection(shard.apply(&cancel_of(3))), Refusal::SessionExpired { .. }));
+    assert!(matches!(rejection(shard.apply(&cancel_of(3))), Rejection::SessionExpired { .. }));
 }
 
 #[test]
@@ -400,7 +407,7 @@ fn a_rejected_increment_stays_rejected() {
     let mut shard = Shard::new(LIMITS);
     shard.apply(&write(vec![put("n", "text")]));
     let refused = shard.apply(&add_in(1, 0));
-    assert!(matches!(rejection(refused.clone()), Refusal::NotANumber(_)));
+    assert!(matches!(rejection(refused.clone()), Rejection::NotANumber(_)));
     // The answer was "not applied": a late attempt finds a number and must not contradict it.
     shard.apply(&write(vec![put("n", "1")]));
     assert_eq!(shard.apply(&add_in(1, 0)), refused);
@@ -415,9 +422,9 @@ fn a_decided_write_is_answered_also_under_an_old_epoch() {
     done(shard.apply(&command));
     let old = |command| quorate_proto::raft::v1::Command { shard_epoch: 1, ..command };
     assert!(done(shard.apply(&old(command))).replayed);
-    assert!(matches!(rejection(shard.apply(&old(add_in(2, 0)))), Refusal::WrongShard { .. }));
+    assert!(matches!(rejection(shard.apply(&old(add_in(2, 0)))), Rejection::WrongShard { .. }));
     let bar = within(cancel(), session(0), 3, 0);
-    assert!(matches!(rejection(shard.apply(&old(bar))), Refusal::WrongShard { .. }));
+    assert!(matches!(rejection(shard.apply(&old(bar))), Rejection::WrongShard { .. }));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use quorate_raft::{Entry, GroupId, LogId, Membership, NodeId, Replica, ReplicaId
 use quorate_storage::{Database, DatabaseOptions, DeltaBudget, RowKind, ShardInit, ShardStore};
 
 use super::build::{OWNERSHIP, SMALL, START_MS, Step, log};
-use crate::{Applied, MemoryRows, StateMachine, WriteAnswer};
+use crate::{AppliedEntry, CommandResponse, MemoryRows, StateMachine};
 
 const GROUP: GroupId = GroupId(OWNERSHIP.shard);
 
@@ -28,7 +28,7 @@ fn machine_of(store: &ShardStore) -> StateMachine {
     let ownership = crate::Ownership {
         shard: header.group.0,
         shard_epoch: header.shard_epoch,
-        span: header.range,
+        span: header.span,
     };
     StateMachine::load_shard(ownership, SMALL, store.rows(RowKind::Session).unwrap()).unwrap()
 }
@@ -40,7 +40,7 @@ impl Replicated {
             group: GROUP,
             replica: ReplicaId(1),
             membership: Membership::of_voters([Replica { id: ReplicaId(1), node: NodeId(1) }]),
-            range: OWNERSHIP.span,
+            span: OWNERSHIP.span,
             shard_epoch: OWNERSHIP.shard_epoch,
         };
         let store = ShardStore::create(&database, init, budget()).unwrap();
@@ -57,14 +57,14 @@ impl Replicated {
         Self { machine: machine_of(&store), store, database }
     }
 
-    fn apply(&mut self, entry: &Entry) -> Option<WriteAnswer> {
+    fn apply(&mut self, entry: &Entry) -> Option<CommandResponse> {
         let at = LogId { term: entry.term, index: entry.index };
         let mut rows = self.store.begin(at, entry.stamp);
         let applied = self.machine.apply_entry(entry, &mut rows).unwrap();
         rows.commit();
         match applied {
-            Applied::Command(response) => Some(response),
-            Applied::Noop | Applied::Membership(_) => None,
+            AppliedEntry::Command(response) => Some(response),
+            AppliedEntry::Noop | AppliedEntry::Membership(_) => None,
         }
     }
 
@@ -76,13 +76,13 @@ impl Replicated {
     }
 }
 
-fn in_memory(entries: &[Entry]) -> (MemoryRows, Vec<Option<WriteAnswer>>) {
+fn in_memory(entries: &[Entry]) -> (MemoryRows, Vec<Option<CommandResponse>>) {
     let mut rows = MemoryRows::default();
     let mut machine = StateMachine::load_shard(OWNERSHIP, SMALL, []).unwrap();
     let answers =
         entries.iter().map(|entry| match machine.apply_entry(entry, &mut rows).unwrap() {
-            Applied::Command(response) => Some(response),
-            Applied::Noop | Applied::Membership(_) => None,
+            AppliedEntry::Command(response) => Some(response),
+            AppliedEntry::Noop | AppliedEntry::Membership(_) => None,
         });
     let answers = answers.collect();
     (rows, answers)

@@ -11,30 +11,30 @@ use quorate_raft::{Entry, EntryKind, Index, Membership, NodeId, Replica, Replica
 
 use super::build::*;
 use crate::{
-    Applied, ApplyError, Done, NotANumber, OperationResult, Ownership, ReadValue, Refusal,
-    StateMachine, WriteAnswer, sessions::SessionLimits,
+    AppliedEntry, ApplyError, CommandResponse, NotANumber, OperationResult, Ownership, ReadValue,
+    Rejection, StateMachine, WriteResult, sessions::SessionLimits,
 };
 
 fn shard() -> Shard {
     Shard::new(SessionLimits::LEVEL_1)
 }
 
-fn done(response: WriteAnswer) -> Done {
+fn done(response: CommandResponse) -> WriteResult {
     match response {
-        WriteAnswer::Done(done) => done,
+        CommandResponse::Completed(done) => done,
         other => panic!("not decided: {other:?}"),
     }
 }
 
-fn one(response: WriteAnswer) -> (bool, OperationResult) {
+fn one(response: CommandResponse) -> (bool, OperationResult) {
     let mut done = done(response);
     assert_eq!(done.results.len(), 1);
     (done.applied, done.results.remove(0))
 }
 
-fn rejection(response: WriteAnswer) -> Refusal {
+fn rejection(response: CommandResponse) -> Rejection {
     match response {
-        WriteAnswer::Refused(rejection) => rejection,
+        CommandResponse::Rejected(rejection) => rejection,
         other => panic!("not refused: {other:?}"),
     }
 }
@@ -158,12 +158,12 @@ fn an_increment_that_cannot_be_changes_nothing_of_its_batch() {
     let not_a_number = shard.apply(&write(vec![put("a", "1"), add("text", 1)]));
     assert_eq!(
         rejection(not_a_number),
-        Refusal::NotANumber(NotANumber { operation: 1, overflow: false })
+        Rejection::NotANumber(NotANumber { operation: 1, overflow: false })
     );
     let overflow = shard.apply(&write(vec![add("big", 1), put("a", "1")]));
     assert_eq!(
         rejection(overflow),
-        Refusal::NotANumber(NotANumber { operation: 0, overflow: true })
+        Rejection::NotANumber(NotANumber { operation: 0, overflow: true })
     );
     assert_eq!(shard.rows, before);
     // A false condition decides before the numbers are read.
@@ -203,19 +203,19 @@ fn another_shard_epoch_or_range_is_rejected_at_apply() {
     let mut shard = shard();
     let put_k = || write(vec![put("k", "v")]);
     for wrong in [Command { shard: 6, ..put_k() }, Command { shard_epoch: 3, ..put_k() }] {
-        assert!(matches!(rejection(shard.apply(&wrong)), Refusal::WrongShard { .. }));
+        assert!(matches!(rejection(shard.apply(&wrong)), Rejection::WrongShard { .. }));
     }
     let hash = quorate_proto::hash::key_hash(b"k");
     let ownership = Ownership { span: ShardSpan::from_hashes(0, hash - 1), ..OWNERSHIP };
     shard.machine = StateMachine::load_shard(ownership, SessionLimits::LEVEL_1, []).unwrap();
-    assert!(matches!(rejection(shard.apply(&put_k())), Refusal::WrongShard { .. }));
+    assert!(matches!(rejection(shard.apply(&put_k())), Rejection::WrongShard { .. }));
     let ownership = Ownership { span: ShardSpan::from_hashes(hash, hash), ..OWNERSHIP };
     shard.machine = StateMachine::load_shard(ownership, SessionLimits::LEVEL_1, []).unwrap();
     assert!(one(shard.apply(&put_k())).0, "both ends of the range are inclusive");
     let other_key = write(vec![put("k", "v"), put("l", "v")]);
-    assert!(matches!(rejection(shard.apply(&other_key)), Refusal::WrongShard { .. }));
+    assert!(matches!(rejection(shard.apply(&other_key)), Rejection::WrongShard { .. }));
     let map = command(Action::ChangeMap(ChangeMap::default()));
-    assert!(matches!(rejection(shard.apply(&map)), Refusal::WrongShard { .. }));
+    assert!(matches!(rejection(shard.apply(&map)), Rejection::WrongShard { .. }));
 }
 
 #[test]
@@ -273,7 +273,7 @@ fn a_malformed_command_is_rejected_and_a_broken_payload_stops_the_replica() {
     ] {
         let mut shard = shard();
         assert!(
-            matches!(rejection(shard.apply(&command)), Refusal::Malformed { .. }),
+            matches!(rejection(shard.apply(&command)), Rejection::Malformed { .. }),
             "{command:?}"
         );
         assert_eq!(shard.rows, Default::default());
@@ -289,22 +289,22 @@ fn a_malformed_command_is_rejected_and_a_broken_payload_stops_the_replica() {
 fn a_session_belongs_to_the_principal_of_its_first_write() {
     let by = |principal: Option<u8>, command, sequence| {
         let mut command = within(command, session(0), sequence, 0);
-        principal.inspect(|tag| crate::command::give_principal(&mut command, &[*tag; 16]));
+        principal.inspect(|tag| crate::command::set_principal(&mut command, &[*tag; 16]));
         command
     };
     let put = || write(vec![and_previous(put("k", "v"))]);
     for (owner, other) in [(Some(1), Some(2)), (Some(1), None), (None, Some(1))] {
         let mut shard = shard();
-        assert!(matches!(shard.apply(&by(owner, put(), 1)), WriteAnswer::Done(_)));
+        assert!(matches!(shard.apply(&by(owner, put(), 1)), CommandResponse::Completed(_)));
         let rows = shard.rows.clone();
         for (command, sequence) in [(put(), 1), (put(), 2), (cancel(), 1), (cancel(), 2)] {
             let response = shard.apply(&by(other, command, sequence));
-            assert_eq!(rejection(response), Refusal::SessionForeign);
+            assert_eq!(rejection(response), Rejection::SessionForeign);
         }
         assert_eq!(shard.rows, rows);
         let again = shard.apply(&by(owner, put(), 1));
-        assert!(matches!(again, WriteAnswer::Done(done) if done.replayed));
-        assert_eq!(shard.apply(&by(owner, cancel(), 2)), WriteAnswer::Barred);
+        assert!(matches!(again, CommandResponse::Completed(done) if done.replayed));
+        assert_eq!(shard.apply(&by(owner, cancel(), 2)), CommandResponse::Cancelled);
     }
 }
 
@@ -332,11 +332,11 @@ fn membership_and_empty_entries_are_returned_to_the_caller() {
         payload: membership.encode(),
     };
     let applied = shard.machine.apply_entry(&entry, &mut shard.rows).unwrap();
-    assert!(matches!(applied, Applied::Membership(found) if found == membership));
+    assert!(matches!(applied, AppliedEntry::Membership(found) if found == membership));
     entry.payload = Bytes::from_static(b"?");
     assert!(shard.machine.apply_entry(&entry, &mut shard.rows).is_err());
     entry.kind = EntryKind::Noop;
-    assert!(matches!(shard.machine.apply_entry(&entry, &mut shard.rows), Ok(Applied::Noop)));
+    assert!(matches!(shard.machine.apply_entry(&entry, &mut shard.rows), Ok(AppliedEntry::Noop)));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::call::read;
-use super::{Database, Syncs};
+use super::{Database, SyncMonitor};
 use crate::codec;
 use crate::error::{Result, StorageError};
 
@@ -18,7 +18,7 @@ const FORMAT: u8 = 1;
 
 /// A way in which the database has lost writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
+pub enum DataLoss {
     /// It ends before a sync that had completed.
     Tail,
     /// A part in the middle was skipped. After a crash this can be harmless: a segment that was
@@ -26,7 +26,7 @@ pub enum Loss {
     Gap,
 }
 
-impl Loss {
+impl DataLoss {
     fn marker(self) -> &'static str {
         match self {
             Self::Tail => "LOST_TAIL",
@@ -34,7 +34,7 @@ impl Loss {
         }
     }
 
-    pub(super) fn record(self, dir: &Path, syncs: &Syncs) -> Result<()> {
+    pub(super) fn record(self, dir: &Path, syncs: &SyncMonitor) -> Result<()> {
         open_or_create(&dir.join(self.marker()))?;
         syncs.path(dir)
     }
@@ -54,7 +54,7 @@ pub(super) struct SyncWatermark {
 
 impl SyncWatermark {
     /// Compares the two counts, and records a lost tail.
-    pub(super) fn open(db: &sled::Db, dir: &Path, syncs: &Syncs) -> Result<Self> {
+    pub(super) fn open(db: &sled::Db, dir: &Path, syncs: &SyncMonitor) -> Result<Self> {
         let path = dir.join(WATERMARK);
         let file = open_or_create(&path)?;
         let count = match read("read a value of", &db.name(), || db.get(WATERMARK)) {
@@ -62,7 +62,7 @@ impl SyncWatermark {
             value => value?.map_or(0, |bytes| decode(&bytes)),
         };
         if count < fs::read(&path).map_or(0, |bytes| decode(&bytes)) {
-            Loss::Tail.record(dir, syncs)?;
+            DataLoss::Tail.record(dir, syncs)?;
             file.set_len(0).map_err(|error| StorageError::io("truncate", &path, error))?;
         }
         Ok(Self { file, count: AtomicU64::new(count) })
@@ -92,8 +92,10 @@ impl Database {
     /// Returns the loss that this or an earlier open has found, until it is cleared. Rows may then
     /// be missing or outdated although every page can be read.
     #[must_use]
-    pub fn loss(&self) -> Option<Loss> {
-        [Loss::Tail, Loss::Gap].into_iter().find(|loss| self.dir().join(loss.marker()).exists())
+    pub fn loss(&self) -> Option<DataLoss> {
+        [DataLoss::Tail, DataLoss::Gap]
+            .into_iter()
+            .find(|loss| self.dir().join(loss.marker()).exists())
     }
 
     /// Clears the loss, after every shard has been verified.
@@ -104,7 +106,7 @@ impl Database {
         while let Some(loss) = self.loss() {
             let path = self.dir().join(loss.marker());
             fs::remove_file(&path).map_err(|error| StorageError::io("remove", &path, error))?;
-            self.syncs().path(self.dir())?;
+            self.sync_monitor().path(self.dir())?;
         }
         Ok(())
     }

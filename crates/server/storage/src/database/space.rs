@@ -9,7 +9,7 @@ use crate::crash;
 use crate::error::{Result, StorageError};
 use crate::space::{Disk, Space};
 
-/// The scratch tree that [`Database::collect`] writes to trigger page moves.
+/// The scratch tree that [`Database::compact`] writes to trigger page moves.
 const COLLECT_TREE: &[u8] = b"collect";
 /// The number of writes to a page after which the database rewrites it, and then moves one other
 /// page out of a mostly dead segment.
@@ -56,7 +56,7 @@ impl Database {
     ///
     /// # Errors
     /// A database error, which poisons it.
-    pub fn collect(&self, pages: u64) -> Result<u64> {
+    pub fn compact(&self, pages: u64) -> Result<u64> {
         let tree = self.scratch_tree()?;
         for page in 0..pages {
             let number = self.0.collected.load(Ordering::Relaxed);
@@ -79,7 +79,7 @@ impl Database {
         Ok(pages)
     }
 
-    /// Moves pages like [`Database::collect`] while writing one segment of filler, and returns the
+    /// Moves pages like [`Database::compact`] while writing one segment of filler, and returns the
     /// file's length. When a segment fills up in a mostly free file, sled drains the last used
     /// segment and truncates the free ones after it, so repeated calls shrink the file.
     ///
@@ -96,7 +96,7 @@ impl Database {
             self.write("insert a value into", COLLECT_TREE, || tree.insert_raw(&value))?;
             self.0.group_commit.inserted.fetch_add(bytes, Ordering::SeqCst);
         }
-        self.barrier()?;
+        self.sync()?;
         let file = self.0.file.metadata();
         let file = file.map_err(|error| StorageError::io("inspect", &self.0.file_path, error))?;
         Ok(file.len())
@@ -106,18 +106,18 @@ impl Database {
     ///
     /// # Errors
     /// The system call failed.
-    pub fn look_at_space(&self) -> Result<Space> {
+    pub fn refresh_space(&self) -> Result<Space> {
         let inner = &*self.0;
         let space = (inner.space)(&inner.dir)?;
         let file = inner.file.metadata();
         let file = file.map_err(|error| StorageError::io("inspect", &inner.file_path, error))?;
-        inner.disk.look(space, file.len());
+        inner.disk.update(space, file.len());
         Ok(space)
     }
 
-    /// Calls [`Database::look_at_space`], keeping the previous figures if it fails.
+    /// Calls [`Database::refresh_space`], keeping the previous figures if it fails.
     pub(crate) fn refresh_space_or_warn(&self) {
-        if let Err(error) = self.look_at_space() {
+        if let Err(error) = self.refresh_space() {
             tracing::warn!(%error, "disk: free space unknown");
         }
     }

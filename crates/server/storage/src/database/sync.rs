@@ -46,11 +46,11 @@ impl Database {
     /// share the next one.
     ///
     /// # Errors
-    /// [`StorageError::Barrier`] for the caller that ran the sync, and [`StorageError::Poisoned`]
+    /// [`StorageError::SyncFailed`] for the caller that ran the sync, and [`StorageError::Poisoned`]
     /// for the others. A failed sync is never retried.
-    pub fn barrier(&self) -> Result<()> {
+    pub fn sync(&self) -> Result<()> {
         let result = self.run_or_await_sync();
-        self.give_back();
+        self.reclaim_memory();
         result
     }
 
@@ -92,7 +92,7 @@ impl Database {
             inner.db.flush().map(|_| watermark)
         };
         let watermark = inner.syncs.watched("flush", &inner.file_path, flush).map_err(|error| {
-            self.fail(StorageError::Barrier {
+            self.fail(StorageError::SyncFailed {
                 stage: "flush",
                 path: inner.file_path.clone(),
                 message: describe(&error),
@@ -100,7 +100,7 @@ impl Database {
         })?;
         crash::point("barrier.sync");
         inner.syncs.data(&inner.file_path, &inner.file).map_err(|error| {
-            self.fail(StorageError::Barrier {
+            self.fail(StorageError::SyncFailed {
                 stage: "fdatasync",
                 path: inner.file_path.clone(),
                 message: error.to_string(),
@@ -127,7 +127,7 @@ impl Database {
                 return Ok(());
             }
             group_commit.reserved.fetch_sub(bytes, Ordering::SeqCst);
-            self.barrier()?;
+            self.sync()?;
         }
     }
 
@@ -143,7 +143,7 @@ impl Database {
     /// so an idle thread can retain 8 MiB segment buffers indefinitely. This flushes the calling
     /// thread's garbage, which is freed within two or three calls from any thread. A call takes
     /// about a microsecond.
-    pub fn give_back(&self) {
+    pub fn reclaim_memory(&self) {
         sled::pin().flush();
     }
 }

@@ -21,7 +21,7 @@ use crate::error::{Result, StorageError};
 pub type SyncHook = Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>;
 
 /// The in-flight syncs and writes of one data directory.
-pub struct Syncs {
+pub struct SyncMonitor {
     before: SyncHook,
     running: Mutex<InFlightSyncs>,
 }
@@ -43,7 +43,7 @@ struct InFlightSync {
 
 /// Unregisters an operation when it returns or panics.
 struct SyncGuard<'a> {
-    syncs: &'a Syncs,
+    syncs: &'a SyncMonitor,
     number: u64,
 }
 
@@ -53,26 +53,26 @@ impl Drop for SyncGuard<'_> {
     }
 }
 
-impl Default for Syncs {
+impl Default for SyncMonitor {
     fn default() -> Self {
         Self::new(Arc::new(|_| Ok(())))
     }
 }
 
-impl fmt::Debug for Syncs {
+impl fmt::Debug for SyncMonitor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Syncs").field("running", &self.running.lock().by_number.len()).finish()
     }
 }
 
-impl Syncs {
+impl SyncMonitor {
     pub(super) fn new(before: SyncHook) -> Self {
         Self { before, running: Mutex::default() }
     }
 
     /// Ages every in-flight operation by one tick, and returns the highest age.
     #[must_use]
-    pub fn count_reading(&self) -> u32 {
+    pub fn tick(&self) -> u32 {
         let mut running = self.running.lock();
         running.by_number.values_mut().for_each(|begun| begun.ticks += 1);
         running.by_number.values().map(|begun| begun.ticks).max().unwrap_or(0)
@@ -84,7 +84,7 @@ impl Syncs {
     pub fn hanging(&self, max: u32) -> Option<StorageError> {
         let running = self.running.lock();
         let hanging = running.by_number.values().rfind(|begun| begun.ticks > max)?;
-        Some(StorageError::Barrier {
+        Some(StorageError::SyncFailed {
             stage: hanging.stage,
             path: hanging.path.clone(),
             message: format!("it has not returned for {} s", hanging.at.elapsed().as_secs()),
@@ -109,7 +109,7 @@ impl Syncs {
             .map_err(|error| StorageError::io("sync", path, error))
     }
 
-    /// Runs a blocking disk operation, which is visible to [`Syncs::hanging`] until it returns.
+    /// Runs a blocking disk operation, which is visible to [`SyncMonitor::hanging`] until it returns.
     pub fn watched<T>(&self, stage: &'static str, path: &Path, step: impl FnOnce() -> T) -> T {
         let number = {
             let mut running = self.running.lock();

@@ -26,7 +26,7 @@ fn inserted_values_are_there_after_reopening() {
     tree.insert(b"a", b"1").unwrap();
     tree.insert(b"b", b"2").unwrap();
     tree.remove(b"a").unwrap();
-    database.barrier().unwrap();
+    database.sync().unwrap();
     database.check_blobs().unwrap();
     drop((tree, database));
     let database = open(&path);
@@ -109,11 +109,11 @@ fn the_largest_rows_make_no_blob() {
         key[SLED_KEY_BYTES_MAX - 4..].copy_from_slice(&i.to_be_bytes());
         tree.insert(&key, &[i as u8; SLED_VALUE_BYTES_MAX]).unwrap();
         if i % 100 == 0 {
-            database.barrier().unwrap();
+            database.sync().unwrap();
             database.check_blobs().unwrap();
         }
     }
-    database.barrier().unwrap();
+    database.sync().unwrap();
     database.check_blobs().unwrap();
 }
 
@@ -169,7 +169,7 @@ fn barriers_are_shared_and_the_limit_holds_with_many_writers() {
                     let open = database.0.group_commit.inserted.load(Ordering::SeqCst)
                         - database.0.group_commit.durable.load(Ordering::SeqCst);
                     assert!(open <= UNSYNCED_BYTES_MAX, "{open}");
-                    database.barrier().unwrap();
+                    database.sync().unwrap();
                 }
             });
         }
@@ -192,7 +192,7 @@ fn the_first_failure_closes_the_database_and_calls_the_hook_once() {
     let calls = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&calls);
     let on_fatal: FatalHook = Arc::new(move |error| {
-        assert!(error.is_barrier_failure());
+        assert!(error.is_sync_failure());
         seen.fetch_add(1, Ordering::SeqCst);
     });
     let database =
@@ -200,14 +200,14 @@ fn the_first_failure_closes_the_database_and_calls_the_hook_once() {
             .unwrap();
     let tree = database.tree(b"t").unwrap();
     for message in ["first", "second"] {
-        database.fail(StorageError::Barrier {
+        database.fail(StorageError::SyncFailed {
             stage: "fdatasync",
             path: "db".into(),
             message: message.into(),
         });
     }
     assert_eq!(calls.load(Ordering::SeqCst), 1);
-    for result in [database.barrier(), tree.insert(b"a", b"b"), database.drop_tree(b"t")] {
+    for result in [database.sync(), tree.insert(b"a", b"b"), database.drop_tree(b"t")] {
         let error = result.unwrap_err();
         assert!(error.to_string().contains("first") && error.is_fatal(), "{error}");
     }
@@ -230,7 +230,7 @@ fn a_panic_of_a_read_is_damage_of_the_tree_and_closes_nothing() {
          no page 7"
     );
     assert!(error.is_damage() && !error.is_fatal() && !panic_is_caught());
-    database.barrier().unwrap();
+    database.sync().unwrap();
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn a_panic_of_a_write_closes_the_database() {
     let error =
         database.write::<()>("insert a value into", b"t", || panic!("half done")).unwrap_err();
     assert!(error.is_fatal() && error.to_string().contains("panicked: half done"), "{error}");
-    assert!(matches!(database.barrier(), Err(StorageError::Poisoned { .. })));
+    assert!(matches!(database.sync(), Err(StorageError::Poisoned { .. })));
 }
 
 /// A disk of 1 GiB, of which `free` bytes are free.
@@ -261,7 +261,7 @@ fn the_free_space_is_checked_with_every_barrier() {
     let write = |left: u64| {
         free.store(left << 20, Ordering::SeqCst);
         tree.insert(&left.to_be_bytes(), b"value").unwrap();
-        database.barrier().unwrap();
+        database.sync().unwrap();
         database.disk().level()
     };
     assert_eq!(write(300), DiskLevel::Ok);

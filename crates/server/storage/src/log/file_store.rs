@@ -98,7 +98,7 @@ impl FileStore {
         if !dir.exists() {
             let mut builder = fs::DirBuilder::new();
             builder.mode(0o700).create(&dir).map_err(|e| StorageError::io("create", &dir, e))?;
-            database.syncs().path(data_dir)?;
+            database.sync_monitor().path(data_dir)?;
         }
         let mut store = Self {
             database: database.clone(),
@@ -145,7 +145,7 @@ impl FileStore {
                 // The process died while it created the file; the file was still empty.
                 Ok(None) if Some(first) == last && len <= FILE_HEADER_BYTES as u64 => {
                     fs::remove_file(&path).map_err(|e| StorageError::io("remove", &path, e))?;
-                    self.database.syncs().path(&self.dir)?;
+                    self.database.sync_monitor().path(&self.dir)?;
                 }
                 Ok(None) => {
                     let what = format!("the header of {} is broken", path.display());
@@ -171,11 +171,11 @@ impl FileStore {
             let file = File::options().read(true).write(true).create_new(true).open(&path)?;
             crash::point("file.header");
             write_at(&file, &header, 0)?;
-            self.database.syncs().all(&path, &file)?;
+            self.database.sync_monitor().all(&path, &file)?;
             Ok(file)
         };
         let file = create().map_err(|e| self.failed("create", &path, e))?;
-        self.database.syncs().path(&self.dir).map_err(|error| self.database.fail(error))?;
+        self.database.sync_monitor().path(&self.dir).map_err(|error| self.database.fail(error))?;
         let end = FILE_HEADER_BYTES as u64;
         self.segments.insert(first, Segment { path, file, salt, end, len: end });
         Ok(())
@@ -186,7 +186,7 @@ impl FileStore {
     }
 
     fn sync_failed(&self, path: &Path, error: &std::io::Error) -> StorageError {
-        self.database.fail(StorageError::Barrier {
+        self.database.fail(StorageError::SyncFailed {
             stage: "fdatasync",
             path: path.to_owned(),
             message: error.to_string(),
@@ -321,11 +321,11 @@ impl LogStore for FileStore {
             crash::point("file.remove_tail");
             fs::remove_file(&segment.path).map_err(|e| self.failed("remove", &segment.path, e))?;
         }
-        self.database.syncs().path(&self.dir).map_err(|error| self.database.fail(error))?;
+        self.database.sync_monitor().path(&self.dir).map_err(|error| self.database.fail(error))?;
         let Some(segment) = self.segments.get_mut(&keep) else { return Ok(()) };
         (segment.end, segment.len) = (end, end);
         crash::point("file.truncate");
-        let sync = |()| self.database.syncs().all(&segment.path, &segment.file);
+        let sync = |()| self.database.sync_monitor().all(&segment.path, &segment.file);
         let cut = segment.file.set_len(end).and_then(sync);
         let path = segment.path.clone();
         cut.map_err(|e| self.failed("truncate", &path, e))
@@ -335,11 +335,11 @@ impl LogStore for FileStore {
         for segment in self.segments.values() {
             crash::point("file.sync");
             self.database
-                .syncs()
+                .sync_monitor()
                 .all(&segment.path, &segment.file)
                 .map_err(|e| self.sync_failed(&segment.path, &e))?;
         }
-        self.database.syncs().path(&self.dir).map_err(|error| self.database.fail(error))
+        self.database.sync_monitor().path(&self.dir).map_err(|error| self.database.fail(error))
     }
 
     fn add(&mut self, sequence: u64, record: &[u8]) -> Result<()> {
@@ -379,7 +379,7 @@ impl LogStore for FileStore {
     fn write(&mut self, sequence: u64, record: &[u8]) -> Result<()> {
         self.add(sequence, record)?;
         if let Some((_, segment)) = self.segments.last_key_value() {
-            let synced = self.database.syncs().data(&segment.path, &segment.file);
+            let synced = self.database.sync_monitor().data(&segment.path, &segment.file);
             synced.map_err(|e| self.sync_failed(&segment.path, &e))?;
         }
         crash::point("file.synced");

@@ -25,7 +25,7 @@ pub struct LogProblem {
 
 /// The readable content of a log, obtained without [recovering](super::RecordLog::open) it.
 #[derive(Debug)]
-pub struct LogReading {
+pub struct LogContents {
     /// The first record that was read.
     pub first: u64,
     /// The last record that was read; below `first` if there is none. Records after damage are not
@@ -61,7 +61,7 @@ pub fn log_backend(dir: &Path) -> Result<Option<LogBackend>> {
 ///
 /// # Errors
 /// The backend as a whole cannot be opened.
-pub fn read_log(backend: LogBackend, database: &Database, dir: &Path) -> Result<LogReading> {
+pub fn read_log(backend: LogBackend, database: &Database, dir: &Path) -> Result<LogContents> {
     let mut problems = Vec::new();
     let mut store: Box<dyn LogStore> = match backend {
         LogBackend::Sled => Box::new(TreeStore::open(database)?),
@@ -84,7 +84,7 @@ pub fn read_log(backend: LogBackend, database: &Database, dir: &Path) -> Result<
         LogProblem { file, record, error }
     }));
     let bytes = store.stored_bytes();
-    Ok(LogReading { first, last, bytes, has_tail, groups, problems })
+    Ok(LogContents { first, last, bytes, has_tail, groups, problems })
 }
 
 fn open_watermark(dir: &Path) -> Result<Option<LogWatermark>> {

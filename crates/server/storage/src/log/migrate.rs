@@ -50,7 +50,7 @@ fn remove(backend: LogBackend, database: &Database, dir: &Path) -> Result<()> {
             match fs::remove_dir_all(&files) {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
                 Err(error) => Err(StorageError::io("remove", &files, error)),
-                Ok(()) => database.syncs().path(dir),
+                Ok(()) => database.sync_monitor().path(dir),
             }
         }
     }

@@ -84,11 +84,11 @@ impl LogStore for TreeStore {
             self.tree.remove(&key)?;
             self.stored = self.stored.saturating_sub((key.len() + value.len()) as u64);
         }
-        self.database.barrier()
+        self.database.sync()
     }
 
     fn sync(&mut self) -> Result<()> {
-        self.database.barrier()
+        self.database.sync()
     }
 
     fn add(&mut self, sequence: u64, record: &[u8]) -> Result<()> {
@@ -104,7 +104,7 @@ impl LogStore for TreeStore {
 
     fn write(&mut self, sequence: u64, record: &[u8]) -> Result<()> {
         self.add(sequence, record)?;
-        self.database.barrier()
+        self.database.sync()
     }
 
     fn remove_below(&mut self, sequence: u64) -> Result<bool> {

@@ -31,7 +31,7 @@ pub struct CheckpointJob {
 /// A checkpoint that has been written; see [`ShardStore::finish`](super::ShardStore::finish).
 #[derive(Debug)]
 #[must_use = "a checkpoint counts once the store has finished it"]
-pub struct Finished {
+pub struct FinishedCheckpoint {
     /// The durable header; `None` if an install has replaced the tree meanwhile.
     pub(crate) header: Option<ShardHeader>,
     /// The rows of which versions were written.
@@ -62,7 +62,7 @@ impl CheckpointJob {
     ///
     /// # Errors
     /// A write error, which poisons the database, or corruption.
-    pub fn run(mut self) -> Result<Finished> {
+    pub fn run(mut self) -> Result<FinishedCheckpoint> {
         gc::collect(&self.shared)?;
         let garbage = self.write_versions()?;
         // Verify after writing: a row corrupted in memory before then has a valid checksum on disk.
@@ -70,18 +70,18 @@ impl CheckpointJob {
         let bugs = self.shared.database.bugs();
         let applied = || Index(self.shared.applied.load(Ordering::Acquire));
         if bugs.when(Bug::ReplayBeginsTooLate, || applied() > self.header.applied().index) {
-            self.header.frontier.applied.index = applied();
+            self.header.applied_state.applied.index = applied();
         }
         // An install that finished first has replaced this checkpoint's tree.
         let generations = self.shared.generations.lock();
         if generations.durable != self.header.generation {
-            return Ok(Finished { header: None, garbage: Garbage::default() });
+            return Ok(FinishedCheckpoint { header: None, garbage: Garbage::default() });
         }
         let key = header_key(self.shared.group);
         self.shared.headers.insert(&key, &self.header.encode()?)?;
-        self.shared.database.barrier()?;
+        self.shared.database.sync()?;
         drop(generations);
-        Ok(Finished { header: Some(self.header), garbage })
+        Ok(FinishedCheckpoint { header: Some(self.header), garbage })
     }
 
     fn write_versions(&self) -> Result<Garbage> {
@@ -92,10 +92,10 @@ impl CheckpointJob {
         }
         let (Generation { tree, cache_id, filter, .. }, number) =
             (&*self.generation, self.header.number);
-        let counts = self.header.frontier.counts;
+        let counts = self.header.applied_state.counts;
         filter.fill(tree, counts.rows, counts.bytes, rows.len())?;
         self.shared.write_intent(&self.header)?;
-        self.shared.database.barrier()?;
+        self.shared.database.sync()?;
         let cache = self.shared.budget.cache();
         let bugs = self.shared.database.bugs();
         for (key, record, is_new) in rows.all() {
@@ -124,7 +124,7 @@ impl CheckpointJob {
             }
         }
         // The header may only reference durable versions.
-        self.shared.database.barrier()?;
+        self.shared.database.sync()?;
         Ok(garbage)
     }
 }

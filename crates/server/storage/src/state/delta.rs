@@ -15,7 +15,7 @@ use quorate_raft::SMALL_BYTES;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::budget::{DeltaBudget, SizeChange};
-use super::header::Frontier;
+use super::header::AppliedState;
 use super::versions::{PAGE_BYTES, PAGE_ROWS, Page, RowSpan};
 use crate::error::{Result, StorageError};
 use crate::keys::RowKey;
@@ -142,15 +142,15 @@ pub(crate) struct LayerRows {
     /// The same keys, for scans and checkpoints.
     order: BTreeSet<RowKey>,
     /// The applied state after this layer's last entry, or at its creation if there is none.
-    frontier: Frontier,
+    applied_state: AppliedState,
     bytes: u64,
     /// The part of `bytes` that is in large records.
     large: u64,
 }
 
 impl LayerRows {
-    pub(crate) fn frontier(&self) -> &Frontier {
-        &self.frontier
+    pub(crate) fn applied_state(&self) -> &AppliedState {
+        &self.applied_state
     }
 
     /// Returns the newest record of a row: `None` if the row is not in this layer, `Some(None)` if
@@ -227,7 +227,7 @@ impl LayerRows {
     fn apply(
         &mut self,
         writes: impl Iterator<Item = RowWrite>,
-        frontier: Frontier,
+        frontier: AppliedState,
         pins: &[u64],
     ) -> SizeChange {
         let index = frontier.applied.index.0;
@@ -257,7 +257,7 @@ impl LayerRows {
             grown.all += by.all;
             grown.large += by.large;
         }
-        self.frontier = frontier;
+        self.applied_state = frontier;
         for (count, by) in [(&mut self.bytes, grown.all), (&mut self.large, grown.large)] {
             *count = count
                 .checked_add_signed(by)
@@ -276,11 +276,11 @@ pub(crate) struct Layer {
 
 impl Layer {
     /// Creates an empty layer on top of the state at `frontier`.
-    pub(crate) fn new(frontier: Frontier, budget: Arc<DeltaBudget>) -> Layer {
+    pub(crate) fn new(frontier: AppliedState, budget: Arc<DeltaBudget>) -> Layer {
         let rows = LayerRows {
             map: IndexMap::new(),
             order: BTreeSet::new(),
-            frontier,
+            applied_state: frontier,
             bytes: 0,
             large: 0,
         };
@@ -310,7 +310,7 @@ impl Layer {
     pub(crate) fn apply(
         &self,
         writes: impl Iterator<Item = RowWrite>,
-        frontier: Frontier,
+        frontier: AppliedState,
         pins: impl FnOnce() -> Vec<u64>,
     ) {
         let mut rows = self.rows.write();
@@ -339,14 +339,14 @@ mod tests {
         let write = |number, record| RowWrite { key: key(number), record, creates: true };
         let pairs = (0..5).flat_map(|one| (1..5).map(move |step| (one, (one + step) % 5)));
         for (changed, removed) in pairs {
-            let layer = Layer::new(Frontier::default(), Arc::default());
+            let layer = Layer::new(AppliedState::default(), Arc::default());
             let rows = (0..5).map(|number| write(number, Some(vec![0; PAGE_BYTES / 2].into())));
-            layer.apply(rows, Frontier::default(), Vec::new);
+            layer.apply(rows, AppliedState::default(), Vec::new);
             layer.audit().unwrap();
             layer.rows.write().map[&key(changed)].newest.sum ^= 1;
             assert!(layer.audit().is_err());
             let mut end = layer.read().audit_page(usize::MAX);
-            layer.apply([write(removed, None)].into_iter(), Frontier::default(), Vec::new);
+            layer.apply([write(removed, None)].into_iter(), AppliedState::default(), Vec::new);
             while let Ok(before @ 1..) = end {
                 end = layer.read().audit_page(before);
             }

@@ -53,7 +53,7 @@ pub(crate) fn collect(shared: &Arc<SharedShard>) -> Result<()> {
     let done = left.is_empty();
     shared.garbage.lock().merge(left);
     if done {
-        shared.occupied.set(view.header.frontier.counts.bytes);
+        shared.occupied.set(view.header.applied_state.counts.bytes);
         shared.write_cleaned(&view.header)?;
     }
     Ok(())
@@ -111,7 +111,7 @@ impl<'a> GcPass<'a> {
     /// Removes obsolete tombstones, after making the removal of the versions below them durable.
     fn tombstones(self) -> Result<()> {
         if !self.obsolete.is_empty() {
-            self.shared.database.barrier()?;
+            self.shared.database.sync()?;
         }
         for key in self.obsolete {
             self.view.generation.tree.remove(&key)?;

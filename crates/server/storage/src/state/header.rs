@@ -18,7 +18,7 @@ pub(crate) const FORMAT: u8 = 1;
 
 /// The size of a state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, BorrowDecode)]
-pub struct Counts {
+pub struct RowCounts {
     /// Live rows of all kinds.
     pub rows: u64,
     /// Live user rows.
@@ -27,7 +27,7 @@ pub struct Counts {
     pub bytes: u64,
 }
 
-impl Counts {
+impl RowCounts {
     /// Adds a live row.
     pub(crate) fn add(&mut self, key: &RowKey, record: &[u8]) {
         self.rows = self.rows.wrapping_add(1);
@@ -51,13 +51,13 @@ impl Counts {
 /// The position of a state in the log, with its size and digest. Equal on all replicas at equal
 /// `applied`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Frontier {
+pub struct AppliedState {
     /// The last entry applied.
     pub applied: LogId,
     /// The log time of that entry; never decreases.
     pub log_time: u64,
     /// The size of the state.
-    pub counts: Counts,
+    pub counts: RowCounts,
     /// The digest of all live rows: the sum, modulo 2^128, of
     /// `xxh3_128(length of the row key, u32 little-endian ‖ row key ‖ record)`.
     pub digest: u128,
@@ -75,11 +75,11 @@ pub struct ShardHeader {
     /// The checkpoint number. Row versions with a higher number are ignored.
     pub number: u64,
     /// The applied state at the checkpoint.
-    pub frontier: Frontier,
+    pub applied_state: AppliedState,
     /// The membership as of the last entry applied.
     pub membership: Membership,
     /// The keys that the shard owns.
-    pub range: ShardSpan,
+    pub span: ShardSpan,
     /// The epoch of that ownership.
     pub shard_epoch: u64,
     /// Log entries before this index are invalid, because a snapshot has replaced their state.
@@ -103,7 +103,7 @@ pub(super) struct ReplicatedFields {
     applied_index: u64,
     applied_term: u64,
     log_time: u64,
-    counts: Counts,
+    counts: RowCounts,
     digest: u128,
     pub membership: Vec<u8>,
     hashes: (u64, u64),
@@ -112,7 +112,7 @@ pub(super) struct ReplicatedFields {
 
 impl ReplicatedFields {
     pub fn of(header: &ShardHeader) -> Self {
-        let Frontier { applied, log_time, counts, digest } = header.frontier;
+        let AppliedState { applied, log_time, counts, digest } = header.applied_state;
         Self {
             applied_index: applied.index.0,
             applied_term: applied.term.0,
@@ -120,7 +120,7 @@ impl ReplicatedFields {
             counts,
             digest,
             membership: header.membership.encode().to_vec(),
-            hashes: header.range.hashes(),
+            hashes: header.span.hashes(),
             shard_epoch: header.shard_epoch,
         }
     }
@@ -129,9 +129,9 @@ impl ReplicatedFields {
         ShardSpan::from_hashes(self.hashes.0, self.hashes.1)
     }
 
-    pub fn applied_state(&self) -> Frontier {
+    pub fn applied_state(&self) -> AppliedState {
         let applied = LogId::new(Term(self.applied_term), Index(self.applied_index));
-        Frontier { applied, log_time: self.log_time, counts: self.counts, digest: self.digest }
+        AppliedState { applied, log_time: self.log_time, counts: self.counts, digest: self.digest }
     }
 }
 
@@ -139,7 +139,7 @@ impl ShardHeader {
     /// Returns the last entry applied in the checkpoint.
     #[must_use]
     pub fn applied(&self) -> LogId {
-        self.frontier.applied
+        self.applied_state.applied
     }
 
     /// Returns the name of the tree that holds the state.
@@ -178,9 +178,9 @@ impl ShardHeader {
             replica: ReplicaId(record.replica),
             generation: record.generation,
             number: record.number,
-            frontier: record.state.applied_state(),
+            applied_state: record.state.applied_state(),
             membership,
-            range: record.state.span(),
+            span: record.state.span(),
             shard_epoch: record.state.shard_epoch,
             log_valid_from: Index(record.log_valid_from),
         })
@@ -201,14 +201,14 @@ mod tests {
             replica: ReplicaId(4),
             generation: 2,
             number: 3,
-            frontier: Frontier {
+            applied_state: AppliedState {
                 applied: LogId { term: Term(5), index: Index(300) },
                 log_time: 6,
-                counts: Counts { rows: 9, keys: 8, bytes: 10 },
+                counts: RowCounts { rows: 9, keys: 8, bytes: 10 },
                 digest: 0x0102 << 64,
             },
             membership: Membership::of_voters([replica]),
-            range: ShardSpan::from_hashes(11, u64::MAX),
+            span: ShardSpan::from_hashes(11, u64::MAX),
             shard_epoch: 12,
             log_valid_from: Index(13),
         }

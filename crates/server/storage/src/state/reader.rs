@@ -8,9 +8,9 @@ use quorate_raft::{GroupId, Index, LogId, ReplicaId};
 
 use super::digest::Digest;
 use super::gc::GcJob;
-use super::header::{Counts, Frontier, ShardHeader};
+use super::header::{AppliedState, RowCounts, ShardHeader};
 use super::pins::PinKind;
-use super::removal::Users;
+use super::removal::OpenHandles;
 use super::scan::Scan;
 use super::scan_pin::ScanPin;
 use super::versions::{self, RowSpan};
@@ -35,7 +35,7 @@ pub struct ShardStatus {
     /// The last entry in the checkpoint.
     pub checkpoint: LogId,
     /// The size of the state.
-    pub counts: Counts,
+    pub counts: RowCounts,
     /// The digest of all live rows.
     pub digest: u128,
     /// Bytes in the delta.
@@ -55,8 +55,8 @@ impl ShardReader {
 
     /// Returns a weak reference that tells whether the shard still has open handles.
     #[must_use]
-    pub fn users(&self) -> Users {
-        Users(Arc::downgrade(&self.shared))
+    pub fn open_handles(&self) -> OpenHandles {
+        OpenHandles(Arc::downgrade(&self.shared))
     }
 
     /// Returns the replica whose state this is.
@@ -75,7 +75,7 @@ impl ShardReader {
     /// Returns a garbage collection job if there may be garbage. Every checkpoint collects too, so
     /// this is only needed if none follows soon.
     #[must_use]
-    pub fn clean(&self) -> Option<GcJob> {
+    pub fn gc_job(&self) -> Option<GcJob> {
         let nothing = self.shared.garbage.lock().is_empty();
         (!nothing).then(|| GcJob { shared: Arc::clone(&self.shared) })
     }
@@ -89,9 +89,9 @@ impl ShardReader {
 
     /// Returns an upper bound on the index that any completed read has observed.
     #[must_use]
-    pub fn seen(&self) -> Index {
+    pub fn observed_index(&self) -> Index {
         // Updated under the same lock as the rows.
-        self.shared.view.load().active.read().frontier().applied.index
+        self.shared.view.load().active.read().applied_state().applied.index
     }
 
     /// Looks a row up in memory. Never waits for the disk.
@@ -130,8 +130,9 @@ impl ShardReader {
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if they differ; else as [`ShardReader::pin`].
-    pub fn audit(&self) -> Result<()> {
-        let (view, Frontier { applied, digest: expected, .. }, guard) = self.shared.pin_index()?;
+    pub fn verify(&self) -> Result<()> {
+        let (view, AppliedState { applied, digest: expected, .. }, guard) =
+            self.shared.pin_index()?;
         let mut digest = Digest::default();
         for row in
             Scan::over(ScanPin::new(view, applied.index.0, guard), &RowSpan::everything(), false)
@@ -152,7 +153,7 @@ impl ShardReader {
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if one differs.
-    pub fn audit_delta(&self) -> Result<()> {
+    pub fn verify_delta(&self) -> Result<()> {
         let view = self.shared.view.load();
         let layers = [view.frozen.clone(), Some(view.active.clone())];
         drop(view);
@@ -163,7 +164,8 @@ impl ShardReader {
     #[must_use]
     pub fn status(&self) -> ShardStatus {
         let view = self.shared.view.load();
-        let Frontier { applied, log_time, counts, digest } = *view.active.read().frontier();
+        let AppliedState { applied, log_time, counts, digest } =
+            *view.active.read().applied_state();
         let frozen = view.frozen.as_ref().map_or(0, |layer| layer.bytes());
         ShardStatus {
             applied,
@@ -178,7 +180,7 @@ impl ShardReader {
     /// Returns the last 16 digests recorded at multiples of index 1,024, oldest first. The history
     /// restarts when the shard is opened or installs a snapshot.
     #[must_use]
-    pub fn marks(&self) -> Vec<(Index, u128)> {
+    pub fn digest_history(&self) -> Vec<(Index, u128)> {
         self.shared.digest_history.lock().all()
     }
 
@@ -196,7 +198,7 @@ impl ShardReader {
     /// [`StorageError::Damaged`] if the state differs from what was written.
     pub fn scrub(&self, pace: impl FnMut(u64)) -> Result<()> {
         let (header, counts, digest) = self.recount(pace)?;
-        let Frontier { counts: expected, digest: sum, .. } = header.frontier;
+        let AppliedState { counts: expected, digest: sum, .. } = header.applied_state;
         if counts != expected || digest != sum {
             return Err(StorageError::damaged(format!(
                 "the state of {} at {} has {} rows with digest {digest:032x}, \
@@ -215,11 +217,14 @@ impl ShardReader {
     ///
     /// # Errors
     /// [`StorageError::Damaged`] for a row that cannot be read.
-    pub fn recount(&self, mut pace: impl FnMut(u64)) -> Result<(Arc<ShardHeader>, Counts, u128)> {
+    pub fn recount(
+        &self,
+        mut pace: impl FnMut(u64),
+    ) -> Result<(Arc<ShardHeader>, RowCounts, u128)> {
         let (view, guard) = self.shared.pin_checkpoint(PinKind::Scrub)?;
         let header = Arc::clone(&view.header);
         let mut digest = Digest::default();
-        let mut counts = Counts::default();
+        let mut counts = RowCounts::default();
         let mut rest = Some(RowSpan::everything());
         while let Some(span) = rest {
             let page = versions::page(&view.generation.tree, &span, header.number, false)?;

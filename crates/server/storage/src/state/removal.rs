@@ -3,7 +3,7 @@
 
 use std::sync::Weak;
 
-use quorate_bugs::{Step, crash_point};
+use quorate_bugs::{CrashPoint, crash_point};
 use quorate_raft::GroupId;
 
 use super::generation::Generation;
@@ -14,41 +14,41 @@ use crate::error::Result;
 
 /// A weak reference to a shard's store, readers, jobs and installers. The default has none.
 #[derive(Debug, Default)]
-pub struct Users(pub(super) Weak<SharedShard>);
+pub struct OpenHandles(pub(super) Weak<SharedShard>);
 
-impl Users {
+impl OpenHandles {
     /// Returns whether all handles have been dropped. No new ones can be created after that.
     #[must_use]
-    pub fn are_gone(&self) -> bool {
+    pub fn all_dropped(&self) -> bool {
         self.0.strong_count() == 0
     }
 }
 
 /// A tree that no replica references. Only one thread at a time may detach or delete trees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Remains {
+pub struct OrphanTree {
     /// The group of the replica.
     pub group: GroupId,
     pub(super) generation: u64,
 }
 
-impl Remains {
-    fn trees(database: &Database) -> impl Iterator<Item = Remains> {
+impl OrphanTree {
+    fn trees(database: &Database) -> impl Iterator<Item = OrphanTree> {
         let names = database.tree_names().into_iter();
         let trees = names.filter_map(|name| Generation::parse_name(&name));
-        trees.map(|(group, generation)| Remains { group, generation })
+        trees.map(|(group, generation)| OrphanTree { group, generation })
     }
 
     fn key(self) -> Vec<u8> {
         orphan_key(self.group, self.generation)
     }
 
-    /// Durably detaches a group's trees by removing its header. Its [`Users`] must all be dropped.
-    /// Each tree keeps a copy of the header until it is [deleted](Remains::delete).
+    /// Durably detaches a group's trees by removing its header. Its [`OpenHandles`] must all be dropped.
+    /// Each tree keeps a copy of the header until it is [deleted](OrphanTree::delete).
     ///
     /// # Errors
     /// A database error.
-    pub fn set_aside(database: &Database, group: GroupId) -> Result<()> {
+    pub fn detach(database: &Database, group: GroupId) -> Result<()> {
         let headers = database.tree(HEADERS)?;
         let Some(header) = headers.get(&header_key(group))? else { return Ok(()) };
         for tree in Self::trees(database).filter(|tree| tree.group == group) {
@@ -58,17 +58,17 @@ impl Remains {
         }
         // A later tree may have the number that the intent names.
         headers.remove(&intent_key(group))?;
-        database.barrier()?;
-        crash_point(Step::ReplicaMarked);
+        database.sync()?;
+        crash_point(CrashPoint::ReplicaMarked);
         headers.remove(&header_key(group))?;
-        database.barrier()
+        database.sync()
     }
 
     /// Lists all orphan trees.
     ///
     /// # Errors
     /// A database error.
-    pub fn all(database: &Database) -> Result<Vec<Remains>> {
+    pub fn all(database: &Database) -> Result<Vec<OrphanTree>> {
         let (headers, mut all) = (database.tree(HEADERS)?, Vec::new());
         for tree in Self::trees(database) {
             let header = headers.get(&header_key(tree.group))?;
@@ -98,8 +98,8 @@ impl Remains {
         from.clear();
         // Remove the marker first, so that it cannot apply to a later tree with the same name.
         database.tree(HEADERS)?.remove(&self.key())?;
-        database.barrier()?;
-        crash_point(Step::RowsDeleted);
+        database.sync()?;
+        crash_point(CrashPoint::RowsDeleted);
         database.discard_tree(&name)?;
         tracing::info!(shard = self.group.0, generation = self.generation, "replica: deleted");
         Ok(())

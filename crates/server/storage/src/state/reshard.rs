@@ -2,7 +2,7 @@
 //!
 //! Trees are ordered by key but shards are hash ranges, so a tree cannot simply be cut. All rows
 //! are copied once, and then those written in the meantime are copied repeatedly, so that few
-//! remain when the parents are sealed. Until it has a header, a child's tree counts as [`Remains`],
+//! remain when the parents are sealed. Until it has a header, a child's tree counts as [`OrphanTree`],
 //! so a crash or cancellation leaks nothing.
 //!
 //! The caller chooses each row's [`Destination`]. The final set of broadcast rows is only known
@@ -13,16 +13,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_bugs::{Bug, Step, crash_point};
+use quorate_bugs::{Bug, CrashPoint, crash_point};
 use quorate_raft::LogId;
 
 use super::budget::DeltaBudget;
 use super::digest::Digest;
 use super::generation::Generation;
-use super::header::{Counts, Frontier, ShardHeader};
+use super::header::{AppliedState, RowCounts, ShardHeader};
 use super::intent::{CheckpointIntent, HEADERS, header_key, orphan_key};
 use super::reader::ShardReader;
-use super::removal::Remains;
+use super::removal::OrphanTree;
 use super::scan::Scan;
 use super::store::{ShardInit, ShardStore};
 use super::versions::{self, RowSpan};
@@ -48,7 +48,7 @@ pub enum Destination<'k> {
 
 /// A copy in progress. A shard can be the parent of only one at a time.
 #[derive(Debug)]
-pub struct Offspring {
+pub struct ReshardCopy {
     database: Database,
     parents: Vec<Parent>,
     children: Children,
@@ -87,11 +87,11 @@ struct Child {
     init: ShardInit,
     generation: u64,
     tree: Tree,
-    counts: Counts,
+    counts: RowCounts,
     digest: Digest,
 }
 
-impl Offspring {
+impl ReshardCopy {
     /// Starts a copy. `route` chooses each row's destination.
     ///
     /// # Errors
@@ -119,9 +119,9 @@ impl Offspring {
         self.children.all.iter().map(|child| child.counts.bytes).sum()
     }
 
-    /// Returns each parent's broadcast rows as of the last [`copy`](Offspring::copy).
+    /// Returns each parent's broadcast rows as of the last [`copy`](ReshardCopy::copy).
     #[must_use]
-    pub fn sessions(&self) -> &[BTreeMap<RowKey, Bytes>] {
+    pub fn broadcast_rows(&self) -> &[BTreeMap<RowKey, Bytes>] {
         &self.children.broadcast
     }
 
@@ -133,7 +133,7 @@ impl Offspring {
 
     /// Returns whether `tree` belongs to one of the children.
     #[must_use]
-    pub fn fills(&self, tree: &Remains) -> bool {
+    pub fn writes_to(&self, tree: &OrphanTree) -> bool {
         self.children
             .all
             .iter()
@@ -164,7 +164,7 @@ impl Offspring {
     /// `inherited`, which must be sorted, replaces the broadcast rows in every child.
     ///
     /// # Errors
-    /// As [`Offspring::copy`], and [`StorageError::Damaged`] if the rows do not match the parents'
+    /// As [`ReshardCopy::copy`], and [`StorageError::Damaged`] if the rows do not match the parents'
     /// digests.
     pub fn finish(
         mut self,
@@ -180,26 +180,26 @@ impl Offspring {
             headers.remove(&orphan_key(child.init.group, child.generation))?;
         }
         // A header may only reference durable rows.
-        database.barrier()?;
-        crash_point(Step::ChildrenWritten);
+        database.sync()?;
+        crash_point(CrashPoint::ChildrenWritten);
         let stores = self.children.all.into_iter().map(|child| {
-            let ShardInit { group, replica, membership, range, shard_epoch } = child.init;
+            let ShardInit { group, replica, membership, span: range, shard_epoch } = child.init;
             let Child { generation, tree, counts, digest, .. } = child;
-            let frontier = Frontier { applied: at, log_time, counts, digest: digest.sum() };
+            let frontier = AppliedState { applied: at, log_time, counts, digest: digest.sum() };
             let header = ShardHeader {
                 group,
                 replica,
                 generation,
                 number: FIRST_CHECKPOINT,
-                frontier,
+                applied_state: frontier,
                 membership,
-                range,
+                span: range,
                 shard_epoch,
                 log_valid_from: at.index.next(),
             };
             headers.insert(&header_key(group), &header.encode()?)?;
-            database.barrier()?;
-            crash_point(Step::ChildBorn);
+            database.sync()?;
+            crash_point(CrashPoint::ChildBorn);
             let intent = CheckpointIntent::none(&header);
             Ok(ShardStore::assemble(
                 database,
@@ -327,7 +327,7 @@ impl Drop for Parent {
 
 impl Children {
     fn owner_of(&mut self, routing_key: &[u8]) -> Option<&mut Child> {
-        let child = self.all.iter_mut().find(|child| child.init.range.contains(routing_key));
+        let child = self.all.iter_mut().find(|child| child.init.span.contains(routing_key));
         self.is_complete &= child.is_some();
         child
     }
@@ -378,7 +378,7 @@ impl Child {
         let generation = Generation::unused(database, init.group);
         let tree = database.tree(&Generation::tree_name(init.group, generation))?;
         database.tree(HEADERS)?.insert(&orphan_key(init.group, generation), b"")?;
-        Ok(Self { init, generation, tree, counts: Counts::default(), digest: Digest::default() })
+        Ok(Self { init, generation, tree, counts: RowCounts::default(), digest: Digest::default() })
     }
 
     fn count(&mut self, key: &RowKey, record: &[u8]) {

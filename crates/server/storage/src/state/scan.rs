@@ -68,7 +68,7 @@ impl Source {
     fn page(&self, pin: &ScanPin, span: &RowSpan, reverse: bool) -> Result<Page> {
         let of_layer = |layer: &Layer| {
             let rows = layer.read();
-            let newest = rows.frontier().applied.index;
+            let newest = rows.applied_state().applied.index;
             let mixes = newest > pin.index() && pin.bugs().is(Bug::ScanMixesMoments);
             rows.page(span, if mixes { newest.0 } else { pin.index().0 }, reverse)
         };

@@ -135,7 +135,7 @@ impl SnapshotSource {
         let header = &self.view.header;
         SnapshotMeta {
             last: header.applied(),
-            stamp: header.frontier.log_time,
+            stamp: header.applied_state.log_time,
             membership: header.membership.clone(),
         }
     }
@@ -203,7 +203,7 @@ impl SnapshotSource {
     fn tail(&self) -> Result<Bytes> {
         let tail = Tail { rows: self.rows, digest: self.digest.sum() };
         let header = &self.view.header;
-        let frontier = &header.frontier;
+        let frontier = &header.applied_state;
         if tail.rows != frontier.counts.rows || tail.digest != frontier.digest {
             return Err(StorageError::damaged(format!(
                 "the state of {} at {} has {} rows with digest {:032x}, \
@@ -264,7 +264,7 @@ mod tests {
             group: GroupId(7),
             replica: replica.id,
             membership: Membership::of_voters([replica]),
-            range: ShardSpan::from_hashes(11, u64::MAX),
+            span: ShardSpan::from_hashes(11, u64::MAX),
             shard_epoch: 12,
         };
         ShardStore::create(database, init, Arc::new(DeltaBudget::new(1 << 20))).unwrap()

@@ -11,13 +11,13 @@ use quorate_bugs::{Bug, Bugs};
 use quorate_raft::{GroupId, Index, LogId, Membership, ReplicaId, SnapshotMeta};
 
 use super::budget::DeltaBudget;
-use super::checkpoint::{CheckpointJob, Finished};
+use super::checkpoint::{CheckpointJob, FinishedCheckpoint};
 use super::delta::{Layer, RowWrite};
 use super::digest::{Digest, DigestHistory};
 use super::garbage::Garbage;
 use super::gc::GcJob;
 use super::generation::Generation;
-use super::header::{Frontier, ShardHeader, ShardSpan};
+use super::header::{AppliedState, ShardHeader, ShardSpan};
 use super::intent::{CheckpointIntent, HEADERS, header_key, intent_key, orphan_key};
 use super::pins::{PinKind, Pins};
 use super::reader::ShardReader;
@@ -39,7 +39,7 @@ pub struct ShardInit {
     /// The first membership.
     pub membership: Membership,
     /// The hashes of the keys that the shard owns.
-    pub range: ShardSpan,
+    pub span: ShardSpan,
     /// The epoch of that ownership.
     pub shard_epoch: u64,
 }
@@ -54,7 +54,7 @@ pub struct ShardStore {
     shared: Arc<SharedShard>,
     /// The published view; only this store replaces it.
     view: Arc<View>,
-    pub(super) frontier: Frontier,
+    pub(super) applied_state: AppliedState,
     /// The running digest of `frontier`; it keeps its buffer from entry to entry.
     digest: Digest,
     /// An empty map that transactions borrow to reuse its allocation.
@@ -94,16 +94,16 @@ impl ShardStore {
             replica: init.replica,
             generation: Generation::unused(database, init.group),
             number: 0,
-            frontier: Frontier::default(),
+            applied_state: AppliedState::default(),
             membership: init.membership,
-            range: init.range,
+            span: init.span,
             shard_epoch: init.shard_epoch,
             log_valid_from: Index(1),
         };
         let tree = database.tree(&Generation::tree_name(header.group, header.generation))?;
-        database.barrier()?;
+        database.sync()?;
         headers.insert(&key, &header.encode()?)?;
-        database.barrier()?;
+        database.sync()?;
         let intent = CheckpointIntent::none(&header);
         Ok(ShardStore::assemble(database, headers, tree, header, intent, budget))
     }
@@ -167,7 +167,7 @@ impl ShardStore {
         // The intent may be among the lost writes.
         if intent.begun > header.number || database.loss().is_some() {
             let removed = versions::remove_above(&tree, header.number)?;
-            database.barrier()?;
+            database.sync()?;
             let shard = header.group.0;
             tracing::info!(shard, removed, "checkpoint: removed the versions of an unfinished one");
         }
@@ -186,7 +186,7 @@ impl ShardStore {
         if intent.cleaned != header.number {
             garbage.sweep_all();
         }
-        let (frontier, membership) = (header.frontier, header.membership.clone());
+        let (frontier, membership) = (header.applied_state, header.membership.clone());
         let occupied = Occupied::new(garbage.is_empty().then_some(frontier.counts.bytes));
         let number = header.generation;
         let view = Arc::new(View {
@@ -215,7 +215,14 @@ impl ShardStore {
             occupied,
         });
         let digest = Digest::from_sum(frontier.digest);
-        ShardStore { shared, view, frontier, digest, slots: Slots::new(), membership }
+        ShardStore {
+            shared,
+            view,
+            applied_state: frontier,
+            digest,
+            slots: Slots::new(),
+            membership,
+        }
     }
 
     /// Returns the enabled seeded bugs.
@@ -233,25 +240,25 @@ impl ShardStore {
     /// Returns the last entry applied.
     #[must_use]
     pub fn applied(&self) -> LogId {
-        self.frontier.applied
+        self.applied_state.applied
     }
 
     /// Returns the log time of the last entry applied.
     #[must_use]
     pub fn log_time(&self) -> u64 {
-        self.frontier.log_time
+        self.applied_state.log_time
     }
 
     /// Returns the digest of all live rows.
     #[must_use]
     pub fn digest(&self) -> u128 {
-        self.frontier.digest
+        self.applied_state.digest
     }
 
     /// Returns the applied state.
     #[must_use]
-    pub fn frontier(&self) -> Frontier {
-        self.frontier
+    pub fn applied_state(&self) -> AppliedState {
+        self.applied_state
     }
 
     /// Returns the membership as of the last entry applied.
@@ -304,7 +311,7 @@ impl ShardStore {
     pub(super) fn apply(
         &mut self,
         writes: impl Iterator<Item = RowWrite>,
-        frontier: Frontier,
+        frontier: AppliedState,
         membership: Option<Membership>,
     ) {
         // Hold the lock until the rows are visible, so that a copy that sees a key reads its new
@@ -314,7 +321,7 @@ impl ShardStore {
             writes.inspect(|it| written.iter_mut().for_each(|all| all.push(it.key.clone())));
         self.view.active.apply(writes, frontier, || self.shared.pins.lock().indexes());
         drop(written);
-        self.frontier = frontier;
+        self.applied_state = frontier;
         if DigestHistory::is_due(frontier.applied.index) {
             self.shared.digest_history.lock().note(frontier.applied.index, frontier.digest);
         }
@@ -329,17 +336,17 @@ impl ShardStore {
     /// a new one. `None` if nothing was applied since the last checkpoint, or if the last one is
     /// not finished.
     pub fn freeze(&mut self) -> Option<CheckpointJob> {
-        if self.is_frozen() || self.frontier.applied == self.header().applied() {
+        if self.is_frozen() || self.applied_state.applied == self.header().applied() {
             return None;
         }
         let layer = Arc::clone(&self.view.active);
         let header = ShardHeader {
             number: self.header().number + 1,
-            frontier: self.frontier,
+            applied_state: self.applied_state,
             membership: self.membership.clone(),
             ..self.header().clone()
         };
-        let active = Arc::new(Layer::new(self.frontier, Arc::clone(&self.shared.budget)));
+        let active = Arc::new(Layer::new(self.applied_state, Arc::clone(&self.shared.budget)));
         let frozen = Some(Arc::clone(&layer));
         self.replace(View { frozen, active, ..(*self.view).clone() });
         let generation = Arc::clone(&self.view.generation);
@@ -348,8 +355,8 @@ impl ShardStore {
 
     /// Drops the frozen layer, whose checkpoint is durable. Returns the last entry in the last
     /// checkpoint: the log may be purged through it.
-    pub fn finish(&mut self, finished: Finished) -> LogId {
-        let Finished { header, garbage } = finished;
+    pub fn finish(&mut self, finished: FinishedCheckpoint) -> LogId {
+        let FinishedCheckpoint { header, garbage } = finished;
         // An install may have been adopted since the job ran.
         if let Some(header) = header.filter(|h| h.generation == self.header().generation) {
             assert!(
@@ -366,10 +373,10 @@ impl ShardStore {
         self.header().applied()
     }
 
-    /// See [`ShardReader::clean`].
+    /// See [`ShardReader::gc_job`].
     #[must_use]
-    pub fn clean(&self) -> Option<GcJob> {
-        self.reader().clean()
+    pub fn gc_job(&self) -> Option<GcJob> {
+        self.reader().gc_job()
     }
 
     /// Pins the last checkpoint to send it as a snapshot; at most two at the same time. Dropping
@@ -379,10 +386,10 @@ impl ShardStore {
     /// [`StorageError::TooManyPins`].
     pub fn pin_snapshot(&self) -> Result<SnapshotSource> {
         let (mut view, guard) = self.shared.pin_checkpoint(PinKind::Snapshot)?;
-        let applied = self.frontier.applied;
+        let applied = self.applied_state.applied;
         if applied > view.header.applied() && self.bugs().is(Bug::SnapshotLacksNewestRows) {
             let header = &mut Arc::make_mut(&mut view).header;
-            Arc::make_mut(header).frontier.applied = applied;
+            Arc::make_mut(header).applied_state.applied = applied;
         }
         Ok(SnapshotSource::new(view, guard))
     }
@@ -404,19 +411,19 @@ impl ShardStore {
     /// If entries after the snapshot were applied meanwhile.
     pub fn adopt(&mut self, installed: Installed) {
         let Installed { generation, header } = installed;
-        let frontier = header.frontier;
+        let frontier = header.applied_state;
         assert!(
-            frontier.applied.index >= self.frontier.applied.index
+            frontier.applied.index >= self.applied_state.applied.index
                 && header.generation > self.header().generation,
             "{}: a snapshot at {} adopted over {}",
             header.group,
             frontier.applied,
-            self.frontier.applied
+            self.applied_state.applied
         );
         let replaced = Arc::clone(&self.view.generation);
         let active = Arc::new(Layer::new(frontier, Arc::clone(&self.shared.budget)));
         self.membership = header.membership.clone();
-        self.frontier = frontier;
+        self.applied_state = frontier;
         self.digest = Digest::from_sum(frontier.digest);
         self.shared.digest_history.lock().clear();
         self.replace(View { generation, header, frozen: None, active });

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_raft::{LogId, Membership};
 
 use super::delta::RowWrite;
-use super::header::Frontier;
+use super::header::AppliedState;
 use super::store::{ShardStore, Slot, Slots};
 use super::versions::RECORD_BYTES_MAX;
 use crate::error::{Result, check_len};
@@ -33,13 +33,13 @@ impl ShardStore {
     /// # Panics
     /// If an entry is skipped or applied twice: the replica would differ from the others.
     pub fn begin(&mut self, at: LogId, log_time: u64) -> Transaction<'_> {
-        let applied = self.frontier.applied;
+        let applied = self.applied_state.applied;
         assert!(
             at.index.0 == applied.index.0 + 1 && at.term >= applied.term,
             "{}: entry {at} applied after {applied}",
             self.header().group
         );
-        let log_time = log_time.max(self.frontier.log_time);
+        let log_time = log_time.max(self.applied_state.log_time);
         Transaction::new(self, at, log_time)
     }
 }
@@ -117,7 +117,7 @@ impl<'a> Transaction<'a> {
     /// Atomically publishes the writes and advances the applied index.
     pub fn commit(self) {
         let Transaction { store, at, log_time, mut slots, membership } = self;
-        let mut counts = store.frontier().counts;
+        let mut counts = store.applied_state().counts;
         let digest = store.digest_mut();
         for (key, slot) in &slots {
             let Some(new) = &slot.new else { continue };
@@ -130,7 +130,7 @@ impl<'a> Transaction<'a> {
                 counts.add(key, new);
             }
         }
-        let frontier = Frontier { applied: at, log_time, counts, digest: digest.sum() };
+        let frontier = AppliedState { applied: at, log_time, counts, digest: digest.sum() };
         // Deleting a row that does not exist writes nothing.
         let writes = std::iter::from_fn(|| slots.pop_first()).filter_map(|(key, slot)| {
             let (record, creates) = (slot.new?, slot.old.is_none());

@@ -31,7 +31,7 @@ use super::delta::Layer;
 use super::digest::DigestHistory;
 use super::garbage::Garbage;
 use super::generation::Generation;
-use super::header::{Frontier, ShardHeader};
+use super::header::{AppliedState, ShardHeader};
 use super::intent::CheckpointIntent;
 use super::pins::{PinKind, Pins};
 use super::versions;
@@ -235,11 +235,11 @@ impl SharedShard {
     }
 
     /// Pins the state at the last applied index.
-    pub(crate) fn pin_index(self: &Arc<Self>) -> Result<(Arc<View>, Frontier, PinGuard)> {
+    pub(crate) fn pin_index(self: &Arc<Self>) -> Result<(Arc<View>, AppliedState, PinGuard)> {
         loop {
             let view = self.view.load_full();
             let rows = view.active.read();
-            let frontier = *rows.frontier();
+            let frontier = *rows.applied_state();
             let index = frontier.applied.index.0;
             let mut pins = self.pins.lock();
             // Views are replaced under the pins' lock: if this view is not current, it was not
@@ -294,7 +294,7 @@ mod tests {
             group: GroupId(1),
             replica: ReplicaId(1),
             membership: Membership::default(),
-            range: ShardSpan::ALL,
+            span: ShardSpan::ALL,
             shard_epoch: 1,
         };
         let mut store = ShardStore::create(&database, init, Arc::default()).unwrap();
@@ -317,7 +317,7 @@ mod tests {
         assert_eq!(store.shared().read_tree(&view, &key).unwrap(), Some(Some("old".into())));
         put(&mut store, &key, b"new");
         checkpoint(&mut store);
-        store.clean().unwrap().run().unwrap();
+        store.gc_job().unwrap().run().unwrap();
         // The version that the old view names has been removed; it is not "absent".
         assert_eq!(store.shared().read_tree(&view, &key).unwrap(), None);
         assert_eq!(store.shared().get(&key).unwrap(), Some("new".into()));

@@ -24,7 +24,7 @@ fn fill(trees: &[Tree]) {
             tree.insert(b"", &[write as u8; SLED_VALUE_BYTES_MAX]).expect("an insert");
         }
     }
-    trees[0].database().barrier().expect("a barrier");
+    trees[0].database().sync().expect("a barrier");
 }
 
 /// Flips a bit in every copy of `text` in the closed database in `dir`.

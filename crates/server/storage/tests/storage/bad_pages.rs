@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_storage::testing::rot::flip_unnoticed;
 use quorate_storage::{
-    Database, DeltaBudget, Destination, Offspring, Remains, ShardInit, ShardSpan, ShardStore,
+    Database, DeltaBudget, Destination, OrphanTree, ReshardCopy, ShardInit, ShardSpan, ShardStore,
     StorageError, UNSYNCED_BYTES_MAX,
 };
 use tempfile::{TempDir, tempdir};
@@ -67,9 +67,9 @@ fn removal_deletes_the_rows_around_a_bad_page() {
             write_shard(database, bad);
             keys.extend(database.tree(TREE).unwrap().range::<&[u8]>(..).map(|row| row.unwrap().0));
         });
-        Remains::set_aside(&database, GROUP).unwrap();
+        OrphanTree::detach(&database, GROUP).unwrap();
         let (tree, mut cursor, mut left) = (database.tree(TREE).unwrap(), Vec::new(), keys.len());
-        while let Some(remains) = Remains::all(&database).unwrap().pop() {
+        while let Some(remains) = OrphanTree::all(&database).unwrap().pop() {
             left = keys.iter().filter(|key| !matches!(tree.get(key), Ok(None))).count();
             remains.delete(&database, &mut cursor, || false).unwrap();
         }
@@ -91,16 +91,16 @@ fn scrub_snapshot_and_split_report_a_bad_page_and_cleaning_discards_it() {
         group: GroupId(8),
         replica: ReplicaId(1),
         membership: membership(),
-        range: ShardSpan::ALL,
+        span: ShardSpan::ALL,
         shard_epoch: 4,
     };
-    let split = Offspring::start(&database, vec![store.reader()], vec![child], |key| {
+    let split = ReshardCopy::start(&database, vec![store.reader()], vec![child], |key| {
         Destination::OwnerOf(key.key())
     });
     assert_damaged(split.unwrap().copy(|_| true));
 
     install_snapshot(&mut store);
-    store.clean().unwrap().run().unwrap();
+    store.gc_job().unwrap().run().unwrap();
     assert!(!database.tree_names().contains(&TREE.to_vec()));
     store.reader().scrub(|_| {}).unwrap();
 }
@@ -110,7 +110,7 @@ fn a_damaged_leftover_of_an_install_is_neither_fatal_nor_reused() {
     let (_dir, database) = rotten(|database| {
         create(database, 1, &budget());
         database.tree(b"s7/2").unwrap().insert(b"row", TEXT).unwrap();
-        database.barrier().unwrap();
+        database.sync().unwrap();
     });
     let mut store = open(&database, &budget());
     install_snapshot(&mut store);
@@ -124,7 +124,7 @@ fn relocating_a_bad_page_does_not_fail_writes_to_other_trees() {
         // Dead bytes, so that sled will want to empty this segment.
         let tree = database.tree(b"other").unwrap();
         (0..900).for_each(|write| tree.insert(b"", &[write as u8; 6_000]).unwrap());
-        database.barrier().unwrap();
+        database.sync().unwrap();
     });
     let tree = database.tree(b"other").unwrap();
     // Several segments, because sled looks for segments to empty only when it completes one.
@@ -136,10 +136,10 @@ fn relocating_a_bad_page_does_not_fail_writes_to_other_trees() {
 fn compaction_survives_a_bad_page_in_its_own_tree() {
     let (_dir, database) = rotten(|database| {
         database.tree(b"collect").unwrap().insert(b"", TEXT).unwrap();
-        database.barrier().unwrap();
+        database.sync().unwrap();
     });
     database.tree(b"other").unwrap().insert(b"key", b"value").unwrap();
-    assert_eq!(database.collect(1).unwrap(), 1);
+    assert_eq!(database.compact(1).unwrap(), 1);
     database.shrink().unwrap();
 }
 

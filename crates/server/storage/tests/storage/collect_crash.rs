@@ -66,7 +66,7 @@ fn prepare(dir: &Path) {
         tree.insert(&row.to_be_bytes(), &value(row, 1)).unwrap();
         dropped.insert(&row.to_be_bytes(), &[row as u8; VALUE_BYTES]).unwrap();
     }
-    database.barrier().unwrap();
+    database.sync().unwrap();
 }
 
 /// The rows that a round writes, all with the version 10 + round.
@@ -80,11 +80,11 @@ fn run(database: &Database, tree: &Tree, note: impl Fn(u64)) {
         for row in written_in(round) {
             tree.insert(&row.to_be_bytes(), &value(row, 10 + round)).unwrap();
         }
-        assert_eq!(database.collect(MOVED / 2).unwrap(), MOVED / 2);
-        database.barrier().unwrap();
+        assert_eq!(database.compact(MOVED / 2).unwrap(), MOVED / 2);
+        database.sync().unwrap();
         note(round);
         // What was moved is behind no sync, or behind the next one.
-        assert_eq!(database.collect(MOVED / 2).unwrap(), MOVED / 2);
+        assert_eq!(database.compact(MOVED / 2).unwrap(), MOVED / 2);
     }
 }
 
@@ -171,8 +171,8 @@ fn inspect(dir: &Path) {
         let row = scattered(number);
         tree.insert(&row.to_be_bytes(), &value(row, 99)).unwrap();
     }
-    assert_eq!(database.collect(MOVED).unwrap(), MOVED);
-    database.barrier().unwrap();
+    assert_eq!(database.compact(MOVED).unwrap(), MOVED);
+    database.sync().unwrap();
     let after = versions(&tree);
     drop((database, tree));
     let (database, tree) = open(&dir.join("sled"));

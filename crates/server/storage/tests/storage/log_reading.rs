@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use quorate_storage::testing::{append, entries, hard_state, key};
 use quorate_storage::{
-    Database, DatabaseOptions, LogBackend, LogReading, LogTuning, RecordLog, log_backend, read_log,
+    Database, DatabaseOptions, LogBackend, LogContents, LogTuning, RecordLog, log_backend, read_log,
 };
 
 const RECORDS: u64 = 9;
@@ -39,7 +39,7 @@ impl Log {
         Log { dir, database, backend }
     }
 
-    fn read(&self) -> LogReading {
+    fn read(&self) -> LogContents {
         read_log(self.backend, &self.database, self.dir.path()).unwrap()
     }
 

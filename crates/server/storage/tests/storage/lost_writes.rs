@@ -5,17 +5,17 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use quorate_storage::testing::rot::{flip, skip_writes};
-use quorate_storage::{Database, DatabaseOptions, Loss};
+use quorate_storage::{DataLoss, Database, DatabaseOptions};
 use tempfile::tempdir;
 
 use crate::model::open_database;
 
 fn put(database: &Database, value: &[u8]) {
     database.tree(b"tree").unwrap().insert(b"key", value).unwrap();
-    database.barrier().unwrap();
+    database.sync().unwrap();
 }
 
-fn assert_reported_until_cleared(dir: &Path, loss: Loss) {
+fn assert_reported_until_cleared(dir: &Path, loss: DataLoss) {
     drop(open_database(dir));
     let database = open_database(dir);
     assert_eq!(&database.tree(b"tree").unwrap().get(b"key").unwrap().unwrap()[..], b"Old value");
@@ -31,7 +31,7 @@ fn a_lost_tail_is_reported() {
     put(&open_database(dir.path()), b"Old value");
     put(&open_database(dir.path()), b"New value");
     flip(dir.path(), b"New value");
-    assert_reported_until_cleared(dir.path(), Loss::Tail);
+    assert_reported_until_cleared(dir.path(), DataLoss::Tail);
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn a_gap_is_reported() {
     let dir = tempdir().unwrap();
     put(&open_database(dir.path()), b"Old value");
     skip_writes(dir.path(), |database| put(database, b"New value"));
-    assert_reported_until_cleared(dir.path(), Loss::Gap);
+    assert_reported_until_cleared(dir.path(), DataLoss::Gap);
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn reused_segments_a_torn_write_and_a_bad_watermark_are_no_loss() {
         for write in 0..6_000 {
             tree.insert(&[write as u8 % 64], &vec![1; write]).unwrap();
         }
-        tree.database().barrier().unwrap();
+        tree.database().sync().unwrap();
     }
     open_database(dir.path()).tree(b"new").unwrap().insert(b"", b"Never synced").unwrap();
     flip(dir.path(), b"Never synced");

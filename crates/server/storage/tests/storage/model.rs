@@ -185,7 +185,7 @@ pub fn create(database: &Database, replica: u64, budget: &Arc<DeltaBudget>) -> S
         group: GROUP,
         replica: ReplicaId(replica),
         membership: membership(),
-        range: ShardSpan::from_hashes(16, 255),
+        span: ShardSpan::from_hashes(16, 255),
         shard_epoch: 3,
     };
     ShardStore::create(database, init, Arc::clone(budget)).unwrap()
@@ -225,7 +225,7 @@ pub fn assert_state(store: &ShardStore, index: u64, state: &State) {
     assert_eq!(store.applied().index.0, index);
     assert_eq!((store.applied(), store.log_time()), (applied_id(index), stamp(index)));
     assert_eq!(store.digest(), digest(state), "digest at {index}");
-    let counts = store.frontier().counts;
+    let counts = store.applied_state().counts;
     assert_eq!(counts.rows, state.len() as u64);
     let users = state.iter().filter(|(key, _)| key.kind() == RowKind::User);
     assert_eq!(counts.keys, users.clone().count() as u64);

@@ -7,8 +7,8 @@ use crate::model::*;
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_storage::{
-    CheckpointJob, Database, DeltaBudget, Finished, Lookup, RowKey, RowKind, ScanPin, ScanRange,
-    ShardStore,
+    CheckpointJob, Database, DeltaBudget, FinishedCheckpoint, Lookup, RowKey, RowKind, ScanPin,
+    ScanRange, ShardStore,
 };
 use tempfile::TempDir;
 
@@ -156,7 +156,7 @@ struct Run {
     node: Node,
     other: Node,
     job: Option<CheckpointJob>,
-    finished: Option<Finished>,
+    finished: Option<FinishedCheckpoint>,
     pins: Vec<ScanPin>,
 }
 
@@ -200,7 +200,7 @@ impl Run {
                 }
             }
             Step::Clean => {
-                if let Some(job) = self.node.store.clean() {
+                if let Some(job) = self.node.store.gc_job() {
                     job.run().unwrap();
                 }
             }
@@ -230,7 +230,7 @@ impl Run {
     }
 
     fn abandon(&mut self, writes: &[Write]) {
-        let before = self.node.store.frontier();
+        let before = self.node.store.applied_state();
         let index = self.model.applied() + 1;
         let mut transaction = self.node.store.begin(log_id(index), stamp(index));
         for write in writes {
@@ -240,7 +240,7 @@ impl Run {
             }
         }
         drop(transaction);
-        assert_eq!(self.node.store.frontier(), before);
+        assert_eq!(self.node.store.applied_state(), before);
     }
 
     fn get(&self, key: &RowKey) {
@@ -292,7 +292,7 @@ impl Run {
         let header = self.other.store.header();
         assert_eq!(header.replica.0, 2, "a replica keeps its own id");
         assert_eq!(header.log_valid_from, last.index.next());
-        assert_eq!(header.range, self.node.store.header().range);
+        assert_eq!(header.span, self.node.store.header().span);
         assert_state(&self.other.store, last.index.0, self.model.at(last.index.0));
     }
 
@@ -308,10 +308,10 @@ impl Run {
         self = self.step(Step::Run).step(Step::Finish);
         self.pins.clear();
         checkpoint(&mut self.node.store);
-        if let Some(job) = self.node.store.clean() {
+        if let Some(job) = self.node.store.gc_job() {
             job.run().unwrap();
         }
-        assert!(self.node.store.clean().is_none(), "one cleaning is enough without pins");
+        assert!(self.node.store.gc_job().is_none(), "one cleaning is enough without pins");
         let generation = self.node.store.header().generation;
         let versions = versions_in(&self.node.database, generation);
         let rows: Vec<_> = versions.into_iter().map(|(row, _)| row).collect();
@@ -365,13 +365,13 @@ fn replicas_remember_their_digests_at_the_same_indexes() {
     };
     apply(&mut here, 3_000, None);
     apply(&mut there, 2_100, None);
-    let marks = here.reader().marks();
+    let marks = here.reader().digest_history();
     assert_eq!(marks.iter().map(|(index, _)| index.0).collect::<Vec<_>>(), [1_024, 2_048]);
-    assert_eq!(marks, there.reader().marks());
+    assert_eq!(marks, there.reader().digest_history());
     assert_ne!(here.digest(), there.digest());
     apply(&mut there, 3_100, Some(2_500));
     apply(&mut here, 3_100, None);
-    let (here, there) = (here.reader().marks(), there.reader().marks());
+    let (here, there) = (here.reader().digest_history(), there.reader().digest_history());
     assert_eq!(here[..2], there[..2]);
     assert_eq!(here[2].0, there[2].0);
     assert_ne!(here[2].1, there[2].1);

@@ -84,7 +84,7 @@ fn run(
         checkpoint(&mut store).unwrap();
         note(through);
     }
-    store.clean().unwrap().run().unwrap();
+    store.gc_job().unwrap().run().unwrap();
     // Abandoned half way.
     let mut installer = store.begin_install(meta.clone()).unwrap();
     installer.write(&chunks[0]).unwrap();
@@ -108,7 +108,7 @@ fn run(
         checkpoint(&mut store).unwrap();
         note(through);
     }
-    store.clean().unwrap().run().unwrap();
+    store.gc_job().unwrap().run().unwrap();
     assert_state(&store, 19, model.at(19));
 }
 
@@ -184,7 +184,7 @@ fn inspect(dir: &Path, model: &Model) -> Option<u64> {
     assert_state(&store, half, model.at(half));
     replay(&mut store, model, LAST);
     checkpoint(&mut store);
-    if let Some(job) = store.clean() {
+    if let Some(job) = store.gc_job() {
         job.run().unwrap();
     }
     assert_state(&store, LAST, model.at(LAST));

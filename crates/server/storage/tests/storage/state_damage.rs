@@ -6,7 +6,7 @@ use crate::model::*;
 use bytes::Bytes;
 use quorate_raft::{GroupId, ReplicaId, SnapshotMeta};
 use quorate_storage::{
-    Database, DeltaBudget, Remains, RowKind, ScanRange, ShardInit, ShardSpan, ShardStore,
+    Database, DeltaBudget, OrphanTree, RowKind, ScanRange, ShardInit, ShardSpan, ShardStore,
     StorageError, Tree,
 };
 
@@ -154,7 +154,7 @@ fn a_damaged_header_affects_only_its_shard() {
         group: GroupId(8),
         replica: ReplicaId(1),
         membership: membership(),
-        range: ShardSpan::ALL,
+        span: ShardSpan::ALL,
         shard_epoch: 1,
     };
     drop(ShardStore::create(&fixture.database, init, Arc::clone(&fixture.budget)).unwrap());
@@ -187,7 +187,7 @@ fn a_shard_is_created_once_and_never_on_a_leftover_tree() {
         group: GROUP,
         replica: ReplicaId(9),
         membership: membership(),
-        range: ShardSpan::ALL,
+        span: ShardSpan::ALL,
         shard_epoch: 1,
     };
     let again = ShardStore::create(&fixture.database, init.clone(), Arc::clone(&fixture.budget));
@@ -348,12 +348,12 @@ fn what_is_set_aside_stays_until_it_is_deleted() {
     let fixture = fixture();
     let (database, rows) = (&fixture.database, fixture.entries());
     let reader = fixture.open().reader();
-    let users = reader.users();
-    assert!(!users.are_gone());
+    let users = reader.open_handles();
+    assert!(!users.all_dropped());
     drop(reader);
-    assert!(users.are_gone());
+    assert!(users.all_dropped());
 
-    Remains::set_aside(database, GroupId(7)).unwrap();
+    OrphanTree::detach(database, GroupId(7)).unwrap();
     let mark = b"\0\0\0\0\0\0\0\x07k\0\0\0\0\0\0\0\x01";
     assert!(database.tree(b"shards").unwrap().get(mark).unwrap().is_some());
     assert!(ShardStore::open_all(database, &fixture.budget).unwrap().is_empty());
@@ -361,7 +361,7 @@ fn what_is_set_aside_stays_until_it_is_deleted() {
     drop(fixture.open());
     assert_eq!(fixture.entries(), rows, "neither an opening nor a successor touches it");
 
-    let [remains] = Remains::all(database).unwrap()[..] else { panic!("one tree is aside") };
+    let [remains] = OrphanTree::all(database).unwrap()[..] else { panic!("one tree is aside") };
     remains.delete(database, &mut Vec::new(), || true).unwrap();
     assert!(!database.tree_names().contains(&b"s7/1".to_vec()));
     fixture.open().reader().scrub(|_| ()).expect("the successor is whole");

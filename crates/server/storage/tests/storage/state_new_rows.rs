@@ -82,11 +82,11 @@ fn new_rows_take_a_quarter_of_the_cache_and_leave_nothing_to_clean() {
     // Short steps, because the rows that a write has not found are cached too.
     for step in 0..50 {
         load(&mut store, step * 100..(step + 1) * 100);
-        assert!(store.clean().is_none());
+        assert!(store.gc_job().is_none());
     }
     let used = budget.cache_used();
     assert!((CACHE / 5..CACHE / 3).contains(&used), "{used} bytes");
     assert_has(&store, 0..5_000);
     load(&mut store, 0..1);
-    assert!(store.clean().is_some(), "a version was superseded");
+    assert!(store.gc_job().is_some(), "a version was superseded");
 }

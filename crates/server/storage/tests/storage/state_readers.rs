@@ -10,8 +10,9 @@ use crate::model::*;
 use bytes::Bytes;
 use quorate_raft::{Membership, NodeId, Replica, ReplicaId};
 use quorate_storage::{
-    CheckpointJob, DeltaBudget, DeltaLevel, Finished, Lookup, RECORD_BYTES_MAX, ROW_KEY_BYTES_MAX,
-    RowKey, RowKind, SCAN_PINS_MAX, ScanRange, ShardReader, ShardStore, StorageError,
+    CheckpointJob, DeltaBudget, DeltaLevel, FinishedCheckpoint, Lookup, RECORD_BYTES_MAX,
+    ROW_KEY_BYTES_MAX, RowKey, RowKind, SCAN_PINS_MAX, ScanRange, ShardReader, ShardStore,
+    StorageError,
 };
 
 const ENTRIES: u64 = 3_000;
@@ -115,7 +116,7 @@ fn send_until(reader: &ShardReader, snapshots: &mpsc::Receiver<quorate_storage::
             bytes += chunk.len();
         }
         // The source compared count and digest with the header; here it must not be empty.
-        assert!(bytes as u64 > header.frontier.counts.bytes);
+        assert!(bytes as u64 > header.applied_state.counts.bytes);
         reader.scrub(|_| {}).unwrap();
     }
 }
@@ -140,7 +141,7 @@ fn run_beside_readers(cache_bytes: u64) {
     let reader = store.reader();
     let (stop, checkpoints) = (AtomicBool::new(false), AtomicU64::new(0));
     let (jobs, job_queue) = mpsc::sync_channel::<CheckpointJob>(1);
-    let (results, finished) = mpsc::channel::<Finished>();
+    let (results, finished) = mpsc::channel::<FinishedCheckpoint>();
     let (sources, source_queue) = mpsc::sync_channel(1);
     thread::scope(|scope| {
         let scanners = [false, true].map(|reverse| {
@@ -180,7 +181,7 @@ fn run_beside_readers(cache_bytes: u64) {
     });
     assert!(checkpoints.load(Ordering::Relaxed) > 2);
     checkpoint(&mut store);
-    if let Some(job) = store.clean() {
+    if let Some(job) = store.gc_job() {
         job.run().unwrap();
     }
     let generation = store.header().generation;
@@ -201,7 +202,7 @@ fn versions_wait_for_their_pins() {
     let database = open_database(dir.path());
     let budget = Arc::new(DeltaBudget::default());
     let mut store = create(&database, 1, &budget);
-    let clean = |store: &ShardStore| store.clean().map_or((), |job| job.run().unwrap());
+    let clean = |store: &ShardStore| store.gc_job().map_or((), |job| job.run().unwrap());
     let versions = || versions_in(&database, 1).len();
     overwritten(&mut store, 1..=1);
     checkpoint(&mut store);

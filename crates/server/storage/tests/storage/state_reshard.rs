@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use quorate_raft::{GroupId, Index, LogId, Membership, ReplicaId, Term};
 use quorate_storage::{
-    Database, DatabaseOptions, Destination, Offspring, RowKey, RowKind, ShardInit, ShardSpan,
+    Database, DatabaseOptions, Destination, ReshardCopy, RowKey, RowKind, ShardInit, ShardSpan,
     ShardStore, SyncHook,
 };
 
 fn init(group: u64, range: ShardSpan) -> ShardInit {
     let (group, replica, membership) = (GroupId(group), ReplicaId(group), Membership::default());
-    ShardInit { group, replica, membership, range, shard_epoch: 1 }
+    ShardInit { group, replica, membership, span: range, shard_epoch: 1 }
 }
 
 fn key(number: u32) -> RowKey {
@@ -57,7 +57,7 @@ fn children_keep_the_given_session_rows_and_the_end_writes_only_what_differs() {
         .map(|(id, first, last)| init(id, ShardSpan::from_hashes(first, last)));
     let parents = vec![first.reader(), second.reader()];
     let mut copy =
-        Offspring::start(&database, parents, halves.into(), |_| Destination::Broadcast).unwrap();
+        ReshardCopy::start(&database, parents, halves.into(), |_| Destination::Broadcast).unwrap();
     assert!(!copy.copy(|_| false).unwrap());
     assert!(copy.copy(|_| true).unwrap());
 
@@ -67,7 +67,7 @@ fn children_keep_the_given_session_rows_and_the_end_writes_only_what_differs() {
     set(&mut second, 310..314, Some(b"second"));
     set(&mut second, 400..401, Some(b"last"));
     assert!(copy.copy(|_| true).unwrap());
-    assert_eq!(copy.sessions().iter().map(|rows| rows.len()).collect::<Vec<_>>(), [295, 25]);
+    assert_eq!(copy.broadcast_rows().iter().map(|rows| rows.len()).collect::<Vec<_>>(), [295, 25]);
 
     // The first and the last row are dropped and some between, one changes, and one is new.
     let runs: [(_, &[u8]); 5] = [
@@ -79,7 +79,7 @@ fn children_keep_the_given_session_rows_and_the_end_writes_only_what_differs() {
     ];
     let kept: Vec<_> =
         runs.into_iter().flat_map(|(numbers, record)| rows(numbers, record)).collect();
-    database.barrier().unwrap();
+    database.sync().unwrap();
     let before = syncs.load(Ordering::Relaxed);
     let at = (LogId::new(Term(1), Index(9)), 9);
     let children = copy.finish(at, &kept, &Arc::default()).unwrap();
@@ -87,6 +87,6 @@ fn children_keep_the_given_session_rows_and_the_end_writes_only_what_differs() {
     for child in children {
         let found: Vec<_> = child.rows(RowKind::Session).unwrap().map(Result::unwrap).collect();
         assert!(found == kept, "{} has other rows", child.header().group);
-        child.reader().audit().unwrap();
+        child.reader().verify().unwrap();
     }
 }

@@ -114,7 +114,7 @@ mod tests {
     fn positions_follow_the_declared_order() {
         for (index, method) in Method::ALL.iter().enumerate() {
             assert_eq!(*method as usize, index, "{method:?}");
-            assert_eq!(quorate_auth::Rule::of(*method).method(), method.name());
+            assert_eq!(quorate_auth::AccessRule::of(*method).method(), method.name());
         }
         let levels = LEVELS.iter().map(|row| level_label(Some(row.level)).0);
         let mut indexes: Vec<usize> = levels.chain([level_label(None).0]).collect();

@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::plan::ScanPlan;
 use super::source::{NextRow, RowSource};
-use crate::context::{Context, read_timeout};
+use crate::context::{RequestContext, read_timeout};
 use crate::metrics::ShedReason;
-use crate::node_context::Shared;
+use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 
 /// The approximate encoded size of a row, excluding its key and value.
@@ -62,8 +62,8 @@ impl Eq for MergeHead {}
 
 /// A scan in progress. It holds its pins for at most [`SCAN_TIME_MAX`], however slow the client is.
 pub(super) struct ScanMerge {
-    shared: Arc<Shared>,
-    context: Context,
+    shared: Arc<NodeContext>,
+    context: RequestContext,
     plan: ScanPlan,
     sources: Vec<RowSource>,
     responses: mpsc::Sender<ScanResponse>,
@@ -97,8 +97,8 @@ enum MergeStep {
 
 impl ScanMerge {
     pub(super) fn new(
-        shared: Arc<Shared>,
-        context: Context,
+        shared: Arc<NodeContext>,
+        context: RequestContext,
         plan: ScanPlan,
         sources: Vec<RowSource>,
         responses: mpsc::Sender<ScanResponse>,

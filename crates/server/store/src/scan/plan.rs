@@ -6,7 +6,7 @@ use quorate_proto::v1::{Failure, Grant, Reason, ScanRequest};
 use quorate_storage::{RowKind, ScanRange};
 
 use super::page_token::{PageToken, TokenOrigin};
-use crate::node_context::Shared;
+use crate::node_context::NodeContext;
 use crate::validate::keyspace_id;
 
 /// A validated scan and its position.
@@ -27,14 +27,14 @@ pub struct ScanPlan {
 
 impl ScanPlan {
     /// Validates a request, and resumes from its page token if it has one.
-    pub fn of(shared: &Shared, request: &ScanRequest) -> Result<Self, Failure> {
+    pub fn of(shared: &NodeContext, request: &ScanRequest) -> Result<Self, Failure> {
         let keyspace = keyspace_id(&request.keyspace)?;
         let bad = |message: &str| Err(Failure::of(Reason::BadRequest, message));
         let bounded = !request.start.is_empty() || !request.end.is_empty();
         if !request.prefix.is_empty() && bounded {
             return bad("a scan takes a prefix, or start and end, not both");
         }
-        let Grant { start, end, .. } = quorate_auth::scanned(request);
+        let Grant { start, end, .. } = quorate_auth::scan_range(request);
         let end = (!end.is_empty()).then_some(end);
         let mut range = ScanRange { kind: RowKind::User, keyspace, start, end };
         if range.end.as_ref().is_some_and(|end| *end <= range.start) {
@@ -84,7 +84,7 @@ impl ScanPlan {
 }
 
 /// This node's cluster and history ids. Their length is validated when they are created.
-fn origin(shared: &Shared) -> TokenOrigin {
+fn origin(shared: &NodeContext) -> TokenOrigin {
     let history = shared.map.get().map(|map| map.proto().history.clone());
     let id = |bytes: &[u8]| bytes.try_into().unwrap_or_default();
     TokenOrigin { cluster_id: id(&shared.cluster_id), history: id(&history.unwrap_or_default()) }

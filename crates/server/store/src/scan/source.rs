@@ -12,7 +12,7 @@ use quorate_storage::{RowKey, Scan};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::context::ResponseStream;
-use crate::node_context::Shared;
+use crate::node_context::NodeContext;
 use crate::read::storage_failure;
 
 /// One shard's rows, in the order of the scan.
@@ -53,7 +53,11 @@ pub(crate) enum NextRow {
 }
 
 impl RowSource {
-    pub(crate) fn next(&mut self, shared: &Shared, keys_only: bool) -> Result<NextRow, Failure> {
+    pub(crate) fn next(
+        &mut self,
+        shared: &NodeContext,
+        keys_only: bool,
+    ) -> Result<NextRow, Failure> {
         match self {
             Self::Local { shard, rows, .. } => match rows.next() {
                 None => Ok(NextRow::End),

@@ -6,14 +6,14 @@
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_auth::{Need, Needs};
+use quorate_auth::{RequiredPermission, RequiredPermissions};
 use quorate_proto::limits::BATCH_ANSWER_BYTES_MAX;
 use quorate_proto::method::Method;
 use quorate_proto::raft::v1::CommandOperation;
 use quorate_proto::v1::{Failure, Right, RouteHint, WriteSession};
 
 use super::operation::returns_value;
-use crate::outcome::Subject;
+use crate::outcome::OutcomeScope;
 
 /// A write to one shard, not yet validated.
 #[derive(Clone, Debug)]
@@ -98,8 +98,8 @@ impl WriteCommand {
 
     /// What the outcome of a failure refers to.
     #[must_use]
-    pub fn outcome_scope(&self) -> Subject {
-        if self.options.session.is_some() { Subject::Attempt } else { Subject::Write }
+    pub fn outcome_scope(&self) -> OutcomeScope {
+        if self.options.session.is_some() { OutcomeScope::Attempt } else { OutcomeScope::Write }
     }
 
     /// An upper bound on the value bytes that the operations return.
@@ -115,12 +115,14 @@ impl WriteCommand {
     }
 }
 
-impl Needs for WriteCommand {
-    fn needs(&self, each: &mut dyn FnMut(Need<'_>)) {
+impl RequiredPermissions for WriteCommand {
+    fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
         match &self.action {
-            WriteAction::Operations(operations) => operations.iter().for_each(|it| it.needs(each)),
+            WriteAction::Operations(operations) => {
+                operations.iter().for_each(|it| it.for_each_permission(each));
+            }
             // It reveals only the result of a write by the same principal.
-            WriteAction::Cancel(key) => each(Need::Key(Right::Write, key)),
+            WriteAction::Cancel(key) => each(RequiredPermission::Key(Right::Write, key)),
         }
     }
 }

@@ -6,7 +6,8 @@ use quorate_proto::v1::{
     SessionToken, StoredValue,
 };
 use quorate_state_machine::{
-    Done, LogTime, NotANumber, OperationResult, Previous, ReadValue, Refusal, WriteAnswer,
+    CommandResponse, LogTime, NotANumber, OperationResult, PreviousValue, ReadValue, Rejection,
+    WriteResult,
 };
 
 use super::validated::ValidatedWrite;
@@ -27,19 +28,19 @@ impl WriteOutput {
     /// Converts the state machine's result for `write`.
     pub(super) fn new(
         write: &ValidatedWrite,
-        answer: WriteAnswer,
+        answer: CommandResponse,
         token: SessionToken,
         receipt: Receipt,
     ) -> Result<Self, Failure> {
         let (operations, token, receipt) = (write.operations().len(), Some(token), Some(receipt));
         let cancel = match (answer, operations) {
-            (WriteAnswer::Done(done), 1..) => {
+            (CommandResponse::Completed(done), 1..) => {
                 check_shape(&done, write.options.method, operations)?;
                 return Ok(Self::Operations(BatchResponse { token, receipt, ..batch(done) }));
             }
-            (WriteAnswer::Done(done), 0) => cancel_answered(done),
-            (WriteAnswer::Barred, 0) => cancel_barred(),
-            (WriteAnswer::Refused(Refusal::NotANumber(why)), 0) => cancel_refused(why),
+            (CommandResponse::Completed(done), 0) => cancel_answered(done),
+            (CommandResponse::Cancelled, 0) => cancel_barred(),
+            (CommandResponse::Rejected(Rejection::NotANumber(why)), 0) => cancel_refused(why),
             (other, _) => return Err(rejected(other, operations > 1)),
         };
         Ok(Self::Cancel(Box::new(CancelResponse { token, receipt, ..cancel })))
@@ -48,8 +49,8 @@ impl WriteOutput {
 
 /// Converts an unsuccessful result. If the command has `several` operations, the failure names the
 /// one at fault.
-pub fn rejected(answer: WriteAnswer, several: bool) -> Failure {
-    let WriteAnswer::Refused(refusal) = answer else {
+pub fn rejected(answer: CommandResponse, several: bool) -> Failure {
+    let CommandResponse::Rejected(refusal) = answer else {
         let message = "the state machine returned the wrong kind of result";
         return Failure::of(Reason::Internal, message);
     };
@@ -61,9 +62,9 @@ pub fn rejected(answer: WriteAnswer, several: bool) -> Failure {
 }
 
 /// Converts a rejection. The middleware adds the leader and the map epoch later.
-pub(super) fn failure(refusal: &Refusal, several: bool) -> Failure {
+pub(super) fn failure(refusal: &Rejection, several: bool) -> Failure {
     let (field, message) = match refusal {
-        Refusal::NotANumber(why) if several => {
+        Rejection::NotANumber(why) if several => {
             let field = format!("operations[{}]", why.operation);
             let message = format!("{field}: {refusal}");
             (field, message)
@@ -81,7 +82,7 @@ pub(super) fn failure(refusal: &Refusal, several: bool) -> Failure {
 
 /// Rejects a cached result that cannot belong to the write. That happens if the client reused the
 /// sequence for another write with the same content hash.
-fn check_shape(done: &Done, method: Method, operations: usize) -> Result<(), Failure> {
+fn check_shape(done: &WriteResult, method: Method, operations: usize) -> Result<(), Failure> {
     let lacks_number = || method == Method::Increment && done.results[0].number.is_none();
     if done.results.len() == operations && !lacks_number() {
         return Ok(());
@@ -91,15 +92,15 @@ fn check_shape(done: &Done, method: Method, operations: usize) -> Result<(), Fai
     Err(Failure { outcome, ..Failure::of(Reason::SequenceReused, message) })
 }
 
-fn stored_value(previous: Previous) -> StoredValue {
-    let Previous { value, revision, create_revision, log_time } = previous;
+fn stored_value(previous: PreviousValue) -> StoredValue {
+    let PreviousValue { value, revision, create_revision, log_time } = previous;
     let value_omitted = value.is_none();
     let value = value.unwrap_or_default();
     StoredValue { value, value_omitted, revision, create_revision, log_time: log_time.0 }
 }
 
-fn batch(done: Done) -> BatchResponse {
-    let Done { applied, replayed, index, log_time, results } = done;
+fn batch(done: WriteResult) -> BatchResponse {
+    let WriteResult { applied, replayed, index, log_time, results } = done;
     let (revision, log_time) = if applied { (index, log_time) } else { (0, LogTime(0)) };
     let results = results.into_iter().map(batch_result).collect();
     let log_time = log_time.0;
@@ -134,15 +135,15 @@ fn cancel_barred() -> CancelResponse {
 fn cancel_refused(why: NotANumber) -> CancelResponse {
     CancelResponse {
         result: CancelResult::Answered as i32,
-        failure: Some(failure(&Refusal::NotANumber(why), false)),
+        failure: Some(failure(&Rejection::NotANumber(why), false)),
         ..CancelResponse::default()
     }
 }
 
 /// The response to a Cancel whose write was already decided. For several operations it reports only
 /// whether and at which revision they were applied; resending the Batch returns their results.
-fn cancel_answered(done: Done) -> CancelResponse {
-    let Done { applied, index, log_time, mut results, .. } = done;
+fn cancel_answered(done: WriteResult) -> CancelResponse {
+    let WriteResult { applied, index, log_time, mut results, .. } = done;
     let answered = CancelResponse {
         result: CancelResult::Answered as i32,
         applied,
@@ -165,7 +166,7 @@ fn cancel_answered(done: Done) -> CancelResponse {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use quorate_state_machine::Full;
+    use quorate_state_machine::SessionLimitExceeded;
 
     use super::*;
 
@@ -176,7 +177,7 @@ mod tests {
             revision: 9,
             create_revision: 3,
             log_time: LogTime(70),
-            previous: Some(Previous {
+            previous: Some(PreviousValue {
                 value: Some(Bytes::from_static(b"old")),
                 revision: 8,
                 create_revision: 3,
@@ -187,8 +188,8 @@ mod tests {
         }
     }
 
-    fn done(applied: bool, results: Vec<OperationResult>) -> Done {
-        Done { applied, replayed: true, index: 9, log_time: LogTime(70), results }
+    fn done(applied: bool, results: Vec<OperationResult>) -> WriteResult {
+        WriteResult { applied, replayed: true, index: 9, log_time: LogTime(70), results }
     }
 
     fn old() -> StoredValue {
@@ -258,8 +259,12 @@ mod tests {
 
     #[test]
     fn a_value_left_out_is_said_to_be() {
-        let previous =
-            Some(Previous { value: None, revision: 8, create_revision: 3, log_time: LogTime(60) });
+        let previous = Some(PreviousValue {
+            value: None,
+            revision: 8,
+            create_revision: 3,
+            log_time: LogTime(60),
+        });
         let put = batch(done(true, vec![OperationResult { previous, ..result() }]));
 
         assert_eq!(
@@ -292,53 +297,57 @@ mod tests {
         let log_time = LogTime(5);
         let rows = [
             (
-                Refusal::WrongShard { detail: "x".to_owned() },
+                Rejection::WrongShard { detail: "x".to_owned() },
                 Reason::WrongShard,
                 Outcome::NotApplied,
             ),
             (
-                Refusal::SessionExpired { log_time },
+                Rejection::SessionExpired { log_time },
                 Reason::SessionExpired,
                 Outcome::AttemptNotApplied,
             ),
             (
-                Refusal::SessionFromFuture { log_time },
+                Rejection::SessionFromFuture { log_time },
                 Reason::SessionFromFuture,
                 Outcome::NotApplied,
             ),
             (
-                Refusal::SequencePast { sequence: 1, answered_below: 2 },
+                Rejection::SequencePast { sequence: 1, answered_below: 2 },
                 Reason::SequencePast,
                 Outcome::AttemptNotApplied,
             ),
             (
-                Refusal::SessionEnded { sequence: 1 },
+                Rejection::SessionEnded { sequence: 1 },
                 Reason::SequencePast,
                 Outcome::AttemptNotApplied,
             ),
-            (Refusal::SequenceBarred { sequence: 1 }, Reason::SequencePast, Outcome::NotApplied),
             (
-                Refusal::SequenceReused { sequence: 1 },
+                Rejection::SequenceCancelled { sequence: 1 },
+                Reason::SequencePast,
+                Outcome::NotApplied,
+            ),
+            (
+                Rejection::SequenceReused { sequence: 1 },
                 Reason::SequenceReused,
                 Outcome::AttemptNotApplied,
             ),
             (
-                Refusal::SessionsFull(Full::Session { sequences: 5 }),
+                Rejection::SessionsFull(SessionLimitExceeded::Session { sequences: 5 }),
                 Reason::SessionsFull,
                 Outcome::NotApplied,
             ),
             (
-                Refusal::SessionsFull(Full::Table { bytes: 5 }),
+                Rejection::SessionsFull(SessionLimitExceeded::Table { bytes: 5 }),
                 Reason::SessionsFull,
                 Outcome::NotApplied,
             ),
             (
-                Refusal::SessionsFull(Full::Share { own: 6, free: 5 }),
+                Rejection::SessionsFull(SessionLimitExceeded::ClientQuota { own: 6, free: 5 }),
                 Reason::SessionsFull,
                 Outcome::NotApplied,
             ),
             (
-                Refusal::NotANumber(NotANumber { operation: 1, overflow: true }),
+                Rejection::NotANumber(NotANumber { operation: 1, overflow: true }),
                 Reason::NotANumber,
                 Outcome::NotApplied,
             ),
@@ -353,7 +362,7 @@ mod tests {
             let expected = if failure.reason() == Reason::SessionsFull { 5 } else { 0 };
             assert_eq!(failure.limit, expected, "{refusal}");
         }
-        let second = Refusal::NotANumber(NotANumber { operation: 1, overflow: false });
+        let second = Rejection::NotANumber(NotANumber { operation: 1, overflow: false });
         let failure = failure(&second, true);
         assert_eq!(failure.field, "operations[1]");
         assert_eq!(

@@ -78,7 +78,7 @@ impl ValidatedWrite {
 
     /// Binds the command to an authenticated principal.
     pub(super) fn give_principal(&mut self, principal: &command::PrincipalTag) {
-        command::give_principal(&mut self.command, principal);
+        command::set_principal(&mut self.command, principal);
     }
 
     /// Removes the session. Only a seeded bug calls this.
@@ -128,7 +128,7 @@ impl ValidatedWrite {
     /// Encodes the log entry's payload for a shard and epoch, at a feature level that every node of
     /// a cluster of this version can apply.
     pub fn encode(&mut self, shard: u64, shard_epoch: u64, cluster_version: u32) -> Bytes {
-        command::fit(&mut self.command, cluster_version);
+        command::downgrade_to(&mut self.command, cluster_version);
         command::encode(&mut self.command, shard, shard_epoch)
     }
 }

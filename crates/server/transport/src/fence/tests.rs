@@ -4,26 +4,26 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::*;
-use crate::watermarks::{Memories, MemoryStore, Recollection};
+use crate::watermarks::{StoredWatermarks, WatermarkMap, WatermarkStore};
 
 const NODE: Incarnation = Incarnation(7);
 const REPORTER: NodeId = NodeId(2);
 
 struct Nowhere;
 
-impl MemoryStore for Nowhere {
-    fn keep(&self, _memories: &Memories) {}
+impl WatermarkStore for Nowhere {
+    fn save(&self, _memories: &WatermarkMap) {}
 }
 
 /// A process as it describes itself, and when it began.
 #[derive(Clone, Copy)]
 struct Proc {
-    watermark: Remembered,
+    watermark: PeerWatermark,
     began: Instant,
 }
 
-fn watermark(boot_counter: u64, start: u64, log_sequence: u64) -> Remembered {
-    Remembered { boot_counter, start: StartId(start), log_sequence }
+fn watermark(boot_counter: u64, start: u64, log_sequence: u64) -> PeerWatermark {
+    PeerWatermark { boot_counter, start: StartId(start), log_sequence }
 }
 
 /// Node 3, as node 1 knows it.
@@ -35,8 +35,8 @@ struct Scene {
 
 impl Scene {
     fn new() -> Self {
-        let store: Arc<dyn MemoryStore> = Arc::new(Nowhere);
-        let stored = Recollection { memories: Memories::default(), store };
+        let store: Arc<dyn WatermarkStore> = Arc::new(Nowhere);
+        let stored = StoredWatermarks { watermarks: WatermarkMap::default(), store };
         let watermarks = PeerWatermarks::start(stored).unwrap();
         Self {
             fence: ProcessFence::new(NODE, "three:1", &watermarks),
@@ -55,7 +55,7 @@ impl Scene {
     }
 
     fn decide(&self, process: Proc, at_known_address: bool) -> FenceDecision {
-        let Remembered { boot_counter, start, log_sequence } = process.watermark;
+        let PeerWatermark { boot_counter, start, log_sequence } = process.watermark;
         let uptime = self.now - process.began;
         let hello = PeerHello {
             node: NodeId(3),
@@ -114,7 +114,7 @@ impl Scene {
         self.fence.borrow().eviction(process.watermark.start).is_some()
     }
 
-    fn remembered(&self) -> Remembered {
+    fn remembered(&self) -> PeerWatermark {
         self.watermarks.get(NODE).unwrap()
     }
 

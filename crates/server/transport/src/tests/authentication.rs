@@ -17,11 +17,11 @@ use wire::peer_client::PeerClient;
 use super::caller::*;
 use super::fake_peer::*;
 use super::support::*;
-use crate::peer_auth::Claim;
+use crate::peer_auth::Transcript;
 use crate::*;
 
-fn other_key() -> Credentials {
-    Credentials::of(&ClusterSecret::from_bytes([8; 32]))
+fn other_key() -> PeerCredentials {
+    PeerCredentials::from_secret(&ClusterSecret::from_bytes([8; 32]))
 }
 
 /// A vote for node 2 at a term near the end of all terms.
@@ -80,10 +80,10 @@ fn an_unauthenticated_client_has_no_effect() {
             |challenge: &wire::Challenge| Some(wire::Proof { proof: challenge.proof.clone() });
         let reflected = attack(&caller, forged(|_| {}), back);
         let hello = forged(|_| {});
-        let claim = Claim::of_hello(&hello);
+        let claim = Transcript::of_hello(&hello);
         let guessed = attack(&caller, hello, |challenge| {
-            let (fake, _) = Claim::of_hello(&forged(|_| {})).challenge(&other_key());
-            assert!(claim.answer(&other_key(), challenge).is_err());
+            let (fake, _) = Transcript::of_hello(&forged(|_| {})).challenge(&other_key());
+            assert!(claim.respond(&other_key(), challenge).is_err());
             Some(wire::Proof { proof: fake.proof })
         });
         for refusal in [silent, empty, reflected, guessed] {
@@ -114,7 +114,7 @@ fn an_unauthenticated_client_has_no_effect() {
     assert_eq!(nodes[1].recorder.all().iter().find(|h| matches!(h, Event::Disconnected(..))), None);
     assert_eq!(fixture.remembered(0, 1), remembered);
     assert_eq!(nodes[0].view(2).address, nodes[1].address.to_string());
-    assert_eq!(nodes[0].service.unproven(), 82);
+    assert_eq!(nodes[0].service.auth_failures(), 82);
 }
 
 /// All that the true node 2 has ever sent, sent again.
@@ -131,7 +131,7 @@ fn a_replayed_handshake_is_rejected() {
         let Some(link_response::Content::Challenge(challenge)) = first else {
             panic!("{first:?}");
         };
-        let proof = Claim::of_hello(&honest).answer(&key(), &challenge).unwrap();
+        let proof = Transcript::of_hello(&honest).respond(&key(), &challenge).unwrap();
         sender.try_send(request(Content::Proof(proof.clone()))).unwrap();
         match caller.next(&mut responses).unwrap().and_then(|a| a.content) {
             Some(link_response::Content::Hello(_)) => break (proof, sender, responses),
@@ -180,7 +180,8 @@ fn ask_unproven(caller: &Caller, request: wire::AskRequest) -> (Vec<wire::AskRes
 fn ask_requires_the_secret() {
     let (_fixture, _node, caller) = node_and_caller(2);
     let question = || wire::AskRequest { from_node: 2, to_node: 1, ..Default::default() };
-    let ask = |key: &Credentials| caller.runtime.block_on(ask(caller.address(), question(), key));
+    let ask =
+        |key: &PeerCredentials| caller.runtime.block_on(ask(caller.address(), question(), key));
     assert_eq!(ask(&key()).map(|answer| answer.node_id), Ok(1));
     let why = ask(&other_key()).unwrap_err();
     assert!(why.contains("does not know the secret"), "{why}");
@@ -199,12 +200,13 @@ fn ask_requires_the_secret() {
 /// The metadata of a call from this node to that one.
 fn forwarded(from: &Node, to: u64) -> Option<MetadataMap> {
     let mut metadata = MetadataMap::new();
-    from.transport.prove_call(NodeId(to), &mut metadata).then_some(metadata)
+    from.transport.sign_forwarded(NodeId(to), &mut metadata).then_some(metadata)
 }
 
 /// The codes with which these nodes answer the call.
 fn responses(call: &MetadataMap, nodes: &[Node]) -> Vec<Option<Code>> {
-    let check = |node: &Node| node.service.check_call(call, None).err().map(|status| status.code());
+    let check =
+        |node: &Node| node.service.verify_forwarded(call, None).err().map(|status| status.code());
     nodes.iter().map(check).collect()
 }
 
@@ -212,8 +214,8 @@ fn responses(call: &MetadataMap, nodes: &[Node]) -> Vec<Option<Code>> {
 fn a_forwarded_request_must_match_the_certificate() {
     let (_fixture, nodes) = cluster(2);
     let call = forwarded(&nodes[0], 2).unwrap();
-    assert!(nodes[1].service.check_call(&call, Some(1)).is_ok());
-    let refused = nodes[1].service.check_call(&call, Some(3)).unwrap_err();
+    assert!(nodes[1].service.verify_forwarded(&call, Some(1)).is_ok());
+    let refused = nodes[1].service.verify_forwarded(&call, Some(3)).unwrap_err();
     assert!(refused.message().contains("has the certificate of node 3"), "{refused:?}");
 }
 
@@ -226,8 +228,11 @@ fn a_forwarded_request_is_valid_for_one_process() {
         assert_eq!(responses(&call, &nodes), [refused, None, refused]);
         assert_eq!(responses(&MetadataMap::new(), &nodes), [refused; 3]);
     }
-    assert!(nodes.iter().map(|node| node.service.unproven()).eq([4, 2, 4]));
-    assert_eq!(forwarded(&nodes[0], 2).unwrap().get(CALL_PROOF), call.get(CALL_PROOF));
+    assert!(nodes.iter().map(|node| node.service.auth_failures()).eq([4, 2, 4]));
+    assert_eq!(
+        forwarded(&nodes[0], 2).unwrap().get(FORWARD_PROOF_HEADER),
+        call.get(FORWARD_PROOF_HEADER)
+    );
     // To the next process of node 2 it says nothing; the node that called learns of that one.
     let own = forwarded(&nodes[1], 3).unwrap();
     nodes[0].recorder.clear();
@@ -245,9 +250,9 @@ fn a_forwarded_request_is_valid_for_one_process() {
     let alone = lone_node(&alone, "127.0.0.1:1");
     assert!(forwarded(&alone, 2).is_none());
     let starting = PeerService::new(fixture.identities[1].clone(), key());
-    let status = starting.check_call(&call, None).unwrap_err();
+    let status = starting.verify_forwarded(&call, None).unwrap_err();
     assert!(status.message().contains("node 2 is starting"), "{status:?}");
-    assert_eq!((status.code(), starting.unproven()), (Code::Unauthenticated, 0));
+    assert_eq!((status.code(), starting.auth_failures()), (Code::Unauthenticated, 0));
 }
 
 /// Each says it of the other, and nothing is delivered in either direction.
@@ -267,7 +272,7 @@ fn nodes_with_two_secrets_refuse_each_other_on_both_sides() {
         );
     }
     let deadline = Instant::now() + TIMEOUT;
-    while first.service.unproven() == 0 || second.service.unproven() == 0 {
+    while first.service.auth_failures() == 0 || second.service.auth_failures() == 0 {
         assert!(Instant::now() < deadline, "the called node does not notice");
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -338,7 +343,7 @@ fn an_unauthenticated_server_has_no_effect() {
         }
     }
     let sent = node.runtime().block_on(async {
-        let turn = node.transport.snapshot_turn(NodeId(2)).await?;
+        let turn = node.transport.snapshot_permit(NodeId(2)).await?;
         let header = header(5, NodeId(1), NodeId(2));
         tokio::time::timeout(TIMEOUT, turn.send(&header, Rows(false))).await.unwrap()
     });

@@ -11,7 +11,7 @@ use wire::peer_client::PeerClient;
 
 use super::support::*;
 use crate::dial;
-use crate::peer_auth::Claim;
+use crate::peer_auth::Transcript;
 
 pub fn request(content: Content) -> wire::LinkRequest {
     wire::LinkRequest { content: Some(content) }
@@ -65,7 +65,7 @@ impl Caller {
         };
         match content {
             Some(link_response::Content::Challenge(challenge)) => {
-                let proof = Claim::of_hello(&hello).answer(&key(), &challenge).unwrap();
+                let proof = Transcript::of_hello(&hello).respond(&key(), &challenge).unwrap();
                 let rest = [request(Content::Proof(proof))].into_iter().chain(requests);
                 rest.for_each(|request| sender.try_send(request).unwrap());
             }

@@ -74,7 +74,7 @@ impl wire::peer_server::Peer for FakePeer {
 async fn challenge(incoming: &mut Streaming<wire::LinkRequest>) -> wire::LinkResponse {
     let first = incoming.message().await.unwrap().and_then(|first| first.content);
     let Some(wire::link_request::Content::Hello(hello)) = first else { panic!("{first:?}") };
-    let (challenge, _) = peer_auth::Claim::of_hello(&hello).challenge(&key());
+    let (challenge, _) = peer_auth::Transcript::of_hello(&hello).challenge(&key());
     let content = Some(wire::link_response::Content::Challenge(challenge));
     wire::LinkResponse { content }
 }

@@ -47,7 +47,7 @@ fn a_restarted_node_prefers_the_original_to_its_clone() {
         fixture.start_on(fixture.copy(1), 0, listener, &fixture.targets(&addresses), &|config| {
             // It redials as often as it can.
             config.backoff = (Duration::from_millis(5), Duration::from_millis(10));
-            config.refused_pause = Duration::from_millis(5);
+            config.rejection_backoff = Duration::from_millis(5);
         });
     copy.wait_view(1, "a refusal", |view| view.detail.contains("another process"));
     for _ in 0..5 {
@@ -218,7 +218,7 @@ fn a_clean_shutdown_reports_the_final_log_position() {
         nodes[2].recorder.sequence.store(sequence, Ordering::SeqCst);
     }
     // From here on it takes no connection, so that no Hello reports the end either.
-    nodes[2].transport.close_memory();
+    nodes[2].transport.close_watermarks();
     nodes[2].runtime().block_on(nodes[2].transport.finish());
     for peer in [0, 1] {
         fixture.wait_remembered(peer, 2, 30);
@@ -237,7 +237,8 @@ fn nodes_restored_to_the_same_time_accept_each_other() {
         fixture.wait_remembered(1, 0, sequence);
     };
     at(&nodes, 50);
-    let backup: Vec<Memories> = fixture.stores.iter().map(|store| store.0.lock().clone()).collect();
+    let backup: Vec<WatermarkMap> =
+        fixture.stores.iter().map(|store| store.0.lock().clone()).collect();
     let copies: Vec<DataDir> = (0..2).map(|index| fixture.copy(index)).collect();
     at(&nodes, 80);
     nodes.iter_mut().for_each(Node::kill);

@@ -156,14 +156,14 @@ fn a_shutdown_announcement_lasts_until_the_restart() {
         node.wait_view(2, "its departure", |view| {
             (view.departure != wire::Departure::Unspecified) == wanted
         });
-        assert_eq!(node.transport.departs(NodeId(2)), wanted);
+        assert_eq!(node.transport.is_shutting_down(NodeId(2)), wanted);
     };
     departs(&nodes[0], false);
-    nodes[1].transport.depart(wire::Departure::Begun);
+    nodes[1].transport.announce_shutdown(wire::Departure::Begun);
     departs(&nodes[0], true);
     nodes[1].kill();
     nodes[0].recorder.wait_disconnected(NodeId(2));
-    assert!(nodes[0].transport.departs(NodeId(2)), "it is gone");
+    assert!(nodes[0].transport.is_shutting_down(NodeId(2)), "it is gone");
     let _again = fixture.restart(&nodes, 1);
     departs(&nodes[0], false);
 }
@@ -195,7 +195,7 @@ fn a_peer_that_does_not_read_is_bounded_and_cut_off() {
     let queue_bytes = 2 * 1024 * 1024;
     let node = fixture.start(0, mine, &targets, &|config| {
         config.bulk_queue_bytes = queue_bytes;
-        config.silence_max = Duration::from_millis(1_500);
+        config.ack_timeout = Duration::from_millis(1_500);
     });
     node.recorder.wait_connected(NodeId(2));
     // Small ones may fill the whole queue.

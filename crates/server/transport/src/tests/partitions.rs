@@ -167,7 +167,7 @@ fn a_node_that_restarts_is_accepted_soon_after_a_late_report_is_taken_back() {
     let addresses: Vec<SocketAddr> = scene.addresses[..3].to_vec();
     let start = |scene: &Partition, node: usize, listener, targets: &PeerTargets| {
         scene.fixture.start(node - 1, listener, targets, &|config| {
-            config.refused_pause = 10 * TIMEOUT;
+            config.rejection_backoff = 10 * TIMEOUT;
         })
     };
     let listener = scene.listeners[0].take().unwrap();

@@ -48,7 +48,7 @@ impl SnapshotSource for Gated {
 fn send(from: &Node, to: &Node, source: impl SnapshotSource) -> Result<u64, SnapshotError> {
     let header = header(5, from.id(), to.id());
     from.runtime().block_on(async {
-        let turn = from.transport.snapshot_turn(to.id()).await?;
+        let turn = from.transport.snapshot_permit(to.id()).await?;
         tokio::time::timeout(TIMEOUT, turn.send(&header, source)).await.expect("an end in time")
     })
 }
@@ -70,7 +70,7 @@ fn a_snapshot_arrives_whole_and_large_chunks_are_cut() {
     // An empty one is one too.
     assert_eq!(send(&nodes[0], &nodes[1], chunks(&[])), Ok(0));
     nodes[1].recorder.wait_for(&Event::SnapshotDone(Vec::new()));
-    let nowhere = nodes[0].runtime().block_on(nodes[0].transport.snapshot_turn(NodeId(9)));
+    let nowhere = nodes[0].runtime().block_on(nodes[0].transport.snapshot_permit(NodeId(9)));
     assert_eq!(nowhere.unwrap_err(), SnapshotError::NotAPeer(NodeId(9)));
 }
 
@@ -105,7 +105,7 @@ fn a_sender_that_dies_in_the_middle_leaves_nothing() {
     let transport = sender.transport.clone();
     let source = Gated(chunks(&[1_000, 1_000]), Arc::clone(&gate), false);
     sender.runtime().spawn(async move {
-        let turn = transport.snapshot_turn(NodeId(2)).await.unwrap();
+        let turn = transport.snapshot_permit(NodeId(2)).await.unwrap();
         turn.send(&header(5, NodeId(1), NodeId(2)), source).await
     });
     receiver.recorder.wait("the begin", |heard| {
@@ -129,7 +129,7 @@ fn a_receiver_that_dies_in_the_middle_fails_the_sender() {
     let transport = nodes[0].transport.clone();
     let source = Gated(chunks(&[1_000, 1_000]), Arc::clone(&gate), false);
     let sending = nodes[0].runtime().spawn(async move {
-        let turn = transport.snapshot_turn(NodeId(2)).await.unwrap();
+        let turn = transport.snapshot_permit(NodeId(2)).await.unwrap();
         turn.send(&header(5, NodeId(1), NodeId(2)), source).await
     });
     nodes[1].recorder.wait("the begin", |heard| {
@@ -199,14 +199,14 @@ fn transfers_to_one_peer_take_turns() {
     let (_fixture, nodes) = cluster(3);
     let runtime = nodes[0].runtime();
     let short = Duration::from_millis(100);
-    let first = runtime.block_on(nodes[0].transport.snapshot_turn(NodeId(2))).unwrap();
+    let first = runtime.block_on(nodes[0].transport.snapshot_permit(NodeId(2))).unwrap();
     let second =
-        async { tokio::time::timeout(short, nodes[0].transport.snapshot_turn(NodeId(2))).await };
+        async { tokio::time::timeout(short, nodes[0].transport.snapshot_permit(NodeId(2))).await };
     assert!(runtime.block_on(second).is_err(), "the turn is taken");
     // Another peer is another turn.
-    runtime.block_on(nodes[0].transport.snapshot_turn(NodeId(3))).unwrap();
+    runtime.block_on(nodes[0].transport.snapshot_permit(NodeId(3))).unwrap();
     drop(first);
-    runtime.block_on(nodes[0].transport.snapshot_turn(NodeId(2))).unwrap();
+    runtime.block_on(nodes[0].transport.snapshot_permit(NodeId(2))).unwrap();
 }
 
 /// A sender that says what the test wants; returns the refusal.
@@ -230,14 +230,14 @@ fn send_raw_from(start: wire::SnapshotStart, receiver: &Node, contents: Vec<Cont
         let say = async |content| {
             sender.send(wire::SnapshotRequest { content: Some(content) }).await.unwrap();
         };
-        let claim = peer_auth::Claim::of_hello(start.hello.as_ref().unwrap());
+        let claim = peer_auth::Transcript::of_hello(start.hello.as_ref().unwrap());
         say(Content::Start(start)).await;
         let mut client = wire::peer_client::PeerClient::new(channel);
         let responses = client.snapshot(ReceiverStream::new(stream)).await;
         let mut responses = responses.unwrap().into_inner();
         let first = responses.message().await.unwrap().unwrap();
         let Some(challenge) = first.challenge else { return first.refusal };
-        say(Content::Proof(claim.answer(&key(), &challenge).unwrap())).await;
+        say(Content::Proof(claim.respond(&key(), &challenge).unwrap())).await;
         for content in contents {
             say(content).await;
         }

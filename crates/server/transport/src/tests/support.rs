@@ -136,7 +136,7 @@ impl Inbound for RecordingInbound {
         self.0.sequence.load(Ordering::SeqCst)
     }
 
-    fn went_back(&self, why: &str) {
+    fn rolled_back(&self, why: &str) {
         self.0.push(Event::WentBack(why.to_owned()));
     }
 
@@ -146,7 +146,7 @@ impl Inbound for RecordingInbound {
         self.0.changed.notify_all();
     }
 
-    fn bulk_room(&self) -> Option<BoxFuture<'static, ()>> {
+    fn bulk_backpressure(&self) -> Option<BoxFuture<'static, ()>> {
         let mut full = self.0.full.subscribe();
         let now = *full.borrow();
         now.then(|| {
@@ -166,7 +166,7 @@ impl Inbound for RecordingInbound {
         self.0.push(Event::Disconnected(node, why.to_owned()));
     }
 
-    fn peer_refused(&self, node: NodeId) {
+    fn peer_exited(&self, node: NodeId) {
         self.0.push(Event::Refused(node));
     }
 
@@ -217,8 +217,8 @@ impl SnapshotSink for RecordingSink {
 }
 
 /// Returns the credentials that the test nodes share.
-pub fn key() -> Credentials {
-    Credentials::of(&quorate_proto::secret::ClusterSecret::from_bytes([7; 32]))
+pub fn key() -> PeerCredentials {
+    PeerCredentials::from_secret(&quorate_proto::secret::ClusterSecret::from_bytes([7; 32]))
 }
 
 /// A node: its directory, its listener, its transport.
@@ -280,7 +280,7 @@ impl Node {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
             // A thread that a kill would end.
-            self.transport.close_memory();
+            self.transport.close_watermarks();
         }
     }
 }
@@ -294,10 +294,10 @@ impl Drop for Node {
 
 /// A watermark store that survives a node's restart.
 #[derive(Default)]
-pub struct TestStore(pub Mutex<Memories>);
+pub struct TestStore(pub Mutex<WatermarkMap>);
 
-impl MemoryStore for TestStore {
-    fn keep(&self, memories: &Memories) {
+impl WatermarkStore for TestStore {
+    fn save(&self, memories: &WatermarkMap) {
         self.0.lock().clone_from(memories);
     }
 }
@@ -334,17 +334,17 @@ impl Identity {
             cluster_id,
             cluster_name,
             feature_level: 1,
-            key: key(),
+            credentials: key(),
         }
     }
 }
 
-impl Greeter for Identity {
+impl AskHandler for Identity {
     fn node(&self) -> NodeId {
         self.node
     }
 
-    fn answer(&self, _: wire::AskRequest) -> BoxFuture<'_, wire::AskResponse> {
+    fn respond(&self, _: wire::AskRequest) -> BoxFuture<'_, wire::AskResponse> {
         Box::pin(async { wire::AskResponse { node_id: self.node.0, ..Default::default() } })
     }
 }
@@ -394,7 +394,7 @@ impl TestCluster {
     }
 
     /// What node `index` durably remembers of node `of`.
-    pub fn remembered(&self, index: usize, of: usize) -> Option<Remembered> {
+    pub fn remembered(&self, index: usize, of: usize) -> Option<PeerWatermark> {
         self.stores[index].0.lock().get(&self.identities[of].incarnation()).copied()
     }
 
@@ -460,7 +460,7 @@ impl TestCluster {
     /// As [`TestCluster::start_on`], with another secret than the others have.
     pub fn start_with(
         &self,
-        secret: &Credentials,
+        secret: &PeerCredentials,
         identity: DataDir,
         log_sequence: u64,
         listener: std::net::TcpListener,
@@ -472,11 +472,11 @@ impl TestCluster {
         recorder.sequence.store(log_sequence, Ordering::SeqCst);
         let store = Arc::clone(&self.stores[identity.node_id().0 as usize - 1]);
         let memories = store.0.lock().clone();
-        let stored = Recollection { memories, store };
+        let stored = StoredWatermarks { watermarks: memories, store };
         let mut config = TransportConfig::new(address.to_string(), "client:1");
-        config.refused_pause = Duration::from_millis(50);
+        config.rejection_backoff = Duration::from_millis(50);
         tune(&mut config);
-        let local = LocalNode { key: secret.clone(), ..identity.local() };
+        let local = LocalNode { credentials: secret.clone(), ..identity.local() };
         let service = PeerService::new(identity.clone(), secret.clone());
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)

@@ -10,7 +10,7 @@ use quorate_client::api::change_auth_request::Change;
 use quorate_client::api::{AddUser, ChangeGrantRequest, GetInfoRequest, Grant, Reason};
 use quorate_client::{Client, TlsFiles};
 use quorate_proto::v1::cluster_client::ClusterClient;
-use quorate_tls::issue::Authority;
+use quorate_tls::issue::CertificateAuthority;
 use tonic::transport::Channel;
 
 use super::{Cluster, TIMEOUT};
@@ -40,13 +40,14 @@ impl Certificates {
     /// # Panics
     /// If its files are missing.
     #[must_use]
-    pub fn authority(&self) -> Authority {
-        Authority::open(&self.home(self.generation)).expect("it was made")
+    pub fn authority(&self) -> CertificateAuthority {
+        CertificateAuthority::open(&self.home(self.generation)).expect("it was made")
     }
 
     fn begin_authority(&mut self) {
         self.generation += 1;
-        let made = Authority::create(&self.home(self.generation), SystemTime::now() + VALID);
+        let made =
+            CertificateAuthority::create(&self.home(self.generation), SystemTime::now() + VALID);
         made.and_then(|it| it.revoke(&[])).expect("an authority");
     }
 

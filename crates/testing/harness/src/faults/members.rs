@@ -174,7 +174,7 @@ impl Nemesis<'_> {
     async fn expect_exit(&mut self, id: u64, codes: &[i32]) -> Result<(), String> {
         let ended = try_until(TIMEOUT, || async { self.cluster.has_exited(id).then_some(()) });
         ended.await.ok_or("the node did not exit")?;
-        match self.cluster.wait_end(id) {
+        match self.cluster.wait_exit(id) {
             Exit::Code(code) if codes.contains(&code) => Ok(()),
             other => Err(format!("the node exited with {other:?}")),
         }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming};
-use quorate_store::node_context::AnswerBudget;
+use quorate_store::node_context::ResponseBudget;
 
 use super::*;
 
@@ -218,7 +218,7 @@ async fn plain_connection_of_small_windows(address: SocketAddr) -> Sender {
 
 /// Takes all that is left of the budget.
 fn fill(bodies: &BodyBudget) {
-    while AnswerBudget::take(bodies, 1 << 10) {}
+    while ResponseBudget::try_reserve(bodies, 1 << 10) {}
 }
 
 /// A message of this many bytes.

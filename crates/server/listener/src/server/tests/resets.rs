@@ -2,7 +2,7 @@
 
 use futures::FutureExt;
 use quorate_raft::NodeId;
-use quorate_store::forward::{Forwarder, Purpose};
+use quorate_store::forward::{ConnectionClass, Forwarder};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::oneshot;
 
@@ -69,7 +69,7 @@ async fn wait_for(socket: &mut TcpStream, kind: u8, stream: u32) -> Result<(), S
 
 fn forwarding_channel(address: SocketAddr) -> Channel {
     let forwarder = Forwarder::new(Box::new(|_, _| true), Default::default());
-    forwarder.channel(NodeId(2), Purpose::Calls, &address.to_string()).unwrap()
+    forwarder.channel(NodeId(2), ConnectionClass::Unary, &address.to_string()).unwrap()
 }
 
 #[tokio::test]

@@ -68,7 +68,7 @@ fn end(error: &StorageError) -> ! {
 /// Why the process of the node with this directory ended.
 fn why_ended(dir: &Path) -> Option<StorageError> {
     let is_ours = |error: &&StorageError| match error {
-        StorageError::Barrier { path, .. } => path.starts_with(dir),
+        StorageError::SyncFailed { path, .. } => path.starts_with(dir),
         _ => false,
     };
     ENDS.lock().iter().find(is_ours).cloned()
@@ -93,7 +93,7 @@ fn expect_end(disk: &HangingDisk, node: &Node, file: &str, barrier: impl FnOnce(
         wait("the process ends", || why_ended(dir).is_some());
     });
     let error = why_ended(dir).unwrap();
-    assert!(error.is_barrier_failure());
+    assert!(error.is_sync_failure());
     let sentence = error.to_string();
     let begin = format!("a write could not be made durable (fdatasync of {}/{file}", dir.display());
     assert!(sentence.starts_with(&begin), "{sentence}");

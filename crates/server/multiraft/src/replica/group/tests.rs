@@ -7,7 +7,7 @@ use quorate_storage::DeltaBudget;
 use super::*;
 use crate::replica::restore::restore;
 use crate::testing::{GROUP, agree, replica, sled, store};
-use crate::{Claim, Reshape, Reshaped};
+use crate::{CancelFlag, ChangeReplicas, ChangeReplicasStatus};
 
 const NOW_MS: u64 = 1_700_000_000_000;
 const YEAR_MS: u64 = 365 * 24 * 3_600_000;
@@ -18,7 +18,7 @@ fn group(dir: &std::path::Path) -> Group {
     let header = store.header();
     let restored = restore(header, None).unwrap();
     let raft = Raft::new(Config::default(), GROUP, replica(1), 1, restored, Ticks(1)).unwrap();
-    let (range, epoch) = (header.range, header.shard_epoch);
+    let (range, epoch) = (header.span, header.shard_epoch);
     Group::new(raft, Arc::new(Shard::new(GROUP, replica(1), range, epoch, store.reader())))
 }
 
@@ -50,7 +50,7 @@ fn answer(group: &mut Group, now: Ticks, sent: Vec<Envelope>, clock: u64) -> Vec
     end_iteration(group, now)
 }
 
-fn propose(group: &mut Group, now: Ticks, clock: u64) -> oneshot::Receiver<Answer> {
+fn propose(group: &mut Group, now: Ticks, clock: u64) -> oneshot::Receiver<ProposalOutcome> {
     propose_write(group, now, clock, b"x", None)
 }
 
@@ -60,13 +60,13 @@ fn propose_write(
     clock: u64,
     payload: &'static [u8],
     write: Option<WriteKey>,
-) -> oneshot::Receiver<Answer> {
+) -> oneshot::Receiver<ProposalOutcome> {
     let (answer, answered) = oneshot::channel();
     let payload = Bytes::from_static(payload);
     group.propose(
         now,
         clock,
-        Proposal { group: GROUP, payload, write, answer, claim: Claim::default() },
+        Proposal { group: GROUP, payload, write, reply: answer, cancel: CancelFlag::default() },
     );
     answered
 }
@@ -126,7 +126,7 @@ fn a_later_term_decides_all_that_earlier_ones_left_open() {
         let (stamp, payload) = (0, Bytes::new());
         let entry = Entry { term, index: Index(index), kind: EntryKind::Noop, stamp, payload };
         drop(group.match_waiters(vec![entry], &EngineMetrics::unregistered()));
-        proposed.iter_mut().map(|one| matches!(one.try_recv(), Ok(Answer::Lost))).collect()
+        proposed.iter_mut().map(|one| matches!(one.try_recv(), Ok(ProposalOutcome::Lost))).collect()
     };
     assert_eq!(commit(first, last.term), [false; 3], "the first one commits");
     // The log of the new leader ends before the third one.
@@ -148,7 +148,10 @@ fn a_new_leader_takes_commands_once_a_majority_has_reported_its_clock() {
     assert_eq!(leadership.leader, Some(replica(1).node), "it is known to all");
     assert!(!leadership.is_leader, "it takes no commands while it knows only its own clock");
     let refused = propose(&mut group, now, ahead).try_recv();
-    assert!(matches!(refused, Ok(Answer::Refused(RefusedProposal::LocalNotReady))), "{refused:?}");
+    assert!(
+        matches!(refused, Ok(ProposalOutcome::Rejected(ProposalRejection::LocalNotReady))),
+        "{refused:?}"
+    );
 
     answer(&mut group, now, appends, NOW_MS);
     assert!(group.shard.leadership().is_leader);
@@ -253,7 +256,7 @@ fn stamped_ms(group: &Group) -> u64 {
 struct Moving {
     group: Group,
     answering: Vec<u64>,
-    order: Reshape,
+    order: ChangeReplicas,
 }
 
 impl Moving {
@@ -261,13 +264,13 @@ impl Moving {
         let mut group = group(dir);
         group.raft.election_timeout(Ticks(2));
         let (add, remove) = (Some(replica(4)), Some(replica(3).id));
-        let order = Reshape { term: Term(1), map_epoch: 5, add, remove, cancelled: false };
+        let order = ChangeReplicas { term: Term(1), map_epoch: 5, add, remove, cancelled: false };
         Self { group, answering: answering.to_vec(), order }
     }
 
     /// Where the move stands after as many steps as it can take.
-    fn drive(&mut self, order: Reshape) -> Reshaped {
-        let (group, now, mut stage) = (&mut self.group, Ticks(2), Reshaped::Late);
+    fn drive(&mut self, order: ChangeReplicas) -> ChangeReplicasStatus {
+        let (group, now, mut stage) = (&mut self.group, Ticks(2), ChangeReplicasStatus::Stale);
         for _ in 0..20 {
             let sent = end_iteration(group, now).into_iter();
             for envelope in sent.filter(|it| self.answering.contains(&it.to.node.0)) {
@@ -287,8 +290,11 @@ impl Moving {
 fn a_move_that_is_made_cannot_be_cancelled() {
     let dir = tempfile::tempdir().unwrap();
     let mut it = Moving::new(dir.path(), &[2, 4]);
-    assert_eq!(it.drive(it.order), Reshaped::Done);
-    assert_eq!(it.drive(Reshape { map_epoch: 6, cancelled: true, ..it.order }), Reshaped::Done);
+    assert_eq!(it.drive(it.order), ChangeReplicasStatus::Done);
+    assert_eq!(
+        it.drive(ChangeReplicas { map_epoch: 6, cancelled: true, ..it.order }),
+        ChangeReplicasStatus::Done
+    );
     assert_eq!(it.members(), "voters=r1,r2,r4");
 }
 
@@ -296,14 +302,17 @@ fn a_move_that_is_made_cannot_be_cancelled() {
 fn a_late_request_does_not_make_a_cancelled_move() {
     let dir = tempfile::tempdir().unwrap();
     let mut it = Moving::new(dir.path(), &[2, 3]);
-    assert_eq!(it.drive(it.order), Reshaped::Copying);
+    assert_eq!(it.drive(it.order), ChangeReplicasStatus::Copying);
     assert_eq!(it.members(), "voters=r1,r2,r3 learners=r4");
-    assert_eq!(it.drive(Reshape { map_epoch: 6, cancelled: true, ..it.order }), Reshaped::Undone);
+    assert_eq!(
+        it.drive(ChangeReplicas { map_epoch: 6, cancelled: true, ..it.order }),
+        ChangeReplicasStatus::RolledBack
+    );
     it.answering.push(4);
-    assert_eq!(it.drive(it.order), Reshaped::Late);
+    assert_eq!(it.drive(it.order), ChangeReplicasStatus::Stale);
     // A new leader has seen no map, and knows the request by its term.
     it.group.map_epoch = 0;
-    assert_eq!(it.drive(Reshape { term: Term(0), ..it.order }), Reshaped::Late);
+    assert_eq!(it.drive(ChangeReplicas { term: Term(0), ..it.order }), ChangeReplicasStatus::Stale);
     assert_eq!(it.members(), "voters=r1,r2,r3");
 }
 
@@ -311,8 +320,8 @@ fn a_late_request_does_not_make_a_cancelled_move() {
 fn a_leader_that_goes_hands_over_only_when_the_learner_has_caught_up() {
     let dir = tempfile::tempdir().unwrap();
     let mut it = Moving::new(dir.path(), &[2, 3]);
-    let order = Reshape { remove: Some(replica(1).id), ..it.order };
-    assert_eq!(it.drive(order), Reshaped::Copying);
+    let order = ChangeReplicas { remove: Some(replica(1).id), ..it.order };
+    assert_eq!(it.drive(order), ChangeReplicasStatus::Copying);
     let group = &mut it.group;
     // Its copy takes longer than an election timeout.
     let (now, heartbeats) = loop {
@@ -328,16 +337,22 @@ fn a_leader_that_goes_hands_over_only_when_the_learner_has_caught_up() {
     let rest = answer_of_both(group, now, probe, NOW_MS);
     let follows = |it: &ProgressStatus| it.state == ProgressKind::Replicate;
     assert!(group.raft.status().progress.iter().all(follows));
-    assert_eq!(order.step(&mut group.raft, &mut group.map_epoch, now), Reshaped::Copying);
+    assert_eq!(
+        order.step(&mut group.raft, &mut group.map_epoch, now),
+        ChangeReplicasStatus::Copying
+    );
     answer_of_both(group, now, rest, NOW_MS);
-    assert_eq!(order.step(&mut group.raft, &mut group.map_epoch, now), Reshaped::Switching);
+    assert_eq!(
+        order.step(&mut group.raft, &mut group.map_epoch, now),
+        ChangeReplicasStatus::Switching
+    );
 }
 
 #[test]
 fn a_voter_that_the_majority_needs_is_not_removed() {
     let dir = tempfile::tempdir().unwrap();
     let mut it = Moving::new(dir.path(), &[3]);
-    assert_eq!(it.drive(Reshape { add: None, ..it.order }), Reshaped::Blocked);
+    assert_eq!(it.drive(ChangeReplicas { add: None, ..it.order }), ChangeReplicasStatus::Blocked);
     assert_eq!(it.members(), "voters=r1,r2,r3");
 }
 
@@ -352,9 +367,8 @@ fn a_new_voter_answers_no_read_before_it_has_applied_what_was_committed() {
         ..restore(&header, None).unwrap()
     };
     let raft = Raft::new(Config::default(), GROUP, replica(4), 1, restored, now).unwrap();
-    let mut new =
-        Group::new(raft, Arc::new(Shard::new(GROUP, replica(4), header.range, 1, reader)));
-    assert!(new.shard.leadership().is_outside);
+    let mut new = Group::new(raft, Arc::new(Shard::new(GROUP, replica(4), header.span, 1, reader)));
+    assert!(new.shard.leadership().is_non_voter);
     for _ in 0..20 {
         for envelope in end_iteration(&mut it.group, now) {
             match envelope.to == replica(4) {
@@ -367,6 +381,9 @@ fn a_new_voter_answers_no_read_before_it_has_applied_what_was_committed() {
         end_iteration(&mut new, now).into_iter().for_each(|reply| it.group.raft.step(now, reply));
         it.order.step(&mut it.group.raft, &mut it.group.map_epoch, now);
     }
-    assert!(!new.shard.leadership().is_outside);
-    assert_eq!((new.shard.gate.applied(), new.shard.reads_from()), (Index(0), Index(2)));
+    assert!(!new.shard.leadership().is_non_voter);
+    assert_eq!(
+        (new.shard.applied_index.applied(), new.shard.min_read_index()),
+        (Index(0), Index(2))
+    );
 }

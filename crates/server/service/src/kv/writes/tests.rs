@@ -15,7 +15,7 @@ use quorate_proto::{
     },
 };
 use quorate_state_machine::{
-    LogTime, MemoryRows, SessionId, SessionKey, SessionLimits, StateMachine, WriteAnswer,
+    CommandResponse, LogTime, MemoryRows, SessionId, SessionKey, SessionLimits, StateMachine,
 };
 use quorate_store::validate::RequestRules;
 use quorate_store::write::ValidatedWrite;
@@ -47,7 +47,7 @@ fn put() -> PutRequest {
 
 fn session_id() -> Bytes {
     let id = SessionId::from_slice(&[1; 24]).unwrap();
-    Bytes::copy_from_slice(&SESSION_KEY.seal(&id, &SESSION_KEY.client(None)))
+    Bytes::copy_from_slice(&SESSION_KEY.sign(&id, &SESSION_KEY.client(None)))
 }
 
 fn session(sequence: u64, answered_below: u64) -> WriteSession {
@@ -325,7 +325,7 @@ fn an_encoded_draft_is_what_apply_takes() {
         let entry =
             Entry { term: Term(1), index: Index(index), kind: EntryKind::Command, stamp, payload };
         match machine.apply_entry(&entry, &mut rows).unwrap() {
-            quorate_state_machine::Applied::Command(WriteAnswer::Done(done)) => {
+            quorate_state_machine::AppliedEntry::Command(CommandResponse::Completed(done)) => {
                 assert!(done.applied);
             }
             other => panic!("{other:?}"),
@@ -364,8 +364,8 @@ fn a_write_that_can_reveal_a_value_requires_the_read_permission() {
     use v1::Right::{Read, Write};
     fn rights(request: impl WriteRequest) -> Vec<v1::Right> {
         let mut rights = Vec::new();
-        request.into_command().needs(&mut |need| match need {
-            quorate_auth::Need::Key(right, _) => rights.push(right),
+        request.into_command().for_each_permission(&mut |need| match need {
+            quorate_auth::RequiredPermission::Key(right, _) => rights.push(right),
             other => panic!("{other:?}"),
         });
         rights

@@ -17,7 +17,7 @@ use crate::state::generation::Generation;
 use crate::state::intent::header_key;
 use crate::state::versions;
 use crate::state::view::SharedShard;
-use crate::state::{Counts, ShardHeader};
+use crate::state::{RowCounts, ShardHeader};
 
 /// The checkpoint number that the rows of a snapshot get in their new tree.
 const NUMBER: u64 = 1;
@@ -36,7 +36,7 @@ pub struct Installer {
     /// The received bytes of an incomplete row.
     stream: BytesMut,
     last_key: Option<RowKey>,
-    counts: Counts,
+    counts: RowCounts,
     digest: Digest,
 }
 
@@ -100,7 +100,7 @@ impl Installer {
             sequence: 0,
             stream: BytesMut::new(),
             last_key: None,
-            counts: Counts::default(),
+            counts: RowCounts::default(),
             digest: Digest::default(),
         })
     }
@@ -161,7 +161,7 @@ impl Installer {
                     self.rows(slice)?;
                     let (pause, begun) = (pause(slice.len()), Instant::now());
                     if !pause.is_zero() {
-                        self.shared.database.barrier()?;
+                        self.shared.database.sync()?;
                         std::thread::sleep(pause.saturating_sub(begun.elapsed()));
                     }
                 }
@@ -171,7 +171,7 @@ impl Installer {
                 self.tail(&header, payload)?;
                 // Rows must be durable before the header. Sync here, because the apply thread that
                 // calls `finish` must not block for long.
-                self.shared.database.barrier()?;
+                self.shared.database.sync()?;
                 Ok(Stage::Ended(header))
             }
             _ => Err(bad(format!("has part {} out of place in chunk {sequence}", part[0]))),
@@ -200,9 +200,9 @@ impl Installer {
             replica: self.shared.view.load().header.replica,
             generation: self.generation.number,
             number: NUMBER,
-            frontier: state,
+            applied_state: state,
             membership,
-            range: head.state.span(),
+            span: head.state.span(),
             shard_epoch: head.state.shard_epoch,
             log_valid_from: applied.index.next(),
         })
@@ -229,7 +229,7 @@ impl Installer {
             return Err(bad("ends within a row"));
         }
         let here = Tail { rows: self.counts.rows, digest: self.digest.sum() };
-        let frontier = &header.frontier;
+        let frontier = &header.applied_state;
         if tail != here || frontier.counts != self.counts || frontier.digest != here.digest {
             return Err(bad(format!(
                 "has {} rows with digest {:032x}, expected {} with {:032x}",
@@ -257,7 +257,7 @@ impl Installer {
         self.shared.headers.insert(&key, &header.encode()?)?;
         // From the insert on, the tree must not be dropped, even after a failure.
         self.stage = Stage::Committed;
-        self.shared.database.barrier()?;
+        self.shared.database.sync()?;
         generations.durable = header.generation;
         drop(generations);
         Ok(Installed { generation: Arc::clone(&self.generation), header })
