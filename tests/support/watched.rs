@@ -57,8 +57,8 @@ impl WatchedProcess {
         WatchedProcess { child, terminal: Some(terminal), lines, seen: Vec::new() }
     }
 
-    /// Like [`WatchedProcess::spawn_on_terminal`], but with a controlling terminal, so that Ctrl-C sends a
-    /// signal. Needs `Need::Setsid`.
+    /// Like [`WatchedProcess::spawn_on_terminal`], but with a controlling terminal, so that Ctrl-C
+    /// sends a signal. Needs `Need::Setsid`.
     pub fn spawn_controlled(command: &Command) -> WatchedProcess {
         // setsid execs the command, so the process id is the command's.
         let mut controlled = Command::new("setsid");

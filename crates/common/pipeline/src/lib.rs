@@ -1,9 +1,9 @@
 //! The client side of `Kv.Pipeline`, which multiplexes operations over one gRPC stream. It is used
 //! by the client library, and by nodes to forward requests.
 //!
-//! A [`PipelineSender`] sends operations in submission order, batches those that are queued into frames, and
-//! stays within the credit that the node grants. If an operation gets no response, [`PipelineError`]
-//! says whether the node may have received it.
+//! A [`PipelineSender`] sends operations in submission order, batches those that are queued into
+//! frames, and stays within the credit that the node grants. If an operation gets no response,
+//! [`PipelineError`] says whether the node may have received it.
 //!
 //! This crate neither interprets nor retries operations.
 

@@ -1,7 +1,7 @@
 //! Edits to the auth state.
 //!
-//! Each function edits a copy, which must be discarded after an error. [`finalize`] then validates the
-//! result and assigns its revision.
+//! Each function edits a copy, which must be discarded after an error. [`finalize`] then validates
+//! the result and assigns its revision.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,9 +1,9 @@
 //! Authentication, authorization, quotas and audit logging for client requests.
 //!
-//! [`Authorizer::admit`] checks each request, on the node that received it from the client. It resolves
-//! the [`Caller`]'s certificate, token or JWT to a [`Principal`], and checks the method's access
-//! rule, the principal's quota and its permissions on the keys. The returned [`AuthPermit`] writes the
-//! audit line when the request completes. Methods without a rule are rejected.
+//! [`Authorizer::admit`] checks each request, on the node that received it from the client. It
+//! resolves the [`Caller`]'s certificate, token or JWT to a [`Principal`], and checks the method's
+//! access rule, the principal's quota and its permissions on the keys. The returned [`AuthPermit`]
+//! writes the audit line when the request completes. Methods without a rule are rejected.
 //!
 //! | module | purpose |
 //! |---|---|

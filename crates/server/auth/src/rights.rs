@@ -152,7 +152,9 @@ mod tests {
             }
             for start in 0..8 {
                 let has = |key| model.contains(&(true, key));
-                prop_assert_eq!(rights.allow(&RequiredPermission::Key(Right::Read, &[start, 7])), has(start));
+                let key = [start, 7];
+                let permission = RequiredPermission::Key(Right::Read, &key);
+                prop_assert_eq!(rights.allow(&permission), has(start));
                 for end in (start + 1..8).chain([0]) {
                     let allowed = rights.allow(&RequiredPermission::Range(range(true, start, end)));
                     prop_assert_eq!(allowed, keys(start, end).all(has), "{} to {}", start, end);

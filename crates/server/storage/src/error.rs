@@ -30,8 +30,8 @@ pub enum StorageError {
         /// sled's error message.
         message: String,
     },
-    /// A sync failed or [hung](crate::SyncMonitor::hanging). It is never retried, because after a failed
-    /// fsync the kernel may treat unwritten pages as clean.
+    /// A sync failed or [hung](crate::SyncMonitor::hanging). It is never retried, because after a
+    /// failed fsync the kernel may treat unwritten pages as clean.
     #[error("a write could not be made durable ({stage} of {}): {message}", path.display())]
     SyncFailed {
         /// Which step of the sync failed: "flush", "fdatasync", "fsync" or "write".

@@ -310,8 +310,8 @@ impl Group {
         grant_all(self.reads.remove(&id).unwrap_or_default(), grant);
     }
 
-    /// Pairs committed entries with their proposers, and sends [`ProposalOutcome::Lost`] for proposals that
-    /// can no longer commit.
+    /// Pairs committed entries with their proposers, and sends [`ProposalOutcome::Lost`] for
+    /// proposals that can no longer commit.
     ///
     /// A proposal is lost if another entry commits at its index, or if an entry of a later term
     /// commits before it. Every future leader has that entry (Leader Completeness, Raft §5.4), and
@@ -350,7 +350,8 @@ impl Group {
             .collect()
     }
 
-    /// Sends [`ProposalOutcome::Unknown`] for proposals up to `last`, whose entries a snapshot has replaced.
+    /// Sends [`ProposalOutcome::Unknown`] for proposals up to `last`, whose entries a snapshot has
+    /// replaced.
     pub(crate) fn forget_waiters(&mut self, last: Index) {
         while let Some((_, waiting)) = self.next_waiting(last) {
             respond_all(waiting.answers, ProposalOutcome::Unknown);

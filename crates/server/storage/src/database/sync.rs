@@ -46,8 +46,8 @@ impl Database {
     /// share the next one.
     ///
     /// # Errors
-    /// [`StorageError::SyncFailed`] for the caller that ran the sync, and [`StorageError::Poisoned`]
-    /// for the others. A failed sync is never retried.
+    /// [`StorageError::SyncFailed`] for the caller that ran the sync, and
+    /// [`StorageError::Poisoned`] for the others. A failed sync is never retried.
     pub fn sync(&self) -> Result<()> {
         let result = self.run_or_await_sync();
         self.reclaim_memory();

@@ -109,7 +109,8 @@ impl SyncMonitor {
             .map_err(|error| StorageError::io("sync", path, error))
     }
 
-    /// Runs a blocking disk operation, which is visible to [`SyncMonitor::hanging`] until it returns.
+    /// Runs a blocking disk operation, which is visible to [`SyncMonitor::hanging`] until it
+    /// returns.
     pub fn watched<T>(&self, stage: &'static str, path: &Path, step: impl FnOnce() -> T) -> T {
         let number = {
             let mut running = self.running.lock();

@@ -43,8 +43,8 @@ impl OrphanTree {
         orphan_key(self.group, self.generation)
     }
 
-    /// Durably detaches a group's trees by removing its header. Its [`OpenHandles`] must all be dropped.
-    /// Each tree keeps a copy of the header until it is [deleted](OrphanTree::delete).
+    /// Durably detaches a group's trees by removing its header. Its [`OpenHandles`] must all be
+    /// dropped. Each tree keeps a copy of the header until it is [deleted](OrphanTree::delete).
     ///
     /// # Errors
     /// A database error.

@@ -2,8 +2,8 @@
 //!
 //! Trees are ordered by key but shards are hash ranges, so a tree cannot simply be cut. All rows
 //! are copied once, and then those written in the meantime are copied repeatedly, so that few
-//! remain when the parents are sealed. Until it has a header, a child's tree counts as [`OrphanTree`],
-//! so a crash or cancellation leaks nothing.
+//! remain when the parents are sealed. Until it has a header, a child's tree counts as
+//! [`OrphanTree`], so a crash or cancellation leaks nothing.
 //!
 //! The caller chooses each row's [`Destination`]. The final set of broadcast rows is only known
 //! after the seal, while requests wait. Those rows are therefore written early and also kept in
@@ -164,8 +164,8 @@ impl ReshardCopy {
     /// `inherited`, which must be sorted, replaces the broadcast rows in every child.
     ///
     /// # Errors
-    /// As [`ReshardCopy::copy`], and [`StorageError::Damaged`] if the rows do not match the parents'
-    /// digests.
+    /// As [`ReshardCopy::copy`], and [`StorageError::Damaged`] if the rows do not match the
+    /// parents' digests.
     pub fn finish(
         mut self,
         (at, log_time): (LogId, u64),
