@@ -81,7 +81,10 @@ impl ClientConfig {
             Some(_) => Certificates::read(files).and_then(|it| Dialer::of_client(it, server_name)),
             None => Err(MISSING_CA.to_owned()),
         };
-        Ok(Self { dialer: dialer.map_err(|why| Error::invalid(Reason::BadRequest, why))?, ..self })
+        Ok(Self {
+            dialer: dialer.map_err(|reason| Error::invalid(Reason::BadRequest, reason))?,
+            ..self
+        })
     }
 
     /// Returns an error message if an endpoint uses `https://` but TLS is not configured. Such a

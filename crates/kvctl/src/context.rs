@@ -223,7 +223,7 @@ pub fn client_config(global: &GlobalArgs) -> Result<ClientConfig> {
     if files != TlsFiles::default() || global.server_name.is_some() {
         config = config.tls(files, global.server_name.as_deref())?;
     }
-    config.lack().map_or(Ok(config), |why| Err(Failure::usage(why)))
+    config.lack().map_or(Ok(config), |reason| Err(Failure::usage(reason)))
 }
 
 /// Creates a client with the bearer token from the flags, the environment or a saved login.

@@ -143,9 +143,9 @@ pub enum Unavailability {
 
 impl ClusterView {
     /// Merges the nodes' reports with the latest known map.
-    pub fn new(answers: Vec<NodeResponse>, map: Option<ClusterMap>) -> ClusterView {
-        let connected = connected(&answers);
-        let mut nodes = nodes(answers, &connected);
+    pub fn new(responses: Vec<NodeResponse>, map: Option<ClusterMap>) -> ClusterView {
+        let connected = connected(&responses);
+        let mut nodes = nodes(responses, &connected);
         for node in &mut nodes {
             let known = map.as_ref().zip(node.id).and_then(|(map, id)| map.node(id));
             node.is_leaving = known.is_some_and(|known| known.state() == MapNodeState::Leaving);
@@ -193,8 +193,8 @@ impl ClusterView {
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// Returns the nodes from which a reachable node has heard recently.
-fn connected(answers: &[NodeResponse]) -> BTreeSet<u64> {
-    let peers = answers.iter().filter_map(|answer| answer.status.as_ref().ok());
+fn connected(responses: &[NodeResponse]) -> BTreeSet<u64> {
+    let peers = responses.iter().filter_map(|response| response.status.as_ref().ok());
     peers
         .flat_map(|status| &status.peers)
         .filter(|peer| {
@@ -206,9 +206,9 @@ fn connected(answers: &[NodeResponse]) -> BTreeSet<u64> {
 }
 
 /// Returns the nodes, those with problems first.
-fn nodes(answers: Vec<NodeResponse>, connected: &BTreeSet<u64>) -> Vec<NodeView> {
-    let clocks = clocks::ahead_of_median(&answers);
-    let mut nodes: Vec<NodeView> = answers
+fn nodes(responses: Vec<NodeResponse>, connected: &BTreeSet<u64>) -> Vec<NodeView> {
+    let clocks = clocks::ahead_of_median(&responses);
+    let mut nodes: Vec<NodeView> = responses
         .into_iter()
         .map(|NodeResponse { id, address, status, refused }| {
             let unreached = status.is_err() && !refused;
@@ -337,7 +337,9 @@ fn voters(id: u64, replica: Option<&ReplicaStatus>, map: Option<&ClusterMap>) ->
     let own = replica.map(|replica| &replica.voters).filter(|voters| !voters.is_empty());
     let mut voters: Vec<u64> = own
         .or_else(of_map)
-        .map(|of| of.iter().filter(|one| one.is_voter()).map(|one| one.node_id).collect())
+        .map(|of| {
+            of.iter().filter(|member| member.is_voter()).map(|member| member.node_id).collect()
+        })
         .unwrap_or_default();
     voters.sort_unstable();
     voters
@@ -405,12 +407,12 @@ fn leader_if_available(
     }
     let Some((leader, status)) = leader else {
         // The replica with the newest term knows the current leader best.
-        let said = replicas
+        let reported = replicas
             .iter()
             .filter(|(_, replica)| replica.leader_node_id != 0)
             .max_by_key(|(_, replica)| replica.term)
             .map(|(_, replica)| replica.leader_node_id);
-        if let Some(leader) = said
+        if let Some(leader) = reported
             && !replicas.iter().any(|(node, _)| *node == leader)
         {
             // The shard is available if only this client cannot reach the leader.
@@ -424,11 +426,11 @@ fn leader_if_available(
         let since = replicas.iter().filter_map(|(_, replica)| replica.leaderless_for.as_ref());
         return Err(Unavailability::NoLeader { since: since.map(std_duration).max() });
     };
-    let hears = |progress: &&crate::wire::ReplicaProgress| {
+    let is_active = |progress: &&crate::wire::ReplicaProgress| {
         progress.active && voters.contains(&progress.node_id) && progress.node_id != leader
     };
-    let hearing = status.progress.iter().filter(hears).count() + 1;
-    if hearing <= voters.len() / 2 { Err(Unavailability::NoQuorum { leader }) } else { Ok(leader) }
+    let active = status.progress.iter().filter(is_active).count() + 1;
+    if active <= voters.len() / 2 { Err(Unavailability::NoQuorum { leader }) } else { Ok(leader) }
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ impl ClusterMap {
 
     /// Returns the shards in a split or merge that do not yet, or no longer, own a range.
     pub fn standby(&self) -> impl Iterator<Item = &MapShard> {
-        self.reshardings.iter().flat_map(|one| &one.standby)
+        self.reshardings.iter().flat_map(|it| &it.standby)
     }
 
     /// Looks up a shard by id, including standby shards.
@@ -39,7 +39,7 @@ impl ClusterMap {
     /// The split or merge of which a shard is a parent or a child.
     #[must_use]
     pub fn resharding_of(&self, shard: u64) -> Option<&MapResharding> {
-        self.reshardings.iter().find(|one| one.shards().any(|id| id == shard))
+        self.reshardings.iter().find(|it| it.shards().any(|id| id == shard))
     }
 
     /// Returns the shards that replaced `shard`.
@@ -84,7 +84,7 @@ impl ClusterMap {
     /// Returns the move in progress for a group.
     #[must_use]
     pub fn move_of(&self, group: u64) -> Option<&MapMove> {
-        self.moves.iter().find(|one| one.shard == group)
+        self.moves.iter().find(|it| it.shard == group)
     }
 }
 
@@ -198,7 +198,7 @@ mod tests {
         }
         let [lower, upper] = &read.shards[..] else { panic!("{read:?}") };
         assert!(!read.nodes[0].is_member() && !lower.is_settled() && upper.is_settled());
-        assert_eq!(voters(&lower.replicas).map(|one| one.node_id).collect::<Vec<_>>(), [3]);
+        assert_eq!(voters(&lower.replicas).map(|it| it.node_id).collect::<Vec<_>>(), [3]);
         assert!(lower.has_voter_on(3) && !lower.has_voter_on(2));
     }
 }

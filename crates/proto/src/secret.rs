@@ -127,8 +127,8 @@ mod tests {
             format!("{good}\n"),
         ];
         for text in cases {
-            let why = ClusterSecret::parse(&text).unwrap_err();
-            assert_eq!(why, "expected one line, \"quorate-secret-1\" and 64 hex digits");
+            let reason = ClusterSecret::parse(&text).unwrap_err();
+            assert_eq!(reason, "expected one line, \"quorate-secret-1\" and 64 hex digits");
         }
     }
 

@@ -300,8 +300,8 @@ async fn receive(
             }
         };
         let Some(mut message) = message else {
-            let why = "the response stream ended early";
-            return Err(AttemptError::unreachable(why.to_owned()));
+            let reason = "the response stream ended early";
+            return Err(AttemptError::unreachable(reason.to_owned()));
         };
         results.append(&mut message.results);
         let Some(token) = message.token else { continue };

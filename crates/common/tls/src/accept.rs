@@ -90,7 +90,7 @@ impl Acceptor {
             None => (TlsStatus::NotRequired, Validity::Unlimited),
             Some(chain) => match Validity::of_chain(certificates, chain.to_vec()) {
                 Ok((name, validity)) => (TlsStatus::Verified(name), validity),
-                Err(why) => (TlsStatus::Rejected(why), Validity::Unlimited),
+                Err(reason) => (TlsStatus::Rejected(reason), Validity::Unlimited),
             },
         };
         Ok((MaybeTlsStream::tls(stream, validity), standing))

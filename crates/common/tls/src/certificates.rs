@@ -132,8 +132,9 @@ impl Certificates {
         &self.files
     }
 
-    /// Reports revocation lists that went back, are stale or match no CA. Each message follows the
-    /// name of a node. Its listeners share one file, so a list need match only one of them.
+    /// Reports revocation lists that were rolled back, are stale or match no CA. Each message
+    /// follows the name of a node. Its listeners share one file, so a list need match only one of
+    /// them.
     #[must_use]
     pub fn revocation_warnings(listeners: &[&Self], now: SystemTime) -> BTreeSet<String> {
         let trusts: Vec<_> = listeners.iter().filter_map(|it| it.loaded().trust.clone()).collect();

@@ -139,7 +139,7 @@ impl Connector {
                 Ok(MaybeTlsStream::tls(stream, validity))
             }
             Ok((name, _)) => Err(rejected(&format!("it identifies {name}"))),
-            Err(why) => Err(rejected(&why)),
+            Err(reason) => Err(rejected(&reason)),
         }
     }
 
@@ -179,8 +179,8 @@ fn server(name: &str) -> Result<ServerName<'static>, String> {
     parsed.map_err(|_| format!("{name:?} is neither a DNS name nor an IP address"))
 }
 
-fn rejected(why: &str) -> io::Error {
-    io::Error::other(explain::rejected(why))
+fn rejected(reason: &str) -> io::Error {
+    io::Error::other(explain::rejected(reason))
 }
 
 fn failed(error: io::Error) -> io::Error {

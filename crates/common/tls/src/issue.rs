@@ -78,8 +78,9 @@ impl CertificateAuthority {
         })?;
         let parsed = name::parse(&certificate).map_err(in_file(&file))?;
         if *parsed.public_key().subject_public_key.data != *key.public_key_raw() {
-            let why = format!("it is not the key of the first certificate in {}", file.display());
-            return Err(in_file(&key_file)(why));
+            let reason =
+                format!("it is not the key of the first certificate in {}", file.display());
+            return Err(in_file(&key_file)(reason));
         }
         let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(in_file(&file))?;
         Ok(Self { directory: directory.to_owned(), certificate, issuer })
@@ -133,8 +134,8 @@ impl CertificateAuthority {
             let chain = PemFile::read(file)?.certificates()?;
             let certificate = name::parse(&chain[0]).map_err(in_file(file))?;
             if chain.len() > 1 && chain[0] == self.certificate {
-                let why = "the chain is in the wrong order; put the certificate to revoke first";
-                return Err(in_file(file)(why));
+                let reason = "the chain is in the wrong order; put the certificate to revoke first";
+                return Err(in_file(file)(reason));
             }
             if certificate.issuer() != own.subject()
                 || certificate.verify_signature(Some(own.public_key())).is_err()

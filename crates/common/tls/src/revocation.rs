@@ -109,7 +109,7 @@ impl Revocations {
     }
 }
 
-/// Reports the lists that went back, are stale, or match no CA of any of the listeners.
+/// Reports the lists that were rolled back, are stale, or match no CA of any of the listeners.
 pub(crate) fn warnings(listeners: &[&Revocations], now: SystemTime) -> BTreeSet<String> {
     let known: Vec<_> = listeners.iter().map(|it| it.known.lock().clone()).collect();
     let mut warnings = BTreeSet::new();

@@ -29,8 +29,8 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
     } else {
         String::from_utf8(bytes.to_vec()).ok()
     };
-    let why = "it is not UTF-8 or UTF-16 text; save it as UTF-8";
-    let text = text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, why))?;
+    let reason = "it is not UTF-8 or UTF-16 text; save it as UTF-8";
+    let text = text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, reason))?;
     Ok(text.strip_prefix(BOM).unwrap_or(&text).to_owned())
 }
 

@@ -210,8 +210,8 @@ impl ServerCertVerifier for TrustStore {
             .and_then(|_| EndEntityCert::try_from(leaf)?.verify_is_valid_for_subject_name(host))
             .map(|()| ServerCertVerified::assertion())
             .map_err(|error| {
-                let why = explain::Rejection(explain_chain(&error, leaf));
-                CertificateError::Other(OtherError(Arc::new(why))).into()
+                let reason = explain::Rejection(explain_chain(&error, leaf));
+                CertificateError::Other(OtherError(Arc::new(reason))).into()
             })
     }
 

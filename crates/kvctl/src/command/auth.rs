@@ -275,7 +275,7 @@ async fn verify(context: &mut Context, directory: &Path, node: Option<u64>) -> R
         None => api::AuditAnchor::default(),
     };
     let (is_intact, message) = match quorate_auth::audit::verify(directory, &anchor) {
-        Err(why) => (false, why),
+        Err(reason) => (false, reason),
         Ok(_) if !anchor.faults.is_empty() => {
             (false, format!("the node found at a start: {}", anchor.faults.join("; ")))
         }

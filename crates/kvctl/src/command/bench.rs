@@ -311,7 +311,7 @@ fn json(
     let first_failures = operation
         .messages
         .iter()
-        .fold(Object::new(), |object, (reason, sentence)| object.with(reason, sentence.as_str()));
+        .fold(Object::new(), |object, (reason, message)| object.with(reason, message.as_str()));
     Object::new()
         .with("operation", name)
         .with("count", operation.succeeded())

@@ -64,12 +64,12 @@ async fn show(
 
 pub async fn health(context: &mut Context) -> Result<Exit> {
     let view = fetch_view(context).await?;
-    let sentence = view.summary();
+    let message = view.summary();
     match context.output.format_or(Format::Raw) {
-        Format::Json => context.output.json(
-            &Object::new().with("healthy", view.healthy()).with("summary", sentence).into(),
-        )?,
-        _ => context.output.line(sentence)?,
+        Format::Json => context
+            .output
+            .json(&Object::new().with("healthy", view.healthy()).with("summary", message).into())?,
+        _ => context.output.line(message)?,
     }
     Ok(match (view.responding(), view.healthy()) {
         (0, _) => report_unreachable(context, &view),

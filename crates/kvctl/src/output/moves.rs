@@ -32,7 +32,7 @@ pub fn summary(report: &ShapeReport) -> String {
     if report.moves.is_empty() {
         return "nothing moves".to_owned();
     }
-    let planned = report.moves.iter().filter(|one| one.stage() == MoveStage::Planned).count();
+    let planned = report.moves.iter().filter(|status| status.stage() == MoveStage::Planned).count();
     let started = plural((report.moves.len() - planned) as u64, "move");
     format!(
         "{started} under way, {planned} planned, {} to copy",
@@ -65,7 +65,8 @@ impl Output {
             Format::Json => self.json(&report_json(report)),
             Format::Raw | Format::Tsv => {
                 report.obstacles.iter().for_each(super::note);
-                let mut rows = report.moves.iter().map(|one| cells(one, |bytes| bytes.to_string()));
+                let mut rows =
+                    report.moves.iter().map(|status| cells(status, |bytes| bytes.to_string()));
                 rows.try_for_each(|row| self.line(row.join("\t")))
             }
             Format::Table => {
@@ -77,7 +78,10 @@ impl Output {
                     return Ok(());
                 }
                 let mut table = Table::new(&MOVES);
-                report.moves.iter().for_each(|one| table.row(Severity::Plain, cells(one, bytes)));
+                report
+                    .moves
+                    .iter()
+                    .for_each(|status| table.row(Severity::Plain, cells(status, bytes)));
                 self.line("")?;
                 self.table(&table)
             }
@@ -118,19 +122,19 @@ fn shard_name(shard: u64) -> String {
     if shard == 0 { "meta".to_owned() } else { shard.to_string() }
 }
 
-fn left(one: &MoveStatus) -> u64 {
-    one.bytes.saturating_sub(one.copied_bytes)
+fn left(status: &MoveStatus) -> u64 {
+    status.bytes.saturating_sub(status.copied_bytes)
 }
 
-fn stage(one: &MoveStatus) -> String {
-    one.stage().as_str_name().trim_start_matches("MOVE_STAGE_").to_lowercase()
+fn stage(status: &MoveStatus) -> String {
+    status.stage().as_str_name().trim_start_matches("MOVE_STAGE_").to_lowercase()
 }
 
-fn cells(one: &MoveStatus, size: fn(u64) -> String) -> Vec<String> {
-    let what = match (one.from_node_id, one.to_node_id) {
-        (_, to) if one.of_leader => format!("leader → n{to}"),
-        _ if !one.children.is_empty() => {
-            let children: Vec<String> = one.children.iter().map(u64::to_string).collect();
+fn cells(status: &MoveStatus, size: fn(u64) -> String) -> Vec<String> {
+    let what = match (status.from_node_id, status.to_node_id) {
+        (_, to) if status.of_leader => format!("leader → n{to}"),
+        _ if !status.children.is_empty() => {
+            let children: Vec<String> = status.children.iter().map(u64::to_string).collect();
             format!("into {}", children.join(", "))
         }
         (0, to) => format!("add n{to}"),
@@ -138,27 +142,28 @@ fn cells(one: &MoveStatus, size: fn(u64) -> String) -> Vec<String> {
         (from, to) => format!("n{from} → n{to}"),
     };
 
-    let time = left(one).checked_div(one.bytes_per_second).map(Duration::from_secs);
-    let mut cells = vec![shard_name(one.shard), what, escape(one.why.as_bytes()), stage(one)];
-    cells.extend([one.copied_bytes, one.bytes, one.bytes_per_second].map(size));
+    let time = left(status).checked_div(status.bytes_per_second).map(Duration::from_secs);
+    let mut cells =
+        vec![shard_name(status.shard), what, escape(status.why.as_bytes()), stage(status)];
+    cells.extend([status.copied_bytes, status.bytes, status.bytes_per_second].map(size));
     cells.push(time.map_or_else(|| "?".to_owned(), format_rounded));
     cells
 }
 
 fn report_json(report: &ShapeReport) -> Value {
     let node = |id: u64| (id != 0).then_some(id);
-    let moves = report.moves.iter().map(|one| {
+    let moves = report.moves.iter().map(|status| {
         json!({
-            "shard": one.shard,
-            "from_node_id": node(one.from_node_id),
-            "to_node_id": node(one.to_node_id),
-            "of_leader": one.of_leader,
-            "children": one.children,
-            "why": one.why,
-            "stage": stage(one),
-            "bytes": one.bytes,
-            "copied_bytes": one.copied_bytes,
-            "bytes_per_second": one.bytes_per_second,
+            "shard": status.shard,
+            "from_node_id": node(status.from_node_id),
+            "to_node_id": node(status.to_node_id),
+            "of_leader": status.of_leader,
+            "children": status.children,
+            "why": status.why,
+            "stage": stage(status),
+            "bytes": status.bytes,
+            "copied_bytes": status.copied_bytes,
+            "bytes_per_second": status.bytes_per_second,
         })
     });
     let moves: Vec<Value> = moves.collect();

@@ -11,9 +11,9 @@ const SKEW_MAX_MS: u64 = 500;
 
 /// Returns how far each clock is ahead of the median, in milliseconds. Uses the lower median for an
 /// even count, and omits nodes without a measurement.
-pub(super) fn ahead_of_median(answers: &[NodeResponse]) -> BTreeMap<u64, i64> {
+pub(super) fn ahead_of_median(responses: &[NodeResponse]) -> BTreeMap<u64, i64> {
     let mut edges: BTreeMap<u64, Vec<(u64, i64)>> = BTreeMap::new();
-    for status in answers.iter().filter_map(|answer| answer.status.as_ref().ok()) {
+    for status in responses.iter().filter_map(|response| response.status.as_ref().ok()) {
         for peer in &status.peers {
             let Some(offset) = peer.clock_offset_ms else { continue };
             edges.entry(status.node_id).or_default().push((peer.node_id, offset));
@@ -48,7 +48,7 @@ impl ClusterView {
         let known = self.nodes.iter().filter_map(|node| Some((node.id?, node.clock_ahead_ms?)));
         let known: BTreeMap<u64, i64> = known.collect();
         let off = known.iter().filter(|(_, ahead)| is_skewed(**ahead));
-        let sentence = |(node, ahead): (&u64, &i64)| {
+        let message = |(node, ahead): (&u64, &i64)| {
             let by =
                 duration::format_rounded(std::time::Duration::from_millis(ahead.unsigned_abs()));
             if known.len() == 2 {
@@ -58,7 +58,7 @@ impl ClusterView {
             let side = if *ahead > 0 { "ahead of" } else { "behind" };
             format!("the clock of n{node} is {by} {side} the median of {} nodes", known.len())
         };
-        off.map(sentence).collect()
+        off.map(message).collect()
     }
 }
 
@@ -71,13 +71,13 @@ mod tests {
     /// Three nodes. Each row has the reporting node, the other node, and how far the other's clock
     /// is ahead.
     fn view(said: &[(u64, u64, i64)]) -> ClusterView {
-        let mut answers = healthy_three();
+        let mut responses = healthy_three();
         for (by, of, offset) in said {
-            let Ok(status) = &mut answers[*by as usize - 1].status else { unreachable!() };
+            let Ok(status) = &mut responses[*by as usize - 1].status else { unreachable!() };
             let clock_offset_ms = Some(*offset);
             status.peers.push(PeerStatus { node_id: *of, clock_offset_ms, ..Default::default() });
         }
-        ClusterView::new(answers, Some(map(2)))
+        ClusterView::new(responses, Some(map(2)))
     }
 
     #[test]

@@ -44,10 +44,10 @@ impl ClusterView {
         let (responding, total) = (self.responding(), self.nodes.len());
         let nodes = if total == 1 { "node" } else { "nodes" };
         let verb = if responding == 1 { "answers" } else { "answer" };
-        let sentence = format!("{responding} of {total} {nodes} {verb}");
+        let message = format!("{responding} of {total} {nodes} {verb}");
         let hidden = self.named(|node| node.reachable_via_peers);
         let hidden = hidden.map(|names| format!("{names} cannot be reached from here"));
-        let parts = [Some(sentence), hidden, self.refusing()];
+        let parts = [Some(message), hidden, self.refusing()];
         parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
 

@@ -11,7 +11,8 @@ pub fn render(report: &Report) -> String {
         row("cluster", &cluster(report)),
     ];
     if let Some(members) = &report.members {
-        let members = members.iter().map(|one| format!("{} {}", one.node_id, one.incarnation));
+        let members =
+            members.iter().map(|member| format!("{} {}", member.node_id, member.incarnation));
         lines.push(row("members", &members.collect::<Vec<_>>().join(", ")));
     }
     lines.push(row("log", &log(report)));
@@ -118,7 +119,8 @@ fn cells(group: &Group) -> [String; COLUMNS.len()] {
     };
     let checkpoint = group.checkpoint.as_ref();
     let voters = group.voters.as_ref().map(|voters| {
-        let voters = voters.iter().map(|one| format!("{}@n{}", one.replica_id, one.node_id));
+        let voters =
+            voters.iter().map(|member| format!("{}@n{}", member.replica_id, member.node_id));
         voters.collect::<Vec<_>>().join(" ")
     });
     let digest = match (&group.digest, &group.digest_computed) {

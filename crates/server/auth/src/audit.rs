@@ -202,14 +202,14 @@ impl AuditLog {
     pub(crate) fn refusal(
         &self,
         auth: AuthRequest<'_>,
-        who: Option<&Principal>,
+        principal: Option<&Principal>,
         revision: u64,
-        why: &Failure,
+        reason: &Failure,
     ) {
         if self.0.level(auth.rule) != Level::None
-            && let Some(entry) = self.entry(auth, who, revision, true)
+            && let Some(entry) = self.entry(auth, principal, revision, true)
         {
-            entry.end(why.code, why.reason());
+            entry.end(reason.code, reason.reason());
         }
     }
 
@@ -226,11 +226,11 @@ impl AuditLog {
             false => (0, KEYS_BYTES_MAX),
         };
         let (mut keys, mut keys_bytes, mut more_keys) = (Vec::new(), 0, None);
-        auth.request.for_each_permission(&mut |need| {
+        auth.request.for_each_permission(&mut |permission| {
             if keys_bytes >= keys_bytes_max {
                 return *more_keys.get_or_insert(0) += 1;
             }
-            let key = match need {
+            let key = match permission {
                 RequiredPermission::Key(_, key) => log.format_key(key),
                 RequiredPermission::Range(it) => {
                     format!("{}..{}", log.format_key(&it.start), log.format_key(&it.end))

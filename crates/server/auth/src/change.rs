@@ -205,7 +205,7 @@ fn create_token(user: &mut User, new: &ChangeToken, now: SystemTime) -> Result<S
 
 fn check_grant(grant: &Grant) -> Result<(), Failure> {
     let Grant { start, end, .. } = grant;
-    let why = match grant.right() {
+    let reason = match grant.right() {
         Right::Unspecified => format!("unknown right {}", grant.right),
         right if !right.is_key_scoped() && *grant != Grant::of(right) => {
             format!("the right `{}` applies to the whole cluster, and takes no keys", right.name())
@@ -216,7 +216,7 @@ fn check_grant(grant: &Grant) -> Result<(), Failure> {
         _ if !end.is_empty() && end <= start => "invalid range: start must be less than end".into(),
         _ => return Ok(()),
     };
-    Err(bad_request(why))
+    Err(bad_request(reason))
 }
 
 fn check_name(rule: &NameRule, name: &str, is_taken: bool) -> Result<(), Failure> {

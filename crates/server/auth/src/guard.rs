@@ -360,7 +360,7 @@ impl Authorizer {
         &self,
         policy: &Policy,
         auth: AuthRequest<'_>,
-        who: Option<&Principal>,
+        principal: Option<&Principal>,
         failure: &Failure,
     ) {
         let counter = match failure.reason() {
@@ -373,7 +373,7 @@ impl Authorizer {
         if let Some(audit) =
             self.audit.as_ref().filter(|_| failure.reason() != Reason::AuthUnconfirmed)
         {
-            audit.refusal(auth, who, policy.state.revision, failure);
+            audit.refusal(auth, principal, policy.state.revision, failure);
         }
     }
 
@@ -458,20 +458,20 @@ fn require_all(
     request: &dyn RequiredPermissions,
 ) -> Result<(), Failure> {
     let mut allowed = Ok(());
-    request.for_each_permission(&mut |need| {
+    request.for_each_permission(&mut |permission| {
         if allowed.is_ok() {
-            allowed = require(principal, &need);
+            allowed = require(principal, &permission);
         }
     });
     allowed.and_then(|()| require(principal, &RequiredPermission::Range(Grant::of(right))))
 }
 
 /// Checks one permission. The error never depends on stored data, so it cannot leak any.
-fn require(principal: &Principal, need: &RequiredPermission<'_>) -> Result<(), Failure> {
-    if principal.rights.allow(need) {
+fn require(principal: &Principal, permission: &RequiredPermission<'_>) -> Result<(), Failure> {
+    if principal.rights.allow(permission) {
         return Ok(());
     }
-    let missing = match need {
+    let missing = match permission {
         RequiredPermission::Key(right, key) => Grant::of_key(*right, key),
         RequiredPermission::Range(grant) => grant.clone(),
     };

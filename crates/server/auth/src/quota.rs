@@ -76,10 +76,14 @@ pub(crate) struct Quotas(Mutex<HashMap<String, Arc<PrincipalQuota>>>);
 
 impl Quotas {
     /// Returns a principal's quota, or `None` if it is unlimited.
-    pub fn of(&self, who: &str, limits: Option<PrincipalLimits>) -> Option<Arc<PrincipalQuota>> {
+    pub fn of(
+        &self,
+        principal: &str,
+        limits: Option<PrincipalLimits>,
+    ) -> Option<Arc<PrincipalQuota>> {
         let limits = limits.filter(|limits| *limits != PrincipalLimits::default())?;
         let mut all = self.0.lock();
-        if let Some(known) = all.get(who).filter(|known| known.limits == limits) {
+        if let Some(known) = all.get(principal).filter(|known| known.limits == limits) {
             return Some(known.clone());
         }
         if all.len() == all.capacity() {
@@ -91,7 +95,7 @@ impl Quotas {
             (bucket(limits.requests_per_second), bucket(limits.bytes_per_second));
         let used = Mutex::new(QuotaUsage { requests, bytes, in_flight: 0 });
         let quota = Arc::new(PrincipalQuota { limits, used });
-        all.insert(who.to_owned(), quota.clone());
+        all.insert(principal.to_owned(), quota.clone());
         Some(quota)
     }
 }

@@ -73,8 +73,8 @@ impl Rights {
         Self(left)
     }
 
-    pub fn allow(&self, need: &RequiredPermission<'_>) -> bool {
-        match need {
+    pub fn allow(&self, permission: &RequiredPermission<'_>) -> bool {
+        match permission {
             RequiredPermission::Key(right, key) => {
                 self.last_from(*right, key).is_some_and(|it| is_before(key, &it.end))
             }

@@ -60,8 +60,8 @@ impl Resolver<'_> {
         let (value, source) = match self.explicit(key)? {
             Some(explicit) => explicit,
             None => {
-                let (value, why) = default();
-                (value, Source::Default(why))
+                let (value, reason) = default();
+                (value, Source::Default(reason))
             }
         };
         settings.push(EffectiveSetting { key, value: value.format(), source });

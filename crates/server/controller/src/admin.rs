@@ -39,7 +39,7 @@ pub(crate) async fn route(
 ) -> Result<ShapeReport, Failure> {
     let deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
     loop {
-        let map = ctx.shared.map()?;
+        let map = ctx.node_ctx.map()?;
         let nodes: Vec<u64> = match ctx.meta_leader() {
             Some(leader) => vec![leader],
             None => voters(&map.proto().meta_replicas).map(|voter| voter.node_id).collect(),
@@ -97,9 +97,9 @@ pub(crate) async fn execute(
     order: &Order,
 ) -> Result<ShapeReport, Failure> {
     let mut map = ctx.confirmed_map().await?.proto().clone();
-    let survey = reports::collect(ctx, &map).await;
-    check_version(ctx, &map, &survey, order)?;
-    let mut sentence = admin::execute(&mut map, &survey, order)?;
+    let reports = reports::collect(ctx, &map).await;
+    check_version(ctx, &map, &reports, order)?;
+    let mut sentence = admin::execute(&mut map, &reports, order)?;
     if let Order::VerifyShard(it) = order {
         let checks =
             consistency_checker::verify(ctx, &map, AuditRequest { shard: it.shard, run: it.run })
@@ -112,17 +112,17 @@ pub(crate) async fn execute(
             Ok(())
         };
         ctx.update_map(raise).await?;
-        sentence = ctx.update_map(|map| admin::execute(map, &survey, order)).await?;
-        map = ctx.shared.map()?.proto().clone();
+        sentence = ctx.update_map(|map| admin::execute(map, &reports, order)).await?;
+        map = ctx.node_ctx.map()?.proto().clone();
     }
     // Planning thousands of moves is slow, and this thread may also handle heartbeats.
     let guard = ctx.planning.clone().lock_owned().await;
     let planned = spawn_blocking(move || {
         let _guard = guard;
-        (compute_schedule(&map, &survey), map, survey)
+        (compute_schedule(&map, &reports), map, reports)
     });
-    let (schedule, map, survey) = planned.await.map_err(|_| response_lost(order))?;
-    Ok(ShapeReport { sentence, ..report(ctx, &map, &survey, schedule) })
+    let (schedule, map, reports) = planned.await.map_err(|_| response_lost(order))?;
+    Ok(ShapeReport { sentence, ..report(ctx, &map, &reports, schedule) })
 }
 
 /// Checks that all nodes support admin requests.
@@ -133,16 +133,16 @@ pub(crate) async fn execute(
 fn check_version(
     ctx: &ControllerContext,
     map: &ClusterMap,
-    survey: &NodeReports,
+    reports: &NodeReports,
     order: &Order,
 ) -> Result<(), Failure> {
     if map.cluster_version >= SHAPE_LEVEL {
         return Ok(());
     }
-    let gives_up = matches!(order, Order::RemoveNode(_) | Order::ReplaceNode(_));
-    let is_old = |id: &u64| match survey.by_node.get(id) {
+    let marks_lost = matches!(order, Order::RemoveNode(_) | Order::ReplaceNode(_));
+    let is_old = |id: &u64| match reports.by_node.get(id) {
         Some(response) => response.feature_level < SHAPE_LEVEL,
-        None => !gives_up || ctx.peer_request(*id, ()).is_some(),
+        None => !marks_lost || ctx.peer_request(*id, ()).is_some(),
     };
     map.nodes.iter().map(|node| node.id).find(is_old).map_or(Ok(()), |id| Err(too_old(id)))
 }
@@ -150,7 +150,7 @@ fn check_version(
 fn report(
     ctx: &ControllerContext,
     map: &ClusterMap,
-    survey: &NodeReports,
+    reports: &NodeReports,
     schedule: Schedule,
 ) -> ShapeReport {
     let groups: BTreeMap<_, _> = map.groups().collect();
@@ -164,15 +164,15 @@ fn report(
             of_leader: matches!(step.change, ReplicaChange::TransferLeader(_)),
             why: step.reason.as_str().to_owned(),
             stage: MoveStage::Planned.into(),
-            bytes: if copies { survey.bytes(shard, groups[&shard]) } else { 0 },
+            bytes: if copies { reports.bytes(shard, groups[&shard]) } else { 0 },
             ..MoveStatus::default()
         }
     });
-    let resharded = map.reshardings.iter().map(|one| status_of_resharding(ctx, map, survey, one));
+    let resharded = map.reshardings.iter().map(|it| resharding_status(ctx, map, reports, it));
     let moves = map
         .moves
         .iter()
-        .map(|one| status(ctx, map, survey, one))
+        .map(|it| status(ctx, map, reports, it))
         .chain(resharded)
         .chain(planned)
         .collect();
@@ -187,25 +187,26 @@ fn report(
 fn status(
     ctx: &ControllerContext,
     map: &ClusterMap,
-    survey: &NodeReports,
-    one: &MapMove,
+    reports: &NodeReports,
+    replica_move: &MapMove,
 ) -> MoveStatus {
-    let (shard, (from_node_id, to_node_id)) = (one.shard, moves::endpoints(map, one));
-    let progress = ctx.observed.lock().moves.get(&(shard, one.map_epoch)).copied();
+    let (shard, (from_node_id, to_node_id)) =
+        (replica_move.shard, moves::endpoints(map, replica_move));
+    let progress = ctx.observed.lock().moves.get(&(shard, replica_move.map_epoch)).copied();
     let stage = match progress.map(|it| it.stage).unwrap_or_default() {
-        _ if one.cancelled => MoveStage::Cancelling,
+        _ if replica_move.cancelled => MoveStage::Cancelling,
         ReshapeStage::Unspecified | ReshapeStage::Blocked => MoveStage::Waiting,
         ReshapeStage::Copying => MoveStage::Copying,
         ReshapeStage::Switching | ReshapeStage::Done | ReshapeStage::Undone => MoveStage::Switching,
     };
-    let bytes = if to_node_id == 0 { 0 } else { survey.bytes(shard, map.replicas_of(shard)) };
-    let copied_bytes = reports::copied(survey, map, one).min(bytes);
+    let bytes = if to_node_id == 0 { 0 } else { reports.bytes(shard, map.replicas_of(shard)) };
+    let copied_bytes = reports::copied(reports, map, replica_move).min(bytes);
     MoveStatus {
         shard,
         from_node_id,
         to_node_id,
         of_leader: false,
-        why: one.why.clone(),
+        why: replica_move.why.clone(),
         stage: stage.into(),
         bytes,
         copied_bytes,
@@ -223,23 +224,23 @@ fn rate((since, before): (std::time::Instant, u64), copied: u64) -> u64 {
     copied.saturating_sub(before) * 1000 / span.as_millis() as u64
 }
 
-fn status_of_resharding(
+fn resharding_status(
     ctx: &ControllerContext,
     map: &ClusterMap,
-    survey: &NodeReports,
-    one: &MapResharding,
+    reports: &NodeReports,
+    resharding: &MapResharding,
 ) -> MoveStatus {
-    let shard = one.parents[0];
-    let bytes = one.parents.iter().map(|id| survey.bytes(*id, map.replicas_of(*id))).sum();
-    let (stage, copied_bytes) = if !one.has_begun() {
+    let shard = resharding.parents[0];
+    let bytes = resharding.parents.iter().map(|id| reports.bytes(*id, map.replicas_of(*id))).sum();
+    let (stage, copied_bytes) = if !resharding.has_begun() {
         (MoveStage::Planned, 0)
-    } else if resharding::is_sealed(map, survey, one) {
+    } else if resharding::is_sealed(map, reports, resharding) {
         (MoveStage::Switching, bytes)
     } else {
-        (MoveStage::Copying, seals::copied(survey, map, one).min(bytes))
+        (MoveStage::Copying, seals::copied(reports, map, resharding).min(bytes))
     };
-    let first = ctx.observed.lock().copies.get(&one.id()).copied();
-    let (why, children) = (resharding::kind(one).to_owned(), one.children.clone());
+    let first = ctx.observed.lock().copies.get(&resharding.id()).copied();
+    let (why, children) = (resharding::kind(resharding).to_owned(), resharding.children.clone());
     MoveStatus {
         shard,
         why,

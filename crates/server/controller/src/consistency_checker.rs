@@ -30,10 +30,16 @@ const PAUSE_FACTOR: u32 = 200;
 const CHECKED_BYTES_MAX: u64 = 16 << 20;
 
 /// Marks replicas whose digest differs from the majority's as damaged, so that they are rebuilt.
-pub(crate) async fn stop_diverged(ctx: &ControllerContext, map: &ClusterMap, survey: &NodeReports) {
+pub(crate) async fn stop_diverged(
+    ctx: &ControllerContext,
+    map: &ClusterMap,
+    reports: &NodeReports,
+) {
     for (shard, all) in map.groups() {
-        for replica in all.iter().filter(|it| survey.is_healthy(shard, it)) {
-            let Some((index, false)) = survey.compare_digest(shard, all, replica) else { continue };
+        for replica in all.iter().filter(|it| reports.is_healthy(shard, it)) {
+            let Some((index, false)) = reports.compare_digest(shard, all, replica) else {
+                continue;
+            };
             let request = OutvoteRequest { shard, replica_id: replica.replica_id, index };
             if replica.node_id == ctx.node_id() {
                 mark_diverged(ctx, request);
@@ -50,7 +56,7 @@ pub(crate) fn mark_diverged(
     ctx: &ControllerContext,
     OutvoteRequest { shard, replica_id, index }: OutvoteRequest,
 ) {
-    let here = ctx.shared.engine.shards().get(GroupId(shard));
+    let here = ctx.node_ctx.engine.shards().get(GroupId(shard));
     if let Some(shard) = here.filter(|shard| shard.replica.id.0 == replica_id) {
         shard.set_damaged(&format!("the digest differs from the majority's at index {index}"));
     }
@@ -65,9 +71,9 @@ pub(crate) async fn check_replica(
     let is_done = || ctx.observed.lock().checked.get(&group) == Some(&run);
     if !is_done()
         && let Ok(guard) = ctx.checking.clone().try_lock_owned()
-        && let Some(shard) = ctx.shared.engine.shards().get(GroupId(group))
+        && let Some(shard) = ctx.node_ctx.engine.shards().get(GroupId(group))
     {
-        let (observed, engine) = (ctx.observed.clone(), ctx.shared.engine.clone());
+        let (observed, engine) = (ctx.observed.clone(), ctx.node_ctx.engine.clone());
         let reading = tokio::task::spawn_blocking(move || {
             if verify_rows(&engine, &shard) {
                 observed.lock().checked.insert(group, run);
@@ -96,12 +102,12 @@ pub(crate) fn verify_rows(engine: &Engine, shard: &Shard) -> bool {
 /// Checks recently used replicas until the node exits. Covers every delta, as their total size is
 /// bounded, and all rows of small replicas.
 pub async fn run(ctx: Arc<ControllerContext>) {
-    let deltas = check_periodically(&ctx.shared.engine, 0, |_, shard| {
+    let deltas = check_periodically(&ctx.node_ctx.engine, 0, |_, shard| {
         if let Err(error) = shard.reader.verify_delta() {
             shard.set_damaged(&error.to_string());
         }
     });
-    let rows = check_periodically(&ctx.shared.engine, PAUSE_FACTOR, |engine, shard| {
+    let rows = check_periodically(&ctx.node_ctx.engine, PAUSE_FACTOR, |engine, shard| {
         if shard.reader.status().counts.bytes <= CHECKED_BYTES_MAX {
             verify_rows(engine, shard);
         }
@@ -124,10 +130,10 @@ async fn check_periodically(engine: &Arc<Engine>, pause_factor: u32, audit: fn(&
             // Entries applied before the first round may predate this process, so they do not count
             // as use.
             if checked.insert(group, used).unwrap_or((used.0, 0)) != used {
-                let (engine, begun) = (engine.clone(), Instant::now());
+                let (engine, started) = (engine.clone(), Instant::now());
                 // This fails only during shutdown.
                 let _ = tokio::task::spawn_blocking(move || audit(&engine, &shard)).await;
-                sleep(begun.elapsed() * pause_factor).await;
+                sleep(started.elapsed() * pause_factor).await;
             }
         }
     }
@@ -142,10 +148,10 @@ pub(crate) async fn verify(
     let mut all = map.replicas_of(request.shard).to_vec();
     all.retain(|replica| replica.role() != MapReplicaRole::Learner);
     let read = join_all(all.iter().map(|replica| check_on_node(ctx, replica, request))).await;
-    let survey = reports::collect(ctx, map).await;
+    let reports = reports::collect(ctx, map).await;
     let checks = all.iter().zip(read).map(|(replica, read)| {
-        let compared = survey.compare_digest(request.shard, &all, replica);
-        let verdict = match (survey.replica(request.shard, replica), compared) {
+        let compared = reports.compare_digest(request.shard, &all, replica);
+        let verdict = match (reports.replica(request.shard, replica), compared) {
             (None, _) => ReplicaVerdict::Silent,
             (Some(held), _) if held.damaged => ReplicaVerdict::Damaged,
             (_, Some((_, false))) => ReplicaVerdict::Differs,

@@ -38,10 +38,10 @@ const META_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State shared by the controller's tasks on one node.
 pub struct ControllerContext {
-    pub(crate) shared: Arc<NodeContext>,
+    pub(crate) node_ctx: Arc<NodeContext>,
     pub(crate) transport: Transport,
     pub(crate) incarnation: Incarnation,
-    pub(crate) key: PeerCredentials,
+    pub(crate) credentials: PeerCredentials,
     pub(crate) observed: Arc<Mutex<ObservedState>>,
     /// Notified when the meta leader reports a newer map epoch.
     pub(crate) map_outdated: Notify,
@@ -82,20 +82,20 @@ pub(crate) struct MoveProgress {
 }
 
 impl ControllerContext {
-    /// Creates the context. `key` authenticates this node to its peers.
+    /// Creates the context. `credentials` authenticates this node to its peers.
     #[must_use]
     pub fn new(
-        shared: Arc<NodeContext>,
+        node_ctx: Arc<NodeContext>,
         transport: Transport,
         incarnation: Incarnation,
-        key: PeerCredentials,
+        credentials: PeerCredentials,
     ) -> Self {
         let (observed, map_outdated, checking, planning, updating) = Default::default();
         Self {
-            shared,
+            node_ctx,
             transport,
             incarnation,
-            key,
+            credentials,
             observed,
             map_outdated,
             checking,
@@ -105,13 +105,13 @@ impl ControllerContext {
     }
 
     pub(crate) fn node_id(&self) -> u64 {
-        self.shared.node.0
+        self.node_ctx.node.0
     }
 
     /// Returns the meta leader as known to the local meta voter, if there is one.
     pub(crate) fn meta_leader(&self) -> Option<u64> {
         let now =
-            self.shared.engine.shards().get(META).filter(|meta| meta.is_serving())?.leadership();
+            self.node_ctx.engine.shards().get(META).filter(|meta| meta.is_serving())?.leadership();
         now.leader.filter(|_| !now.is_non_voter).map(|node| node.0)
     }
 
@@ -121,8 +121,8 @@ impl ControllerContext {
 
     /// Reads the map linearizably.
     pub(crate) async fn confirmed_map(&self) -> Result<Arc<Map>, Failure> {
-        match timeout(META_TIMEOUT, self.shared.engine.confirm_leader(META)).await {
-            Ok(Some(_)) => self.shared.map(),
+        match timeout(META_TIMEOUT, self.node_ctx.engine.confirm_leader(META)).await {
+            Ok(Some(_)) => self.node_ctx.map(),
             _ => Err(no_leader()),
         }
     }
@@ -132,14 +132,14 @@ impl ControllerContext {
         &self,
         edit: impl FnOnce(&mut ClusterMap) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let _changing = self.updating.lock().await;
-        let old = self.shared.map()?;
+        let _updating = self.updating.lock().await;
+        let old = self.node_ctx.map()?;
         let mut new = old.proto().clone();
         let result = edit(&mut new)?;
         if !old.proto().changes_to(&new).is_empty() {
             new.epoch += 1;
             crash_point(CrashPoint::MapDecided);
-            propose(&self.shared, Some(old.proto()), new).await?;
+            propose(&self.node_ctx, Some(old.proto()), new).await?;
             crash_point(CrashPoint::MapCommitted);
         }
         Ok(result)
@@ -153,9 +153,9 @@ impl ControllerContext {
     ) -> Option<(ShapeClient<Channel>, Request<T>)> {
         let (node, mut request) = (NodeId(node), Request::new(message));
         let peer = self.transport.peer(node).filter(|peer| peer.connected)?;
-        self.shared.forwarder.add_credentials(node, request.metadata_mut()).ok()?;
+        self.node_ctx.forwarder.add_credentials(node, request.metadata_mut()).ok()?;
         let channel =
-            self.shared.forwarder.channel(node, ConnectionClass::Unary, &peer.address).ok()?;
+            self.node_ctx.forwarder.channel(node, ConnectionClass::Unary, &peer.address).ok()?;
         Some((ShapeClient::new(channel), request))
     }
 
@@ -182,14 +182,14 @@ pub(crate) fn outcome_unknown() -> Failure {
 /// `NO_LEADER` if the change was not made, `OUTCOME_UNKNOWN` if it may have been, and
 /// `CHANGE_REFUSED` if `new` is invalid.
 pub(crate) async fn propose(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     old: Option<&ClusterMap>,
     mut new: ClusterMap,
 ) -> Result<(), Failure> {
-    let mut news = Vec::new();
+    let mut events = Vec::new();
     for event in new.events.iter_mut().filter(|event| event.clock_ms == 0) {
-        event.clock_ms = shared.clock.unix_millis();
-        news.push(event.sentence.clone());
+        event.clock_ms = node_ctx.clock.unix_millis();
+        events.push(event.sentence.clone());
     }
     let (checked, payload) = match old {
         Some(old) if old.cluster_version >= SHAPE_LEVEL => (
@@ -201,20 +201,15 @@ pub(crate) async fn propose(
     checked.map_err(|rule| {
         Failure::of(Reason::ChangeRefused, format!("invalid map change: {rule}"))
     })?;
-    let (answer, response) = oneshot::channel();
-    let proposal = Proposal {
-        group: META,
-        payload,
-        write: None,
-        reply: answer,
-        cancel: CancelFlag::default(),
-    };
-    shared.engine.propose(proposal).map_err(|_| no_leader())?;
+    let (reply, response) = oneshot::channel();
+    let proposal =
+        Proposal { group: META, payload, write: None, reply, cancel: CancelFlag::default() };
+    node_ctx.engine.propose(proposal).map_err(|_| no_leader())?;
     match timeout(META_TIMEOUT, response).await {
         Ok(Ok(ProposalOutcome::Applied {
             answer: CommandResponse::MapChanged { epoch }, ..
         })) => {
-            info!(epoch, news = (!news.is_empty()).then(|| news.join("; ")), "map: changed");
+            info!(epoch, news = (!events.is_empty()).then(|| events.join("; ")), "map: changed");
             Ok(())
         }
         Ok(Ok(

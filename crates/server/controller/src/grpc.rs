@@ -62,7 +62,7 @@ impl ControllerService {
 impl Shape for ControllerService {
     async fn survey(&self, request: Request<SurveyRequest>) -> RpcResult<SurveyResponse> {
         let ctx = self.ctx()?;
-        if request.get_ref().map_epoch > ctx.shared.map.epoch() {
+        if request.get_ref().map_epoch > ctx.node_ctx.map.epoch() {
             ctx.map_outdated.notify_one();
         }
         Ok(Response::new(reports::local(ctx)))

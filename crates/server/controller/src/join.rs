@@ -43,7 +43,7 @@ pub(crate) async fn handle_ask(ctx: &ControllerContext, request: AskRequest) -> 
                 Err(JoinError::Rejected(message)) => (message, true),
             };
     }
-    let map = ctx.shared.map.get();
+    let map = ctx.node_ctx.map.get();
     let wanted = map.filter(|map| request.map_newer_than.is_some_and(|epoch| map.epoch() > epoch));
     AskResponse { map: wanted.map(|map| map.proto().clone()), ..response }
 }
@@ -51,16 +51,16 @@ pub(crate) async fn handle_ask(ctx: &ControllerContext, request: AskRequest) -> 
 /// Replaces a node whose storage has been failed for `--repair-after`, provided that the cluster
 /// can spare it and no replica is being moved or rebuilt.
 async fn replace_failed_node(ctx: &ControllerContext, request: &AskRequest) -> Result<(), Failure> {
-    let (node_id, survey) =
-        (request.from_node, reports::collect(ctx, ctx.shared.map()?.proto()).await);
+    let (node_id, reports) =
+        (request.from_node, reports::collect(ctx, ctx.node_ctx.map()?.proto()).await);
     ctx.update_map(|map| {
         let node = map.node(node_id).filter(|it| it.incarnation == request.from_incarnation);
         let is_whole =
             map.moves.is_empty() && map.groups().flat_map(|(_, of)| of).all(MapReplica::is_voter);
-        if node.is_some_and(MapNode::is_member) && is_whole && survey.lost.contains(&node_id) {
+        if node.is_some_and(MapNode::is_member) && is_whole && reports.lost.contains(&node_id) {
             map.note(format!("the storage of n{node_id} has failed"));
             let order = Order::ReplaceNode(ReplaceNodeRequest { node_id, ..Default::default() });
-            execute(map, &survey, &order)?;
+            execute(map, &reports, &order)?;
         }
         Ok(())
     })
@@ -91,7 +91,7 @@ fn check_cluster(
     name: &str,
     level: u32,
 ) -> Result<(), JoinError> {
-    let (ours, version, config) = (&map.cluster_name, map.cluster_version, &ctx.shared.config);
+    let (ours, version, config) = (&map.cluster_name, map.cluster_version, &ctx.node_ctx.config);
     if name != ours {
         return Err(JoinError::Rejected(format!(
             "the cluster is named {ours}, but this node was started with --cluster-name {name}"
@@ -127,8 +127,9 @@ async fn probe(
     node: &MapNode,
     free_bytes: u64,
 ) -> Result<Option<String>, JoinError> {
-    let (shared, address, begun) = (&ctx.shared, &node.peer_address, Instant::now());
-    let asked = timeout(RPC_TIMEOUT, quorate_transport::ask(address, ctx.ask_request(), &ctx.key));
+    let (node_ctx, address, started) = (&ctx.node_ctx, &node.peer_address, Instant::now());
+    let asked =
+        timeout(RPC_TIMEOUT, quorate_transport::ask(address, ctx.ask_request(), &ctx.credentials));
     let response = match asked.await {
         Ok(Ok(other)) if other.incarnation != node.incarnation => {
             Err(format!("the address belongs to node {}", other.node_id))
@@ -142,8 +143,8 @@ async fn probe(
             "node {me} cannot reach this node at {address} (--advertise): {why}"
         ))
     })?;
-    let (took, limit) = (begun.elapsed(), shared.config.election_min);
-    let now = shared.clocks.median_ms(shared.clock.moment());
+    let (took, limit) = (started.elapsed(), node_ctx.config.election_min);
+    let now = node_ctx.clocks.median_ms(node_ctx.clock.moment());
     let offset = Duration::from_millis(response.clock_ms.abs_diff(now));
     Ok(if took > limit {
         Some(format!(

@@ -38,36 +38,36 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const EVICT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs leader placement until the node exits.
-pub async fn run(shared: Arc<NodeContext>, peers: Arc<ConnectedPeers>) {
-    let slow_disk = shared.config.election_max;
+pub async fn run(node_ctx: Arc<NodeContext>, peers: Arc<ConnectedPeers>) {
+    let slow_disk = node_ctx.config.election_max;
     let mut last_check = Instant::now();
     let mut last_eviction: Option<Instant> = None;
     let mut detector = SlowDiskDetector::default();
     let (mut preferred, mut non_serving) = (TransferHistory::default(), TransferHistory::default());
-    let mut held = ObservedTerms::default();
+    let mut terms = ObservedTerms::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if shared.lifecycle.phase() == NodePhase::Draining {
+        if node_ctx.lifecycle.phase() == NodePhase::Draining {
             // A transfer to a preferred node could undo those of the drain.
             continue;
         }
-        let busy = shared.engine.disk_busy_for();
+        let busy = node_ctx.engine.disk_busy_for();
         if busy.is_zero() {
             detector = SlowDiskDetector::default();
-        } else if detector.is_slow(&shared.engine.status().await, slow_disk)
+        } else if detector.is_slow(&node_ctx.engine.status().await, slow_disk)
             && last_eviction.is_none_or(|last_eviction| last_eviction.elapsed() >= EVICT_INTERVAL)
         {
             last_eviction = Some(Instant::now());
             warn!("disk: slower than those of others; transferring all leaderships");
-            evict_leaders(&shared).await;
+            evict_leaders(&node_ctx).await;
         }
         if busy > slow_disk {
             continue;
         }
-        evict_non_serving(&shared.engine, || ineligible(&shared), &mut non_serving).await;
+        evict_non_serving(&node_ctx.engine, || ineligible(&node_ctx), &mut non_serving).await;
         if last_check.elapsed() >= PREFER_INTERVAL {
             last_check = Instant::now();
-            transfer_to_preferred(&shared, &peers, &mut preferred, &mut held).await;
+            transfer_to_preferred(&node_ctx, &peers, &mut preferred, &mut terms).await;
         }
     }
 }
@@ -111,12 +111,12 @@ async fn evict_non_serving(
 
 /// Transfers leaderships to their preferred nodes, except those pinned here by an operator.
 async fn transfer_to_preferred(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     peers: &ConnectedPeers,
     history: &mut TransferHistory,
-    held: &mut ObservedTerms,
+    terms: &mut ObservedTerms,
 ) {
-    let Some(map) = shared.map.get() else { return };
+    let Some(map) = node_ctx.map.get() else { return };
     let connected = peers.connected();
     let settled = |node: NodeId| {
         let since = connected.get(&node).map(|(_, since)| *since);
@@ -124,18 +124,18 @@ async fn transfer_to_preferred(
     };
     let elsewhere = |shard: &Arc<Shard>| {
         shard.leadership().is_leader
-            && map.preferred_leader(shard.group).is_some_and(|leader| leader.node != shared.node)
+            && map.preferred_leader(shard.group).is_some_and(|leader| leader.node != node_ctx.node)
     };
-    if !shared.engine.shards().all().values().any(elsewhere) {
+    if !node_ctx.engine.shards().all().values().any(elsewhere) {
         return;
     }
-    for (group, status) in shared.engine.status().await {
+    for (group, status) in node_ctx.engine.status().await {
         let Some(Replica { id: replica, node }) = map.preferred_leader(group) else { continue };
-        let serves = shared.engine.shards().get(group).is_some_and(|shard| shard.is_serving());
-        if node == shared.node
+        let serves = node_ctx.engine.shards().get(group).is_some_and(|shard| shard.is_serving());
+        if node == node_ctx.node
             || !serves
             || !caught_up(&status, replica)
-            || (shared.is_draining)(node)
+            || (node_ctx.is_draining)(node)
         {
             continue;
         }
@@ -143,8 +143,8 @@ async fn transfer_to_preferred(
         if map.proto().move_of(group.0).is_some() {
             continue;
         }
-        if !held.is_unchanged(group, status.term)
-            || shared.pinned_leaders.is_pinned(group, status.term)
+        if !terms.is_unchanged(group, status.term)
+            || node_ctx.pinned_leaders.is_pinned(group, status.term)
         {
             continue;
         }
@@ -152,7 +152,7 @@ async fn transfer_to_preferred(
             history.record(group);
             debug!(shard = group.0, to = node.0, "leader: transferring to the preferred node");
             // The result shows only whether the transfer started. The next check sees its outcome.
-            drop(shared.engine.transfer(group, replica));
+            drop(node_ctx.engine.transfer(group, replica));
         }
     }
 }
@@ -197,26 +197,26 @@ fn best_targets(
 }
 
 /// Transfers each of this node's leaderships to its most up-to-date follower, if any.
-pub async fn evict_leaders(shared: &NodeContext) {
-    for (group, replica) in best_targets(&shared.engine.status().await, &ineligible(shared)) {
-        drop(shared.engine.transfer(group, replica));
+pub async fn evict_leaders(node_ctx: &NodeContext) {
+    for (group, replica) in best_targets(&node_ctx.engine.status().await, &ineligible(node_ctx)) {
+        drop(node_ctx.engine.transfer(group, replica));
     }
 }
 
 /// Transfers all leaderships before shutdown, to nodes that are not draining. A leadership without
 /// such a target stays until the process exits.
-pub async fn drain_leaders(shared: &NodeContext, transport: &Transport) {
+pub async fn drain_leaders(node_ctx: &NodeContext, transport: &Transport) {
     let started = Instant::now();
     transport.announce_shutdown(Departure::Begun);
     // Let nodes that stop together learn of each other before they choose targets.
     transport.report().await;
     while started.elapsed() < DRAIN_TIMEOUT {
-        let targets = best_targets(&shared.engine.status().await, &ineligible(shared));
+        let targets = best_targets(&node_ctx.engine.status().await, &ineligible(node_ctx));
         if targets.is_empty() {
             break;
         }
         for (group, replica) in targets {
-            drop(shared.engine.transfer(group, replica));
+            drop(node_ctx.engine.transfer(group, replica));
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -224,12 +224,12 @@ pub async fn drain_leaders(shared: &NodeContext, transport: &Transport) {
 }
 
 /// Returns the replicas that must not become leaders: non-voters and those on draining nodes.
-fn ineligible(shared: &NodeContext) -> BTreeSet<ReplicaId> {
-    let Some(map) = shared.map.get() else { return BTreeSet::new() };
+fn ineligible(node_ctx: &NodeContext) -> BTreeSet<ReplicaId> {
+    let Some(map) = node_ctx.map.get() else { return BTreeSet::new() };
     let of_shards = map.shards().iter().flat_map(|shard| &shard.replicas);
     let replicas = map.proto().meta_replicas.iter().chain(of_shards);
     let ineligible = replicas
-        .filter(|replica| !replica.is_voter() || (shared.is_draining)(NodeId(replica.node_id)));
+        .filter(|replica| !replica.is_voter() || (node_ctx.is_draining)(NodeId(replica.node_id)));
     ineligible.map(|replica| ReplicaId(replica.replica_id)).collect()
 }
 
@@ -337,10 +337,10 @@ mod tests {
 
     #[test]
     fn a_leadership_that_has_just_come_is_kept_until_the_next_check() {
-        let mut held = ObservedTerms::default();
-        assert!(!held.is_unchanged(GROUP, Term(3)));
-        assert!(held.is_unchanged(GROUP, Term(3)));
-        assert!(!held.is_unchanged(GROUP, Term(5)), "it left and came back");
-        assert!(held.is_unchanged(GROUP, Term(5)));
+        let mut terms = ObservedTerms::default();
+        assert!(!terms.is_unchanged(GROUP, Term(3)));
+        assert!(terms.is_unchanged(GROUP, Term(3)));
+        assert!(!terms.is_unchanged(GROUP, Term(5)), "it left and came back");
+        assert!(terms.is_unchanged(GROUP, Term(5)));
     }
 }

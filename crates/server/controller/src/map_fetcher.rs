@@ -49,7 +49,7 @@ pub struct MapFetcher {
 impl MapFetcher {
     /// Runs until the node exits.
     pub async fn run(self) {
-        let (ctx, cell) = (&self.ctx, &self.ctx.shared.map);
+        let (ctx, cell) = (&self.ctx, &self.ctx.node_ctx.map);
         let (mut asked, mut heard, mut refused) = (Instant::now(), false, BTreeMap::new());
         loop {
             let map_outdated = tokio::select! {
@@ -79,9 +79,9 @@ impl MapFetcher {
     /// connected, other connected nodes are skipped. `refused` holds each address's last rejection,
     /// so that it is logged once.
     async fn fetch(&self, refused: &mut BTreeMap<String, String>) {
-        let (shared, mut peers) = (&self.ctx.shared, self.ctx.transport.peers());
+        let (node_ctx, mut peers) = (&self.ctx.node_ctx, self.ctx.transport.peers());
         let mut others = BTreeSet::from_iter(self.map_source.0.lock().take());
-        let map = shared.map.get();
+        let map = node_ctx.map.get();
         let voters = map.as_ref().map_or(&[][..], |map| &map.proto().meta_replicas);
         let votes = |peer: &PeerView| voters.iter().any(|voter| voter.node_id == peer.node.0);
         let has_voters =
@@ -90,7 +90,7 @@ impl MapFetcher {
         if has_voters {
             peers.retain(votes);
         } else {
-            others.extend(shared.config.join.iter().map(ToString::to_string));
+            others.extend(node_ctx.config.join.iter().map(ToString::to_string));
         }
         let of_peers = peers.iter().map(|peer| self.fetch_from_peer(peer).left_future());
         let of_others =
@@ -99,37 +99,38 @@ impl MapFetcher {
             of_peers.chain(of_others).map(|asked| timeout(RPC_TIMEOUT, asked)).collect();
         while let Some(response) = responses.next().await {
             let Ok(Some((address, map))) = response else { continue };
-            let Err(why) = check_fetched(&map, &shared.cluster_id) else {
+            let Err(reason) = check_fetched(&map, &node_ctx.cluster_id) else {
                 refused.remove(&address);
-                shared.map.offer(Map::new(map));
+                node_ctx.map.offer(Map::new(map));
                 return;
             };
-            if refused.get(&address) != Some(&why) {
-                warn!(address, why, "map: rejected");
+            if refused.get(&address) != Some(&reason) {
+                warn!(address, why = reason, "map: rejected");
             }
-            refused.insert(address, why);
+            refused.insert(address, reason);
         }
     }
 
     async fn fetch_from_peer(&self, peer: &PeerView) -> Option<(String, ClusterMap)> {
-        let (forward, known, none) =
-            (&self.ctx.shared.forwarder, self.ctx.shared.map.get(), ClusterMap::default());
+        let (forwarder, known, none) =
+            (&self.ctx.node_ctx.forwarder, self.ctx.node_ctx.map.get(), ClusterMap::default());
         let known = known.as_ref().map_or(&none, |map| map.proto());
         let mut request = Request::new(GetMapRequest {
             newer_than: known.epoch,
             changes_known: CHANGES_KNOWN,
             ..GetMapRequest::default()
         });
-        forward.add_credentials(peer.node, request.metadata_mut()).ok()?;
-        let channel = forward.channel(peer.node, ConnectionClass::Unary, &peer.address).ok()?;
+        forwarder.add_credentials(peer.node, request.metadata_mut()).ok()?;
+        let channel = forwarder.channel(peer.node, ConnectionClass::Unary, &peer.address).ok()?;
         let response = ClusterClient::new(channel).get_map(request).await.ok()?;
         Some((peer.address.clone(), response.into_inner().take_map(known)?))
     }
 
     async fn fetch_from_address(&self, address: &str) -> Option<(String, ClusterMap)> {
-        let map_newer_than = Some(self.ctx.shared.map.epoch());
+        let map_newer_than = Some(self.ctx.node_ctx.map.epoch());
         let request = AskRequest { map_newer_than, ..self.ctx.ask_request() };
-        let response = quorate_transport::ask(address, request, &self.ctx.key).await.ok()?;
+        let response =
+            quorate_transport::ask(address, request, &self.ctx.credentials).await.ok()?;
         Some((address.to_owned(), response.map?))
     }
 }

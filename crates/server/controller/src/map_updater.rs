@@ -45,7 +45,7 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The task that installs and updates the cluster map.
 pub struct MapUpdater {
     /// The settings, the engine and the newest map.
-    pub shared: Arc<NodeContext>,
+    pub node_ctx: Arc<NodeContext>,
     /// The identity of this node.
     pub identity: Arc<Identity>,
     /// The identity of the cluster.
@@ -73,7 +73,7 @@ async fn run_blocking<T: Send + 'static>(
 impl MapUpdater {
     /// Runs until the node exits or is removed.
     pub async fn run(mut self, mut reconciler: ReplicaReconciler) -> Option<()> {
-        let mut map_changed = self.shared.map.watch();
+        let mut map_changed = self.node_ctx.map.watch();
         let mut peers_changed = self.peers.watch();
         let (mut stored_epoch, mut is_done) = (0, true);
         let started = Instant::now();
@@ -126,11 +126,11 @@ impl MapUpdater {
 
     async fn propose_changes(&self, started: Instant) {
         let leads =
-            self.shared.engine.shards().get(META).is_some_and(|meta| meta.leadership().is_leader);
+            self.node_ctx.engine.shards().get(META).is_some_and(|meta| meta.leadership().is_leader);
         if !leads {
             return;
         }
-        let old = self.shared.map.get();
+        let old = self.node_ctx.map.get();
         let next = match &old {
             None => self.initial_layout(started).as_ref().map(first_map),
             Some(map) => self.with_announcements(map),
@@ -138,7 +138,7 @@ impl MapUpdater {
         let Some(next) = next else { return };
         // Other failures are retried on the next poll. The expected epoch prevents a change from
         // being applied twice.
-        if let Err(failure) = propose(&self.shared, old.as_deref().map(Map::proto), next).await
+        if let Err(failure) = propose(&self.node_ctx, old.as_deref().map(Map::proto), next).await
             && failure.reason() == Reason::ChangeRefused
         {
             warn!(why = failure.message, "map: change not proposed");
@@ -156,8 +156,8 @@ impl MapUpdater {
                 incarnation: incarnation.to_bytes().to_vec().into(),
                 ..MapNode::default()
             };
-            nodes.push(if node == self.shared.config.node_id {
-                local_map_node(&self.shared.config, &self.identity)
+            nodes.push(if node == self.node_ctx.config.node_id {
+                local_map_node(&self.node_ctx.config, &self.identity)
             } else if let Some((hello, _)) = connected.get(&node) {
                 MapNode {
                     peer_address: hello.peer_address.clone(),
@@ -168,7 +168,7 @@ impl MapUpdater {
             } else if keep_waiting {
                 return None;
             } else {
-                let address = self.shared.config.initial_cluster.get(&node)?.to_string();
+                let address = self.node_ctx.config.initial_cluster.get(&node)?.to_string();
                 MapNode { peer_address: address.clone(), client_address: address, ..base }
             });
         }
@@ -178,7 +178,7 @@ impl MapUpdater {
             shards: u64::from(self.formed.shards),
             replicas: self.formed.replicas,
             // An unreachable member may support only level 1.
-            cluster_version: min_feature_level(&nodes, self.shared.config.node_id, &connected)
+            cluster_version: min_feature_level(&nodes, self.node_ctx.config.node_id, &connected)
                 .max(1),
             nodes,
         })
@@ -195,7 +195,7 @@ impl MapUpdater {
                 *node = MapNode {
                     state,
                     given_labels,
-                    ..local_map_node(&self.shared.config, &self.identity)
+                    ..local_map_node(&self.node_ctx.config, &self.identity)
                 };
             } else if let Some((hello, _)) = connected.get(&NodeId(node.id))
                 && Incarnation::from_bytes(&node.incarnation) == Some(hello.incarnation)
@@ -206,7 +206,7 @@ impl MapUpdater {
             }
             node.labels.extend(node.given_labels.clone());
         }
-        let level = min_feature_level(&next.nodes, self.shared.config.node_id, &connected);
+        let level = min_feature_level(&next.nodes, self.node_ctx.config.node_id, &connected);
         next.cluster_version = next.cluster_version.max(level);
         if next == *map.proto() {
             return None;

@@ -25,7 +25,7 @@ const DELETE_SLICE: Duration = Duration::from_millis(4);
 
 /// Creates and deletes this node's replicas.
 pub struct ReplicaReconciler {
-    shared: Arc<NodeContext>,
+    node_ctx: Arc<NodeContext>,
     database: Database,
     child_builder: ChildBuilder,
     /// Replicas per shard in the initial map, and the first replica id that it did not use.
@@ -41,14 +41,21 @@ impl ReplicaReconciler {
     /// all with ids below `next_replica_id`.
     #[must_use]
     pub fn new(
-        shared: Arc<NodeContext>,
+        node_ctx: Arc<NodeContext>,
         database: Database,
         replicas: usize,
         next_replica_id: u64,
     ) -> Self {
-        let child_builder = ChildBuilder::new(shared.clone(), database.clone());
+        let child_builder = ChildBuilder::new(node_ctx.clone(), database.clone());
         let initial = (replicas, next_replica_id);
-        Self { shared, database, child_builder, initial, stopping: BTreeMap::new(), deleting: None }
+        Self {
+            node_ctx,
+            database,
+            child_builder,
+            initial,
+            stopping: BTreeMap::new(),
+            deleting: None,
+        }
     }
 
     /// Runs one step, blocking on disk I/O. Returns `false` if work remains and the caller should
@@ -60,12 +67,12 @@ impl ReplicaReconciler {
     /// A storage operation failed.
     pub fn reconcile(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
         // The engine is about to stop.
-        if self.shared.lifecycle.phase() == NodePhase::Draining {
+        if self.node_ctx.lifecycle.phase() == NodePhase::Draining {
             return Ok(true);
         }
         crash_point(CrashPoint::MapStored);
         self.child_builder.advance(map)?;
-        let NodeContext { budget, engine, node, .. } = &*self.shared;
+        let NodeContext { budget, engine, node, .. } = &*self.node_ctx;
         // Create children before removing parents: a local parent proves that its child never
         // existed on this node.
         create_replicas(&self.database, budget, engine, *node, self.missing(map))?;
@@ -75,7 +82,7 @@ impl ReplicaReconciler {
 
     /// Stops tombstoned replicas and detaches their trees. Returns whether there were any.
     fn gc_replicas(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
-        let (engine, bugs) = (&self.shared.engine, self.shared.config.bugs);
+        let (engine, bugs) = (&self.node_ctx.engine, self.node_ctx.config.bugs);
         let mut here: Vec<_> = engine
             .shards()
             .all()
@@ -83,7 +90,7 @@ impl ReplicaReconciler {
             .map(|it| (it.group, it.replica.id, it.reader.open_handles()))
             .collect();
         here.extend(
-            self.shared
+            self.node_ctx
                 .damaged
                 .lock()
                 .iter()
@@ -100,7 +107,7 @@ impl ReplicaReconciler {
         for (group, id, users) in here.into_iter().filter(ends) {
             engine.remove(group, id);
             crash_point(CrashPoint::ReplicaEnded);
-            self.shared.damaged.lock().remove(&group);
+            self.node_ctx.damaged.lock().remove(&group);
             self.stopping.insert(group, users);
             info!(shard = group.0, replica = id.0, "replica: ended");
         }
@@ -120,12 +127,12 @@ impl ReplicaReconciler {
         let groups = [(0, &map.meta_replicas, ShardSpan::ALL, 1)].into_iter().chain(shards);
         groups
             .filter_map(|(group, replicas, range, shard_epoch)| {
-                let (group, shared) = (GroupId(group), &self.shared);
+                let (group, node_ctx) = (GroupId(group), &self.node_ctx);
                 let local =
-                    replicas.iter().find(|it| it.node_id == shared.node.0 && !it.is_lost())?;
-                let is_taken = shared.engine.shards().get(group).is_some()
+                    replicas.iter().find(|it| it.node_id == node_ctx.node.0 && !it.is_lost())?;
+                let is_taken = node_ctx.engine.shards().get(group).is_some()
                     || self.stopping.contains_key(&group)
-                    || shared.damaged.lock().contains_key(&group);
+                    || node_ctx.damaged.lock().contains_key(&group);
                 let membership =
                     (!is_taken).then(|| self.initial_membership(map, group, local))??;
                 Some(ShardInit {
@@ -153,8 +160,8 @@ impl ReplicaReconciler {
         }
         let line = map.lineage.iter().find(|line| line.child == group.0);
         let is_here = |id| {
-            self.shared.engine.shards().get(id).is_some()
-                || self.shared.damaged.lock().contains_key(&id)
+            self.node_ctx.engine.shards().get(id).is_some()
+                || self.node_ctx.damaged.lock().contains_key(&id)
         };
         if line.is_some_and(|line| is_here(GroupId(line.parent))) {
             // This node missed the split or merge and will receive a snapshot.
@@ -163,7 +170,7 @@ impl ReplicaReconciler {
         if group.0 == 0 || local.replica_id >= next_id {
             // The replica existed here before it was promoted, so its Raft state has been lost.
             error!(shard = group.0, replica = local.replica_id, "replica: missing, damaged");
-            self.shared.damaged.lock().insert(group, ReplicaId(local.replica_id));
+            self.node_ctx.damaged.lock().insert(group, ReplicaId(local.replica_id));
             return None;
         }
         let is_first =
@@ -174,32 +181,32 @@ impl ReplicaReconciler {
     /// Deletes some rows of removed replicas. Returns `true` if nothing is due. Rows are kept until
     /// their group is fully replicated again, so a damaged replica's data outlasts its repair.
     fn delete_orphan_trees(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
-        let here = self.shared.engine.shards().all();
+        let here = self.node_ctx.engine.shards().all();
         let is_empty = |id| here.get(&GroupId(id)).is_some_and(|it| it.reader.applied().0 == 0);
-        let is_due = |remains: &OrphanTree| {
-            let (group, replicas) = (remains.group.0, map.replicas_of(remains.group.0));
+        let is_due = |orphan: &OrphanTree| {
+            let (group, replicas) = (orphan.group.0, map.replicas_of(orphan.group.0));
             let count = voters(replicas).count();
             match group {
                 0 => count % 2 == 1,
-                _ if is_initializing(map, group) => !self.child_builder.fills(remains),
+                _ if is_initializing(map, group) => !self.child_builder.fills(orphan),
                 _ if replicas.is_empty() => !map.children_of(group).into_iter().any(is_empty),
                 _ => count >= map.replicas_wanted as usize,
             }
         };
-        let Some(remains) = OrphanTree::all(&self.database)?.into_iter().find(is_due) else {
+        let Some(orphan) = OrphanTree::all(&self.database)?.into_iter().find(is_due) else {
             // Keep polling: the map does not change when a child receives its snapshot.
             return Ok(!map.lineage.iter().any(|line| is_empty(line.child)));
         };
-        let begun = Instant::now();
-        let slice = DELETE_SLICE * if self.shared.disk.level() == DiskLevel::Ok { 1 } else { 10 };
-        self.deleting.take_if(|(tree, _)| *tree != remains);
-        let (_, from) = self.deleting.get_or_insert((remains, Vec::new()));
-        remains.delete(&self.database, from, || begun.elapsed() < slice)?;
+        let started = Instant::now();
+        let slice = DELETE_SLICE * if self.node_ctx.disk.level() == DiskLevel::Ok { 1 } else { 10 };
+        self.deleting.take_if(|(tree, _)| *tree != orphan);
+        let (_, from) = self.deleting.get_or_insert((orphan, Vec::new()));
+        orphan.delete(&self.database, from, || started.elapsed() < slice)?;
         Ok(false)
     }
 }
 
 /// Returns whether `shard` is a child of an unfinished split or merge.
 fn is_initializing(map: &ClusterMap, shard: u64) -> bool {
-    map.reshardings.iter().any(|one| one.children.contains(&shard))
+    map.reshardings.iter().any(|resharding| resharding.children.contains(&shard))
 }

@@ -22,8 +22,8 @@ const RECENT_DIGESTS: usize = 3;
 
 /// Returns this node's report.
 pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
-    let shared = &ctx.shared;
-    let shards = shared.engine.shards().all();
+    let node_ctx = &ctx.node_ctx;
+    let shards = node_ctx.engine.shards().all();
     let open = shards.values().map(|shard| {
         let (now, state) = (shard.leadership(), shard.reader.status());
         let marks = shard.reader.digest_history().into_iter().rev().take(RECENT_DIGESTS);
@@ -48,14 +48,14 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
         }
     });
     let mut replicas: Vec<_> = open.collect();
-    replicas.extend(shared.damaged.lock().iter().map(|(group, id)| HeldReplica {
+    replicas.extend(node_ctx.damaged.lock().iter().map(|(group, id)| HeldReplica {
         shard: group.0,
         replica_id: id.0,
         damaged: true,
         ..HeldReplica::default()
     }));
     replicas.sort_by_key(|replica| replica.shard);
-    let (space, room) = (shared.disk.space(), shared.disk.reusable_bytes());
+    let (space, room) = (node_ctx.disk.space(), node_ctx.disk.reusable_bytes());
     SurveyResponse {
         incarnation: ctx.incarnation.to_bytes().to_vec().into(),
         feature_level: feature_level(),
@@ -68,7 +68,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
 /// restart the repair timer. Returns whether a node has returned after `--repair-after`.
 pub(crate) fn track_disconnects(ctx: &ControllerContext, map: &ClusterMap) -> bool {
     let (disconnected_since, after) =
-        (&mut ctx.observed.lock().disconnected_since, ctx.shared.config.repair_after);
+        (&mut ctx.observed.lock().disconnected_since, ctx.node_ctx.config.repair_after);
     let mut is_back = false;
     for MapNode { id, .. } in &map.nodes {
         if *id == ctx.node_id() || ctx.transport.peer(NodeId(*id)).is_some_and(|it| it.connected) {
@@ -83,17 +83,17 @@ pub(crate) fn track_disconnects(ctx: &ControllerContext, map: &ClusterMap) -> bo
 /// Collects the reports of all nodes concurrently.
 pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> NodeReports {
     let asked = map.nodes.iter().map(|node| fetch(ctx, node, map.epoch));
-    let answers: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
-    let (after, mut observed) = (ctx.shared.config.repair_after, ctx.observed.lock());
+    let responses: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
+    let (after, mut observed) = (ctx.node_ctx.config.repair_after, ctx.observed.lock());
     let repairs = !after.is_zero();
     let lost =
         observed.disconnected_since.iter().filter(|(_, since)| repairs && since.elapsed() >= after);
     let lost = lost.map(|(id, _)| *id).collect();
-    let config = &ctx.shared.config;
+    let config = &ctx.node_ctx.config;
     let (split_bytes, split_load) =
         (config.shard_split_bytes.0 as u64, config.shard_split_load.into());
-    let mut survey = NodeReports {
-        by_node: answers,
+    let mut reports = NodeReports {
+        by_node: responses,
         lost,
         repair_enabled: repairs,
         split_bytes,
@@ -104,19 +104,19 @@ pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> NodeRe
     for (shard, replicas) in map.groups() {
         // Skip the sample if a replica is missing, or its reads would appear as a spike on its
         // return.
-        let held = replicas.iter().map(|replica| survey.replica(shard, replica));
-        let Some(held) = held.collect::<Option<Vec<_>>>() else { continue };
-        let reads: u64 = held.iter().map(|it| it.reads).sum();
-        let done = reads + held.iter().map(|it| it.applied).max().unwrap_or(0);
+        let reported = replicas.iter().map(|replica| reports.replica(shard, replica));
+        let Some(reported) = reported.collect::<Option<Vec<_>>>() else { continue };
+        let reads: u64 = reported.iter().map(|it| it.reads).sum();
+        let done = reads + reported.iter().map(|it| it.applied).max().unwrap_or(0);
         let mut known = before.get(&shard).copied().unwrap_or((Instant::now(), done, 0));
         if known.0.elapsed() >= LOAD_WINDOW {
             known =
                 (Instant::now(), done, done.saturating_sub(known.1) / known.0.elapsed().as_secs());
         }
         observed.load.insert(shard, known);
-        survey.load.insert(shard, known.2);
+        reports.load.insert(shard, known.2);
     }
-    survey
+    reports
 }
 
 async fn fetch(
@@ -133,8 +133,9 @@ async fn fetch(
 }
 
 /// Returns the bytes that a move's learner has received.
-pub(crate) fn copied(survey: &NodeReports, map: &ClusterMap, one: &MapMove) -> u64 {
-    let held =
-        map.replica(one.shard, one.add_replica_id).and_then(|it| survey.replica(one.shard, it));
-    held.map_or(0, |held| held.bytes.max(held.received_bytes))
+pub(crate) fn copied(reports: &NodeReports, map: &ClusterMap, replica_move: &MapMove) -> u64 {
+    let reported = map
+        .replica(replica_move.shard, replica_move.add_replica_id)
+        .and_then(|it| reports.replica(replica_move.shard, it));
+    reported.map_or(0, |reported| reported.bytes.max(reported.received_bytes))
 }

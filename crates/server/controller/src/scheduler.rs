@@ -40,14 +40,14 @@ const BALANCE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Runs the scheduler until the node exits.
 pub async fn run(ctx: Arc<ControllerContext>) {
-    let mut maps = ctx.shared.map.watch();
+    let mut maps = ctx.node_ctx.map.watch();
     let mut balanced = Instant::now();
     let mut known_zones = Vec::new();
     loop {
         let (map, mut pause) = (maps.borrow_and_update().clone(), POLL_INTERVAL);
         if let Some(map) = map.as_ref().map(|map| map.proto()) {
             let is_back = reports::track_disconnects(&ctx, map);
-            let begun = Instant::now();
+            let started = Instant::now();
             if ctx.is_meta_leader() && map.cluster_version >= SHAPE_LEVEL {
                 // Neither the initial map nor a changed `--locality` requests a rebalance.
                 let zones: Vec<_> =
@@ -55,7 +55,7 @@ pub async fn run(ctx: Arc<ControllerContext>) {
                 let spreads = zones != known_zones && !groups_at_zone_risk(map).is_empty();
                 let balances = is_back || spreads || balanced.elapsed() >= BALANCE_INTERVAL;
                 if balances {
-                    balanced = begun;
+                    balanced = started;
                 }
                 match round(&ctx, map, balances).await {
                     Ok(()) => known_zones = zones,
@@ -72,7 +72,7 @@ pub async fn run(ctx: Arc<ControllerContext>) {
             }
             if is_changing(map) {
                 // With many shards, rounds must not occupy a whole core.
-                pause = MOVE_INTERVAL.max(begun.elapsed());
+                pause = MOVE_INTERVAL.max(started.elapsed());
             } else if waits(map) {
                 pause = WAIT_INTERVAL;
             }
@@ -91,36 +91,40 @@ fn waits(map: &ClusterMap) -> bool {
 }
 
 async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> Result<(), Failure> {
-    let survey = reports::collect(ctx, known).await;
-    if survey.repair_enabled {
-        consistency_checker::stop_diverged(ctx, known, &survey).await;
+    let reports = reports::collect(ctx, known).await;
+    if reports.repair_enabled {
+        consistency_checker::stop_diverged(ctx, known, &reports).await;
     }
     let (mut stages, mut stalled) = (Vec::new(), Vec::new());
     if is_changing(known) {
         let map = ctx.confirmed_map().await?;
         let map = map.proto();
-        seals::drive(ctx, &survey, map).await;
-        seals::track_copies(ctx, &survey, map);
-        let driven = join_all(map.moves.iter().map(|one| drive(ctx, &survey, map, one))).await;
+        seals::drive(ctx, &reports, map).await;
+        seals::track_copies(ctx, &reports, map);
+        let driven =
+            join_all(map.moves.iter().map(|replica_move| drive(ctx, &reports, map, replica_move)))
+                .await;
         stages.extend(
             map.moves.iter().cloned().zip(driven.into_iter().map(Option::unwrap_or_default)),
         );
-        stalled = track_progress(ctx, &survey, map, &stages);
+        stalled = track_progress(ctx, &reports, map, &stages);
     }
-    let overdue = seals::overdue(ctx, &survey, known);
+    let overdue = seals::overdue(ctx, &reports, known);
     ctx.update_map(|map| {
-        moves::cancel(map, |one, _| stalled.contains(&(one.shard, one.map_epoch)));
-        for (one, stage) in &stages {
+        moves::cancel(map, |replica_move, _| {
+            stalled.contains(&(replica_move.shard, replica_move.map_epoch))
+        });
+        for (replica_move, stage) in &stages {
             if matches!(stage, ReshapeStage::Done | ReshapeStage::Undone) {
-                moves::end(map, one, *stage == ReshapeStage::Done);
+                moves::end(map, replica_move, *stage == ReshapeStage::Done);
             }
         }
         if balances {
             moves::rebalance(map);
         }
-        overdue.iter().for_each(|(id, why)| resharding::end(map, *id, why));
-        resharding::advance(map, &survey);
-        moves::advance(map, &survey);
+        overdue.iter().for_each(|(id, reason)| resharding::end(map, *id, reason));
+        resharding::advance(map, &reports);
+        moves::advance(map, &reports);
         Ok(())
     })
     .await
@@ -129,22 +133,24 @@ async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> R
 /// Asks a group's leader to take the next step of its move.
 async fn drive(
     ctx: &ControllerContext,
-    survey: &NodeReports,
+    reports: &NodeReports,
     map: &ClusterMap,
-    one: &MapMove,
+    replica_move: &MapMove,
 ) -> Option<ReshapeStage> {
-    let (term, leader) = survey.leader(map, one.shard)?;
-    let new = map.replica(one.shard, one.add_replica_id);
-    if !one.cancelled && new.is_some_and(|new| !survey.is_healthy(one.shard, new)) {
+    let (term, leader) = reports.leader(map, replica_move.shard)?;
+    let new = map.replica(replica_move.shard, replica_move.add_replica_id);
+    if !replica_move.cancelled
+        && new.is_some_and(|new| !reports.is_healthy(replica_move.shard, new))
+    {
         return None;
     }
     let request = ReshapeRequest {
-        group: one.shard,
+        group: replica_move.shard,
         term,
         map_epoch: map.epoch,
         add: new.map(|new| wire::Replica { id: new.replica_id, node: new.node_id }),
-        remove: one.remove_replica_id,
-        cancelled: one.cancelled,
+        remove: replica_move.remove_replica_id,
+        cancelled: replica_move.cancelled,
     };
     if leader == ctx.node_id() {
         return Some(reshape(ctx, request).await);
@@ -155,14 +161,14 @@ async fn drive(
 
 /// Takes the next step of a move in a group that this node leads.
 pub(crate) async fn reshape(ctx: &ControllerContext, request: ReshapeRequest) -> ReshapeStage {
-    let order = ChangeReplicas {
+    let change = ChangeReplicas {
         term: Term(request.term),
         map_epoch: request.map_epoch,
         add: request.add.map(|new| Replica { id: ReplicaId(new.id), node: NodeId(new.node) }),
         remove: (request.remove != 0).then_some(ReplicaId(request.remove)),
         cancelled: request.cancelled,
     };
-    match timeout(RPC_TIMEOUT, ctx.shared.engine.change_replicas(GroupId(request.group), order))
+    match timeout(RPC_TIMEOUT, ctx.node_ctx.engine.change_replicas(GroupId(request.group), change))
         .await
     {
         Ok(ChangeReplicasStatus::Stale) | Err(_) => ReshapeStage::Unspecified,
@@ -177,21 +183,23 @@ pub(crate) async fn reshape(ctx: &ControllerContext, request: ReshapeRequest) ->
 /// Records the progress of moves. Returns the shard and epoch of each stalled move.
 fn track_progress(
     ctx: &ControllerContext,
-    survey: &NodeReports,
+    reports: &NodeReports,
     map: &ClusterMap,
     stages: &[(MapMove, ReshapeStage)],
 ) -> Vec<(u64, u64)> {
     let (now, observed) = (Instant::now(), &mut ctx.observed.lock().moves);
     let before = std::mem::take(observed);
-    for (one, stage) in stages {
-        let (id, stage) = ((one.shard, one.map_epoch), *stage);
-        let first = (now, reports::copied(survey, map, one));
+    for (replica_move, stage) in stages {
+        let (id, stage) = ((replica_move.shard, replica_move.map_epoch), *stage);
+        let first = (now, reports::copied(reports, map, replica_move));
         let known =
             before.get(&id).copied().unwrap_or(MoveProgress { stage, first, last_unblocked: now });
-        let has_room = |node| survey.by_node.get(&node).is_some_and(|it| it.free_bytes > 0);
-        let new = map.replica(one.shard, one.add_replica_id);
+        let has_room = |node| reports.by_node.get(&node).is_some_and(|it| it.free_bytes > 0);
+        let new = map.replica(replica_move.shard, replica_move.add_replica_id);
         let can_progress = stage != ReshapeStage::Blocked
-            && new.is_none_or(|new| survey.is_healthy(one.shard, new) && has_room(new.node_id));
+            && new.is_none_or(|new| {
+                reports.is_healthy(replica_move.shard, new) && has_room(new.node_id)
+            });
         let last_unblocked = if can_progress { now } else { known.last_unblocked };
         observed.insert(id, MoveProgress { stage, last_unblocked, ..known });
     }

@@ -16,10 +16,10 @@ use tokio::time::timeout;
 use crate::context::{ControllerContext, RPC_TIMEOUT, STALL_TIMEOUT};
 
 /// Requests the seals that are due. The next node reports show which took effect.
-pub(crate) async fn drive(ctx: &ControllerContext, survey: &NodeReports, map: &ClusterMap) {
-    let asked = resharding::to_seal(map, survey).into_iter().map(|shard| async move {
+pub(crate) async fn drive(ctx: &ControllerContext, reports: &NodeReports, map: &ClusterMap) {
+    let asked = resharding::to_seal(map, reports).into_iter().map(|shard| async move {
         crash_point(CrashPoint::SealDue);
-        let (_, leader) = survey.leader(map, shard)?;
+        let (_, leader) = reports.leader(map, shard)?;
         if leader == ctx.node_id() {
             seal(ctx, shard).await;
         } else {
@@ -33,14 +33,15 @@ pub(crate) async fn drive(ctx: &ControllerContext, survey: &NodeReports, map: &C
 
 /// Proposes sealing a shard that this node leads, unless the map shows that the request is stale.
 pub(crate) async fn seal(ctx: &ControllerContext, shard: u64) {
-    let is_parent =
-        |map: &ClusterMap| map.reshardings.iter().any(|one| one.parents.contains(&shard));
+    let is_parent = |map: &ClusterMap| {
+        map.reshardings.iter().any(|resharding| resharding.parents.contains(&shard))
+    };
     let (answer, response) = oneshot::channel();
     let (group, payload) = (GroupId(shard), encode_seal(shard));
     let proposal =
         Proposal { group, payload, write: None, reply: answer, cancel: CancelFlag::default() };
-    if ctx.shared.map.get().is_some_and(|map| is_parent(map.proto()))
-        && ctx.shared.engine.propose(proposal).is_ok()
+    if ctx.node_ctx.map.get().is_some_and(|map| is_parent(map.proto()))
+        && ctx.node_ctx.engine.propose(proposal).is_ok()
     {
         let _ = timeout(RPC_TIMEOUT, response).await;
     }
@@ -49,32 +50,35 @@ pub(crate) async fn seal(ctx: &ControllerContext, shard: u64) {
 /// Returns the id of each split or merge that has been blocked for too long, with the reason.
 pub(crate) fn overdue(
     ctx: &ControllerContext,
-    survey: &NodeReports,
+    reports: &NodeReports,
     map: &ClusterMap,
 ) -> Vec<(u64, String)> {
     let stalled = &mut ctx.observed.lock().stalled;
     let (before, mut overdue) = (std::mem::take(stalled), Vec::new());
-    for one in &map.reshardings {
-        let Some(why) = resharding::stall_reason(map, survey, one) else { continue };
-        let since = before.get(&one.id()).copied().unwrap_or_else(Instant::now);
-        stalled.insert(one.id(), since);
-        overdue.extend((since.elapsed() >= STALL_TIMEOUT).then(|| (one.id(), why)));
+    for resharding in &map.reshardings {
+        let Some(reason) = resharding::stall_reason(map, reports, resharding) else { continue };
+        let since = before.get(&resharding.id()).copied().unwrap_or_else(Instant::now);
+        stalled.insert(resharding.id(), since);
+        overdue.extend((since.elapsed() >= STALL_TIMEOUT).then(|| (resharding.id(), reason)));
     }
     overdue
 }
 
 /// Returns the bytes copied by the slowest node.
-pub(crate) fn copied(survey: &NodeReports, map: &ClusterMap, one: &MapResharding) -> u64 {
-    let shard = one.parents[0];
-    let held = map.replicas_of(shard).iter().filter_map(|replica| survey.replica(shard, replica));
-    held.map(|held| held.copied_bytes).min().unwrap_or(0)
+pub(crate) fn copied(reports: &NodeReports, map: &ClusterMap, resharding: &MapResharding) -> u64 {
+    let shard = resharding.parents[0];
+    let reported =
+        map.replicas_of(shard).iter().filter_map(|replica| reports.replica(shard, replica));
+    reported.map(|reported| reported.copied_bytes).min().unwrap_or(0)
 }
 
 /// Records a first sample of each running copy, from which its rate is computed.
-pub(crate) fn track_copies(ctx: &ControllerContext, survey: &NodeReports, map: &ClusterMap) {
+pub(crate) fn track_copies(ctx: &ControllerContext, reports: &NodeReports, map: &ClusterMap) {
     let copies = &mut ctx.observed.lock().copies;
     copies.retain(|id, _| map.resharding_of(*id).is_some());
-    for one in map.reshardings.iter().filter(|one| one.has_begun()) {
-        copies.entry(one.id()).or_insert_with(|| (Instant::now(), copied(survey, map, one)));
+    for resharding in map.reshardings.iter().filter(|resharding| resharding.has_begun()) {
+        copies
+            .entry(resharding.id())
+            .or_insert_with(|| (Instant::now(), copied(reports, map, resharding)));
     }
 }

@@ -30,7 +30,7 @@ const OUTDATED_MAX: usize = 50_000;
 
 /// Runs the copies of all splits and merges on this node.
 pub(crate) struct ChildBuilder {
-    shared: Arc<NodeContext>,
+    node_ctx: Arc<NodeContext>,
     database: Database,
     load_monitor: LoadMonitor,
     /// Keyed by the id of the first child.
@@ -46,15 +46,15 @@ struct ChildCopy {
 }
 
 impl ChildBuilder {
-    pub(crate) fn new(shared: Arc<NodeContext>, database: Database) -> Self {
-        Self { shared, database, load_monitor: LoadMonitor::default(), copies: BTreeMap::new() }
+    pub(crate) fn new(node_ctx: Arc<NodeContext>, database: Database) -> Self {
+        Self { node_ctx, database, load_monitor: LoadMonitor::default(), copies: BTreeMap::new() }
     }
 
     /// Advances each split and merge in `map`, which must be durable on this node.
     pub(crate) fn advance(&mut self, map: &ClusterMap) -> Result<(), StorageError> {
         self.copies.retain(|id, _| map.resharding_of(*id).is_some());
         for resharding in map.reshardings.iter().filter(|resharding| resharding.has_begun()) {
-            let here = |id: &u64| self.shared.engine.shards().get(GroupId(*id));
+            let here = |id: &u64| self.node_ctx.engine.shards().get(GroupId(*id));
             let parents: Vec<Arc<Shard>> = resharding.parents.iter().filter_map(here).collect();
             let children = || resharding.children.iter().filter_map(|id| map.shard(*id));
             let missing: Vec<_> = children().filter_map(|child| self.missing(child)).collect();
@@ -74,32 +74,32 @@ impl ChildBuilder {
 
     /// Returns whether a running copy writes to `tree`.
     pub(crate) fn fills(&self, tree: &OrphanTree) -> bool {
-        self.copies.values().any(|birth| birth.copy.writes_to(tree))
+        self.copies.values().any(|job| job.copy.writes_to(tree))
     }
 
     fn missing(&self, child: &MapShard) -> Option<ShardInit> {
-        let (group, shared) = (GroupId(child.id), &self.shared);
-        let is_here = shared.engine.shards().get(group).is_some()
-            || shared.damaged.lock().contains_key(&group);
+        let (group, node_ctx) = (GroupId(child.id), &self.node_ctx);
+        let is_here = node_ctx.engine.shards().get(group).is_some()
+            || node_ctx.damaged.lock().contains_key(&group);
         // Include lost replicas: all replicas must start with the same membership.
         let member =
             |it: &MapReplica| Replica { id: ReplicaId(it.replica_id), node: NodeId(it.node_id) };
         let members: Vec<Replica> = child.replicas.iter().map(member).collect();
-        let range = child.span();
-        replica_init(group, &members, shared.node, range, child.epoch)
-            .filter(|_| !is_here && child.has_voter_on(shared.node.0))
+        let span = child.span();
+        replica_init(group, &members, node_ctx.node, span, child.epoch)
+            .filter(|_| !is_here && child.has_voter_on(node_ctx.node.0))
     }
 
     /// Makes the preferred leader campaign until the other replicas exist and can vote. Later
     /// elections follow the normal Raft timeouts.
     fn campaign(&self, child: &MapShard) {
-        let Some(shard) = self.shared.engine.shards().get(GroupId(child.id)) else { return };
+        let Some(shard) = self.node_ctx.engine.shards().get(GroupId(child.id)) else { return };
         let now = shard.leadership();
         let is_first = now.leader.is_none() && now.term <= shard.reader.header().applied().term;
         if is_first
-            && voters(&child.replicas).next().is_some_and(|it| it.node_id == self.shared.node.0)
+            && voters(&child.replicas).next().is_some_and(|it| it.node_id == self.node_ctx.node.0)
         {
-            self.shared.engine.campaign(shard.group);
+            self.node_ctx.engine.campaign(shard.group);
         }
     }
 
@@ -113,10 +113,10 @@ impl ChildBuilder {
         // Finish a caught-up copy even on a full disk: its last rows fit in the reserve, and
         // deleting the parents frees space.
         let is_caught_up = parents[0].stats.copied_for.load(Ordering::Relaxed) == resharding.id();
-        if self.shared.disk.level() == DiskLevel::Critical && !is_caught_up {
+        if self.node_ctx.disk.level() == DiskLevel::Critical && !is_caught_up {
             return Ok(true);
         }
-        let why = match guarded(|| self.step(resharding.id(), parents, missing)) {
+        let reason = match guarded(|| self.step(resharding.id(), parents, missing)) {
             Ok(Ok(()) | Err(ApplyError::Storage(StorageError::TooManyPins { .. }))) => {
                 return Ok(true);
             }
@@ -124,10 +124,10 @@ impl ChildBuilder {
             Ok(Err(error)) => error.to_string(),
             Err(panicked) => panicked.to_string(),
         };
-        warn!(shard = resharding.id(), why, "copy: failed");
+        warn!(shard = resharding.id(), why = reason, "copy: failed");
         // The copy restarts, unless this finds a parent damaged.
         for parent in parents {
-            verify_rows(&self.shared.engine, parent);
+            verify_rows(&self.node_ctx.engine, parent);
         }
         Ok(false)
     }
@@ -146,7 +146,7 @@ impl ChildBuilder {
                 let readers = parents.iter().map(|parent| parent.reader.clone()).collect();
                 let copy = ReshardCopy::start(&self.database, readers, missing, row_destination)?;
                 let allowance = TokenBucket::empty(
-                    self.shared.config.move_rate.0 as f64,
+                    self.node_ctx.config.move_rate.0 as f64,
                     f64::INFINITY,
                     Instant::now(),
                 );
@@ -160,9 +160,9 @@ impl ChildBuilder {
         // Copy rows written since the start at the full rate, or the copy might never catch up.
         let is_throttled = copy.bytes() < *initial_size
             && copy.outdated() < OUTDATED_MAX
-            && self.load_monitor.load(self.shared.engine.shards()) >= ClientLoad::Busy;
+            && self.load_monitor.load(self.node_ctx.engine.shards()) >= ClientLoad::Busy;
         let (rate, busy_rate) =
-            (self.shared.config.move_rate.0, self.shared.config.move_rate_busy.0);
+            (self.node_ctx.config.move_rate.0, self.node_ctx.config.move_rate_busy.0);
         let rate = if is_throttled { busy_rate.min(rate) } else { rate };
         allowance.set_rate(rate as f64);
         // Growth is exempt, or a shard that grows faster than the limit would never be split.
@@ -193,7 +193,7 @@ impl ChildBuilder {
 
     /// Persists the children and starts them.
     fn create_children(&self, copy: ReshardCopy, seals: &[Seal]) -> Result<(), ApplyError> {
-        let NodeContext { budget, config, damaged, engine, .. } = &*self.shared;
+        let NodeContext { budget, config, damaged, engine, .. } = &*self.node_ctx;
         let Seal { mut at, log_time } = seals.iter().copied().fold(seals[0], Seal::join);
         if config.bugs.is(Bug::ChildIndexRestarts) {
             at.index = Index(1);

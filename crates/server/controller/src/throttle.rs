@@ -140,7 +140,7 @@ impl LoadMonitor {
 pub fn may_throttle(map: &ClusterMap, shard: u64, is_up: impl Fn(u64) -> bool) -> bool {
     let mut replicas = map.groups().flat_map(|(_, replicas)| replicas);
     map.move_of(shard).is_some()
-        && !map.moves.iter().any(|one| one.repairs)
+        && !map.moves.iter().any(|replica_move| replica_move.repairs)
         && !replicas.any(MapReplica::is_lost)
         && map.nodes.iter().all(|node| node.is_gone() || is_up(node.id))
 }

@@ -30,27 +30,27 @@ pub fn load(records: &NodeRecords) -> Result<Result<WatermarkMap, String>, Stora
 }
 
 /// Pairs loaded watermarks with a store that persists updates to them.
-pub fn with_store(memories: WatermarkMap, records: Arc<NodeRecords>) -> StoredWatermarks {
-    StoredWatermarks { watermarks: memories, store: Arc::new(WatermarkRecord(records)) }
+pub fn with_store(watermarks: WatermarkMap, records: Arc<NodeRecords>) -> StoredWatermarks {
+    StoredWatermarks { watermarks, store: Arc::new(WatermarkRecord(records)) }
 }
 
 struct WatermarkRecord(Arc<NodeRecords>);
 
 impl WatermarkStore for WatermarkRecord {
-    fn save(&self, memories: &WatermarkMap) {
-        if let Err(error) = self.0.put(RECORD, &encode(memories)) {
+    fn save(&self, watermarks: &WatermarkMap) {
+        if let Err(error) = self.0.put(RECORD, &encode(watermarks)) {
             exit_on_storage_error(&error);
         }
     }
 }
 
-fn encode(memories: &WatermarkMap) -> Vec<u8> {
+fn encode(watermarks: &WatermarkMap) -> Vec<u8> {
     let mut bytes = vec![FORMAT];
-    for (incarnation, remembered) in memories {
+    for (incarnation, watermark) in watermarks {
         bytes.extend(incarnation.to_bytes());
-        bytes.extend(remembered.boot_counter.to_be_bytes());
-        bytes.extend(remembered.start.0.to_be_bytes());
-        bytes.extend(remembered.log_sequence.to_be_bytes());
+        bytes.extend(watermark.boot_counter.to_be_bytes());
+        bytes.extend(watermark.start.0.to_be_bytes());
+        bytes.extend(watermark.log_sequence.to_be_bytes());
     }
     bytes
 }
@@ -71,16 +71,16 @@ fn decode(bytes: &[u8]) -> Result<WatermarkMap, String> {
         ));
     }
     let number = |bytes: &[u8]| bytes.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
-    let memories = whole.map(|row| {
+    let watermarks = whole.map(|row| {
         let high = u128::from(number(&row[..8])) << 64;
-        let remembered = PeerWatermark {
+        let watermark = PeerWatermark {
             boot_counter: number(&row[16..24]),
             start: StartId(number(&row[24..32])),
             log_sequence: number(&row[32..]),
         };
-        (Incarnation(high | u128::from(number(&row[8..16]))), remembered)
+        (Incarnation(high | u128::from(number(&row[8..16]))), watermark)
     });
-    Ok(memories.collect())
+    Ok(watermarks.collect())
 }
 
 #[cfg(test)]
@@ -91,11 +91,11 @@ mod tests {
     fn the_record_is_as_described() {
         let remembered =
             |n| PeerWatermark { boot_counter: n, start: StartId(n + 1), log_sequence: n + 2 };
-        let memories = WatermarkMap::from([
+        let watermarks = WatermarkMap::from([
             (Incarnation(0x0102 << 112 | 0x0f), remembered(0x20)),
             (Incarnation(u128::MAX), remembered(u64::MAX - 2)),
         ]);
-        let bytes = encode(&memories);
+        let bytes = encode(&watermarks);
         assert_eq!((bytes.len(), bytes[0]), (81, 1));
         let first = concat!(
             "0102000000000000000000000000000f",
@@ -104,7 +104,7 @@ mod tests {
             "0000000000000022"
         );
         assert_eq!(hex::encode(&bytes[1..41]), first);
-        assert_eq!(decode(&bytes), Ok(memories));
+        assert_eq!(decode(&bytes), Ok(watermarks));
         assert_eq!(decode(&[FORMAT]), Ok(WatermarkMap::default()));
     }
 

@@ -51,7 +51,7 @@ pub struct NodeStorage {
     /// The stored cluster map.
     pub map: Option<ClusterMap>,
     /// The boot numbers and log positions that the peers have reported.
-    pub memories: WatermarkMap,
+    pub watermarks: WatermarkMap,
     /// The longest lease promise that replicas may have given before this start.
     pub promised: Duration,
     /// How the previous process exited.
@@ -219,7 +219,7 @@ fn open_all(
     }
     let promise = if config.lease_reads { config.election_min } else { Duration::ZERO };
     let promised = lease_promise::longest(promise, &records)?;
-    let memories = peer_watermarks::load(&records)?.map_err(OpenFailure::StayUp)?;
+    let watermarks = peer_watermarks::load(&records)?.map_err(OpenFailure::StayUp)?;
     let plan = config.memory;
     let budget = Arc::new(DeltaBudget::with_cache(plan.delta, plan.value_cache));
     let (mut stores, mut damaged) = (Vec::new(), BTreeSet::new());
@@ -253,7 +253,7 @@ fn open_all(
         stores,
         damaged,
         map,
-        memories,
+        watermarks,
         promised,
         last_run,
     })

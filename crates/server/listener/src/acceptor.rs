@@ -73,8 +73,8 @@ impl ConnectionAcceptor {
         stream: TcpStream,
         address: IpAddr,
     ) -> std::io::Result<(MaybeTlsStream, Arc<Caller>)> {
-        let (stream, standing) = self.tls.accept(stream).await?;
-        Ok((stream, Arc::new(Caller { address: Some(address), tls_status: standing, token: None })))
+        let (stream, tls_status) = self.tls.accept(stream).await?;
+        Ok((stream, Arc::new(Caller { address: Some(address), tls_status, token: None })))
     }
 
     /// Returns whether an accepted request entitles its connection to a slot. Unauthenticated
@@ -83,7 +83,7 @@ impl ConnectionAcceptor {
         let Audience::Clients(cell) = &self.audience else { return true };
         let access = AccessRule::of_path(path).map(|rule| rule.access);
         !matches!(access, Some(Access::Everyone | Access::Password))
-            || !cell.guard.is_unauthenticated(caller)
+            || !cell.authorizer.is_unauthenticated(caller)
     }
 
     /// Checks a request's headers and returns its caller. A method without an access rule is always
@@ -102,10 +102,10 @@ impl ConnectionAcceptor {
                 rule => screen_client(cell, rule, request, connection),
             },
             Audience::Peers(service) => {
-                let refusal = peer_tls_error(&connection.tls_status)
-                    .inspect(|why| service.record_auth_failure(why));
-                refusal
-                    .map_or(rule, |why| Err(Status::unauthenticated(why)))
+                let rejection = peer_tls_error(&connection.tls_status)
+                    .inspect(|reason| service.record_auth_failure(reason));
+                rejection
+                    .map_or(rule, |reason| Err(Status::unauthenticated(reason)))
                     .map(|_| connection.clone())
             }
             #[cfg(test)]
@@ -140,7 +140,8 @@ fn screen_client(
     let request_id = request_id.get(..REQUEST_ID_MAX).unwrap_or(request_id);
     let ask = AuthRequest { caller: &caller, rule, request: &(), request_id, map_epoch };
     let token = caller.token.as_deref();
-    let screened = token.map_or(Ok(()), check_token_length).and_then(|()| cell.guard.precheck(ask));
+    let screened =
+        token.map_or(Ok(()), check_token_length).and_then(|()| cell.authorizer.precheck(ask));
     screened.map(|()| caller).map_err(|failure| {
         let subject =
             Method::named(rule.method()).map_or(OutcomeScope::Read, OutcomeScope::of_method);
@@ -149,8 +150,8 @@ fn screen_client(
     })
 }
 
-fn peer_tls_error(standing: &TlsStatus) -> Option<String> {
-    let has = match standing {
+fn peer_tls_error(tls_status: &TlsStatus) -> Option<String> {
+    let has = match tls_status {
         TlsStatus::NotRequired | TlsStatus::Verified(CertIdentity::Node(_)) => return None,
         TlsStatus::Plaintext => "no TLS".to_owned(),
         TlsStatus::NoCertificate => "no certificate".to_owned(),

@@ -183,7 +183,7 @@ impl Reservation {
         self.bytes += bytes as u64;
     }
 
-    fn give_back(&mut self, bytes: u64) {
+    fn release(&mut self, bytes: u64) {
         if bytes > 0 {
             self.bytes -= bytes;
             self.budget.return_bytes(bytes);
@@ -193,7 +193,7 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.give_back(self.bytes);
+        self.release(self.bytes);
     }
 }
 
@@ -205,7 +205,7 @@ pub(crate) struct RequestInfo {
     streams: bool,
     /// Whether responses were already admitted by the budget, as a Pipeline's are.
     prepaid: bool,
-    subject: OutcomeScope,
+    scope: OutcomeScope,
 }
 
 impl RequestInfo {
@@ -221,7 +221,7 @@ impl RequestInfo {
             request_id: request.headers().get(REQUEST_ID).cloned(),
             streams: matches!(name, "Pipeline" | "ServerReflectionInfo"),
             prepaid: method == Some(Method::Pipeline),
-            subject: method.map_or(OutcomeScope::Read, OutcomeScope::of_method),
+            scope: method.map_or(OutcomeScope::Read, OutcomeScope::of_method),
         })
     }
 
@@ -235,7 +235,7 @@ impl RequestInfo {
 
     /// Returns the status for a request that was not fully received and therefore had no effect.
     fn rejection(&self, message: String) -> Status {
-        self.status(&self.subject.report(Failure::of(Reason::Overloaded, message)))
+        self.status(&self.scope.report(Failure::of(Reason::Overloaded, message)))
     }
 
     /// Translates tonic's decoding error in the response `headers`, if there is one. Call this only
@@ -250,15 +250,15 @@ impl RequestInfo {
             Code::OutOfRange => oversized(&status),
             _ => return None,
         };
-        Some(self.status(&self.subject.report(failure)))
+        Some(self.status(&self.scope.report(failure)))
     }
 
     /// Returns the status for a response that cannot be sent. A write may have been applied.
     fn response_dropped(&self, message: String) -> Status {
-        let reason = match self.subject {
+        let reason = match self.scope {
             OutcomeScope::Read => Reason::Overloaded,
             OutcomeScope::Write | OutcomeScope::Attempt => Reason::OutcomeUnknown,
         };
-        self.status(&self.subject.report(Failure::of(reason, message)))
+        self.status(&self.scope.report(Failure::of(reason, message)))
     }
 }

@@ -46,14 +46,14 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
         stream: S,
         user: impl FnOnce(Self) -> F,
     ) -> io::Result<()> {
-        let held = Arc::new(Mutex::new(CorkBuffer { stream, bytes: BytesMut::new() }));
-        let mut user = pin!(user(Self(held.clone())));
+        let buffer = Arc::new(Mutex::new(CorkBuffer { stream, bytes: BytesMut::new() }));
+        let mut user = pin!(user(Self(buffer.clone())));
         poll_fn(|context| {
             let ended = user.as_mut().poll(context);
-            let mut held = held.lock();
-            if held.poll_send(context)?.is_ready() {
+            let mut buffer = buffer.lock();
+            if buffer.poll_send(context)?.is_ready() {
                 // An idle connection keeps no buffer.
-                held.bytes = BytesMut::new();
+                buffer.bytes = BytesMut::new();
             }
             ended
         })
@@ -85,13 +85,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut held = self.0.lock();
-        if held.bytes.len() >= BUFFER_BYTES_MAX {
-            ready!(held.poll_send(context))?;
+        let mut buffer = self.0.lock();
+        if buffer.bytes.len() >= BUFFER_BYTES_MAX {
+            ready!(buffer.poll_send(context))?;
         }
         let length = parts.iter().map(|part| part.len()).sum();
-        held.bytes.reserve(length);
-        parts.iter().for_each(|part| held.bytes.extend_from_slice(part));
+        buffer.bytes.reserve(length);
+        parts.iter().for_each(|part| buffer.bytes.extend_from_slice(part));
         Poll::Ready(Ok(length))
     }
 
@@ -104,9 +104,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut held = self.0.lock();
-        ready!(held.poll_send(context))?;
-        Pin::new(&mut held.stream).poll_shutdown(context)
+        let mut buffer = self.0.lock();
+        ready!(buffer.poll_send(context))?;
+        Pin::new(&mut buffer.stream).poll_shutdown(context)
     }
 }
 

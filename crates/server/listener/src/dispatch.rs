@@ -86,7 +86,7 @@ impl Dispatcher {
     ) -> impl Future<Output = Result<Response<TrackedBody>, Infallible>> {
         let path = request.uri().path();
         // Count the request now, in case it is cancelled before its first poll.
-        let arrival = RequestTracker::of(path, self.slot.metrics());
+        let tracker = RequestTracker::of(path, self.slot.metrics());
         let limited = RequestInfo::of(&request);
         let (mut head, body) = request.into_parts();
         let not_grpc = NotGrpc::of(&head);
@@ -94,8 +94,8 @@ impl Dispatcher {
             None => self.acceptor.screen(&head, &self.caller),
             Some(cause) => Err(cause.status()),
         };
-        if let (Err(status), Some(arrival)) = (&caller, &arrival) {
-            arrival.answered(status.code() as i32);
+        if let (Err(status), Some(tracker)) = (&caller, &tracker) {
+            tracker.answered(status.code() as i32);
         }
         // A Pipeline tracks its operations individually.
         let call = (caller.is_ok() && head.uri.path() != PIPELINE).then(|| self.slot.begin());
@@ -111,10 +111,10 @@ impl Dispatcher {
                 (Ok(caller), Some(call)) => {
                     let from_peer = self.slot.is_peer();
                     let body = RequestBody::new(body, call.clone(), self.bodies.clone(), from_peer);
-                    match self.try_direct(&mut head, body, &caller, arrival.as_deref()).await {
+                    match self.try_direct(&mut head, body, &caller, tracker.as_deref()).await {
                         Ok(response) => response,
                         Err(body) => {
-                            self.route(head, body, caller, arrival.as_ref(), Some(call)).await
+                            self.route(head, body, caller, tracker.as_ref(), Some(call)).await
                         }
                     }
                 }
@@ -122,7 +122,7 @@ impl Dispatcher {
             };
             let response =
                 response.map(|body| ResponseBody::new(body, limited, self.bodies.clone()));
-            Ok(response.map(|body| TrackedBody { body, _call: call, _arrival: arrival }))
+            Ok(response.map(|body| TrackedBody { body, _call: call, _tracker: tracker }))
         }
     }
 
@@ -132,7 +132,7 @@ impl Dispatcher {
         head: &mut Parts,
         mut body: RequestBody,
         caller: &Arc<Caller>,
-        arrival: Option<&RequestTracker>,
+        tracker: Option<&RequestTracker>,
     ) -> Result<Response<Payload>, Body> {
         // Only the normal routes assign slots and reject compressed requests.
         let is_usual = self.slot.is_client() && !head.headers.contains_key("grpc-encoding");
@@ -141,7 +141,7 @@ impl Dispatcher {
             return Err(Body::new(body));
         };
         let metadata = MetadataMap::from_headers(std::mem::take(&mut head.headers));
-        let origin = RequestOrigin { metadata: &metadata, caller: Some(caller), arrival };
+        let origin = RequestOrigin { metadata: &metadata, caller: Some(caller), tracker };
         if let Some(pending) =
             body.decode_single_frame(|it| begin(service.middleware(), origin, it)).await
         {
@@ -158,7 +158,7 @@ impl Dispatcher {
         mut head: Parts,
         body: Body,
         caller: Arc<Caller>,
-        arrival: Option<&'a Arc<RequestTracker>>,
+        tracker: Option<&'a Arc<RequestTracker>>,
         limited: Option<&'a RequestInfo>,
     ) -> BoxFuture<'a, Response<Payload>> {
         // The service's interceptor takes the slot from the extensions.
@@ -167,8 +167,8 @@ impl Dispatcher {
         }
         head.extensions.insert(caller);
         head.extensions.insert(self.connection.clone());
-        if let Some(arrival) = arrival {
-            head.extensions.insert(arrival.clone());
+        if let Some(tracker) = tracker {
+            head.extensions.insert(tracker.clone());
         }
         let peers = self.table.peers.as_ref().filter(|_| is_peer_call(&head));
         let routes = peers.unwrap_or(&self.table.routes);
@@ -176,12 +176,12 @@ impl Dispatcher {
         let response = routes.clone().call(Request::from_parts(head, body));
         Box::pin(async move {
             let Ok(mut response) = response.await;
-            if let Some(arrival) = arrival {
-                let call = limited.filter(|_| !arrival.is_handled());
+            if let Some(tracker) = tracker {
+                let call = limited.filter(|_| !tracker.is_handled());
                 if let Some(status) = call.and_then(|call| call.unreadable(response.headers())) {
                     response = status.into_http();
                 }
-                arrival.answered(status(response.headers()));
+                tracker.answered(status(response.headers()));
             }
             response.map(Payload::Stream)
         })
@@ -250,7 +250,7 @@ pub(crate) struct TrackedBody {
     body: ResponseBody<Payload>,
     _call: Option<RequestGuard>,
     /// A draining node waits for this to be dropped.
-    _arrival: Option<Arc<RequestTracker>>,
+    _tracker: Option<Arc<RequestTracker>>,
 }
 
 impl HttpBody for TrackedBody {

@@ -50,19 +50,19 @@ impl ConnectionExecutor {
     /// Runs `connection` and its requests. Unfinished requests are dropped when it closes.
     pub(crate) async fn run<F: Future>(self, connection: F) -> F::Output {
         let (mut connection, mut tasks) = (pin!(connection), FuturesUnordered::new());
-        let bell = Arc::<BatchWaker>::default();
-        let waker = Waker::from(bell.clone());
+        let batch_waker = Arc::<BatchWaker>::default();
+        let waker = Waker::from(batch_waker.clone());
         loop {
             advance(&mut tasks, &waker);
             // The poll below handles the wake-ups caused by these responses.
-            bell.reset();
+            batch_waker.reset();
             if let Poll::Ready(end) = connection.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return end;
             }
             tasks.extend(self.spawned.lock().drain(..));
             advance(&mut tasks, &waker);
             self.round.fetch_add(1, Ordering::Relaxed);
-            bell.notified().await;
+            batch_waker.notified().await;
         }
     }
 }

@@ -476,22 +476,22 @@ pub(crate) fn admit_peer_stream() -> impl Interceptor + Clone {
                 let taken = slot.take(CallerKind::Peer);
                 taken.inspect_err(|message| slot.limiter.refused(message))
             };
-            let entrance = OnAuthenticated::new(certified(&request), enter);
-            request.extensions_mut().insert(entrance);
+            let on_authenticated = OnAuthenticated::new(certified(&request), enter);
+            request.extensions_mut().insert(on_authenticated);
         }
         Ok(request)
     }
 }
 
-/// Returns the interceptor for forwarded and other unary peer requests. `gate` authenticates each
-/// request before it takes a slot.
-pub(crate) fn admit_forwarded(gate: PeerService) -> impl Interceptor + Clone {
+/// Returns the interceptor for forwarded and other unary peer requests. `peer_service`
+/// authenticates each request before it takes a slot.
+pub(crate) fn admit_forwarded(peer_service: PeerService) -> impl Interceptor + Clone {
     move |request: Request<()>| {
         let slot = request.extensions().get::<Arc<ConnectionSlot>>();
         let given = request.metadata().get(FORWARD_PROOF_HEADER);
         let known = slot.and_then(|slot| slot.verified_proof.get());
         if known.is_none() || known != given {
-            gate.verify_forwarded(request.metadata(), certified(&request))?;
+            peer_service.verify_forwarded(request.metadata(), certified(&request))?;
         }
         if let Some(slot) = slot {
             if let Some(given) = given {

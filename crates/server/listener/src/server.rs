@@ -245,8 +245,8 @@ async fn serve(
                     if acceptor.is_for_peers() {
                         server.max_frame_size(PEER_FRAME_BYTES);
                     }
-                    let calls = Dispatcher::new(table, slot.clone(), acceptor, caller, bodies);
-                    let serve = |stream| serve_connection(server, calls, stream, slot, stop);
+                    let dispatcher = Dispatcher::new(table, slot.clone(), acceptor, caller, bodies);
+                    let serve = |stream| serve_connection(server, dispatcher, stream, slot, stop);
                     let pacer = ResetPacer::new(calls_max, executor.clone());
                     let serving = Corked::serve(SlotStream::new(stream, guard, pacer), serve);
                     if let Err(error) = executor.run(serving).await {
@@ -284,14 +284,14 @@ async fn accept(listener: &TcpListener) -> Option<(TcpStream, IpAddr)> {
 /// flight finish.
 async fn serve_connection(
     server: Server,
-    calls: Dispatcher,
+    dispatcher: Dispatcher,
     connection: Corked<SlotStream>,
     slot: Arc<ConnectionSlot>,
     stop: CancellationToken,
 ) -> std::io::Result<()> {
-    let calls = Arc::new(calls);
-    let calls = service_fn(move |request| calls.clone().dispatch(request));
-    let serving = server.serve_connection(TokioIo::new(connection), calls);
+    let dispatcher = Arc::new(dispatcher);
+    let dispatcher = service_fn(move |request| dispatcher.clone().dispatch(request));
+    let serving = server.serve_connection(TokioIo::new(connection), dispatcher);
     let mut serving = pin!(serving);
     let shutdown = async {
         tokio::select! {

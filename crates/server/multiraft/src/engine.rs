@@ -176,7 +176,7 @@ impl Engine {
                 staged: self.staged.clone(),
                 metrics: parts.metrics.clone(),
                 fatal: parts.fatal,
-                answers: Default::default(),
+                responses: Default::default(),
                 appliers: Default::default(),
             };
             threads.apply.push(spawn(&format!("apply-{number}"), move || thread.run())?);
@@ -266,8 +266,8 @@ impl Engine {
         // Groups of one node must not all draw the same timeouts.
         let seed = self.seed ^ group.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let raft = Raft::new(self.raft.clone(), group, replica, seed, restored, now)?;
-        let (range, epoch) = (header.span, header.shard_epoch);
-        let shard = Arc::new(Shard::new(group, replica, range, epoch, store.reader()));
+        let (span, epoch) = (header.span, header.shard_epoch);
+        let shard = Arc::new(Shard::new(group, replica, span, epoch, store.reader()));
         shard.set_seal(machine.seal());
         let event_loop = self.event_loop(group).clone();
         let applier = Applier {
@@ -307,14 +307,14 @@ impl Engine {
     pub async fn change_replicas(
         &self,
         group: GroupId,
-        order: ChangeReplicas,
+        change: ChangeReplicas,
     ) -> ChangeReplicasStatus {
         let (reply, stage) = oneshot::channel();
-        self.event_loop(group).complete(Input::ChangeReplicas(group, Box::new(order), reply));
+        self.event_loop(group).complete(Input::ChangeReplicas(group, Box::new(change), reply));
         match stage.await.unwrap_or(ChangeReplicasStatus::Stale) {
             // A later leader may have made the move after all.
             ChangeReplicasStatus::RolledBack
-                if self.confirm_leader(group).await != Some(order.term) =>
+                if self.confirm_leader(group).await != Some(change.term) =>
             {
                 ChangeReplicasStatus::Stale
             }
@@ -344,7 +344,7 @@ impl Engine {
     /// Returns the proposal if the event loop's queue is full or closed.
     pub fn propose(&self, proposal: Proposal) -> Result<(), Box<Proposal>> {
         let combiner = self.event_loop(proposal.group);
-        combiner.offer_proposal(Input::Propose(proposal)).map_err(|refused| match refused {
+        combiner.offer_proposal(Input::Propose(proposal)).map_err(|rejection| match rejection {
             OfferError::Full(Input::Propose(proposal))
             | OfferError::Closed(Input::Propose(proposal)) => Box::new(proposal),
             _ => unreachable!("a refused input comes back as it was offered"),
@@ -384,7 +384,7 @@ impl Engine {
         }
         Some(Box::pin(async move {
             for inbox in full {
-                inbox.room().await;
+                inbox.wait_for_capacity().await;
             }
         }))
     }

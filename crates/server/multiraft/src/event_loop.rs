@@ -173,12 +173,12 @@ impl EventLoop {
                 let _ = done.send(result.unwrap_or(Err(TransferError::NotLeader { hint: None })));
             }
             Input::Campaign(group) => self.with(group, |group| group.raft.election_timeout(now)),
-            Input::ChangeReplicas(id, order, reply) => {
+            Input::ChangeReplicas(id, change, reply) => {
                 self.prepare_to_wake(now, id);
                 self.with(id, |group| {
                     // A quiesced leader does not know which members are reachable.
                     group.raft.wake(now);
-                    let _ = reply.send(order.step(&mut group.raft, &mut group.map_epoch, now));
+                    let _ = reply.send(change.step(&mut group.raft, &mut group.map_epoch, now));
                 });
             }
             Input::Add(group) => self.add(group),
@@ -210,8 +210,8 @@ impl EventLoop {
         let clock = self.clock.unix_millis();
         if envelope.group == Liveness::GROUP {
             let from = envelope.from.node;
-            let answer = self.liveness.lock().step(now, from, &envelope.message, clock);
-            self.out.send.extend(answer.map(|answer| pulse(self.node, from, answer)));
+            let response = self.liveness.lock().step(now, from, &envelope.message, clock);
+            self.out.send.extend(response.map(|response| pulse(self.node, from, response)));
             return;
         }
         let log_max = self.log_max;
@@ -267,8 +267,8 @@ impl EventLoop {
         match self.touch(proposal.group) {
             Some(group) => group.propose(now, clock, proposal),
             None => {
-                let refused = ProposalOutcome::Rejected(ProposalRejection::NoReplica);
-                let _ = proposal.reply.send(refused);
+                let rejection = ProposalOutcome::Rejected(ProposalRejection::NoReplica);
+                let _ = proposal.reply.send(rejection);
             }
         }
     }

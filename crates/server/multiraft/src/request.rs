@@ -63,15 +63,15 @@ pub enum ProposalOutcome {
 /// Sends a proposal's outcome to all its waiters, ignoring those that are gone.
 pub(crate) fn respond_all(
     mut waiters: Vec<oneshot::Sender<ProposalOutcome>>,
-    answer: ProposalOutcome,
+    outcome: ProposalOutcome,
 ) {
     // Avoid a clone in the usual case of one waiter.
     let last = waiters.pop();
     for waiter in waiters {
-        let _ = waiter.send(answer.clone());
+        let _ = waiter.send(outcome.clone());
     }
     if let Some(last) = last {
-        let _ = last.send(answer);
+        let _ = last.send(outcome);
     }
 }
 

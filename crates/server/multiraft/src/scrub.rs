@@ -91,16 +91,16 @@ fn classify_last_run(before: Option<&[u8]>, this_boot: Option<&str>) -> LastRun 
 
 /// Runs the startup scrub of each replica in turn, unthrottled. Returns whether all passed.
 pub fn scrub_before_service(engine: &Engine, shards: &[Arc<Shard>]) -> bool {
-    let mut all_sound = true;
+    let mut all_healthy = true;
     for shard in shards {
         let started = Instant::now();
         let outcome = scrub(engine, shard, |_| {});
         let (took, sound) = (started.elapsed(), outcome.is_ok());
         info!(shard = shard.group.0, ?took, sound, "scrub: completed");
         engine.finish_scrub(shard.group, outcome);
-        all_sound &= sound;
+        all_healthy &= sound;
     }
-    all_sound
+    all_healthy
 }
 
 fn scrub(engine: &Engine, shard: &Shard, pace: impl FnMut(u64)) -> Result<(), ScrubError> {

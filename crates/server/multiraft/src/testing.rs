@@ -107,15 +107,15 @@ impl Outbox for Peers {
         let ends = *self.ends.lock();
         let silent = *self.silent.lock();
         let answered = envelopes.into_iter().filter(|envelope| Some(envelope.group) != silent);
-        let answers = answered.filter_map(|envelope| {
-            let mut answer = agree(envelope, clock)?;
-            if let Message::HeartbeatReply { last, .. } = &mut answer.message {
-                *last = ends.filter(|ends| ends.0 == answer.from.id).map(|ends| ends.1);
+        let responses = answered.filter_map(|envelope| {
+            let mut reply = agree(envelope, clock)?;
+            if let Message::HeartbeatReply { last, .. } = &mut reply.message {
+                *last = ends.filter(|ends| ends.0 == reply.from.id).map(|ends| ends.1);
             }
-            Some(answer)
+            Some(reply)
         });
         if let Some(engine) = self.engine.get().and_then(Weak::upgrade) {
-            engine.deliver(answers.collect());
+            engine.deliver(responses.collect());
         }
     }
 }
@@ -160,7 +160,7 @@ impl Node {
         delta_bytes: u64,
         options: DatabaseOptions,
         backend: LogBackend,
-        (fatal, barrier_max): (FatalHook, Duration),
+        (fatal, sync_timeout): (FatalHook, Duration),
     ) -> Node {
         let dir = tempfile::tempdir().unwrap();
         let sled = Database::open(&dir.path().join("sled"), options).unwrap();
@@ -179,7 +179,7 @@ impl Node {
             snapshots: mpsc::channel(1).0,
             metrics: Arc::new(EngineMetrics::unregistered()),
             fatal,
-            sync_timeout: barrier_max,
+            sync_timeout,
         });
         let engine = engine.unwrap();
         peers.engine.set(Arc::downgrade(&engine)).unwrap();
@@ -223,13 +223,13 @@ impl Node {
         group: GroupId,
         payload: impl Into<bytes::Bytes>,
     ) -> oneshot::Receiver<ProposalOutcome> {
-        let (answer, answered) = oneshot::channel();
+        let (reply, answered) = oneshot::channel();
         self.engine
             .propose(Proposal {
                 group,
                 payload: payload.into(),
                 write: None,
-                reply: answer,
+                reply,
                 cancel: CancelFlag::default(),
             })
             .unwrap();
@@ -308,8 +308,8 @@ pub fn damage(node: &Node, group: GroupId) {
 
 /// Polls until `done`. Panics with `what` after 60 s, ten times what a busy machine needs.
 pub fn wait(what: &str, done: impl Fn() -> bool) {
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_secs(60) {
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(60) {
         if done() {
             return;
         }

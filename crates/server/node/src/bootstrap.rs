@@ -195,12 +195,12 @@ pub async fn form_or_join(
     config: &Config,
     identity: &Arc<Identity>,
     plan: &BootstrapPlan,
-    key: &PeerCredentials,
+    credentials: &PeerCredentials,
     mut report: impl FnMut(&str),
 ) -> Result<(ClusterIdentity, Option<ClusterMap>), BootstrapError> {
-    let mut joiner = join::Joiner::new(config, identity, key);
+    let mut joiner = join::Joiner::new(config, identity, credentials);
     if config.join.is_empty() || identity.formed().is_some() {
-        match run(identity, plan, key, &mut report).await {
+        match run(identity, plan, credentials, &mut report).await {
             Err(BootstrapError::Refused(_)) if joiner.is_expected().await => {}
             formed => return Ok((formed?, None)),
         }
@@ -227,13 +227,17 @@ pub async fn form_or_join(
 
 /// After storage failed to open, waits until the cluster no longer needs this directory. That
 /// requires a majority of every group elsewhere, so if all nodes fail, all keep their data.
-pub async fn wait_until_replaced(config: &Config, identity: &Identity, key: &PeerCredentials) {
-    let mut joiner = join::Joiner::new(config, identity, key);
-    let mut said = String::new();
-    while let Err(why) = joiner.report_failure(identity).await {
-        if why != said {
-            tracing::warn!(why, "storage: not yet set aside");
-            said = why;
+pub async fn wait_until_replaced(
+    config: &Config,
+    identity: &Identity,
+    credentials: &PeerCredentials,
+) {
+    let mut joiner = join::Joiner::new(config, identity, credentials);
+    let mut last_logged = String::new();
+    while let Err(reason) = joiner.report_failure(identity).await {
+        if reason != last_logged {
+            tracing::warn!(why = reason, "storage: not yet set aside");
+            last_logged = reason;
         }
         tokio::time::sleep(FAILED_INTERVAL).await;
     }
@@ -247,10 +251,10 @@ pub async fn wait_until_replaced(config: &Config, identity: &Identity, key: &Pee
 pub async fn run(
     identity: &Arc<Identity>,
     plan: &BootstrapPlan,
-    key: &PeerCredentials,
+    credentials: &PeerCredentials,
     mut report: impl FnMut(&str),
 ) -> Result<ClusterIdentity, BootstrapError> {
-    let mut formation = Bootstrapper::new(Arc::clone(identity), plan.clone(), key.clone());
+    let mut formation = Bootstrapper::new(Arc::clone(identity), plan.clone(), credentials.clone());
     let started = Instant::now();
     let mut reported_at: Option<Instant> = None;
     loop {
@@ -274,8 +278,8 @@ pub async fn run(
                     reported_at.map_or(started + Duration::from_secs(1), |at| at + REPORT_INTERVAL);
                 if Instant::now() >= due {
                     reported_at = Some(Instant::now());
-                    let whom: Vec<String> = waiting.iter().map(ToString::to_string).collect();
-                    report(&format!("waiting to form the cluster: {}", whom.join("; ")));
+                    let nodes: Vec<String> = waiting.iter().map(ToString::to_string).collect();
+                    report(&format!("waiting to form the cluster: {}", nodes.join("; ")));
                 }
             }
         }
@@ -298,25 +302,25 @@ enum RoundResult {
 struct Bootstrapper {
     identity: Arc<Identity>,
     plan: BootstrapPlan,
-    key: PeerCredentials,
+    credentials: PeerCredentials,
     /// The unconfirmed result of the previous round.
     seen: Option<ClusterIdentity>,
 }
 
 impl Bootstrapper {
-    fn new(identity: Arc<Identity>, plan: BootstrapPlan, key: PeerCredentials) -> Self {
-        Self { identity, plan, key, seen: None }
+    fn new(identity: Arc<Identity>, plan: BootstrapPlan, credentials: PeerCredentials) -> Self {
+        Self { identity, plan, credentials, seen: None }
     }
 
     /// Polls every peer once.
     async fn round(&mut self) -> RoundResult {
-        let answers = ask::ask_all(&self.identity, &self.plan, &self.key).await;
-        self.settle(&answers)
+        let responses = ask::ask_all(&self.identity, &self.plan, &self.credentials).await;
+        self.settle(&responses)
     }
 
-    fn settle(&mut self, answers: &BTreeMap<NodeId, PeerState>) -> RoundResult {
+    fn settle(&mut self, responses: &BTreeMap<NodeId, PeerState>) -> RoundResult {
         let seen = self.seen.take();
-        match decide(self.identity.incarnation(), &self.plan, answers) {
+        match decide(self.identity.incarnation(), &self.plan, responses) {
             BootstrapDecision::Form(agreed) if self.plan.initial_cluster.len() == 1 => {
                 RoundResult::Settled(agreed)
             }

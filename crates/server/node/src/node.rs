@@ -143,9 +143,9 @@ impl Node {
         let (cell, auth) = security::open(&config, &identity, &metrics)?;
         let health = Health::new(cell.clone());
         let controller = ControllerService::default();
-        let answers =
+        let ask_handler =
             Arc::new(BootstrapResponder::new(identity.clone(), &plan, controller.clone()));
-        let peer_service = PeerService::new(answers, credentials.clone());
+        let peer_service = PeerService::new(ask_handler, credentials.clone());
         let bodies = Arc::new(BodyBudget::new(config.memory.bodies, &metrics.listener()));
         let node = Node {
             config,
@@ -201,16 +201,16 @@ impl Node {
             let status = tonic_health::ServingStatus::NotServing;
             reporter.set_service_status(name, status).await;
         }
-        let calls = Middleware::new(self.cell.clone(), self.metrics.service.clone());
+        let middleware = Middleware::new(self.cell.clone(), self.metrics.service.clone());
         let cluster = ClusterService::new(
-            calls.clone(),
+            middleware.clone(),
             config.clone(),
             self.health.clone(),
             self.controller.admin_handler(),
         );
         let services = Services {
-            kv: KvService::new(calls.clone()),
-            auth: AuthService::new(calls, self.auth.clone(), self.has_secret),
+            kv: KvService::new(middleware.clone()),
+            auth: AuthService::new(middleware, self.auth.clone(), self.has_secret),
             records: self.auth.clone(),
             cluster,
             peer: self.peer_service.clone(),
@@ -240,10 +240,10 @@ impl Node {
         tokio::spawn(self.health.clone().report(reporter));
         let (config, metrics) = (config.clone(), self.metrics.listener());
         let stop = self.stop.clone();
-        let (guard, health) = (self.cell.guard.clone(), self.health.clone());
+        let (authorizer, health) = (self.cell.authorizer.clone(), self.health.clone());
         tokio::spawn(security::watch(
             self.tls.clone(),
-            guard,
+            authorizer,
             health,
             self.metrics.clone(),
             hangup,
@@ -266,16 +266,16 @@ impl Node {
     /// Bootstraps or joins the cluster, opens storage and starts all components. Returns `None` if
     /// storage failed to open and the node stays up to report that.
     async fn start(&self, plan: &BootstrapPlan) -> Result<Option<RunningNode>, Fatal> {
-        let life = self.cell.lifecycle.clone();
+        let lifecycle = self.cell.lifecycle.clone();
         let report = |message: &str| {
-            life.enter(NodePhase::Forming, message);
+            lifecycle.enter(NodePhase::Forming, message);
             info!("cluster: {message}");
         };
         let key = &self.credentials;
         let (formed, map) =
             bootstrap::form_or_join(&self.config, &self.identity, plan, key, report).await?;
         if map.is_some() {
-            self.cell.guard.await_state();
+            self.cell.authorizer.await_state();
         }
         info!(cluster = %formed.cluster_id, name = formed.cluster_name, "cluster: member");
         self.cell.lifecycle.enter(NodePhase::Starting, "opening the storage");
@@ -289,9 +289,9 @@ impl Node {
         let storage = match opened {
             Ok(storage) => NodeStorage { map: map.or(storage.map), ..storage },
             Err(OpenFailure::Exit(fatal)) => return Err(fatal),
-            Err(OpenFailure::StayUp(why)) => {
-                error!(why, "storage: not opened; the node stays up without serving");
-                self.cell.lifecycle.enter(NodePhase::StorageFailed, why);
+            Err(OpenFailure::StayUp(reason)) => {
+                error!(why = reason, "storage: not opened; the node stays up without serving");
+                self.cell.lifecycle.enter(NodePhase::StorageFailed, reason);
                 return Ok(None);
             }
         };
@@ -323,7 +323,7 @@ impl Node {
     ) -> Result<RunningNode, Fatal> {
         let config = &self.config;
         let NodeStorage { sled, budget, records, log, recovered, stores, .. } = storage;
-        let NodeStorage { damaged, map, memories, promised, last_run, .. } = storage;
+        let NodeStorage { damaged, map, watermarks, promised, last_run, .. } = storage;
         let members = |map: &ClusterMap| map.nodes.iter().filter(|node| !node.is_gone()).count();
         let nodes = map.as_ref().map_or(formed.members.len(), members);
         let map_cell = MapCell::default();
@@ -369,7 +369,7 @@ impl Node {
                 config.move_rate.0,
                 config.move_rate_busy.0,
             )),
-            life: self.cell.lifecycle.clone(),
+            lifecycle: self.cell.lifecycle.clone(),
         });
         let targets = match map_cell.get() {
             Some(map) => peer_targets(map.proto()),
@@ -379,7 +379,7 @@ impl Node {
             cluster_version: map_cell.get().map_or(0, |map| map.cluster_version()),
             ..peers::transport_config(config, nodes)
         };
-        let recollection = peer_watermarks::with_store(memories, records.clone());
+        let stored_watermarks = peer_watermarks::with_store(watermarks, records.clone());
         let local = LocalNode {
             node: self.identity.node_id(),
             incarnation: self.identity.incarnation(),
@@ -391,16 +391,16 @@ impl Node {
         };
         let transport = {
             let _entered = self.peers.enter();
-            Transport::start(transport_config, local, &targets, recollection, inbound.clone())
+            Transport::start(transport_config, local, &targets, stored_watermarks, inbound.clone())
         };
         let transport = transport.map_err(Fatal::Bug)?;
         outgoing.attach(transport.clone());
         self.peer_service.attach(&transport);
         self.health.set_peers(Box::new(PeerStatusSource(transport.clone())));
-        let shared = self.shared(&inbound, &map_cell, &budget, &formed, transport.clone());
-        self.cell.set(shared.clone());
+        let node_ctx = self.build_context(&inbound, &map_cell, &budget, &formed, transport.clone());
+        self.cell.set(node_ctx.clone());
         let waiting = replicas::open_replicas(
-            &shared,
+            &node_ctx,
             &sled,
             (self.identity.joined_epoch() == 0).then_some(&formed),
             stores,
@@ -419,15 +419,15 @@ impl Node {
         tokio::spawn(scrub::run(engine.clone(), last_run));
         let metrics = self.metrics.clone();
         tokio::spawn(send_snapshots(
-            shared.clone(),
+            node_ctx.clone(),
             transport.clone(),
             retain_bytes,
             metrics,
             snapshot_requests,
         ));
-        let reconciler = replicas::reconciler(&shared, &sled, &formed);
+        let reconciler = replicas::reconciler(&node_ctx, &sled, &formed);
         let updater = MapUpdater {
-            shared: shared.clone(),
+            node_ctx: node_ctx.clone(),
             identity: self.identity.clone(),
             formed,
             transport: transport.clone(),
@@ -439,25 +439,25 @@ impl Node {
         tokio::spawn(updater.run(reconciler));
         let (incarnation, key) = (self.identity.incarnation(), self.credentials.clone());
         let ctx =
-            Arc::new(ControllerContext::new(shared.clone(), transport.clone(), incarnation, key));
+            Arc::new(ControllerContext::new(node_ctx.clone(), transport.clone(), incarnation, key));
         self.controller.attach(&ctx);
         tokio::spawn(MapFetcher { ctx: ctx.clone(), map_source: inbound.map_source.clone() }.run());
         tokio::spawn(consistency_checker::run(ctx.clone()));
         tokio::spawn(scheduler::run(ctx));
-        tokio::spawn(leadership::run(shared.clone(), peers));
+        tokio::spawn(leadership::run(node_ctx.clone(), peers));
         let (metrics, service) = (self.metrics.clone(), self.peer_service.clone());
-        tokio::spawn(gauges::run(shared.clone(), metrics, transport.clone(), service));
+        tokio::spawn(gauges::run(node_ctx.clone(), metrics, transport.clone(), service));
         let database = sled.clone();
-        tokio::spawn(disk::run(shared.clone(), self.metrics.clone(), self.health.clone(), sled));
-        tokio::spawn(self.auth.clone().run(shared.clone()));
-        if let Some(audit) = self.cell.guard.audit() {
-            tokio::spawn(anchor::run(shared.clone(), audit.clone()));
+        tokio::spawn(disk::run(node_ctx.clone(), self.metrics.clone(), self.health.clone(), sled));
+        tokio::spawn(self.auth.clone().run(node_ctx.clone()));
+        if let Some(audit) = self.cell.authorizer.audit() {
+            tokio::spawn(anchor::run(node_ctx.clone(), audit.clone()));
         }
-        tokio::spawn(readiness::become_ready(shared.clone(), self.cell.guard.clone()));
-        Ok(RunningNode { shared, transport, records, database })
+        tokio::spawn(readiness::become_ready(node_ctx.clone(), self.cell.authorizer.clone()));
+        Ok(RunningNode { node_ctx, transport, records, database })
     }
 
-    fn shared(
+    fn build_context(
         &self,
         inbound: &EngineInbound,
         map: &MapCell,
@@ -500,18 +500,18 @@ impl Node {
     /// Drains the node: stops reporting ready, transfers leaderships, rejects new requests,
     /// finishes those in flight and checkpoints all replicas.
     async fn drain(&self, serving: RunningNode, clients: JoinHandle<()>) -> Result<(), Fatal> {
-        let RunningNode { shared, transport, records, database } = serving;
-        shared.lifecycle.enter(NodePhase::Draining, "the node is going down");
+        let RunningNode { node_ctx, transport, records, database } = serving;
+        node_ctx.lifecycle.enter(NodePhase::Draining, "the node is going down");
         // Keep accepting and forwarding requests while leaderships move, so that none fails.
-        leadership::drain_leaders(&shared, &transport).await;
-        shared.lifecycle.start_rejecting();
+        leadership::drain_leaders(&node_ctx, &transport).await;
+        node_ctx.lifecycle.start_rejecting();
         let started = Instant::now();
-        while shared.lifecycle.in_flight() > 0 && started.elapsed() < FINISH_TIMEOUT {
+        while node_ctx.lifecycle.in_flight() > 0 && started.elapsed() < FINISH_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         leadership::wait_for_draining_peers(&transport, started + FINISH_TIMEOUT).await;
         self.stop.cancel();
-        let engine = shared.engine.clone();
+        let engine = node_ctx.engine.clone();
         // Stop the engine late, because a quorum may need a local replica. Use a dedicated thread,
         // because the whole blocking pool may be waiting for the disk.
         let (end, ended) = oneshot::channel();
@@ -534,7 +534,7 @@ impl Node {
         if timeout(CLOSE_TIMEOUT, clients).await.is_err() {
             info!("node: some clients did not close their connections");
         }
-        if let Some(audit) = self.cell.guard.audit()
+        if let Some(audit) = self.cell.authorizer.audit()
             && timeout(CLOSE_TIMEOUT, audit.flushed()).await.is_err()
         {
             warn!("audit log: its last lines were not written");
@@ -551,7 +551,7 @@ impl Node {
 
 /// The components needed to shut down a running node.
 struct RunningNode {
-    shared: Arc<NodeContext>,
+    node_ctx: Arc<NodeContext>,
     transport: Transport,
     records: Arc<NodeRecords>,
     database: Database,

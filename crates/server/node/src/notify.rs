@@ -49,8 +49,8 @@ impl ServiceManager {
             [b'/', ..] => SocketAddr::from_pathname(std::ffi::OsStr::from_bytes(name))?,
             [b'@', name @ ..] => abstract_socket_address(name)?,
             _ => {
-                let why = "expected an absolute path, or @ and a name";
-                return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+                let reason = "expected an absolute path, or @ and a name";
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
             }
         };
         let socket = UnixDatagram::unbound()?;
@@ -67,18 +67,18 @@ impl ServiceManager {
     }
 
     /// Reports each status change until the node drains. Failed sends are retried.
-    pub(crate) async fn report(self: Arc<Self>, life: Arc<Lifecycle>) {
+    pub(crate) async fn report(self: Arc<Self>, lifecycle: Arc<Lifecycle>) {
         let mut reported = Reported::default();
         let mut is_failing = false;
         let mut interval = tokio::time::interval(POLL_INTERVAL);
         loop {
             interval.tick().await;
-            let phase = life.phase();
+            let phase = lifecycle.phase();
             if phase == NodePhase::Draining {
                 return;
             }
             let mut next = reported.clone();
-            let Some(update) = next.update(phase, &life.detail()) else { continue };
+            let Some(update) = next.update(phase, &lifecycle.detail()) else { continue };
             match self.send(&update) {
                 Ok(()) => (reported, is_failing) = (next, false),
                 Err(_) if is_failing => {}
@@ -159,10 +159,10 @@ mod tests {
     async fn readiness_is_sent_again_until_it_is_delivered() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("notify");
-        let life = Arc::new(Lifecycle::default());
-        life.enter(NodePhase::Ready, "");
+        let lifecycle = Arc::new(Lifecycle::default());
+        lifecycle.enter(NodePhase::Ready, "");
         tokio::spawn(
-            Arc::new(ServiceManager::at(path.as_os_str().as_bytes()).unwrap()).report(life),
+            Arc::new(ServiceManager::at(path.as_os_str().as_bytes()).unwrap()).report(lifecycle),
         );
         tokio::time::sleep(3 * POLL_INTERVAL).await;
         let socket = UnixDatagram::bind(&path).unwrap();

@@ -21,7 +21,7 @@ use tracing::error;
 /// # Errors
 /// Creating the meta replica failed.
 pub(crate) fn open_replicas(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     sled: &Database,
     bootstrapped: Option<&ClusterIdentity>,
     stores: Vec<ShardStore>,
@@ -35,7 +35,7 @@ pub(crate) fn open_replicas(
     for store in stores {
         let (group, replica) = (store.header().group, store.header().replica);
         has_meta |= group == META;
-        match shared.engine.add(store, recovered.remove(&(group, replica)), scrub_first) {
+        match node_ctx.engine.add(store, recovered.remove(&(group, replica)), scrub_first) {
             Ok(shard) if scrub_first => waiting.push(shard),
             Ok(_) => {}
             Err(error) => {
@@ -51,21 +51,21 @@ pub(crate) fn open_replicas(
         }
     }
     has_meta |= damaged.contains(&META);
-    let map = shared.map.get();
+    let map = node_ctx.map.get();
     let with_id = |group: GroupId| {
         let mut all = map.iter().flat_map(|map| map.proto().replicas_of(group.0));
-        let mine = all.find(|replica| replica.node_id == shared.node.0 && !replica.is_lost());
+        let local = all.find(|replica| replica.node_id == node_ctx.node.0 && !replica.is_lost());
         // A replica missing from the map gets id 0, which counts as tombstoned.
-        (group, ReplicaId(mine.map_or(0, |replica| replica.replica_id)))
+        (group, ReplicaId(local.map_or(0, |replica| replica.replica_id)))
     };
-    *shared.damaged.lock() = damaged.into_iter().map(with_id).collect();
+    *node_ctx.damaged.lock() = damaged.into_iter().map(with_id).collect();
     let initial_members =
         bootstrapped.iter().flat_map(|formed| formed.members.keys()).map(|node| node.0);
     let replicas = voters_of(&meta_replicas(initial_members));
-    let wanted = replica_init(META, &replicas, shared.node, ShardSpan::ALL, 1);
+    let wanted = replica_init(META, &replicas, node_ctx.node, ShardSpan::ALL, 1);
     // A stored map shows that this is not the first start, so the meta group is not recreated.
-    if let (false, None, Some(meta)) = (has_meta, shared.map.get(), wanted) {
-        create_replicas(sled, &shared.budget, &shared.engine, shared.node, vec![meta])
+    if let (false, None, Some(meta)) = (has_meta, node_ctx.map.get(), wanted) {
+        create_replicas(sled, &node_ctx.budget, &node_ctx.engine, node_ctx.node, vec![meta])
             .map_err(|error| Fatal::from(&error))?;
     }
     Ok(waiting)
@@ -73,12 +73,12 @@ pub(crate) fn open_replicas(
 
 /// Returns the reconciler that creates and deletes replicas after startup.
 pub(crate) fn reconciler(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     sled: &Database,
     formed: &ClusterIdentity,
 ) -> ReplicaReconciler {
     let replicas = formed.members.len().min(formed.replicas as usize);
     let of_meta = meta_replicas(formed.members.keys().map(|node| node.0)).len();
     let next_replica_id = of_meta + replicas * formed.shards as usize + 1;
-    ReplicaReconciler::new(shared.clone(), sled.clone(), replicas, next_replica_id as u64)
+    ReplicaReconciler::new(node_ctx.clone(), sled.clone(), replicas, next_replica_id as u64)
 }

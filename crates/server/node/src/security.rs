@@ -201,19 +201,19 @@ pub fn open(
 /// Reloads the files and updates the status warnings, periodically and on SIGHUP.
 pub async fn watch(
     tls: NodeTls,
-    guard: Arc<Authorizer>,
+    authorizer: Arc<Authorizer>,
     health: Health,
     metrics: Arc<Metrics>,
     mut hangup: Signal,
 ) {
     let reload = Arc::new(move || {
         let mut warnings = tls.reload(&metrics, SystemTime::now());
-        match guard.reload_jwks() {
+        match authorizer.reload_jwks() {
             Ok(true) => info!("keys of JWTs: read again"),
             Ok(false) => {}
             Err(why) => _ = warnings.insert(format!("keeps its old JWT keys: {why}")),
         }
-        if !guard.is_confirmed() && health.check_ready().is_ok() {
+        if !authorizer.is_confirmed() && health.check_ready().is_ok() {
             warnings.insert("serves no client: the meta group does not confirm its users".into());
         }
         let before = health.warnings();

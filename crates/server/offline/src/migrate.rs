@@ -28,6 +28,6 @@ pub fn migrate_log(path: &Path, to: LogStore) -> Result<Option<Migrated>, Fatal>
 pub(crate) fn fatal(error: StorageError) -> Fatal {
     match error.into() {
         OpenFailure::Exit(fatal) => fatal,
-        OpenFailure::StayUp(why) => Fatal::Storage(why),
+        OpenFailure::StayUp(reason) => Fatal::Storage(reason),
     }
 }

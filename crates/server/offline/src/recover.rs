@@ -75,8 +75,8 @@ impl Recovery {
     pub fn plan(directories: &[PathBuf], copy_dir: Option<&Path>) -> Result<Self, Fatal> {
         let (mut survivors, mut map) = (BTreeMap::new(), ClusterMap::default());
         for path in directories {
-            let (survivor, its) = read(path, copy_dir)?;
-            map = std::cmp::max_by_key(map, its, |map| map.epoch);
+            let (survivor, survivor_map) = read(path, copy_dir)?;
+            map = std::cmp::max_by_key(map, survivor_map, |map| map.epoch);
             let id = survivor.report.node_id;
             if survivors.insert(id, survivor).is_some() {
                 return Err(Fatal::Usage(format!("node {id} is given twice (--data-dir)")));
@@ -131,17 +131,17 @@ fn auth_to_keep(copies: impl Iterator<Item = AuthState>) -> Option<AuthState> {
 /// parent did. Returns the parents, which may lack writes that their children accepted.
 fn end_reshardings(survivors: &BTreeMap<u64, Survivor>, map: &mut ClusterMap) -> Vec<u64> {
     let mut parents = Vec::new();
-    for one in map.reshardings.clone() {
+    for resharding in map.reshardings.clone() {
         let saved =
             |ids: &[u64]| ids.iter().filter_map(|id| best_replica(survivors, map, *id)).count();
-        let children = saved(&one.children);
-        let keeps_children =
-            children == one.children.len() || children > 0 && saved(&one.parents) == 0;
-        if keeps_children != one.has_switched() {
-            resharding::swap_standby(map, one.id());
+        let children = saved(&resharding.children);
+        let keeps_children = children == resharding.children.len()
+            || children > 0 && saved(&resharding.parents) == 0;
+        if keeps_children != resharding.has_switched() {
+            resharding::swap_standby(map, resharding.id());
         }
-        resharding::end(map, one.id(), "the cluster is recovered");
-        parents.extend(one.parents.iter().filter(|_| one.has_begun()));
+        resharding::end(map, resharding.id(), "the cluster is recovered");
+        parents.extend(resharding.parents.iter().filter(|_| resharding.has_begun()));
     }
     parents
 }
@@ -154,8 +154,8 @@ fn read(path: &Path, copy_dir: Option<&Path>) -> Result<(Survivor, ClusterMap), 
     let (report, map) = (found.report.clone(), found.map.take());
     drop(found);
     place.remove();
-    let of_node = report.problems.iter().find(|it| it.shard.is_none() && it.what != LOST_TAIL);
-    match (map, of_node.map(|problem| problem.what.as_str())) {
+    let node_problem = report.problems.iter().find(|it| it.shard.is_none() && it.what != LOST_TAIL);
+    match (map, node_problem.map(|problem| problem.what.as_str())) {
         (Some(map), None) => Ok((Survivor { path: path.to_owned(), report, tips }, map)),
         (_, what) => {
             let (path, what) = (path.display(), what.unwrap_or("it has no cluster map"));
@@ -173,7 +173,7 @@ fn best_replica(
         Some((*node, survivor.report.groups.iter().find(|group| group.shard == shard)?))
     });
     let commit = groups.clone().filter_map(|(_, group)| group.commit).max().unwrap_or(0);
-    let sound: BTreeMap<ReplicaId, (u64, &LogTip)> = groups
+    let healthy: BTreeMap<ReplicaId, (u64, &LogTip)> = groups
         .filter(|(_, group)| group.health == Health::Ok)
         .filter_map(|(node, group)| {
             Some((ReplicaId(group.replica_id?), (node, survivors[&node].tips.get(&shard)?)))
@@ -181,14 +181,14 @@ fn best_replica(
         .collect();
     // As in an election (Raft paper §5.4.1).
     let (&replica, &(node, tip)) =
-        sound.iter().max_by_key(|(_, (.., tip))| (tip.last.term, tip.last.index))?;
+        healthy.iter().max_by_key(|(_, (.., tip))| (tip.last.term, tip.last.index))?;
     // A survivor that has lost writes is a usable source, but may have acknowledged more.
-    let remembers = |id: &ReplicaId| {
-        let problems = sound.get(id).map(|(node, _)| &survivors[node].report.problems);
+    let is_intact = |id: &ReplicaId| {
+        let problems = healthy.get(id).map(|(node, _)| &survivors[node].report.problems);
         problems.is_some_and(|all| all.iter().all(|it| it.what != LOST_TAIL))
     };
     let left = |voters: &BTreeSet<ReplicaId>| {
-        (voters.iter().filter(|id| remembers(id)).count(), voters.len())
+        (voters.iter().filter(|id| is_intact(id)).count(), voters.len())
     };
     let (voters, outgoing) = (left(tip.members.incoming()), left(tip.members.outgoing()));
     // A sole voter created by an earlier, possibly interrupted recovery may still lack writes.

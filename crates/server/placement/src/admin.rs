@@ -383,13 +383,13 @@ fn shard_name(map: &ClusterMap, shard: u64) -> AdminResult {
 
 fn cancel_move(map: &mut ClusterMap, reports: &NodeReports, shard: u64) -> AdminResult {
     let name = shard_name(map, shard)?;
-    if let Some(one) = map.resharding_of(shard).cloned() {
-        return shards::cancel_resharding(map, reports, &one);
+    if let Some(it) = map.resharding_of(shard).cloned() {
+        return shards::cancel_resharding(map, reports, &it);
     }
     if map.move_of(shard).is_none() {
         return Ok(format!("{name} has no move"));
     }
-    cancel(map, |one, _| one.shard == shard);
+    cancel(map, |it, _| it.shard == shard);
     // Otherwise the same move would be planned again immediately.
     map.policy.get_or_insert_default().balancing = false;
     Ok(format!("the move of {name} is cancelled; it is planned again if its cause persists"))

@@ -171,7 +171,7 @@ pub fn mark_node_lost(map: &mut ClusterMap, id: u64, state: MapNodeState) {
 fn end_decommissions(map: &mut ClusterMap, reports: &NodeReports) {
     let leaving = map.nodes.iter().filter(|node| node.state() == MapNodeState::Leaving);
     for id in leaving.map(|node| node.id).collect::<Vec<_>>() {
-        let is_empty = reports.by_node.get(&id).is_none_or(|answer| answer.replicas.is_empty());
+        let is_empty = reports.by_node.get(&id).is_none_or(|report| report.replicas.is_empty());
         if is_empty && groups_on(map, id).is_empty() {
             mark_node_lost(map, id, MapNodeState::Removed);
             map.note(format!("n{id} is decommissioned"));

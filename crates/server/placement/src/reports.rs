@@ -26,15 +26,15 @@ impl NodeReports {
     /// Returns a replica's report, if its node sent one.
     #[must_use]
     pub fn replica(&self, group: u64, replica: &MapReplica) -> Option<&HeldReplica> {
-        let held = &self.by_node.get(&replica.node_id)?.replicas;
-        let at = held.binary_search_by_key(&group, |held| held.shard).ok()?;
-        Some(&held[at]).filter(|held| held.replica_id == replica.replica_id)
+        let reported = &self.by_node.get(&replica.node_id)?.replicas;
+        let at = reported.binary_search_by_key(&group, |reported| reported.shard).ok()?;
+        Some(&reported[at]).filter(|reported| reported.replica_id == replica.replica_id)
     }
 
     /// Returns whether a replica is reported, and is neither lost nor damaged.
     #[must_use]
     pub fn is_healthy(&self, group: u64, replica: &MapReplica) -> bool {
-        !replica.is_lost() && self.replica(group, replica).is_some_and(|held| !held.damaged)
+        !replica.is_lost() && self.replica(group, replica).is_some_and(|reported| !reported.damaged)
     }
 
     /// Returns whether a replica is healthy but has applied nothing, so it cannot seed a repair.

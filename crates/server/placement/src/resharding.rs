@@ -80,12 +80,12 @@ pub(crate) fn copy_blocker(
     replicas(map, parents).filter(|(_, it)| it.is_voter() || it.is_lost()).find_map(
         |(shard, replica)| {
             let node = replica.node_id;
-            let Some(held) =
+            let Some(reported) =
                 reports.replica(shard, replica).filter(|_| reports.is_healthy(shard, replica))
             else {
                 return Some(format!("n{node} does not report a healthy replica of shard {shard}"));
             };
-            let left = bytes.saturating_sub(held.copied_bytes);
+            let left = bytes.saturating_sub(reported.copied_bytes);
             (reports.by_node[&node].free_bytes <= left)
                 .then(|| format!("n{node} has no space for a copy of {left} bytes"))
         },
@@ -113,8 +113,9 @@ pub fn is_sealed(map: &ClusterMap, reports: &NodeReports, op: &MapResharding) ->
 #[must_use]
 pub fn to_seal(map: &ClusterMap, reports: &NodeReports) -> Vec<u64> {
     let is_due = |op: &&MapResharding| {
-        let is_copied =
-            |(id, it)| reports.replica(id, it).is_some_and(|held| held.copied_for == op.id());
+        let is_copied = |(id, it)| {
+            reports.replica(id, it).is_some_and(|reported| reported.copied_for == op.id())
+        };
         // Do not leave one parent sealed while the other holds an election.
         let are_led = op.parents.iter().all(|id| reports.leader(map, *id).is_some());
         op.has_begun()
@@ -129,7 +130,7 @@ pub fn to_seal(map: &ClusterMap, reports: &NodeReports) -> Vec<u64> {
 /// timeout, because it blocks repairs of its shards.
 #[must_use]
 pub fn stall_reason(map: &ClusterMap, reports: &NodeReports, op: &MapResharding) -> Option<String> {
-    let is_damaged = |(id, it)| reports.replica(id, it).is_some_and(|held| held.damaged);
+    let is_damaged = |(id, it)| reports.replica(id, it).is_some_and(|reported| reported.damaged);
     if replicas(map, &op.children).any(is_damaged) {
         return Some("a new replica is damaged".to_owned());
     }

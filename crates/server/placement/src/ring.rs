@@ -100,20 +100,20 @@ fn move_one_leadership(all: &mut BTreeMap<u64, Vec<u64>>, load: &mut RingLoad) -
     // Breadth first search: for each node reached, the node and the shard it was reached by.
     let mut reached: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
     let mut queue = VecDeque::from([over]);
-    while let Some(giver) = queue.pop_front() {
-        for (&shard, on) in all.iter().filter(|(_, on)| on[0] == giver) {
-            for &taker in &on[1..] {
-                if taker == over || reached.contains_key(&taker) {
+    while let Some(source) = queue.pop_front() {
+        for (&shard, on) in all.iter().filter(|(_, on)| on[0] == source) {
+            for &target in &on[1..] {
+                if target == over || reached.contains_key(&target) {
                     continue;
                 }
-                reached.insert(taker, (giver, shard));
-                if !load.may_lead(taker) {
-                    queue.push_back(taker);
+                reached.insert(target, (source, shard));
+                if !load.may_lead(target) {
+                    queue.push_back(target);
                     continue;
                 }
                 *load.leaders.entry(over).or_default() -= 1;
-                *load.leaders.entry(taker).or_default() += 1;
-                let mut at = taker;
+                *load.leaders.entry(target).or_default() += 1;
+                let mut at = target;
                 while let Some(&(from, shard)) = reached.get(&at) {
                     if let Some(on) = all.get_mut(&shard) {
                         on.sort_by_key(|node| *node != at);

@@ -46,8 +46,8 @@ pub(crate) fn schedule_within(
     let (mut steps, mut blocked) = builder.steps(moves_per_node);
     steps.retain(|step| match builder.check(step) {
         Ok(()) => true,
-        Err(why) => {
-            blocked.push((step.shard, why));
+        Err(reason) => {
+            blocked.push((step.shard, reason));
             false
         }
     });
@@ -57,17 +57,18 @@ pub(crate) fn schedule_within(
 }
 
 fn node_model(node: &MapNode, reports: &NodeReports, zones: &[String]) -> NodeModel {
-    let answer = reports.by_node.get(&node.id).filter(|_| !node.is_gone());
+    let report = reports.by_node.get(&node.id).filter(|_| !node.is_gone());
     let leaves = node.state() == MapNodeState::Leaving || !is_in(node, zones);
-    let state = match answer {
+    let state = match report {
         Some(_) if leaves => Liveness::Draining,
         Some(_) => Liveness::Live,
         None if leaves || node.state() == MapNodeState::Removed => Liveness::Lost,
         None if reports.lost.contains(&node.id) => Liveness::Lost,
         None => Liveness::Unreachable,
     };
-    let held: u64 = answer.iter().flat_map(|it| &it.replicas).map(|held| held.bytes).sum();
-    let capacity = answer.map_or(0, |answer| answer.free_bytes + held);
+    let reported: u64 =
+        report.iter().flat_map(|it| &it.replicas).map(|reported| reported.bytes).sum();
+    let capacity = report.map_or(0, |report| report.free_bytes + reported);
     NodeModel { id: node.id, zone: node.labels.get("zone").cloned(), state, capacity }
 }
 
@@ -140,7 +141,7 @@ impl ScheduleBuilder<'_> {
             }));
             blocked.extend(plan.blocked);
         }
-        let without_space = blocked.iter().filter(|(_, why)| *why == BlockedReason::NoSpace);
+        let without_space = blocked.iter().filter(|(_, reason)| *reason == BlockedReason::NoSpace);
         steps.extend(without_space.filter_map(|(group, _)| self.without_removed(*group)));
         self.pin_leaders(&mut steps);
         (steps, blocked)
@@ -151,7 +152,8 @@ impl ScheduleBuilder<'_> {
     fn rebuild(&self, shard: u64) -> Option<PlanStep> {
         self.groups[&shard].iter().find_map(|replica| {
             let node = replica.node_id;
-            let is_damaged = self.reports.replica(shard, replica).is_some_and(|held| held.damaged);
+            let is_damaged =
+                self.reports.replica(shard, replica).is_some_and(|reported| reported.damaged);
             if replica.is_lost() && self.serves(node) {
                 Some(PlanStep {
                     shard,
@@ -187,7 +189,7 @@ impl ScheduleBuilder<'_> {
     /// Moves preferred leaders into the leader zones, each to the node that leads the fewest
     /// groups.
     fn pin_leaders(&self, steps: &mut Vec<PlanStep>) {
-        let moving = self.map.moves.iter().map(|one| one.shard);
+        let moving = self.map.moves.iter().map(|it| it.shard);
         let busy: BTreeSet<u64> = steps.iter().map(|step| step.shard).chain(moving).collect();
         let mut led: BTreeMap<u64, usize> = BTreeMap::new();
         self.groups.values().for_each(|of| *led.entry(of[0].node_id).or_default() += 1);

@@ -117,12 +117,11 @@ fn panic_message(info: &PanicHookInfo<'_>) -> String {
     let name = thread.name().unwrap_or("unnamed");
     let location = info.location().map_or_else(String::new, |location| format!(" at {location}"));
     let backtrace = std::backtrace::Backtrace::capture();
-    let mut sentence =
-        format!("thread {name} panicked{location}: {}", payload_text(info.payload()));
+    let mut message = format!("thread {name} panicked{location}: {}", payload_text(info.payload()));
     if backtrace.status() == std::backtrace::BacktraceStatus::Captured {
-        sentence.push_str(&format!("\n{backtrace}"));
+        message.push_str(&format!("\n{backtrace}"));
     }
-    sentence
+    message
 }
 
 #[cfg(test)]

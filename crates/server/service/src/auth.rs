@@ -58,44 +58,44 @@ impl AuthService {
     /// Commits an edit and propagates it to every node.
     async fn publish<T>(
         &self,
-        shared: &Arc<NodeContext>,
+        node_ctx: &Arc<NodeContext>,
         context: &RequestContext,
         edit: impl FnMut(&mut AuthState) -> Result<T, Failure>,
     ) -> Result<(AuthReport, T), Failure> {
-        let (revision, result) = commit(shared, context, edit).await?;
-        let silent_node_ids = self.cache.propagate(shared, context, revision).await;
+        let (revision, result) = commit(node_ctx, context, edit).await?;
+        let silent_node_ids = self.cache.propagate(node_ctx, context, revision).await;
         Ok((AuthReport { revision, silent_node_ids }, result))
     }
 
     async fn change(
         &self,
-        shared: &Arc<NodeContext>,
+        node_ctx: &Arc<NodeContext>,
         context: &RequestContext,
         change: Option<Change>,
     ) -> Result<wire::ChangeAuthResponse, Failure> {
         let unknown = || Failure::of(Reason::BadRequest, "the change is missing or unknown");
-        let (change, guard) = (change.ok_or_else(unknown)?, self.middleware.guard());
+        let (change, authorizer) = (change.ok_or_else(unknown)?, self.middleware.guard());
         let password = match &change {
             Change::AddUser(wire::AddUser { password, .. })
             | Change::SetPassword(wire::SetPassword { password, .. })
                 if !password.is_empty() =>
             {
-                Some(guard.hash_password(password).await?)
+                Some(authorizer.hash_password(password).await?)
             }
-            Change::Enable(true) => return self.enable(shared, context).await,
+            Change::Enable(true) => return self.enable(node_ctx, context).await,
             _ => None,
         };
         let apply = |state: &mut AuthState| {
             self.check(state, context, Right::Security, &())?;
             change::apply(state, &change, password.clone(), SystemTime::now())
         };
-        let (report, token) = self.publish(shared, context, apply).await?;
+        let (report, token) = self.publish(node_ctx, context, apply).await?;
         Ok(wire::ChangeAuthResponse { report: Some(report), token })
     }
 
     async fn enable(
         &self,
-        shared: &Arc<NodeContext>,
+        node_ctx: &Arc<NodeContext>,
         context: &RequestContext,
     ) -> Result<wire::ChangeAuthResponse, Failure> {
         let refused = |message: String| Failure::of(Reason::ChangeRefused, message);
@@ -119,7 +119,7 @@ impl AuthService {
             change::apply(state, &Change::Enable(true), None, SystemTime::now())?;
             Ok(state.enabled_at)
         };
-        let (prepared, began_at) = self.publish(shared, context, begin).await?;
+        let (prepared, began_at) = self.publish(node_ctx, context, begin).await?;
         let silent = &prepared.silent_node_ids;
         let finish = |state: &mut AuthState| {
             if state.mode() == AuthMode::Enabling && state.enabled_at == began_at {
@@ -128,7 +128,7 @@ impl AuthService {
             }
             Ok(state.mode())
         };
-        match self.publish(shared, context, finish).await? {
+        match self.publish(node_ctx, context, finish).await? {
             (report, AuthMode::Enabled) => {
                 Ok(wire::ChangeAuthResponse { report: Some(report), token: String::new() })
             }
@@ -144,11 +144,11 @@ impl AuthService {
 
 /// Commits an edit of the latest state and returns the new revision. `edit` is rerun on a conflict.
 pub(crate) async fn commit<T>(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     mut edit: impl FnMut(&mut AuthState) -> Result<T, Failure>,
 ) -> Result<(u64, T), Failure> {
-    let version = shared.map()?.cluster_version();
+    let version = node_ctx.map()?.cluster_version();
     if version < AUTH_LEVEL {
         let message = format!(
             "the cluster has version {version}, and users need {AUTH_LEVEL}; upgrade every node"
@@ -156,10 +156,10 @@ pub(crate) async fn commit<T>(
         return Err(Failure::of(Reason::ChangeRefused, message));
     }
     loop {
-        let (old, mut state) = records::read::<AuthState>(shared, context, AUTH_KEY, 0).await?;
+        let (old, mut state) = records::read::<AuthState>(node_ctx, context, AUTH_KEY, 0).await?;
         let result = edit(&mut state)?;
         change::finalize(&mut state, SystemTime::now())?;
-        if records::swap(shared, context, AUTH_KEY, old, state.encode_to_vec().into()).await? {
+        if records::swap(node_ctx, context, AUTH_KEY, old, state.encode_to_vec().into()).await? {
             return Ok((state.revision, result));
         }
     }
@@ -168,14 +168,14 @@ pub(crate) async fn commit<T>(
 #[tonic::async_trait]
 impl Auth for AuthService {
     async fn login(&self, call: Request<wire::LoginRequest>) -> RpcResult<wire::LoginResponse> {
-        let guard = self.middleware.guard();
+        let authorizer = self.middleware.guard();
         let run =
-            async |shared: Arc<NodeContext>, context: RequestContext, it: wire::LoginRequest| {
+            async |node_ctx: Arc<NodeContext>, context: RequestContext, it: wire::LoginRequest| {
                 let caller = context.caller.unwrap_or_default();
-                let user = guard.verify_password(&caller, &it.user, &it.password).await?;
-                let ttl = shared.config.login_ttl;
+                let user = authorizer.verify_password(&caller, &it.user, &it.password).await?;
+                let ttl = node_ctx.config.login_ttl;
                 Ok(wire::LoginResponse {
-                    token: guard.issue_token(&user, ttl)?,
+                    token: authorizer.issue_token(&user, ttl)?,
                     ttl: Some(duration(ttl)),
                 })
             };
@@ -186,20 +186,21 @@ impl Auth for AuthService {
         &self,
         call: Request<wire::ChangePasswordRequest>,
     ) -> RpcResult<wire::ChangePasswordResponse> {
-        let guard = self.middleware.guard();
-        let run = async |shared: Arc<NodeContext>,
+        let authorizer = self.middleware.guard();
+        let run = async |node_ctx: Arc<NodeContext>,
                          context: RequestContext,
                          it: wire::ChangePasswordRequest| {
             let caller = context.caller.clone().unwrap_or_default();
-            let known = guard.verify_password_throttled(&caller, &it.user, &it.password).await?;
-            let new = guard.hash_password(&it.new_password).await?;
+            let known =
+                authorizer.verify_password_throttled(&caller, &it.user, &it.password).await?;
+            let new = authorizer.hash_password(&it.new_password).await?;
             let replace = |state: &mut AuthState| {
                 // The password was verified against the cache, which may be older than this state.
                 let user = state.users.iter_mut().find(|user| user.password == known.password);
                 let changed = || Failure::of(Reason::Unauthenticated, "the password has changed");
                 user.map(|user| user.password = Some(new.clone())).ok_or_else(changed)
             };
-            let report = Some(self.publish(&shared, &context, replace).await?.0);
+            let report = Some(self.publish(&node_ctx, &context, replace).await?.0);
             Ok(wire::ChangePasswordResponse { report })
         };
         self.middleware.unary(call, run).await
@@ -209,15 +210,15 @@ impl Auth for AuthService {
         &self,
         call: Request<wire::WhoAmIRequest>,
     ) -> RpcResult<wire::WhoAmIResponse> {
-        let guard = self.middleware.guard();
+        let authorizer = self.middleware.guard();
         let run = async |_, context: RequestContext, _| {
-            let known = guard.identify(&context.caller.unwrap_or_default());
+            let known = authorizer.identify(&context.caller.unwrap_or_default());
             let (principal, grants) =
                 known.map(|it| (it.name.clone(), it.grants().to_vec())).unwrap_or_default();
             Ok(wire::WhoAmIResponse {
                 principal,
                 grants,
-                mode: guard.state().unwrap_or_default().mode,
+                mode: authorizer.state().unwrap_or_default().mode,
             })
         };
         self.middleware.unary(call, run).await
@@ -227,8 +228,8 @@ impl Auth for AuthService {
         &self,
         call: Request<wire::GetAuthRequest>,
     ) -> RpcResult<wire::GetAuthResponse> {
-        let run = async |shared: Arc<NodeContext>, context: RequestContext, _| {
-            let (_, state) = records::read(&shared, &context, AUTH_KEY, 0).await?;
+        let run = async |node_ctx: Arc<NodeContext>, context: RequestContext, _| {
+            let (_, state) = records::read(&node_ctx, &context, AUTH_KEY, 0).await?;
             Ok(wire::GetAuthResponse { state: Some(change::without_secrets(state)) })
         };
         self.middleware.unary(call, run).await
@@ -238,10 +239,10 @@ impl Auth for AuthService {
         &self,
         call: Request<wire::ChangeAuthRequest>,
     ) -> RpcResult<wire::ChangeAuthResponse> {
-        let run = async |shared: Arc<NodeContext>,
+        let run = async |node_ctx: Arc<NodeContext>,
                          context: RequestContext,
                          it: wire::ChangeAuthRequest| {
-            self.change(&shared, &context, it.change).await
+            self.change(&node_ctx, &context, it.change).await
         };
         self.middleware.unary(call, run).await
     }
@@ -250,14 +251,14 @@ impl Auth for AuthService {
         &self,
         call: Request<wire::ChangeGrantRequest>,
     ) -> RpcResult<wire::ChangeGrantResponse> {
-        let run = async |shared: Arc<NodeContext>,
+        let run = async |node_ctx: Arc<NodeContext>,
                          context: RequestContext,
                          it: wire::ChangeGrantRequest| {
             let grant = |state: &mut AuthState| {
                 let caller = self.check(state, &context, Right::Discover, &it)?;
                 change::grant(state, &it, caller.as_deref())
             };
-            let (report, ()) = self.publish(&shared, &context, grant).await?;
+            let (report, ()) = self.publish(&node_ctx, &context, grant).await?;
             Ok(wire::ChangeGrantResponse { report: Some(report) })
         };
         self.middleware.unary(call, run).await
@@ -267,10 +268,11 @@ impl Auth for AuthService {
         &self,
         call: Request<wire::GetAuditAnchorRequest>,
     ) -> RpcResult<wire::GetAuditAnchorResponse> {
-        let run = async |shared: Arc<NodeContext>,
+        let run = async |node_ctx: Arc<NodeContext>,
                          context: RequestContext,
                          it: wire::GetAuditAnchorRequest| {
-            let (_, anchor) = records::read(&shared, &context, &anchor::key(it.node_id), 0).await?;
+            let (_, anchor) =
+                records::read(&node_ctx, &context, &anchor::key(it.node_id), 0).await?;
             Ok(wire::GetAuditAnchorResponse { anchor: Some(anchor) })
         };
         self.middleware.unary(call, run).await

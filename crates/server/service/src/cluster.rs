@@ -56,11 +56,11 @@ impl ClusterService {
         Self { middleware, config, health, admin }
     }
 
-    fn info(&self, shared: Option<&NodeContext>) -> GetInfoResponse {
-        let map = shared.and_then(|shared| shared.map.get());
+    fn info(&self, node_ctx: Option<&NodeContext>) -> GetInfoResponse {
+        let map = node_ctx.and_then(|node_ctx| node_ctx.map.get());
         GetInfoResponse {
             node_id: self.config.node_id.0,
-            cluster_id: shared.map_or_else(Bytes::new, |shared| shared.cluster_id.clone()),
+            cluster_id: node_ctx.map_or_else(Bytes::new, |node_ctx| node_ctx.cluster_id.clone()),
             cluster_name: self.config.cluster_name.clone(),
             history: map.as_ref().map_or_else(Bytes::new, |map| map.proto().history.clone()),
             version: VERSION.to_owned(),
@@ -79,13 +79,14 @@ impl ClusterService {
         }
     }
 
-    fn map(&self, shared: Option<&NodeContext>, request: &GetMapRequest) -> GetMapResponse {
+    fn map(&self, node_ctx: Option<&NodeContext>, request: &GetMapRequest) -> GetMapResponse {
         let newer_than = request.newer_than;
-        let map = shared.and_then(|shared| shared.map.get());
+        let map = node_ctx.and_then(|node_ctx| node_ctx.map.get());
         let epoch = map.as_ref().map_or(0, |map| map.epoch());
         let newer = epoch > newer_than || newer_than == 0;
-        let shared_if_known = shared.filter(|_| newer && request.changes_known >= CHANGES_KNOWN);
-        let theirs = shared_if_known.and_then(|shared| shared.map.earlier(newer_than));
+        let node_ctx_if_known =
+            node_ctx.filter(|_| newer && request.changes_known >= CHANGES_KNOWN);
+        let theirs = node_ctx_if_known.and_then(|node_ctx| node_ctx.map.earlier(newer_than));
         let changes =
             theirs.zip(map.as_ref()).map(|(old, new)| old.proto().changes_to(new.proto()));
         let changed = map.as_ref().filter(|_| changes.is_some());
@@ -94,21 +95,25 @@ impl ClusterService {
             map: map.filter(|_| newer && changes.is_none()).map(|map| map.proto().clone()),
             map_epoch: epoch,
             node_id: self.config.node_id.0,
-            leaders: shared.map_or_else(Vec::new, leaders),
+            leaders: node_ctx.map_or_else(Vec::new, leaders),
             changes_from: if changes.is_some() { newer_than } else { 0 },
             changes: changes.unwrap_or_default(),
         }
     }
 
-    async fn status(&self, shared: Option<&NodeContext>, omit_replicas: bool) -> GetStatusResponse {
-        let life = self.middleware.life();
+    async fn status(
+        &self,
+        node_ctx: Option<&NodeContext>,
+        omit_replicas: bool,
+    ) -> GetStatusResponse {
+        let lifecycle = self.middleware.lifecycle();
         let mut status = GetStatusResponse {
             node_id: self.config.node_id.0,
-            phase: life.phase() as i32,
-            ready: life.phase() == NodePhase::Ready,
+            phase: lifecycle.phase() as i32,
+            ready: lifecycle.phase() == NodePhase::Ready,
             live: self.health.check_live().is_ok(),
-            detail: life.detail(),
-            uptime: Some(duration(life.started.elapsed())),
+            detail: lifecycle.detail(),
+            uptime: Some(duration(lifecycle.started.elapsed())),
             version: VERSION.to_owned(),
             pid: std::process::id(),
             clock_ms: quorate_multiraft::clock::Clock.unix_millis(),
@@ -116,9 +121,9 @@ impl ClusterService {
             warnings: self.health.warnings(),
             ..GetStatusResponse::default()
         };
-        if let Some(shared) = shared {
-            describe(shared, &mut status, omit_replicas).await;
-            let clocks = shared.clocks.recent_ms(shared.clock.moment());
+        if let Some(node_ctx) = node_ctx {
+            describe(node_ctx, &mut status, omit_replicas).await;
+            let clocks = node_ctx.clocks.recent_ms(node_ctx.clock.moment());
             status.peers = self.health.peers();
             for peer in &mut status.peers {
                 peer.clock_offset_ms = clocks.get(&NodeId(peer.node_id)).copied();
@@ -151,7 +156,7 @@ impl Cluster for ClusterService {
         request: Request<GetInfoRequest>,
     ) -> Result<Response<GetInfoResponse>, Status> {
         self.middleware
-            .in_any_phase(request, |shared, _| async move { Ok(self.info(shared.as_deref())) })
+            .in_any_phase(request, |node_ctx, _| async move { Ok(self.info(node_ctx.as_deref())) })
             .await
     }
 
@@ -160,8 +165,8 @@ impl Cluster for ClusterService {
         request: Request<GetMapRequest>,
     ) -> Result<Response<GetMapResponse>, Status> {
         self.middleware
-            .in_any_phase(request, |shared, request| async move {
-                Ok(self.map(shared.as_deref(), &request))
+            .in_any_phase(request, |node_ctx, request| async move {
+                Ok(self.map(node_ctx.as_deref(), &request))
             })
             .await
     }
@@ -171,8 +176,8 @@ impl Cluster for ClusterService {
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
         self.middleware
-            .in_any_phase(request, |shared, request| async move {
-                Ok(self.status(shared.as_deref(), request.omit_replicas).await)
+            .in_any_phase(request, |node_ctx, request| async move {
+                Ok(self.status(node_ctx.as_deref(), request.omit_replicas).await)
             })
             .await
     }
@@ -182,8 +187,8 @@ impl Cluster for ClusterService {
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderResponse>, Status> {
         self.middleware
-            .unary(request, |shared, context, request| async move {
-                transfer::transfer(&shared, &context, request).await
+            .unary(request, |node_ctx, context, request| async move {
+                transfer::transfer(&node_ctx, &context, request).await
             })
             .await
     }
@@ -206,8 +211,8 @@ fn limits_of(config: &Config) -> Limits {
     }
 }
 
-fn leaders(shared: &NodeContext) -> Vec<ShardLeader> {
-    let shards = shared.engine.shards().all();
+fn leaders(node_ctx: &NodeContext) -> Vec<ShardLeader> {
+    let shards = node_ctx.engine.shards().all();
     let known = shards.values().filter_map(|shard| {
         let leadership = shard.leadership();
         let node_id = leadership.leader?.0;
@@ -216,34 +221,34 @@ fn leaders(shared: &NodeContext) -> Vec<ShardLeader> {
     known.collect()
 }
 
-async fn describe(shared: &NodeContext, status: &mut GetStatusResponse, omit_replicas: bool) {
-    let map = shared.map.get();
-    status.cluster_id = shared.cluster_id.clone();
+async fn describe(node_ctx: &NodeContext, status: &mut GetStatusResponse, omit_replicas: bool) {
+    let map = node_ctx.map.get();
+    status.cluster_id = node_ctx.cluster_id.clone();
     status.history = map.as_ref().map_or_else(Bytes::new, |map| map.proto().history.clone());
     status.map_epoch = map.map_or(0, |map| map.epoch());
     status.memory = Some(MemoryStatus {
         resident_bytes: resident_bytes().unwrap_or(0),
-        budget_bytes: shared.config.memory.total,
-        delta_bytes: shared.budget.used(),
-        delta_bytes_max: shared.budget.limit(),
+        budget_bytes: node_ctx.config.memory.total,
+        delta_bytes: node_ctx.budget.used(),
+        delta_bytes_max: node_ctx.budget.limit(),
     });
     status.queues = vec![QueueStatus {
         name: "engine".into(),
-        depth: shared.engine.queued_bytes(),
-        capacity: shared.config.memory.proposal_budget(),
+        depth: node_ctx.engine.queued_bytes(),
+        capacity: node_ctx.config.memory.proposal_budget(),
         unit: "bytes".into(),
     }];
     if omit_replicas {
         return;
     }
-    let shards = shared.engine.shards().all();
+    let shards = node_ctx.engine.shards().all();
     let by_group: BTreeMap<GroupId, RaftStatus> =
-        shared.engine.status().await.into_iter().collect();
+        node_ctx.engine.status().await.into_iter().collect();
     status.replicas = shards
         .values()
         .filter_map(|shard| Some(replica(shard, by_group.get(&shard.group)?)))
         .collect();
-    status.replicas.extend(shared.damaged.lock().iter().map(|(group, id)| ReplicaStatus {
+    status.replicas.extend(node_ctx.damaged.lock().iter().map(|(group, id)| ReplicaStatus {
         shard: group.0,
         replica_id: id.0,
         role: ReplicaRole::Follower as i32,

@@ -25,7 +25,7 @@ pub trait PeerSource: Send + Sync {
 #[derive(Clone)]
 pub struct Health {
     cell: NodeContextCell,
-    life: Arc<Lifecycle>,
+    lifecycle: Arc<Lifecycle>,
     peers: Arc<ArcSwapOption<Box<dyn PeerSource>>>,
     disk: Arc<ArcSwap<Option<DiskStatus>>>,
     warnings: Arc<ArcSwap<Vec<String>>>,
@@ -35,8 +35,14 @@ impl Health {
     /// Creates the health state of a starting node.
     #[must_use]
     pub fn new(cell: NodeContextCell) -> Self {
-        let life = cell.lifecycle.clone();
-        Self { cell, life, peers: Arc::default(), disk: Arc::default(), warnings: Arc::default() }
+        let lifecycle = cell.lifecycle.clone();
+        Self {
+            cell,
+            lifecycle,
+            peers: Arc::default(),
+            disk: Arc::default(),
+            warnings: Arc::default(),
+        }
     }
 
     /// Sets the source of peer status.
@@ -77,12 +83,12 @@ impl Health {
     /// # Errors
     /// A description of what is stuck.
     pub fn check_live(&self) -> Result<(), String> {
-        let Some(shared) = self.cell.get() else { return Ok(()) };
-        let idle = shared.engine.idle_for();
+        let Some(node_ctx) = self.cell.get() else { return Ok(()) };
+        let idle = node_ctx.engine.idle_for();
         if idle > STALL_TIMEOUT {
             return Err(format!("an event loop has been stuck for {} s", idle.as_secs()));
         }
-        let busy = shared.engine.disk_busy_for();
+        let busy = node_ctx.engine.disk_busy_for();
         if busy > STALL_TIMEOUT {
             return Err(format!("a disk write has been blocked for {} s", busy.as_secs()));
         }
@@ -94,11 +100,11 @@ impl Health {
     /// # Errors
     /// The node's phase, and what it is waiting for.
     pub fn check_ready(&self) -> Result<(), String> {
-        match self.life.phase() {
+        match self.lifecycle.phase() {
             NodePhase::Ready => Ok(()),
             phase => {
                 let name = phase.as_str_name().trim_start_matches("NODE_PHASE_").to_lowercase();
-                let detail = self.life.detail();
+                let detail = self.lifecycle.detail();
                 Err(if detail.is_empty() { name } else { format!("{name}: {detail}") })
             }
         }

@@ -73,8 +73,8 @@ impl Kv for KvService {
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
         self.middleware
-            .unary(request, |shared, context, request| async move {
-                Ok(open_session(&shared, &context, &request))
+            .unary(request, |node_ctx, context, request| async move {
+                Ok(open_session(&node_ctx, &context, &request))
             })
             .await
     }
@@ -88,8 +88,8 @@ impl Kv for KvService {
         let level = requested_level(request.get_ref().read.as_ref());
         let chunk_bytes = header(&request, CHUNK_HEADER);
         self.middleware
-            .stream(level, request, |shared, context, permit, request| async move {
-                Store::new(shared).read_many(&context, permit, request, chunk_bytes)
+            .stream(level, request, |node_ctx, context, permit, request| async move {
+                Store::new(node_ctx).read_many(&context, permit, request, chunk_bytes)
             })
             .await
     }
@@ -103,8 +103,8 @@ impl Kv for KvService {
         let level = requested_level(request.get_ref().read.as_ref());
         let only_shard = header(&request, ONLY_SHARD_HEADER).map(GroupId);
         self.middleware
-            .stream(level, request, |shared, context, _, request| async move {
-                Store::new(shared).scan(&context, request, only_shard).await
+            .stream(level, request, |node_ctx, context, _, request| async move {
+                Store::new(node_ctx).scan(&context, request, only_shard).await
             })
             .await
     }
@@ -160,19 +160,19 @@ fn header<T: FromStr, R>(request: &Request<R>, name: &str) -> Option<T> {
 /// The id identifies the client by its address, for the session table's quotas, and is bound to the
 /// authenticated principal.
 fn open_session(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     request: &OpenSessionRequest,
 ) -> OpenSessionResponse {
-    let clock = LogTime::from_millis(shared.clocks.median_ms(shared.clock.moment()));
-    let shard = shared.engine.shards().get(GroupId(request.shard)).filter(|_| request.shard != 0);
+    let clock = LogTime::from_millis(node_ctx.clocks.median_ms(node_ctx.clock.moment()));
+    let shard = node_ctx.engine.shards().get(GroupId(request.shard)).filter(|_| request.shard != 0);
     let applied = shard.map_or(0, |shard| shard.reader.status().log_time);
-    let wish = CreationBounds {
+    let bounds = CreationBounds {
         not_before: LogTime(request.not_before),
         not_after: LogTime(request.not_after),
     };
-    let id = shared.sessions.generate(clock.max(LogTime(applied)), wish, rand::random());
-    let key = &shared.rules.session_key;
+    let id = node_ctx.sessions.generate(clock.max(LogTime(applied)), bounds, rand::random());
+    let key = &node_ctx.rules.session_key;
     let client = key.client(context.caller.as_ref().and_then(|caller| caller.address));
     let client = context.principal.map_or(client, |owner| key.bind(client, &owner));
     let wire = key.sign(&id, &client);

@@ -76,7 +76,7 @@ pub struct RequestOrigin<'a> {
     /// The caller, or `None` if another node forwarded the request.
     pub caller: Option<&'a Arc<Caller>>,
     /// Counts the request if no handler does.
-    pub arrival: Option<&'a RequestTracker>,
+    pub tracker: Option<&'a RequestTracker>,
 }
 
 impl<'a> RequestOrigin<'a> {
@@ -85,9 +85,9 @@ impl<'a> RequestOrigin<'a> {
     }
 
     fn of_parts(metadata: &'a MetadataMap, extensions: &'a Extensions) -> Self {
-        let is_of_node = extensions.get().is_some_and(|it: &CallerConnection| it.0.is_peer());
-        let caller = (!is_of_node).then(|| extensions.get::<Arc<Caller>>().unwrap_or(&ANONYMOUS));
-        Self { metadata, caller, arrival: extensions.get::<Arc<RequestTracker>>().map(Arc::as_ref) }
+        let is_peer = extensions.get().is_some_and(|it: &CallerConnection| it.0.is_peer());
+        let caller = (!is_peer).then(|| extensions.get::<Arc<Caller>>().unwrap_or(&ANONYMOUS));
+        Self { metadata, caller, tracker: extensions.get::<Arc<RequestTracker>>().map(Arc::as_ref) }
     }
 }
 
@@ -100,14 +100,14 @@ impl Middleware {
 
     /// The lifecycle of the node.
     #[must_use]
-    pub fn life(&self) -> &Arc<Lifecycle> {
+    pub fn lifecycle(&self) -> &Arc<Lifecycle> {
         &self.cell.lifecycle
     }
 
     /// The authorizer.
     #[must_use]
     pub fn guard(&self) -> &Arc<Authorizer> {
-        &self.cell.guard
+        &self.cell.authorizer
     }
 
     /// Runs a unary handler, once the node is ready.
@@ -126,12 +126,12 @@ impl Middleware {
     {
         let origin = RequestOrigin::of(&request);
         let mut call = self.begin(None, origin, request.get_ref());
-        let (shared, _in_flight) = match self.admit(&mut call, origin, request.get_ref()) {
+        let (node_ctx, _in_flight) = match self.admit(&mut call, origin, request.get_ref()) {
             Ok(admitted) => admitted,
             Err(failure) => return Err(call.reject(request, failure).await),
         };
-        match run(shared, call.context.clone(), request.into_inner()).await {
-            Ok(answer) => Ok(call.answer(answer)),
+        match run(node_ctx, call.context.clone(), request.into_inner()).await {
+            Ok(response) => Ok(call.respond(response)),
             Err(failure) => Err(call.fail(failure)),
         }
     }
@@ -156,12 +156,12 @@ impl Middleware {
         request: R,
     ) -> Result<Response<R::Response>, Status> {
         let mut call = self.begin(request.read_level(), origin, &request);
-        let (shared, _in_flight) = match self.admit(&mut call, origin, &request) {
+        let (node_ctx, _in_flight) = match self.admit(&mut call, origin, &request) {
             Ok(admitted) => admitted,
             Err(failure) => return Err(Box::pin(call.reject(request, failure)).await),
         };
-        match request.execute(&Store::new(shared), &call.context).await {
-            Ok(answer) => Ok(call.answer(answer)),
+        match request.execute(&Store::new(node_ctx), &call.context).await {
+            Ok(response) => Ok(call.respond(response)),
             Err(failure) => Err(call.fail(failure)),
         }
     }
@@ -174,7 +174,7 @@ impl Middleware {
         request: R,
     ) -> (Result<R::Response, Failure>, Option<Arc<DrainGuard>>) {
         let mut call = self.call(request.read_level(), context, &request);
-        let (shared, (guard, permit)) = match self.enter(&mut call, &request) {
+        let (node_ctx, (guard, permit)) = match self.enter(&mut call, &request) {
             Ok(entered) => entered,
             Err(failure) => {
                 call.context.stream_slot.iter().for_each(|stream| stream.mark_dispatched());
@@ -187,11 +187,11 @@ impl Middleware {
             Some(stream) => stream.hold_permit(permit),
             None => drop(permit),
         }
-        let result = match request.execute(&Store::new(shared), &call.context).await {
-            Ok(answer) => {
+        let result = match request.execute(&Store::new(node_ctx), &call.context).await {
+            Ok(response) => {
                 call.code = Code::Ok as i32;
-                call.pass.charge(|| answer.encoded_len());
-                Ok(answer)
+                call.permit.charge(|| response.encoded_len());
+                Ok(response)
             }
             Err(failure) => Err(call.report(failure)),
         };
@@ -210,14 +210,14 @@ impl Middleware {
 
     /// The budget for unread responses; `None` until storage is open.
     #[must_use]
-    pub fn answers(&self) -> Option<Arc<dyn ResponseBudget>> {
+    pub fn response_budget(&self) -> Option<Arc<dyn ResponseBudget>> {
         Some(self.cell.get()?.response_budget.clone())
     }
 
     /// The active seeded bugs.
     #[must_use]
     pub fn bugs(&self) -> Bugs {
-        self.cell.get().map_or_else(Bugs::default, |shared| shared.config.bugs)
+        self.cell.get().map_or_else(Bugs::default, |node_ctx| node_ctx.config.bugs)
     }
 
     /// The cluster map, if the node has one.
@@ -229,7 +229,7 @@ impl Middleware {
     /// The maximum size of a value, in bytes.
     #[must_use]
     pub fn value_bytes_max(&self) -> usize {
-        self.cell.get().map_or(VALUE_BYTES_CEILING, |shared| shared.rules.value_bytes_max)
+        self.cell.get().map_or(VALUE_BYTES_CEILING, |node_ctx| node_ctx.rules.value_bytes_max)
     }
 
     /// Runs a bidirectional streaming handler. A drain waits for the stream's operations, but not
@@ -253,9 +253,9 @@ impl Middleware {
             return Err(call.reject(request, failure).await);
         }
         // Each operation is authorized separately.
-        std::mem::take(&mut call.pass).end(Code::Ok as i32, Reason::Unspecified);
-        let answers = run(call.context.clone(), request.into_inner());
-        Ok(counted(call, answers, None))
+        std::mem::take(&mut call.permit).end(Code::Ok as i32, Reason::Unspecified);
+        let responses = run(call.context.clone(), request.into_inner());
+        Ok(counted(call, responses, None))
     }
 
     /// Runs a server-streaming read, which lasts until the stream ends or the client disconnects.
@@ -277,12 +277,12 @@ impl Middleware {
     {
         let origin = RequestOrigin::of(&request);
         let mut call = self.begin(Some(level), origin, request.get_ref());
-        let (shared, (guard, permit)) = match self.admit(&mut call, origin, request.get_ref()) {
+        let (node_ctx, (guard, permit)) = match self.admit(&mut call, origin, request.get_ref()) {
             Ok(admitted) => admitted,
             Err(failure) => return Err(call.reject(request, failure).await),
         };
-        match run(shared, call.context.clone(), permit, request.into_inner()).await {
-            Ok(answers) => Ok(counted(call, answers, Some(guard))),
+        match run(node_ctx, call.context.clone(), permit, request.into_inner()).await {
+            Ok(responses) => Ok(counted(call, responses, Some(guard))),
             Err(failure) => Err(call.fail(failure)),
         }
     }
@@ -308,7 +308,7 @@ impl Middleware {
             return Err(call.reject(request, failure).await);
         }
         match run(self.cell.get(), request.into_inner()).await {
-            Ok(answer) => Ok(call.answer(answer)),
+            Ok(response) => Ok(call.respond(response)),
             Err(failure) => Err(call.fail(failure)),
         }
     }
@@ -319,8 +319,8 @@ impl Middleware {
         origin: RequestOrigin<'_>,
         request: &R,
     ) -> ActiveRequest {
-        if let Some(arrival) = origin.arrival {
-            arrival.handled.store(true, Ordering::Relaxed);
+        if let Some(tracker) = origin.tracker {
+            tracker.handled.store(true, Ordering::Relaxed);
         }
         self.call(
             level,
@@ -336,7 +336,7 @@ impl Middleware {
         request: &R,
     ) -> ActiveRequest {
         let (method, scope, middleware) = (R::METHOD, request.outcome_scope(), self.clone());
-        let (code, reason, pass) =
+        let (code, reason, permit) =
             (Code::Cancelled as i32, Reason::Unspecified, AuthPermit::default());
         ActiveRequest {
             context,
@@ -346,7 +346,7 @@ impl Middleware {
             middleware,
             code,
             reason,
-            pass,
+            permit,
             is_limited: false,
         }
     }
@@ -358,16 +358,17 @@ impl Middleware {
         request: &R,
     ) -> Result<(), Failure> {
         let Some(caller) = &call.context.caller else { return Ok(()) };
-        let pass = self.cell.guard.admit(AuthRequest {
+        let permit = self.cell.authorizer.admit(AuthRequest {
             caller,
             rule: AccessRule::of(call.method),
             request: request.permissions(),
             request_id: &call.context.request_id,
             map_epoch: self.cell.map_epoch(),
         });
-        call.pass = pass.inspect_err(|it| call.is_limited = it.reason() == Reason::Overloaded)?;
-        call.pass.charge(|| request.charged_bytes() + call.context.metadata_bytes);
-        call.context.principal = call.pass.principal.as_ref().map(|principal| principal.tag);
+        call.permit =
+            permit.inspect_err(|it| call.is_limited = it.reason() == Reason::Overloaded)?;
+        call.permit.charge(|| request.charged_bytes() + call.context.metadata_bytes);
+        call.context.principal = call.permit.principal.as_ref().map(|principal| principal.tag);
         Ok(())
     }
 
@@ -378,12 +379,12 @@ impl Middleware {
         origin: RequestOrigin<'_>,
         request: &R,
     ) -> Result<(Arc<NodeContext>, InFlightGuards), Failure> {
-        let (shared, in_flight) = self.enter(call, request)?;
-        if let Some(arrival) = origin.arrival {
+        let (node_ctx, in_flight) = self.enter(call, request)?;
+        if let Some(tracker) = origin.tracker {
             // A request is admitted only once, so the cell is empty.
-            let _ = arrival.guard.set(in_flight.0.clone());
+            let _ = tracker.guard.set(in_flight.0.clone());
         }
-        Ok((shared, in_flight))
+        Ok((node_ctx, in_flight))
     }
 
     /// Checks permissions, phase, features and admission, in that order. The request is counted
@@ -396,12 +397,12 @@ impl Middleware {
         self.authorize(call, request)?;
         let ActiveRequest { method, level, ref context, .. } = *call;
         let guard = Arc::new(self.cell.lifecycle.call());
-        let shared = self.check_phase(level)?;
+        let node_ctx = self.check_phase(level)?;
         check_features(request.required_features())?;
-        match shared.admission.admit(method, context, request.held_bytes()) {
-            Ok(permit) => Ok((shared, (guard, permit))),
+        match node_ctx.admission.admit(method, context, request.held_bytes()) {
+            Ok(permit) => Ok((node_ctx, (guard, permit))),
             Err(failure) => {
-                shared.metrics.shed(ShedReason::Calls).inc();
+                node_ctx.metrics.shed(ShedReason::Calls).inc();
                 Err(failure)
             }
         }
@@ -425,7 +426,7 @@ pub struct RequestTracker {
     metrics: Arc<ServiceMetrics>,
     /// `None` if the method is unknown.
     method: Option<Method>,
-    began: Instant,
+    started: Instant,
     code: AtomicI32,
     /// Whether a handler has created a [`ActiveRequest`], which then counts the request.
     handled: AtomicBool,
@@ -442,7 +443,7 @@ impl RequestTracker {
         Some(Arc::new(Self {
             metrics: metrics.clone(),
             method: Method::named(method),
-            began: Instant::now(),
+            started: Instant::now(),
             code: AtomicI32::new(Code::Cancelled as i32),
             handled: AtomicBool::new(false),
             guard: OnceLock::new(),
@@ -468,7 +469,7 @@ impl Drop for RequestTracker {
         }
         let (requests, code) = (&self.metrics.requests, *self.code.get_mut());
         match self.method {
-            Some(method) => requests.observe(method, code, None, self.began.elapsed()),
+            Some(method) => requests.observe(method, code, None, self.started.elapsed()),
             None => requests.observe_unknown(code),
         }
     }
@@ -483,7 +484,7 @@ struct ActiveRequest {
     middleware: Middleware,
     code: i32,
     reason: Reason,
-    pass: AuthPermit,
+    permit: AuthPermit,
     /// Whether a principal's limit or the audit log rejected the request.
     is_limited: bool,
 }
@@ -509,10 +510,10 @@ impl ActiveRequest {
         Failure { retry_after: wait.map(|wait| duration(wait.saturating_sub(delay))), ..failure }
     }
 
-    fn answer<T: Message>(mut self, answer: T) -> Response<T> {
-        self.pass.charge(|| answer.encoded_len());
+    fn respond<T: Message>(mut self, reply: T) -> Response<T> {
+        self.permit.charge(|| reply.encoded_len());
         self.code = Code::Ok as i32;
-        let mut response = Response::new(answer);
+        let mut response = Response::new(reply);
         self.context.echo_request_id(response.metadata_mut());
         response
     }
@@ -525,7 +526,7 @@ impl ActiveRequest {
     /// Completes a failure for the caller, and records it as the request's result.
     fn report(&mut self, failure: Failure) -> Failure {
         let failure = match self.middleware.cell.get() {
-            Some(shared) => shared.complete(failure),
+            Some(node_ctx) => node_ctx.complete(failure),
             None => failure,
         };
         (self.code, self.reason) = (failure.code, failure.reason());
@@ -535,7 +536,7 @@ impl ActiveRequest {
 
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
-        std::mem::take(&mut self.pass).end(self.code, self.reason);
+        std::mem::take(&mut self.permit).end(self.code, self.reason);
         let took = self.context.started.elapsed();
         let Self { method, level, .. } = *self;
         self.middleware.metrics.requests.observe(method, self.code, level, took);
@@ -554,19 +555,19 @@ impl Drop for ActiveRequest {
 /// Wraps a response stream so that the request is counted when the stream ends.
 fn counted<T: Message + 'static>(
     call: ActiveRequest,
-    answers: impl Stream<Item = Result<T, Failure>> + Send + 'static,
+    responses: impl Stream<Item = Result<T, Failure>> + Send + 'static,
     in_flight: Option<Arc<DrainGuard>>,
 ) -> Response<ResponseStream<T>> {
     let context = call.context.clone();
-    let answers = CountedStream { answers: Box::pin(answers), call: Some((call, in_flight)) };
-    let mut response = Response::new(Box::pin(answers) as ResponseStream<T>);
+    let responses = CountedStream { responses: Box::pin(responses), call: Some((call, in_flight)) };
+    let mut response = Response::new(Box::pin(responses) as ResponseStream<T>);
     context.echo_request_id(response.metadata_mut());
     response
 }
 
 /// A response stream that owns its request's accounting.
 struct CountedStream<S> {
-    answers: Pin<Box<S>>,
+    responses: Pin<Box<S>>,
     /// The request and its drain guard; `None` once the stream has ended.
     call: Option<(ActiveRequest, Option<Arc<DrainGuard>>)>,
 }
@@ -575,11 +576,13 @@ impl<T: Message, S: Stream<Item = Result<T, Failure>>> Stream for CountedStream<
     type Item = Result<T, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Self::Item>> {
-        match self.answers.as_mut().poll_next(cx) {
+        match self.responses.as_mut().poll_next(cx) {
             Poll::Pending => Poll::Pending,
-            Poll::Ready(Some(Ok(answer))) => {
-                self.call.iter().for_each(|(call, _)| call.pass.charge(|| answer.encoded_len()));
-                Poll::Ready(Some(Ok(answer)))
+            Poll::Ready(Some(Ok(response))) => {
+                self.call
+                    .iter()
+                    .for_each(|(call, _)| call.permit.charge(|| response.encoded_len()));
+                Poll::Ready(Some(Ok(response)))
             }
             Poll::Ready(Some(Err(failure))) => {
                 let call = self.call.take();

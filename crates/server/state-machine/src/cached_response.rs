@@ -158,7 +158,7 @@ impl From<Result<WriteResult, NotANumber>> for CachedOutcome {
     fn from(decided: Result<WriteResult, NotANumber>) -> Self {
         match decided {
             Ok(done) => Self::Completed(done),
-            Err(why) => Self::NotANumber(why),
+            Err(reason) => Self::NotANumber(reason),
         }
     }
 }

@@ -254,7 +254,8 @@ impl StateMachine {
                 };
             }
         };
-        let wrong_shard = |why: &str| Ok(CommandResponse::Rejected(ownership.wrong_shard(why)));
+        let wrong_shard =
+            |reason: &str| Ok(CommandResponse::Rejected(ownership.wrong_shard(reason)));
         let sessions = &mut state.sessions;
         let command = ShardCommand {
             ownership,
@@ -351,11 +352,11 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let admission = self.sessions.admit(&session, self.position.log_time);
         if admission == SessionCheck::Duplicate {
             let outcome = self.sessions.replay(&session, self.rows)?;
-            let just_now = |done: &WriteResult| {
-                self.position.log_time.millis() < done.log_time.millis() + 1_000
+            let just_now = |result: &WriteResult| {
+                self.position.log_time.millis() < result.log_time.millis() + 1_000
             };
-            if let CachedOutcome::Completed(done) = &outcome
-                && just_now(done)
+            if let CachedOutcome::Completed(result) = &outcome
+                && just_now(result)
                 && self.bugs.is(Bug::CancelOverlooksWrite)
             {
                 return Ok(CommandResponse::Cancelled);
@@ -427,8 +428,10 @@ fn session_request<'a>(
 
 fn response_of(stored: CachedOutcome) -> CommandResponse {
     match stored {
-        CachedOutcome::Completed(done) => CommandResponse::Completed(done),
-        CachedOutcome::NotANumber(why) => CommandResponse::Rejected(Rejection::NotANumber(why)),
+        CachedOutcome::Completed(result) => CommandResponse::Completed(result),
+        CachedOutcome::NotANumber(reason) => {
+            CommandResponse::Rejected(Rejection::NotANumber(reason))
+        }
         CachedOutcome::Cancelled => CommandResponse::Cancelled,
     }
 }

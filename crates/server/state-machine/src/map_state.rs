@@ -70,7 +70,7 @@ impl MapState {
         };
         nodes.sort_by_key(|node| node.id);
         shards.sort_by_key(|shard| shard.first);
-        moves.sort_by_key(|one| one.shard);
+        moves.sort_by_key(|it| it.shard);
         (map.nodes, map.shards, map.moves) = (nodes, shards, moves);
         map_rules::check(&map).map_err(|broken| damaged(broken.to_string()))?;
         Ok(Self { map: Some(Arc::new(map)) })
@@ -177,7 +177,7 @@ pub fn rows_of_map(map: &ClusterMap) -> BTreeMap<RowKey, Bytes> {
     let mut rows = BTreeMap::from([(RowKey::new(RowKind::Meta, 0, HEADER), encode(&header))]);
     rows.extend(nodes.iter().map(|node| (numbered(NODE, node.id), encode(node))));
     rows.extend(shards.iter().map(|shard| (numbered(SHARD, shard.id), encode(shard))));
-    rows.extend(moves.iter().map(|one| (numbered(MOVE, one.shard), encode(one))));
+    rows.extend(moves.iter().map(|it| (numbered(MOVE, it.shard), encode(it))));
     rows
 }
 

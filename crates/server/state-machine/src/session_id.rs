@@ -23,9 +23,9 @@ pub struct SessionId([u8; SESSION_ID_BYTES]);
 impl SessionId {
     /// Builds an id from its parts.
     #[must_use]
-    pub fn from_parts(birth: LogTime, node: u32, counter: u32, random: u64) -> SessionId {
+    pub fn from_parts(created_at: LogTime, node: u32, counter: u32, random: u64) -> SessionId {
         let mut id = [0; SESSION_ID_BYTES];
-        id[..8].copy_from_slice(&birth.0.to_be_bytes());
+        id[..8].copy_from_slice(&created_at.0.to_be_bytes());
         id[8..12].copy_from_slice(&node.to_be_bytes());
         id[12..16].copy_from_slice(&counter.to_be_bytes());
         id[16..].copy_from_slice(&random.to_be_bytes());
@@ -57,9 +57,9 @@ impl SessionId {
     /// Returns the log time at which the session was created.
     #[must_use]
     pub fn created_at(&self) -> LogTime {
-        let mut birth = [0; 8];
-        birth.copy_from_slice(&self.0[..8]);
-        LogTime(u64::from_be_bytes(birth))
+        let mut created_at = [0; 8];
+        created_at.copy_from_slice(&self.0[..8]);
+        LogTime(u64::from_be_bytes(created_at))
     }
 }
 

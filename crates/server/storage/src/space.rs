@@ -77,15 +77,15 @@ impl Space {
         (self.total / 20).clamp(RESERVE_MIN, RESERVE_MAX)
     }
 
-    /// Returns the level given `room` reusable bytes and the level `before`. Returning to
+    /// Returns the level given the `reusable` bytes and the level `before`. Returning to
     /// [`DiskLevel::Ok`] takes an extra eighth of the reserve, to prevent flapping.
     #[must_use]
-    pub fn level(self, room: u64, before: DiskLevel) -> DiskLevel {
+    pub fn level(self, reusable: u64, before: DiskLevel) -> DiskLevel {
         let reserve = self.reserve();
         let wanted = if before > DiskLevel::Ok { reserve + reserve / 8 } else { reserve };
         if self.free < reserve / 4 {
             DiskLevel::Critical
-        } else if self.free.saturating_add(room) < wanted {
+        } else if self.free.saturating_add(reusable) < wanted {
             DiskLevel::Low
         } else {
             DiskLevel::Ok

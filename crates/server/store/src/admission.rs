@@ -40,7 +40,7 @@ pub struct ConcurrencyLimiter {
     in_flight: AtomicUsize,
     limit: AtomicUsize,
     /// The bytes of the requests in flight.
-    held: Mutex<QuotaUsage>,
+    usage: Mutex<QuotaUsage>,
     held_max: u64,
     window: Mutex<DelayWindow>,
 }
@@ -112,8 +112,8 @@ impl Drop for AdmissionPermit {
     fn drop(&mut self) {
         let admission = &self.admission;
         admission.in_flight.fetch_sub(1, Ordering::AcqRel);
-        let mut held = admission.held.lock();
-        *held = held.without(self.bytes);
+        let mut usage = admission.usage.lock();
+        *usage = usage.without(self.bytes);
     }
 }
 
@@ -131,7 +131,7 @@ impl ConcurrencyLimiter {
             what,
             in_flight: AtomicUsize::new(0),
             limit: AtomicUsize::new(FLOOR),
-            held: Mutex::default(),
+            usage: Mutex::default(),
             held_max,
             window: Mutex::new(window),
         })
@@ -185,10 +185,10 @@ impl ConcurrencyLimiter {
 
     /// Charges `bytes` to the permit, and returns whether they fit.
     fn hold(&self, permit: &mut AdmissionPermit, bytes: u64) -> bool {
-        let mut held = self.held.lock();
-        let fits = held.has_room(bytes, self.held_max);
+        let mut usage = self.usage.lock();
+        let fits = usage.has_room(bytes, self.held_max);
         if fits {
-            *held = held.with(bytes);
+            *usage = usage.with(bytes);
             permit.bytes = bytes;
         }
         fits
@@ -197,7 +197,7 @@ impl ConcurrencyLimiter {
     /// The bytes of large requests in flight.
     #[must_use]
     pub fn large_bytes(&self) -> u64 {
-        self.held.lock().large
+        self.usage.lock().large
     }
 
     /// Records how long a request waited for the engine.

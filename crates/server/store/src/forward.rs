@@ -64,7 +64,7 @@ pub trait Forward: Sync {
     }
 
     /// Extracts the response from a Pipeline answer, unless that belongs to another method.
-    fn decode_answer(&self, _answer: Answer) -> Option<Self::Response> {
+    fn decode_response(&self, _answer: Answer) -> Option<Self::Response> {
         None
     }
 
@@ -231,10 +231,10 @@ impl Forwarder {
     pub fn client(
         &self,
         node: NodeId,
-        purpose: ConnectionClass,
+        class: ConnectionClass,
         address: &str,
     ) -> Result<KvClient<Channel>, Failure> {
-        self.channel(node, purpose, address).map(kv)
+        self.channel(node, class, address).map(kv)
     }
 
     /// The connection to a node.
@@ -244,16 +244,15 @@ impl Forwarder {
     pub fn channel(
         &self,
         node: NodeId,
-        purpose: ConnectionClass,
+        class: ConnectionClass,
         address: &str,
     ) -> Result<Channel, Failure> {
         let mut channels = self.channels.lock();
-        let channel = match channels.get(&(node, purpose)) {
+        let channel = match channels.get(&(node, class)) {
             Some((known, channel)) if known == address => channel.clone(),
             _ => {
-                let channel =
-                    self.dialer.to_node(node.0).connect_lazy(&endpoint(purpose, address)?);
-                channels.insert((node, purpose), (address.to_owned(), channel.clone()));
+                let channel = self.dialer.to_node(node.0).connect_lazy(&endpoint(class, address)?);
+                channels.insert((node, class), (address.to_owned(), channel.clone()));
                 channel
             }
         };
@@ -278,7 +277,7 @@ impl Forwarder {
         };
         let forwarded = forwarded.unwrap_or_else(|refused| refused);
         match &forwarded {
-            Forwarded::Ok(answer) => self.leaders.record_success(node, R::receipt(answer)),
+            Forwarded::Ok(response) => self.leaders.record_success(node, R::receipt(response)),
             Forwarded::Failed(failure) => self.leaders.record_failure(node, failure),
             Forwarded::Lost(_) => self.leaders.record_unreachable(node, Some(left)),
             Forwarded::NotSent(_) => self.leaders.record_unreachable(node, None),
@@ -330,8 +329,8 @@ impl Forwarder {
         context.mark_dispatched();
         Ok(match tokio::time::timeout_at(context.deadline, &mut pending).await {
             Ok(Ok(Answer::Failure(failure))) => Forwarded::of_failure(failure),
-            Ok(Ok(answer)) => match message.decode_answer(answer) {
-                Some(answer) => Forwarded::Ok(answer),
+            Ok(Ok(response)) => match message.decode_response(response) {
+                Some(response) => Forwarded::Ok(response),
                 None => Forwarded::Lost(lost(R::ON_LOSS, false, node, "unexpected response type")),
             },
             Ok(Err(PipelineError::NotSent(status))) => stream_rejected(node, &status),
@@ -427,8 +426,8 @@ fn lost(loss: LostResponse, timed_out: bool, node: NodeId, why: &str) -> Failure
     }
 }
 
-fn endpoint(purpose: ConnectionClass, address: &str) -> Result<Endpoint, Failure> {
-    let (stream_window, connection_window) = match purpose {
+fn endpoint(class: ConnectionClass, address: &str) -> Result<Endpoint, Failure> {
+    let (stream_window, connection_window) = match class {
         ConnectionClass::Unary | ConnectionClass::Operations => (1 << 20, 8 << 20),
         ConnectionClass::Scans(_) => {
             (SCAN_WINDOW_BYTES, SCAN_WINDOW_BYTES * (SCANS_MAX * SCANS_PER_CONNECTION) as u32)

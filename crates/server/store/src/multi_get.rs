@@ -48,15 +48,15 @@ const ROWS_AT_ONCE: usize = 32;
 
 /// Implements [`Store::read_many`](crate::Store::read_many).
 pub fn multi_get(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     permit: Option<AdmissionPermit>,
     request: MultiGetRequest,
     chunk_bytes: Option<usize>,
 ) -> Result<impl Stream<Item = Result<MultiGetResponse, Failure>> + Send + use<>, Failure> {
-    let mut state = MultiGetState::of(shared, context, request, chunk_bytes)?;
+    let mut state = MultiGetState::of(node_ctx, context, request, chunk_bytes)?;
     let (made, first) = oneshot::channel();
-    let guard = shared.lifecycle.call();
+    let guard = node_ctx.lifecycle.call();
     tokio::spawn(async move {
         let _held = (permit, guard);
         let mut made = made;
@@ -93,7 +93,7 @@ struct ShardKeys {
 
 /// Groups keys by shard. Also returns the index of each key's group.
 fn group_by_shard(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     map: &Map,
     keys: &[Bytes],
     hint: Option<&RouteHint>,
@@ -105,7 +105,7 @@ fn group_by_shard(
         let part = *known.entry(owner.id).or_insert(parts.len());
         if part == parts.len() {
             // A hint that names a shard is wrong unless all keys are in it.
-            routing::check_hint(shared, hint, owner)?;
+            routing::check_hint(node_ctx, hint, owner)?;
             let owner = owner.clone();
             parts.push(ShardKeys {
                 owner,
@@ -134,7 +134,7 @@ enum KeySource {
 
 /// A MultiGet in progress.
 struct MultiGetState {
-    shared: Arc<NodeContext>,
+    node_ctx: Arc<NodeContext>,
     context: RequestContext,
     level: Consistency,
     keyspace: u32,
@@ -161,7 +161,7 @@ struct MultiGetState {
 
 impl MultiGetState {
     fn of(
-        shared: &Arc<NodeContext>,
+        node_ctx: &Arc<NodeContext>,
         context: &RequestContext,
         mut request: MultiGetRequest,
         chunk_bytes: Option<usize>,
@@ -174,18 +174,18 @@ impl MultiGetState {
         for (at, key) in request.keys.iter().enumerate() {
             check_key(&format!("keys[{at}]"), key)?;
         }
-        let level = Consistency::of(shared, request.read.as_ref())?;
-        let map = shared.map()?;
+        let level = Consistency::of(node_ctx, request.read.as_ref())?;
+        let map = node_ctx.map()?;
         let keys = std::mem::take(&mut request.keys);
-        let (parts, part_of) = group_by_shard(shared, &map, &keys, request.route.as_ref())?;
+        let (parts, part_of) = group_by_shard(node_ctx, &map, &keys, request.route.as_ref())?;
         let token = SessionToken {
-            cluster_id: shared.cluster_id.clone(),
+            cluster_id: node_ctx.cluster_id.clone(),
             history: map.proto().history.clone(),
             map_epoch: map.epoch(),
             parts: Vec::new(),
         };
         Ok(Self {
-            shared: shared.clone(),
+            node_ctx: node_ctx.clone(),
             context: context.clone(),
             level,
             keyspace,
@@ -209,7 +209,7 @@ impl MultiGetState {
         let message = async {
             while !self.open().await {
                 (self.parts, self.part_of) =
-                    group_by_shard(&self.shared, &*self.shared.map()?, &self.keys, None)?;
+                    group_by_shard(&self.node_ctx, &*self.node_ctx.map()?, &self.keys, None)?;
                 self.receipts.clear();
             }
             self.message().await
@@ -241,13 +241,13 @@ impl MultiGetState {
 
     /// Establishes the read level on each local shard. Returns `false` if one was split or merged.
     async fn open(&mut self) -> bool {
-        let (shared, context, level) = (&self.shared, self.shard_context(), &self.level);
+        let (node_ctx, context, level) = (&self.node_ctx, self.shard_context(), &self.level);
         let opened = join_all(self.parts.iter().map(|part| {
-            let shard = shared.engine.shards().get(GroupId(part.owner.id));
+            let shard = node_ctx.engine.shards().get(GroupId(part.owner.id));
             let context = &context;
             async move {
                 let shard = shard.filter(|shard| shard.is_serving())?;
-                let ready = ready(shared, context, &shard, level).await;
+                let ready = ready(node_ctx, context, &shard, level).await;
                 Some((shard, ready))
             }
         }))
@@ -273,7 +273,7 @@ impl MultiGetState {
             0 => Failure { shard: self.parts[part].owner.id, ..failure },
             _ => failure,
         };
-        OutcomeScope::Read.report(self.shared.complete(failure))
+        OutcomeScope::Read.report(self.node_ctx.complete(failure))
     }
 
     /// Extends the token to cover the rows read locally.
@@ -283,7 +283,7 @@ impl MultiGetState {
                 && let Some(receipt) = self.receipts.get(&part.owner.id)
             {
                 // A token from another history is not merged; the receipt reveals the mismatch.
-                let _ = self.token.merge(&self.shared.token_of_rows(shard, receipt));
+                let _ = self.token.merge(&self.node_ctx.token_of_rows(shard, receipt));
             }
         }
     }
@@ -350,7 +350,7 @@ impl MultiGetState {
             let row = match shard.reader.try_get(&key) {
                 Lookup::Found(row)
                     if on_disk.is_empty()
-                        || self.shared.config.bugs.is(Bug::MultiGetOutOfOrder) =>
+                        || self.node_ctx.config.bugs.is(Bug::MultiGetOutOfOrder) =>
                 {
                     Some(row)
                 }
@@ -381,13 +381,13 @@ impl MultiGetState {
             }
             rows
         };
-        let rows = from_disk(&self.context, &self.shared.read_threads, read).await?;
+        let rows = from_disk(&self.context, &self.node_ctx.read_threads, read).await?;
         for (shard, row) in rows {
             let result = match row {
                 Ok(row) => self.result(&shard, row),
                 Err(error) => {
-                    let failure = storage_failure(&self.shared, &shard, &error);
-                    failed(OutcomeScope::Read.report(self.shared.complete(failure)))
+                    let failure = storage_failure(&self.node_ctx, &shard, &error);
+                    failed(OutcomeScope::Read.report(self.node_ctx.complete(failure)))
                 }
             };
             self.pending.push_back(result);
@@ -409,7 +409,7 @@ impl MultiGetState {
             },
             Err(damaged) => {
                 shard.set_damaged(&damaged.to_string());
-                failed(OutcomeScope::Read.report(self.shared.complete(damaged_failure(shard))))
+                failed(OutcomeScope::Read.report(self.node_ctx.complete(damaged_failure(shard))))
             }
         }
     }
@@ -431,23 +431,24 @@ impl MultiGetState {
         // The first is the shard of the next key, which is always fetched.
         wanted.truncate(SHARDS_AT_ONCE.saturating_sub(waiting).max(1));
         let context = self.shard_context();
-        let answers = join_all(wanted.iter().map(|(_, at)| self.fetch_chunk(&context, *at))).await;
-        for ((_, at), answer) in wanted.into_iter().zip(answers) {
+        let responses =
+            join_all(wanted.iter().map(|(_, at)| self.fetch_chunk(&context, *at))).await;
+        for ((_, at), response) in wanted.into_iter().zip(responses) {
             let part = &mut self.parts[at];
             let left = part.keys.len() - part.fetched;
-            let answer = answer.and_then(|answer| match answer.results.len() {
-                results if (1..=left).contains(&results) => Ok(answer),
+            let response = response.and_then(|response| match response.results.len() {
+                results if (1..=left).contains(&results) => Ok(response),
                 results => {
                     let message = format!("a node answered {left} keys with {results} results");
                     Err(Failure::of(Reason::Internal, message))
                 }
             });
-            match answer {
-                Ok(answer) => {
-                    part.fetched += answer.results.len();
-                    part.source = KeySource::Remote(answer.results.into());
-                    let _ = self.token.merge(&answer.token.unwrap_or_default());
-                    for receipt in answer.receipts {
+            match response {
+                Ok(response) => {
+                    part.fetched += response.results.len();
+                    part.source = KeySource::Remote(response.results.into());
+                    let _ = self.token.merge(&response.token.unwrap_or_default());
+                    for receipt in response.receipts {
                         self.receipts.entry(receipt.shard).or_insert(receipt);
                     }
                 }
@@ -471,8 +472,14 @@ impl MultiGetState {
             ..self.template.clone()
         };
         let leader_deadline = context.deadline.min(Instant::now() + LEADER_TIMEOUT);
-        routing::forward_to_replicas(&self.shared, context, &part.owner, &request, leader_deadline)
-            .await
+        routing::forward_to_replicas(
+            &self.node_ctx,
+            context,
+            &part.owner,
+            &request,
+            leader_deadline,
+        )
+        .await
     }
 }
 

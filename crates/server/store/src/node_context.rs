@@ -304,8 +304,8 @@ impl NodeContext {
     /// # Errors
     /// NO_QUORUM.
     pub fn check_quorum(&self, owner: &MapShard) -> Result<(), Failure> {
-        let departs = |voter: &&MapReplica| (self.is_draining)(NodeId(voter.node_id));
-        let depart = voters(&owner.replicas).filter(departs).count();
+        let is_draining = |voter: &&MapReplica| (self.is_draining)(NodeId(voter.node_id));
+        let depart = voters(&owner.replicas).filter(is_draining).count();
         let voters = voters(&owner.replicas).count();
         if depart * 2 < voters {
             return Ok(());
@@ -363,35 +363,35 @@ pub fn duration(of: Duration) -> prost_types::Duration {
 /// STORAGE_FAILED.
 #[derive(Clone, Default)]
 pub struct NodeContextCell {
-    shared: Arc<ArcSwap<Option<Arc<NodeContext>>>>,
+    node_ctx: Arc<ArcSwap<Option<Arc<NodeContext>>>>,
     /// The node's lifecycle, available from process start.
     pub lifecycle: Arc<Lifecycle>,
     /// Authorizes requests, also from process start.
-    pub guard: Arc<Authorizer>,
+    pub authorizer: Arc<Authorizer>,
 }
 
 impl NodeContextCell {
     /// Creates an empty cell.
     #[must_use]
-    pub fn new(guard: Arc<Authorizer>) -> Self {
-        Self { shared: Arc::default(), lifecycle: Arc::default(), guard }
+    pub fn new(authorizer: Arc<Authorizer>) -> Self {
+        Self { node_ctx: Arc::default(), lifecycle: Arc::default(), authorizer }
     }
 
     /// The epoch of the node's map, or 0 if it has none.
     #[must_use]
     pub fn map_epoch(&self) -> u64 {
-        Option::as_ref(&self.shared.load()).map_or(0, |shared| shared.map.epoch())
+        Option::as_ref(&self.node_ctx.load()).map_or(0, |node_ctx| node_ctx.map.epoch())
     }
 
     /// Makes the shared state available to all services.
-    pub fn set(&self, shared: Arc<NodeContext>) {
-        self.shared.store(Arc::new(Some(shared)));
+    pub fn set(&self, node_ctx: Arc<NodeContext>) {
+        self.node_ctx.store(Arc::new(Some(node_ctx)));
     }
 
     /// The shared state, if the node has opened its storage.
     #[must_use]
     pub fn get(&self) -> Option<Arc<NodeContext>> {
-        self.shared.load().as_ref().clone()
+        self.node_ctx.load().as_ref().clone()
     }
 
     /// The shared state, if the node is serving.
@@ -399,9 +399,9 @@ impl NodeContextCell {
     /// # Errors
     /// STARTING, DRAINING or STORAGE_FAILED.
     pub fn serving(&self) -> Result<Arc<NodeContext>, Failure> {
-        if let Some(shared) = self.get() {
-            shared.check_serving()?;
-            return Ok(shared);
+        if let Some(node_ctx) = self.get() {
+            node_ctx.check_serving()?;
+            return Ok(node_ctx);
         }
         self.open()
     }
@@ -411,8 +411,8 @@ impl NodeContextCell {
     /// # Errors
     /// STARTING, or STORAGE_FAILED if it will never open.
     pub fn open(&self) -> Result<Arc<NodeContext>, Failure> {
-        if let Some(shared) = self.get() {
-            return Ok(shared);
+        if let Some(node_ctx) = self.get() {
+            return Ok(node_ctx);
         }
         let detail = self.lifecycle.detail();
         Err(match self.lifecycle.phase() {

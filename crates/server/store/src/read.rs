@@ -52,7 +52,7 @@ impl Consistency {
     ///
     /// # Errors
     /// BAD_LEVEL, BAD_TOKEN or TOKEN_FOREIGN.
-    pub fn of(shared: &NodeContext, options: Option<&ReadOptions>) -> Result<Self, Failure> {
+    pub fn of(node_ctx: &NodeContext, options: Option<&ReadOptions>) -> Result<Self, Failure> {
         let Some(options) = options else { return Ok(Self::Linearizable) };
         let bad = |field: &str, message: String| {
             let field = field.to_owned();
@@ -69,7 +69,7 @@ impl Consistency {
             ReadLevel::Stale => Ok(Self::Stale),
             ReadLevel::Session => {
                 let token = options.token.clone().unwrap_or_default();
-                check_token(shared, &token)?;
+                check_token(node_ctx, &token)?;
                 Ok(Self::Session(token))
             }
             ReadLevel::Bounded => {
@@ -108,7 +108,7 @@ fn check_unused_token(token: &SessionToken) -> Result<(), Failure> {
     Err(Failure { field, limit, ..Failure::of(Reason::BadToken, message) })
 }
 
-fn check_token(shared: &NodeContext, token: &SessionToken) -> Result<(), Failure> {
+fn check_token(node_ctx: &NodeContext, token: &SessionToken) -> Result<(), Failure> {
     let bad = |field: String, message: String| {
         Err(Failure { field, ..Failure::of(Reason::BadToken, message) })
     };
@@ -128,13 +128,13 @@ fn check_token(shared: &NodeContext, token: &SessionToken) -> Result<(), Failure
             return bad(field(), format!("the token names shard {} twice", part.shard));
         }
     }
-    let history = shared.map.get().map_or_else(Bytes::new, |map| map.proto().history.clone());
+    let history = node_ctx.map.get().map_or_else(Bytes::new, |map| map.proto().history.clone());
     let foreign = |ours: &Bytes, theirs: &Bytes| !theirs.is_empty() && theirs != ours;
-    if foreign(&shared.cluster_id, &token.cluster_id) || foreign(&history, &token.history) {
+    if foreign(&node_ctx.cluster_id, &token.cluster_id) || foreign(&history, &token.history) {
         let message = "the token belongs to another cluster, or to another history of this one";
         return Err(Failure::of(Reason::TokenForeign, message));
     }
-    shared.map.observe_epoch(token.map_epoch);
+    node_ctx.map.observe_epoch(token.map_epoch);
     Ok(())
 }
 
@@ -150,38 +150,44 @@ pub enum ReadRoute {
 
 /// Serves a Get from the local replica, or forwards it.
 pub(crate) async fn get(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     request: &GetRequest,
 ) -> Result<GetResponse, Failure> {
     check_key("key", &request.key)?;
     let keyspace = keyspace_id(&request.keyspace)?;
-    let level = Consistency::of(shared, request.read.as_ref())?;
+    let level = Consistency::of(node_ctx, request.read.as_ref())?;
     loop {
-        let map = shared.map()?;
+        let map = node_ctx.map()?;
         let owner = map.shard_of(&request.key);
-        routing::check_hint(shared, request.route.as_ref(), owner)?;
+        routing::check_hint(node_ctx, request.route.as_ref(), owner)?;
         let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
         let shard =
-            shared.engine.shards().get(GroupId(owner.id)).filter(|shard| shard.is_serving());
+            node_ctx.engine.shards().get(GroupId(owner.id)).filter(|shard| shard.is_serving());
         let Some(shard) = shard else {
-            reserve_response(shared, context).await?;
-            return routing::forward_to_replicas(shared, context, owner, request, leader_deadline)
-                .await;
+            reserve_response(node_ctx, context).await?;
+            return routing::forward_to_replicas(
+                node_ctx,
+                context,
+                owner,
+                request,
+                leader_deadline,
+            )
+            .await;
         };
-        return match ready(shared, context, &shard, &level).await? {
+        return match ready(node_ctx, context, &shard, &level).await? {
             ReadRoute::Reroute => continue,
             ReadRoute::Local(receipt) => {
-                reserve_response(shared, context).await?;
+                reserve_response(node_ctx, context).await?;
                 let key = RowKey::new(RowKind::User, keyspace, &request.key);
-                let row = row(shared, context, &shard, key).await?;
-                respond(shared, &shard, receipt, row)
+                let row = row(node_ctx, context, &shard, key).await?;
+                respond(node_ctx, &shard, receipt, row)
             }
             // This replica is behind and the leader is not. If the leader is unknown here, another
             // replica forwards the call.
             ReadRoute::Forward => {
-                reserve_response(shared, context).await?;
-                routing::forward_to_replicas(shared, context, owner, request, context.deadline)
+                reserve_response(node_ctx, context).await?;
+                routing::forward_to_replicas(node_ctx, context, owner, request, context.deadline)
                     .await
             }
         };
@@ -189,9 +195,9 @@ pub(crate) async fn get(
 }
 
 /// In a Pipeline, reserves response buffer space for a value.
-async fn reserve_response(shared: &NodeContext, context: &RequestContext) -> Result<(), Failure> {
+async fn reserve_response(node_ctx: &NodeContext, context: &RequestContext) -> Result<(), Failure> {
     let Some(stream) = &context.stream_slot else { return Ok(()) };
-    let bytes = shared.rules.value_bytes_max;
+    let bytes = node_ctx.rules.value_bytes_max;
     if stream.try_reserve(bytes) {
         return Ok(());
     }
@@ -203,12 +209,12 @@ async fn reserve_response(shared: &NodeContext, context: &RequestContext) -> Res
 
 /// Builds the response for a row that was read after `receipt` was created.
 pub fn respond(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     shard: &Shard,
     receipt: Receipt,
     row: Option<Bytes>,
 ) -> Result<GetResponse, Failure> {
-    let token = Some(shared.token_of_rows(shard, &receipt));
+    let token = Some(node_ctx.token_of_rows(shard, &receipt));
     let receipt = Some(receipt);
     let Some(row) = row else {
         return Ok(GetResponse { found: false, receipt, token, ..GetResponse::default() });
@@ -233,7 +239,7 @@ pub fn respond(
 /// # Errors
 /// NO_LEADER, READ_TIMEOUT, TOKEN_AHEAD or TOO_STALE.
 pub async fn ready(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     shard: &Shard,
     level: &Consistency,
@@ -242,14 +248,14 @@ pub async fn ready(
     if shard.leadership().is_non_voter {
         return Ok(ReadRoute::Forward);
     }
-    match establish_level(shared, context, shard, level).await {
+    match establish_level(node_ctx, context, shard, level).await {
         Err(_) if shard.leadership().is_non_voter => Ok(ReadRoute::Forward),
         ready => ready,
     }
 }
 
 async fn establish_level(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     shard: &Shard,
     level: &Consistency,
@@ -258,22 +264,22 @@ async fn establish_level(
     if shard.applied_index.applied() < shard.min_read_index() {
         wait_applied(context, shard, shard.min_read_index()).await?;
     }
-    let is_sealed = || shard.seal().is_some() && !shared.config.bugs.is(Bug::SealedAnswersReads);
+    let is_sealed = || shard.seal().is_some() && !node_ctx.config.bugs.is(Bug::SealedAnswersReads);
     let mut age = None;
     match level {
         Consistency::Stale => age = local_staleness(shard),
         _ if is_sealed() => {}
-        Consistency::Linearizable => wait_for_read_index(shared, context, shard, false).await?,
-        Consistency::Lease => wait_for_read_index(shared, context, shard, true).await?,
+        Consistency::Linearizable => wait_for_read_index(node_ctx, context, shard, false).await?,
+        Consistency::Lease => wait_for_read_index(node_ctx, context, shard, true).await?,
         Consistency::Bounded(bound) => {
-            age = Some(Box::pin(wait_until_fresh(shared, context, shard, *bound)).await?);
+            age = Some(Box::pin(wait_until_fresh(node_ctx, context, shard, *bound)).await?);
         }
-        Consistency::Session(token) if names_newer_shard(shared, token, shard) => {
-            wait_for_read_index(shared, context, shard, false).await?;
+        Consistency::Session(token) if names_newer_shard(node_ctx, token, shard) => {
+            wait_for_read_index(node_ctx, context, shard, false).await?;
         }
         Consistency::Session(token) => {
             let wanted = Index(token.index_of(shard.group.0));
-            if !Box::pin(wait_for_token(shared, context, shard, wanted)).await? {
+            if !Box::pin(wait_for_token(node_ctx, context, shard, wanted)).await? {
                 return Ok(ReadRoute::Forward);
             }
             age = local_staleness(shard);
@@ -281,7 +287,7 @@ async fn establish_level(
     }
     if is_sealed() {
         if !matches!(level, Consistency::Stale) {
-            Box::pin(routing::wait_for_children(shared, context, shard.group.0)).await?;
+            Box::pin(routing::wait_for_children(node_ctx, context, shard.group.0)).await?;
             return Ok(ReadRoute::Reroute);
         }
         age = None;
@@ -290,38 +296,38 @@ async fn establish_level(
     // Taken before the row is read: the row may be newer than the receipt says, never older. The
     // token is taken after it.
     let index = shard.clamp_to_seal(shard.reader.applied());
-    let receipt = shared.receipt(shard, level.delivered(), term, index);
+    let receipt = node_ctx.receipt(shard, level.delivered(), term, index);
     Ok(ReadRoute::Local(Receipt { age_bound: age.map(duration), ..receipt }))
 }
 
 /// Whether the token may name a child of this shard, which only the leader can rule out. A token
 /// that names a parent is always satisfied, because a child starts with all its parents' writes.
-fn names_newer_shard(shared: &NodeContext, token: &SessionToken, shard: &Shard) -> bool {
-    let Some(map) = shared.map.get() else { return false };
+fn names_newer_shard(node_ctx: &NodeContext, token: &SessionToken, shard: &Shard) -> bool {
+    let Some(map) = node_ctx.map.get() else { return false };
     let is_unknown = |id| map.shard(GroupId(id)).is_none();
     let mut younger = token.parts.iter().filter(|part| part.shard > shard.group.0).peekable();
     // The map may have changed since the read was routed by it.
     let may = younger.peek().is_some() && is_unknown(shard.group.0)
         || token.map_epoch > map.epoch() && younger.any(|part| is_unknown(part.shard));
-    may && !shared.config.bugs.is(Bug::ParentIgnoresToken)
+    may && !node_ctx.config.bugs.is(Bug::ParentIgnoresToken)
 }
 
 /// Waits until this replica has applied every write acknowledged so far.
 async fn wait_for_read_index(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     shard: &Shard,
     by_lease: bool,
 ) -> Result<(), Failure> {
     let started = Instant::now();
-    let index = match read_index(shared, context, shard, by_lease).await {
-        Err(_) if shared.config.bugs.is(Bug::ReadsWithoutLeader) => shard.reader.applied(),
+    let index = match read_index(node_ctx, context, shard, by_lease).await {
+        Err(_) if node_ctx.config.bugs.is(Bug::ReadsWithoutLeader) => shard.reader.applied(),
         index => index?,
     };
     context.record_stage("leader confirmed");
     wait_applied(context, shard, index).await?;
     context.record_stage("applied");
-    shared.admission.reads.observe(started.elapsed());
+    node_ctx.admission.reads.observe(started.elapsed());
     Ok(())
 }
 
@@ -333,7 +339,7 @@ fn local_staleness(shard: &Shard) -> Option<Duration> {
 /// Waits until the replica's staleness is within the bound, and returns it. As in a receipt,
 /// staleness is measured from the start of the read.
 async fn wait_until_fresh(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     shard: &Shard,
     bound: Duration,
@@ -346,14 +352,14 @@ async fn wait_until_fresh(
     if let Some(age) = local_staleness(shard).filter(|age| *age <= bound) {
         return Ok(age);
     }
-    wait_for_read_index(shared, context, shard, false).await.map_err(|why| {
+    wait_for_read_index(node_ctx, context, shard, false).await.map_err(|failure| {
         let known = shard.age().map_or("of unknown age".to_owned(), |(age, _)| {
             format!("up to {} ms old", age.as_millis())
         });
         let message = format!(
             "this node's replica of shard {} is {known}, more than max_staleness allows, and \
              cannot catch up now: {}",
-            shard.group.0, why.message
+            shard.group.0, failure.message
         );
         Failure { shard: shard.group.0, ..Failure::of(Reason::TooStale, message) }
     })?;
@@ -363,7 +369,7 @@ async fn wait_until_fresh(
 
 /// The index that a linearizable read of this shard has to see (Raft thesis §6.4).
 async fn read_index(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     shard: &Shard,
     by_lease: bool,
@@ -378,8 +384,8 @@ async fn read_index(
         let place = routing::leader_of(shard, now);
         if place != LeaderLocation::Unknown {
             let (grant, granted) = oneshot::channel();
-            if !shared.engine.read(ReadIndexRequest { group: shard.group, by_lease, grant }) {
-                shared.metrics.shed(ShedReason::Reads).inc();
+            if !node_ctx.engine.read(ReadIndexRequest { group: shard.group, by_lease, grant }) {
+                node_ctx.metrics.shed(ShedReason::Reads).inc();
                 let message = "the read queue is full; retry later";
                 return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
             }
@@ -425,16 +431,16 @@ async fn wait_applied(
 /// Waits for the token's index. A follower returns `false` after half of the remaining time, so
 /// that the read can still be forwarded.
 async fn wait_for_token(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     shard: &Shard,
     wanted: Index,
 ) -> Result<bool, Failure> {
-    if shard.applied_index.applied() >= wanted || shared.config.bugs.is(Bug::IgnoresToken) {
+    if shard.applied_index.applied() >= wanted || node_ctx.config.bugs.is(Bug::IgnoresToken) {
         return Ok(true);
     }
     if shard.leadership().leader == Some(shard.replica.node) {
-        let committed = read_index(shared, context, shard, false).await?;
+        let committed = read_index(node_ctx, context, shard, false).await?;
         if committed < wanted {
             let message = format!(
                 "the token names index {wanted} of shard {}, whose leader has committed only \
@@ -450,7 +456,7 @@ async fn wait_for_token(
     }
     let half = Instant::now() + context.remaining() / 2;
     let reached = timeout_at(half, shard.applied_index.wait(wanted)).await.is_ok();
-    Ok(reached || shared.config.bugs.is(Bug::AnswersBehindToken))
+    Ok(reached || node_ctx.config.bugs.is(Bug::AnswersBehindToken))
 }
 
 /// Reads the latest version of a row, from memory if possible and otherwise on a blocking thread.
@@ -458,7 +464,7 @@ async fn wait_for_token(
 /// # Errors
 /// READ_TIMEOUT if the disk is too slow, or REPLICA_DAMAGED. A disk failure terminates the process.
 pub async fn row(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     shard: &Arc<Shard>,
     key: RowKey,
@@ -469,9 +475,9 @@ pub async fn row(
         Lookup::Tree => {}
     }
     let reader = shard.reader.clone();
-    match Box::pin(from_disk(context, &shared.read_threads, move || reader.get(&key))).await {
+    match Box::pin(from_disk(context, &node_ctx.read_threads, move || reader.get(&key))).await {
         Ok(Ok(row)) => Ok(row),
-        Ok(Err(error)) => Err(storage_failure(shared, shard, &error)),
+        Ok(Err(error)) => Err(storage_failure(node_ctx, shard, &error)),
         Err(failure) => Err(Failure { shard: shard.group.0, ..failure }),
     }
 }
@@ -499,9 +505,9 @@ pub async fn from_disk<T: Send + 'static>(
 }
 
 /// Handles a storage error during a read: marks the replica as damaged, or stops the node if fatal.
-pub fn storage_failure(shared: &NodeContext, shard: &Shard, error: &StorageError) -> Failure {
+pub fn storage_failure(node_ctx: &NodeContext, shard: &Shard, error: &StorageError) -> Failure {
     if error.is_fatal() {
-        shared.engine.fail(error);
+        node_ctx.engine.fail(error);
     }
     shard.set_damaged(&error.to_string());
     damaged_failure(shard)

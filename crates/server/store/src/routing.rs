@@ -51,7 +51,7 @@ pub fn leader_of(shard: &Shard, leadership: Leadership) -> LeaderLocation {
 /// # Errors
 /// WRONG_SHARD if the cluster, the shard or its epoch does not match.
 pub fn check_hint(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     hint: Option<&RouteHint>,
     owner: &MapShard,
 ) -> Result<(), Failure> {
@@ -64,14 +64,14 @@ pub fn check_hint(
         };
         Err(failure)
     };
-    if !hint.cluster_id.is_empty() && hint.cluster_id != shared.cluster_id {
+    if !hint.cluster_id.is_empty() && hint.cluster_id != node_ctx.cluster_id {
         return wrong(format!(
             "the request is for cluster {}, this is cluster {}",
             hex::encode(&hint.cluster_id),
-            hex::encode(&shared.cluster_id)
+            hex::encode(&node_ctx.cluster_id)
         ));
     }
-    shared.map.observe_epoch(hint.map_epoch);
+    node_ctx.map.observe_epoch(hint.map_epoch);
     if hint.shard != 0 && hint.shard != owner.id {
         return wrong(format!("the key is in shard {}, not in {}", owner.id, hint.shard));
     }
@@ -96,12 +96,12 @@ pub fn no_leader(shard: &Shard, why: &str) -> Failure {
 /// # Errors
 /// NO_LEADER after [`LEADER_TIMEOUT`] or at the deadline.
 pub async fn wait_for_children(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     shard: u64,
 ) -> Result<(), Failure> {
     let (mut maps, leader_deadline) =
-        (shared.map.watch(), context.deadline.min(context.started + LEADER_TIMEOUT));
+        (node_ctx.map.watch(), context.deadline.min(context.started + LEADER_TIMEOUT));
     let has_ended =
         maps.wait_for(|map| map.as_ref().is_some_and(|map| map.shard(GroupId(shard)).is_none()));
     if timeout_at(leader_deadline, has_ended).await.is_ok() {
@@ -132,16 +132,16 @@ pub async fn wait_for_change(
 /// The other nodes with a replica of the shard, in the order in which to try them: the known
 /// leader, voters in map order (preferred leader first), learners, and recently unreachable nodes.
 #[must_use]
-pub fn other_replicas(shared: &NodeContext, owner: &MapShard) -> Vec<NodeId> {
-    let shard = shared.engine.shards().get(GroupId(owner.id));
-    let known = &shared.forwarder.leaders;
+pub fn other_replicas(node_ctx: &NodeContext, owner: &MapShard) -> Vec<NodeId> {
+    let shard = node_ctx.engine.shards().get(GroupId(owner.id));
+    let known = &node_ctx.forwarder.leaders;
     let leader = match shard {
         Some(shard) => shard.leadership().leader,
         None => known.leader(owner.id),
     };
     let mut nodes: Vec<NodeId> =
         owner.replicas.iter().filter(|r| !r.is_lost()).map(|r| NodeId(r.node_id)).collect();
-    nodes.retain(|node| *node != shared.node);
+    nodes.retain(|node| *node != node_ctx.node);
     nodes.sort_by_key(|node| {
         (known.is_unreachable(*node), Some(*node) != leader, !owner.has_voter_on(node.0))
     });
@@ -155,18 +155,18 @@ pub fn other_replicas(shared: &NodeContext, owner: &MapShard) -> Vec<NodeId> {
 /// The failure from the node that was reached, or NO_LEADER if none was. If the last node tried is
 /// not serving, its failure is returned.
 pub async fn forward_to_replicas<R: Forward>(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     owner: &MapShard,
     request: &R,
     leader_deadline: Instant,
 ) -> Result<R::Response, Failure> {
     // Boxed to keep the futures of local requests small.
-    Box::pin(try_replicas(shared, context, owner, request, leader_deadline)).await
+    Box::pin(try_replicas(node_ctx, context, owner, request, leader_deadline)).await
 }
 
 async fn try_replicas<R: Forward>(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     owner: &MapShard,
     request: &R,
@@ -175,7 +175,7 @@ async fn try_replicas<R: Forward>(
     let mut last = None;
     let may_repeat = request.is_idempotent();
     let mut lost = None;
-    let nodes = other_replicas(shared, owner);
+    let nodes = other_replicas(node_ctx, owner);
     for (at, node) in nodes.iter().enumerate() {
         let left = leader_deadline.min(context.deadline).saturating_duration_since(Instant::now());
         let share = left / (nodes.len() - at) as u32;
@@ -184,8 +184,8 @@ async fn try_replicas<R: Forward>(
             true => RequestContext { deadline: Instant::now() + share, ..context.clone() },
             false => context.clone(),
         };
-        match forward_to(shared, &attempt, *node, request).await {
-            Forwarded::Ok(answer) => return Ok(answer),
+        match forward_to(node_ctx, &attempt, *node, request).await {
+            Forwarded::Ok(response) => return Ok(response),
             // An earlier attempt may still be applied, whatever happened to this one.
             Forwarded::Failed(failure)
                 if R::ON_LOSS == LostResponse::Write && !failure.is_cached() =>
@@ -212,17 +212,17 @@ async fn try_replicas<R: Forward>(
 
 /// Forwards a request to a node in the map.
 pub async fn forward_to<R: Forward>(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     node: NodeId,
     request: &R,
 ) -> Forwarded<R::Response> {
-    let map = shared.map.get();
+    let map = node_ctx.map.get();
     let Some(address) = map.as_ref().and_then(|map| map.node(node)).filter(|node| !node.is_gone())
     else {
         let message = format!("the cluster map has no node {node}");
         return Forwarded::NotSent(Failure::of(Reason::NoLeader, message));
     };
-    shared.metrics.calls.forwarded.inc();
-    shared.forwarder.forward(context, node, &address.peer_address, request).await
+    node_ctx.metrics.calls.forwarded.inc();
+    node_ctx.forwarder.forward(context, node, &address.peer_address, request).await
 }

@@ -42,25 +42,31 @@ const RESPONSES_BUFFERED: usize = 2;
 
 /// Implements [`Store::scan`](crate::Store::scan).
 pub(crate) async fn scan(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     request: ScanRequest,
     only: Option<GroupId>,
 ) -> Result<impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<>, Failure> {
     // Required first, because the page token is checked against the map's history.
-    let map = shared.map()?;
-    let plan = ScanPlan::of(shared, &request)?;
-    let level = Consistency::of(shared, request.read.as_ref())?;
+    let map = node_ctx.map()?;
+    let plan = ScanPlan::of(node_ctx, &request)?;
+    let level = Consistency::of(node_ctx, request.read.as_ref())?;
     if let Some(route) = &request.route {
         let route = quorate_proto::v1::RouteHint { shard: 0, ..route.clone() };
         // A scan covers all shards, so only the cluster id is checked.
         if let Some(first) = map.shards().first() {
-            routing::check_hint(shared, Some(&route), first)?;
+            routing::check_hint(node_ctx, Some(&route), first)?;
         }
     }
     let is_forwarded = only.is_some();
-    let scan =
-        ScanOpener { shared, context, level: &level, request: &request, plan: &plan, is_forwarded };
+    let scan = ScanOpener {
+        node_ctx,
+        context,
+        level: &level,
+        request: &request,
+        plan: &plan,
+        is_forwarded,
+    };
     let leader_deadline = context.deadline.min(context.started + routing::LEADER_TIMEOUT);
     let opened = loop {
         match scan.open_all(only).await {
@@ -76,15 +82,15 @@ pub(crate) async fn scan(
         }
     };
     // Pin only once all shards are ready, so that no pin is held while waiting.
-    let sources = opened.into_iter().map(|opened| opened.pin(shared, &plan));
+    let sources = opened.into_iter().map(|opened| opened.pin(node_ctx, &plan));
     let sources = sources.collect::<Result<_, _>>()?;
-    Ok(spawn_merge(shared, context, plan, sources, is_forwarded))
+    Ok(spawn_merge(node_ctx, context, plan, sources, is_forwarded))
 }
 
 /// Spawns the merge and returns its messages. The last one has its own channel, so that a slow
 /// client cannot keep the merge from ending.
 fn spawn_merge(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     plan: ScanPlan,
     sources: Vec<RowSource>,
@@ -93,8 +99,8 @@ fn spawn_merge(
     let (sender, waiting) = mpsc::channel(RESPONSES_BUFFERED);
     let (end, ended) = oneshot::channel();
     let merge =
-        ScanMerge::new(shared.clone(), context.clone(), plan, sources, sender, is_forwarded);
-    let call = shared.lifecycle.call();
+        ScanMerge::new(node_ctx.clone(), context.clone(), plan, sources, sender, is_forwarded);
+    let call = node_ctx.lifecycle.call();
     tokio::spawn(async move {
         let _call = call;
         // There is no last message if the client has disconnected.
@@ -113,15 +119,15 @@ fn spawn_merge(
 /// Merges scripted responses of remote shards.
 #[cfg(feature = "testing")]
 pub fn merge_scripted(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     request: &ScanRequest,
     shards: Vec<crate::context::ResponseStream<ScanResponse>>,
 ) -> impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<> {
-    let plan = ScanPlan::of(shared, request).expect("the request is valid");
+    let plan = ScanPlan::of(node_ctx, request).expect("the request is valid");
     let sources =
         shards.into_iter().map(|it| RowSource::Remote(RemoteScan::new(it, None))).collect();
-    spawn_merge(shared, context, plan, sources, false)
+    spawn_merge(node_ctx, context, plan, sources, false)
 }
 
 /// A shard that can be read at the level of the scan.
@@ -133,7 +139,7 @@ enum OpenedShard {
 
 impl OpenedShard {
     /// Pins a local shard. A remote one is already pinned by its node.
-    fn pin(self, shared: &NodeContext, plan: &ScanPlan) -> Result<RowSource, Failure> {
+    fn pin(self, node_ctx: &NodeContext, plan: &ScanPlan) -> Result<RowSource, Failure> {
         let (shard, receipt) = match self {
             Self::Local(shard, receipt) => (shard, receipt),
             Self::Remote(remote) => return Ok(RowSource::Remote(remote)),
@@ -141,12 +147,12 @@ impl OpenedShard {
         let group = shard.group.0;
         let pin = shard.reader.pin().map_err(|error| match error {
             quorate_storage::StorageError::TooManyPins { .. } => {
-                shared.metrics.shed(ShedReason::ScanPins).inc();
+                node_ctx.metrics.shed(ShedReason::ScanPins).inc();
                 let message =
                     format!("too many scans of shard {group} are in progress; retry later");
                 retry_after(Failure::of(Reason::Overloaded, message), 1_000)
             }
-            error => storage_failure(shared, &shard, &error),
+            error => storage_failure(node_ctx, &shard, &error),
         })?;
         let receipt = Receipt { index: shard.clamp_to_seal(pin.index()).0, ..receipt };
         let rows = Box::new(pin.scan(&plan.range, plan.reverse));
@@ -179,7 +185,7 @@ fn not_in_map(shard: u64) -> Failure {
 
 /// A scan whose shards are being opened.
 struct ScanOpener<'a> {
-    shared: &'a Arc<NodeContext>,
+    node_ctx: &'a Arc<NodeContext>,
     context: &'a RequestContext,
     level: &'a Consistency,
     request: &'a ScanRequest,
@@ -190,14 +196,14 @@ struct ScanOpener<'a> {
 
 impl ScanOpener<'_> {
     async fn open_all(&self, only: Option<GroupId>) -> Result<Vec<OpenedShard>, Failure> {
-        let (shared, map) = (self.shared, self.shared.map()?);
+        let (node_ctx, map) = (self.node_ctx, self.node_ctx.map()?);
         let owners = map.shards().iter().filter(|shard| only.is_none_or(|only| only.0 == shard.id));
         let has_no_leader = |shard: &MapShard| {
-            let here = shared.engine.shards().get(GroupId(shard.id));
+            let here = node_ctx.engine.shards().get(GroupId(shard.id));
             here.is_some_and(|here| here.leadership().leader.is_none())
         };
         let skips = |shard: &MapShard| {
-            shared.config.bugs.when(Bug::ScanSkipsShard, || has_no_leader(shard))
+            node_ctx.config.bugs.when(Bug::ScanSkipsShard, || has_no_leader(shard))
         };
         let owners = owners.filter(|shard| !skips(shard));
         let remote = RemoteStreams::default();
@@ -206,9 +212,9 @@ impl ScanOpener<'_> {
     }
 
     async fn open(&self, remote: &RemoteStreams, owner: &MapShard) -> Result<OpenedShard, Failure> {
-        let shards = self.shared.engine.shards();
+        let shards = self.node_ctx.engine.shards();
         if let Some(shard) = shards.get(GroupId(owner.id)).filter(|shard| shard.is_serving()) {
-            match ready(self.shared, self.context, &shard, self.level).await? {
+            match ready(self.node_ctx, self.context, &shard, self.level).await? {
                 ReadRoute::Local(receipt) => return Ok(OpenedShard::Local(shard, receipt)),
                 ReadRoute::Reroute => return Err(not_in_map(owner.id)),
                 ReadRoute::Forward => {}
@@ -219,7 +225,7 @@ impl ScanOpener<'_> {
 
     async fn permit(&self, remote: &RemoteStreams) -> Result<Arc<OwnedSemaphorePermit>, Failure> {
         let take = async {
-            let permits = self.shared.forwarder.scans.clone();
+            let permits = self.node_ctx.forwarder.scans.clone();
             // The semaphore is never closed.
             permits.acquire_owned().await.map(Arc::new).map_err(|_| ())
         };
@@ -227,7 +233,7 @@ impl ScanOpener<'_> {
         match timeout_at(self.context.deadline, permit).await {
             Ok(Ok(permit)) => Ok(permit.clone()),
             Ok(Err(())) | Err(_) => {
-                self.shared.metrics.shed(ShedReason::RemoteScans).inc();
+                self.node_ctx.metrics.shed(ShedReason::RemoteScans).inc();
                 let message = "too many scans over other nodes are in progress; retry later";
                 Err(retry_after(Failure::of(Reason::Overloaded, message), 1_000))
             }
@@ -241,18 +247,18 @@ impl ScanOpener<'_> {
         remote: &RemoteStreams,
         owner: &MapShard,
     ) -> Result<OpenedShard, Failure> {
-        let ScanOpener { shared, context, request, plan, .. } = *self;
+        let ScanOpener { node_ctx, context, request, plan, .. } = *self;
         let permit = match self.is_forwarded {
             true => None,
             false => Some(self.permit(remote).await?),
         };
         let mut last = format!("no node with a replica of shard {} can be reached", owner.id);
-        for node in routing::other_replicas(shared, owner) {
-            let map = shared.map()?;
+        for node in routing::other_replicas(node_ctx, owner) {
+            let map = node_ctx.map()?;
             let Some(address) = map.node(node).map(|node| node.peer_address.clone()) else {
                 continue;
             };
-            let mut client = shared.forwarder.client(node, remote.connection(node), &address)?;
+            let mut client = node_ctx.forwarder.client(node, remote.connection(node), &address)?;
             let message = ScanRequest {
                 prefix: Bytes::new(),
                 start: plan.range.start.clone(),
@@ -269,7 +275,7 @@ impl ScanOpener<'_> {
             if let Err(failure) = context.forward_into(call.metadata_mut()) {
                 return Err(Failure { shard: owner.id, ..failure });
             }
-            if let Err(failure) = shared.forwarder.add_credentials(node, call.metadata_mut()) {
+            if let Err(failure) = node_ctx.forwarder.add_credentials(node, call.metadata_mut()) {
                 last = failure.message;
                 continue;
             }

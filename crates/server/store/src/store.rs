@@ -20,14 +20,14 @@ use crate::{multi_get, read, scan};
 /// apply them to client requests, and the node's own work is exempt on this node.
 #[derive(Clone)]
 pub struct Store {
-    shared: Arc<NodeContext>,
+    node_ctx: Arc<NodeContext>,
 }
 
 impl Store {
     /// Creates a handle that works through this node.
     #[must_use]
-    pub fn new(shared: Arc<NodeContext>) -> Self {
-        Self { shared }
+    pub fn new(node_ctx: Arc<NodeContext>) -> Self {
+        Self { node_ctx }
     }
 
     /// Proposes a command on the leader of its shard and waits until it is applied.
@@ -42,10 +42,10 @@ impl Store {
         command: WriteCommand,
     ) -> impl Future<Output = Result<WriteOutput, Failure>> + Send {
         // Validated outside the future, which then holds only one copy of the command.
-        let mut validated = ValidatedWrite::new(command, &self.shared.rules);
+        let mut validated = ValidatedWrite::new(command, &self.node_ctx.rules);
         async move {
             let validated = validated.as_mut().map_err(std::mem::take)?;
-            write::write(&self.shared, context, validated).await
+            write::write(&self.node_ctx, context, validated).await
         }
     }
 
@@ -58,7 +58,7 @@ impl Store {
         context: &RequestContext,
         request: &GetRequest,
     ) -> impl Future<Output = Result<GetResponse, Failure>> + Send {
-        read::get(&self.shared, context, request)
+        read::get(&self.node_ctx, context, request)
     }
 
     /// Reads keys from any shards, and returns the results in request order.
@@ -75,7 +75,7 @@ impl Store {
         request: MultiGetRequest,
         chunk_bytes: Option<usize>,
     ) -> Result<impl Stream<Item = Result<MultiGetResponse, Failure>> + Send + use<>, Failure> {
-        multi_get::multi_get(&self.shared, context, permit, request, chunk_bytes)
+        multi_get::multi_get(&self.node_ctx, context, permit, request, chunk_bytes)
     }
 
     /// Scans one page of a range in key order. Every local shard is pinned when this returns.
@@ -90,6 +90,6 @@ impl Store {
         request: ScanRequest,
         only_shard: Option<GroupId>,
     ) -> Result<impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<>, Failure> {
-        scan::scan(&self.shared, context, request, only_shard).await
+        scan::scan(&self.node_ctx, context, request, only_shard).await
     }
 }

@@ -42,19 +42,20 @@ enum WriteAttempt {
 
 /// Routes a write to the leader of its shard, following splits and merges, and awaits the result.
 pub(crate) async fn write(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     command: &mut ValidatedWrite,
 ) -> Result<WriteOutput, Failure> {
     if let Some(principal) = &context.principal {
         // A shard learns the owner only from the first write, so the id is checked here.
-        if command.client().is_some_and(|tag| shared.rules.session_key.is_foreign(tag, principal)) {
+        if command.client().is_some_and(|tag| node_ctx.rules.session_key.is_foreign(tag, principal))
+        {
             return Err(output::failure(&Rejection::SessionForeign, false));
         }
-        command.give_principal(principal);
+        command.set_principal(principal);
     }
     loop {
-        let map = shared.map()?;
+        let map = node_ctx.map()?;
         command.check_version(map.cluster_version())?;
         let owner = map.shard_of(command.key());
         let cross_shard = command.shard_in(map.shards()).err();
@@ -66,16 +67,16 @@ pub(crate) async fn write(
         {
             return Err(cross_shard.clone());
         }
-        routing::check_hint(shared, command.options.route.as_ref(), owner)?;
-        let shard = shared.engine.shards().get(GroupId(owner.id));
+        routing::check_hint(node_ctx, command.options.route.as_ref(), owner)?;
+        let shard = node_ctx.engine.shards().get(GroupId(owner.id));
         let is_sealed = || shard.as_ref().is_some_and(|shard| shard.seal().is_some());
-        if !is_sealed() || shared.config.bugs.is(Bug::SealedTakesWrites) {
+        if !is_sealed() || node_ctx.config.bugs.is(Bug::SealedTakesWrites) {
             let target = WriteTarget {
                 owner,
                 shard: shard.as_deref(),
                 cluster_version: map.cluster_version(),
             };
-            let written = write_to(shared, context, target, command).await;
+            let written = write_to(node_ctx, context, target, command).await;
             if let (Some(cross_shard), Ok(_)) = (cross_shard, &written)
                 && is_misplaced(&written)
                 && !is_sealed()
@@ -88,14 +89,14 @@ pub(crate) async fn write(
                 context.stream_slot.is_none() && hint.is_none_or(|hint| hint.shard == 0);
             if !(may_reroute && is_misplaced(&written)) {
                 return match written? {
-                    WriteAttempt::Local(receipt, answer) => {
-                        WriteOutput::new(command, answer, shared.token(&receipt), receipt)
+                    WriteAttempt::Local(receipt, response) => {
+                        WriteOutput::new(command, response, node_ctx.token(&receipt), receipt)
                     }
                     WriteAttempt::Remote(output) => Ok(output),
                 };
             }
         }
-        Box::pin(routing::wait_for_children(shared, context, owner.id)).await?;
+        Box::pin(routing::wait_for_children(node_ctx, context, owner.id)).await?;
     }
 }
 
@@ -117,41 +118,42 @@ struct WriteTarget<'a> {
 }
 
 async fn write_to(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     WriteTarget { owner, shard, cluster_version }: WriteTarget<'_>,
     command: &mut ValidatedWrite,
 ) -> Result<WriteAttempt, Failure> {
     let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
     let Some(shard) = shard else {
-        let answer =
-            routing::forward_to_replicas(shared, context, owner, command, leader_deadline).await?;
-        return Ok(WriteAttempt::Remote(answer));
+        let response =
+            routing::forward_to_replicas(node_ctx, context, owner, command, leader_deadline)
+                .await?;
+        return Ok(WriteAttempt::Remote(response));
     };
     let mut leadership = shard.watch_leadership();
     loop {
         let now = *leadership.borrow_and_update();
         if now.is_non_voter {
             let forwarded =
-                routing::forward_to_replicas(shared, context, owner, command, leader_deadline);
+                routing::forward_to_replicas(node_ctx, context, owner, command, leader_deadline);
             return forwarded.await.map(WriteAttempt::Remote);
         }
         let location = routing::leader_of(shard, now);
         let cause = match location {
             LeaderLocation::Local => {
-                shared.check_quorum(owner)?;
-                shared
+                node_ctx.check_quorum(owner)?;
+                node_ctx
                     .check_capacity(command.options.frees_space(), command.options.held_bytes())?;
                 let payload = command.encode(shard.group.0, shard.epoch, cluster_version);
-                match propose_local(shared, context, shard, payload, command.write_key()).await? {
-                    Some((receipt, answer)) => return Ok(WriteAttempt::Local(receipt, answer)),
+                match propose_local(node_ctx, context, shard, payload, command.write_key()).await? {
+                    Some((receipt, response)) => return Ok(WriteAttempt::Local(receipt, response)),
                     None => "its leader has just changed".to_owned(),
                 }
             }
             LeaderLocation::Remote(node) => {
-                match forward_to(shared, context, node, command).await {
-                    Forwarded::Ok(answer) => return Ok(WriteAttempt::Remote(answer)),
-                    Forwarded::Lost(failure) if shared.config.bugs.is(Bug::RetriesAsNewWrite) => {
+                match forward_to(node_ctx, context, node, command).await {
+                    Forwarded::Ok(response) => return Ok(WriteAttempt::Remote(response)),
+                    Forwarded::Lost(failure) if node_ctx.config.bugs.is(Bug::RetriesAsNewWrite) => {
                         command.forget_session();
                         failure.message
                     }
@@ -187,7 +189,7 @@ impl Drop for CancelOnDrop {
 /// # Errors
 /// The failure's outcome says whether the command may have been applied.
 pub async fn propose_local(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     shard: &Shard,
     payload: bytes::Bytes,
@@ -196,13 +198,18 @@ pub async fn propose_local(
     let (sender, receiver) = oneshot::channel();
     let started = Instant::now();
     // Dropping this future, as a disconnecting client does, cancels the proposal.
-    let claim = CancelOnDrop(CancelFlag::default());
-    let proposal =
-        Proposal { group: shard.group, payload, write, reply: sender, cancel: claim.0.clone() };
-    let proposed = shared.engine.propose(proposal);
+    let cancel_guard = CancelOnDrop(CancelFlag::default());
+    let proposal = Proposal {
+        group: shard.group,
+        payload,
+        write,
+        reply: sender,
+        cancel: cancel_guard.0.clone(),
+    };
+    let proposed = node_ctx.engine.propose(proposal);
     context.mark_dispatched();
     if proposed.is_err() {
-        shared.metrics.shed(ShedReason::Proposals).inc();
+        node_ctx.metrics.shed(ShedReason::Proposals).inc();
         let message = "the proposal queue is full; retry later";
         return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
     }
@@ -210,9 +217,9 @@ pub async fn propose_local(
         Ok(Ok(answer)) => answer,
         // The replica stopped, or the node is shutting down.
         Ok(Err(_)) => ProposalOutcome::Unknown,
-        Err(_) if claim.0.try_claim() || shared.config.bugs.is(Bug::SaysNotProposed) => {
-            shared.metrics.shed(ShedReason::Deadline).inc();
-            shared.admission.writes.observe(started.elapsed());
+        Err(_) if cancel_guard.0.try_claim() || node_ctx.config.bugs.is(Bug::SaysNotProposed) => {
+            node_ctx.metrics.shed(ShedReason::Deadline).inc();
+            node_ctx.admission.writes.observe(started.elapsed());
             let message = "the deadline passed while the write was queued; it was not proposed";
             return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
         }
@@ -220,10 +227,10 @@ pub async fn propose_local(
     };
     match answer {
         ProposalOutcome::Applied { at: LogId { term, index }, answer, .. } => {
-            shared.admission.writes.observe(started.elapsed());
-            shared.metrics.calls.proposal_seconds.observe_duration(started.elapsed());
+            node_ctx.admission.writes.observe(started.elapsed());
+            node_ctx.metrics.calls.proposal_seconds.observe_duration(started.elapsed());
             let level = quorate_proto::v1::ReadLevel::Linearizable;
-            Ok(Some((shared.receipt(shard, level, term, index), answer)))
+            Ok(Some((node_ctx.receipt(shard, level, term, index), answer)))
         }
         ProposalOutcome::Rejected(
             ProposalRejection::NotLeader(_)
@@ -232,7 +239,7 @@ pub async fn propose_local(
             | ProposalRejection::NoReplica,
         ) => Ok(None),
         ProposalOutcome::Rejected(ProposalRejection::Full) => {
-            shared.metrics.shed(ShedReason::Uncommitted).inc();
+            node_ctx.metrics.shed(ShedReason::Uncommitted).inc();
             let message = "the shard has too many uncommitted entries; retry later";
             Err(retry_after(Failure::of(Reason::Overloaded, message), 100))
         }

@@ -100,10 +100,10 @@ impl Peer {
                     }
                     break;
                 }
-                FenceDecision::RolledBack(remembered) => {
+                FenceDecision::RolledBack(watermark) => {
                     // The rejection must survive a restart of this node.
                     watermarks.all_saved().await;
-                    return Err(rollback_rejection(hello, &remembered));
+                    return Err(rollback_rejection(hello, &watermark));
                 }
                 FenceDecision::NeedsProbe(other) => {
                     self.probe_now.notify_one();
@@ -234,7 +234,7 @@ fn needs_probe_rejection(hello: &PeerHello, other: &PeerProcess) -> PeerRejectio
     }
 }
 
-fn rollback_rejection(hello: &PeerHello, remembered: &PeerWatermark) -> PeerRejection {
+fn rollback_rejection(hello: &PeerHello, watermark: &PeerWatermark) -> PeerRejection {
     let node = hello.node.0;
     PeerRejection {
         reason: wire::RefusalReason::WentBack,
@@ -245,9 +245,9 @@ fn rollback_rejection(hello: &PeerHello, remembered: &PeerWatermark) -> PeerReje
              votes and acknowledgements, so it is fenced. Stop it. If its newest directory still \
              exists, restore that and start it; otherwise run `kvctl node replace {node}` and \
              start it with an empty one: the other nodes have its data and serve its shards",
-            remembered.boot_counter,
-            remembered.log_sequence,
-            remembered.start,
+            watermark.boot_counter,
+            watermark.log_sequence,
+            watermark.start,
             hello.boot_counter,
             hello.log_sequence,
             hello.start,

@@ -19,11 +19,12 @@ pub(super) const MESSAGES: usize = 2;
 pub async fn ask(
     address: &str,
     request: wire::AskRequest,
-    key: &PeerCredentials,
+    credentials: &PeerCredentials,
 ) -> Result<wire::AskResponse, String> {
     let request = wire::AskRequest { nonce: nonce(), proof: None, ..request };
     let transcript = Transcript::of_ask(&request);
-    let channel = dial::connect(key.dialer(), address).await.map_err(|error| error.message)?;
+    let channel =
+        dial::connect(credentials.dialer(), address).await.map_err(|error| error.message)?;
     let mut client = wire::peer_client::PeerClient::new(channel)
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
     let (requests, stream) = mpsc::channel(MESSAGES);
@@ -33,13 +34,13 @@ pub async fn ask(
     let mut responses = client.ask(ReceiverStream::new(stream)).await.map_err(status)?.into_inner();
     let first = responses.message().await.map_err(status)?;
     let challenge = first.and_then(|first| first.challenge).ok_or("the peer sent no challenge")?;
-    let proof = Some(transcript.respond(key, &challenge)?);
+    let proof = Some(transcript.respond(credentials, &challenge)?);
     let _ = requests.try_send(wire::AskRequest { proof, ..wire::AskRequest::default() });
     responses.message().await.map_err(status)?.ok_or_else(|| "the peer sent no response".to_owned())
 }
 
 /// Authenticates an `Ask` request and responds to it.
-pub(super) async fn answer(
+pub(super) async fn respond(
     request: Request<Streaming<wire::AskRequest>>,
     responses: &mpsc::Sender<Result<wire::AskResponse, Status>>,
     handshake: &HandshakeServer,

@@ -31,12 +31,12 @@ pub(super) type ForwardProof = MetadataValue<Ascii>;
 
 /// Creates the header value for requests to one process of a node. It is always valid ASCII.
 pub(super) fn prove(
-    key: &PeerCredentials,
+    credentials: &PeerCredentials,
     from: NodeId,
     to: NodeId,
     start: StartId,
 ) -> Option<ForwardProof> {
-    let mac = secret::mac(key.forward_key(), &parts(&numbers(from.0, to, start)));
+    let mac = secret::mac(credentials.forward_key(), &parts(&numbers(from.0, to, start)));
     let (from, start, mac) = (from.0, start.0, hex::encode(mac));
     format!("{from} {start:016x} {mac}").parse().ok()
 }
@@ -46,7 +46,7 @@ pub(super) fn prove(
 /// # Errors
 /// The header is missing, malformed, outdated or has an invalid MAC.
 pub(super) fn check(
-    key: &PeerCredentials,
+    credentials: &PeerCredentials,
     to: NodeId,
     start: StartId,
     metadata: &MetadataMap,
@@ -60,7 +60,7 @@ pub(super) fn check(
             to.0
         ));
     }
-    match secret::verify(key.forward_key(), &parts(&numbers(from, to, start)), &mac) {
+    match secret::verify(credentials.forward_key(), &parts(&numbers(from, to, start)), &mac) {
         true => Ok(from),
         false => Err(invalid_proof_error(from)),
     }
@@ -90,18 +90,18 @@ mod tests {
 
     use super::*;
 
-    fn key(byte: u8) -> PeerCredentials {
+    fn credentials(byte: u8) -> PeerCredentials {
         PeerCredentials::from_secret(&ClusterSecret::from_bytes([byte; 32]))
     }
 
     fn checked(text: &str) -> Result<u64, String> {
         let mut metadata = MetadataMap::new();
         metadata.insert(FORWARD_PROOF_HEADER, text.parse().unwrap());
-        check(&key(1), NodeId(2), StartId(7), &metadata)
+        check(&credentials(1), NodeId(2), StartId(7), &metadata)
     }
 
     fn proof(secret: u8, from: u64, to: u64, start: u64) -> String {
-        let proof = prove(&key(secret), NodeId(from), NodeId(to), StartId(start)).unwrap();
+        let proof = prove(&credentials(secret), NodeId(from), NodeId(to), StartId(start)).unwrap();
         proof.to_str().unwrap().to_owned()
     }
 
@@ -117,22 +117,22 @@ mod tests {
         assert!(checked(&old).unwrap_err().contains("process of node 2 that has exited"));
         // The MAC still covers the old start id.
         assert!(lacking(&old.replacen("0008", "0007", 1)));
-        let none = check(&key(1), NodeId(2), StartId(7), &MetadataMap::new()).unwrap_err();
+        let none = check(&credentials(1), NodeId(2), StartId(7), &MetadataMap::new()).unwrap_err();
         assert!(none.contains("does not prove") && none.contains("--secret-file"), "{none}");
         let cut = &good[..good.len() - 2];
         for bad in ["", "x", "1 7", cut, &format!("{good} 0"), &good.replace(' ', "-")] {
             assert!(checked(bad).unwrap_err().contains("malformed"), "{bad:?}");
         }
         // Streams use a different key.
-        assert_ne!(key(1).forward_key(), key(1).stream_key());
+        assert_ne!(credentials(1).forward_key(), credentials(1).stream_key());
     }
 
     /// Nodes of different versions must compute the same proof.
     #[test]
     fn the_bytes_of_a_proof_stay() {
-        let key = ClusterSecret::from_bytes([1; 32]).derive("quorate passed-on call v1");
+        let credentials = ClusterSecret::from_bytes([1; 32]).derive("quorate passed-on call v1");
         let bytes = [1_u64, 2, 7].map(u64::to_be_bytes).concat();
-        let mac = hex::encode(secret::mac(&key, &[&bytes]));
+        let mac = hex::encode(secret::mac(&credentials, &[&bytes]));
         assert_eq!(proof(1, 1, 2, 7), format!("1 0000000000000007 {mac}"));
     }
 }

@@ -68,15 +68,15 @@ const REFUSALS_MAX: usize = 64;
 
 /// Authenticates and admits incoming streams and forwarded requests.
 pub(super) struct HandshakeServer {
-    key: PeerCredentials,
+    credentials: PeerCredentials,
     /// The last rejection message for each authenticated node.
     refusals: Mutex<BTreeMap<u64, String>>,
     auth_failures: AuthFailures,
 }
 
 impl HandshakeServer {
-    pub fn new(key: PeerCredentials) -> Self {
-        Self { key, refusals: Mutex::default(), auth_failures: AuthFailures::default() }
+    pub fn new(credentials: PeerCredentials) -> Self {
+        Self { credentials, refusals: Mutex::default(), auth_failures: AuthFailures::default() }
     }
 
     /// Returns the number of authentication failures since startup.
@@ -90,20 +90,21 @@ impl HandshakeServer {
     }
 
     pub fn key(&self) -> &PeerCredentials {
-        &self.key
+        &self.credentials
     }
 
     /// Authenticates a forwarded request.
     ///
     /// # Errors
     /// Its proof is missing or invalid, or does not match the certificate.
-    pub fn check_call(
+    pub fn verify_forwarded(
         &self,
         shared: &TransportState,
         metadata: &MetadataMap,
         certified: Option<u64>,
     ) -> Result<(), String> {
-        let checked = forward_auth::check(&self.key, shared.local.node, shared.start, metadata);
+        let checked =
+            forward_auth::check(&self.credentials, shared.local.node, shared.start, metadata);
         let checked = checked.and_then(|from| check_certified(certified, from));
         checked.inspect_err(|message| self.auth_failures.record(message))
     }
@@ -123,7 +124,7 @@ impl HandshakeServer {
             false => Err(format!("the Hello of node {} has no nonce", hello.from_node)),
         });
         match checked {
-            Ok(()) => Ok(transcript.challenge(&self.key)),
+            Ok(()) => Ok(transcript.challenge(&self.credentials)),
             Err(message) => {
                 self.auth_failures.record(&message);
                 Err(message)

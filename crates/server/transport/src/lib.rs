@@ -118,7 +118,7 @@ pub trait Inbound: Send + Sync + 'static {
 
     /// Called once if a peer shows that this node's data directory was rolled back, so that votes
     /// and acknowledgements may be lost. The transport has already stopped.
-    fn rolled_back(&self, why: &str);
+    fn rolled_back(&self, reason: &str);
 
     /// Delivers the messages of one frame from an accepted peer.
     fn deliver(&self, from: NodeId, lane: Lane, messages: Vec<Envelope>);
@@ -136,7 +136,7 @@ pub trait Inbound: Send + Sync + 'static {
     fn peer_connected(&self, node: NodeId, hello: PeerHello);
 
     /// Called when an established control connection to `node` fails. `why` is for display.
-    fn peer_disconnected(&self, _node: NodeId, _why: &str) {}
+    fn peer_disconnected(&self, _node: NodeId, _reason: &str) {}
 
     /// Called when the host of `node` refuses a reconnect, which means that the process has exited.
     /// Called at most once per established control connection.
@@ -301,11 +301,11 @@ impl TransportState {
     }
 
     /// Stops the transport because a peer has shown that this node's data was rolled back.
-    fn fence(&self, why: &str) {
-        if self.fenced.set(why.to_owned()).is_ok() {
-            error!(why, "transport: ended");
+    fn fence(&self, reason: &str) {
+        if self.fenced.set(reason.to_owned()).is_ok() {
+            error!(why = reason, "transport: ended");
             self.stop.cancel();
-            self.inbound.rolled_back(why);
+            self.inbound.rolled_back(reason);
         }
     }
 }

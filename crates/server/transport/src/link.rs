@@ -115,17 +115,17 @@ impl<Q: LaneQueue> Link<Q> {
                     // Nodes that start together take a moment to become reachable.
                     self.log_error(&message, self.peer.created_at.elapsed() >= START_TIMEOUT);
                 }
-                LinkOutcome::Unverified(refused) | LinkOutcome::Refused(refused) => {
-                    let PeerRejection { reason, message } = refused;
+                LinkOutcome::Unverified(rejection) | LinkOutcome::Refused(rejection) => {
+                    let PeerRejection { reason, message } = rejection;
                     failed_at = None;
                     self.log_error(&format!("refused: {message}"), true);
-                    let refused_pause = self.shared.config.rejection_backoff;
-                    let refused_pause = match reason {
+                    let backoff = self.shared.config.rejection_backoff;
+                    let backoff = match reason {
                         // The other process may have exited already, so do not delay a restart.
-                        wire::RefusalReason::AnotherProcess => refused_pause.min(pause_max),
-                        _ => refused_pause,
+                        wire::RefusalReason::AnotherProcess => backoff.min(pause_max),
+                        _ => backoff,
                     };
-                    self.pause(refused_pause, &mut target_changes).await;
+                    self.pause(backoff, &mut target_changes).await;
                     continue;
                 }
             }
@@ -154,7 +154,7 @@ impl<Q: LaneQueue> Link<Q> {
         let mut end = self.connection_to(target, true).await;
         let (ended, message) = match &mut end {
             LinkOutcome::Unreachable(error) => (error.refused, &mut error.message),
-            LinkOutcome::Unverified(refused) => (false, &mut refused.message),
+            LinkOutcome::Unverified(rejection) => (false, &mut rejection.message),
             LinkOutcome::Refused(_) | LinkOutcome::Disconnected(..) => return end,
         };
         if self.is_control() {
@@ -183,11 +183,11 @@ impl<Q: LaneQueue> Link<Q> {
         };
         let generation = self.outbox.begin();
         let lane = hello::lane_to_wire(self.lane);
-        let mine = self.shared.hello(self.peer.node, target.incarnation, lane);
-        let transcript = Transcript::of_hello(&mine);
+        let local_hello = self.shared.hello(self.peer.node, target.incarnation, lane);
+        let transcript = Transcript::of_hello(&local_hello);
         let (requests, opening) = mpsc::channel(HANDSHAKE_MESSAGES);
         // The channel has capacity for the whole handshake.
-        let _ = requests.try_send(wire::link_request::Content::Hello(mine));
+        let _ = requests.try_send(wire::link_request::Content::Hello(local_hello));
         let outbox = Arc::clone(&self.outbox);
         let frames = FrameStream::new(outbox, generation, opening, Arc::clone(&self.shared));
         let mut client = wire::peer_client::PeerClient::new(channel)
@@ -231,7 +231,7 @@ impl<Q: LaneQueue> Link<Q> {
                 Err(PeerRejection { reason: wire::RefusalReason::Undecided, message }) => {
                     return unreachable(message);
                 }
-                Err(refused) => return LinkOutcome::Refused(refused),
+                Err(rejection) => return LinkOutcome::Refused(rejection),
             };
         self.connected(hello);
         let since = Instant::now();
@@ -298,12 +298,12 @@ impl<Q: LaneQueue> Link<Q> {
         loop {
             tokio::select! {
                 biased;
-                refused = connection.evicted() => return refused.message,
-                answer = responses.message() => match answer {
+                rejection = connection.evicted() => return rejection.message,
+                response = responses.message() => match response {
                     Ok(Some(wire::LinkResponse { content: Some(Content::Ack(ack)) })) => {
                         self.peer.record_activity();
-                        if let Err(why) = self.outbox.acknowledge(ack.number) {
-                            return why;
+                        if let Err(reason) = self.outbox.acknowledge(ack.number) {
+                            return reason;
                         }
                     }
                     Ok(Some(wire::LinkResponse { content: Some(Content::Refusal(refusal)) })) => {

@@ -56,8 +56,8 @@ impl std::fmt::Debug for PeerService {
 
 impl PeerService {
     /// Creates a service that serves only `Ask` until it is attached.
-    pub fn new(ask_handler: Arc<dyn AskHandler>, key: PeerCredentials) -> Self {
-        let (transport, handshake) = (ArcSwapOption::empty(), HandshakeServer::new(key));
+    pub fn new(ask_handler: Arc<dyn AskHandler>, credentials: PeerCredentials) -> Self {
+        let (transport, handshake) = (ArcSwapOption::empty(), HandshakeServer::new(credentials));
         Self { inner: Arc::new(ServiceState { ask_handler, transport, handshake }) }
     }
 
@@ -89,7 +89,7 @@ impl PeerService {
         };
         self.inner
             .handshake
-            .check_call(&shared, metadata, certified)
+            .verify_forwarded(&shared, metadata, certified)
             .map_err(Status::unauthenticated)
     }
 
@@ -139,8 +139,9 @@ impl wire::peer_server::Peer for PeerService {
         let (responses, stream) = mpsc::channel(ask::MESSAGES);
         let inner = Arc::clone(&self.inner);
         tokio::spawn(async move {
-            let answering = ask::answer(request, &responses, &inner.handshake, &*inner.ask_handler);
-            let ended = timeout(HANDSHAKE_TIMEOUT, answering).await;
+            let responding =
+                ask::respond(request, &responses, &inner.handshake, &*inner.ask_handler);
+            let ended = timeout(HANDSHAKE_TIMEOUT, responding).await;
             if let Err(status) = ended.unwrap_or_else(|_| Err(proof_timeout())) {
                 // The client may have disconnected.
                 let _ = responses.try_send(Err(status));
@@ -195,13 +196,13 @@ impl wire::peer_server::Peer for PeerService {
         tokio::spawn(async move {
             let received =
                 snapshot::receive(&service.inner.handshake, &shared, request, &responses);
-            let answer = received.await.map(|outcome| wire::SnapshotResponse {
+            let response = received.await.map(|outcome| wire::SnapshotResponse {
                 node_id: shared.local.node.0,
                 refusal: outcome.err().unwrap_or_default(),
                 challenge: None,
             });
             // The sender may have disconnected.
-            let _ = responses.try_send(answer);
+            let _ = responses.try_send(response);
         });
         Ok(Response::new(ReceiverStream::new(stream)))
     }
@@ -253,21 +254,21 @@ impl PendingLink {
             Ok((peer, theirs, connection)) => {
                 peer.update_address(&theirs.peer_address);
                 peer.on_incoming_connection();
-                let mine = shared.hello(theirs.node, theirs.incarnation, hello.lane());
+                let local_hello = shared.hello(theirs.node, theirs.incarnation, hello.lane());
                 let token = peer.replace_incoming(hello.lane());
-                send(&responses, wire::link_response::Content::Hello(mine));
+                send(&responses, wire::link_response::Content::Hello(local_hello));
                 LinkReader { shared, peer, lane, responses, connection }.run(incoming, token).await;
             }
-            Err(refused) => send(&responses, refusal(&shared, refused)),
+            Err(rejection) => send(&responses, refusal(&shared, rejection)),
         }
     }
 }
 
-fn refusal(shared: &TransportState, refused: PeerRejection) -> wire::link_response::Content {
+fn refusal(shared: &TransportState, rejection: PeerRejection) -> wire::link_response::Content {
     wire::link_response::Content::Refusal(wire::Refusal {
-        sentence: refused.message,
+        sentence: rejection.message,
         from_node: shared.local.node.0,
-        reason: refused.reason.into(),
+        reason: rejection.reason.into(),
         start_id: shared.start.0,
     })
 }
@@ -288,8 +289,8 @@ impl LinkReader {
         let (node, lane) = (self.peer.node.0, self.lane);
         let ended = tokio::select! {
             biased;
-            refused = self.connection.evicted() => {
-                let content = Some(refusal(&self.shared, refused));
+            rejection = self.connection.evicted() => {
+                let content = Some(refusal(&self.shared, rejection));
                 let _ = self.responses.try_send(Ok(wire::LinkResponse { content }));
                 return;
             }

@@ -78,7 +78,7 @@ pub trait SnapshotSink: Send {
     ///
     /// # Errors
     /// The error is returned to the sender, and `abort` is called.
-    fn write(&mut self, chunk: Bytes, gives_way: bool) -> Result<(), String>;
+    fn write(&mut self, chunk: Bytes, is_throttled: bool) -> Result<(), String>;
 
     /// Makes the complete, verified snapshot durable.
     ///
@@ -87,7 +87,7 @@ pub trait SnapshotSink: Send {
     fn finish(self: Box<Self>) -> Result<(), String>;
 
     /// Discards what was written, because the transfer has failed.
-    fn abort(self: Box<Self>, why: &str);
+    fn abort(self: Box<Self>, reason: &str);
 }
 
 /// Why a snapshot transfer failed.
@@ -177,7 +177,7 @@ impl SnapshotPermit {
         let stall_max = self.shared.config.snapshot_stall_max;
         let disconnected =
             |status: Status| SnapshotError::Disconnected(dial::describe_status(&status));
-        let answering = async {
+        let responding = async {
             let mut responses = client.snapshot(stream).await.map_err(disconnected)?.into_inner();
             let first = responses.message().await.map_err(disconnected)?.unwrap_or_default();
             let Some(challenge) = first.challenge else {
@@ -196,14 +196,14 @@ impl SnapshotPermit {
         };
         let answered = tokio::select! {
             biased;
-            answered = answering => Some(answered),
+            answered = responding => Some(answered),
             () = progress.stalled(stall_max) => None,
         };
         // This stops the reader at its next chunk. A read error is the root cause, so it wins.
         drop(waiting);
         let read = reader.await.map_err(|error| SnapshotError::Source(error.to_string()))?;
         match (read, answered) {
-            (Err(why), _) => Err(SnapshotError::Source(why)),
+            (Err(reason), _) => Err(SnapshotError::Source(reason)),
             (Ok(()), None) => Err(SnapshotError::Stalled(stall_max)),
             (Ok(()), Some(answered)) => answered,
         }
@@ -281,7 +281,7 @@ struct SnapshotStream {
     waiting: ChunkQueue,
     /// The unsent part of an oversized chunk.
     rest: Bytes,
-    gives_way: bool,
+    is_throttled: bool,
     chunks: u64,
     bytes: u64,
     digest: Xxh3,
@@ -297,8 +297,8 @@ impl SnapshotStream {
         self.progress.bytes.store(self.bytes, Ordering::Relaxed);
         self.digest.update(&data);
         let crc32c = crc32c::crc32c(&data);
-        let (number, gives_way) = (self.chunks, self.gives_way);
-        Content::Chunk(wire::SnapshotChunk { number, data, crc32c, gives_way })
+        let (number, is_throttled) = (self.chunks, self.is_throttled);
+        Content::Chunk(wire::SnapshotChunk { number, data, crc32c, gives_way: is_throttled })
     }
 
     fn poll_content(&mut self, cx: &mut Context<'_>) -> Poll<Option<Content>> {
@@ -320,8 +320,8 @@ impl SnapshotStream {
             let waiting = self.waiting.lock().as_mut().map(|waiting| waiting.poll_recv(cx));
             match waiting.unwrap_or(Poll::Ready(None)) {
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(Some(SourceItem::Chunk(chunk, gives_way))) => {
-                    (self.rest, self.gives_way) = (chunk, gives_way);
+                Poll::Ready(Some(SourceItem::Chunk(chunk, is_throttled))) => {
+                    (self.rest, self.is_throttled) = (chunk, is_throttled);
                 }
                 Poll::Ready(Some(SourceItem::End)) => {
                     self.ended = true;
@@ -435,7 +435,7 @@ pub(super) async fn receive(
         token.run_until_cancelled(receive_chunks(&mut incoming, &feed, &peer, stall_max)).await;
     let verdict = match taken {
         Some(Ok(())) => SinkCommand::Finish,
-        Some(Err(why)) => SinkCommand::Abort(why),
+        Some(Err(reason)) => SinkCommand::Abort(reason),
         None => SinkCommand::Abort(
             "superseded by a newer transfer, or this node is shutting down".into(),
         ),
@@ -549,20 +549,20 @@ fn write_sink(
     loop {
         match commands.blocking_recv() {
             Some(SinkCommand::Chunk(chunk)) => {
-                if let Err(why) = sink.write(chunk.data, chunk.gives_way) {
-                    sink.abort(&why);
-                    return Err(why);
+                if let Err(reason) = sink.write(chunk.data, chunk.gives_way) {
+                    sink.abort(&reason);
+                    return Err(reason);
                 }
             }
             Some(SinkCommand::Finish) => return sink.finish(),
-            Some(SinkCommand::Abort(why)) => {
-                sink.abort(&why);
-                return Err(why);
+            Some(SinkCommand::Abort(reason)) => {
+                sink.abort(&reason);
+                return Err(reason);
             }
             None => {
-                let why = "the connection was dropped";
-                sink.abort(why);
-                return Err(why.into());
+                let reason = "the connection was dropped";
+                sink.abort(reason);
+                return Err(reason.into());
             }
         }
     }

@@ -74,7 +74,7 @@ pub type WatermarkMap = BTreeMap<Incarnation, PeerWatermark>;
 /// Durable storage for watermarks.
 pub trait WatermarkStore: Send + Sync + 'static {
     /// Durably replaces the stored watermarks. May block, and must exit the process on failure.
-    fn save(&self, memories: &WatermarkMap);
+    fn save(&self, watermarks: &WatermarkMap);
 }
 
 /// The watermarks loaded at startup, and their storage.
@@ -99,7 +99,7 @@ const CLOSED: u64 = u64::MAX;
 
 #[derive(Default)]
 struct WatermarkState {
-    memories: WatermarkMap,
+    watermarks: WatermarkMap,
     /// Incremented by each change.
     version: u64,
     /// The version at which an accepted process last changed.
@@ -124,9 +124,9 @@ impl PeerWatermarks {
     /// # Errors
     /// The thread cannot be spawned.
     pub fn start(stored: StoredWatermarks) -> Result<Arc<Self>, String> {
-        let StoredWatermarks { watermarks: memories, store } = stored;
+        let StoredWatermarks { watermarks, store } = stored;
         let watermarks = Arc::new(Self {
-            inner: Mutex::new(WatermarkState { memories, ..WatermarkState::default() }),
+            inner: Mutex::new(WatermarkState { watermarks, ..WatermarkState::default() }),
             changed: Condvar::new(),
             saved: watch::Sender::new(0),
             thread: Mutex::default(),
@@ -142,13 +142,13 @@ impl PeerWatermarks {
 
     /// Returns the watermark of an incarnation.
     pub fn get(&self, incarnation: Incarnation) -> Option<PeerWatermark> {
-        self.inner.lock().memories.get(&incarnation).copied()
+        self.inner.lock().watermarks.get(&incarnation).copied()
     }
 
     /// Records an accepted process, which is either the recorded one or not behind the watermark.
     pub fn record_accepted(&self, incarnation: Incarnation, watermark: PeerWatermark) {
         let mut inner = self.inner.lock();
-        let stored = inner.memories.entry(incarnation).or_default();
+        let stored = inner.watermarks.entry(incarnation).or_default();
         let before = *stored;
         stored.boot_counter = before.boot_counter.max(watermark.boot_counter);
         stored.start = watermark.start;
@@ -166,7 +166,7 @@ impl PeerWatermarks {
     /// Replaces the watermark of a clone with that of the original, even if that lowers it.
     pub fn overwrite(&self, incarnation: Incarnation, original: PeerWatermark) {
         let mut inner = self.inner.lock();
-        inner.memories.insert(incarnation, original);
+        inner.watermarks.insert(incarnation, original);
         inner.mark_dirty();
         inner.process_version = inner.version;
         inner.urgent_version = inner.version;
@@ -176,7 +176,7 @@ impl PeerWatermarks {
     /// Raises the log sequence, if `start` is the last accepted process.
     pub fn record_sequence(&self, incarnation: Incarnation, start: StartId, log_sequence: u64) {
         let mut inner = self.inner.lock();
-        match inner.memories.get_mut(&incarnation) {
+        match inner.watermarks.get_mut(&incarnation) {
             Some(known) if known.start == start && known.log_sequence < log_sequence => {
                 known.log_sequence = log_sequence;
             }
@@ -236,9 +236,9 @@ impl PeerWatermarks {
 
     fn run(&self, store: &dyn WatermarkStore) {
         loop {
-            let (version, memories, closing) = self.wait_until_due();
-            if let Some(memories) = memories {
-                store.save(&memories);
+            let (version, watermarks, closing) = self.wait_until_due();
+            if let Some(watermarks) = watermarks {
+                store.save(&watermarks);
                 self.saved.send_replace(version);
             }
             if closing {
@@ -265,7 +265,7 @@ impl PeerWatermarks {
             }
         }
         let dirty = inner.dirty_since.take().is_some();
-        (inner.version, dirty.then(|| inner.memories.clone()), inner.closing)
+        (inner.version, dirty.then(|| inner.watermarks.clone()), inner.closing)
     }
 }
 
@@ -280,8 +280,8 @@ mod tests {
     struct RecordingStore(Mutex<Vec<WatermarkMap>>);
 
     impl WatermarkStore for RecordingStore {
-        fn save(&self, memories: &WatermarkMap) {
-            self.0.lock().push(memories.clone());
+        fn save(&self, watermarks: &WatermarkMap) {
+            self.0.lock().push(watermarks.clone());
         }
     }
 

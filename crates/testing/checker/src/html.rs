@@ -150,8 +150,8 @@ fn write_findings(
         /// There can be one reason per key, so the list is capped.
         const SHOWN: usize = 100;
         write!(out, "<section><h2>Inconclusive checks</h2><ul>")?;
-        for why in report.undecided.iter().take(SHOWN) {
-            write!(out, "<li>{}</li>", Escaped(clip(why, 500)))?;
+        for reason in report.undecided.iter().take(SHOWN) {
+            write!(out, "<li>{}</li>", Escaped(clip(reason, 500)))?;
         }
         if let more @ 1.. = report.undecided.len().saturating_sub(SHOWN) {
             write!(out, "<li>and {} more</li>", number(more))?;

@@ -179,9 +179,9 @@ impl Containers {
                 workers.record_fault(kind.name(), &target, FaultState::Installed, &ended);
                 Ok(ContainerFault { kind, target, undo })
             }
-            Err(why) => {
-                workers.record_fault(kind.name(), &why, FaultState::Skipped, &[]);
-                Err(why)
+            Err(reason) => {
+                workers.record_fault(kind.name(), &reason, FaultState::Skipped, &[]);
+                Err(reason)
             }
         }
     }

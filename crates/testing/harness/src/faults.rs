@@ -301,7 +301,7 @@ impl Nemesis<'_> {
                 let (target, ended) = (&fault.target, &fault.ended);
                 self.workers.record_fault(kind.name(), target, FaultState::Installed, ended);
             }
-            Err(why) => self.workers.record_fault(kind.name(), why, FaultState::Skipped, &[]),
+            Err(reason) => self.workers.record_fault(kind.name(), reason, FaultState::Skipped, &[]),
         }
         begun
     }
@@ -358,8 +358,8 @@ impl Nemesis<'_> {
             false => ActiveFault::new(FaultKind::Rotate, "no node", Undo::Start),
         };
         (fault.kind, fault.target) = (FaultKind::Rotate, format!("while {} is down", fault.target));
-        if let Err(why) = self.cluster.rotate_ca().await {
-            self.violations.push(why);
+        if let Err(reason) = self.cluster.rotate_ca().await {
+            self.violations.push(reason);
         }
         Ok(fault)
     }
@@ -485,6 +485,8 @@ mod tests {
         }
         assert_eq!(FaultKind::named("kill").map(|kinds| kinds.len()), Ok(9));
         assert_eq!(FaultKind::named("all").map(|kinds| kinds.len()), Ok(FaultKind::ALL.len()));
-        assert!(FaultKind::named("kil").is_err_and(|why| why.contains("there is no fault kil;")));
+        assert!(
+            FaultKind::named("kil").is_err_and(|reason| reason.contains("there is no fault kil;"))
+        );
     }
 }

@@ -52,7 +52,7 @@ pub async fn prove(
     kvnode: &Path,
     seeds: u64,
 ) -> io::Result<Result<Caught, NotCaught>> {
-    let mut why = "the bug never triggered".to_owned();
+    let mut reason = "the bug never triggered".to_owned();
     for seed in 1..=seeds {
         let plan = Plan {
             time: TIME,
@@ -69,11 +69,11 @@ pub async fn prove(
         }
         let caught = caught(&outcome, seed);
         if caught.anomalies.is_empty() {
-            why = format!("the bug triggered but was not detected: {}", plan.command());
+            reason = format!("the bug triggered but was not detected: {}", plan.command());
             continue;
         }
         if !case.by.iter().any(|anomaly| caught.anomalies.contains(anomaly)) {
-            why = format!("detected only as {:?}: {}", caught.anomalies, plan.command());
+            reason = format!("detected only as {:?}: {}", caught.anomalies, plan.command());
             continue;
         }
         let again = Plan { bug: None, ..plan };
@@ -86,10 +86,10 @@ pub async fn prove(
                     "the control run also has a violation: {command}\n{report}"
                 ))));
             }
-            Verdict::Unknown => why = "detected, but the control run was inconclusive".into(),
+            Verdict::Unknown => reason = "detected, but the control run was inconclusive".into(),
         }
     }
-    Ok(Err(NotCaught::Missed(why)))
+    Ok(Err(NotCaught::Missed(reason)))
 }
 
 fn caught(outcome: &Outcome, seed: u64) -> Caught {

@@ -85,6 +85,6 @@ mod tests {
         assert_eq!(read(&of_number("k", 7)[..19]), None);
         assert_eq!(read(b"[1,2"), None);
         assert_eq!(read(b""), None);
-        assert!(content(b"x").is_err_and(|why| why.contains("not whole: x")));
+        assert!(content(b"x").is_err_and(|reason| reason.contains("not whole: x")));
     }
 }

@@ -325,7 +325,11 @@ mod tests {
         for workload in Workload::ALL {
             assert_eq!(workload.name().parse(), Ok(workload));
         }
-        assert!("registers".parse::<Workload>().is_err_and(|why| why.contains("one of register,")));
+        assert!(
+            "registers"
+                .parse::<Workload>()
+                .is_err_and(|reason| reason.contains("one of register,"))
+        );
     }
 
     #[test]

@@ -63,8 +63,8 @@ pub fn try_lease(count: usize) -> io::Result<Vec<Port>> {
     let ports: Vec<Port> = numbers.filter_map(lock).take(count).collect();
     if ports.len() < count {
         let locks = directory();
-        let sentence = format!("cannot lock {count} ports of {RANGE:?} in {}", locks.display());
-        return Err(io::Error::other(sentence));
+        let message = format!("cannot lock {count} ports of {RANGE:?} in {}", locks.display());
+        return Err(io::Error::other(message));
     }
     Ok(ports)
 }

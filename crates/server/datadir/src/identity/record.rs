@@ -32,8 +32,8 @@ pub(super) enum RecordError {
     Damaged(String),
 }
 
-fn damaged(why: impl Into<String>) -> RecordError {
-    RecordError::Damaged(why.into())
+fn damaged(reason: impl Into<String>) -> RecordError {
+    RecordError::Damaged(reason.into())
 }
 
 impl IdentityRecord {

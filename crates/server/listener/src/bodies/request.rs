@@ -150,7 +150,7 @@ impl RequestBody {
 
     /// Releases the budget held by a stream's complete messages.
     fn release_complete(&mut self) {
-        self.reservation.give_back(self.reservation.bytes - self.framing.begun() as u64);
+        self.reservation.release(self.reservation.bytes - self.framing.begun() as u64);
         if self.framing.ended {
             self.overdraft = Overdraft::Unneeded;
         }

@@ -66,7 +66,7 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
         let Some(call) = &me.call else { return Pin::new(&mut me.body).poll_frame(context) };
         // HTTP/2 polls again only once it had capacity for the previous chunk.
         waits_since(None);
-        me.reservation.give_back(std::mem::take(&mut me.given));
+        me.reservation.release(std::mem::take(&mut me.given));
         if !me.rest.is_empty() {
             return Poll::Ready(Some(Ok(me.chunk())));
         }

@@ -43,14 +43,14 @@ impl MapCell {
 
     /// Stores the map if it is newer than the one held; returns whether it was.
     pub fn offer(&self, map: Map) -> bool {
-        self.sender.send_if_modified(|held| {
-            let newer = held.as_ref().is_none_or(|held| held.epoch() < map.epoch());
+        self.sender.send_if_modified(|current| {
+            let newer = current.as_ref().is_none_or(|current| current.epoch() < map.epoch());
             if newer {
                 let mut earlier = self.earlier.lock();
                 if earlier.len() == EARLIER_MAX {
                     earlier.pop_front();
                 }
-                earlier.extend(held.replace(Arc::new(map)));
+                earlier.extend(current.replace(Arc::new(map)));
             }
             newer
         })

@@ -48,9 +48,9 @@ pub(crate) struct ResponseBatch {
 }
 
 impl ResponseBatch {
-    fn add(&mut self, waiters: Vec<oneshot::Sender<ProposalOutcome>>, answer: ProposalOutcome) {
+    fn add(&mut self, waiters: Vec<oneshot::Sender<ProposalOutcome>>, outcome: ProposalOutcome) {
         if !waiters.is_empty() {
-            self.waiting.push((waiters, answer));
+            self.waiting.push((waiters, outcome));
             self.since.get_or_insert_with(Instant::now);
         }
         if self.since.is_some_and(|since| since.elapsed() >= MAX_RESPONSE_DELAY) {
@@ -60,7 +60,7 @@ impl ResponseBatch {
 
     fn flush(&mut self) {
         self.since = None;
-        defer_wakeups(|| self.waiting.drain(..).for_each(|(to, answer)| respond_all(to, answer)));
+        defer_wakeups(|| self.waiting.drain(..).for_each(|(to, outcome)| respond_all(to, outcome)));
     }
 }
 
@@ -176,7 +176,7 @@ pub(crate) struct ApplyThread {
     pub(crate) metrics: Arc<EngineMetrics>,
     pub(crate) fatal: FatalHook,
     pub(crate) appliers: FnvHashMap<GroupId, Box<Applier>>,
-    pub(crate) answers: ResponseBatch,
+    pub(crate) responses: ResponseBatch,
 }
 
 impl ApplyThread {
@@ -207,7 +207,7 @@ impl ApplyThread {
                 let Some(input) = parked.pop_front() else { break };
                 self.handle(input);
             }
-            self.answers.flush();
+            self.responses.flush();
             if stop {
                 return;
             }
@@ -217,7 +217,7 @@ impl ApplyThread {
     fn handle(&mut self, input: ApplyInput) {
         if !matches!(input, ApplyInput::Entries { .. }) {
             // Other inputs may block on a disk sync.
-            self.answers.flush();
+            self.responses.flush();
         }
         match input {
             ApplyInput::Add(applier) => self.add(applier),
@@ -280,7 +280,7 @@ impl ApplyThread {
         let count = entries.len();
         // A panic means that this replica cannot apply an entry. Stop only the replica, so that
         // healthy shards keep running.
-        let applied = guarded(|| applier.apply_all(entries, &self.map, &mut self.answers));
+        let applied = guarded(|| applier.apply_all(entries, &self.map, &mut self.responses));
         match applied {
             Ok(Ok(last)) => {
                 let applied = last.map(|last| Input::Applied(group, last));
@@ -342,7 +342,7 @@ impl Applier {
         responses: &mut ResponseBatch,
     ) -> Result<Option<Index>, ApplyError> {
         let mut last = None;
-        for CommittedEntry { entry, answers } in entries {
+        for CommittedEntry { entry, answers: waiters } in entries {
             let at = LogId { term: entry.term, index: entry.index };
             if entry.index <= self.store.applied().index {
                 // Already covered by an installed snapshot. The core still expects it to be
@@ -368,7 +368,7 @@ impl Applier {
             last = Some(entry.index);
             if let Some(answer) = result {
                 responses
-                    .add(answers, ProposalOutcome::Applied { at, log_time: entry.stamp, answer });
+                    .add(waiters, ProposalOutcome::Applied { at, log_time: entry.stamp, answer });
             }
         }
         if let Some(index) = last {
@@ -414,10 +414,10 @@ impl Applier {
         if self.held.is_some() { None } else { self.store.freeze() }
     }
 
-    fn stop(&mut self, why: &str) {
-        error!(shard = self.shard.group.0, why, "replica: stopped applying");
+    fn stop(&mut self, reason: &str) {
+        error!(shard = self.shard.group.0, why = reason, "replica: stopped applying");
         self.stopped = true;
-        self.shard.set_damaged(why);
+        self.shard.set_damaged(reason);
     }
 
     fn publish_map(&self, cell: &MapCell) {
@@ -453,14 +453,14 @@ mod tests {
 
     #[test]
     fn answers_wait_for_each_other_but_not_for_slow_entries() {
-        let (mut answers, (waiter, mut answer)) = (ResponseBatch::default(), oneshot::channel());
+        let (mut responses, (waiter, mut outcome)) = (ResponseBatch::default(), oneshot::channel());
         // However long this test takes.
-        answers.since = Some(Instant::now() + Duration::from_secs(3600));
-        answers.add(vec![waiter], ProposalOutcome::Lost);
-        assert!(answer.try_recv().is_err());
-        answers.since = Instant::now().checked_sub(MAX_RESPONSE_DELAY);
-        answers.add(Vec::new(), ProposalOutcome::Lost);
-        assert!(answer.try_recv().is_ok());
+        responses.since = Some(Instant::now() + Duration::from_secs(3600));
+        responses.add(vec![waiter], ProposalOutcome::Lost);
+        assert!(outcome.try_recv().is_err());
+        responses.since = Instant::now().checked_sub(MAX_RESPONSE_DELAY);
+        responses.add(Vec::new(), ProposalOutcome::Lost);
+        assert!(outcome.try_recv().is_ok());
     }
 
     #[test]

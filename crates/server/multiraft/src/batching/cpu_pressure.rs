@@ -19,9 +19,9 @@ pub(crate) struct CpuPressure {
 impl CpuPressure {
     /// Yields to other runnable threads and records the delay.
     pub(crate) fn yield_now(&self) {
-        let began = Instant::now();
+        let started = Instant::now();
         thread::yield_now();
-        self.observe(began.elapsed().as_micros() as u64);
+        self.observe(started.elapsed().as_micros() as u64);
     }
 
     /// Records a yield time. Concurrent samples may be lost.

@@ -14,7 +14,7 @@ pub fn replica_init(
     group: GroupId,
     replicas: &[Replica],
     me: NodeId,
-    range: ShardSpan,
+    span: ShardSpan,
     shard_epoch: u64,
 ) -> Option<ShardInit> {
     let replica = replicas.iter().find(|replica| replica.node == me)?;
@@ -22,7 +22,7 @@ pub fn replica_init(
         group,
         replica: replica.id,
         membership: Membership::of_voters(replicas.iter().copied()),
-        span: range,
+        span,
         shard_epoch,
     })
 }

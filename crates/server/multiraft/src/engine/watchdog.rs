@@ -42,18 +42,18 @@ fn seen(readings: u32) -> Duration {
 }
 
 impl Watchdog {
-    /// Starts a thread that calls `fatal` if a disk operation exceeds `barrier_max`.
+    /// Starts a thread that calls `fatal` if a disk operation exceeds `sync_timeout`.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
     pub(crate) fn start(
         syncs: Arc<SyncMonitor>,
-        barrier_max: Duration,
+        sync_timeout: Duration,
         fatal: FatalHook,
     ) -> io::Result<Self> {
         let watchdog = Self { end: Arc::default(), busy_ms: Arc::default() };
         let (end, busy_ms) = (watchdog.end.clone(), watchdog.busy_ms.clone());
-        let readings_max = barrier_max.div_duration_f64(WATCH_INTERVAL).ceil() as u32;
+        let readings_max = sync_timeout.div_duration_f64(WATCH_INTERVAL).ceil() as u32;
         std::thread::Builder::new().name("watchdog".to_owned()).spawn(move || {
             let mut stopped = end.stopped.lock();
             while !*stopped {

@@ -53,10 +53,10 @@ impl Outputs {
         for (read, outcome) in output.reads {
             group.finish_read(read, outcome);
         }
-        for order in output.snapshots {
-            let (to, session) = (order.to.id, order.session);
-            let order = SnapshotRequest { group: id, from: group.shard.replica, send: order };
-            if self.snapshots.try_send(order).is_err() {
+        for request in output.snapshots {
+            let (to, session) = (request.to.id, request.session);
+            let request = SnapshotRequest { group: id, from: group.shard.replica, send: request };
+            if self.snapshots.try_send(request).is_err() {
                 // The queue is full. The core will request the snapshot again.
                 group.raft.snapshot_sent(now, to, session, false);
             }

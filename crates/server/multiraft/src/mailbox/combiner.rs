@@ -247,8 +247,8 @@ impl Combiner {
     }
 
     /// Waits until [`Self::has_room`].
-    pub(crate) async fn room(&self) {
-        self.inbox.room().await;
+    pub(crate) async fn wait_for_capacity(&self) {
+        self.inbox.wait_for_capacity().await;
     }
 }
 

@@ -119,7 +119,7 @@ impl<T: Weighted> Inbox<T> {
     }
 
     /// Waits until [`Self::has_room`].
-    pub async fn room(&self) {
+    pub async fn wait_for_capacity(&self) {
         loop {
             // Created before the check, so that a drain between the two is not missed.
             let drained = self.drained.notified();
@@ -278,19 +278,19 @@ mod tests {
     #[tokio::test]
     async fn a_sender_that_waits_for_room_wakes_when_the_queue_is_drained_or_closed() {
         let inbox = Inbox::new(8);
-        inbox.room().await;
+        inbox.wait_for_capacity().await;
         inbox.complete(Item(6));
         assert!(!inbox.has_room());
-        let mut room = std::pin::pin!(inbox.room());
-        assert!(futures::poll!(room.as_mut()).is_pending());
+        let mut capacity = std::pin::pin!(inbox.wait_for_capacity());
+        assert!(futures::poll!(capacity.as_mut()).is_pending());
         inbox.drain(&mut Vec::new(), Duration::ZERO);
-        assert!(futures::poll!(room).is_ready());
+        assert!(futures::poll!(capacity).is_ready());
 
         inbox.complete(Item(6));
-        let mut room = std::pin::pin!(inbox.room());
-        assert!(futures::poll!(room.as_mut()).is_pending());
+        let mut capacity = std::pin::pin!(inbox.wait_for_capacity());
+        assert!(futures::poll!(capacity.as_mut()).is_pending());
         inbox.close();
-        assert!(futures::poll!(room).is_ready());
+        assert!(futures::poll!(capacity).is_ready());
     }
 
     #[test]

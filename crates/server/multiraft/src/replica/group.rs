@@ -31,7 +31,7 @@ pub(crate) struct CommittedEntry {
 /// The handlers that wait for a proposal.
 #[derive(Debug)]
 struct PendingProposal {
-    answers: Vec<oneshot::Sender<ProposalOutcome>>,
+    replies: Vec<oneshot::Sender<ProposalOutcome>>,
     proposed: Instant,
     /// The id of the write, and its command.
     write: Option<(WriteKey, Bytes)>,
@@ -164,14 +164,14 @@ impl Group {
                 if let Some((key, _)) = &write {
                     self.writes.insert(*key, (index, term));
                 }
-                let answers = vec![proposal.reply];
+                let replies = vec![proposal.reply];
                 self.waiting.insert(
                     (index, term),
-                    PendingProposal { answers, proposed: Instant::now(), write },
+                    PendingProposal { replies, proposed: Instant::now(), write },
                 );
             }
             Err(error) => {
-                let refused = match error {
+                let rejection = match error {
                     ProposeError::NotLeader { hint } => {
                         ProposalRejection::NotLeader(hint.map(|leader| leader.node))
                     }
@@ -180,7 +180,7 @@ impl Group {
                     ProposeError::TooLarge { .. } => ProposalRejection::TooLarge,
                 };
                 // The handler may have given up; ignore it.
-                let _ = proposal.reply.send(ProposalOutcome::Rejected(refused));
+                let _ = proposal.reply.send(ProposalOutcome::Rejected(rejection));
             }
         }
     }
@@ -195,7 +195,7 @@ impl Group {
         match waiting.filter(same) {
             // An entry of an older term may be lost, and this proposal would be lost with it.
             Some(waiting) if position.is_some_and(|(_, term)| *term == self.raft.term()) => {
-                waiting.answers.push(proposal.reply);
+                waiting.replies.push(proposal.reply);
                 None
             }
             _ => Some(proposal),
@@ -326,7 +326,7 @@ impl Group {
         committed
             .into_iter()
             .map(|entry| {
-                let mut answers = Vec::new();
+                let mut replies = Vec::new();
                 let new_term = entry.term > self.committed_term;
                 self.committed_term = self.committed_term.max(entry.term);
                 while let Some((position, waiting)) = self.next_waiting(entry.index) {
@@ -335,17 +335,17 @@ impl Group {
                             && self.raft.bugs().is(Bug::AnswersByIndexAlone));
                     if matches {
                         metrics.commit_seconds.observe_duration(now - waiting.proposed);
-                        answers = waiting.answers;
+                        replies = waiting.replies;
                     } else {
-                        respond_all(waiting.answers, ProposalOutcome::Lost);
+                        respond_all(waiting.replies, ProposalOutcome::Lost);
                     }
                 }
                 if new_term && !self.raft.bugs().is(Bug::AnswersByIndexAlone) {
                     while let Some((_, waiting)) = self.next_waiting_before(entry.term) {
-                        respond_all(waiting.answers, ProposalOutcome::Lost);
+                        respond_all(waiting.replies, ProposalOutcome::Lost);
                     }
                 }
-                CommittedEntry { entry, answers }
+                CommittedEntry { entry, answers: replies }
             })
             .collect()
     }
@@ -354,7 +354,7 @@ impl Group {
     /// replaced.
     pub(crate) fn forget_waiters(&mut self, last: Index) {
         while let Some((_, waiting)) = self.next_waiting(last) {
-            respond_all(waiting.answers, ProposalOutcome::Unknown);
+            respond_all(waiting.replies, ProposalOutcome::Unknown);
         }
     }
 

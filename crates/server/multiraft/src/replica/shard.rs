@@ -90,19 +90,19 @@ impl Shard {
     pub(crate) fn new(
         group: GroupId,
         replica: Replica,
-        range: ShardSpan,
+        span: ShardSpan,
         epoch: u64,
         reader: ShardReader,
     ) -> Self {
-        let gate = AppliedIndexWaiter::new(reader.applied());
+        let applied_index = AppliedIndexWaiter::new(reader.applied());
         let leadership = watch::Sender::new(Leadership::default());
         Self {
             group,
             replica,
-            span: range,
+            span,
             epoch,
             reader,
-            applied_index: gate,
+            applied_index,
             stats: ShardStats::default(),
             leadership,
             members: Mutex::default(),
@@ -129,15 +129,15 @@ impl Shard {
     }
 
     pub(crate) fn set_leadership(&self, now: Leadership) {
-        self.leadership.send_if_modified(|held| {
-            let changed = *held != now;
+        self.leadership.send_if_modified(|current| {
+            let changed = *current != now;
             if changed {
                 let since = now.leader.is_none().then(Instant::now);
                 let mut leaderless = self.leaderless_since.lock();
                 // A new term without a leader does not restart the timer.
                 *leaderless = since.map(|since| leaderless.unwrap_or(since));
             }
-            *held = now;
+            *current = now;
             changed
         });
     }
@@ -204,9 +204,9 @@ impl Shard {
     }
 
     /// Marks this replica as damaged: it stops serving. The first reason is kept.
-    pub fn set_damaged(&self, why: &str) {
-        if self.damaged.set(why.to_owned()).is_ok() {
-            error!(shard = self.group.0, why, "replica: damaged, stopped serving");
+    pub fn set_damaged(&self, reason: &str) {
+        if self.damaged.set(reason.to_owned()).is_ok() {
+            error!(shard = self.group.0, why = reason, "replica: damaged, stopped serving");
         }
     }
 
@@ -289,16 +289,16 @@ impl Shards {
     }
 
     pub(crate) fn remove(&self, group: GroupId) {
-        self.by_group.rcu(|held| {
-            let mut next = BTreeMap::clone(held);
+        self.by_group.rcu(|current| {
+            let mut next = BTreeMap::clone(current);
             next.remove(&group);
             next
         });
     }
 
     pub(crate) fn insert(&self, shard: &Arc<Shard>) {
-        self.by_group.rcu(|held| {
-            let mut next = BTreeMap::clone(held);
+        self.by_group.rcu(|current| {
+            let mut next = BTreeMap::clone(current);
             next.insert(shard.group, shard.clone());
             next
         });

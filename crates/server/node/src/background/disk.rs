@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Publishes disk usage and evicts all leaders when free space falls to the reserve. The disk level
 /// itself is updated on every sync.
 pub(crate) async fn run(
-    shared: Arc<NodeContext>,
+    node_ctx: Arc<NodeContext>,
     metrics: Arc<Metrics>,
     health: Health,
     sled: Database,
@@ -29,7 +29,7 @@ pub(crate) async fn run(
     let mut interval = tokio::time::interval(POLL_INTERVAL);
     loop {
         interval.tick().await;
-        let (sled, data_dir) = (sled.clone(), shared.config.data_dir.clone());
+        let (sled, data_dir) = (sled.clone(), node_ctx.config.data_dir.clone());
         let seen = tokio::task::spawn_blocking(move || {
             let used = sled.disk_bytes()? + bytes_outside_database(&data_dir);
             Ok::<_, StorageError>((sled.refresh_space()?, used))
@@ -42,25 +42,25 @@ pub(crate) async fn run(
             }
             Err(_) => return,
         };
-        let level = shared.disk.level();
+        let level = node_ctx.disk.level();
         if before != level {
             let (free, reserve) = (space.free, space.reserve());
-            let room = shared.disk.reusable_bytes();
+            let reusable = node_ctx.disk.reusable_bytes();
             let (level, before) = (level.name(), before.name());
-            warn!(free, room, reserve, level, before, "disk: level changed");
+            warn!(free, room = reusable, reserve, level, before, "disk: level changed");
         }
         if before == DiskLevel::Ok && level > DiskLevel::Ok {
             // Only on crossing the threshold: if all nodes are low on space, none is a better
             // leader.
-            evict_leaders(&shared).await;
+            evict_leaders(&node_ctx).await;
         }
         before = level;
         metrics.node.disk_used_bytes.set(used as i64);
         metrics.node.disk_level.set(level as i64);
         metrics.node.disk_free_bytes.set(space.free as i64);
-        metrics.node.log_bytes.set(shared.engine.log_progress().stored_bytes() as i64);
-        metrics.node.delta_bytes.set(shared.budget.used() as i64);
-        health.set_disk(disk_status(used, &space, &shared.disk));
+        metrics.node.log_bytes.set(node_ctx.engine.log_progress().stored_bytes() as i64);
+        metrics.node.delta_bytes.set(node_ctx.budget.used() as i64);
+        health.set_disk(disk_status(used, &space, &node_ctx.disk));
     }
 }
 

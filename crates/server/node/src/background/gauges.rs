@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the node exits.
 pub async fn run(
-    shared: Arc<NodeContext>,
+    node_ctx: Arc<NodeContext>,
     metrics: Arc<Metrics>,
     transport: Transport,
     service: PeerService,
@@ -29,27 +29,27 @@ pub async fn run(
     let mut assessed_epoch = 0;
     loop {
         interval.tick().await;
-        groups(&shared, &metrics.node).await;
+        groups(&node_ctx, &metrics.node).await;
         peers(&metrics, &transport);
-        shared.map.get().iter().for_each(|map| placement(&metrics, map.proto()));
-        if let Some(map) = shared.map.get().filter(|map| map.epoch() != assessed_epoch) {
+        node_ctx.map.get().iter().for_each(|map| placement(&metrics, map.proto()));
+        if let Some(map) = node_ctx.map.get().filter(|map| map.epoch() != assessed_epoch) {
             assessed_epoch = map.epoch();
             tolerance(&metrics.node, map.proto());
         }
         let unproven = &metrics.node.peer_calls_unproven;
         unproven.inc_by(service.auth_failures().saturating_sub(unproven.get()));
-        clock_offsets(&metrics, &shared.clocks);
-        let ahead_ms = shared.clocks.recent_ms(shared.clock.moment());
-        watch.check(shared.node, ahead_ms).iter().for_each(ClockEvent::log);
+        clock_offsets(&metrics, &node_ctx.clocks);
+        let ahead_ms = node_ctx.clocks.recent_ms(node_ctx.clock.moment());
+        watch.check(node_ctx.node, ahead_ms).iter().for_each(ClockEvent::log);
         let queue = metrics.queue("engine");
-        queue.bytes.set(shared.engine.queued_bytes() as i64);
+        queue.bytes.set(node_ctx.engine.queued_bytes() as i64);
     }
 }
 
-async fn groups(shared: &NodeContext, metrics: &NodeMetrics) {
-    let shards = shared.engine.shards().all();
+async fn groups(node_ctx: &NodeContext, metrics: &NodeMetrics) {
+    let shards = node_ctx.engine.shards().all();
     let (mut leaders, mut leaderless, mut sessions) = (0, 0, 0);
-    let mut damaged = shared.damaged.lock().len() as i64;
+    let mut damaged = node_ctx.damaged.lock().len() as i64;
     for shard in shards.values() {
         let leadership = shard.leadership();
         leaders += i64::from(leadership.is_leader);
@@ -63,7 +63,7 @@ async fn groups(shared: &NodeContext, metrics: &NodeMetrics) {
     metrics.sessions.set(sessions);
     metrics.replicas_damaged.set(damaged);
     let (mut apply_lag, mut replication_lag) = (0, 0);
-    for (group, status) in shared.engine.status().await {
+    for (group, status) in node_ctx.engine.status().await {
         let Some(shard) = shards.get(&group) else { continue };
         apply_lag = apply_lag.max(status.commit.0.saturating_sub(shard.applied_index.applied().0));
         let behind = status.progress.iter().map(|other| status.last.index.0 - other.matched.0);

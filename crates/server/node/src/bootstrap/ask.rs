@@ -62,16 +62,17 @@ impl AskHandler for BootstrapResponder {
 pub(super) async fn ask_all(
     identity: &Identity,
     plan: &BootstrapPlan,
-    key: &PeerCredentials,
+    credentials: &PeerCredentials,
 ) -> BTreeMap<NodeId, PeerState> {
     let peers = plan.initial_cluster.iter().filter(|(node, _)| **node != plan.me);
     join_all(peers.map(|(&node, address)| async move {
-        let answer = match tokio::time::timeout(ASK_TIMEOUT, ask(identity, plan, node, key)).await {
-            Ok(Ok(response)) => parse_response(node, address, &response),
-            Ok(Err(why)) => PeerState::Unreachable(why),
-            Err(_) => PeerState::Unreachable(format!("no response within {ASK_TIMEOUT:?}")),
-        };
-        (node, answer)
+        let reply =
+            match tokio::time::timeout(ASK_TIMEOUT, ask(identity, plan, node, credentials)).await {
+                Ok(Ok(response)) => parse_response(node, address, &response),
+                Ok(Err(reason)) => PeerState::Unreachable(reason),
+                Err(_) => PeerState::Unreachable(format!("no response within {ASK_TIMEOUT:?}")),
+            };
+        (node, reply)
     }))
     .await
     .into_iter()
@@ -82,7 +83,7 @@ async fn ask(
     identity: &Identity,
     plan: &BootstrapPlan,
     node: NodeId,
-    key: &PeerCredentials,
+    credentials: &PeerCredentials,
 ) -> Result<wire::AskResponse, String> {
     let request = wire::AskRequest {
         from_node: plan.me.0,
@@ -92,7 +93,7 @@ async fn ask(
         plan_hash: plan.hash(),
         ..wire::AskRequest::default()
     };
-    quorate_transport::ask(&plan.initial_cluster[&node], request, key).await
+    quorate_transport::ask(&plan.initial_cluster[&node], request, credentials).await
 }
 
 /// Parses a response. If it is inconsistent or from the wrong node, the peer counts as unreachable.
@@ -119,7 +120,7 @@ fn parse_response(node: NodeId, address: &str, response: &wire::AskResponse) -> 
                 )
             }
             Ok(formed) => PeerState::Formed(formed),
-            Err(why) => PeerState::Unreachable(why),
+            Err(reason) => PeerState::Unreachable(reason),
         },
     }
 }
@@ -139,9 +140,9 @@ fn formed_to_wire(formed: &ClusterIdentity) -> wire::AskFormed {
 }
 
 /// Parses a cluster identity and verifies its id by recomputing it.
-pub(super) fn formed_from_wire(answer: &wire::AskFormed) -> Result<ClusterIdentity, String> {
+pub(super) fn formed_from_wire(response: &wire::AskFormed) -> Result<ClusterIdentity, String> {
     let mut members = BTreeMap::new();
-    for member in &answer.members {
+    for member in &response.members {
         let incarnation = Incarnation::from_bytes(&member.incarnation)
             .ok_or("a member's incarnation does not have 16 bytes")?;
         if members.insert(NodeId(member.node_id), incarnation).is_some() {
@@ -149,8 +150,8 @@ pub(super) fn formed_from_wire(answer: &wire::AskFormed) -> Result<ClusterIdenti
         }
     }
     let formed =
-        ClusterIdentity::new(&answer.cluster_name, members, answer.shards, answer.replicas);
-    if ClusterId::from_bytes(&answer.cluster_id) != Some(formed.cluster_id) {
+        ClusterIdentity::new(&response.cluster_name, members, response.shards, response.replicas);
+    if ClusterId::from_bytes(&response.cluster_id) != Some(formed.cluster_id) {
         return Err("its cluster id does not match its members".into());
     }
     Ok(formed)

@@ -55,7 +55,7 @@ impl fmt::Display for AwaitedPeer {
     }
 }
 
-/// Decides the next step. A peer missing from `answers` counts as unreachable.
+/// Decides the next step. A peer missing from `responses` counts as unreachable.
 ///
 /// A peer that is already a member takes precedence: this node joins if that peer recorded its
 /// incarnation, and fails otherwise. A new cluster forms only if every peer is new and has the same
@@ -63,15 +63,15 @@ impl fmt::Display for AwaitedPeer {
 pub fn decide(
     my_incarnation: Incarnation,
     plan: &BootstrapPlan,
-    answers: &BTreeMap<NodeId, PeerState>,
+    responses: &BTreeMap<NodeId, PeerState>,
 ) -> BootstrapDecision {
-    if let Some(settled) = decide_by_formed(my_incarnation, plan, answers) {
+    if let Some(settled) = decide_by_formed(my_incarnation, plan, responses) {
         return settled;
     }
     let mut members = BTreeMap::from([(plan.me, my_incarnation)]);
     let mut waiting = Vec::new();
     for (&node, address) in plan.initial_cluster.iter().filter(|(node, _)| **node != plan.me) {
-        let why = match answers.get(&node) {
+        let why = match responses.get(&node) {
             Some(PeerState::Unformed { incarnation, plan_hash, .. })
                 if *plan_hash == plan.hash() =>
             {
@@ -103,11 +103,11 @@ pub fn decide(
 fn decide_by_formed(
     my_incarnation: Incarnation,
     plan: &BootstrapPlan,
-    answers: &BTreeMap<NodeId, PeerState>,
+    responses: &BTreeMap<NodeId, PeerState>,
 ) -> Option<BootstrapDecision> {
     let mut join: Option<(NodeId, &ClusterIdentity)> = None;
-    for (&peer, answer) in answers {
-        let PeerState::Formed(formed) = answer else { continue };
+    for (&peer, response) in responses {
+        let PeerState::Formed(formed) = response else { continue };
         if formed.cluster_name != plan.cluster_name {
             return Some(BootstrapDecision::Refuse(format!(
                 "node {} belongs to cluster {}, but this node was started with --cluster-name {}",

@@ -29,15 +29,19 @@ pub(super) enum JoinResult {
 /// Contacts the cluster on behalf of a node that has no storage and therefore no map.
 pub(super) struct Joiner<'a> {
     config: &'a Config,
-    key: &'a PeerCredentials,
+    credentials: &'a PeerCredentials,
     me: MapNode,
     /// The discovered cluster and its newest known map.
     known: Option<(ClusterIdentity, ClusterMap)>,
 }
 
 impl<'a> Joiner<'a> {
-    pub(super) fn new(config: &'a Config, identity: &Identity, key: &'a PeerCredentials) -> Self {
-        Self { config, key, me: local_map_node(config, identity), known: None }
+    pub(super) fn new(
+        config: &'a Config,
+        identity: &Identity,
+        credentials: &'a PeerCredentials,
+    ) -> Self {
+        Self { config, credentials, me: local_map_node(config, identity), known: None }
     }
 
     /// Returns whether the map lists this node id as vacant or with this incarnation.
@@ -116,15 +120,17 @@ impl<'a> Joiner<'a> {
         };
         let addresses = super::resolve::expand(self.addresses(), tokio::net::lookup_host).await;
         let asked = addresses.iter().map(|address| {
-            let asked = quorate_transport::ask(address, request.clone(), self.key);
+            let asked = quorate_transport::ask(address, request.clone(), self.credentials);
             tokio::time::timeout(JOIN_TIMEOUT, asked)
         });
         let (mut objection, mut others) = (None, Vec::new());
-        for (address, answer) in addresses.iter().zip(join_all(asked).await) {
-            match answer.unwrap_or_else(|_| Err(format!("timed out after {JOIN_TIMEOUT:?}"))) {
-                Ok(answer) if answer.refused => return JoinResult::Refused(answer.objection),
-                Ok(answer) if !answer.objection.is_empty() => objection = Some(answer.objection),
-                Ok(answer) => match self.learn(answer) {
+        for (address, response) in addresses.iter().zip(join_all(asked).await) {
+            match response.unwrap_or_else(|_| Err(format!("timed out after {JOIN_TIMEOUT:?}"))) {
+                Ok(response) if response.refused => return JoinResult::Refused(response.objection),
+                Ok(response) if !response.objection.is_empty() => {
+                    objection = Some(response.objection);
+                }
+                Ok(response) => match self.learn(response) {
                     Ok(what) => others.push(format!("{address} {what}")),
                     Err(why) => return JoinResult::Refused(format!("{address} (--join): {why}")),
                 },
@@ -141,15 +147,15 @@ impl<'a> Joiner<'a> {
 
     /// Stores the map in a response if it is newer. Returns why the responder did not admit this
     /// node.
-    fn learn(&mut self, answer: AskResponse) -> Result<&'static str, String> {
-        let Some(formed) = &answer.formed else { return Ok("is not a member of a cluster") };
+    fn learn(&mut self, response: AskResponse) -> Result<&'static str, String> {
+        let Some(formed) = &response.formed else { return Ok("is not a member of a cluster") };
         let formed = formed_from_wire(formed)?;
         if let Some((other, _)) = self.known.as_ref().filter(|(known, _)| *known != formed) {
             let (one, other) = (formed.cluster_id, other.cluster_id);
             return Err(format!("it is in cluster {one}, and another node in cluster {other}"));
         }
         let epoch = self.known.as_ref().map_or(0, |(_, map)| map.epoch);
-        if let Some(map) = answer.map.filter(|map| map.epoch > epoch) {
+        if let Some(map) = response.map.filter(|map| map.epoch > epoch) {
             check_fetched(&map, &formed.cluster_id.to_bytes())?;
             self.known = Some((formed, map));
         }

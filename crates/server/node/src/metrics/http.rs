@@ -131,8 +131,8 @@ async fn scrape(
     Extension(caller): Extension<TlsStatus>,
 ) -> Response {
     if !matches!(caller, TlsStatus::NotRequired | TlsStatus::Verified(_)) {
-        let why = "the metrics need TLS, and with --client-ca a valid certificate\n";
-        return (StatusCode::FORBIDDEN, why).into_response();
+        let reason = "the metrics need TLS, and with --client-ca a valid certificate\n";
+        return (StatusCode::FORBIDDEN, reason).into_response();
     }
     const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     // Set on scrape, because the gauge task does not run until the node has started.
@@ -214,9 +214,9 @@ mod tests {
         let mut stream = TcpStream::connect(address).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         (head[9..12].parse().unwrap(), body.to_owned())
     }
 

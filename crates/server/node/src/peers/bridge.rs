@@ -72,7 +72,7 @@ pub struct EngineInbound {
     /// The clock offsets of the peers.
     pub clocks: Arc<ClockOffsets>,
     /// The phase of this node.
-    pub life: Arc<Lifecycle>,
+    pub lifecycle: Arc<Lifecycle>,
     /// The newest map.
     pub map: MapCell,
     /// The last peer seen with a newer map.
@@ -86,9 +86,9 @@ impl Inbound for EngineInbound {
         self.engine.log_progress().durable_sequence()
     }
 
-    fn rolled_back(&self, why: &str) {
-        error!(why, "storage: older than before; the node stays up without taking part");
-        self.life.enter(NodePhase::StorageFailed, why);
+    fn rolled_back(&self, reason: &str) {
+        error!(why = reason, "storage: older than before; the node stays up without taking part");
+        self.lifecycle.enter(NodePhase::StorageFailed, reason);
     }
 
     fn deliver(&self, from: NodeId, _lane: Lane, mut messages: Vec<Envelope>) {
@@ -123,8 +123,8 @@ impl Inbound for EngineInbound {
         self.peers.insert(node, hello);
     }
 
-    fn peer_disconnected(&self, node: NodeId, why: &str) {
-        info!(peer = node.0, why, "peer: disconnected");
+    fn peer_disconnected(&self, node: NodeId, reason: &str) {
+        info!(peer = node.0, why = reason, "peer: disconnected");
         self.peers.remove(node);
     }
 
@@ -183,7 +183,7 @@ impl SnapshotReceiver {
 }
 
 impl SnapshotSink for SnapshotReceiver {
-    fn write(&mut self, chunk: Bytes, gives_way: bool) -> Result<(), String> {
+    fn write(&mut self, chunk: Bytes, is_throttled: bool) -> Result<(), String> {
         let shard = self.engine.shards().get(self.header.group);
         let shard =
             shard.filter(|it| it.replica == self.header.to).ok_or("the replica was removed")?;
@@ -192,7 +192,7 @@ impl SnapshotSink for SnapshotReceiver {
         // that needs a second snapshot would fall behind again at the same rate.
         let written = if shard.leadership().is_non_voter && shard.reader.applied().0 == 0 {
             let copy_limiter = self.copy_limiter.clone();
-            let pause = |bytes| copy_limiter.delay_after(bytes, gives_way, Instant::now());
+            let pause = |bytes| copy_limiter.delay_after(bytes, is_throttled, Instant::now());
             self.installer()?.write_paced(&chunk, pause)
         } else {
             self.installer()?.write(&chunk)
@@ -217,8 +217,8 @@ impl SnapshotSink for SnapshotReceiver {
         Ok(())
     }
 
-    fn abort(mut self: Box<Self>, why: &str) {
-        debug!(shard = self.header.group.0, why, "snapshot: aborted");
+    fn abort(mut self: Box<Self>, reason: &str) {
+        debug!(shard = self.header.group.0, why = reason, "snapshot: aborted");
         self.installer = None;
     }
 }
@@ -244,7 +244,7 @@ mod tests {
             peers: Arc::default(),
             disk: Arc::default(),
             clocks: Arc::default(),
-            life: Arc::default(),
+            lifecycle: Arc::default(),
         }
     }
 

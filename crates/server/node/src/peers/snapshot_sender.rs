@@ -28,7 +28,7 @@ const META_WAIT: Duration = Duration::from_secs(2);
 
 /// State shared by all outgoing snapshots.
 struct SnapshotSender {
-    shared: Arc<NodeContext>,
+    node_ctx: Arc<NodeContext>,
     transport: Transport,
     load_monitor: LoadMonitor,
     /// Bytes of log that a group retains for a snapshot's receiver.
@@ -40,15 +40,16 @@ struct SnapshotSender {
 impl SnapshotSender {
     /// Returns whether a snapshot of `shard` should be throttled, disregarding log growth.
     fn should_throttle(&self, shard: &Shard) -> bool {
-        let Self { shared, transport, load_monitor, to_voters, .. } = self;
+        let Self { node_ctx, transport, load_monitor, to_voters, .. } = self;
         let is_up = |node| {
-            node == shared.node.0 || transport.peer(NodeId(node)).is_some_and(|it| it.connected)
+            node == node_ctx.node.0 || transport.peer(NodeId(node)).is_some_and(|it| it.connected)
         };
-        let is_wanted = match load_monitor.load(shared.engine.shards()) {
+        let is_wanted = match load_monitor.load(node_ctx.engine.shards()) {
             ClientLoad::Idle => false,
-            ClientLoad::Busy => {
-                shared.map.get().is_some_and(|map| may_throttle(map.proto(), shard.group.0, is_up))
-            }
+            ClientLoad::Busy => node_ctx
+                .map
+                .get()
+                .is_some_and(|map| may_throttle(map.proto(), shard.group.0, is_up)),
             ClientLoad::Saturated => true,
         };
         is_wanted && to_voters.load(Ordering::Relaxed) == 0 && shard.seal().is_none()
@@ -64,9 +65,11 @@ impl SnapshotSender {
     async fn wait_for_meta_move(&self, group: GroupId, to: NodeId) {
         let is_its_turn = |map: &ClusterMap| {
             group == META
-                || map.move_of(META.0).is_none_or(|one| moves::endpoints(map, one).1 != to.0)
+                || map
+                    .move_of(META.0)
+                    .is_none_or(|replica_move| moves::endpoints(map, replica_move).1 != to.0)
         };
-        let mut maps = self.shared.map.watch();
+        let mut maps = self.node_ctx.map.watch();
         let turn = maps.wait_for(|map| map.as_ref().is_none_or(|map| is_its_turn(map.proto())));
         // The meta group's move may itself be stuck.
         let _ = tokio::time::timeout(META_WAIT, turn).await;
@@ -84,7 +87,7 @@ impl SnapshotSender {
 /// Sends the requested snapshots until the engine stops. `retain_bytes` is the amount of log that a
 /// leader retains for a receiver.
 pub async fn send_snapshots(
-    shared: Arc<NodeContext>,
+    node_ctx: Arc<NodeContext>,
     transport: Transport,
     retain_bytes: u64,
     metrics: Arc<Metrics>,
@@ -92,26 +95,28 @@ pub async fn send_snapshots(
 ) {
     let (load_monitor, to_voters) = Default::default();
     let sender =
-        Arc::new(SnapshotSender { shared, transport, load_monitor, retain_bytes, to_voters });
-    while let Some(SnapshotRequest { group, from, send: order }) = requests.recv().await {
+        Arc::new(SnapshotSender { node_ctx, transport, load_monitor, retain_bytes, to_voters });
+    while let Some(SnapshotRequest { group, from, send: request }) = requests.recv().await {
         let (sender, metrics) = (sender.clone(), metrics.clone());
         // A group has at most one request per follower, which bounds these tasks. The transport
         // runs one transfer per peer at a time.
         tokio::spawn(async move {
-            let to = order.to;
-            let shard = sender.shared.engine.shards().get(group);
+            let to = request.to;
+            let shard = sender.node_ctx.engine.shards().get(group);
             let voters = usize::from(shard.is_some_and(|it| it.members().is_voter(to.id)));
             sender.to_voters.fetch_add(voters, Ordering::Relaxed);
-            let sent = send_snapshot(&sender, group, from, &order).await;
+            let sent = send_snapshot(&sender, group, from, &request).await;
             sender.to_voters.fetch_sub(voters, Ordering::Relaxed);
             match &sent {
                 Ok(bytes) => {
                     metrics.node.snapshots_sent.inc();
                     info!(shard = group.0, peer = to.node.0, bytes, "snapshot: sent");
                 }
-                Err(why) => warn!(shard = group.0, peer = to.node.0, why, "snapshot: not sent"),
+                Err(reason) => {
+                    warn!(shard = group.0, peer = to.node.0, why = reason, "snapshot: not sent");
+                }
             }
-            sender.shared.engine.snapshot_sent(group, to.id, order.session, sent.is_ok());
+            sender.node_ctx.engine.snapshot_sent(group, to.id, request.session, sent.is_ok());
         });
     }
 }
@@ -120,30 +125,31 @@ async fn send_snapshot(
     sender: &Arc<SnapshotSender>,
     group: GroupId,
     from: quorate_raft::Replica,
-    order: &quorate_raft::SnapshotSend,
+    request: &quorate_raft::SnapshotSend,
 ) -> Result<u64, String> {
-    let (engine, transport) = (&sender.shared.engine, &sender.transport);
-    sender.wait_for_meta_move(group, order.to.node).await;
-    let turn = transport.snapshot_permit(order.to.node).await.map_err(|error| error.to_string())?;
+    let (engine, transport) = (&sender.node_ctx.engine, &sender.transport);
+    sender.wait_for_meta_move(group, request.to.node).await;
+    let turn =
+        transport.snapshot_permit(request.to.node).await.map_err(|error| error.to_string())?;
     let shard = engine.shards().get(group).ok_or("the replica was removed")?;
     sender.checkpoint_if_needed(&shard).await;
     let source = engine.pin_snapshot(group).await.map_err(|error| error.to_string())?;
     let meta = source.meta();
-    if meta.last.index < order.at_least {
+    if meta.last.index < request.at_least {
         return Err(format!(
             "the checkpoint ends at {}, before the first entry the leader still has",
             meta.last
         ));
     }
-    if !engine.snapshot_begins(group, order.to.id, order.session, meta.last.index).await {
+    if !engine.snapshot_begins(group, request.to.id, request.session, meta.last.index).await {
         return Err(format!("the receiver no longer needs the checkpoint at {}", meta.last));
     }
     let header = SnapshotHeader {
         group,
         from,
-        to: order.to,
-        term: order.term,
-        session: order.session,
+        to: request.to,
+        term: request.term,
+        session: request.session,
         meta,
     };
     let chunks =

@@ -108,7 +108,7 @@ impl EntryLine {
     }
 
     /// Sets the outcome from a cached response in the state at index `applied`.
-    fn set_outcome(&mut self, remembered: ResponseSummary, applied: Index) {
+    fn set_outcome(&mut self, summary: ResponseSummary, applied: Index) {
         let mut decided = |index: u64, outcome| match index.cmp(&self.index) {
             std::cmp::Ordering::Equal => self.outcome = Some(outcome),
             std::cmp::Ordering::Less => {
@@ -117,7 +117,7 @@ impl EntryLine {
             // This entry was rejected and a retry decided the sequence. The reason is not stored.
             std::cmp::Ordering::Greater => {}
         };
-        match remembered {
+        match summary {
             ResponseSummary::Applied { index } => decided(index, "applied"),
             ResponseSummary::ConditionFalse { index } => decided(index, "condition_false"),
             // The remaining outcomes carry no index, and cannot belong to an unapplied entry.
@@ -138,13 +138,13 @@ mod tests {
 
     /// The outcome of the entry at index 5, in a state that has applied up to `applied`.
     fn end(
-        remembered: ResponseSummary,
+        summary: ResponseSummary,
         applied: u64,
     ) -> (Option<&'static str>, Option<&'static str>, Option<u64>) {
         let (index, term, payload) = (Index(5), Term(1), Bytes::new());
         let entry = Entry { index, term, kind: EntryKind::Noop, stamp: 0, payload };
         let mut line = EntryLine::of(GroupId(1), &entry, None).unwrap();
-        line.set_outcome(remembered, Index(applied));
+        line.set_outcome(summary, Index(applied));
         (line.outcome, line.reason, line.decided_at)
     }
 

@@ -156,24 +156,24 @@ impl InspectedGroup {
     }
 
     fn take_header(&mut self, header: &ShardHeader) {
-        let frontier = &header.applied_state;
-        let log_time = LogTime(frontier.log_time);
+        let applied_state = &header.applied_state;
+        let log_time = LogTime(applied_state.log_time);
         let group = &mut self.group;
         group.replica_id = Some(header.replica.0);
         group.checkpoint = Some(Checkpoint {
             number: header.number,
-            index: frontier.applied.index.0,
-            term: frontier.applied.term.0,
+            index: applied_state.applied.index.0,
+            term: applied_state.applied.term.0,
             log_time_ms: log_time.millis(),
             log_time_logical: log_time.logical(),
         });
         let voters = header.membership.voters();
-        let voters = voters.map(|one| Voter { replica_id: one.id.0, node_id: one.node.0 });
+        let voters = voters.map(|member| Voter { replica_id: member.id.0, node_id: member.node.0 });
         group.voters = Some(voters.collect());
-        group.rows = Some(frontier.counts.rows);
-        group.keys = Some(frontier.counts.keys);
-        group.bytes = Some(frontier.counts.bytes);
-        group.digest = Some(format!("{:032x}", frontier.digest));
+        group.rows = Some(applied_state.counts.rows);
+        group.keys = Some(applied_state.counts.keys);
+        group.bytes = Some(applied_state.counts.bytes);
+        group.digest = Some(format!("{:032x}", applied_state.digest));
     }
 
     /// Reads every row to verify the digest and load the sessions or the map.

@@ -233,7 +233,7 @@ impl Inspector<'_> {
     /// Returns the log backend recorded in `MARK`, or infers it from the files present.
     fn backend(&mut self) -> Option<LogBackend> {
         let mark = self.copy.join("MARK");
-        let why = match log_backend(self.copy) {
+        let reason = match log_backend(self.copy) {
             Ok(Some(backend)) => return Some(backend),
             Ok(None) => None,
             Err(error) => Some(self.problem(&mark, (&error).into(), &error)),
@@ -241,7 +241,7 @@ impl Inspector<'_> {
         // A crash during the first start may leave an empty log directory.
         let files = std::fs::read_dir(self.copy.join("log"));
         let has_files = files.is_ok_and(|mut files| files.next().is_some());
-        if let Some(problem) = why {
+        if let Some(problem) = reason {
             self.add_problem(problem);
         } else if has_files {
             let what = format!("{} is missing, but there is a log", mark.display());
@@ -308,8 +308,8 @@ impl Inspector<'_> {
         let read = attempt(|| -> Result<_, StorageError> {
             let records = NodeRecords::open(database)?;
             let last_run = scrub::last_run(&records)?;
-            if let Err(sentence) = peer_watermarks::load(&records)? {
-                wrong.push((ProblemKind::Damaged, sentence));
+            if let Err(message) = peer_watermarks::load(&records)? {
+                wrong.push((ProblemKind::Damaged, message));
             }
             Ok((last_run, records.get(MAP_RECORD)?))
         });

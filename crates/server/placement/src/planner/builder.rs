@@ -114,8 +114,8 @@ impl<'a> PlanBuilder<'a> {
                 self.plan.blocked.push((id, BlockedReason::NoMajority));
                 continue;
             }
-            if let Err(why) = self.repair_shard(shard) {
-                self.plan.blocked.push((id, why));
+            if let Err(reason) = self.repair_shard(shard) {
+                self.plan.blocked.push((id, reason));
             }
         }
     }
@@ -136,14 +136,14 @@ impl<'a> PlanBuilder<'a> {
             }
             return Ok(());
         }
-        let (from, why) = match (lost, leaving) {
+        let (from, reason) = match (lost, leaving) {
             (Some(lost), _) => (Some(lost), MoveReason::Lost),
             (None, _) if voters.len() < wanted => (None, MoveReason::UnderReplicated),
             (None, Some(leaving)) => (Some(leaving), MoveReason::Leaving),
             (None, None) => return Ok(()),
         };
         let to = self.choose_target(shard, from).ok_or(BlockedReason::NoSpace)?;
-        self.step(shard, from, Some(to), why);
+        self.step(shard, from, Some(to), reason);
         Ok(())
     }
 
@@ -301,7 +301,7 @@ impl<'a> PlanBuilder<'a> {
     }
 
     /// Adds a step and applies it to the simulated state.
-    fn step(&mut self, shard: usize, from: Option<usize>, to: Option<usize>, why: MoveReason) {
+    fn step(&mut self, shard: usize, from: Option<usize>, to: Option<usize>, reason: MoveReason) {
         let id = |node: usize| self.cluster.nodes[node].id;
         let change = match (from, to) {
             (Some(from), Some(to)) => ReplicaChange::Replace(id(from), id(to)),
@@ -309,7 +309,7 @@ impl<'a> PlanBuilder<'a> {
             (None, Some(to)) => ReplicaChange::Add(id(to)),
             (None, None) => return,
         };
-        if !self.push_step(shard, change, why) {
+        if !self.push_step(shard, change, reason) {
             return;
         }
         let (weight, bytes) = (self.weights[shard], self.cluster.shards[shard].bytes);
@@ -328,16 +328,12 @@ impl<'a> PlanBuilder<'a> {
     }
 
     /// Appends the shard's only step to the plan. Returns `false` if the plan is full.
-    fn push_step(&mut self, shard: usize, change: ReplicaChange, why: MoveReason) -> bool {
+    fn push_step(&mut self, shard: usize, change: ReplicaChange, reason: MoveReason) -> bool {
         if self.is_full() {
             return false;
         }
         self.has_step[shard] = true;
-        self.plan.steps.push(PlanStep {
-            shard: self.cluster.shards[shard].id,
-            change,
-            reason: why,
-        });
+        self.plan.steps.push(PlanStep { shard: self.cluster.shards[shard].id, change, reason });
         true
     }
 

@@ -38,7 +38,7 @@ impl ScheduleBuilder<'_> {
     }
 
     fn has_space(&self, node: u64) -> bool {
-        self.reports.by_node.get(&node).is_some_and(|answer| answer.free_bytes > 0)
+        self.reports.by_node.get(&node).is_some_and(|report| report.free_bytes > 0)
     }
 
     /// Returns whether the node is in the meta group or could join it now.

@@ -34,8 +34,8 @@ impl ScheduleBuilder<'_> {
             }));
         }
         all.extend(self.stalled_moves(steps));
-        let mut held = self.reports.by_node.values().flat_map(|answer| &answer.replicas);
-        if !self.reports.repair_enabled && held.any(|held| held.damaged) {
+        let mut reported = self.reports.by_node.values().flat_map(|report| &report.replicas);
+        if !self.reports.repair_enabled && reported.any(|reported| reported.damaged) {
             all.push("damaged replicas are not rebuilt while --repair-after is 0ms".to_owned());
         }
         all.extend(self.map.reshardings.iter().filter_map(|one| {
@@ -73,7 +73,7 @@ impl ScheduleBuilder<'_> {
     }
 
     /// Explains why the nodes that lack a replica of these groups cannot take one.
-    fn no_target(&self, groups: &[u64], why: BlockedReason) -> String {
+    fn no_target(&self, groups: &[u64], reason: BlockedReason) -> String {
         let [mut down, mut vacant, mut excluded, mut full] = [const { BTreeSet::new() }; 4];
         for node in &self.map.nodes {
             let holds = |group| self.groups[group].iter().any(|it| it.node_id == node.id);
@@ -83,7 +83,7 @@ impl ScheduleBuilder<'_> {
                 MapNodeState::Vacant => &mut vacant,
                 _ if !is_in(node, &self.policy.replica_zones) => &mut excluded,
                 _ if !self.reports.by_node.contains_key(&node.id) => &mut down,
-                _ if why == BlockedReason::NoSpace => &mut full,
+                _ if reason == BlockedReason::NoSpace => &mut full,
                 _ => continue,
             };
             cause.insert(node.id);
@@ -111,9 +111,9 @@ impl ScheduleBuilder<'_> {
         let mut leaderless: Vec<u64> =
             self.map.moves.iter().map(|one| one.shard).chain(planned).collect();
         leaderless.retain(|group| {
-            let mut held =
+            let mut reported =
                 self.groups[group].iter().filter_map(|it| self.reports.replica(*group, it));
-            held.all(|held| held.leads_in == 0)
+            reported.all(|reported| reported.leads_in == 0)
         });
         leaderless.sort_unstable();
         let leaderless = (!leaderless.is_empty())
@@ -134,9 +134,9 @@ impl ScheduleBuilder<'_> {
             return None;
         }
         let mut faults = Faults { unreachable: self.unreachable().collect(), ..Faults::default() };
-        for (node, answer) in &self.reports.by_node {
-            let held = answer.replicas.iter().map(|held| held.bytes).sum();
-            faults.check_disk(*node, held, answer.free_bytes, largest);
+        for (node, report) in &self.reports.by_node {
+            let reported = report.replicas.iter().map(|reported| reported.bytes).sum();
+            faults.check_disk(*node, reported, report.free_bytes, largest);
         }
         let blocker = zone_blocker(self.map, &faults);
         Some(format!("{} would not survive the loss of a zone: {blocker}", group_names(&groups)))

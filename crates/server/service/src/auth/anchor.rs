@@ -23,14 +23,14 @@ pub(super) fn key(node: u64) -> String {
 }
 
 /// Anchors the log periodically until the node shuts down.
-pub async fn run(shared: Arc<NodeContext>, log: AuditLog) {
+pub async fn run(node_ctx: Arc<NodeContext>, log: AuditLog) {
     let mut anchored = None;
     loop {
-        let is_possible = shared.map.get().is_some_and(|map| map.cluster_version() >= AUTH_LEVEL);
+        let is_possible = node_ctx.map.get().is_some_and(|map| map.cluster_version() >= AUTH_LEVEL);
         let durable = log.durable();
         if is_possible && anchored != Some(durable.line) {
             let line = durable.line;
-            if advance(&shared, &log, durable, anchored.is_none()).await == Ok(true) {
+            if advance(&node_ctx, &log, durable, anchored.is_none()).await == Ok(true) {
                 anchored = Some(line);
             }
         }
@@ -41,25 +41,25 @@ pub async fn run(shared: Arc<NodeContext>, log: AuditLog) {
 /// Replaces the anchor. The first one after a restart would hide offline tampering, so the log is
 /// first verified against the old anchor, and any fault is recorded in the new one.
 async fn advance(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     log: &AuditLog,
     durable: AuditAnchor,
     is_first: bool,
 ) -> Result<bool, Failure> {
-    let key = key(shared.node.0);
+    let key = key(node_ctx.node.0);
     let (revision, old) =
-        records::read::<AuditAnchor>(shared, &RequestContext::internal(), &key, 0).await?;
+        records::read::<AuditAnchor>(node_ctx, &RequestContext::internal(), &key, 0).await?;
     let mut faults = old.faults.clone();
     if is_first {
         let directory = log.directory().to_owned();
         let verified = tokio::task::spawn_blocking(move || audit::verify(&directory, &old)).await;
-        if let Ok(Err(why)) = verified {
-            error!(why, "audit log: not as it was anchored");
-            if faults.len() < FAULTS_MAX && !faults.contains(&why) {
-                faults.push(why);
+        if let Ok(Err(reason)) = verified {
+            error!(why = reason, "audit log: not as it was anchored");
+            if faults.len() < FAULTS_MAX && !faults.contains(&reason) {
+                faults.push(reason);
             }
         }
     }
     let anchor = AuditAnchor { faults, ..durable }.encode_to_vec();
-    records::swap(shared, &RequestContext::internal(), &key, revision, anchor.into()).await
+    records::swap(node_ctx, &RequestContext::internal(), &key, revision, anchor.into()).await
 }

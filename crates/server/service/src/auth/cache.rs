@@ -67,13 +67,13 @@ impl AuthCache {
     }
 
     /// Refreshes the cache until the node shuts down.
-    pub async fn run(self, shared: Arc<NodeContext>) {
-        let (guard, mut maps) = (&self.0.cell.guard, shared.map.watch());
-        let version = || shared.map.get().map(|map| map.cluster_version());
+    pub async fn run(self, node_ctx: Arc<NodeContext>) {
+        let (authorizer, mut maps) = (&self.0.cell.authorizer, node_ctx.map.watch());
+        let version = || node_ctx.map.get().map(|map| map.cluster_version());
         let mut has_asked = false;
         while version().is_none_or(|version| version < AUTH_LEVEL) {
             // There are no users yet, and enabling will wait for this node.
-            if version().is_some() && guard.state().is_none() {
+            if version().is_some() && authorizer.state().is_none() {
                 self.install(0, AuthState::default()).await;
             }
             if maps.changed().await.is_err() {
@@ -81,31 +81,32 @@ impl AuthCache {
             }
         }
         loop {
-            let is_enforced = guard.state().is_none_or(|it| it.mode() != AuthMode::Unspecified);
+            let is_enforced =
+                authorizer.state().is_none_or(|it| it.mode() != AuthMode::Unspecified);
             if is_enforced || !has_asked {
                 let context = RequestContext::internal();
-                if let Err(failure) = self.refresh(&shared, &context).await {
+                if let Err(failure) = self.refresh(&node_ctx, &context).await {
                     debug!(why = failure.message, "auth state: not confirmed");
                     sleep(RETRY_INTERVAL).await;
                     continue;
                 }
                 has_asked = true;
                 // Spawned so that it cannot delay the next refresh.
-                tokio::spawn(self.clone().maintain(shared.clone()));
+                tokio::spawn(self.clone().maintain(node_ctx.clone()));
             }
-            sleep(shared.config.auth_lease / RENEWALS).await;
+            sleep(node_ctx.config.auth_lease / RENEWALS).await;
         }
     }
 
     async fn refresh(
         &self,
-        shared: &Arc<NodeContext>,
+        node_ctx: &Arc<NodeContext>,
         context: &RequestContext,
     ) -> Result<(), Failure> {
         let (asked, known) = (Instant::now(), self.0.record.load(Ordering::Acquire));
-        let (record, state) = records::read(shared, context, AUTH_KEY, known).await?;
+        let (record, state) = records::read(node_ctx, context, AUTH_KEY, known).await?;
         if self.install(record, state).await {
-            self.0.cell.guard.renew_lease(asked);
+            self.0.cell.authorizer.renew_lease(asked);
         }
         Ok(())
     }
@@ -115,14 +116,14 @@ impl AuthCache {
     async fn install(&self, record: u64, state: AuthState) -> bool {
         let inner = self.0.clone();
         let install = move || {
-            let (_installing, guard) = (inner.installing.lock(), &inner.cell.guard);
-            if guard.state().is_none_or(|own| own.revision < state.revision) {
+            let (_installing, authorizer) = (inner.installing.lock(), &inner.cell.authorizer);
+            if authorizer.state().is_none_or(|own| own.revision < state.revision) {
                 let (revision, mode) = (state.revision, state.mode());
                 (inner.persist)(&StoredAuth {
                     state: Some(state.clone()),
                     reset_of: inner.reset_of,
                 });
-                guard.install_state(state);
+                authorizer.install_state(state);
                 let mode = match mode {
                     AuthMode::Unspecified => "disabled",
                     AuthMode::Enabling => "enabling",
@@ -138,42 +139,43 @@ impl AuthCache {
     /// Asks every node to adopt a committed revision, and returns those that have not.
     pub(super) async fn propagate(
         &self,
-        shared: &Arc<NodeContext>,
+        node_ctx: &Arc<NodeContext>,
         context: &RequestContext,
         revision: u64,
     ) -> Vec<u64> {
-        let mut is_here = self.refresh(shared, context).await.is_ok();
+        let mut is_here = self.refresh(node_ctx, context).await.is_ok();
         loop {
-            let (epoch, map) = (shared.map.epoch(), shared.map.get());
+            let (epoch, map) = (node_ctx.map.epoch(), node_ctx.map.get());
             let nodes = map.iter().flat_map(|map| &map.proto().nodes).filter(|it| !it.is_gone());
             let others: Vec<u64> =
-                nodes.map(|it| it.id).filter(|id| *id != shared.node.0).collect();
+                nodes.map(|it| it.id).filter(|id| *id != node_ctx.node.0).collect();
             let answers =
-                join_all(others.iter().map(|node| request_refresh(shared, *node, revision))).await;
+                join_all(others.iter().map(|node| request_refresh(node_ctx, *node, revision)))
+                    .await;
             let newest = answers.iter().flatten().map(|it| it.map_epoch).fold(epoch, u64::max);
             if newest > epoch && context.remaining() > RETRY_INTERVAL {
-                shared.map.observe_epoch(newest);
+                node_ctx.map.observe_epoch(newest);
                 sleep(RETRY_INTERVAL).await;
                 continue;
             }
             // With an outdated map, this node may have missed some nodes.
             is_here &= newest == epoch;
             let has_it = answers.iter().map(|it| it.is_some_and(|it| it.revision >= revision));
-            let all = others.into_iter().zip(has_it).chain([(shared.node.0, is_here)]);
+            let all = others.into_iter().zip(has_it).chain([(node_ctx.node.0, is_here)]);
             return all.filter(|(_, has_it)| !has_it).map(|(node, _)| node).collect();
         }
     }
 
     /// Rotates the signing key when it is due, and disables authentication if `kvnode auth reset`
     /// was run on a majority of the meta group.
-    async fn maintain(self, shared: Arc<NodeContext>) {
-        let state = self.0.cell.guard.state().unwrap_or_default();
+    async fn maintain(self, node_ctx: Arc<NodeContext>) {
+        let state = self.0.cell.authorizer.state().unwrap_or_default();
         let context = RequestContext::internal();
-        let leads = shared.engine.shards().get(META).is_some_and(|it| it.leadership().is_leader);
+        let leads = node_ctx.engine.shards().get(META).is_some_and(|it| it.leadership().is_leader);
         let is_enforced = state.mode() != AuthMode::Unspecified;
         let resets = is_enforced
             && self.0.reset_of == state.enabled_at
-            && is_reset(&shared, state.enabled_at).await;
+            && is_reset(&node_ctx, state.enabled_at).await;
         let rotates = leads && is_enforced && change::is_key_due(&state, SystemTime::now());
         if !resets && !rotates {
             return;
@@ -186,29 +188,29 @@ impl AuthCache {
             Ok(())
         };
         // A failure is retried after the next refresh.
-        if let Ok((revision, ())) = commit(&shared, &context, edit).await {
-            self.propagate(&shared, &context, revision).await;
+        if let Ok((revision, ())) = commit(&node_ctx, &context, edit).await {
+            self.propagate(&node_ctx, &context, revision).await;
         }
     }
 }
 
 /// Whether a majority of the meta group's voters has the same reset marker as this node.
-async fn is_reset(shared: &NodeContext, enabled_at: u64) -> bool {
-    let voters = records::meta_voters(shared);
+async fn is_reset(node_ctx: &NodeContext, enabled_at: u64) -> bool {
+    let voters = records::meta_voters(node_ctx);
     let has_mark = async |node: &u64| {
-        *node == shared.node.0
-            || request_refresh(shared, *node, 0).await.is_some_and(|it| it.reset_of == enabled_at)
+        *node == node_ctx.node.0
+            || request_refresh(node_ctx, *node, 0).await.is_some_and(|it| it.reset_of == enabled_at)
     };
     let marked = join_all(voters.iter().map(has_mark)).await.into_iter().filter(|it| *it).count();
     marked * 2 > voters.len()
 }
 
 async fn request_refresh(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     node: u64,
     revision: u64,
 ) -> Option<ConfirmAuthResponse> {
-    let (mut client, request) = records::call(shared, node, ConfirmAuthRequest { revision })?;
+    let (mut client, request) = records::call(node_ctx, node, ConfirmAuthRequest { revision })?;
     Some(timeout(PROPAGATE_TIMEOUT, client.confirm_auth(request)).await.ok()?.ok()?.into_inner())
 }
 
@@ -239,11 +241,12 @@ impl Records for AuthCache {
         &self,
         call: Request<ConfirmAuthRequest>,
     ) -> RpcResult<ConfirmAuthResponse> {
-        let revision = || self.0.cell.guard.state().map_or(0, |state| state.revision);
+        let revision = || self.0.cell.authorizer.state().map_or(0, |state| state.revision);
         if revision() < call.get_ref().revision {
-            let shared = self.0.cell.get().ok_or_else(|| Status::unavailable("it is starting"))?;
+            let node_ctx =
+                self.0.cell.get().ok_or_else(|| Status::unavailable("it is starting"))?;
             // The returned revision shows whether this succeeded.
-            let _ = self.refresh(&shared, &RequestContext::of(call.metadata())).await;
+            let _ = self.refresh(&node_ctx, &RequestContext::of(call.metadata())).await;
         }
         let (reset_of, map_epoch) = (self.0.reset_of, self.0.cell.map_epoch());
         Ok(Response::new(ConfirmAuthResponse { revision: revision(), reset_of, map_epoch }))

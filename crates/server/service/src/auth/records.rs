@@ -34,23 +34,23 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Prepares an authenticated request to a node in the map.
 pub(super) fn call<T>(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     node: u64,
     message: T,
 ) -> Option<(RecordsClient<Channel>, Request<T>)> {
-    let (node, mut request, map) = (NodeId(node), Request::new(message), shared.map.get()?);
-    shared.forwarder.add_credentials(node, request.metadata_mut()).ok()?;
+    let (node, mut request, map) = (NodeId(node), Request::new(message), node_ctx.map.get()?);
+    node_ctx.forwarder.add_credentials(node, request.metadata_mut()).ok()?;
     let channel =
-        shared.forwarder.channel(node, ConnectionClass::Unary, &map.node(node)?.peer_address);
+        node_ctx.forwarder.channel(node, ConnectionClass::Unary, &map.node(node)?.peer_address);
     Some((RecordsClient::new(channel.ok()?), request))
 }
 
 /// The nodes of the meta group's voters: this node first, the others shuffled so that an
 /// unreachable one does not delay every request.
-pub(super) fn meta_voters(shared: &NodeContext) -> Vec<u64> {
-    let Some(map) = shared.map.get() else { return Vec::new() };
+pub(super) fn meta_voters(node_ctx: &NodeContext) -> Vec<u64> {
+    let Some(map) = node_ctx.map.get() else { return Vec::new() };
     let mut nodes: Vec<u64> = voters(&map.proto().meta_replicas).map(|it| it.node_id).collect();
-    nodes.sort_by_cached_key(|node| (*node != shared.node.0, rand::random::<u8>()));
+    nodes.sort_by_cached_key(|node| (*node != node_ctx.node.0, rand::random::<u8>()));
     nodes
 }
 
@@ -70,27 +70,28 @@ async fn pause(context: &RequestContext) -> Result<(), Failure> {
 /// Reads a record's revision and value linearizably. The value is the default if the record is
 /// absent or has the `known` revision.
 pub(super) async fn read<T: Message + Default>(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     key: &str,
     known: u64,
 ) -> Result<(u64, T), Failure> {
     let request = ReadRecordRequest { key: key.to_owned(), known };
     let at = async |node: u64| {
-        if node == shared.node.0 {
-            return read_local(shared, context, &request).await.ok();
+        if node == node_ctx.node.0 {
+            return read_local(node_ctx, context, &request).await.ok();
         }
-        let (mut client, request) = call(shared, node, request.clone())?;
-        let answer = client.read_record(request).await.ok()?.into_inner();
-        answer.failure.is_none().then_some(answer)
+        let (mut client, request) = call(node_ctx, node, request.clone())?;
+        let response = client.read_record(request).await.ok()?.into_inner();
+        response.failure.is_none().then_some(response)
     };
     loop {
-        for node in meta_voters(shared) {
-            if let Ok(Some(answer)) = timeout(READ_TIMEOUT.min(context.remaining()), at(node)).await
+        for node in meta_voters(node_ctx) {
+            if let Ok(Some(response)) =
+                timeout(READ_TIMEOUT.min(context.remaining()), at(node)).await
             {
                 let damaged =
                     |error| Failure::of(Reason::Internal, format!("record {key}: {error}"));
-                return Ok((answer.revision, T::decode(answer.value).map_err(damaged)?));
+                return Ok((response.revision, T::decode(response.value).map_err(damaged)?));
             }
         }
         pause(context).await?;
@@ -98,27 +99,27 @@ pub(super) async fn read<T: Message + Default>(
 }
 
 pub(super) async fn read_local(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     request: &ReadRecordRequest,
 ) -> Result<ReadRecordResponse, Failure> {
     let meta =
-        shared.engine.shards().get(META).filter(|it| it.is_serving()).ok_or_else(no_leader)?;
+        node_ctx.engine.shards().get(META).filter(|it| it.is_serving()).ok_or_else(no_leader)?;
     let ReadRoute::Local(receipt) =
-        read::ready(shared, context, &meta, &Consistency::Linearizable).await?
+        read::ready(node_ctx, context, &meta, &Consistency::Linearizable).await?
     else {
         return Err(no_leader());
     };
     let key = RowKey::new(RowKind::User, 0, request.key.as_bytes());
-    let row = read::row(shared, context, &meta, key).await?;
-    let found = read::respond(shared, &meta, receipt, row)?;
+    let row = read::row(node_ctx, context, &meta, key).await?;
+    let found = read::respond(node_ctx, &meta, receipt, row)?;
     let value = if found.revision == request.known { Bytes::new() } else { found.value };
     Ok(ReadRecordResponse { revision: found.revision, value, failure: None })
 }
 
 /// Replaces a record if it has this revision, and returns whether it did.
 pub(super) async fn swap(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     key: &str,
     revision: u64,
@@ -126,13 +127,13 @@ pub(super) async fn swap(
 ) -> Result<bool, Failure> {
     let request = SwapRecordRequest { key: key.to_owned(), revision, value };
     let at = async |node: u64| {
-        if node == shared.node.0 {
-            return swap_local(shared, context, &request).await;
+        if node == node_ctx.node.0 {
+            return swap_local(node_ctx, context, &request).await;
         }
-        let (mut client, request) = call(shared, node, request.clone()).ok_or_else(no_leader)?;
+        let (mut client, request) = call(node_ctx, node, request.clone()).ok_or_else(no_leader)?;
         match timeout_at(context.deadline, client.swap_record(request)).await {
-            Ok(Ok(answer)) => {
-                let SwapRecordResponse { swapped, failure } = answer.into_inner();
+            Ok(Ok(response)) => {
+                let SwapRecordResponse { swapped, failure } = response.into_inner();
                 failure.map_or(Ok(swapped), Err)
             }
             Ok(Err(it)) if is_unsent(&it) || it.code() == Code::Unauthenticated => Err(no_leader()),
@@ -140,8 +141,8 @@ pub(super) async fn swap(
         }
     };
     loop {
-        let leader = shared.engine.shards().get(META).and_then(|meta| meta.leadership().leader);
-        for node in leader.map_or_else(|| meta_voters(shared), |leader| vec![leader.0]) {
+        let leader = node_ctx.engine.shards().get(META).and_then(|meta| meta.leadership().leader);
+        for node in leader.map_or_else(|| meta_voters(node_ctx), |leader| vec![leader.0]) {
             match at(node).await {
                 Err(failure) if failure.reason() == Reason::NoLeader => {}
                 decided => return decided,
@@ -152,15 +153,15 @@ pub(super) async fn swap(
 }
 
 pub(super) async fn swap_local(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     request: &SwapRecordRequest,
 ) -> Result<bool, Failure> {
-    let meta = shared.engine.shards().get(META);
+    let meta = node_ctx.engine.shards().get(META);
     let meta = meta.filter(|it| routing::leader_of(it, it.leadership()) == LeaderLocation::Local);
     let SwapRecordRequest { key, revision, value } = request.clone();
     let command = encode_swap(key.into(), revision, value);
-    match propose_local(shared, context, &*meta.ok_or_else(no_leader)?, command, None).await? {
+    match propose_local(node_ctx, context, &*meta.ok_or_else(no_leader)?, command, None).await? {
         Some((_, CommandResponse::Completed(done))) => Ok(done.applied),
         Some((_, other)) => Err(rejected(other, false)),
         None => Err(no_leader()),

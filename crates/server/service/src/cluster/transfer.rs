@@ -37,20 +37,20 @@ const END_MARGIN: Duration = Duration::from_millis(200);
 /// BAD_REQUEST for an unknown shard or a target that is not a voter, NO_LEADER, or NOT_TRANSFERRED
 /// if the target is unreachable, lags, or does not take over in time.
 pub async fn transfer(
-    shared: &Arc<NodeContext>,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     request: TransferLeaderRequest,
 ) -> Result<TransferLeaderResponse, Failure> {
     let margin = RESPONSE_MARGIN.min(context.remaining() / 10);
     let context = &RequestContext { deadline: context.deadline - margin, ..context.clone() };
-    let map = shared.map()?;
+    let map = node_ctx.map()?;
     let owner = group_of(&map, request.shard)?;
     let target = target_of(&owner, request.to_node_id)?;
-    let shard = shared.engine.shards().get(GroupId(owner.id));
+    let shard = node_ctx.engine.shards().get(GroupId(owner.id));
     let Some(shard) = shard.filter(|shard| !shard.leadership().is_non_voter) else {
-        return forward_to_replicas(shared, context, &owner, &request, context.deadline).await;
+        return forward_to_replicas(node_ctx, context, &owner, &request, context.deadline).await;
     };
-    let me = shared.node;
+    let me = node_ctx.node;
     let mut leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
     let mut handed_over = false;
     let mut leadership = shard.watch_leadership();
@@ -61,11 +61,11 @@ pub async fn transfer(
                 (LeaderLocation::LocalNotReady, "its leader has just been elected".to_owned())
             }
             Some(leader) if leader == me && target.node == me => {
-                shared.pinned_leaders.pin(shard.group, now.term);
+                node_ctx.pinned_leaders.pin(shard.group, now.term);
                 return Ok(led_by(me, now.term));
             }
             Some(leader) if leader == me => {
-                hand_over(shared, context, &shard, target, now.term).await?;
+                hand_over(node_ctx, context, &shard, target, now.term).await?;
                 handed_over = true;
                 leader_deadline = context.deadline.min(Instant::now() + LEADER_TIMEOUT);
                 continue;
@@ -73,8 +73,8 @@ pub async fn transfer(
             Some(leader) => {
                 // Forward even to the target, so that it pins the leadership.
                 let seen = handed_over && leader == target.node;
-                match forward_unless_replaced(shared, context, leader, &request, &shard).await {
-                    Some(Forwarded::Ok(answer)) => return Ok(answer),
+                match forward_unless_replaced(node_ctx, context, leader, &request, &shard).await {
+                    Some(Forwarded::Ok(response)) => return Ok(response),
                     Some(_) if seen => return Ok(led_by(leader, now.term)),
                     Some(Forwarded::Failed(failure) | Forwarded::Lost(failure)) => {
                         return Err(failure);
@@ -144,7 +144,7 @@ fn target_of(owner: &MapShard, node: u64) -> Result<Replica, Failure> {
 /// Forwards the request to the leader. Returns `None` if it is replaced without responding, as a
 /// paused node would be.
 async fn forward_unless_replaced(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     leader: NodeId,
     request: &TransferLeaderRequest,
@@ -161,7 +161,7 @@ async fn forward_unless_replaced(
     };
     tokio::select! {
         biased;
-        passed = forward_to(shared, context, leader, request) => Some(passed),
+        passed = forward_to(node_ctx, context, leader, request) => Some(passed),
         () = replaced => None,
     }
 }
@@ -169,7 +169,7 @@ async fn forward_unless_replaced(
 /// Transfers the leadership that this node holds in `term`. Returns once it has stepped down; the
 /// new leader need not be the target.
 async fn hand_over(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     shard: &Shard,
     target: Replica,
@@ -177,19 +177,19 @@ async fn hand_over(
 ) -> Result<(), Failure> {
     let (group, to) = (shard.group, target.node.0);
     let failed = |message: String| Err(not_transferred(group.0, message));
-    let Ok(_permit) = timeout_at(context.deadline, shared.pinned_leaders.permits.acquire()).await
+    let Ok(_permit) = timeout_at(context.deadline, node_ctx.pinned_leaders.permits.acquire()).await
     else {
-        return failed(format!("node {} has too many transfers in progress", shared.node.0));
+        return failed(format!("node {} has too many transfers in progress", node_ctx.node.0));
     };
     let silent_until = context.deadline.min(Instant::now() + LEADER_TIMEOUT);
     let mut leadership = shard.watch_leadership();
-    while leads(*leadership.borrow_and_update(), shared.node, term) {
-        let status = shared.engine.status().await;
+    while leads(*leadership.borrow_and_update(), node_ctx.node, term) {
+        let status = node_ctx.engine.status().await;
         let status = status.iter().find(|(id, _)| *id == group);
-        let (until, why) = match status.and_then(|(_, status)| blocker(status, group, target)) {
-            None => match shared.engine.transfer(group, target.id).await {
+        let (until, reason) = match status.and_then(|(_, status)| blocker(status, group, target)) {
+            None => match node_ctx.engine.transfer(group, target.id).await {
                 Ok(Ok(())) => {
-                    return wait_for_step_down(shared, context, shard, target, term).await;
+                    return wait_for_step_down(node_ctx, context, shard, target, term).await;
                 }
                 Ok(Err(TransferError::NotVoter(_))) => {
                     let message = format!("node {to} has no vote in shard {}", group.0);
@@ -200,13 +200,13 @@ async fn hand_over(
                 | Err(_) => (context.deadline, "the leader has just changed".to_owned()),
             },
             Some(TransferBlocker::Unreachable) => {
-                let message = format!("node {to} does not answer node {}", shared.node.0);
+                let message = format!("node {to} does not answer node {}", node_ctx.node.0);
                 (silent_until, message)
             }
             Some(TransferBlocker::Lagging(message)) => (context.deadline, message),
         };
         if Instant::now() >= until {
-            return failed(still_led(&why, shared, shard));
+            return failed(still_led(&reason, node_ctx, shard));
         }
         let next_poll = until.min(Instant::now() + POLL_INTERVAL);
         // The loop checks again in either case.
@@ -221,26 +221,26 @@ fn leads(now: Leadership, node: NodeId, term: Term) -> bool {
 
 /// Waits for this node to step down after a transfer has started.
 async fn wait_for_step_down(
-    shared: &NodeContext,
+    node_ctx: &NodeContext,
     context: &RequestContext,
     shard: &Shard,
     target: Replica,
     term: Term,
 ) -> Result<(), Failure> {
-    let begun = Instant::now();
-    let until = context.deadline.min(begun + shared.config.election_min + END_MARGIN);
+    let started = Instant::now();
+    let until = context.deadline.min(started + node_ctx.config.election_min + END_MARGIN);
     let mut leadership = shard.watch_leadership();
-    let left = leadership.wait_for(|now| !leads(*now, shared.node, term));
+    let left = leadership.wait_for(|now| !leads(*now, node_ctx.node, term));
     if timeout_at(until, left).await.is_ok() {
         return Ok(());
     }
-    let took = begun.elapsed().as_millis();
-    let why = format!("node {} did not take over within {took} ms", target.node.0);
-    Err(not_transferred(shard.group.0, still_led(&why, shared, shard)))
+    let took = started.elapsed().as_millis();
+    let reason = format!("node {} did not take over within {took} ms", target.node.0);
+    Err(not_transferred(shard.group.0, still_led(&reason, node_ctx, shard)))
 }
 
-fn still_led(why: &str, shared: &NodeContext, shard: &Shard) -> String {
-    format!("{why}; node {} still leads shard {}", shared.node.0, shard.group.0)
+fn still_led(why: &str, node_ctx: &NodeContext, shard: &Shard) -> String {
+    format!("{why}; node {} still leads shard {}", node_ctx.node.0, shard.group.0)
 }
 
 /// Why a transfer cannot start yet.

@@ -45,7 +45,7 @@ fn begin<'a, R: KvOperation>(
 ) -> Option<DirectResponse<'a>> {
     let request = R::from(decode::<R::Request>(body)?);
     Some(Box::pin(async move {
-        Ok(middleware.execute(origin, request).await?.map(|answer| encode(&answer)))
+        Ok(middleware.execute(origin, request).await?.map(|response| encode(&response)))
     }))
 }
 

@@ -83,7 +83,7 @@ struct Completed {
     credit: u64,
     /// Delays a drain until the response is framed.
     guard: Option<Arc<DrainGuard>>,
-    held: Reservations,
+    reservations: Reservations,
 }
 
 /// A response's reservations in the stream's buffer and in the node's budget.
@@ -161,7 +161,7 @@ impl PipelineDriver {
         mut operations: Streaming<PipelineRequest>,
         frames: mpsc::Sender<ResponseFrame>,
     ) {
-        let life = self.middleware.life().clone();
+        let lifecycle = self.middleware.lifecycle().clone();
         let connection = self.connection.clone();
         let ends = async {
             let leaves = async {
@@ -171,7 +171,7 @@ impl PipelineDriver {
                 }
             };
             tokio::select! {
-                () = life.wait_until_rejecting() => {}
+                () = lifecycle.wait_until_rejecting() => {}
                 () = leaves => {}
             }
         };
@@ -205,8 +205,8 @@ impl PipelineDriver {
                 }
                 buffer = frames.reserve(), if has_frame => match buffer {
                     Ok(buffer) => {
-                        let (frame, held) = self.frame();
-                        buffer.send((Ok(frame), held));
+                        let (frame, reservations) = self.frame();
+                        buffer.send((Ok(frame), reservations));
                     }
                     Err(_) => return,
                 },
@@ -307,7 +307,7 @@ impl PipelineDriver {
         mut job: PipelinedOperation,
         context: RequestContext,
         request: R,
-        answer: fn(R::Response) -> Answer,
+        wrap: fn(R::Response) -> Answer,
         rejection: Option<Failure>,
     ) -> BoxFuture<'static, Completed> {
         if let Some(failure) = rejection {
@@ -316,7 +316,7 @@ impl PipelineDriver {
         if let Some(key) = request.command().and_then(|command| command.routing_key()) {
             job.shard_lock = self.middleware.map().map(|map| self.sequencer.lock_for(&map, key));
         }
-        Box::pin(job.execute(context, request, answer))
+        Box::pin(job.execute(context, request, wrap))
     }
 
     fn finish(&mut self, mut done: Completed) {
@@ -349,8 +349,10 @@ impl PipelineDriver {
         if bytes <= TINY_BYTES {
             return (None, TINY_BYTES);
         }
-        let share =
-            self.middleware.answers().and_then(|all| ResponseReservation::take(&all, bytes as u64));
+        let share = self
+            .middleware
+            .response_budget()
+            .and_then(|all| ResponseReservation::take(&all, bytes as u64));
         let free = if share.is_some() { bytes } else { TINY_BYTES };
         (share, free)
     }
@@ -361,7 +363,7 @@ impl PipelineDriver {
         // Without a reservation few responses fit, and spare capacity would not be accounted for.
         let expected = if share.is_some() { self.done.len() } else { 0 };
         let mut answers = Vec::with_capacity(expected.min(OPERATIONS_MAX as usize));
-        let (mut all_held, mut bytes) = (vec![(None, share)], 0);
+        let (mut all_reservations, mut bytes) = (vec![(None, share)], 0);
         while bytes < FRAME_BYTES {
             let is_first = answers.is_empty();
             let fits = |done: &mut Completed| {
@@ -372,13 +374,13 @@ impl PipelineDriver {
             if !done.is_reserved() {
                 free = free.saturating_sub(done.length);
             }
-            let Completed { answer, length, guard, held, .. } = done;
+            let Completed { answer, length, guard, reservations, .. } = done;
             // The client can reuse the id only after it has seen the response.
             self.ids.remove(&answer.id);
             bytes += length;
             answers.push(answer);
-            if held.0.is_some() || held.1.is_some() {
-                all_held.push(held);
+            if reservations.0.is_some() || reservations.1.is_some() {
+                all_reservations.push(reservations);
             }
             drop(guard);
         }
@@ -388,14 +390,14 @@ impl PipelineDriver {
         self.credit.bytes += earned.bytes;
         self.ending_sent = self.ending;
         let credit = (earned != PipelineCredit::default()).then_some(earned);
-        (PipelineResponse { answers, credit, ending: self.ending }, all_held)
+        (PipelineResponse { answers, credit, ending: self.ending }, all_reservations)
     }
 }
 
 impl Completed {
     /// Whether the response has its own reservation in the node's budget.
     fn is_reserved(&self) -> bool {
-        self.held.1.is_some()
+        self.reservations.1.is_some()
     }
 }
 
@@ -413,7 +415,7 @@ impl PipelinedOperation {
         mut self,
         context: RequestContext,
         request: R,
-        answer: fn(R::Response) -> Answer,
+        wrap: fn(R::Response) -> Answer,
     ) -> Completed {
         if let Some(shard_lock) = self.shard_lock.take() {
             let value_bytes_max = self.middleware.value_bytes_max();
@@ -432,7 +434,7 @@ impl PipelinedOperation {
             }
         }
         let (result, guard) = self.middleware.pipelined(context, request).await;
-        self.done(result.map_or_else(Answer::Failure, answer), guard)
+        self.done(result.map_or_else(Answer::Failure, wrap), guard)
     }
 
     fn reject<R: KvOperation>(
@@ -451,7 +453,7 @@ impl PipelinedOperation {
         let mut length = answer.encoded_len();
         let mut share = None;
         if length > TINY_BYTES
-            && let Some(all) = self.middleware.answers()
+            && let Some(all) = self.middleware.response_budget()
         {
             share = ResponseReservation::take(&all, length as u64);
             if share.is_none() {
@@ -461,7 +463,7 @@ impl PipelinedOperation {
             }
         }
         let buffer = self.stream.take_reservation(length);
-        Completed { answer, length, credit: self.credit, guard, held: (buffer, share) }
+        Completed { answer, length, credit: self.credit, guard, reservations: (buffer, share) }
     }
 }
 
@@ -475,7 +477,7 @@ fn without_values(mut answer: Answer) -> Answer {
     macro_rules! omit {
         ($($method:ident: $_function:ident($request:ident) -> $_response:ident;)+) => {
             match &mut answer {
-                $(Answer::$method(response) => v1::$request::omit_values(response),)+
+                $(Answer::$method(wrap) => v1::$request::omit_values(wrap),)+
                 Answer::Get(_) => return Answer::Failure(over_response_budget()),
                 Answer::Failure(_) => {}
             }

@@ -28,7 +28,7 @@ pub(super) struct GroupCommit {
 /// Syncs are numbered from 1 and run one at a time.
 #[derive(Default)]
 struct SyncProgress {
-    begun: u64,
+    started: u64,
     completed: u64,
     is_running: bool,
 }
@@ -58,24 +58,24 @@ impl Database {
         let group_commit = &self.0.group_commit;
         let mut state = group_commit.state.lock();
         // A running sync may have missed this caller's writes, so wait for the next one.
-        let mine = state.begun + 1;
+        let target = state.started + 1;
         loop {
             self.check_poisoned()?;
-            if state.completed >= mine {
+            if state.completed >= target {
                 return Ok(());
             }
             if state.is_running {
                 group_commit.done.wait(&mut state);
                 continue;
             }
-            state.begun += 1;
+            state.started += 1;
             state.is_running = true;
             drop(state);
             let result = self.flush_and_sync();
             state = group_commit.state.lock();
             state.is_running = false;
             if result.is_ok() {
-                state.completed = state.begun;
+                state.completed = state.started;
             }
             group_commit.done.notify_all();
             result?;

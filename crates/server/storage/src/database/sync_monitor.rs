@@ -28,7 +28,7 @@ pub struct SyncMonitor {
 
 #[derive(Default)]
 struct InFlightSyncs {
-    begun: u64,
+    started: u64,
     /// In starting order.
     by_number: BTreeMap<u64, InFlightSync>,
 }
@@ -74,8 +74,8 @@ impl SyncMonitor {
     #[must_use]
     pub fn tick(&self) -> u32 {
         let mut running = self.running.lock();
-        running.by_number.values_mut().for_each(|begun| begun.ticks += 1);
-        running.by_number.values().map(|begun| begun.ticks).max().unwrap_or(0)
+        running.by_number.values_mut().for_each(|sync| sync.ticks += 1);
+        running.by_number.values().map(|sync| sync.ticks).max().unwrap_or(0)
     }
 
     /// Returns an error if an operation is older than `max` ticks. Operations nest, so it reports
@@ -83,7 +83,7 @@ impl SyncMonitor {
     #[must_use]
     pub fn hanging(&self, max: u32) -> Option<StorageError> {
         let running = self.running.lock();
-        let hanging = running.by_number.values().rfind(|begun| begun.ticks > max)?;
+        let hanging = running.by_number.values().rfind(|sync| sync.ticks > max)?;
         Some(StorageError::SyncFailed {
             stage: hanging.stage,
             path: hanging.path.clone(),
@@ -114,10 +114,10 @@ impl SyncMonitor {
     pub fn watched<T>(&self, stage: &'static str, path: &Path, step: impl FnOnce() -> T) -> T {
         let number = {
             let mut running = self.running.lock();
-            running.begun += 1;
-            let number = running.begun;
-            let begun = InFlightSync { stage, path: path.to_owned(), at: Instant::now(), ticks: 0 };
-            running.by_number.insert(number, begun);
+            running.started += 1;
+            let number = running.started;
+            let sync = InFlightSync { stage, path: path.to_owned(), at: Instant::now(), ticks: 0 };
+            running.by_number.insert(number, sync);
             number
         };
         let _guard = SyncGuard { syncs: self, number };

@@ -92,7 +92,7 @@ pub(super) fn read(store: &mut dyn LogStore, known_durable: u64, has_gaps: bool)
     let known =
         if problems.is_empty() { durable } else { seen.last().map_or(0, |(last, _)| *last) };
     let runs = broken_runs(&seen, head, durable.min(known));
-    let runs = runs.into_iter().filter(|(_, _, why)| !has_gaps || *why != MISSING);
+    let runs = runs.into_iter().filter(|(_, _, reason)| !has_gaps || *reason != MISSING);
     problems.extend(runs.map(|run| corruption_error(run, durable)));
     let is_whole = |item: &&(u64, RecordStatus)| {
         item.0 >= head && matches!(item.1, RecordStatus::Valid { .. })
@@ -126,9 +126,9 @@ type BrokenRun = (u64, u64, &'static str);
 /// Returns the missing or invalid records in `head..=durable`.
 fn broken_runs(seen: &[(u64, RecordStatus)], head: u64, durable: u64) -> Vec<BrokenRun> {
     let mut runs: Vec<BrokenRun> = Vec::new();
-    let mut add = |first: u64, last: u64, why: &'static str| match runs.last_mut() {
-        Some(run) if run.1 + 1 == first && run.2 == why => run.1 = last,
-        _ => runs.push((first, last, why)),
+    let mut add = |first: u64, last: u64, reason: &'static str| match runs.last_mut() {
+        Some(run) if run.1 + 1 == first && run.2 == reason => run.1 = last,
+        _ => runs.push((first, last, reason)),
     };
     let mut next = head;
     let mut previous = None;
@@ -139,8 +139,8 @@ fn broken_runs(seen: &[(u64, RecordStatus)], head: u64, durable: u64) -> Vec<Bro
             previous = None;
         }
         previous = match item {
-            RecordStatus::Invalid(why) => {
-                add(*sequence, *sequence, why);
+            RecordStatus::Invalid(reason) => {
+                add(*sequence, *sequence, reason);
                 None
             }
             RecordStatus::Valid { header, crc } => {
@@ -177,7 +177,7 @@ pub(super) fn open_record(bytes: &[u8], sequence: u64) -> Result<codec::Frame<'_
 fn scan_records(store: &mut dyn LogStore, seen: &mut Vec<(u64, RecordStatus)>) -> Result<()> {
     store.scan(&mut |sequence, found| {
         let item = match found.and_then(|bytes| codec::open_frame(bytes).map_err(|e| e.as_str())) {
-            Err(why) => RecordStatus::Invalid(why),
+            Err(reason) => RecordStatus::Invalid(reason),
             Ok(frame) => {
                 let header = record::decode_header(frame, sequence)?;
                 if header.sequence == sequence {
@@ -219,9 +219,9 @@ fn follow_chain(seen: &[(u64, RecordStatus)], head: u64) -> Chain {
     let mut previous = None;
     let mut problem = None;
     for (sequence, item) in seen.iter().filter(|(sequence, _)| *sequence >= head) {
-        let why = match item {
+        let reason = match item {
             _ if *sequence != next => Some(MISSING),
-            RecordStatus::Invalid(why) => Some(*why),
+            RecordStatus::Invalid(reason) => Some(*reason),
             RecordStatus::Valid { header, .. }
                 if previous.is_some_and(|crc| crc != header.previous) =>
             {
@@ -233,8 +233,8 @@ fn follow_chain(seen: &[(u64, RecordStatus)], head: u64) -> Chain {
                 None
             }
         };
-        if why.is_some() {
-            problem = why;
+        if reason.is_some() {
+            problem = reason;
             break;
         }
     }

@@ -227,10 +227,10 @@ impl LayerRows {
     fn apply(
         &mut self,
         writes: impl Iterator<Item = RowWrite>,
-        frontier: AppliedState,
+        applied_state: AppliedState,
         pins: &[u64],
     ) -> SizeChange {
-        let index = frontier.applied.index.0;
+        let index = applied_state.applied.index.0;
         let mut grown = SizeChange::default();
         for RowWrite { key, record, creates } in writes {
             let version = Version { index, sum: checksum(&key, record.as_deref()), record };
@@ -257,7 +257,7 @@ impl LayerRows {
             grown.all += by.all;
             grown.large += by.large;
         }
-        self.applied_state = frontier;
+        self.applied_state = applied_state;
         for (count, by) in [(&mut self.bytes, grown.all), (&mut self.large, grown.large)] {
             *count = count
                 .checked_add_signed(by)
@@ -275,12 +275,12 @@ pub(crate) struct Layer {
 }
 
 impl Layer {
-    /// Creates an empty layer on top of the state at `frontier`.
-    pub(crate) fn new(frontier: AppliedState, budget: Arc<DeltaBudget>) -> Layer {
+    /// Creates an empty layer on top of the state at `applied_state`.
+    pub(crate) fn new(applied_state: AppliedState, budget: Arc<DeltaBudget>) -> Layer {
         let rows = LayerRows {
             map: IndexMap::new(),
             order: BTreeSet::new(),
-            applied_state: frontier,
+            applied_state,
             bytes: 0,
             large: 0,
         };
@@ -310,12 +310,12 @@ impl Layer {
     pub(crate) fn apply(
         &self,
         writes: impl Iterator<Item = RowWrite>,
-        frontier: AppliedState,
+        applied_state: AppliedState,
         pins: impl FnOnce() -> Vec<u64>,
     ) {
         let mut rows = self.rows.write();
         let pins = pins();
-        let grown = rows.apply(writes, frontier, &pins);
+        let grown = rows.apply(writes, applied_state, &pins);
         drop(rows);
         self.budget.grow(grown);
     }

@@ -114,8 +114,8 @@ impl ShardReader {
     /// # Errors
     /// [`StorageError::TooManyPins`] while [`SCAN_PINS_MAX`](super::SCAN_PINS_MAX) are held.
     pub fn pin(&self) -> Result<ScanPin> {
-        let (view, frontier, guard) = self.shared.pin_index()?;
-        Ok(ScanPin::new(view, frontier.applied.index.0, guard))
+        let (view, applied_state, guard) = self.shared.pin_index()?;
+        Ok(ScanPin::new(view, applied_state.applied.index.0, guard))
     }
 
     /// Returns all rows of a kind, of all keyspaces, in order. The scan holds a pin.

@@ -185,13 +185,14 @@ impl ReshardCopy {
         let stores = self.children.all.into_iter().map(|child| {
             let ShardInit { group, replica, membership, span: range, shard_epoch } = child.init;
             let Child { generation, tree, counts, digest, .. } = child;
-            let frontier = AppliedState { applied: at, log_time, counts, digest: digest.sum() };
+            let applied_state =
+                AppliedState { applied: at, log_time, counts, digest: digest.sum() };
             let header = ShardHeader {
                 group,
                 replica,
                 generation,
                 number: FIRST_CHECKPOINT,
-                applied_state: frontier,
+                applied_state,
                 membership,
                 span: range,
                 shard_epoch,

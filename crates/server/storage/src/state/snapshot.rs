@@ -203,17 +203,17 @@ impl SnapshotSource {
     fn tail(&self) -> Result<Bytes> {
         let tail = Tail { rows: self.rows, digest: self.digest.sum() };
         let header = &self.view.header;
-        let frontier = &header.applied_state;
-        if tail.rows != frontier.counts.rows || tail.digest != frontier.digest {
+        let applied_state = &header.applied_state;
+        if tail.rows != applied_state.counts.rows || tail.digest != applied_state.digest {
             return Err(StorageError::damaged(format!(
                 "the state of {} at {} has {} rows with digest {:032x}, \
                  but its header says {} rows with digest {:032x}",
                 header.group,
-                frontier.applied,
+                applied_state.applied,
                 tail.rows,
                 tail.digest,
-                frontier.counts.rows,
-                frontier.digest
+                applied_state.counts.rows,
+                applied_state.digest
             )));
         }
         let mut payload = Vec::new();

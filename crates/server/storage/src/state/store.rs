@@ -55,7 +55,7 @@ pub struct ShardStore {
     /// The published view; only this store replaces it.
     view: Arc<View>,
     pub(super) applied_state: AppliedState,
-    /// The running digest of `frontier`; it keeps its buffer from entry to entry.
+    /// The running digest of `applied_state`; it keeps its buffer from entry to entry.
     digest: Digest,
     /// An empty map that transactions borrow to reuse its allocation.
     pub(super) slots: Slots,
@@ -186,14 +186,14 @@ impl ShardStore {
         if intent.cleaned != header.number {
             garbage.sweep_all();
         }
-        let (frontier, membership) = (header.applied_state, header.membership.clone());
-        let occupied = Occupied::new(garbage.is_empty().then_some(frontier.counts.bytes));
+        let (applied_state, membership) = (header.applied_state, header.membership.clone());
+        let occupied = Occupied::new(garbage.is_empty().then_some(applied_state.counts.bytes));
         let number = header.generation;
         let view = Arc::new(View {
             generation: Arc::new(Generation::new(number, tree, budget.cache())),
             header: Arc::new(header),
             frozen: None,
-            active: Arc::new(Layer::new(frontier, Arc::clone(&budget))),
+            active: Arc::new(Layer::new(applied_state, Arc::clone(&budget))),
         });
         let shared = Arc::new(SharedShard {
             group: view.header.group,
@@ -201,7 +201,7 @@ impl ShardStore {
             headers,
             budget,
             view: ArcSwap::new(Arc::clone(&view)),
-            applied: AtomicU64::new(frontier.applied.index.0),
+            applied: AtomicU64::new(applied_state.applied.index.0),
             digest_history: Mutex::default(),
             written: Mutex::default(),
             pins: Mutex::new(Pins::default()),
@@ -214,15 +214,8 @@ impl ShardStore {
             }),
             occupied,
         });
-        let digest = Digest::from_sum(frontier.digest);
-        ShardStore {
-            shared,
-            view,
-            applied_state: frontier,
-            digest,
-            slots: Slots::new(),
-            membership,
-        }
+        let digest = Digest::from_sum(applied_state.digest);
+        ShardStore { shared, view, applied_state, digest, slots: Slots::new(), membership }
     }
 
     /// Returns the enabled seeded bugs.
@@ -311,7 +304,7 @@ impl ShardStore {
     pub(super) fn apply(
         &mut self,
         writes: impl Iterator<Item = RowWrite>,
-        frontier: AppliedState,
+        applied_state: AppliedState,
         membership: Option<Membership>,
     ) {
         // Hold the lock until the rows are visible, so that a copy that sees a key reads its new
@@ -319,17 +312,20 @@ impl ShardStore {
         let mut written = self.shared.written.lock();
         let writes =
             writes.inspect(|it| written.iter_mut().for_each(|all| all.push(it.key.clone())));
-        self.view.active.apply(writes, frontier, || self.shared.pins.lock().indexes());
+        self.view.active.apply(writes, applied_state, || self.shared.pins.lock().indexes());
         drop(written);
-        self.applied_state = frontier;
-        if DigestHistory::is_due(frontier.applied.index) {
-            self.shared.digest_history.lock().note(frontier.applied.index, frontier.digest);
+        self.applied_state = applied_state;
+        if DigestHistory::is_due(applied_state.applied.index) {
+            self.shared
+                .digest_history
+                .lock()
+                .note(applied_state.applied.index, applied_state.digest);
         }
         if let Some(membership) = membership {
             self.membership = membership;
         }
         // Last, so that a reader that sees the index sees all writes up to it.
-        self.shared.applied.store(frontier.applied.index.0, Ordering::Release);
+        self.shared.applied.store(applied_state.applied.index.0, Ordering::Release);
     }
 
     /// Freezes the delta so that a checkpoint of it can be written; further entries are applied to
@@ -411,24 +407,24 @@ impl ShardStore {
     /// If entries after the snapshot were applied meanwhile.
     pub fn adopt(&mut self, installed: Installed) {
         let Installed { generation, header } = installed;
-        let frontier = header.applied_state;
+        let applied_state = header.applied_state;
         assert!(
-            frontier.applied.index >= self.applied_state.applied.index
+            applied_state.applied.index >= self.applied_state.applied.index
                 && header.generation > self.header().generation,
             "{}: a snapshot at {} adopted over {}",
             header.group,
-            frontier.applied,
+            applied_state.applied,
             self.applied_state.applied
         );
         let replaced = Arc::clone(&self.view.generation);
-        let active = Arc::new(Layer::new(frontier, Arc::clone(&self.shared.budget)));
+        let active = Arc::new(Layer::new(applied_state, Arc::clone(&self.shared.budget)));
         self.membership = header.membership.clone();
-        self.applied_state = frontier;
-        self.digest = Digest::from_sum(frontier.digest);
+        self.applied_state = applied_state;
+        self.digest = Digest::from_sum(applied_state.digest);
         self.shared.digest_history.lock().clear();
         self.replace(View { generation, header, frozen: None, active });
-        self.shared.applied.store(frontier.applied.index.0, Ordering::Release);
-        self.shared.occupied.add(frontier.counts.bytes);
+        self.shared.applied.store(applied_state.applied.index.0, Ordering::Release);
+        self.shared.occupied.add(applied_state.counts.bytes);
         let mut garbage = self.shared.garbage.lock();
         garbage.forget_rows();
         garbage.retire(replaced);

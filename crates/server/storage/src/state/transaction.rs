@@ -130,13 +130,13 @@ impl<'a> Transaction<'a> {
                 counts.add(key, new);
             }
         }
-        let frontier = AppliedState { applied: at, log_time, counts, digest: digest.sum() };
+        let applied_state = AppliedState { applied: at, log_time, counts, digest: digest.sum() };
         // Deleting a row that does not exist writes nothing.
         let writes = std::iter::from_fn(|| slots.pop_first()).filter_map(|(key, slot)| {
             let (record, creates) = (slot.new?, slot.old.is_none());
             (record.is_some() || !creates).then_some(RowWrite { key, record, creates })
         });
-        store.apply(writes, frontier, membership);
+        store.apply(writes, applied_state, membership);
         assert!(slots.is_empty(), "entry {at} was applied in part");
         store.slots = slots;
     }

@@ -239,8 +239,8 @@ impl SharedShard {
         loop {
             let view = self.view.load_full();
             let rows = view.active.read();
-            let frontier = *rows.applied_state();
-            let index = frontier.applied.index.0;
+            let applied_state = *rows.applied_state();
+            let index = applied_state.applied.index.0;
             let mut pins = self.pins.lock();
             // Views are replaced under the pins' lock: if this view is not current, it was not
             // pinned in time, and its versions may be being removed.
@@ -251,7 +251,7 @@ impl SharedShard {
             let id = pins.add(PinKind::Scan, header.generation, header.number, Some(index))?;
             drop(pins);
             drop(rows);
-            return Ok((view, frontier, PinGuard::new(Arc::clone(self), id)));
+            return Ok((view, applied_state, PinGuard::new(Arc::clone(self), id)));
         }
     }
 

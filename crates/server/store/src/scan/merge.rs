@@ -62,7 +62,7 @@ impl Eq for MergeHead {}
 
 /// A scan in progress. It holds its pins for at most [`SCAN_TIME_MAX`], however slow the client is.
 pub(super) struct ScanMerge {
-    shared: Arc<NodeContext>,
+    node_ctx: Arc<NodeContext>,
     context: RequestContext,
     plan: ScanPlan,
     sources: Vec<RowSource>,
@@ -97,7 +97,7 @@ enum MergeStep {
 
 impl ScanMerge {
     pub(super) fn new(
-        shared: Arc<NodeContext>,
+        node_ctx: Arc<NodeContext>,
         context: RequestContext,
         plan: ScanPlan,
         sources: Vec<RowSource>,
@@ -115,7 +115,7 @@ impl ScanMerge {
             response_bytes: 0,
             count: 0,
             bytes: 0,
-            shared,
+            node_ctx,
             context,
             plan,
             sources,
@@ -137,9 +137,9 @@ impl ScanMerge {
     async fn messages(mut self) -> Result<Option<ScanResponse>, Failure> {
         while !self.responses.is_closed() {
             let deadline = if self.count > 0 { self.page_until } else { self.pinned_until };
-            let threads = self.shared.scan_threads.clone();
+            let threads = self.node_ctx.scan_threads.clone();
             let Ok(Ok(thread)) = timeout_at(deadline, threads.acquire_owned()).await else {
-                self.shared.metrics.shed(ShedReason::ScanThreads).inc();
+                self.node_ctx.metrics.shed(ShedReason::ScanThreads).inc();
                 let message = "too many scans are in progress; retry later";
                 let overloaded = Failure::of(Reason::Overloaded, message);
                 return self.end_early(retry_after(overloaded, 1_000));
@@ -159,7 +159,7 @@ impl ScanMerge {
                         biased;
                         slot = slot => slot,
                         // The message has rows, so every page makes progress.
-                        () = wait_for_memory_pressure(&self.shared.budget) => {
+                        () = wait_for_memory_pressure(&self.node_ctx.budget) => {
                             return self.finish(false).map(Some);
                         }
                     };
@@ -187,7 +187,7 @@ impl ScanMerge {
         for _ in 0..STEP_ROWS {
             // The next row is known only when the heap has a row from every source.
             while let Some(&source) = self.behind.last() {
-                match self.sources[source].next(&self.shared, self.plan.keys_only)? {
+                match self.sources[source].next(&self.node_ctx, self.plan.keys_only)? {
                     NextRow::Row(row) => {
                         self.heap.push(MergeHead { row, source, reverse: self.plan.reverse });
                     }
@@ -254,7 +254,7 @@ impl ScanMerge {
         response.receipts = self.receipts();
         let mut token = SessionToken::default();
         for receipt in &response.receipts {
-            let part = self.shared.token(receipt);
+            let part = self.node_ctx.token(receipt);
             if token.cluster_id.is_empty() {
                 token = part;
             } else if token.merge(&part).is_err() {

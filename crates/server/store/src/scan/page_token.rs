@@ -188,11 +188,11 @@ mod tests {
         newer[0] = FORMAT + 1;
         for (content, format) in [(content, 1), (newer, 3)] {
             let error = first().resume(&sealed(content)).unwrap_err();
-            let sentence = format!(
+            let message = format!(
                 "the page token has format {format}, but this node reads only format 2; restart \
                  the scan"
             );
-            assert_eq!(error, sentence);
+            assert_eq!(error, message);
         }
     }
 

@@ -27,7 +27,7 @@ pub struct ScanPlan {
 
 impl ScanPlan {
     /// Validates a request, and resumes from its page token if it has one.
-    pub fn of(shared: &NodeContext, request: &ScanRequest) -> Result<Self, Failure> {
+    pub fn of(node_ctx: &NodeContext, request: &ScanRequest) -> Result<Self, Failure> {
         let keyspace = keyspace_id(&request.keyspace)?;
         let bad = |message: &str| Err(Failure::of(Reason::BadRequest, message));
         let bounded = !request.start.is_empty() || !request.end.is_empty();
@@ -40,7 +40,7 @@ impl ScanPlan {
         if range.end.as_ref().is_some_and(|end| *end <= range.start) {
             return bad("invalid scan range: start must be less than end, even for a reverse scan");
         }
-        let mut token = PageToken::first(origin(shared), request);
+        let mut token = PageToken::first(origin(node_ctx), request);
         let mut rows_left = if request.limit == 0 { u64::MAX } else { request.limit };
         if !request.page_token.is_empty() {
             let bad = |message: String| Failure {
@@ -65,7 +65,7 @@ impl ScanPlan {
         // the end keeps one more, so that it stays after the start.
         range.start.truncate(KEY_BYTES_MAX + 1);
         range.end.iter_mut().for_each(|end| end.truncate(KEY_BYTES_MAX + 2));
-        token.map_epoch = shared.map.epoch();
+        token.map_epoch = node_ctx.map.epoch();
         Ok(ScanPlan {
             range,
             reverse: request.reverse,
@@ -84,10 +84,10 @@ impl ScanPlan {
 }
 
 /// This node's cluster and history ids. Their length is validated when they are created.
-fn origin(shared: &NodeContext) -> TokenOrigin {
-    let history = shared.map.get().map(|map| map.proto().history.clone());
+fn origin(node_ctx: &NodeContext) -> TokenOrigin {
+    let history = node_ctx.map.get().map(|map| map.proto().history.clone());
     let id = |bytes: &[u8]| bytes.try_into().unwrap_or_default();
-    TokenOrigin { cluster_id: id(&shared.cluster_id), history: id(&history.unwrap_or_default()) }
+    TokenOrigin { cluster_id: id(&node_ctx.cluster_id), history: id(&history.unwrap_or_default()) }
 }
 
 /// The first key after this one.

@@ -55,14 +55,14 @@ pub(crate) enum NextRow {
 impl RowSource {
     pub(crate) fn next(
         &mut self,
-        shared: &NodeContext,
+        node_ctx: &NodeContext,
         keys_only: bool,
     ) -> Result<NextRow, Failure> {
         match self {
             Self::Local { shard, rows, .. } => match rows.next() {
                 None => Ok(NextRow::End),
                 Some(Ok((key, record))) => row(shard, &key, record, keys_only).map(NextRow::Row),
-                Some(Err(error)) => Err(storage_failure(shared, shard, &error)),
+                Some(Err(error)) => Err(storage_failure(node_ctx, shard, &error)),
             },
             Self::Remote(remote) => Ok(match (remote.buffer.pop(), remote.rest) {
                 (Some(row), _) => NextRow::Row(row),

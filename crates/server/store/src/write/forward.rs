@@ -114,7 +114,7 @@ impl Forward for ValidatedWrite {
         if is_ordered || is_small { self.to_request() } else { None }
     }
 
-    fn decode_answer(&self, answer: Answer) -> Option<WriteOutput> {
+    fn decode_response(&self, answer: Answer) -> Option<WriteOutput> {
         let response = match (self.options.method, answer) {
             (Method::Put, Answer::Put(it)) => from_single_key!(it),
             (Method::CompareAndSet, Answer::CompareAndSet(it)) => from_single_key!(it),
@@ -143,6 +143,6 @@ impl Forward for ValidatedWrite {
             };
         }
         let answer = quorate_proto::methods!(pipelined_writes => send);
-        self.decode_answer(answer).ok_or_else(|| Status::internal("unexpected response type"))
+        self.decode_response(answer).ok_or_else(|| Status::internal("unexpected response type"))
     }
 }

@@ -28,19 +28,21 @@ impl WriteOutput {
     /// Converts the state machine's result for `write`.
     pub(super) fn new(
         write: &ValidatedWrite,
-        answer: CommandResponse,
+        response: CommandResponse,
         token: SessionToken,
         receipt: Receipt,
     ) -> Result<Self, Failure> {
         let (operations, token, receipt) = (write.operations().len(), Some(token), Some(receipt));
-        let cancel = match (answer, operations) {
-            (CommandResponse::Completed(done), 1..) => {
-                check_shape(&done, write.options.method, operations)?;
-                return Ok(Self::Operations(BatchResponse { token, receipt, ..batch(done) }));
+        let cancel = match (response, operations) {
+            (CommandResponse::Completed(result), 1..) => {
+                check_shape(&result, write.options.method, operations)?;
+                return Ok(Self::Operations(BatchResponse { token, receipt, ..batch(result) }));
             }
-            (CommandResponse::Completed(done), 0) => cancel_answered(done),
-            (CommandResponse::Cancelled, 0) => cancel_barred(),
-            (CommandResponse::Rejected(Rejection::NotANumber(why)), 0) => cancel_refused(why),
+            (CommandResponse::Completed(result), 0) => cancel_completed(result),
+            (CommandResponse::Cancelled, 0) => cancel_succeeded(),
+            (CommandResponse::Rejected(Rejection::NotANumber(reason)), 0) => {
+                cancel_rejected(reason)
+            }
             (other, _) => return Err(rejected(other, operations > 1)),
         };
         Ok(Self::Cancel(Box::new(CancelResponse { token, receipt, ..cancel })))
@@ -49,12 +51,12 @@ impl WriteOutput {
 
 /// Converts an unsuccessful result. If the command has `several` operations, the failure names the
 /// one at fault.
-pub fn rejected(answer: CommandResponse, several: bool) -> Failure {
-    let CommandResponse::Rejected(refusal) = answer else {
+pub fn rejected(response: CommandResponse, several: bool) -> Failure {
+    let CommandResponse::Rejected(rejection) = response else {
         let message = "the state machine returned the wrong kind of result";
         return Failure::of(Reason::Internal, message);
     };
-    match failure(&refusal, several) {
+    match failure(&rejection, several) {
         // Acknowledgements and expiry free space in the session table.
         full if full.reason() == Reason::SessionsFull => retry_after(full, 1_000),
         other => other,
@@ -64,8 +66,8 @@ pub fn rejected(answer: CommandResponse, several: bool) -> Failure {
 /// Converts a rejection. The middleware adds the leader and the map epoch later.
 pub(super) fn failure(refusal: &Rejection, several: bool) -> Failure {
     let (field, message) = match refusal {
-        Rejection::NotANumber(why) if several => {
-            let field = format!("operations[{}]", why.operation);
+        Rejection::NotANumber(reason) if several => {
+            let field = format!("operations[{}]", reason.operation);
             let message = format!("{field}: {refusal}");
             (field, message)
         }
@@ -82,9 +84,9 @@ pub(super) fn failure(refusal: &Rejection, several: bool) -> Failure {
 
 /// Rejects a cached result that cannot belong to the write. That happens if the client reused the
 /// sequence for another write with the same content hash.
-fn check_shape(done: &WriteResult, method: Method, operations: usize) -> Result<(), Failure> {
-    let lacks_number = || method == Method::Increment && done.results[0].number.is_none();
-    if done.results.len() == operations && !lacks_number() {
+fn check_shape(result: &WriteResult, method: Method, operations: usize) -> Result<(), Failure> {
+    let lacks_number = || method == Method::Increment && result.results[0].number.is_none();
+    if result.results.len() == operations && !lacks_number() {
         return Ok(());
     }
     let message = "this sequence of the session was used by another write";
@@ -99,8 +101,8 @@ fn stored_value(previous: PreviousValue) -> StoredValue {
     StoredValue { value, value_omitted, revision, create_revision, log_time: log_time.0 }
 }
 
-fn batch(done: WriteResult) -> BatchResponse {
-    let WriteResult { applied, replayed, index, log_time, results } = done;
+fn batch(result: WriteResult) -> BatchResponse {
+    let WriteResult { applied, replayed, index, log_time, results } = result;
     let (revision, log_time) = if applied { (index, log_time) } else { (0, LogTime(0)) };
     let results = results.into_iter().map(batch_result).collect();
     let log_time = log_time.0;
@@ -126,24 +128,24 @@ fn batch_result(result: OperationResult) -> BatchResult {
     }
 }
 
-/// The response to a Cancel that barred the sequence, or found it already barred.
-fn cancel_barred() -> CancelResponse {
+/// The response to a Cancel that cancelled the sequence, or found it already cancelled.
+fn cancel_succeeded() -> CancelResponse {
     CancelResponse { result: CancelResult::Barred as i32, ..CancelResponse::default() }
 }
 
 /// The response to a Cancel whose write was permanently rejected.
-fn cancel_refused(why: NotANumber) -> CancelResponse {
+fn cancel_rejected(reason: NotANumber) -> CancelResponse {
     CancelResponse {
         result: CancelResult::Answered as i32,
-        failure: Some(failure(&Rejection::NotANumber(why), false)),
+        failure: Some(failure(&Rejection::NotANumber(reason), false)),
         ..CancelResponse::default()
     }
 }
 
 /// The response to a Cancel whose write was already decided. For several operations it reports only
 /// whether and at which revision they were applied; resending the Batch returns their results.
-fn cancel_answered(done: WriteResult) -> CancelResponse {
-    let WriteResult { applied, index, log_time, mut results, .. } = done;
+fn cancel_completed(write_result: WriteResult) -> CancelResponse {
+    let WriteResult { applied, index, log_time, mut results, .. } = write_result;
     let answered = CancelResponse {
         result: CancelResult::Answered as i32,
         applied,
@@ -221,14 +223,14 @@ mod tests {
     #[test]
     fn an_answer_to_another_write_is_never_given() {
         let none = OperationResult { number: None, ..result() };
-        let refused = [
+        let rejections = [
             check_shape(&done(true, vec![result(), result()]), Method::Put, 1),
             check_shape(&done(true, vec![result()]), Method::Batch, 2),
             check_shape(&done(true, vec![]), Method::Increment, 1),
             check_shape(&done(true, vec![none]), Method::Increment, 1),
         ];
-        for refused in refused {
-            let failure = refused.expect_err("it is the answer to another write");
+        for rejection in rejections {
+            let failure = rejection.expect_err("it is the answer to another write");
             assert_eq!(failure.reason(), Reason::SequenceReused);
             assert_eq!(failure.outcome(), Outcome::AttemptNotApplied);
         }
@@ -275,21 +277,21 @@ mod tests {
 
     #[test]
     fn a_cancel_is_barred_or_tells_the_answer() {
-        assert_eq!(cancel_barred().result(), CancelResult::Barred);
-        let single = cancel_answered(done(true, vec![result()]));
+        assert_eq!(cancel_succeeded().result(), CancelResult::Barred);
+        let single = cancel_completed(done(true, vec![result()]));
         assert_eq!(single.result(), CancelResult::Answered);
         assert_eq!((single.applied, single.found, single.revision), (true, true, 9));
         assert_eq!((single.number, single.create_revision, single.previous), (-5, 3, Some(old())));
-        let batch = cancel_answered(done(true, vec![result(), result()]));
+        let batch = cancel_completed(done(true, vec![result(), result()]));
         assert_eq!((batch.applied, batch.found, batch.revision), (true, false, 9));
-        assert_eq!(cancel_answered(done(false, vec![result(), result()])).revision, 0);
+        assert_eq!(cancel_completed(done(false, vec![result(), result()])).revision, 0);
     }
 
     #[test]
     fn a_cancelled_write_that_was_refused_tells_why() {
-        let answer = cancel_refused(NotANumber { operation: 0, overflow: false });
-        assert_eq!((answer.result(), answer.applied), (CancelResult::Answered, false));
-        assert_eq!(answer.failure.expect("why").reason(), Reason::NotANumber);
+        let response = cancel_rejected(NotANumber { operation: 0, overflow: false });
+        assert_eq!((response.result(), response.applied), (CancelResult::Answered, false));
+        assert_eq!(response.failure.expect("why").reason(), Reason::NotANumber);
     }
 
     #[test]

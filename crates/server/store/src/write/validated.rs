@@ -77,7 +77,7 @@ impl ValidatedWrite {
     }
 
     /// Binds the command to an authenticated principal.
-    pub(super) fn give_principal(&mut self, principal: &command::PrincipalTag) {
+    pub(super) fn set_principal(&mut self, principal: &command::PrincipalTag) {
         command::set_principal(&mut self.command, principal);
     }
 

@@ -114,7 +114,7 @@ impl Native {
             match rows.next().await {
                 Ok(Some(row)) => match pages::row(&row) {
                     Ok(row) => scanned.rows.push(row),
-                    Err(why) => return Completion::Malformed(why),
+                    Err(reason) => return Completion::Malformed(reason),
                 },
                 Ok(None) => break,
                 Err(error) => return of_error(&error),
@@ -177,7 +177,7 @@ impl Native {
                         if got.found { values::content(&got.value) } else { Ok(None.into()) };
                     let list = match list {
                         Ok(list) => list,
-                        Err(why) => return Completion::Malformed(why),
+                        Err(reason) => return Completion::Malformed(reason),
                     };
                     let list = [list.elements(), &[value]].concat();
                     let value = values::of_list(&list).into();

@@ -135,7 +135,7 @@ impl Plain {
             None
         };
         let attempts = if self.retries { ATTEMPTS_MAX } else { 1 };
-        let (mut maybe, mut why) = (false, String::new());
+        let (mut maybe, mut cause) = (false, String::new());
         for attempt in 1..=attempts {
             match self.attempt(step, session.clone()).await {
                 Ok(written) => {
@@ -144,9 +144,9 @@ impl Plain {
                 }
                 Err(status) => {
                     self.check_session(&status);
-                    why = reason(&status);
+                    cause = reason(&status);
                     match after(attempt_outcome(&status), &mut maybe, attempt == attempts) {
-                        WriteState::NotApplied => return Completion::Fail(why),
+                        WriteState::NotApplied => return Completion::Fail(cause),
                         WriteState::Unknown => break,
                         WriteState::Retry => tokio::time::sleep(RETRY_DELAY).await,
                     }
@@ -155,7 +155,7 @@ impl Plain {
         }
         let id =
             |session: WriteSession| WriteId { session: session.id, sequence: session.sequence };
-        Completion::Info(why, session.map(|session| id(session).to_string()))
+        Completion::Info(cause, session.map(|session| id(session).to_string()))
     }
 
     async fn attempt(

@@ -101,7 +101,7 @@ impl Nemesis<'_> {
     pub(super) async fn fill_disk(&mut self) -> Result<ActiveFault, String> {
         match &self.resources.disk {
             Some(Ok(disk)) => disk.leave_free(FREE_BYTES),
-            Some(Err(why)) => return Err(why.clone()),
+            Some(Err(reason)) => return Err(reason.clone()),
             None => return Err("no node has a disk of its own".into()),
         }
         let full = try_until(EFFECT_TIMEOUT, || async {
@@ -118,7 +118,7 @@ impl Nemesis<'_> {
     pub(super) async fn slow_disk_down(&mut self) -> Result<ActiveFault, String> {
         let disk = match &self.resources.slow {
             Some(Ok(disk)) => disk,
-            Some(Err(why)) => return Err(why.clone()),
+            Some(Err(reason)) => return Err(reason.clone()),
             None => return Err("no node has a disk that can be slow".into()),
         };
         disk.set_sync(SLOW_SYNC);

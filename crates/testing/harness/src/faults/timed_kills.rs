@@ -60,11 +60,11 @@ impl Nemesis<'_> {
     }
 
     /// Records a mistimed kill as an ordinary one, and restarts the node.
-    fn missed(&mut self, victim: u64, why: &str) -> Result<u64, String> {
+    fn missed(&mut self, victim: u64, reason: &str) -> Result<u64, String> {
         let kind = FaultKind::KillOne.name();
         self.workers.record_fault(kind, &names(&[victim]), FaultState::Installed, &[victim]);
         self.start_before(victim);
-        Err(why.to_owned())
+        Err(reason.to_owned())
     }
 
     /// Succeeds if the sender or receiver is killed before either has finished the transfer.

@@ -229,11 +229,14 @@ impl Installer {
             return Err(bad("ends within a row"));
         }
         let here = Tail { rows: self.counts.rows, digest: self.digest.sum() };
-        let frontier = &header.applied_state;
-        if tail != here || frontier.counts != self.counts || frontier.digest != here.digest {
+        let applied_state = &header.applied_state;
+        if tail != here
+            || applied_state.counts != self.counts
+            || applied_state.digest != here.digest
+        {
             return Err(bad(format!(
                 "has {} rows with digest {:032x}, expected {} with {:032x}",
-                here.rows, here.digest, frontier.counts.rows, frontier.digest
+                here.rows, here.digest, applied_state.counts.rows, applied_state.digest
             )));
         }
         Ok(())
