@@ -327,3 +327,13 @@ async fn leader_alone(cluster: &Cluster, client: &Client) -> Alone {
     }
     panic!("the leader always stepped down before it had taken both writes");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_increment_with_a_false_condition_is_not_an_error() {
+    let cluster = Cluster::start(ClusterOptions { shards: 1, ..ClusterOptions::default() }).await;
+    let client = cluster.client();
+    client.put("n", "5").await.expect("a put");
+    let response = client.increment("n", 2).if_absent().await.expect("a response");
+    assert_eq!((response.applied, response.found, response.number), (false, true, 0));
+    assert_eq!(client.get("n").await.expect("a get").value, "5");
+}

@@ -85,7 +85,8 @@ pub(super) fn failure(refusal: &Rejection, several: bool) -> Failure {
 /// Rejects a cached result that cannot belong to the write. That happens if the client reused the
 /// sequence for another write with the same content hash.
 fn check_shape(result: &WriteResult, method: Method, operations: usize) -> Result<(), Failure> {
-    let lacks_number = || method == Method::Increment && result.results[0].number.is_none();
+    let lacks_number =
+        || method == Method::Increment && result.applied && result.results[0].number.is_none();
     if result.results.len() == operations && !lacks_number() {
         return Ok(());
     }
