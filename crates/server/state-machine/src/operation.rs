@@ -34,9 +34,7 @@ pub(crate) trait Operation {
     fn name(&self) -> &'static str;
 
     /// Returns the feature level that introduced the operation.
-    fn feature_level(&self) -> u32 {
-        1
-    }
+    fn feature_level(&self) -> u32;
 
     /// Returns whether the result reports the value in `read` rather than in `previous`.
     fn is_read(&self) -> bool {

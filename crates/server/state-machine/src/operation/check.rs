@@ -9,6 +9,10 @@ impl Operation for Check {
         "check"
     }
 
+    fn feature_level(&self) -> u32 {
+        1
+    }
+
     fn evaluate(&self, _: EvalContext<'_>) -> Result<Mutation, NotANumber> {
         Ok(Mutation::None)
     }

@@ -9,6 +9,10 @@ impl Operation for Delete {
         "delete"
     }
 
+    fn feature_level(&self) -> u32 {
+        1
+    }
+
     fn evaluate(&self, _: EvalContext<'_>) -> Result<Mutation, NotANumber> {
         Ok(Mutation::Delete)
     }

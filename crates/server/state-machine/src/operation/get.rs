@@ -13,6 +13,10 @@ impl Operation for Get {
         true
     }
 
+    fn feature_level(&self) -> u32 {
+        1
+    }
+
     fn evaluate(&self, context: EvalContext<'_>) -> Result<Mutation, NotANumber> {
         if let Some(value) = context.current.and_then(|record| context.budget.take(&record.value)) {
             context.result.read = ReadValue::Value(value);

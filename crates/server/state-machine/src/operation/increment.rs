@@ -9,6 +9,10 @@ impl Operation for Increment {
         "increment"
     }
 
+    fn feature_level(&self) -> u32 {
+        1
+    }
+
     fn evaluate(&self, context: EvalContext<'_>) -> Result<Mutation, NotANumber> {
         let error = |overflow| NotANumber { operation: context.position, overflow };
         let before = context.current.map_or(Some(0), |record| parse_number(&record.value));

@@ -11,6 +11,10 @@ impl Operation for Put<'_> {
         "put"
     }
 
+    fn feature_level(&self) -> u32 {
+        1
+    }
+
     fn evaluate(&self, _: EvalContext<'_>) -> Result<Mutation, NotANumber> {
         Ok(Mutation::Put(self.0.clone()))
     }
