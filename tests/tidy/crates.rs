@@ -46,13 +46,9 @@ const LAYERS: &[(&str, &str)] = &[
     ("process", "multiraft storage token-bucket"),
     ("proto", ""),
     ("raft", "bugs"),
-    (
-        "service",
-        "auth bugs config metrics multiraft pipeline platform proto raft state-machine storage \
-         store tls",
-    ),
+    ("service", "auth bugs config multiraft platform proto raft state-machine storage store"),
     ("state-machine", "bugs proto raft storage"),
-    ("storage", "bugs raft"),
+    ("storage", "bugs proto raft"),
     ("store", "auth bugs config metrics multiraft pipeline proto raft state-machine storage tls"),
     ("tests", "checker client harness proto"),
     ("tls", ""),

@@ -178,8 +178,8 @@ fn a_level_that_a_node_does_not_serve_is_named_with_those_that_it_serves() {
         assert_eq!(
             refused.stderr,
             format!(
-                "kvctl: n1 serves no session reads, only linearizable, stale (as the test says) \
-                 (request {REQUEST_ID})\n"
+                "kvctl: n1 does not support session reads, only linearizable, stale \
+                 (as the test says) (request {REQUEST_ID})\n"
             )
         );
         refused.ends(code);

@@ -206,7 +206,8 @@ fn time_in_which_the_whole_process_stands_still_is_not_the_disks() {
     if std::env::var_os(CHILD).is_some() {
         return write_without_end();
     }
-    let name = "watchdog::tests::time_in_which_the_whole_process_stands_still_is_not_the_disks";
+    let name =
+        "engine::watchdog::tests::time_in_which_the_whole_process_stands_still_is_not_the_disks";
     let child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", name, "--nocapture"])
         .env(CHILD, "yes")
