@@ -304,12 +304,19 @@ class Generator:
         doc = self.load(key[1])
         return Item(doc, next(i for i in doc["index"] if origin(doc, i) == key))
 
+    def members(self, path: str, module: Item) -> Iterator[Item]:
+        """Yield the items of a module, with glob re-exports expanded."""
+        for child in module.children("items"):
+            if child.kind != "use" or not child.body["is_glob"]:
+                yield child
+            elif (source := self.resolve(child)) and source.kind == "module":
+                yield from self.members(path, source)
+            else:
+                self.unchecked.add(f"{path}: unsupported: {child.body['source']}::*")
+
     def module(self, path: str, module: Item) -> None:
         members = []
-        for child in module.children("items"):
-            if child.kind == "use" and child.body["is_glob"]:
-                self.unchecked.add(f"{path}: unsupported: {child.body['source']}::*")
-                continue
+        for child in self.members(path, module):
             members.append(child.name or child.body["name"])
             member, item = f"{path}::{members[-1]}", self.resolve(child)
             if item is None:
