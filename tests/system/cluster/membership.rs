@@ -187,7 +187,7 @@ async fn a_silent_node_is_repaired_and_cleans_up_when_it_comes_back() {
     kvctl(&cluster, "balance off", 0);
     cluster.kill(3);
     will_say(&cluster, "moves", "n3 holds replicas and is unreachable");
-    will_say(&cluster, "moves", "too few nodes have space");
+    will_say(&cluster, "moves", "too few nodes can hold");
     cluster.join().await;
     map_where(&cluster, "the repair", |map| holders(map) == [1, 2, 4]).await;
     for _ in 0..2 {

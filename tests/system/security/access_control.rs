@@ -183,7 +183,7 @@ async fn every_call_is_refused_to_who_may_not_make_it() {
         bearer(expired, "has expired"),
     ]);
     assert_refused(&cluster, &strangers, Reason::Unauthenticated).await;
-    let idle = [(Some(certificates.of_user("idle")), None, "idle lacks the right")];
+    let idle = [(Some(certificates.of_user("idle")), None, "idle lacks the permission")];
     assert_refused(&cluster, &idle, Reason::PermissionDenied).await;
 }
 
@@ -205,7 +205,8 @@ async fn a_user_has_its_keys_and_no_others_through_every_node() {
             kv.put(put).await.map(drop).map_err(|status| failure(&status).message.replace(key, ""))
         };
         assert_eq!(put(&own).await, Ok(()));
-        let refused = Err(r#"ada lacks the right write on the key "" (kvctl grant)"#.to_owned());
+        let refused =
+            Err(r#"ada lacks the permission write on the key "" (kvctl grant)"#.to_owned());
         assert_eq!([put(&other).await, put(&absent).await], [refused.clone(), refused]);
         assert_eq!(cluster.client().get(other).await.expect("a get").value, "secret");
     }

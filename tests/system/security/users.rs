@@ -77,9 +77,9 @@ async fn an_operator_and_a_user_at_the_command_line() {
     ada("put a/1 hunter2", "", 0);
     assert_has(
         &ada("put a/fixed/1 v", "", 5),
-        r#"ada lacks the right write on the key "a/fixed/1""#,
+        r#"ada lacks the permission write on the key "a/fixed/1""#,
     );
-    assert_has(&ada("status", "", 5), "ada lacks the right monitor");
+    assert_has(&ada("status", "", 5), "ada lacks the permission monitor");
     // These have clients or streams of their own.
     assert_has(&ada("bench put --count 9 --key-prefix a/b -o json", "", 0), r#""failed":0,"#);
     assert_has(&ada("load -", "a/2\tv\n", 0), "1 put");

@@ -476,7 +476,7 @@ fn require(principal: &Principal, permission: &RequiredPermission<'_>) -> Result
         RequiredPermission::Range(grant) => grant.clone(),
     };
     let name = escape::controls(&principal.name);
-    let message = format!("{name} lacks the right {missing} (kvctl grant)");
+    let message = format!("{name} lacks the permission {missing} (kvctl grant)");
     Err(Failure::of(Reason::PermissionDenied, message))
 }
 

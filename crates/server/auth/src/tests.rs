@@ -81,7 +81,7 @@ fn what_shows_a_value_is_a_read_and_every_part_is_checked() {
     let guard = guard(state(), None);
     let check = |method, request: &dyn RequiredPermissions, missing: &str| {
         let said = ask(&guard, &certified("ada"), method, request).err().map(|it| it.message);
-        let expected = format!("ada lacks the right {missing} (kvctl grant)");
+        let expected = format!("ada lacks the permission {missing} (kvctl grant)");
         assert_eq!(said, (!missing.is_empty()).then_some(expected), "{method}");
     };
     let put = |key: &'static str| CommandOperation {

@@ -102,7 +102,7 @@ impl ScheduleBuilder<'_> {
         } else {
             ", or lower the count with `kvctl cluster set replicas`"
         };
-        format!("too few nodes have space for {names}; start another one with --join{less}")
+        format!("too few nodes can hold {names}; start another one with --join{less}")
     }
 
     /// Explains why planned or started moves make no progress.
