@@ -7,11 +7,12 @@ use std::{env, fs};
 use prost::Message;
 
 /// The client API; reflection shows only these files.
-const CLIENT_FILES: [&str; 4] = [
+const CLIENT_FILES: [&str; 5] = [
     "quorate/v1/common.proto",
     "quorate/v1/kv.proto",
     "quorate/v1/cluster.proto",
     "quorate/v1/auth.proto",
+    "quorate/v1/keyspaces.proto",
 ];
 
 /// The peer protocol and the log entry format.

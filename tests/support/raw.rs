@@ -114,14 +114,24 @@ pub fn at(level: ReadLevel) -> Option<ReadOptions> {
 /// The options of a session read.
 #[must_use]
 pub fn seen(token: Option<SessionToken>) -> Option<ReadOptions> {
-    Some(ReadOptions { level: ReadLevel::Session as i32, token, max_staleness: None })
+    Some(ReadOptions {
+        level: ReadLevel::Session as i32,
+        token,
+        max_staleness: None,
+        ..Default::default()
+    })
 }
 
 /// The options of a bounded-staleness read.
 #[must_use]
 pub fn within_age(age: Duration) -> Option<ReadOptions> {
     let max_staleness = age.try_into().ok();
-    Some(ReadOptions { level: ReadLevel::Bounded as i32, token: None, max_staleness })
+    Some(ReadOptions {
+        level: ReadLevel::Bounded as i32,
+        token: None,
+        max_staleness,
+        ..Default::default()
+    })
 }
 
 /// Returns a key with the prefix `name` that hashes to `shard`, out of `shards` equal ranges.

@@ -6,5 +6,6 @@ mod api;
 mod cluster;
 mod compat;
 mod durability;
+mod keyspaces;
 mod ops;
 mod security;

@@ -205,7 +205,7 @@ fn effect_of(failure: &Failure) -> Effect {
     }
     match failure.outcome() {
         Outcome::NotApplied | Outcome::AttemptNotApplied => Effect::None,
-        Outcome::Unknown => Effect::Maybe,
+        Outcome::Unknown | Outcome::Applied => Effect::Maybe,
         // Reads have no effect. An unrecognized outcome from a newer node may have had one.
         Outcome::Unspecified => match failure.outcome {
             0 if failure.reason().row().is_some_and(is_read_reason) => Effect::None,
@@ -276,7 +276,7 @@ mod tests {
         for row in &quorate_proto::reason::REASONS {
             let error = of(&Failure::of(row.reason, "why"));
             let expected = match row.outcome {
-                Outcome::Unknown => Effect::Maybe,
+                Outcome::Unknown | Outcome::Applied => Effect::Maybe,
                 _ if row.reason == Reason::NotANumber => Effect::Final,
                 _ => Effect::None,
             };

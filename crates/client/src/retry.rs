@@ -98,6 +98,9 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> RetryAction {
         | Reason::TooLarge
         | Reason::BadCondition
         | Reason::BadKeyspace
+        | Reason::NoPartition
+        | Reason::WrongKind
+        | Reason::FewerCopies
         | Reason::CrossShard
         | Reason::BadToken
         | Reason::BadPageToken

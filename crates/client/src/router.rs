@@ -76,6 +76,7 @@ impl RoutingTable {
             shard: shard.map_or(0, |s| s.id),
             shard_epoch: shard.map_or(0, |s| s.epoch),
             map_epoch: self.map.epoch,
+            ..Default::default()
         })
     }
 
@@ -263,7 +264,8 @@ mod tests {
     /// A newer node may send such a map. Without a leader known the first voter is asked.
     #[test]
     fn a_replica_without_a_vote_is_not_the_preferred_leader() {
-        let replica = |node_id, role| MapReplica { replica_id: node_id, node_id, role };
+        let replica =
+            |node_id, role| MapReplica { replica_id: node_id, node_id, role, ..Default::default() };
         let replicas =
             vec![replica(4, MapReplicaRole::Learner as i32), replica(5, 9), replica(2, 0)];
         let shard = MapShard { id: 1, last: u64::MAX, state: 9, replicas, ..MapShard::default() };

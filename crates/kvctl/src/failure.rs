@@ -153,6 +153,7 @@ fn outcome(outcome: Outcome) -> Value {
         Outcome::Unspecified => Value::Null,
         Outcome::NotApplied => "not_applied".into(),
         Outcome::Unknown => "unknown".into(),
+        Outcome::Applied => "applied".into(),
         Outcome::AttemptNotApplied => "attempt_not_applied".into(),
     }
 }

@@ -3,7 +3,7 @@
 use crate::v1::Feature;
 
 /// The features that this version supports.
-pub const FEATURES: [Feature; 0] = [];
+pub const FEATURES: [Feature; 2] = [Feature::Keyspaces, Feature::AckLevels];
 
 impl Feature {
     /// Returns the display name, such as `ttl` for `FEATURE_TTL`.

@@ -70,7 +70,7 @@ impl Grant {
     #[must_use]
     pub fn of_key(right: Right, key: &[u8]) -> Self {
         let (start, end) = (Bytes::copy_from_slice(key), [key, &[0]].concat().into());
-        Self { right: right.into(), start, end }
+        Self { right: right.into(), start, end, ..Default::default() }
     }
 
     /// Grants `right` on all keys that start with `prefix`.
@@ -79,7 +79,12 @@ impl Grant {
         let mut end = prefix.to_vec();
         while end.pop_if(|byte| *byte == 0xff).is_some() {}
         end.last_mut().into_iter().for_each(|last| *last += 1);
-        Self { right: right.into(), start: Bytes::copy_from_slice(prefix), end: end.into() }
+        Self {
+            right: right.into(),
+            start: Bytes::copy_from_slice(prefix),
+            end: end.into(),
+            ..Default::default()
+        }
     }
 }
 

@@ -49,11 +49,20 @@ pub const LEVELS: [LevelRow; 5] = [
     },
 ];
 
+/// Appears only in receipts, so it is not among the [`LEVELS`] that a request can name.
+const EVENTUAL: LevelRow = LevelRow {
+    level: ReadLevel::Eventual,
+    name: "eventual",
+    guarantee: "Visible once committed, unless the leader fails first",
+    needs_leader: true,
+};
+
 impl ReadLevel {
     /// Returns the properties of this level. An unspecified level is linearizable.
     #[must_use]
     pub const fn row(self) -> &'static LevelRow {
         &LEVELS[match self {
+            Self::Eventual => return &EVENTUAL,
             Self::Unspecified | Self::Linearizable => 0,
             Self::Lease => 1,
             Self::Session => 2,

@@ -11,6 +11,8 @@ pub mod grant;
 pub mod hash;
 pub mod health;
 pub mod ids;
+pub mod keyspace;
+pub mod lane;
 pub mod level;
 pub mod limits;
 pub mod map;

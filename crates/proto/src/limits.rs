@@ -82,6 +82,24 @@ pub const SHARDS_MAX: u64 = 4_096;
 /// Maximum replication factor.
 pub const REPLICAS_MAX: u32 = 7;
 
+/// Maximum number of read replicas per shard.
+pub const READERS_MAX: u32 = 8;
+
+/// Maximum number of named keyspaces.
+pub const KEYSPACES_MAX: usize = 256;
+
+/// Maximum length of the name of a keyspace or partition.
+pub const KEYSPACE_NAME_BYTES_MAX: usize = 64;
+
+/// Maximum number of values that a list keyspace lists.
+pub const LIST_VALUES_MAX: usize = 1_024;
+
+/// Maximum number of lanes of a round-robin keyspace.
+pub const LANES_MAX: u32 = 1_024;
+
+/// Maximum size of a key that separates two shards.
+pub const BOUNDARY_BYTES_MAX: usize = 256;
+
 /// Timeout for requests without a deadline.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 

@@ -1,12 +1,13 @@
 //! Queries on the cluster map.
 //!
 //! The map may come from a newer version. Unknown fields are ignored, unknown enum values are
-//! preserved, and routing depends only on the hash ranges.
+//! preserved, and routing depends only on the spans of the shards.
 
 mod changes;
 
 pub use changes::CHANGES_KNOWN;
 
+use crate::keyspace::DEFAULT_KEYSPACE_ID;
 use crate::v1::{
     ClusterMap, MapMove, MapNode, MapNodeState, MapReplica, MapReplicaRole, MapResharding,
     MapShard, MapShardState,
@@ -19,9 +20,47 @@ impl ClusterMap {
         self.nodes.iter().find(|node| node.id == id)
     }
 
+    /// Returns the shards of all keyspaces, without standby shards.
+    pub fn all_shards(&self) -> impl Iterator<Item = &MapShard> + Clone {
+        self.shards.iter().chain(&self.keyspace_shards)
+    }
+
+    /// Like [`Self::all_shards`], for changing their replicas or state.
+    pub fn all_shards_mut(&mut self) -> impl Iterator<Item = &mut MapShard> {
+        self.shards.iter_mut().chain(&mut self.keyspace_shards)
+    }
+
+    /// Returns the shards of one keyspace, sorted by span.
+    #[must_use]
+    pub fn shards_in(&self, keyspace: u32) -> &[MapShard] {
+        if keyspace == DEFAULT_KEYSPACE_ID {
+            return &self.shards;
+        }
+        let start = self.keyspace_shards.partition_point(|shard| shard.keyspace < keyspace);
+        let end = self.keyspace_shards.partition_point(|shard| shard.keyspace <= keyspace);
+        self.keyspace_shards.get(start..end).unwrap_or_default()
+    }
+
+    /// Adds a shard at its position, replacing any shard with the same id.
+    pub fn put_shard(&mut self, shard: MapShard) {
+        self.remove_shard(shard.id);
+        let shards = match shard.keyspace {
+            DEFAULT_KEYSPACE_ID => &mut self.shards,
+            _ => &mut self.keyspace_shards,
+        };
+        let position = shards.partition_point(|other| other.sort_key() <= shard.sort_key());
+        shards.insert(position, shard);
+    }
+
+    /// Removes a shard from its keyspace.
+    pub fn remove_shard(&mut self, id: u64) {
+        self.shards.retain(|shard| shard.id != id);
+        self.keyspace_shards.retain(|shard| shard.id != id);
+    }
+
     /// Returns each group's id and replicas, starting with the meta group.
     pub fn groups(&self) -> impl Iterator<Item = (u64, &[MapReplica])> {
-        let shards = self.shards.iter().map(|shard| (shard.id, &shard.replicas[..]));
+        let shards = self.all_shards().map(|shard| (shard.id, &shard.replicas[..]));
         std::iter::once((0, &self.meta_replicas[..])).chain(shards)
     }
 
@@ -33,7 +72,7 @@ impl ClusterMap {
     /// Looks up a shard by id, including standby shards.
     #[must_use]
     pub fn shard(&self, id: u64) -> Option<&MapShard> {
-        self.shards.iter().chain(self.standby()).find(|shard| shard.id == id)
+        self.all_shards().chain(self.standby()).find(|shard| shard.id == id)
     }
 
     /// The split or merge of which a shard is a parent or a child.
@@ -129,7 +168,13 @@ impl MapNode {
 }
 
 impl MapShard {
-    /// Returns whether no split or merge is in progress. False for unknown states.
+    /// Returns the key by which the map sorts its shards.
+    #[must_use]
+    pub fn sort_key(&self) -> (u32, &[u8], u64) {
+        (self.keyspace, &self.start, self.first)
+    }
+
+    /// Returns whether no creation, split or merge is in progress. False for unknown states.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.state == MapShardState::Unspecified as i32
@@ -173,7 +218,7 @@ mod tests {
     /// Uses a map with two shards, a learner, unknown enum values and an unknown field.
     #[test]
     fn a_newer_map_is_read_and_routes_by_its_ranges() {
-        let replica = |role| MapReplica { replica_id: 4, node_id: 2, role };
+        let replica = |role| MapReplica { replica_id: 4, node_id: 2, role, ..Default::default() };
         let half = u64::MAX / 2;
         let learner = replica(MapReplicaRole::Learner as i32);
         let lower = MapShard {

@@ -26,7 +26,7 @@ const fn row(reason: Reason, code: Code, outcome: Outcome) -> ReasonRow {
 ///
 /// An unknown outcome never maps to UNAVAILABLE, which clients and service meshes retry
 /// automatically.
-pub const REASONS: [ReasonRow; 39] = [
+pub const REASONS: [ReasonRow; 42] = [
     row(Reason::NoLeader, Code::Unavailable, Outcome::NotApplied),
     row(Reason::NoQuorum, Code::Unavailable, Outcome::NotApplied),
     row(Reason::Starting, Code::Unavailable, Outcome::NotApplied),
@@ -66,6 +66,9 @@ pub const REASONS: [ReasonRow; 39] = [
     row(Reason::PermissionDenied, Code::PermissionDenied, Outcome::NotApplied),
     row(Reason::AuthUnconfirmed, Code::Unavailable, Outcome::NotApplied),
     row(Reason::SessionForeign, Code::PermissionDenied, Outcome::AttemptNotApplied),
+    row(Reason::NoPartition, Code::InvalidArgument, Outcome::NotApplied),
+    row(Reason::WrongKind, Code::InvalidArgument, Outcome::NotApplied),
+    row(Reason::FewerCopies, Code::DeadlineExceeded, Outcome::Applied),
 ];
 
 impl Reason {

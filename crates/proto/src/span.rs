@@ -6,24 +6,49 @@
 
 use std::fmt;
 
-use crate::hash::{key_hash, owner};
+use bytes::Bytes;
+
+use crate::hash::key_hash;
+use crate::keyspace::DEFAULT_KEYSPACE_ID;
 use crate::v1::{ClusterMap, MapShard};
 
-/// The keys that a shard owns: those whose [hash](key_hash) is in an inclusive range.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+/// The keys that a shard owns: those of one keyspace that are in a range of keys, and whose
+/// [hash](key_hash) is in a range of hashes. This one rule serves every partitioner.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ShardSpan {
+    keyspace: u32,
+    start: Bytes,
+    end: Bytes,
     first: u64,
     last: u64,
 }
 
 impl ShardSpan {
-    /// All keys.
+    /// All keys of the default keyspace.
     pub const ALL: Self = Self::from_hashes(0, u64::MAX);
 
-    /// The keys whose hash is in `first..=last`.
+    /// The keys of the default keyspace whose hash is in `first..=last`.
     #[must_use]
     pub const fn from_hashes(first: u64, last: u64) -> Self {
-        Self { first, last }
+        Self { keyspace: DEFAULT_KEYSPACE_ID, start: Bytes::new(), end: Bytes::new(), first, last }
+    }
+
+    /// The same hashes, among the keys `start..end` of a keyspace. An empty `end` is unbounded.
+    #[must_use]
+    pub fn within(self, keyspace: u32, start: Bytes, end: Bytes) -> Self {
+        Self { keyspace, start, end, ..self }
+    }
+
+    /// Returns the id of the keyspace.
+    #[must_use]
+    pub const fn keyspace(&self) -> u32 {
+        self.keyspace
+    }
+
+    /// Returns the start and the exclusive end of the keys. An empty end is unbounded.
+    #[must_use]
+    pub const fn keys(&self) -> (&Bytes, &Bytes) {
+        (&self.start, &self.end)
     }
 
     /// Returns the first and the last hash, for encoding.
@@ -32,24 +57,38 @@ impl ShardSpan {
         (self.first, self.last)
     }
 
-    /// Returns whether `key` is in the span.
+    /// Returns whether `key`, a key of this span's keyspace, is in the span.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
-        (self.first..=self.last).contains(&key_hash(key))
+        *self.start <= *key
+            && is_before(key, &self.end)
+            && (self.first..=self.last).contains(&key_hash(key))
     }
 }
 
+/// Omits the key bounds, which are user data.
 impl fmt::Display for ShardSpan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "hashes {:#018x} to {:#018x}", self.first, self.last)
+        write!(f, "hashes {:#018x} to {:#018x}", self.first, self.last)?;
+        match self.keyspace {
+            DEFAULT_KEYSPACE_ID => Ok(()),
+            id => write!(f, " in a key range of keyspace {id}"),
+        }
     }
 }
 
 impl ClusterMap {
-    /// The shard that owns a key.
+    /// The shard that owns a key of the default keyspace.
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> Option<&MapShard> {
-        locate(&self.shards, key).map(|i| &self.shards[i])
+        self.shard_in(DEFAULT_KEYSPACE_ID, key)
+    }
+
+    /// The shard that owns a key. In list and round-robin keyspaces, some keys have no owner.
+    #[must_use]
+    pub fn shard_in(&self, keyspace: u32, key: &[u8]) -> Option<&MapShard> {
+        let shards = self.shards_in(keyspace);
+        locate(shards, key).map(|i| &shards[i])
     }
 }
 
@@ -57,14 +96,31 @@ impl MapShard {
     /// Returns the keys that this shard owns.
     #[must_use]
     pub fn span(&self) -> ShardSpan {
-        ShardSpan::from_hashes(self.first, self.last)
+        let hashes = ShardSpan::from_hashes(self.first, self.last);
+        hashes.within(self.keyspace, self.start.clone(), self.end.clone())
+    }
+
+    /// Returns whether the shard can own a key in `start..end`. An empty `end` is unbounded.
+    #[must_use]
+    pub fn overlaps(&self, start: &[u8], end: &[u8]) -> bool {
+        is_before(start, &self.end) && is_before(&self.start, end)
     }
 }
 
-/// Returns the index of the shard that owns `key`, among `shards` sorted by span.
+/// Returns the index of the shard that owns `key`, among the sorted `shards` of one keyspace.
 #[must_use]
 pub fn locate(shards: &[MapShard], key: &[u8]) -> Option<usize> {
-    owner(shards, key_hash(key))
+    let hash = key_hash(key);
+    // The key ranges of a keyspace are equal or disjoint, so one search covers both dimensions.
+    let has_started = |shard: &MapShard| shard.start.is_empty() || *shard.start <= *key;
+    let i = shards.partition_point(|shard| {
+        !is_before(key, &shard.end) || (shard.last < hash && has_started(shard))
+    });
+    shards.get(i).filter(|shard| shard.first <= hash && has_started(shard)).map(|_| i)
+}
+
+fn is_before(key: &[u8], end: &[u8]) -> bool {
+    end.is_empty() || key < end
 }
 
 #[cfg(test)]
@@ -79,5 +135,30 @@ mod tests {
         assert_eq!(locate(&shards, b"k"), Some(1));
         assert_eq!(locate(&shards[2..], b"k"), None);
         assert_eq!(shards.map(|shard| shard.span().contains(b"k")), [false, true, false]);
+    }
+
+    #[test]
+    fn locate_and_contains_agree_across_key_ranges_with_gaps() {
+        let half = u64::MAX / 2;
+        let mut map = ClusterMap::default();
+        for (keyspace, start, end) in [(2, "", ""), (1, "p", ""), (1, "b", "d"), (1, "d", "k")] {
+            for (first, last) in [(half + 1, u64::MAX), (0, half)] {
+                let (id, start, end) = (map.all_shards().count() as u64, start.into(), end.into());
+                map.put_shard(MapShard {
+                    id,
+                    keyspace,
+                    start,
+                    end,
+                    first,
+                    last,
+                    ..MapShard::default()
+                });
+            }
+        }
+        for letter in b'a'..=b'z' {
+            let owner = map.shards_in(1).iter().find(|shard| shard.span().contains(&[letter]));
+            assert_eq!(map.shard_in(1, &[letter]), owner);
+            assert_eq!(owner.is_none(), matches!(letter, b'a' | b'k'..=b'o'));
+        }
     }
 }

@@ -7,7 +7,7 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The highest feature level that this binary can apply, as advertised in `Hello`. Commands of a
 /// level are proposed only after the cluster version has reached that level.
-pub const FEATURE_LEVEL: u32 = 4;
+pub const FEATURE_LEVEL: u32 = 5;
 
 /// The feature level that introduces membership changes and replica moves.
 pub const SHAPE_LEVEL: u32 = 3;
@@ -15,6 +15,9 @@ pub const SHAPE_LEVEL: u32 = 3;
 /// The feature level that introduces meta group records, such as the auth state, and session
 /// principals.
 pub const AUTH_LEVEL: u32 = 4;
+
+/// The feature level that introduces named keyspaces, appends and read replicas.
+pub const KEYSPACE_LEVEL: u32 = 5;
 
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 

@@ -60,6 +60,7 @@ impl ReadConsistency {
             level: self.level as i32,
             token: self.token.or_else(|| session.then(seen).flatten()),
             max_staleness: self.max_staleness.and_then(|d| d.try_into().ok()),
+            ..Default::default()
         })
     }
 }

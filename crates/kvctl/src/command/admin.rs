@@ -29,7 +29,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Builds an [`AdminRequest`] from the fields of its message.
 macro_rules! request {
     ($variant:ident, $request:ident { $($fields:tt)* }) => {
-        AdminRequest::$variant(wire::$request { $($fields)*, required_features: Vec::new() })
+        AdminRequest::$variant(wire::$request { $($fields)*, ..Default::default() })
     };
 }
 

@@ -29,6 +29,7 @@ fn receipt() -> Receipt {
         history: vec![0xab; 16].into(),
         age_bound: std::time::Duration::from_micros(36_500).try_into().ok(),
         leader_node_id: 1,
+        ..Default::default()
     }
 }
 

@@ -4,7 +4,12 @@ use crate::wire::{
 };
 
 fn replica_ids(nodes: &[u64]) -> Vec<MapReplica> {
-    let replica = |node: &u64| MapReplica { replica_id: *node, node_id: *node, role: 0 };
+    let replica = |node: &u64| MapReplica {
+        replica_id: *node,
+        node_id: *node,
+        role: 0,
+        ..Default::default()
+    };
     nodes.iter().map(replica).collect()
 }
 

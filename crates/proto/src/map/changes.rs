@@ -10,7 +10,7 @@ use crate::v1::{ClusterMap, GetMapResponse, MapChange, MapEvent, MapResharding, 
 const EVENTS_MAX: usize = 128;
 
 /// The highest `MapChange` field number that this version understands.
-pub const CHANGES_KNOWN: u32 = 19;
+pub const CHANGES_KNOWN: u32 = 22;
 
 impl GetMapResponse {
     /// Takes the map from the response, applying incremental changes to `known` if necessary.
@@ -51,8 +51,8 @@ impl ClusterMap {
         let mut all =
             diff(&self.nodes, &next.nodes, |it| it.id, Change::PutNode, Change::RemoveNode);
         all.extend(diff(
-            &self.shards,
-            &next.shards,
+            self.all_shards(),
+            next.all_shards(),
             |it| it.id,
             Change::PutShard,
             Change::RemoveShard,
@@ -78,6 +78,13 @@ impl ClusterMap {
             Change::PutResharding,
             Change::RemoveResharding,
         ));
+        all.extend(diff(
+            &self.keyspaces,
+            &next.keyspaces,
+            |it| it.id,
+            Change::PutKeyspace,
+            Change::RemoveKeyspace,
+        ));
         let singles = self.singular_fields().into_iter().zip(next.singular_fields());
         all.extend(singles.filter(|(old, new)| old != new).map(|(_, new)| new));
         let events = next.events.iter().filter(|event| event.number > self.last_event());
@@ -85,7 +92,7 @@ impl ClusterMap {
         all.into_iter().map(|change| MapChange { change: Some(change) }).collect()
     }
 
-    fn singular_fields(&self) -> [Change; 8] {
+    fn singular_fields(&self) -> [Change; 9] {
         [
             Change::MetaReplicas(MetaReplicas { replicas: self.meta_replicas.clone() }),
             Change::NextReplicaId(self.next_replica_id),
@@ -95,6 +102,7 @@ impl ClusterMap {
             Change::History(self.history.clone()),
             Change::ClusterName(self.cluster_name.clone()),
             Change::Policy(self.policy.clone().unwrap_or_default()),
+            Change::NextKeyspaceId(self.next_keyspace_id),
         ]
     }
 
@@ -106,8 +114,11 @@ impl ClusterMap {
             match change.change? {
                 Change::PutNode(node) => put(&mut map.nodes, node, |it| it.id),
                 Change::RemoveNode(id) => map.nodes.retain(|it| it.id != id),
-                Change::PutShard(shard) => put(&mut map.shards, shard, |it| it.id),
-                Change::RemoveShard(id) => map.shards.retain(|it| it.id != id),
+                Change::PutShard(shard) => map.put_shard(shard),
+                Change::RemoveShard(id) => map.remove_shard(id),
+                Change::PutKeyspace(keyspace) => put(&mut map.keyspaces, keyspace, |it| it.id),
+                Change::RemoveKeyspace(id) => map.keyspaces.retain(|it| it.id != id),
+                Change::NextKeyspaceId(id) => map.next_keyspace_id = id,
                 Change::PutLineage(line) => put(&mut map.lineage, line, |it| it.child),
                 Change::RemoveLineage(id) => map.lineage.retain(|it| it.child != id),
                 Change::PutMove(one) => put(&mut map.moves, one, |it| it.shard),
@@ -126,7 +137,7 @@ impl ClusterMap {
             }
         }
         map.nodes.sort_by_key(|node| node.id);
-        map.shards.sort_by_key(|shard| shard.first);
+        map.keyspaces.sort_by_key(|keyspace| keyspace.id);
         map.lineage.sort_by_key(|line| line.child);
         map.moves.sort_by_key(|one| one.shard);
         map.reshardings.sort_by_key(MapResharding::id);
@@ -134,22 +145,22 @@ impl ClusterMap {
     }
 }
 
-fn put<T>(all: &mut Vec<T>, new: T, id: fn(&T) -> u64) {
+fn put<T, Id: Eq>(all: &mut Vec<T>, new: T, id: fn(&T) -> Id) {
     match all.iter_mut().find(|old| id(old) == id(&new)) {
         Some(old) => *old = new,
         None => all.push(new),
     }
 }
 
-fn diff<T: Clone + PartialEq>(
-    old: &[T],
-    new: &[T],
-    id: fn(&T) -> u64,
+fn diff<'a, T: Clone + PartialEq + 'a, Id: Ord>(
+    old: impl IntoIterator<Item = &'a T>,
+    new: impl IntoIterator<Item = &'a T>,
+    id: fn(&T) -> Id,
     put: fn(T) -> Change,
-    remove: fn(u64) -> Change,
+    remove: fn(Id) -> Change,
 ) -> Vec<Change> {
-    let mut left: BTreeMap<u64, &T> = old.iter().map(|it| (id(it), it)).collect();
-    let other = new.iter().filter(|it| left.remove(&id(it)) != Some(it));
+    let mut left: BTreeMap<Id, &T> = old.into_iter().map(|it| (id(it), it)).collect();
+    let other = new.into_iter().filter(|it| left.remove(&id(it)) != Some(it));
     let mut changes: Vec<Change> = other.cloned().map(put).collect();
     changes.extend(left.into_keys().map(remove));
     changes

@@ -57,7 +57,7 @@ pub fn scan_range(request: &wire::ScanRequest) -> Grant {
     match request.prefix.is_empty() {
         true => {
             let (start, end) = (request.start.clone(), request.end.clone());
-            Grant { right: Right::Read.into(), start, end }
+            Grant { right: Right::Read.into(), start, end, ..Default::default() }
         }
         false => Grant::of_prefix(Right::Read, &request.prefix),
     }

@@ -109,7 +109,7 @@ mod tests {
     fn range(is_read: bool, start: u8, end: u8) -> Grant {
         let key = |byte| if byte == 0 { Vec::new() } else { vec![byte] }.into();
         let right = if is_read { Right::Read } else { Right::Write };
-        Grant { right: right.into(), start: key(start), end: key(end) }
+        Grant { right: right.into(), start: key(start), end: key(end), ..Default::default() }
     }
 
     fn keys(start: u8, end: u8) -> std::ops::Range<u8> {

@@ -151,6 +151,7 @@ async fn drive(
         add: new.map(|new| wire::Replica { id: new.replica_id, node: new.node_id }),
         remove: replica_move.remove_replica_id,
         cancelled: replica_move.cancelled,
+        ..Default::default()
     };
     if leader == ctx.node_id() {
         return Some(reshape(ctx, request).await);

@@ -211,7 +211,8 @@ mod tests {
 
     #[test]
     fn a_repair_does_not_wait_nor_a_move_that_is_in_its_way() {
-        let voter = |node_id| MapReplica { replica_id: node_id, node_id, role: 0 };
+        let voter =
+            |node_id| MapReplica { replica_id: node_id, node_id, role: 0, ..Default::default() };
         let map = |repairs| ClusterMap {
             nodes: (1..=4).map(|id| MapNode { id, ..MapNode::default() }).collect(),
             meta_replicas: vec![voter(1), voter(2), voter(3)],

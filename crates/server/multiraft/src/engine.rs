@@ -266,7 +266,7 @@ impl Engine {
         // Groups of one node must not all draw the same timeouts.
         let seed = self.seed ^ group.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let raft = Raft::new(self.raft.clone(), group, replica, seed, restored, now)?;
-        let (span, epoch) = (header.span, header.shard_epoch);
+        let (span, epoch) = (header.span.clone(), header.shard_epoch);
         let shard = Arc::new(Shard::new(group, replica, span, epoch, store.reader()));
         shard.set_seal(machine.seal());
         let event_loop = self.event_loop(group).clone();

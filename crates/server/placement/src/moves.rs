@@ -92,6 +92,7 @@ fn begin(map: &mut ClusterMap, step: &PlanStep) {
             replica_id: movement.add_replica_id,
             node_id: to,
             role,
+            ..Default::default()
         });
     }
     map.moves.insert(map.moves.partition_point(|other| other.shard < shard), movement);

@@ -286,9 +286,22 @@ fn plot(file: &str, curves: &[(&str, Vec<f64>)]) -> Result<(), Box<dyn std::erro
 /// The bytes of the shards in a map on the wire.
 fn map_bytes(cluster: &ClusterModel) -> usize {
     let shards = cluster.shards.iter().map(|shard| {
-        let replica = |&node_id| MapReplica { replica_id: 3 * shard.id, node_id, role: 0 };
+        let replica = |&node_id| MapReplica {
+            replica_id: 3 * shard.id,
+            node_id,
+            role: 0,
+            ..Default::default()
+        };
         let replicas = shard.voters.iter().map(replica).collect();
-        MapShard { id: shard.id, first: 1, last: 2, epoch: 1, replicas, state: 0 }
+        MapShard {
+            id: shard.id,
+            first: 1,
+            last: 2,
+            epoch: 1,
+            replicas,
+            state: 0,
+            ..Default::default()
+        }
     });
     prost::Message::encoded_len(&ClusterMap { shards: shards.collect(), ..ClusterMap::default() })
 }

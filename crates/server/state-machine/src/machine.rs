@@ -29,7 +29,7 @@ use super::{
 use crate::{session_id::SessionId, session_key::ClientTag};
 
 /// The hash range that a shard owns according to its own state, which overrides the cluster map.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ownership {
     /// The shard, which is also the group.
     pub shard: u64,
@@ -95,8 +95,11 @@ impl StateMachine {
         if header.group == GroupId(0) {
             return Self::load_meta(store.rows(RowKind::Meta)?);
         }
-        let ownership =
-            Ownership { shard: header.group.0, shard_epoch: header.shard_epoch, span: header.span };
+        let ownership = Ownership {
+            shard: header.group.0,
+            shard_epoch: header.shard_epoch,
+            span: header.span.clone(),
+        };
         let rows = rows_to_load(store, inherited).filter(|row| {
             let is = |kind| row.as_ref().is_ok_and(|(key, _)| key.kind() == kind);
             !bugs.when(Bug::ForgetsSessions, || is(RowKind::Session))

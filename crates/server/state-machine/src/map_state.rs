@@ -155,6 +155,7 @@ pub fn rows_of_map(map: &ClusterMap) -> BTreeMap<RowKey, Bytes> {
         policy,
         events,
         reshardings,
+        ..
     } = map;
     let header = ClusterMap {
         cluster_id: cluster_id.clone(),
@@ -173,6 +174,7 @@ pub fn rows_of_map(map: &ClusterMap) -> BTreeMap<RowKey, Bytes> {
         policy: policy.clone(),
         events: events.clone(),
         reshardings: reshardings.clone(),
+        ..Default::default()
     };
     let mut rows = BTreeMap::from([(RowKey::new(RowKind::Meta, 0, HEADER), encode(&header))]);
     rows.extend(nodes.iter().map(|node| (numbered(NODE, node.id), encode(node))));

@@ -334,6 +334,7 @@ impl NodeContext {
             history: map.map_or_else(Bytes::new, |map| map.proto().history.clone()),
             age_bound: None,
             leader_node_id: leader.map_or(0, |leader| leader.0),
+            ..Default::default()
         }
     }
 

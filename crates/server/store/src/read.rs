@@ -67,6 +67,9 @@ impl Consistency {
         match level {
             ReadLevel::Unspecified | ReadLevel::Linearizable => Ok(Self::Linearizable),
             ReadLevel::Stale => Ok(Self::Stale),
+            ReadLevel::Eventual => {
+                Err(Failure::of(Reason::BadLevel, "the level `eventual` appears only in receipts"))
+            }
             ReadLevel::Session => {
                 let token = options.token.clone().unwrap_or_default();
                 check_token(node_ctx, &token)?;

@@ -203,6 +203,7 @@ impl Node {
             history: HISTORY,
             age_bound: None,
             leader_node_id: state.leader,
+            ..Default::default()
         };
         let token = SessionToken::of_receipt(state.cluster_id(), &receipt);
         (Some(receipt), Some(token))

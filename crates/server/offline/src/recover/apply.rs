@@ -64,7 +64,9 @@ impl Recovery {
             groups.filter_map(|group| group.replica_id).fold(map.next_replica_id, u64::max)
                 + ID_JUMP;
         let first = self.survivors.keys().next().copied().unwrap_or_default();
-        let alone = |replica_id, node_id| vec![MapReplica { replica_id, node_id, role: 0 }];
+        let alone = |replica_id, node_id| {
+            vec![MapReplica { replica_id, node_id, role: 0, ..Default::default() }]
+        };
         let mut new = || {
             next_id += 1;
             alone(next_id, first)

@@ -284,7 +284,8 @@ mod tests {
 
     #[test]
     fn only_a_voter_gets_the_leadership() {
-        let replica = |id, role| MapReplica { replica_id: id, node_id: id, role };
+        let replica =
+            |id, role| MapReplica { replica_id: id, node_id: id, role, ..Default::default() };
         let replicas = vec![replica(1, 1), replica(2, 0), replica(3, 0)];
         let owner = MapShard { id: 7, replicas, ..MapShard::default() };
         let target = |node| target_of(&owner, node).map(|replica| replica.node.0);

@@ -41,7 +41,9 @@ fn row(reason: Reason) -> Row {
     let elsewhere = |_why, file, test| Row::Elsewhere { _why, file, test };
     let not_sent = |test| elsewhere("no node sends it yet", "crates/client/src/retry.rs", test);
     match reason {
-        Reason::Unspecified => panic!("it is never sent"),
+        Reason::Unspecified | Reason::NoPartition | Reason::WrongKind | Reason::FewerCopies => {
+            panic!("it is never sent")
+        }
         Reason::NoLeader
         | Reason::NoQuorum
         | Reason::Starting

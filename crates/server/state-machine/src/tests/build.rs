@@ -181,7 +181,7 @@ impl Shard {
     pub fn reloaded(&self) -> StateMachine {
         let sessions = self.machine.sessions().unwrap();
         let rows = RowKind::ALL.iter().flat_map(|kind| self.rows.of_kind(*kind));
-        StateMachine::load_shard(*self.machine.ownership().unwrap(), sessions.limits(), rows)
+        StateMachine::load_shard(self.machine.ownership().unwrap().clone(), sessions.limits(), rows)
             .unwrap()
     }
 }

@@ -62,6 +62,7 @@ fn first_map() -> ClusterMap {
         replicas_wanted: 3,
         lineage: Vec::new(),
         reshardings: Vec::new(),
+        ..Default::default()
     }
 }
 
@@ -194,6 +195,7 @@ fn the_bytes_of_a_map_are_fixed() {
         replicas_wanted: 1,
         lineage: Vec::new(),
         reshardings: Vec::new(),
+        ..Default::default()
     };
     // Cluster id, name, history, epoch; replicas of the meta group, next ids, version, replicas.
     let head = format!("0a10{} 120163 1a10{} 2001", "07".repeat(16), "08".repeat(16));

@@ -10,7 +10,7 @@ use quorate_storage::{Database, DatabaseOptions, DeltaBudget, RowKind, ShardInit
 use super::build::{OWNERSHIP, SMALL, START_MS, Step, log};
 use crate::{AppliedEntry, CommandResponse, MemoryRows, StateMachine};
 
-const GROUP: GroupId = GroupId(OWNERSHIP.shard);
+const GROUP: GroupId = GroupId(5);
 
 struct Replicated {
     /// Declared before the database, so that it is dropped first.
@@ -28,7 +28,7 @@ fn machine_of(store: &ShardStore) -> StateMachine {
     let ownership = crate::Ownership {
         shard: header.group.0,
         shard_epoch: header.shard_epoch,
-        span: header.span,
+        span: header.span.clone(),
     };
     StateMachine::load_shard(ownership, SMALL, store.rows(RowKind::Session).unwrap()).unwrap()
 }

@@ -35,8 +35,8 @@ impl ValidatedWrite {
                     key: first.key.clone(),
                     $condition: first.condition.clone(),
                     return_previous: first.return_previous,
-                    keyspace, session, route, required_features, $($argument)?
-                }
+                    keyspace, session, route, required_features, ack: 0, $($argument)?
+            }
             };
         }
         Some(match (method, first.kind.clone().filter(|_| operations.len() == 1)) {
@@ -54,8 +54,14 @@ impl ValidatedWrite {
             }
             _ => {
                 let operations = operations.iter().cloned().map(to_batch_operation).collect();
-                let batch =
-                    BatchRequest { operations, keyspace, session, route, required_features };
+                let batch = BatchRequest {
+                    operations,
+                    keyspace,
+                    session,
+                    route,
+                    required_features,
+                    ..Default::default()
+                };
                 Operation::Batch(batch)
             }
         })

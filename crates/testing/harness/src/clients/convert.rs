@@ -114,7 +114,7 @@ pub(super) fn receipt(receipt: &api::Receipt) -> Receipt {
     let age = receipt.age_bound.and_then(|age| Duration::try_from(age).ok());
     Receipt {
         level: match receipt.level() {
-            ReadLevel::Stale => Level::Stale,
+            ReadLevel::Stale | ReadLevel::Eventual => Level::Stale,
             ReadLevel::Bounded => Level::Bounded,
             ReadLevel::Session => Level::Session,
             ReadLevel::Lease => Level::Lease,

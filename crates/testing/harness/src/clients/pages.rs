@@ -41,7 +41,12 @@ impl PageReader {
     pub(super) async fn read(&self, client: &Client, scan: &Scan, level: Level) -> Completion {
         let level = wire_level(level);
         let token = (level == ReadLevel::Session).then(|| client.session_token());
-        let read = Some(ReadOptions { level: level as i32, token, max_staleness: None });
+        let read = Some(ReadOptions {
+            level: level as i32,
+            token,
+            max_staleness: None,
+            ..Default::default()
+        });
         let (start, end) = range(scan);
         let request = ScanRequest { page_size: ROWS, start, end, read, ..ScanRequest::default() };
         let node = self.nodes.choose(&mut rand::rng()).expect("there are nodes").clone();

@@ -55,7 +55,9 @@ fn attempt_outcome(status: &Status) -> AttemptOutcome {
     match Failure::from_details(status.details()).map(|(failure, _)| failure.outcome()) {
         Some(Outcome::NotApplied) => AttemptOutcome::NeverApplied,
         Some(Outcome::AttemptNotApplied) => AttemptOutcome::Nothing,
-        Some(Outcome::Unknown | Outcome::Unspecified) | None => AttemptOutcome::Maybe,
+        Some(Outcome::Unknown | Outcome::Applied | Outcome::Unspecified) | None => {
+            AttemptOutcome::Maybe
+        }
     }
 }
 

@@ -18,7 +18,7 @@ fn group(dir: &std::path::Path) -> Group {
     let header = store.header();
     let restored = restore(header, None).unwrap();
     let raft = Raft::new(Config::default(), GROUP, replica(1), 1, restored, Ticks(1)).unwrap();
-    let (range, epoch) = (header.span, header.shard_epoch);
+    let (range, epoch) = (header.span.clone(), header.shard_epoch);
     Group::new(raft, Arc::new(Shard::new(GROUP, replica(1), range, epoch, store.reader())))
 }
 
@@ -367,7 +367,8 @@ fn a_new_voter_answers_no_read_before_it_has_applied_what_was_committed() {
         ..restore(&header, None).unwrap()
     };
     let raft = Raft::new(Config::default(), GROUP, replica(4), 1, restored, now).unwrap();
-    let mut new = Group::new(raft, Arc::new(Shard::new(GROUP, replica(4), header.span, 1, reader)));
+    let mut new =
+        Group::new(raft, Arc::new(Shard::new(GROUP, replica(4), header.span.clone(), 1, reader)));
     assert!(new.shard.leadership().is_non_voter);
     for _ in 0..20 {
         for envelope in end_iteration(&mut it.group, now) {

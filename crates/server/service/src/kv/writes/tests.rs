@@ -394,8 +394,7 @@ fn a_forwarded_command_is_the_request_that_arrived() {
                 route: Some(v1::RouteHint { shard: 3, ..Default::default() }),
                 session: Some(session(5, 2)),
                 required_features: vec![9],
-                $($fields)*
-            };
+                $($fields)*, ..Default::default() };
             let forwarded = validate(&request, &RULES).unwrap().to_pipelined(true);
             assert_eq!(forwarded, Some(Operation::$method(request)));
         };

@@ -1,0 +1,11 @@
+//! Named keyspaces, partitioners, acknowledgement levels and read replicas.
+
+mod access;
+mod data;
+mod lifecycle;
+mod placement;
+mod ranges;
+mod recovery;
+mod replication;
+mod tools;
+mod workloads;
