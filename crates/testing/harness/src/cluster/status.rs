@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{
-    GetMapRequest, GetStatusRequest, GetStatusResponse, MapReplica, ReplicaRole, ReplicaStatus,
+    ClusterMap, GetMapRequest, GetStatusRequest, GetStatusResponse, MapReplica, MapShardState,
+    ReplicaRole, ReplicaStatus,
 };
 
 use super::{Cluster, TIMEOUT};
@@ -38,14 +39,13 @@ impl Cluster {
         answers.into_iter().flatten().collect()
     }
 
-    /// The groups in the newest map of these nodes.
-    async fn groups(&self, statuses: &BTreeMap<u64, GetStatusResponse>) -> Option<BTreeSet<u64>> {
+    /// The newest map of these nodes.
+    async fn map_of(&self, statuses: &BTreeMap<u64, GetStatusResponse>) -> Option<ClusterMap> {
         let (id, _) = statuses.iter().max_by_key(|(_, status)| status.map_epoch)?;
         let mut client = ClusterClient::new(self.node(*id).status_channel.get()?.clone());
         let asked =
             tokio::time::timeout(Duration::from_secs(2), client.get_map(GetMapRequest::default()));
-        let map = asked.await.ok()?.ok()?.into_inner().map?;
-        Some(map.groups().map(|(group, _)| group).collect())
+        asked.await.ok()?.ok()?.into_inner().map
     }
 
     /// Waits until every running node is ready and every shard has a leader that is one of them.
@@ -54,8 +54,10 @@ impl Cluster {
         until_async("every shard has a leader, every node is ready", TIMEOUT, || async {
             let statuses = self.statuses().await;
             let ready = statuses.values().filter(|status| status.ready).count();
-            let (led, groups) = (leaders(&statuses), self.groups(&statuses).await?);
-            (ready == running && groups.iter().all(|group| led.contains_key(group))).then_some(())
+            let (led, map) = (leaders(&statuses), self.map_of(&statuses).await?);
+            let all_led = map.groups().all(|(group, _)| led.contains_key(&group));
+            let all_created = map.all_shards().all(|it| it.state() != MapShardState::Creating);
+            (ready == running && all_led && all_created).then_some(())
         })
         .await;
     }
@@ -73,36 +75,36 @@ impl Cluster {
         .await
     }
 
-    /// Returns the groups whose preferred leader (first replica) is this node. The meta group is 0.
+    /// Returns the groups whose preferred leader (first voter) is this node. The meta group is 0.
     ///
     /// # Panics
     /// If the map cannot be fetched.
     pub async fn preferred(&self, id: u64) -> BTreeSet<u64> {
         let map = self.client().map().await.expect("the map");
-        let shards = map.shards.iter().map(|shard| (shard.id, &shard.replicas));
-        let groups = shards.chain([(0, &map.meta_replicas)]);
-        let first = |replicas: &[MapReplica]| replicas.first().map(|replica| replica.node_id);
-        let mine = groups.filter(|(_, replicas)| first(replicas) == Some(id));
+        let first = |replicas: &[MapReplica]| {
+            replicas.iter().find(|replica| !replica.reader).map(|replica| replica.node_id)
+        };
+        let mine = map.groups().filter(|(_, replicas)| first(replicas) == Some(id));
         mine.map(|(shard, _)| shard).collect()
     }
 
     /// Describes the shards whose replicas have different digests at the same index. Returns `None`
-    /// while a replica lags or a node does not respond.
+    /// while a voter or read replica lags, or a node does not respond.
     pub async fn differences(&self) -> Option<Vec<String>> {
         let statuses = self.statuses().await;
         let mut by_shard: BTreeMap<u64, Vec<&ReplicaStatus>> = BTreeMap::new();
         for replica in statuses.values().flat_map(|status| &status.replicas) {
             by_shard.entry(replica.shard).or_default().push(replica);
         }
-        let is_whole = |replicas: &Vec<&ReplicaStatus>| {
+        let map = self.map_of(&statuses).await?;
+        let is_whole = |(group, mapped): (u64, &[MapReplica])| {
+            let Some(replicas) = by_shard.get(&group) else { return false };
             let first = replicas[0];
-            let running =
-                first.voters.iter().filter(|voter| self.is_running(voter.node_id)).count();
-            replicas.len() == running
+            let members = first.voters.iter().chain(mapped.iter().filter(|it| it.reader));
+            replicas.len() == members.filter(|member| self.is_running(member.node_id)).count()
                 && replicas.iter().all(|replica| replica.digest_applied == first.digest_applied)
         };
-        let settled =
-            by_shard.keys().eq(&self.groups(&statuses).await?) && by_shard.values().all(is_whole);
+        let settled = by_shard.len() == map.groups().count() && map.groups().all(is_whole);
         let differ = |(shard, replicas): (&u64, &Vec<&ReplicaStatus>)| {
             let differ = replicas.iter().any(|replica| replica.digest != replicas[0].digest);
             differ.then(|| format!("shard {shard}: replicas differ at one index: {replicas:?}"))
