@@ -226,8 +226,7 @@ pub async fn drain_leaders(node_ctx: &NodeContext, transport: &Transport) {
 /// Returns the replicas that must not become leaders: non-voters and those on draining nodes.
 fn ineligible(node_ctx: &NodeContext) -> BTreeSet<ReplicaId> {
     let Some(map) = node_ctx.map.get() else { return BTreeSet::new() };
-    let of_shards = map.shards().iter().flat_map(|shard| &shard.replicas);
-    let replicas = map.proto().meta_replicas.iter().chain(of_shards);
+    let replicas = map.proto().groups().flat_map(|(_, replicas)| replicas);
     let ineligible = replicas
         .filter(|replica| !replica.is_voter() || (node_ctx.is_draining)(NodeId(replica.node_id)));
     ineligible.map(|replica| ReplicaId(replica.replica_id)).collect()

@@ -10,9 +10,11 @@ use quorate_proto::v1::{
     BalanceOrder, ClusterMap, Failure, MapNode, MapNodeState, MapReplica, Reason,
 };
 
+use crate::constraints::{Shortage, new_shortage};
 use crate::moves::{cancel, groups_on, mark_node_lost, rebalance};
-use crate::reports::{NodeReports, group_names, holds_replicas, node_names};
-use crate::tolerance::{eligible, unreachable_hint};
+use crate::pools::is_dropping;
+use crate::reports::{NodeReports, group_names, node_names};
+use crate::tolerance::{unreachable_hint, usable_nodes};
 use crate::zones::is_in;
 
 /// The limit on labels per node, and on the bytes of a label's name or value.
@@ -123,17 +125,22 @@ fn node(map: &mut ClusterMap, id: u64) -> Result<&mut MapNode, Failure> {
     }
 }
 
-/// Returns how many nodes can hold replicas, and the members that do not count because they are
-/// lost and hold nothing.
-fn usable_nodes(map: &ClusterMap, reports: &NodeReports) -> (usize, BTreeSet<u64>) {
-    let is_absent = |id: &u64| reports.is_lost(*id) && !holds_replicas(map, *id);
-    let (absent, able): (BTreeSet<u64>, _) = eligible(map).map(|it| it.id).partition(is_absent);
-    (able.len(), absent)
+/// Refuses a change that takes nodes away from a keyspace whose placement needs them.
+fn check_placements(
+    before: &ClusterMap,
+    after: &ClusterMap,
+    reports: &NodeReports,
+) -> Result<(), Failure> {
+    let Some(Shortage { cause, remedy }) = new_shortage(before, after, reports) else {
+        return Ok(());
+    };
+    refused(format!("after this change, {cause}; first {remedy}"))
 }
 
 /// Describes the shortfall if there are fewer eligible nodes than replicas per shard.
 fn shortage(map: &ClusterMap, reports: &NodeReports) -> Option<String> {
-    let ((able, absent), wanted) = (usable_nodes(map, reports), map.replicas_wanted as usize);
+    let (able, absent) = usable_nodes(map, reports);
+    let (able, wanted) = (able.len(), map.replicas_wanted as usize);
     let cause = unreachable_hint(&absent).map(|cause| format!(", as {cause}")).unwrap_or_default();
     (able < wanted)
         .then(|| format!("shards have nodes for {able} of their {wanted} replicas{cause}"))
@@ -153,8 +160,9 @@ fn check_majorities(map: &ClusterMap, reports: &NodeReports, id: u64) -> Result<
     let needs_it = |&(group, replicas): &(u64, &[MapReplica])| {
         let ids = map.move_of(group).map_or([0, 0], |it| [it.add_replica_id, it.remove_replica_id]);
         let without = |id| replicas.iter().filter(move |it| it.replica_id != id);
-        replicas.iter().any(|it| it.node_id == id)
+        replicas.iter().any(|it| it.node_id == id && !it.reader)
             && !ids.into_iter().all(|id| reports.has_majority(group, without(id)))
+            && !map.shard(group).is_some_and(|shard| is_dropping(map, shard))
     };
     let groups: Vec<u64> = map.groups().filter(needs_it).map(|(group, _)| group).collect();
     if groups.is_empty() {
@@ -166,7 +174,7 @@ fn check_majorities(map: &ClusterMap, reports: &NodeReports, id: u64) -> Result<
         "see `kvnode recover --help` if they are permanently lost".to_owned()
     };
     let empty = groups.iter().flat_map(|&group| {
-        map.replicas_of(group).iter().filter(move |replica| reports.is_empty(group, replica))
+        map.replicas_of(group).iter().filter(move |it| !it.reader && reports.is_empty(group, it))
     });
     let empty: BTreeSet<u64> = empty.map(|replica| replica.node_id).collect();
     if !empty.is_empty() {
@@ -210,6 +218,7 @@ fn decommission(map: &mut ClusterMap, reports: &NodeReports, id: u64) -> AdminRe
     if is_removed(map, id) {
         return Ok(format!("n{id} is already removed"));
     }
+    let before = map.clone();
     let node = node(map, id)?;
     if node.is_gone() {
         return refused(format!("n{id} has no data to move; run `kvctl node remove {id}`"));
@@ -220,6 +229,7 @@ fn decommission(map: &mut ClusterMap, reports: &NodeReports, id: u64) -> AdminRe
     if !groups.is_empty() {
         check_enough(map, reports)?;
     }
+    check_placements(&before, map, reports)?;
     Ok(format!("n{id} is leaving; its replicas of {} will be moved", group_names(&groups)))
 }
 
@@ -228,11 +238,13 @@ fn remove(map: &mut ClusterMap, reports: &NodeReports, id: u64, even_so: bool) -
         return Ok(format!("n{id} is already removed"));
     }
     node(map, id)?;
+    let before = map.clone();
     mark_node_lost(map, id, MapNodeState::Removed);
     check_majorities(map, reports, id)?;
     let groups = groups_on(map, id);
     let cost =
         shortage(map, reports).map(|shortage| format!("{shortage}, and tolerate fewer failures"));
+    let cost = cost.or_else(|| Some(new_shortage(&before, map, reports)?.cause));
     match cost {
         _ if groups.is_empty() => Ok(format!("n{id} is removed; it held nothing")),
         Some(cost) if even_so => Ok(format!("n{id} is removed; until a node joins, {cost}")),
@@ -270,7 +282,7 @@ fn label(
     id: u64,
     labels: &BTreeMap<String, String>,
 ) -> AdminResult {
-    let able_before = usable_nodes(map, reports).0;
+    let before = map.clone();
     let node = node(map, id)?;
     let is_word = |text: &str| {
         let legal = |c: char| c.is_ascii_graphic() && !",=".contains(c);
@@ -295,9 +307,10 @@ fn label(
     }
     node.labels.extend(node.given_labels.clone());
     let all: Vec<_> = node.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    if usable_nodes(map, reports).0 < able_before {
+    if usable_nodes(map, reports).0.len() < usable_nodes(&before, reports).0.len() {
         check_enough(map, reports)?;
     }
+    check_placements(&before, map, reports)?;
     Ok(format!("labels of n{id}: {}", if all.is_empty() { "none".into() } else { all.join(",") }))
 }
 
@@ -308,6 +321,7 @@ fn set_replicas(map: &mut ClusterMap, reports: &NodeReports, replicas: u32) -> A
             format!("a shard has 1, 3, 5 or 7 replicas, not {replicas}"),
         );
     }
+    let before = map.clone();
     if std::mem::replace(&mut map.replicas_wanted, replicas) < replicas
         && let Some(shortage) = shortage(map, reports)
     {
@@ -315,13 +329,18 @@ fn set_replicas(map: &mut ClusterMap, reports: &NodeReports, replicas: u32) -> A
             "after this change, {shortage}; start more nodes with --join first"
         ));
     }
-    Ok(match replicas {
+    check_placements(&before, map, reports)?;
+    let effect = match replicas {
         1 => "each shard gets one replica, and is lost with its disk".to_owned(),
         _ => format!(
             "each shard gets {replicas} replicas, and tolerates the loss of {}",
             replicas / 2
         ),
-    })
+    };
+    if map.all_shards().all(|shard| map.placement_of(shard).replicas == replicas) {
+        return Ok(effect);
+    }
+    Ok(format!("{effect}, except in keyspaces that set their own count"))
 }
 
 fn set_zones(
@@ -342,6 +361,7 @@ fn set_zones(
             );
         }
     }
+    let before = map.clone();
     let is_any = zones.is_empty();
     let there = if is_any { "any zone".into() } else { format!("zone {}", zones.join(" or ")) };
     let policy = map.policy.get_or_insert_default();
@@ -353,6 +373,7 @@ fn set_zones(
     if !is_any {
         check_enough(map, reports)?;
     }
+    check_placements(&before, map, reports)?;
     Ok(format!("replicas are kept in {there}"))
 }
 

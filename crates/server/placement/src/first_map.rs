@@ -42,7 +42,7 @@ pub fn meta_replicas(node_ids: impl IntoIterator<Item = u64>) -> Vec<MapReplica>
     (1..).zip(nodes).map(|(replica_id, node_id)| voter(replica_id, node_id)).collect()
 }
 
-fn voter(replica_id: u64, node_id: u64) -> MapReplica {
+pub(crate) fn voter(replica_id: u64, node_id: u64) -> MapReplica {
     MapReplica { replica_id, node_id, ..MapReplica::default() }
 }
 

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`place`], [`first_map()`] | the placement and map of a new cluster |
 //! | [`admin`] | applies operators' requests and joins to the map |
+//! | [`check_satisfiable`], [`place_new_shards`] | validates and places a new keyspace |
 //! | [`NodeReports`] | the replicas that the nodes report |
 //! | [`plan`], [`compute_schedule()`] | chooses repairs and rebalancing steps |
 //! | [`moves`], [`resharding`] | tracks moves, splits and merges in the map |
@@ -16,9 +17,12 @@
 //! them.
 
 pub mod admin;
+mod constraints;
 mod first_map;
+mod matching;
 pub mod moves;
 mod planner;
+mod pools;
 mod reports;
 pub mod resharding;
 mod ring;
@@ -26,12 +30,13 @@ mod schedule;
 mod tolerance;
 mod zones;
 
+pub use constraints::{check_satisfiable, count_misplaced_shards};
 pub use first_map::{BootstrapConfig, META_VOTERS_MAX, first_map, meta_replicas};
 pub use planner::{
-    BlockedReason, ClusterModel, Liveness, MoveReason, NodeModel, Plan, PlanStep, ReplicaChange,
-    ShardModel, plan,
+    BlockedReason, ClusterModel, Liveness, MoveReason, NodeModel, Plan, PlanStep, PoolModel,
+    ReplicaChange, ShardModel, plan,
 };
 pub use reports::NodeReports;
 pub use ring::{Candidate, place};
-pub use schedule::{Schedule, compute_schedule};
+pub use schedule::{Schedule, compute_schedule, place_new_shards};
 pub use tolerance::{Faults, Tolerance, groups_at_zone_risk};

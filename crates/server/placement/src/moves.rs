@@ -3,13 +3,14 @@
 //! A move lists its new replica as a learner, which makes the target node create it. The group adds
 //! the learner, waits for it to catch up, and swaps the voters by joint consensus (Raft paper §6).
 //! Once that commits, the move ends and the old replica leaves the map, which makes its node delete
-//! it.
+//! it. A read replica is moved in the same way, but stays a learner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::v1::{ClusterMap, MapMove, MapNodeState, MapReplica, MapReplicaRole};
 
 use crate::planner::{MoveReason, PlanStep, ReplicaChange};
+use crate::pools::Pools;
 use crate::reports::{NodeReports, group_names};
 use crate::schedule::schedule_within;
 
@@ -18,6 +19,7 @@ pub const MOVES_PER_NODE: usize = 2;
 
 /// Starts the moves that can start, and ends completed decommissions and balancing rounds.
 pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
+    cancel_misplaced(map);
     // A full plan takes 3,000 searches when a node joins three others with 4,096 shards.
     let schedule = schedule_within(map, reports, 8 * MOVES_PER_NODE);
     let participants = |map: &ClusterMap, shard, to| {
@@ -54,6 +56,25 @@ pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
     }
 }
 
+/// Cancels the moves whose target no longer fits, because a label or a placement has changed.
+fn cancel_misplaced(map: &mut ClusterMap) {
+    if map.moves.is_empty() {
+        return;
+    }
+    let pools = Pools::of(map);
+    let misplaced = map.moves.iter().filter_map(|movement| {
+        let pool = pools.of_group(movement.shard)?;
+        let new = map.replica(movement.shard, movement.add_replica_id)?;
+        let fits = match new.reader {
+            true => pool.reader_slots().iter().any(|slot| slot.contains(&new.node_id)),
+            false => pool.allows(new.node_id),
+        };
+        (!fits).then_some(movement.shard)
+    });
+    let misplaced: BTreeSet<u64> = misplaced.collect();
+    cancel(map, |movement, _| misplaced.contains(&movement.shard));
+}
+
 /// Starts a balancing round, unless balancing is off.
 pub fn rebalance(map: &mut ClusterMap) {
     let policy = map.policy.get_or_insert_default();
@@ -61,7 +82,7 @@ pub fn rebalance(map: &mut ClusterMap) {
 }
 
 fn replicas_mut(map: &mut ClusterMap, group: u64) -> &mut Vec<MapReplica> {
-    match map.shards.iter_mut().find(|shard| shard.id == group) {
+    match map.shards.iter_mut().chain(&mut map.keyspace_shards).find(|shard| shard.id == group) {
         Some(shard) => &mut shard.replicas,
         None => {
             assert_eq!(group, 0, "a step or a move names a group of its map");
@@ -92,7 +113,7 @@ fn begin(map: &mut ClusterMap, step: &PlanStep) {
             replica_id: movement.add_replica_id,
             node_id: to,
             role,
-            ..Default::default()
+            reader: step.reader,
         });
     }
     map.moves.insert(map.moves.partition_point(|other| other.shard < shard), movement);
@@ -127,10 +148,12 @@ pub fn end(map: &mut ClusterMap, movement: &MapMove, succeeded: bool) {
     map.moves.retain(|other| other.shard != movement.shard);
     let replicas = replicas_mut(map, movement.shard);
     let at = |id| replicas.iter().position(|replica| replica.replica_id == id);
+    let moved = at(movement.add_replica_id).or(at(movement.remove_replica_id));
+    let kind = if moved.is_some_and(|at| replicas[at].reader) { "read replica" } else { "replica" };
     if let (true, Some(new), old) =
         (succeeded, at(movement.add_replica_id), at(movement.remove_replica_id))
     {
-        if !replicas[new].is_lost() {
+        if !replicas[new].is_lost() && !replicas[new].reader {
             replicas[new].set_role(MapReplicaRole::Unspecified);
         }
         // A replica rebuilt on the same node keeps its leader preference.
@@ -138,12 +161,14 @@ pub fn end(map: &mut ClusterMap, movement: &MapMove, succeeded: bool) {
     }
     let removed = if succeeded { movement.remove_replica_id } else { movement.add_replica_id };
     replicas.retain(|replica| replica.replica_id != removed);
+    // The first replica is the preferred leader.
+    replicas.sort_by_key(|replica| replica.reader);
     let what = match (from, to) {
         _ if !succeeded => "move cancelled".to_owned(),
-        (0, to) => format!("replica added on n{to}"),
-        (from, 0) => format!("replica removed from n{from}"),
-        _ if from == to => format!("replica rebuilt on n{to}"),
-        _ => format!("replica moved from n{from} to n{to}"),
+        (0, to) => format!("{kind} added on n{to}"),
+        (from, 0) => format!("{kind} removed from n{from}"),
+        _ if from == to => format!("{kind} rebuilt on n{to}"),
+        _ => format!("{kind} moved from n{from} to n{to}"),
     };
     map.note(format!("{}: {what} ({})", group_names(&[movement.shard]), movement.why));
 }
@@ -158,7 +183,8 @@ pub(crate) fn groups_on(map: &ClusterMap, node: u64) -> Vec<u64> {
 pub fn mark_node_lost(map: &mut ClusterMap, id: u64, state: MapNodeState) {
     cancel(map, |_, (_, to)| to == id);
     let standby = map.reshardings.iter_mut().flat_map(|movement| &mut movement.standby);
-    let of_shards = map.shards.iter_mut().chain(standby).flat_map(|shard| &mut shard.replicas);
+    let shards = map.shards.iter_mut().chain(&mut map.keyspace_shards).chain(standby);
+    let of_shards = shards.flat_map(|shard| &mut shard.replicas);
     let replicas = of_shards.chain(&mut map.meta_replicas).filter(|it| it.node_id == id);
     replicas.for_each(|replica| replica.set_role(MapReplicaRole::Lost));
     for node in map.nodes.iter_mut().filter(|node| node.id == id) {

@@ -49,17 +49,18 @@ impl NodeReports {
     }
 
     /// Returns whether more than half of these replicas are healthy and hold the group's state.
+    /// Read replicas are not counted.
     pub(crate) fn has_majority<'a>(
         &self,
         group: u64,
         replicas: impl Iterator<Item = &'a MapReplica>,
     ) -> bool {
         let counts = |it| self.is_healthy(group, it) && !self.is_empty(group, it);
-        replicas.map(|it| if counts(it) { 1 } else { -1 }).sum::<i32>() > 0
+        replicas.filter(|it| !it.reader).map(|it| if counts(it) { 1 } else { -1 }).sum::<i32>() > 0
     }
 
     /// Compares a replica's digest with the one that a majority of `all` agrees on. Returns the
-    /// newest index at which both exist, and whether they are equal.
+    /// newest index at which both exist, and whether they are equal. Read replicas have no vote.
     #[must_use]
     pub fn compare_digest(
         &self,
@@ -67,9 +68,11 @@ impl NodeReports {
         all: &[MapReplica],
         replica: &MapReplica,
     ) -> Option<(u64, bool)> {
-        let healthy = all.iter().filter_map(|it| self.replica(group, it)).filter(|it| !it.damaged);
+        let voters = all.iter().filter(|it| !it.reader);
+        let count = voters.clone().count();
+        let healthy = voters.filter_map(|it| self.replica(group, it)).filter(|it| !it.damaged);
         let is_agreed =
-            |mark| healthy.clone().filter(|it| it.digests.contains(mark)).count() * 2 > all.len();
+            |mark| healthy.clone().filter(|it| it.digests.contains(mark)).count() * 2 > count;
         self.replica(group, replica)?.digests.iter().find_map(|own| {
             let mut marks = healthy.clone().flat_map(|it| &it.digests);
             let agreed = marks.find(|mark| mark.applied == own.applied && is_agreed(mark))?;

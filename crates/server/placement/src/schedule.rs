@@ -2,16 +2,22 @@
 //! nodes' reports.
 
 mod meta;
+mod new_shards;
 mod obstacles;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_proto::v1::{ClusterMap, MapNode, MapNodeState, MapPolicy, MapReplica};
+use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
+use quorate_proto::v1::{
+    ClusterMap, LabelMatch, MapNode, MapNodeState, MapPolicy, MapReplica, MapResharding,
+};
 
+pub use self::new_shards::place_new_shards;
 use crate::planner::{
     BlockedReason, ClusterModel, Liveness, MoveReason, NodeModel, PlanStep, ReplicaChange,
     ShardModel, plan_within,
 };
+use crate::pools::{Pool, Pools, inactive_shards};
 use crate::reports::NodeReports;
 use crate::resharding::colocation_step;
 use crate::tolerance::groups_at_zone_risk;
@@ -38,11 +44,7 @@ pub(crate) fn schedule_within(
     reports: &NodeReports,
     moves_per_node: usize,
 ) -> Schedule {
-    let policy = map.policy.clone().unwrap_or_default();
-    let nodes =
-        map.nodes.iter().map(|node| node_model(node, reports, &policy.replica_zones)).collect();
-    let (groups, at_zone_risk) = (map.groups().collect(), groups_at_zone_risk(map));
-    let builder = ScheduleBuilder { map, reports, policy, nodes, groups, at_zone_risk };
+    let builder = ScheduleBuilder::new(map, reports);
     let (mut steps, mut blocked) = builder.steps(moves_per_node);
     steps.retain(|step| match builder.check(step) {
         Ok(()) => true,
@@ -51,8 +53,8 @@ pub(crate) fn schedule_within(
             false
         }
     });
+    steps.iter_mut().for_each(|step| builder.evict_reader_first(step));
     steps.sort_by_key(|step| (step.shard != 0, step.reason));
-    blocked.sort_by_key(|(group, _)| *group);
     Schedule { obstacles: builder.obstacles(&steps, &blocked), steps }
 }
 
@@ -77,13 +79,42 @@ struct ScheduleBuilder<'a> {
     reports: &'a NodeReports,
     policy: MapPolicy,
     nodes: Vec<NodeModel>,
+    pools: Pools<'a>,
     groups: BTreeMap<u64, &'a [MapReplica]>,
+    /// The shards that are being created or dropped.
+    inactive: BTreeSet<u64>,
     at_zone_risk: BTreeSet<u64>,
 }
 
-impl ScheduleBuilder<'_> {
-    fn count(&self, state: Liveness) -> usize {
-        self.nodes.iter().filter(|node| node.state == state).count()
+impl<'a> ScheduleBuilder<'a> {
+    fn new(map: &'a ClusterMap, reports: &'a NodeReports) -> Self {
+        let policy = map.policy.clone().unwrap_or_default();
+        let nodes =
+            map.nodes.iter().map(|node| node_model(node, reports, &policy.replica_zones)).collect();
+        Self {
+            map,
+            reports,
+            policy,
+            nodes,
+            pools: Pools::of(map),
+            groups: map.groups().collect(),
+            inactive: inactive_shards(map),
+            at_zone_risk: groups_at_zone_risk(map),
+        }
+    }
+
+    /// Returns the group's replicas other than read replicas, with the preferred leader first.
+    fn members(&self, group: u64) -> impl Iterator<Item = &'a MapReplica> + use<'a> {
+        self.groups[&group].iter().filter(|replica| !replica.reader)
+    }
+
+    fn readers(&self, group: u64) -> impl Iterator<Item = &'a MapReplica> + use<'a> {
+        self.groups[&group].iter().filter(|replica| replica.reader)
+    }
+
+    /// Returns whether the node has the labels that the group's voters require.
+    fn allows(&self, group: u64, node: u64) -> bool {
+        self.pools.of_group(group).is_none_or(|pool| pool.allows(node))
     }
 
     fn serves(&self, id: u64) -> bool {
@@ -98,130 +129,187 @@ impl ScheduleBuilder<'_> {
             && nodes.all(|(of, node)| of.is_gone() || node.state != Liveness::Unreachable)
     }
 
-    fn steps(&self, moves_per_node: usize) -> (Vec<PlanStep>, Vec<(u64, BlockedReason)>) {
-        let (mut steps, mut blocked, mut shards) = (Vec::new(), Vec::new(), Vec::new());
-        for (&id, replicas) in &self.groups {
-            let moves = self.map.move_of(id);
-            let resharding = self.map.resharding_of(id);
-            let align = |one| {
-                Some(PlanStep {
-                    shard: id,
-                    change: colocation_step(self.map, one, id)?,
-                    reason: MoveReason::Merge,
-                })
-            };
-            let rebuild = moves
-                .is_none()
-                .then(|| resharding.map_or_else(|| self.rebuild(id), align))
-                .flatten();
-            let removed = moves.map_or(0, |one| one.remove_replica_id);
-            shards.push(ShardModel {
-                id,
-                voters: replicas
-                    .iter()
-                    .filter(|it| it.replica_id != removed)
-                    .map(|it| it.node_id)
-                    .collect(),
-                bytes: self.reports.bytes(id, replicas),
-                load: self.reports.load.get(&id).copied().unwrap_or(0),
-                is_changing: moves.is_some() || rebuild.is_some() || resharding.is_some(),
-            });
-            steps.extend(rebuild);
+    /// Models the shards of all keyspaces.
+    fn cluster_model(&self) -> ClusterModel {
+        ClusterModel {
+            nodes: self.nodes.clone(),
+            shards: self.pools.index.keys().map(|id| self.group_model(*id)).collect(),
+            pools: self.pools.all.iter().map(Pool::model).collect(),
         }
-        let (meta, should_balance) = (self.meta(shards.remove(0)), self.should_balance());
+    }
+
+    /// Models a group as it will be after its current move.
+    fn group_model(&self, id: u64) -> ShardModel {
+        let movement = self.map.move_of(id);
+        let removed = movement.map_or(0, |movement| movement.remove_replica_id);
+        let staying = |it: &MapReplica| (it.replica_id != removed).then_some(it.node_id);
+        ShardModel {
+            id,
+            voters: self.members(id).filter_map(staying).collect(),
+            readers: self.readers(id).filter_map(staying).collect(),
+            pool: self.pools.index.get(&id).copied().unwrap_or(0),
+            bytes: self.reports.bytes(id, self.groups[&id]),
+            load: self.reports.load.get(&id).copied().unwrap_or(0),
+            is_changing: movement.is_some() || self.inactive.contains(&id),
+        }
+    }
+
+    fn steps(&self, moves_per_node: usize) -> (Vec<PlanStep>, Vec<(u64, BlockedReason)>) {
+        let (mut steps, mut blocked) = (Vec::new(), Vec::new());
+        let (mut meta, mut cluster) = (self.meta(self.group_model(0)), self.cluster_model());
+        for group in meta.shards.iter_mut().chain(&mut cluster.shards).filter(|it| !it.is_changing)
+        {
+            let resharding = self.map.resharding_of(group.id);
+            let resharding = resharding.filter(|op| !self.awaits_placement(op));
+            let step = match resharding {
+                Some(op) => self.prepare_resharding(op, group.id),
+                None => self.rebuild(group.id),
+            };
+            group.is_changing = step.is_some() || resharding.is_some();
+            steps.extend(step);
+        }
+        let should_balance = self.should_balance();
         let spreads_meta = self.at_zone_risk.contains(&0) && self.meta_follows_zones();
-        let replicas = self.map.replicas_wanted as usize;
-        for cluster in [meta, ClusterModel { nodes: self.nodes.clone(), shards, replicas }] {
-            let plan = plan_within(&cluster, usize::MAX, moves_per_node);
-            steps.extend(plan.steps.into_iter().filter(|step| match (step.reason, step.change) {
-                (_, ReplicaChange::TransferLeader(node)) if !self.may_lead(node) => false,
-                (MoveReason::Balance, _) => should_balance && step.shard != 0,
-                (MoveReason::Zones, _) => should_balance || step.shard == 0 && spreads_meta,
-                _ => true,
+        for (model, balances) in [(meta, should_balance || spreads_meta), (cluster, should_balance)]
+        {
+            let plan = plan_within(&model, usize::MAX, if balances { moves_per_node } else { 0 });
+            steps.extend(plan.steps.into_iter().filter(|step| match step.change {
+                ReplicaChange::TransferLeader(node) if !self.may_lead(step.shard, node) => false,
+                _ if step.reader => self.map.resharding_of(step.shard).is_none(),
+                _ => step.shard != 0 || step.reason != MoveReason::Balance,
             }));
             blocked.extend(plan.blocked);
         }
         let without_space = blocked.iter().filter(|(_, reason)| *reason == BlockedReason::NoSpace);
-        steps.extend(without_space.filter_map(|(group, _)| self.without_removed(*group)));
+        let planned: BTreeSet<u64> = steps.iter().map(|step| step.shard).collect();
+        let idle = without_space.map(|(group, _)| *group).filter(|group| !planned.contains(group));
+        steps.extend(idle.filter_map(|group| self.without_removed(group)));
         self.pin_leaders(&mut steps);
         (steps, blocked)
+    }
+
+    /// Returns whether a merge must wait for a voter to leave a node without the required labels.
+    /// Colocating the parents now could copy data to that node.
+    fn awaits_placement(&self, op: &MapResharding) -> bool {
+        let is_misplaced = |id: &u64| self.members(*id).any(|it| !self.allows(*id, it.node_id));
+        op.parents.len() > 1 && !op.has_begun() && op.parents.iter().any(is_misplaced)
+    }
+
+    /// Returns the next step before a split or merge can begin. Read replicas are removed first,
+    /// because every member of a parent becomes a voter of its children.
+    fn prepare_resharding(&self, op: &MapResharding, shard: u64) -> Option<PlanStep> {
+        if op.has_begun() {
+            return None;
+        }
+        if op.parents.iter().any(|id| self.readers(*id).next().is_some()) {
+            let node = self.readers(shard).next()?.node_id;
+            return Some(PlanStep::remove_reader(shard, node, MoveReason::Readers));
+        }
+        Some(PlanStep::new(shard, colocation_step(self.map, op, shard)?, MoveReason::Merge))
     }
 
     /// Returns the step that rebuilds a lost or damaged replica on a reachable node. A node holds
     /// only one replica per group, so a damaged one is removed before its replacement is added.
     fn rebuild(&self, shard: u64) -> Option<PlanStep> {
-        self.groups[&shard].iter().find_map(|replica| {
+        let is_damaged = |replica| {
+            self.reports.repair_enabled
+                && self.reports.replica(shard, replica).is_some_and(|reported| reported.damaged)
+        };
+        let of_voter = self.members(shard).find_map(|replica| {
             let node = replica.node_id;
-            let is_damaged =
-                self.reports.replica(shard, replica).is_some_and(|reported| reported.damaged);
-            if replica.is_lost() && self.serves(node) {
-                Some(PlanStep {
+            if replica.is_lost() && self.serves(node) && self.allows(shard, node) {
+                return Some(PlanStep::new(
                     shard,
-                    change: ReplicaChange::Replace(node, node),
-                    reason: MoveReason::Lost,
-                })
-            } else {
-                let step = PlanStep {
-                    shard,
-                    change: ReplicaChange::Remove(node),
-                    reason: MoveReason::Damaged,
-                };
-                (is_damaged && self.reports.repair_enabled).then_some(step)
+                    ReplicaChange::Replace(node, node),
+                    MoveReason::Lost,
+                ));
             }
+            is_damaged(replica)
+                .then(|| PlanStep::new(shard, ReplicaChange::Remove(node), MoveReason::Damaged))
+        });
+        of_voter.or_else(|| {
+            let reader = self.readers(shard).find(|it| it.is_lost() || is_damaged(it))?;
+            let reason = if reader.is_lost() { MoveReason::Lost } else { MoveReason::Damaged };
+            Some(PlanStep::remove_reader(shard, reader.node_id, reason))
         })
+    }
+
+    /// Replaces a step whose target has a read replica by the removal of that replica. The next
+    /// plan moves the voter, because it places voters first.
+    fn evict_reader_first(&self, step: &mut PlanStep) {
+        let (_, to) = step.change.endpoints();
+        if self.readers(step.shard).any(|reader| reader.node_id == to) {
+            *step = PlanStep::remove_reader(step.shard, to, step.reason);
+        }
     }
 
     /// Returns a step that drops a replica without replacing it, if its node was removed or has
     /// been vacant for `--repair-after`.
     fn without_removed(&self, shard: u64) -> Option<PlanStep> {
-        let mut nodes = self.groups[&shard].iter().filter_map(|it| self.map.node(it.node_id));
+        let mut nodes = self.members(shard).filter_map(|it| self.map.node(it.node_id));
         let node = nodes.find(|node| {
             node.state() == MapNodeState::Removed
                 || node.is_gone() && self.reports.lost.contains(&node.id)
         })?;
-        Some(PlanStep { shard, change: ReplicaChange::Remove(node.id), reason: MoveReason::Lost })
+        Some(PlanStep::new(shard, ReplicaChange::Remove(node.id), MoveReason::Lost))
     }
 
-    fn may_lead(&self, node: u64) -> bool {
-        self.map.node(node).is_some_and(|node| is_in(node, &self.policy.leader_zones))
+    fn leader_labels(&self, group: u64) -> &[LabelMatch] {
+        self.pools.of_group(group).map_or(&[], |pool| &pool.placement.leaders)
     }
 
-    /// Moves preferred leaders into the leader zones, each to the node that leads the fewest
-    /// groups.
+    /// Returns whether the node has the group's leader labels, which override the leader zones.
+    fn may_lead(&self, group: u64, node: u64) -> bool {
+        self.map.node(node).is_some_and(|node| match self.leader_labels(group) {
+            [] => is_in(node, &self.policy.leader_zones),
+            labels => node.matches(labels),
+        })
+    }
+
+    /// Moves preferred leaders to nodes that may lead, each to the one that leads the fewest
+    /// groups of its keyspace.
     fn pin_leaders(&self, steps: &mut Vec<PlanStep>) {
-        let moving = self.map.moves.iter().map(|it| it.shard);
+        let moving = self.map.moves.iter().map(|it| it.shard).chain(self.inactive.iter().copied());
         let busy: BTreeSet<u64> = steps.iter().map(|step| step.shard).chain(moving).collect();
-        let mut led: BTreeMap<u64, usize> = BTreeMap::new();
-        self.groups.values().for_each(|of| *led.entry(of[0].node_id).or_default() += 1);
-        for (&shard, replicas) in &self.groups {
-            if busy.contains(&shard) || self.may_lead(replicas[0].node_id) {
+        let leaders = || {
+            self.groups.keys().filter_map(|&group| {
+                let keyspace =
+                    self.pools.of_group(group).map_or(DEFAULT_KEYSPACE_ID, Pool::keyspace_id);
+                Some((group, keyspace, self.members(group).next()?.node_id))
+            })
+        };
+        let mut led: BTreeMap<(u32, u64), usize> = BTreeMap::new();
+        leaders().for_each(|(_, keyspace, node)| *led.entry((keyspace, node)).or_default() += 1);
+        for (group, keyspace, leader) in leaders() {
+            if busy.contains(&group) || self.may_lead(group, leader) {
                 continue;
             }
-            let nodes = replicas.iter().map(|replica| replica.node_id);
-            let able = nodes.filter(|node| self.may_lead(*node) && self.serves(*node));
-            if let Some(node) = able.min_by_key(|node| led.get(node).copied()) {
-                *led.entry(node).or_default() += 1;
-                steps.push(PlanStep {
-                    shard,
-                    change: ReplicaChange::TransferLeader(node),
-                    reason: MoveReason::Zones,
-                });
+            let nodes = self.members(group).map(|replica| replica.node_id);
+            let able = nodes.filter(|node| self.may_lead(group, *node) && self.serves(*node));
+            if let Some(node) = able.min_by_key(|node| led.get(&(keyspace, *node)).copied()) {
+                *led.entry((keyspace, node)).or_default() += 1;
+                let reason = match self.leader_labels(group) {
+                    [] => MoveReason::Zones,
+                    _ => MoveReason::Placement,
+                };
+                steps.push(PlanStep::new(group, ReplicaChange::TransferLeader(node), reason));
             }
         }
     }
 
     fn check(&self, step: &PlanStep) -> Result<(), BlockedReason> {
-        let replicas = self.groups[&step.shard];
-        let majority_without = |node| {
-            self.reports.has_majority(step.shard, replicas.iter().filter(|it| it.node_id != node))
-        };
+        let members = || self.members(step.shard);
+        let live = self.nodes.iter().filter(|node| node.state == Liveness::Live);
+        let usable = || live.clone().filter(|node| self.allows(step.shard, node.id)).count();
+        let majority_without =
+            |node| self.reports.has_majority(step.shard, members().filter(|it| it.node_id != node));
         match step.change {
             _ if !majority_without(0) => Err(BlockedReason::NoMajority),
             ReplicaChange::Remove(node) if !majority_without(node) => {
                 Err(BlockedReason::NoMajority)
             }
             // Two voters are less available than one, so add a second only if a third can follow.
-            ReplicaChange::Add(_) if replicas.len() == 1 && self.count(Liveness::Live) < 3 => {
+            ReplicaChange::Add(_) if !step.reader && members().count() == 1 && usable() < 3 => {
                 Err(BlockedReason::NoThirdNode)
             }
             _ => Ok(()),

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_proto::v1::{ClusterMap, MapNode, MapNodeState, MapReplica};
 
 use crate::planner::{DISK_USAGE_PERCENT_MAX, usable_bytes};
-use crate::reports::{node_names, nodes_are};
+use crate::pools::{Pool, Pools, inactive_shards};
+use crate::reports::{NodeReports, holds_replicas, node_names, nodes_are};
 use crate::zones::{Domains, is_in, zone_of};
 
 /// Current faults, which the map does not record. The default is a cluster without faults.
@@ -30,6 +31,7 @@ impl Faults {
 }
 
 /// The failures after which every group still has a quorum. Group 0 is the meta group.
+/// Read replicas, and shards that are being created or dropped, do not count.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tolerance {
     /// How many arbitrary nodes may fail.
@@ -46,6 +48,10 @@ impl Tolerance {
     /// Computes which failures the cluster survives in addition to `faults`.
     #[must_use]
     pub fn of(map: &ClusterMap, faults: &Faults) -> Self {
+        Self::ignoring(map, faults, &inactive_shards(map))
+    }
+
+    fn ignoring(map: &ClusterMap, faults: &Faults, ignored: &BTreeSet<u64>) -> Self {
         let nodes = map.nodes.iter().filter(|node| !node.is_gone());
         let zones: BTreeMap<_, _> = nodes.filter_map(|it| Some((it.id, zone_of(it)?))).collect();
         let mut result = Self {
@@ -53,11 +59,12 @@ impl Tolerance {
             zones: zones.values().map(|zone| ((*zone).to_owned(), BTreeSet::new())).collect(),
             ..Self::default()
         };
-        for (group, replicas) in map.groups() {
+        for (group, replicas) in map.groups().filter(|(group, _)| !ignored.contains(group)) {
             // A lost voter counts towards the quorum until it is removed; a lost learner never did.
             let learner = map.move_of(group).map(|it| it.add_replica_id);
-            let is_member =
-                |it: &&MapReplica| it.is_voter() || it.is_lost() && Some(it.replica_id) != learner;
+            let is_member = |it: &&MapReplica| {
+                it.is_voter() || it.is_lost() && !it.reader && Some(it.replica_id) != learner
+            };
             let quorum = replicas.iter().filter(is_member).count() / 2 + 1;
             let is_live = |node: &u64| {
                 !faults.unreachable.contains(node) && !faults.unusable.contains(&(*node, group))
@@ -99,6 +106,19 @@ impl Tolerance {
                 blockers.push(format!("replicas on {nodes} must catch up or be rebuilt"));
             }
         }
+        // Cluster-wide remedies do not help a keyspace that its own placement limits.
+        let mut ignored = inactive_shards(map);
+        for pool in Pools::of(map).active() {
+            let shards = || pool.shards.iter().map(|shard| shard.id);
+            let is_at_risk = |id| placed.zones.values().any(|groups| groups.contains(&id));
+            if let Some(limit) = placement_limit(map, pool)
+                && (pool.replicas() == 1 || shards().any(is_at_risk))
+            {
+                blockers.push(format!("{pool} {limit}; {}", pool.alter_hint()));
+                ignored.extend(shards());
+            }
+        }
+        let placed = Self::ignoring(map, &Faults::default(), &ignored);
         let of_placement = if placed.node_failures == 0 {
             Some(replica_blocker(map, faults))
         } else {
@@ -110,19 +130,52 @@ impl Tolerance {
 }
 
 /// Returns the groups that are placed so that the loss of one zone leaves them without a quorum.
-/// A cluster that is confined to one zone does not aim to survive its loss, and has none.
+/// A cluster that is confined to one zone does not aim to survive its loss, and has none. Nor does
+/// a keyspace whose own placement rules that out.
 #[must_use]
 pub fn groups_at_zone_risk(map: &ClusterMap) -> BTreeSet<u64> {
     if domains(map, |_| true).count() < 2 {
         return BTreeSet::new();
     }
-    Tolerance::of(map, &Faults::default()).zones.into_values().flatten().collect()
+    let mut ignored = inactive_shards(map);
+    for pool in Pools::of(map).active().filter(|pool| placement_limit(map, pool).is_some()) {
+        ignored.extend(pool.shards.iter().map(|shard| shard.id));
+    }
+    Tolerance::ignoring(map, &Faults::default(), &ignored).zones.into_values().flatten().collect()
+}
+
+/// Describes how the pool's own placement keeps it from surviving the loss of a node or zone.
+fn placement_limit(map: &ClusterMap, pool: &Pool<'_>) -> Option<String> {
+    if pool.replicas() == 1 && map.replicas_wanted > 1 {
+        return Some("has one replica".to_owned());
+    }
+    if let Some(label) = pool.spread_label() {
+        return Some(format!("is spread over the label {label:?} instead of zones"));
+    }
+    let mut nodes = pool.nodes_with(&pool.placement.required);
+    for (count, labels) in pool.readers() {
+        if eligible(map).filter(|node| node.matches(labels)).count() <= count {
+            nodes = &nodes - &pool.nodes_with(labels);
+        }
+    }
+    let is_limited = domains(map, |_| true).can_spread(map.replicas_wanted as usize)
+        && !domains(map, |id| nodes.contains(id)).can_spread(pool.replicas());
+    is_limited.then(|| format!("has too few zones for its {}", pool.describe_voters()))
 }
 
 /// The nodes that the policy allows to hold shards.
 pub(crate) fn eligible(map: &ClusterMap) -> impl Iterator<Item = &MapNode> {
     let zones = map.policy.as_ref().map_or(&[][..], |policy| &policy.replica_zones);
     map.nodes.iter().filter(move |node| node.is_member() && is_in(node, zones))
+}
+
+/// Returns the nodes that can hold replicas, and the members that do not count because they are
+/// lost and hold nothing.
+pub(crate) fn usable_nodes(
+    map: &ClusterMap,
+    reports: &NodeReports,
+) -> (BTreeSet<u64>, BTreeSet<u64>) {
+    eligible(map).map(|it| it.id).partition(|id| !reports.is_lost(*id) || holds_replicas(map, *id))
 }
 
 /// The failure domains of the eligible nodes that `include` accepts.

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use quorate_placement::{
-    BlockedReason, Candidate, ClusterModel, Liveness, MoveReason, NodeModel, Plan, ReplicaChange,
-    ShardModel, place, plan,
+    BlockedReason, Candidate, ClusterModel, Liveness, MoveReason, NodeModel, Plan, PoolModel,
+    ReplicaChange, ShardModel, place, plan,
 };
 use quorate_proto::v1::{ClusterMap, MapReplica, MapShard};
 
@@ -18,11 +18,11 @@ fn node(id: u64, zone: Option<&str>) -> NodeModel {
 /// A new cluster of nodes without zones.
 fn cluster(nodes: u64, shards: u64) -> ClusterModel {
     let candidates: Vec<_> = (1..=nodes).map(|node| Candidate { node, zone: None }).collect();
-    let shard = |(id, voters)| ShardModel { id, voters, bytes: 0, load: 0, is_changing: false };
+    let shard = |(id, voters)| ShardModel { id, voters, ..ShardModel::default() };
     ClusterModel {
         nodes: (1..=nodes).map(|id| node(id, None)).collect(),
         shards: place(&candidates, shards, 3).into_iter().map(shard).collect(),
-        replicas: 3,
+        pools: vec![PoolModel::with_replicas(3)],
     }
 }
 
@@ -145,7 +145,7 @@ fn replicas_of_a_lost_node_are_made_anew_once_each() {
 #[test]
 fn what_is_closest_to_losing_its_majority_comes_first() {
     let mut cluster = cluster(7, 64);
-    cluster.replicas = 5;
+    cluster.pools[0].replicas = 5;
     settle(&mut cluster, usize::MAX);
     for lost in [0, 1] {
         cluster.nodes[lost].state = Liveness::Lost;
@@ -184,7 +184,7 @@ fn a_node_that_leaves_is_emptied_and_the_number_of_replicas_changes() {
     let mut cluster = cluster(6, 64);
     cluster.nodes[3].state = Liveness::Draining;
     for replicas in [3, 5, 3] {
-        cluster.replicas = replicas;
+        cluster.pools[0].replicas = replicas;
         settle(&mut cluster, 4);
         assert!(cluster.shards.iter().all(|shard| shard.voters.len() == replicas));
         assert_eq!(held(&cluster)[&4], 0);
@@ -234,12 +234,12 @@ fn large() -> ClusterModel {
         let first = random(nodes);
         let voters = (0..3).map(|next| (first + 333 * next) % nodes + 1).collect();
         let bytes = random(1_000) * random(1_000) * 1_000;
-        ShardModel { id, voters, bytes, load: random(1_000), is_changing: false }
+        ShardModel { id, voters, bytes, load: random(1_000), ..ShardModel::default() }
     };
     ClusterModel {
         shards: (1..=shards).map(shard).collect(),
         nodes: (1..=nodes).map(|id| node(id, Some(&format!("zone {}", id % 10)))).collect(),
-        replicas: 3,
+        pools: vec![PoolModel::with_replicas(3)],
     }
 }
 
@@ -286,22 +286,10 @@ fn plot(file: &str, curves: &[(&str, Vec<f64>)]) -> Result<(), Box<dyn std::erro
 /// The bytes of the shards in a map on the wire.
 fn map_bytes(cluster: &ClusterModel) -> usize {
     let shards = cluster.shards.iter().map(|shard| {
-        let replica = |&node_id| MapReplica {
-            replica_id: 3 * shard.id,
-            node_id,
-            role: 0,
-            ..Default::default()
-        };
+        let replica =
+            |&node_id| MapReplica { replica_id: 3 * shard.id, node_id, ..Default::default() };
         let replicas = shard.voters.iter().map(replica).collect();
-        MapShard {
-            id: shard.id,
-            first: 1,
-            last: 2,
-            epoch: 1,
-            replicas,
-            state: 0,
-            ..Default::default()
-        }
+        MapShard { id: shard.id, first: 1, last: 2, epoch: 1, replicas, ..Default::default() }
     });
     prost::Message::encoded_len(&ClusterMap { shards: shards.collect(), ..ClusterMap::default() })
 }

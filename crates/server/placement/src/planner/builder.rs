@@ -1,8 +1,14 @@
 //! The greedy search that builds a plan.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod balance;
+mod new_shards;
+mod readers;
 
-use super::score::{BalanceScore, GAIN_MIN, Weight};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use super::pool::{Penalty, PoolState};
+use super::score::{Scores, Weight};
 use super::{
     BlockedReason, ClusterModel, Liveness, MoveReason, Plan, PlanStep, ReplicaChange, ShardModel,
 };
@@ -11,97 +17,86 @@ use super::{
 const BASE_BYTES: u64 = 16 << 20;
 /// Added to each replica's load, in operations per second, for the same reason.
 const BASE_LOAD: u64 = 100;
-/// How many nodes per zone are considered as the other end of a move.
-const CANDIDATES_PER_ZONE: usize = 2;
-/// How many of those are kept across all zones.
-const CANDIDATES_MAX: usize = 4;
 
 /// A partial plan, and the cluster state after its steps. Nodes and shards are identified by their
 /// indexes in the input.
 pub struct PlanBuilder<'a> {
     cluster: &'a ClusterModel,
-    /// The nodes of each shard, after the steps so far.
+    pools: Vec<PoolState>,
+    /// The nodes with each shard's voters, after the steps so far.
     voters: Vec<Vec<usize>>,
-    /// The shards of each node, likewise.
-    held: Vec<Vec<usize>>,
+    /// The nodes with each shard's read replicas, likewise.
+    readers: Vec<Vec<usize>>,
+    /// The number of read replicas on each node.
+    readers_held: Vec<usize>,
     weights: Vec<Weight>,
     /// Whether each shard already has a step or a change in progress.
     has_step: Vec<bool>,
-    score: BalanceScore,
+    scores: Scores,
     /// The used and usable bytes of each node.
     stored: Vec<(u64, u64)>,
-    /// The zone of each node; 0 stands for all nodes without a label.
-    zone_of: Vec<usize>,
-    /// The live nodes of each zone, emptiest first.
-    zones: Vec<BTreeSet<(i64, usize)>>,
     steps_max: usize,
     pub plan: Plan,
 }
 
-/// A replica move: shard, source and target.
-type ReplicaMove = (usize, usize, usize);
-
 impl<'a> PlanBuilder<'a> {
     pub fn new(cluster: &'a ClusterModel, steps_max: usize) -> Self {
-        let ClusterModel { nodes, shards, .. } = cluster;
+        let ClusterModel { nodes, shards, pools } = cluster;
         let place: BTreeMap<u64, usize> = nodes.iter().map(|node| node.id).zip(0..).collect();
         let voters: Vec<Vec<usize>> = shards
             .iter()
             .map(|shard| shard.voters.iter().map(|node| place[node]).collect())
             .collect();
         let weights = weights(shards);
-        let mut held = vec![Vec::new(); nodes.len()];
-        let mut stored: Vec<_> = nodes.iter().map(|node| (0, node.usable_bytes())).collect();
-        let all = shards.iter().map(|shard| shard.bytes * shard.voters.len() as u64).sum();
-        let mut score = BalanceScore::new(nodes, all, &voters, &weights);
-        for (shard, voters) in voters.iter().enumerate() {
-            for &node in voters {
-                held[node].push(shard);
-                stored[node].0 += shards[shard].bytes;
-                score.add(node, weights[shard]);
+        let mut pools: Vec<_> = pools.iter().map(|pool| PoolState::new(pool, nodes)).collect();
+        let scores = Scores::of_voters(cluster, &pools, &voters, &weights);
+        for (index, pool) in pools.iter_mut().enumerate() {
+            for (node, model) in nodes.iter().enumerate() {
+                if model.state == Liveness::Live && pool.allowed[node] {
+                    pool.domains[pool.domain_of[node]].insert((scores.fullness(index, node), node));
+                }
             }
         }
-        let labels: BTreeSet<&String> =
-            nodes.iter().filter_map(|node| node.zone.as_ref()).collect();
-        let zone_of: Vec<usize> = nodes
-            .iter()
-            .map(|node| labels.iter().position(|label| Some(*label) == node.zone.as_ref()))
-            .map(|label| label.map_or(0, |label| label + 1))
-            .collect();
-        let mut zones = vec![BTreeSet::new(); labels.len() + 1];
-        for (node, &zone) in zone_of.iter().enumerate() {
-            if nodes[node].state == Liveness::Live {
-                zones[zone].insert((score.fullness(node), node));
-            }
-        }
-        let has_step = shards.iter().map(|shard| shard.is_changing).collect();
-        let plan = Plan::default();
-        Self {
+        let mut builder = Self {
             cluster,
+            pools,
             voters,
-            held,
+            readers: vec![Vec::new(); shards.len()],
+            readers_held: vec![0; nodes.len()],
             weights,
-            has_step,
-            score,
-            stored,
-            zone_of,
-            zones,
+            has_step: shards.iter().map(|shard| shard.is_changing).collect(),
+            scores,
+            stored: nodes.iter().map(|node| (0, node.usable_bytes())).collect(),
             steps_max,
-            plan,
+            plan: Plan::default(),
+        };
+        for (shard, model) in shards.iter().enumerate() {
+            for &node in &builder.voters[shard] {
+                builder.pools[model.pool].held[node].push(shard);
+                builder.stored[node].0 += model.bytes;
+            }
+            model.readers.iter().for_each(|node| builder.add_reader(shard, place[node]));
         }
+        builder
     }
 
     fn state(&self, node: usize) -> Liveness {
         self.cluster.nodes[node].state
     }
 
-    /// Replaces replicas on lost or draining nodes, and corrects each shard's replica count.
+    fn pool(&self, shard: usize) -> &PoolState {
+        &self.pools[self.cluster.shards[shard].pool]
+    }
+
+    /// Replaces voters on lost, draining or excluded nodes, and corrects each shard's voter count.
     pub fn repair(&mut self) {
-        let wanted = self.cluster.replicas;
         let mut degraded: Vec<(usize, usize)> = Vec::new();
         for (shard, voters) in self.voters.iter().enumerate() {
-            let serving = voters.iter().filter(|&&node| self.state(node) == Liveness::Live).count();
-            if !self.has_step[shard] && (serving != wanted || voters.len() != wanted) {
+            let pool = self.pool(shard);
+            let is_placed =
+                |&node: &usize| self.state(node) == Liveness::Live && pool.allowed[node];
+            let is_intact = voters.len() == pool.replicas && voters.iter().all(is_placed);
+            if !self.has_step[shard] && !is_intact {
                 let left =
                     voters.iter().filter(|&&node| self.state(node) != Liveness::Lost).count();
                 degraded.push((left, shard));
@@ -121,233 +116,170 @@ impl<'a> PlanBuilder<'a> {
     }
 
     fn repair_shard(&mut self, shard: usize) -> Result<(), BlockedReason> {
-        let wanted = self.cluster.replicas;
-        let voters = &self.voters[shard];
+        let (pool, voters) = (self.pool(shard), &self.voters[shard]);
         let of = |state| voters.iter().copied().find(|&node| self.state(node) == state);
         let (lost, leaving) = (of(Liveness::Lost), of(Liveness::Draining));
-        if voters.len() > wanted {
-            // The least useful replica is in the most shared zone, on the fullest node.
-            let crowded = |&node: &usize| {
-                (self.replicas_in_zone(shard, node, node), self.score.fullness(node))
-            };
-            let worst = voters.iter().copied().max_by_key(crowded);
-            if let Some(from) = lost.or(of(Liveness::Unreachable)).or(leaving).or(worst) {
-                self.step(shard, Some(from), None, MoveReason::OverReplicated);
-            }
+        let excluded = voters.iter().copied().find(|&node| !pool.allowed[node]);
+        if voters.len() > pool.replicas {
+            let unfit = lost.or(of(Liveness::Unreachable)).or(leaving).or(excluded);
+            let from = unfit.or_else(|| self.least_useful(shard));
+            self.step(shard, from, None, MoveReason::OverReplicated);
             return Ok(());
         }
-        let (from, reason) = match (lost, leaving) {
-            (Some(lost), _) => (Some(lost), MoveReason::Lost),
-            (None, _) if voters.len() < wanted => (None, MoveReason::UnderReplicated),
-            (None, Some(leaving)) => (Some(leaving), MoveReason::Leaving),
-            (None, None) => return Ok(()),
+        let (from, reason) = match (lost, leaving, excluded) {
+            (Some(_), ..) => (lost, MoveReason::Lost),
+            _ if voters.len() < pool.replicas => (None, MoveReason::UnderReplicated),
+            (_, Some(_), _) => (leaving, MoveReason::Leaving),
+            (.., Some(_)) => (excluded, MoveReason::Placement),
+            _ => return Ok(()),
         };
         let to = self.choose_target(shard, from).ok_or(BlockedReason::NoSpace)?;
         self.step(shard, from, Some(to), reason);
         Ok(())
     }
 
-    /// Moves replicas out of zones that have another one of the same shard.
-    pub fn spread(&mut self) {
-        for shard in 0..self.voters.len() {
-            let replicas_in_zone = |&node: &usize| self.replicas_in_zone(shard, node, node);
-            let Some(from) = self.voters[shard].iter().copied().max_by_key(replicas_in_zone) else {
-                continue;
-            };
-            let crowded = replicas_in_zone(&from);
-            if self.has_step[shard] || crowded == 0 {
-                continue;
-            }
-            if let Some(to) = self.choose_target(shard, Some(from))
-                && self.replicas_in_zone(shard, to, from) < crowded
-            {
-                self.step(shard, Some(from), Some(to), MoveReason::Zones);
-            }
-        }
+    /// Returns the voter that the placement needs least, then the one in the most shared domain,
+    /// then the one on the fullest node.
+    fn least_useful(&self, shard: usize) -> Option<usize> {
+        let (pool, voters) = (self.pool(shard), &self.voters[shard]);
+        voters.iter().copied().max_by_key(|&node| {
+            let others = || voters.iter().copied().filter(|&other| other != node);
+            (
+                others().any(|other| pool.may_lead(other)),
+                Reverse(pool.unplaced_readers(|it| others().any(|other| other == it))),
+                pool.crowding(node, others()),
+                self.scores.fullness(self.cluster.shards[shard].pool, node),
+            )
+        })
     }
 
-    /// Rebalances the nodes that are far from their share, with at most `moves_max` moves each.
-    pub fn balance(&mut self, moves_max: usize) {
-        for node in self.score.imbalanced() {
-            let before = self.plan.steps.len();
-            while self.state(node) == Liveness::Live
-                && self.plan.steps.len() - before < moves_max
-                && let Some((shard, from, to)) = self.best_move(node)
-            {
-                self.step(shard, Some(from), Some(to), MoveReason::Balance);
-            }
-        }
-    }
-
-    /// Returns the move to or from `node` with the highest gain, if that exceeds [`GAIN_MIN`].
-    fn best_move(&self, node: usize) -> Option<ReplicaMove> {
-        if self.is_full() || self.score.is_balanced(node) {
-            return None;
-        }
-        let (empty, full) = self.candidates(node);
-        let out = empty.into_iter().map(|to| (node, to));
-        let into = full.into_iter().map(|from| (from, node));
-        let (mut most, mut best) = (GAIN_MIN, None);
-        for (from, to) in out.chain(into).filter(|(from, to)| from != to) {
-            let gain_of = self.score.gain(from, to);
-            for &shard in &self.held[from] {
-                let gain = gain_of(self.weights[shard]);
-                if gain > most && self.may_move((shard, from, to)) {
-                    (most, best) = (gain, Some((shard, from, to)));
-                }
-            }
-        }
-        best
-    }
-
-    /// Returns the emptiest and the fullest nodes, both overall and in the zone of `node`.
-    fn candidates(&self, node: usize) -> (Vec<usize>, Vec<usize>) {
-        let own = &self.zones[self.zone_of[node]];
-        let empty = self.zones.iter().flat_map(|zone| zone.iter().take(CANDIDATES_PER_ZONE));
-        let mut empty: Vec<_> = empty.collect();
-        empty.sort_unstable();
-        empty.truncate(CANDIDATES_MAX);
-        let full = self.zones.iter().flat_map(|zone| zone.iter().rev().take(CANDIDATES_PER_ZONE));
-        let mut full: Vec<_> = full.collect();
-        full.sort_unstable_by(|a, b| b.cmp(a));
-        full.truncate(CANDIDATES_MAX);
-        empty.extend(own.iter().take(CANDIDATES_PER_ZONE));
-        full.extend(own.iter().rev().take(CANDIDATES_PER_ZONE));
-        // Deduplicate, because each candidate is tried with every shard.
-        let nodes = |candidates: Vec<&(i64, usize)>| {
-            let mut seen = BTreeSet::new();
-            candidates
-                .into_iter()
-                .map(|(_, node)| *node)
-                .filter(|node| seen.insert(*node))
-                .collect()
+    /// Moves voters to nodes with the leader labels and off nodes that read replicas need. With
+    /// `across_domains`, also moves them out of failure domains that they share.
+    pub fn spread(&mut self, across_domains: bool) {
+        let relevant = |penalty: Penalty| {
+            (penalty.violations(), if across_domains { penalty.crowding } else { 0 })
         };
-        (nodes(empty), nodes(full))
+        for shard in 0..self.voters.len() {
+            if self.has_step[shard] {
+                continue;
+            }
+            let improvements = self.voters[shard].iter().filter_map(|&from| {
+                let before = self.penalty(shard, from, Some(from));
+                if relevant(before) == relevant(Penalty::default()) {
+                    return None;
+                }
+                let to = self.choose_target(shard, Some(from))?;
+                let after = self.penalty(shard, to, Some(from));
+                (relevant(after) < relevant(before)).then_some((from, to, before, after))
+            });
+            let best = improvements.max_by_key(|(.., before, after)| (Reverse(*after), *before));
+            if let Some((from, to, before, after)) = best {
+                let is_required = after.violations() < before.violations();
+                let reason = if is_required { MoveReason::Placement } else { MoveReason::Zones };
+                self.step(shard, Some(from), Some(to), reason);
+            }
+        }
     }
 
-    fn may_move(&self, (shard, from, to): ReplicaMove) -> bool {
-        !self.has_step[shard]
-            && self.may_take(shard, to)
-            && self.replicas_in_zone(shard, to, from) <= self.replicas_in_zone(shard, from, from)
-    }
-
-    /// Returns whether `node` has no replica of the shard and has space for one.
+    /// Returns whether `node` has no voter of the shard and has space for a replica.
     fn may_take(&self, shard: usize, node: usize) -> bool {
         let (stored, most) = self.stored[node];
-        !self.voters[shard].contains(&node) && stored + self.cluster.shards[shard].bytes <= most
+        let is_counted = self.readers[shard].contains(&node);
+        let needed = if is_counted { 0 } else { self.cluster.shards[shard].bytes };
+        !self.voters[shard].contains(&node) && stored + needed <= most
     }
 
-    /// Counts the shard's replicas in the zone of `node`, excluding the one on `without`.
-    fn replicas_in_zone(&self, shard: usize, node: usize, without: usize) -> usize {
-        let zone = self.zone_of[node];
-        let others = self.voters[shard].iter().filter(|&&other| other != without);
-        others.filter(|&&other| zone != 0 && self.zone_of[other] == zone).count()
+    /// Rates `node` for a new voter of the shard, or for the one that is now on `instead_of`.
+    fn penalty(&self, shard: usize, node: usize, instead_of: Option<usize>) -> Penalty {
+        let pool = self.pool(shard);
+        let others = || self.voters[shard].iter().copied().filter(|&it| Some(it) != instead_of);
+        let voters = || others().chain([node]);
+        Penalty {
+            lacks_leader: !voters().any(|voter| pool.may_lead(voter)),
+            unplaced_readers: pool.unplaced_readers(|it| voters().any(|voter| voter == it)),
+            crowding: pool.crowding(node, others()),
+            evicts_reader: self.readers[shard].contains(&node),
+        }
     }
 
-    /// Chooses the emptiest node in the zones with the fewest replicas of the shard.
+    /// Chooses the emptiest of the allowed nodes with the lowest penalty.
     fn choose_target(&self, shard: usize, instead_of: Option<usize>) -> Option<usize> {
-        let of_zone = |zone: &BTreeSet<(i64, usize)>| {
-            zone.iter().copied().find(|&(_, node)| self.may_take(shard, node))
-        };
-        let without = instead_of.unwrap_or(usize::MAX);
-        let places = self.zones.iter().filter_map(of_zone);
+        let pool = self.pool(shard);
+        let per_domain = if pool.distinguishes_nodes() { usize::MAX } else { 1 };
+        let candidates = pool.domains.iter().flat_map(|domain| {
+            domain.iter().filter(|(_, node)| self.may_take(shard, *node)).take(per_domain)
+        });
         let best =
-            places.min_by_key(|&(full, node)| (self.replicas_in_zone(shard, node, without), full));
-        best.map(|(_, node)| node)
+            candidates.min_by_key(|(full, node)| (self.penalty(shard, *node, instead_of), *full));
+        best.map(|(_, node)| *node)
     }
 
-    /// Balances preferred leaders among each shard's existing replicas.
-    pub fn balance_leaders(&mut self) {
-        // A leader stores no more than its followers.
-        let weights: Vec<Weight> =
-            self.weights.iter().map(|&[number, _, load]| [number, 0.0, load]).collect();
-        let mut leaders =
-            BalanceScore::of_leaders(self.cluster.nodes.len(), &self.voters, &weights);
-        for node in leaders.imbalanced() {
-            while let Some((shard, from, to)) = self.best_leader(&leaders, &weights, node) {
-                leaders.remove(from, weights[shard]);
-                leaders.add(to, weights[shard]);
-                self.voters[shard].sort_by_key(|node| *node != to);
-                self.push_step(
-                    shard,
-                    ReplicaChange::TransferLeader(self.cluster.nodes[to].id),
-                    MoveReason::Balance,
-                );
-            }
-        }
-    }
-
-    /// Returns the best leader transfer to or from `node`, if its gain exceeds [`GAIN_MIN`].
-    fn best_leader(
-        &self,
-        leaders: &BalanceScore,
-        weights: &[Weight],
-        node: usize,
-    ) -> Option<ReplicaMove> {
-        if self.is_full() || leaders.is_balanced(node) {
-            return None;
-        }
-        let (mut most, mut best) = (GAIN_MIN, None);
-        for &shard in self.held[node].iter().filter(|&&shard| !self.has_step[shard]) {
-            let from = self.voters[shard][0];
-            for &to in self.voters[shard][1..].iter().filter(|&&to| from == node || to == node) {
-                let gain = leaders.gain(from, to)(weights[shard]);
-                if gain > most && self.state(to) == Liveness::Live {
-                    (most, best) = (gain, Some((shard, from, to)));
-                }
-            }
-        }
-        best
-    }
-
-    /// Adds a step and applies it to the simulated state.
+    /// Adds a step for a voter and applies it to the simulated state.
     fn step(&mut self, shard: usize, from: Option<usize>, to: Option<usize>, reason: MoveReason) {
+        if self.push_move(shard, from, to, reason).is_none() {
+            return;
+        }
+        let ShardModel { pool, bytes, .. } = self.cluster.shards[shard];
+        if let Some(from) = from {
+            self.voters[shard].retain(|node| *node != from);
+            self.pools[pool].held[from].retain(|held| *held != shard);
+            self.stored[from].0 -= bytes;
+            self.update_score(shard, from, -1.0);
+        }
+        if let Some(to) = to {
+            self.voters[shard].push(to);
+            self.pools[pool].held[to].push(shard);
+            self.stored[to].0 += bytes;
+            self.update_score(shard, to, 1.0);
+        }
+    }
+
+    /// Like [`Self::push_step`], for a replica that leaves one node, arrives on another, or both.
+    fn push_move(
+        &mut self,
+        shard: usize,
+        from: Option<usize>,
+        to: Option<usize>,
+        reason: MoveReason,
+    ) -> Option<&mut PlanStep> {
         let id = |node: usize| self.cluster.nodes[node].id;
         let change = match (from, to) {
             (Some(from), Some(to)) => ReplicaChange::Replace(id(from), id(to)),
             (Some(from), None) => ReplicaChange::Remove(id(from)),
-            (None, Some(to)) => ReplicaChange::Add(id(to)),
-            (None, None) => return,
+            (None, to) => ReplicaChange::Add(id(to?)),
         };
-        if !self.push_step(shard, change, reason) {
-            return;
-        }
-        let (weight, bytes) = (self.weights[shard], self.cluster.shards[shard].bytes);
-        if let Some(from) = from {
-            self.voters[shard].retain(|node| *node != from);
-            self.held[from].retain(|held| *held != shard);
-            self.stored[from].0 -= bytes;
-            self.update_score(from, |score| score.remove(from, weight));
-        }
-        if let Some(to) = to {
-            self.voters[shard].push(to);
-            self.held[to].push(shard);
-            self.stored[to].0 += bytes;
-            self.update_score(to, |score| score.add(to, weight));
-        }
+        self.push_step(shard, change, reason)
     }
 
-    /// Appends the shard's only step to the plan. Returns `false` if the plan is full.
-    fn push_step(&mut self, shard: usize, change: ReplicaChange, reason: MoveReason) -> bool {
+    /// Appends the shard's only step to the plan, unless the plan is full.
+    fn push_step(
+        &mut self,
+        shard: usize,
+        change: ReplicaChange,
+        reason: MoveReason,
+    ) -> Option<&mut PlanStep> {
         if self.is_full() {
-            return false;
+            return None;
         }
         self.has_step[shard] = true;
-        self.plan.steps.push(PlanStep { shard: self.cluster.shards[shard].id, change, reason });
-        true
+        self.plan.steps.push(PlanStep::new(self.cluster.shards[shard].id, change, reason));
+        self.plan.steps.last_mut()
     }
 
     fn is_full(&self) -> bool {
         self.plan.steps.len() >= self.steps_max
     }
 
-    /// Updates a node's score, and its position in its zone's order.
-    fn update_score(&mut self, node: usize, change: impl FnOnce(&mut BalanceScore)) {
-        let zone = &mut self.zones[self.zone_of[node]];
-        let listed = zone.remove(&(self.score.fullness(node), node));
-        change(&mut self.score);
-        if listed {
-            zone.insert((self.score.fullness(node), node));
+    /// Adds or removes a shard's weight on a node, and updates the node's position in each pool.
+    fn update_score(&mut self, shard: usize, node: usize, sign: f64) {
+        let pools = 0..self.pools.len();
+        let before: Vec<i64> = pools.map(|pool| self.scores.fullness(pool, node)).collect();
+        self.scores.add(self.cluster.shards[shard].pool, node, self.weights[shard], sign);
+        for (index, pool) in self.pools.iter_mut().enumerate() {
+            let domain = &mut pool.domains[pool.domain_of[node]];
+            if domain.remove(&(before[index], node)) {
+                domain.insert((self.scores.fullness(index, node), node));
+            }
         }
     }
 }

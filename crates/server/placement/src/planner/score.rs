@@ -1,6 +1,7 @@
 //! Scores how far each node is from its fair share of replicas or leaders.
 
-use super::{Liveness, NodeModel};
+use super::pool::PoolState;
+use super::{ClusterModel, Liveness, NodeModel};
 
 /// Count, bytes and load, each in units of the average replica.
 pub type Weight = [f64; 3];
@@ -18,6 +19,8 @@ struct Slack {
 const REPLICA_SLACK: Slack =
     Slack { parts: [0.05, 0.05, 0.2], least: 2.0, small_share_fraction: 0.75 };
 const LEADER_SLACK: Slack = Slack { parts: [0.2; 3], least: 2.5, small_share_fraction: f64::MAX };
+/// Tighter, so that one node does not lead all shards of a small keyspace.
+const POOL_LEADER_SLACK: Slack = Slack { least: 1.25, ..LEADER_SLACK };
 /// A node's share is limited to this fraction of its usable space.
 const SPACE_FRACTION_MAX: f64 = 0.9;
 /// Rebalancing continues until a node is within this fraction of its slack, to avoid flapping.
@@ -25,47 +28,133 @@ const HYSTERESIS: f64 = 0.9;
 /// The smallest gain that justifies a move. Going from the edge of the slack to the share gains 1.
 pub const GAIN_MIN: f64 = 0.001;
 
+/// The shards among which a node's share is measured.
+#[derive(Clone, Copy)]
+pub enum Scope {
+    Cluster,
+    Pool(usize),
+}
+
+/// The balance of the cluster by weight, and of each pool by count.
+///
+/// A move must improve their sum, so the two goals cannot undo each other's moves.
+pub struct Scores {
+    cluster: BalanceScore,
+    /// Empty if there is only one pool, which `cluster` already covers.
+    pools: Vec<BalanceScore>,
+}
+
+impl Scores {
+    /// Creates the scores for voters. A pool's nodes have equal shares, unless a disk is too small.
+    pub fn of_voters(
+        cluster: &ClusterModel,
+        pools: &[PoolState],
+        voters: &[Vec<usize>],
+        weights: &[Weight],
+    ) -> Self {
+        let shards = || cluster.shards.iter().zip(voters).zip(weights);
+        let (mut totals, mut stored) = (vec![[0.0; 3]; pools.len()], 0);
+        for ((shard, voters), weight) in shards() {
+            add(&mut totals[shard.pool], *weight, voters.len() as f64);
+            stored += shard.bytes * voters.len() as u64;
+        }
+        let parts = relative_shares(&cluster.nodes, stored);
+        let shares = pools.iter().zip(totals).map(|(pool, total)| {
+            let parts = parts.iter().zip(&pool.has_share).map(|(part, has)| part * f64::from(*has));
+            let sum = parts.clone().sum::<f64>().max(f64::MIN_POSITIVE);
+            parts.map(|part| total.map(|total| total * part / sum)).collect()
+        });
+        let mut scores = Self::of_shares(shares.collect(), &REPLICA_SLACK, &REPLICA_SLACK);
+        for ((shard, voters), weight) in shards() {
+            voters.iter().for_each(|&node| scores.add(shard.pool, node, *weight, 1.0));
+        }
+        scores
+    }
+
+    /// Creates the scores for leaders. A shard's weight is divided among its voters that may lead.
+    pub fn of_leaders(
+        cluster: &ClusterModel,
+        pools: &[PoolState],
+        voters: &[Vec<usize>],
+        weights: &[Weight],
+    ) -> Self {
+        let shards = || cluster.shards.iter().zip(voters).zip(weights);
+        let mut shares = vec![vec![[0.0; 3]; cluster.nodes.len()]; pools.len()];
+        for ((shard, voters), weight) in shards() {
+            let able = voters.iter().filter(|&&node| pools[shard.pool].may_lead(node));
+            let part = 1.0 / able.clone().count() as f64;
+            able.for_each(|&node| add(&mut shares[shard.pool][node], *weight, part));
+        }
+        let mut scores = Self::of_shares(shares, &LEADER_SLACK, &POOL_LEADER_SLACK);
+        for ((shard, voters), weight) in shards() {
+            if let Some(&leader) = voters.first() {
+                scores.add(shard.pool, leader, *weight, 1.0);
+            }
+        }
+        scores
+    }
+
+    /// Creates the scores of empty nodes from their shares, by pool and node.
+    fn of_shares(shares: Vec<Vec<Weight>>, slack: &Slack, pool_slack: &Slack) -> Self {
+        let mut totals = vec![[0.0; 3]; shares.first().map_or(0, Vec::len)];
+        for pool in &shares {
+            totals.iter_mut().zip(pool).for_each(|(total, share)| add(total, *share, 1.0));
+        }
+        let of_pool = |shares: Vec<Weight>| {
+            BalanceScore::of_shares(shares.into_iter().map(count_only).collect(), pool_slack)
+        };
+        let pools =
+            if shares.len() > 1 { shares.into_iter().map(of_pool).collect() } else { Vec::new() };
+        Self { cluster: BalanceScore::of_shares(totals, slack), pools }
+    }
+
+    /// Adds a weight to a node, or removes it if `sign` is -1.
+    pub fn add(&mut self, pool: usize, node: usize, weight: Weight, sign: f64) {
+        add(&mut self.cluster.excess[node], weight, sign);
+        if let Some(pool) = self.pools.get_mut(pool) {
+            add(&mut pool.excess[node], count_only(weight), sign);
+        }
+    }
+
+    /// Returns the nodes that are outside their slack: in the cluster, then in each pool.
+    pub fn imbalanced(&self) -> Vec<(Scope, usize)> {
+        let scopes = std::iter::once(Scope::Cluster).chain((0..self.pools.len()).map(Scope::Pool));
+        let nodes = |scope| self.of(scope).imbalanced().into_iter().map(move |node| (scope, node));
+        scopes.flat_map(nodes).collect()
+    }
+
+    /// Returns whether a node is close enough to its share to stop rebalancing it.
+    pub fn is_balanced(&self, scope: Scope, node: usize) -> bool {
+        self.of(scope).max_deviation(node) <= HYSTERESIS
+    }
+
+    /// Returns a function that computes the gain of moving a shard of `pool`, given its weight.
+    pub fn gain(&self, pool: usize, from: usize, to: usize) -> impl Fn(Weight) -> f64 + use<> {
+        let in_pool = self.pools.get(pool).map_or(0.0, |pool| pool.gain(from, to)([1.0, 0.0, 0.0]));
+        let in_cluster = self.cluster.gain(from, to);
+        move |weight| in_cluster(weight) + in_pool
+    }
+
+    /// Returns a sort key that grows with the node's excess in the cluster and in the pool.
+    pub fn fullness(&self, pool: usize, node: usize) -> i64 {
+        self.cluster.fullness(node) + self.pools.get(pool).map_or(0, |pool| pool.fullness(node))
+    }
+
+    fn of(&self, scope: Scope) -> &BalanceScore {
+        match scope {
+            Scope::Cluster => &self.cluster,
+            Scope::Pool(pool) => &self.pools[pool],
+        }
+    }
+}
+
 /// Each node's actual and allowed deviation from its share.
-pub struct BalanceScore {
+struct BalanceScore {
     excess: Vec<Weight>,
     slack: Vec<Weight>,
 }
 
 impl BalanceScore {
-    /// Creates the score for replicas. Shares are equal, except where a disk is too small.
-    pub fn new(
-        nodes: &[NodeModel],
-        stored: u64,
-        voters: &[Vec<usize>],
-        weights: &[Weight],
-    ) -> Self {
-        let mut all = [0.0; 3];
-        for (voters, weight) in voters.iter().zip(weights) {
-            add(&mut all, *weight, voters.len() as f64);
-        }
-        let parts = relative_shares(nodes, stored);
-        let sum: f64 = parts.iter().sum();
-        let share = |part: &f64| all.map(|all| all * part / sum.max(f64::MIN_POSITIVE));
-        Self::of_shares(parts.iter().map(share).collect(), &REPLICA_SLACK)
-    }
-
-    /// Creates the score for leaders. Each shard's weight is divided evenly among its nodes.
-    pub fn of_leaders(nodes: usize, voters: &[Vec<usize>], weights: &[Weight]) -> Self {
-        let mut shares = vec![[0.0; 3]; nodes];
-        for (voters, weight) in voters.iter().zip(weights) {
-            for &node in voters {
-                add(&mut shares[node], *weight, 1.0 / voters.len() as f64);
-            }
-        }
-        let mut score = Self::of_shares(shares, &LEADER_SLACK);
-        for (voters, weight) in voters.iter().zip(weights) {
-            if let Some(&leader) = voters.first() {
-                score.add(leader, *weight);
-            }
-        }
-        score
-    }
-
     /// Creates the score of nodes that hold nothing yet.
     fn of_shares(shares: Vec<Weight>, slack: &Slack) -> Self {
         let slack = |share: &Weight| {
@@ -79,25 +168,12 @@ impl BalanceScore {
         }
     }
 
-    pub fn add(&mut self, node: usize, weight: Weight) {
-        add(&mut self.excess[node], weight, 1.0);
-    }
-
-    pub fn remove(&mut self, node: usize, weight: Weight) {
-        add(&mut self.excess[node], weight, -1.0);
-    }
-
     /// Returns the nodes that are outside their slack, worst first.
-    pub fn imbalanced(&self) -> Vec<usize> {
+    fn imbalanced(&self) -> Vec<usize> {
         let all = 0..self.excess.len();
         let mut far: Vec<usize> = all.filter(|&node| self.max_deviation(node) > 1.0).collect();
         far.sort_by(|a, b| self.max_deviation(*b).total_cmp(&self.max_deviation(*a)));
         far
-    }
-
-    /// Returns whether a node is close enough to its share to stop rebalancing it.
-    pub fn is_balanced(&self, node: usize) -> bool {
-        self.max_deviation(node) <= HYSTERESIS
     }
 
     /// Returns the node's largest deviation in any dimension.
@@ -112,7 +188,7 @@ impl BalanceScore {
 
     /// Returns a function that computes how much moving a weight reduces the two nodes' squared
     /// deviations. The divisions are done once for all the weights that a search tries.
-    pub fn gain(&self, from: usize, to: usize) -> impl Fn(Weight) -> f64 + use<> {
+    fn gain(&self, from: usize, to: usize) -> impl Fn(Weight) -> f64 + use<> {
         let factors = [0, 1, 2].map(|part| {
             let [left, came] = [from, to].map(|node| self.slack[node][part].powi(-2));
             let slope = 2.0 * (self.excess[from][part] * left - self.excess[to][part] * came);
@@ -125,9 +201,13 @@ impl BalanceScore {
     }
 
     /// Returns a sort key that grows with the node's excess.
-    pub fn fullness(&self, node: usize) -> i64 {
+    fn fullness(&self, node: usize) -> i64 {
         (self.deviations(node).sum::<f64>() * 1_000.0) as i64
     }
+}
+
+fn count_only([count, ..]: Weight) -> Weight {
+    [count, 0.0, 0.0]
 }
 
 fn add(sum: &mut Weight, weight: Weight, times: f64) {

@@ -4,7 +4,8 @@ use quorate_proto::v1::{MapNode, MapNodeState};
 
 use super::{ScheduleBuilder, node_model};
 use crate::first_map::META_VOTERS_MAX;
-use crate::planner::{ClusterModel, Liveness, NodeModel, ShardModel};
+use crate::planner::{ClusterModel, Liveness, NodeModel, PoolModel, ShardModel};
+use crate::pools::Pool;
 use crate::reports::holds_replicas;
 use crate::zones::{Domains, is_in};
 
@@ -21,7 +22,12 @@ impl ScheduleBuilder<'_> {
         nodes.iter_mut().filter(|node| !self.has_space(node.id)).for_each(|node| node.capacity = 0);
         group.bytes = group.bytes.max(1);
         let replicas = self.meta_voters(&nodes, zones).min(self.zone_limit(&nodes));
-        ClusterModel { nodes, shards: vec![group], replicas }
+        ClusterModel { nodes, shards: vec![group], pools: vec![PoolModel::with_replicas(replicas)] }
+    }
+
+    /// Returns the highest replication factor of any keyspace. All of them depend on this group.
+    fn shard_replicas(&self) -> usize {
+        self.pools.active().map(Pool::replicas).fold(self.map.replicas_wanted as usize, usize::max)
     }
 
     /// Returns whether the meta group may change to survive the loss of a zone. Once the shards
@@ -53,7 +59,7 @@ impl ScheduleBuilder<'_> {
         let is_absent = is_vacant || self.reports.is_lost(node.id);
         (node.is_member() || is_vacant)
             && is_in(node, zones)
-            && (!is_absent || self.map.replicas_wanted > 1 || holds_replicas(self.map, node.id))
+            && (!is_absent || self.shard_replicas() > 1 || holds_replicas(self.map, node.id))
     }
 
     /// Returns the desired number of voters. It grows with the live nodes, but shrinks only when
@@ -68,7 +74,7 @@ impl ScheduleBuilder<'_> {
         let mut holders = self.map.meta_replicas.iter().filter_map(|it| self.map.node(it.node_id));
         match staying.count() {
             // The second of the two may be dead, and nothing else needs it.
-            2 if self.map.replicas_wanted == 1 && !holders.all(|it| self.stays(it, zones)) => 1,
+            2 if self.shard_replicas() == 1 && !holders.all(|it| self.stays(it, zones)) => 1,
             staying => voters.min(of(staying)).min(of(candidates.max(3))),
         }
     }
@@ -77,12 +83,10 @@ impl ScheduleBuilder<'_> {
     /// Shards with five replicas do not survive it there either, and need the group to survive
     /// the loss of two nodes.
     fn zone_limit(&self, nodes: &[NodeModel]) -> usize {
-        let usable = nodes.iter().filter(|node| {
-            matches!(node.state, Liveness::Live | Liveness::Unreachable)
-                && self.is_candidate(node.id)
-        });
+        let usable =
+            nodes.iter().filter(|node| node.state.keeps_replicas() && self.is_candidate(node.id));
         let domains = Domains::of(usable.map(|node| node.zone.as_deref()));
-        let prefers_three = self.map.replicas_wanted <= 3
+        let prefers_three = self.shard_replicas() <= 3
             && domains.any_shared()
             && domains.can_spread(3)
             && !domains.can_spread(META_VOTERS_MAX);

@@ -1,11 +1,13 @@
 //! Explains to operators why the cluster does not reach its desired placement.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::v1::{MapNode, MapNodeState};
 
 use super::ScheduleBuilder;
+use crate::constraints::ADD_NODES;
 use crate::planner::{BlockedReason, Liveness, PlanStep};
+use crate::pools::Pool;
 use crate::reports::{group_names, holds_replicas, node_names, nodes_are};
 use crate::resharding::{copy_blocker, kind, stall_reason};
 use crate::tolerance::{
@@ -19,20 +21,7 @@ impl ScheduleBuilder<'_> {
         steps: &[PlanStep],
         blocked: &[(u64, BlockedReason)],
     ) -> Vec<String> {
-        let mut all = Vec::new();
-        for why in [BlockedReason::NoMajority, BlockedReason::NoSpace, BlockedReason::NoThirdNode] {
-            let groups: Vec<u64> = blocked.iter().filter(|it| it.1 == why).map(|it| it.0).collect();
-            all.extend((!groups.is_empty()).then(|| match why {
-                BlockedReason::NoMajority => {
-                    let groups = group_names(&groups);
-                    format!(
-                        "{groups} cannot change until a majority of replicas is healthy and \
-                         reachable"
-                    )
-                }
-                BlockedReason::NoSpace | BlockedReason::NoThirdNode => self.no_target(&groups, why),
-            }));
-        }
+        let mut all = self.blocked_groups(blocked);
         all.extend(self.stalled_moves(steps));
         let mut reported = self.reports.by_node.values().flat_map(|report| &report.replicas);
         if !self.reports.repair_enabled && reported.any(|reported| reported.damaged) {
@@ -72,10 +61,43 @@ impl ScheduleBuilder<'_> {
         nodes.filter(|id| !self.reports.by_node.contains_key(id))
     }
 
-    /// Explains why the nodes that lack a replica of these groups cannot take one.
-    fn no_target(&self, groups: &[u64], reason: BlockedReason) -> String {
+    /// Returns one message for each reason, and for each pool whose own placement is involved.
+    fn blocked_groups(&self, blocked: &[(u64, BlockedReason)]) -> Vec<String> {
+        let mut by_cause: BTreeMap<_, BTreeSet<u64>> = BTreeMap::new();
+        for &(group, reason) in blocked {
+            let pool = self.pools.index.get(&group).copied().filter(|&pool| match reason {
+                BlockedReason::NoMajority => false,
+                BlockedReason::NoReaderNode => true,
+                BlockedReason::NoSpace | BlockedReason::NoThirdNode => {
+                    self.pools.all[pool].constrains_voters()
+                }
+            });
+            by_cause.entry((reason, pool)).or_default().insert(group);
+        }
+        let messages = by_cause.into_iter().map(|((reason, pool), groups)| {
+            let groups = Vec::from_iter(groups);
+            match (reason, pool) {
+                (BlockedReason::NoMajority, _) => format!(
+                    "{} cannot change until a majority of replicas is healthy and reachable",
+                    group_names(&groups)
+                ),
+                (_, Some(pool)) => self.no_target_in_pool(&self.pools.all[pool], &groups, reason),
+                (_, None) => self.no_target(&groups, reason),
+            }
+        });
+        messages.collect()
+    }
+
+    /// Explains why the nodes that `fit` but lack a replica of these groups cannot take one.
+    fn unavailable_nodes(
+        &self,
+        groups: &[u64],
+        reason: BlockedReason,
+        fit: impl Fn(&MapNode) -> bool,
+    ) -> Vec<String> {
+        let faults = self.faults(groups);
         let [mut down, mut vacant, mut excluded, mut full] = [const { BTreeSet::new() }; 4];
-        for node in &self.map.nodes {
+        for node in self.map.nodes.iter().filter(|node| fit(node)) {
             let holds = |group| self.groups[group].iter().any(|it| it.node_id == node.id);
             let cause = match node.state() {
                 _ if groups.iter().all(holds) => continue,
@@ -84,6 +106,9 @@ impl ScheduleBuilder<'_> {
                 _ if !is_in(node, &self.policy.replica_zones) => &mut excluded,
                 _ if !self.reports.by_node.contains_key(&node.id) => &mut down,
                 _ if reason == BlockedReason::NoSpace => &mut full,
+                _ if reason == BlockedReason::NoReaderNode && faults.full.contains(&node.id) => {
+                    &mut full
+                }
                 _ => continue,
             };
             cause.insert(node.id);
@@ -92,7 +117,39 @@ impl ScheduleBuilder<'_> {
             .map(|nodes| format!("{nodes} excluded by `kvctl cluster set replica-zones`"));
         let causes =
             [unreachable_hint(&down), vacant_hint(&vacant), disk_full_hint(&full), excluded];
-        let causes: Vec<String> = causes.into_iter().flatten().collect();
+        causes.into_iter().flatten().collect()
+    }
+
+    /// Returns the unreachable nodes, and those without space for the largest of these groups.
+    fn faults(&self, groups: &[u64]) -> Faults {
+        let largest = groups.iter().map(|id| self.reports.bytes(*id, self.groups[id])).max();
+        let mut faults = Faults { unreachable: self.unreachable().collect(), ..Faults::default() };
+        for (node, report) in &self.reports.by_node {
+            let reported = report.replicas.iter().map(|reported| reported.bytes).sum();
+            faults.check_disk(*node, reported, report.free_bytes, largest.unwrap_or(0));
+        }
+        faults
+    }
+
+    /// Explains why no node can take a replica that the pool's placement calls for.
+    fn no_target_in_pool(&self, pool: &Pool<'_>, groups: &[u64], reason: BlockedReason) -> String {
+        let (needs, causes) = if reason == BlockedReason::NoReaderNode {
+            let fit = |node: &MapNode| pool.readers().any(|(_, labels)| node.matches(labels));
+            (pool.describe_readers(), self.unavailable_nodes(groups, reason, fit))
+        } else {
+            let fit = |node: &MapNode| pool.allows(node.id);
+            (pool.describe_voters(), self.unavailable_nodes(groups, reason, fit))
+        };
+        let cause =
+            if causes.is_empty() { "no other node qualifies".into() } else { causes.join(", ") };
+        let (names, verb) = (group_names(groups), if groups.len() == 1 { "is" } else { "are" });
+        let alter = pool.alter_hint();
+        format!("{names} {verb} stuck: {pool} needs {needs}, but {cause}; {ADD_NODES}, or {alter}")
+    }
+
+    /// Explains why no node can take a replica of groups that follow the cluster's settings.
+    fn no_target(&self, groups: &[u64], reason: BlockedReason) -> String {
+        let causes = self.unavailable_nodes(groups, reason, |_| true);
         let names = group_names(groups);
         if !causes.is_empty() {
             return format!("too few nodes can take a replica of {names}: {}", causes.join(", "));
@@ -127,18 +184,13 @@ impl ScheduleBuilder<'_> {
 
     /// Reports groups that depend on one zone although the cluster has the nodes to avoid that.
     fn zone_risk(&self) -> Option<String> {
-        let is_complete = |group: &u64| self.groups[group].iter().all(|it| it.is_voter());
+        let is_complete = |group: &u64| self.members(*group).all(|it| it.is_voter());
         let groups: Vec<u64> = self.at_zone_risk.iter().copied().filter(is_complete).collect();
-        let largest = groups.iter().map(|id| self.reports.bytes(*id, self.groups[id])).max()?;
-        if !domains(self.map, |_| true).can_spread(self.map.replicas_wanted as usize) {
+        let wanted = self.map.replicas_wanted as usize;
+        if groups.is_empty() || !domains(self.map, |_| true).can_spread(wanted) {
             return None;
         }
-        let mut faults = Faults { unreachable: self.unreachable().collect(), ..Faults::default() };
-        for (node, report) in &self.reports.by_node {
-            let reported = report.replicas.iter().map(|reported| reported.bytes).sum();
-            faults.check_disk(*node, reported, report.free_bytes, largest);
-        }
-        let blocker = zone_blocker(self.map, &faults);
+        let blocker = zone_blocker(self.map, &self.faults(&groups));
         Some(format!("{} would not survive the loss of a zone: {blocker}", group_names(&groups)))
     }
 }

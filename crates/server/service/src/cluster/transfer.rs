@@ -114,7 +114,7 @@ fn group_of(map: &Map, shard: u64) -> Result<MapShard, Failure> {
         return Ok(MapShard { replicas, ..MapShard::default() });
     }
     map.shard(GroupId(shard)).cloned().ok_or_else(|| {
-        let ids = || map.shards().iter().map(|shard| shard.id);
+        let ids = || map.proto().all_shards().map(|shard| shard.id);
         let (first, last) = (ids().min().unwrap_or_default(), ids().max().unwrap_or_default());
         let message = format!(
             "there is no shard {shard}: the shards are {first} to {last}, and 0 is the meta group"
