@@ -76,7 +76,8 @@ pub use state::{
     ShardStatus, ShardStore, Transaction,
 };
 
-/// Returns the name and version of each format. This build reads and writes only these versions.
+/// Returns the name and version of each format. The shards of named keyspaces have a newer header;
+/// see [`ShardHeader::format`].
 #[must_use]
 pub fn formats() -> Vec<(&'static str, u8)> {
     let of_files = [("mark", watermark::FORMAT), ("node_record", node_records::FORMAT)];

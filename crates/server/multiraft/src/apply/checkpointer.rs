@@ -306,7 +306,7 @@ impl Checkpointer {
             Err(panicked) => return self.mark_damaged(group, panicked.to_string()),
         };
         let (reply, through) = oneshot::channel();
-        self.apply.push(group, ApplyInput::Finish { group, finished, reply });
+        self.apply.push(group, ApplyInput::Finish { group, finished: Box::new(finished), reply });
         let Ok(through) = through.blocking_recv() else { return false };
         let number = group.0 as usize % self.loops.len();
         self.loops[number].complete(Input::Compact(group, through.index));

@@ -81,7 +81,7 @@ pub(crate) enum ApplyInput {
     /// Begin a checkpoint; the reply is `None` when there is nothing to write.
     Freeze { group: GroupId, reply: oneshot::Sender<Option<CheckpointJob>> },
     /// A checkpoint is durable; the reply is the log position that it covers.
-    Finish { group: GroupId, finished: FinishedCheckpoint, reply: oneshot::Sender<LogId> },
+    Finish { group: GroupId, finished: Box<FinishedCheckpoint>, reply: oneshot::Sender<LogId> },
     /// Another thread found that the state cannot be read: the replica stops.
     Damaged { group: GroupId, why: String },
     /// Start receiving a snapshot into a new, still invisible generation.
@@ -235,7 +235,7 @@ impl ApplyThread {
             }
             ApplyInput::Finish { group, finished, reply } => {
                 if let Some(applier) = self.appliers.get_mut(&group) {
-                    let through = applier.store.finish(finished);
+                    let through = applier.store.finish(*finished);
                     applier.publish();
                     let _ = reply.send(through);
                 }

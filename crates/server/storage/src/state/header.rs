@@ -5,6 +5,7 @@
 //! that the header does not reference.
 
 use bincode::{BorrowDecode, Encode};
+use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 pub use quorate_proto::span::ShardSpan;
 use quorate_raft::{GroupId, Index, LogId, Membership, ReplicaId, Term};
 
@@ -13,8 +14,10 @@ use crate::codec;
 use crate::error::{Result, StorageError};
 use crate::keys::{RowKey, RowKind};
 
-/// The version of the header's record.
+/// The format of the header in the default keyspace and the meta group.
 pub(crate) const FORMAT: u8 = 1;
+/// The format in a named keyspace, which appends a [`KeyRange`].
+const KEYSPACE_FORMAT: u8 = 2;
 
 /// The size of a state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, BorrowDecode)]
@@ -110,6 +113,23 @@ pub(super) struct ReplicatedFields {
     pub shard_epoch: u64,
 }
 
+/// The keyspace and key bounds of a shard, as stored and as sent in a snapshot.
+#[derive(Default, Encode, BorrowDecode)]
+pub(super) struct KeyRange {
+    keyspace: u32,
+    start: Vec<u8>,
+    end: Vec<u8>,
+}
+
+impl KeyRange {
+    /// Returns `None` in the default keyspace, whose records older versions must be able to read.
+    pub fn of(span: &ShardSpan) -> Option<Self> {
+        let (keyspace, (start, end)) = (span.keyspace(), span.keys());
+        let range = Self { keyspace, start: start.to_vec(), end: end.to_vec() };
+        (keyspace != DEFAULT_KEYSPACE_ID).then_some(range)
+    }
+}
+
 impl ReplicatedFields {
     pub fn of(header: &ShardHeader) -> Self {
         let AppliedState { applied, log_time, counts, digest } = header.applied_state;
@@ -125,8 +145,9 @@ impl ReplicatedFields {
         }
     }
 
-    pub fn span(&self) -> ShardSpan {
-        ShardSpan::from_hashes(self.hashes.0, self.hashes.1)
+    pub fn span(&self, KeyRange { keyspace, start, end }: KeyRange) -> ShardSpan {
+        let (first, last) = self.hashes;
+        ShardSpan::from_hashes(first, last).within(keyspace, start.into(), end.into())
     }
 
     pub fn applied_state(&self) -> AppliedState {
@@ -148,6 +169,12 @@ impl ShardHeader {
         Generation::tree_name(self.group, self.generation).escape_ascii().to_string()
     }
 
+    /// Returns the format in which the header is stored.
+    #[must_use]
+    pub fn format(&self) -> u8 {
+        KeyRange::of(&self.span).map_or(FORMAT, |_| KEYSPACE_FORMAT)
+    }
+
     /// Encodes the header as a framed record.
     pub(crate) fn encode(&self) -> Result<Vec<u8>> {
         let record = StoredHeader {
@@ -158,12 +185,19 @@ impl ShardHeader {
             state: ReplicatedFields::of(self),
             log_valid_from: self.log_valid_from.0,
         };
-        codec::encode(FORMAT, &record)
+        match KeyRange::of(&self.span) {
+            None => codec::encode(FORMAT, &record),
+            Some(keys) => codec::encode(KEYSPACE_FORMAT, &(record, keys)),
+        }
     }
 
     /// Reads the header row of `group`.
     pub(crate) fn decode(group: GroupId, bytes: &[u8]) -> Result<ShardHeader> {
-        let record: StoredHeader = codec::decode(bytes, FORMAT, &format!("the header of {group}"))?;
+        let what = format!("the header of {group}");
+        let (record, keys): (StoredHeader, KeyRange) = match bytes.first() {
+            Some(&FORMAT) => (codec::decode(bytes, FORMAT, &what)?, KeyRange::default()),
+            _ => codec::decode(bytes, KEYSPACE_FORMAT, &what)?,
+        };
         if record.group != group.0 {
             return Err(StorageError::damaged(format!(
                 "found the header of shard {} in place of shard {}'s",
@@ -180,7 +214,7 @@ impl ShardHeader {
             number: record.number,
             applied_state: record.state.applied_state(),
             membership,
-            span: record.state.span(),
+            span: record.state.span(keys),
             shard_epoch: record.state.shard_epoch,
             log_valid_from: Index(record.log_valid_from),
         })
@@ -230,13 +264,24 @@ mod tests {
         let bytes = header().encode().unwrap();
         assert_golden(&bytes, &expected.concat());
         assert_eq!(ShardHeader::decode(GroupId(7), &bytes).unwrap(), header());
+
+        let span = header().span.within(300, "g".into(), "pq".into());
+        let named = ShardHeader { span, ..header() };
+        let expected = [
+            "02 c1b1009c 49000000", // format, CRC32C, length
+            &expected[1..].concat(),
+            "fb2c01 0167 027071", // keyspace, start, end
+        ];
+        let bytes = named.encode().unwrap();
+        assert_golden(&bytes, &expected.concat());
+        assert_eq!(ShardHeader::decode(GroupId(7), &bytes).unwrap(), named);
     }
 
     #[test]
     fn a_newer_format_is_called_newer() {
         let mut bytes = header().encode().unwrap();
-        codec::finish_frame(&mut bytes, FORMAT + 1).unwrap();
+        codec::finish_frame(&mut bytes, KEYSPACE_FORMAT + 1).unwrap();
         let error = ShardHeader::decode(GroupId(7), &bytes).unwrap_err();
-        assert!(matches!(error, StorageError::NewerFormat { found: 2, known: 1, .. }), "{error}");
+        assert!(matches!(error, StorageError::NewerFormat { found: 3, known: 2, .. }), "{error}");
     }
 }

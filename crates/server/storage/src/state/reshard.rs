@@ -1,6 +1,6 @@
 //! Online copying of rows from parent shards to their children, for splits and merges.
 //!
-//! Trees are ordered by key but shards are hash ranges, so a tree cannot simply be cut. All rows
+//! Each shard has its own tree, and sled cannot cut a tree, whether at a key or by hash. All rows
 //! are copied once, and then those written in the meantime are copied repeatedly, so that few
 //! remain when the parents are sealed. Until it has a header, a child's tree counts as
 //! [`OrphanTree`], so a crash or cancellation leaks nothing.

@@ -27,7 +27,7 @@ use crate::codec;
 use crate::error::{Result, StorageError};
 use crate::keys::RowKey;
 use crate::state::digest::Digest;
-use crate::state::header::{ReplicatedFields, ShardHeader};
+use crate::state::header::{KeyRange, ReplicatedFields, ShardHeader};
 use crate::state::versions::{self, RowSpan};
 use crate::state::view::{PinGuard, View};
 
@@ -37,6 +37,8 @@ pub use install::{Installed, Installer};
 pub const CHUNK_BYTES: usize = 256 << 10;
 /// The format of chunks.
 const FORMAT: u8 = 1;
+/// The format of the head chunk in a named keyspace, which appends a [`KeyRange`].
+const KEYSPACE_HEAD_FORMAT: u8 = 2;
 /// Part and sequence, before the payload.
 const PART_BYTES: usize = 1 + 4;
 /// The longest payload of a chunk.
@@ -73,13 +75,13 @@ struct Tail {
     digest: u128,
 }
 
-fn chunk(part: Part, sequence: u32, payload: &[u8]) -> Result<Bytes> {
+fn chunk(format: u8, part: Part, sequence: u32, payload: &[u8]) -> Result<Bytes> {
     let mut out = Vec::with_capacity(codec::FRAME_BYTES + PART_BYTES + payload.len());
     codec::begin_frame(&mut out);
     out.push(part as u8);
     out.extend_from_slice(&sequence.to_le_bytes());
     out.extend_from_slice(payload);
-    codec::finish_frame(&mut out, FORMAT)?;
+    codec::finish_frame(&mut out, format)?;
     Ok(out.into())
 }
 
@@ -152,6 +154,7 @@ impl SnapshotSource {
     /// A failed read, or [`StorageError::Damaged`] if the rows do not match the header: then the
     /// chunks that were sent cannot be used.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>> {
+        let mut format = FORMAT;
         let (part, payload) = match self.stage {
             Stage::Done => return Ok(None),
             Stage::Head => {
@@ -160,6 +163,10 @@ impl SnapshotSource {
                 let header = &self.view.header;
                 let head = Head { group: header.group.0, state: ReplicatedFields::of(header) };
                 codec::encode_body(&mut payload, &head)?;
+                if let Some(keys) = KeyRange::of(&header.span) {
+                    format = KEYSPACE_HEAD_FORMAT;
+                    codec::encode_body(&mut payload, &keys)?;
+                }
                 (Part::Head, Bytes::from(payload))
             }
             Stage::Rows => {
@@ -175,7 +182,7 @@ impl SnapshotSource {
         };
         let sequence = self.sequence;
         self.sequence += 1;
-        chunk(part, sequence, &payload).map(Some)
+        chunk(format, part, sequence, &payload).map(Some)
     }
 
     /// Encodes rows until a chunk is full or there are no more.
@@ -258,13 +265,19 @@ mod tests {
     use crate::keys::RowKind;
     use crate::state::{DeltaBudget, ShardInit, ShardSpan, ShardStore};
 
+    const SPAN: ShardSpan = ShardSpan::from_hashes(11, u64::MAX);
+
     fn shard(database: &Database) -> ShardStore {
+        shard_with(database, SPAN)
+    }
+
+    fn shard_with(database: &Database, span: ShardSpan) -> ShardStore {
         let replica = Replica { id: ReplicaId(4), node: NodeId(1) };
         let init = ShardInit {
             group: GroupId(7),
             replica: replica.id,
             membership: Membership::of_voters([replica]),
-            span: ShardSpan::from_hashes(11, u64::MAX),
+            span,
             shard_epoch: 12,
         };
         ShardStore::create(database, init, Arc::new(DeltaBudget::new(1 << 20))).unwrap()
@@ -318,6 +331,28 @@ mod tests {
         assert_eq!(row.unwrap(), &b"record"[..]);
     }
 
+    #[test]
+    fn golden_bytes_in_a_named_keyspace() {
+        let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+        let [sender, receiver] =
+            dirs.each_ref().map(|d| Database::open(d.path(), DatabaseOptions::default()).unwrap());
+        let span = SPAN.within(300, "g".into(), "pq".into());
+        let (meta, chunks) = chunks(&mut shard_with(&sender, span.clone()));
+        let head = [
+            "02 6d11d83e 48000000 01 00000000", // format, CRC32C, length; head, sequence
+            "07 01 05 06 01 01 09 fe f96bba985e0b1c21 c8de7071381a7abb", // as in format 1
+            "17 0100 01000000 0400000000000000 0100000000000000 01 0b fdffffffffffffffff 0c",
+            "fb2c01 0167 027071", // keyspace, start, end
+        ];
+        assert_golden(&chunks[0], &head.concat());
+        assert_eq!((chunks[1][0], chunks[2][0]), (1, 1), "only the head has a new format");
+
+        let store = shard_with(&receiver, span.clone());
+        let mut installer = store.begin_install(meta).unwrap();
+        chunks.iter().for_each(|chunk| installer.write(chunk).unwrap());
+        assert_eq!(installer.finish().unwrap().header().span, span);
+    }
+
     /// The thread that finishes an install applies the entries of other shards too.
     #[test]
     fn the_end_of_an_install_waits_for_one_barrier_and_the_last_chunk_for_that_of_the_rows() {
@@ -351,9 +386,9 @@ mod tests {
         let mut store = shard(&database);
         let (meta, chunks) = chunks(&mut store);
         let mut newer = chunks[0].to_vec();
-        codec::finish_frame(&mut newer, FORMAT + 1).unwrap();
+        codec::finish_frame(&mut newer, KEYSPACE_HEAD_FORMAT + 1).unwrap();
         let error = store.begin_install(meta).unwrap().write(&newer).unwrap_err();
         assert!(matches!(error, StorageError::BadSnapshot { .. }), "{error}");
-        assert!(error.to_string().contains("unknown format 2"), "{error}");
+        assert!(error.to_string().contains("unknown format 3"), "{error}");
     }
 }

@@ -8,12 +8,15 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use quorate_raft::{Membership, SnapshotMeta};
 
-use super::{CHUNK_BYTES, FORMAT, Head, PART_BYTES, Part, Tail, bad, take_row};
+use super::{
+    CHUNK_BYTES, FORMAT, Head, KEYSPACE_HEAD_FORMAT, PART_BYTES, Part, Tail, bad, take_row,
+};
 use crate::codec;
 use crate::error::{Result, StorageError};
 use crate::keys::RowKey;
 use crate::state::digest::Digest;
 use crate::state::generation::Generation;
+use crate::state::header::KeyRange;
 use crate::state::intent::header_key;
 use crate::state::versions;
 use crate::state::view::SharedShard;
@@ -145,7 +148,7 @@ impl Installer {
         }
         let frame = codec::open_frame(chunk)
             .map_err(|error| bad(format!("has a chunk that {}", error.as_str())))?;
-        if frame.format != FORMAT {
+        if !matches!((frame.format, &stage), (FORMAT, _) | (KEYSPACE_HEAD_FORMAT, Stage::Head)) {
             return Err(bad(format!("has unknown format {}", frame.format)));
         }
         let (part, payload) =
@@ -155,7 +158,9 @@ impl Installer {
             return Err(bad(format!("has chunk {sequence}, expected {}", self.sequence)));
         }
         match (stage, Part::from_u8(part[0])) {
-            (Stage::Head, Some(Part::Head)) => Ok(Stage::Rows(Box::new(self.head(payload)?))),
+            (Stage::Head, Some(Part::Head)) => {
+                Ok(Stage::Rows(Box::new(self.head(frame.format, payload)?)))
+            }
             (Stage::Rows(header), Some(Part::Rows)) => {
                 for slice in payload.chunks(PACED_BYTES) {
                     self.rows(slice)?;
@@ -179,9 +184,14 @@ impl Installer {
     }
 
     /// Checks that the snapshot is the announced one, and builds its header on this replica.
-    fn head(&self, payload: &[u8]) -> Result<ShardHeader> {
-        let head: Head = codec::decode_body(payload, "the head of a snapshot")
-            .map_err(|error| bad(format!("has a head that cannot be read: {error}")))?;
+    fn head(&self, format: u8, payload: &[u8]) -> Result<ShardHeader> {
+        let what = "the head of a snapshot";
+        let decoded = match format {
+            FORMAT => codec::decode_body(payload, what).map(|head| (head, KeyRange::default())),
+            _ => codec::decode_body(payload, what),
+        };
+        let (head, keys): (Head, KeyRange) =
+            decoded.map_err(|error| bad(format!("has a head that cannot be read: {error}")))?;
         let state = head.state.applied_state();
         let applied = state.applied;
         let membership = Membership::decode(&head.state.membership)
@@ -202,7 +212,7 @@ impl Installer {
             number: NUMBER,
             applied_state: state,
             membership,
-            span: head.state.span(),
+            span: head.state.span(keys),
             shard_epoch: head.state.shard_epoch,
             log_valid_from: applied.index.next(),
         })
