@@ -9,7 +9,8 @@
 //!   u32 keyspace id; string key
 //!   u8 condition: 0 none · 1 absent (revision 0 too) · 2 revision, u64 · 3 value, string
 //!   u8 return_previous: 0 or 1
-//!   u8 kind: 0 none · 1 put, string · 2 delete · 3 increment, i64 · 4 check · 5 get
+//!   u8 kind: 0 none · 1 put, string · 2 delete · 3 increment, i64 · 4 check · 5 get ·
+//!            6 append, string
 //! in version 3 then: the tag of the principal, 16 bytes
 //! ```
 //!
@@ -116,6 +117,10 @@ impl<H: Hasher> CanonicalHasher<H> {
             }
             Some(Kind::Check(_)) => self.byte(4),
             Some(Kind::Get(_)) => self.byte(5),
+            Some(Kind::Append(value)) => {
+                self.byte(6);
+                self.string(value);
+            }
         }
     }
 
@@ -207,6 +212,8 @@ mod tests {
             vec![operation("k", Kind::Delete(DeleteKey {}))],
             vec![operation("k", Kind::Check(CheckKey {}))],
             vec![operation("k", Kind::Get(GetKey {}))],
+            vec![operation("k", Kind::Append("v".into()))],
+            vec![operation("k", Kind::Append("w".into()))],
             vec![operation("k", Kind::Increment(0))],
             vec![operation("k", Kind::Increment(1))],
             vec![under(Expect::Absent(true))],

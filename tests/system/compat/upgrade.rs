@@ -108,7 +108,7 @@ async fn the_cluster_version_waits_for_the_last_old_node_and_then_keeps_it_out()
     assert_eq!(cluster.wait_exit_within(3, TIMEOUT), Exit::Code(12));
     let log = cluster.log(3);
     let last = log.lines().last().unwrap_or_default();
-    assert!(last.contains("the cluster has version 4, but this binary"), "{last}");
+    assert!(last.contains(&format!("the cluster has version {FEATURE_LEVEL}, but")), "{last}");
     cluster.start_node(3);
     cluster.wait_ready().await;
     check(&cluster.client(), "while-one-is-old", 40).await;

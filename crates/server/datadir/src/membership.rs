@@ -79,6 +79,7 @@ mod tests {
         assert_eq!(unsupported_version(&map(FEATURE_LEVEL)), None);
         let end = unsupported_version(&map(FEATURE_LEVEL + 1)).expect("it is newer");
         assert_eq!(end.code(), 12);
-        assert!(end.to_string().starts_with("the cluster has version 5, but this binary"), "{end}");
+        let expected = format!("the cluster has version {}, but this binary", FEATURE_LEVEL + 1);
+        assert!(end.to_string().starts_with(&expected), "{end}");
     }
 }

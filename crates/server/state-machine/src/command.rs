@@ -6,14 +6,16 @@
 use bytes::Bytes;
 use prost::Message;
 use quorate_proto::content::{content_digest, content_hash};
+use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::limits::PRINCIPAL_TAG_BYTES;
 use quorate_proto::raft::v1::{
     CancelWrite, ChangeMap, Command, CommandSession, SealShard, Write, command::Action,
 };
-use quorate_proto::v1::{ClusterMap, Condition, MapChange, condition::Expect};
-use quorate_proto::version::{AUTH_LEVEL, SHAPE_LEVEL, feature_level};
+use quorate_proto::v1::{ClusterMap, Condition, MapChange, condition::Expect, map_change::Change};
+use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL, feature_level};
 
 use crate::error::{ApplyError, DecodeError};
+use crate::map_rules::keyspaces::requires_keyspace_level;
 use crate::operation::dispatch;
 
 pub use quorate_proto::raft::v1::{CommandOperation, command_operation::Kind};
@@ -38,11 +40,18 @@ pub fn write(operations: Vec<CommandOperation>, session: Option<CommandSession>)
         Some(_) => Bytes::copy_from_slice(&content_digest(&operations, None)),
         None => Bytes::new(),
     };
-    let kinds = operations.iter().filter_map(|operation| operation.kind.as_ref());
-    let level = kinds.map(|kind| dispatch(kind, |op| op.feature_level())).fold(0, u32::max);
+    let level = operations.iter().map(level_of_operation).fold(0, u32::max);
     let write = Write { operations, content_digest, ..Write::default() };
     let command = new_command(Action::Write(write), session);
     Command { feature_level: command.feature_level.max(level), ..command }
+}
+
+fn level_of_operation(operation: &CommandOperation) -> u32 {
+    let of_kind = operation.kind.as_ref().map_or(0, |kind| dispatch(kind, |op| op.feature_level()));
+    match operation.keyspace {
+        DEFAULT_KEYSPACE_ID => of_kind,
+        _ => of_kind.max(KEYSPACE_LEVEL),
+    }
 }
 
 /// Creates a command that cancels the write identified by `session`.
@@ -59,12 +68,27 @@ pub fn encode_change_map(expected_epoch: u64, map: ClusterMap) -> Bytes {
     new_command(Action::ChangeMap(change), None).encode_to_vec().into()
 }
 
-/// Encodes incremental changes to the map at `expected_epoch`. Requires cluster version
-/// [`SHAPE_LEVEL`].
+/// Encodes incremental changes to the map at `expected_epoch`, at the lowest feature level that has
+/// them. Validate them first with [`crate::map_rules::check_incremental`].
 #[must_use]
 pub fn encode_map_changes(expected_epoch: u64, changes: Vec<MapChange>) -> Bytes {
+    let feature_level = changes.iter().map(level_of).fold(SHAPE_LEVEL, u32::max);
     let change = Action::ChangeMap(ChangeMap { expected_epoch, map: None, changes });
-    Command { feature_level: SHAPE_LEVEL, ..new_command(change, None) }.encode_to_vec().into()
+    Command { feature_level, ..new_command(change, None) }.encode_to_vec().into()
+}
+
+/// Returns the feature level of a map change. An older replica would drop the fields that it does
+/// not know, and diverge.
+pub(crate) fn level_of(change: &MapChange) -> u32 {
+    let is_of_keyspaces = match &change.change {
+        Some(Change::PutKeyspace(_) | Change::RemoveKeyspace(_) | Change::NextKeyspaceId(_)) => {
+            true
+        }
+        Some(Change::PutShard(shard)) => requires_keyspace_level(shard),
+        Some(Change::PutResharding(one)) => one.standby.iter().any(requires_keyspace_level),
+        _ => false,
+    };
+    if is_of_keyspaces { KEYSPACE_LEVEL } else { SHAPE_LEVEL }
 }
 
 /// Encodes a command that seals a shard; see [`crate::Seal`].

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use quorate_bugs::{Bug, Bugs};
 use quorate_proto::{
     limits::{BATCH_ANSWER_BYTES_MAX, KEY_BYTES_MAX},
-    raft::v1::{CommandOperation, Write},
+    raft::v1::{CommandOperation, Write, command_operation::Kind},
     v1::condition::Expect,
 };
 use quorate_storage::{RowKey, RowKind};
@@ -16,7 +16,7 @@ use super::{
     log_time::LogTime,
     operation::{
         EvalContext, Mutation, NotANumber, OperationResult, PreviousValue, ReadValue,
-        ResponseBudget, dispatch,
+        ResponseBudget, append, dispatch,
     },
     record::Record,
     response::{Rejection, WriteResult},
@@ -58,6 +58,11 @@ pub fn check_write(write: &Write, index: u64) -> Result<Result<(), Rejection>, A
                 operation.key.len()
             ));
         }
+        if matches!(operation.kind, Some(Kind::Append(_)))
+            && (write.operations.len() > 1 || !append::is_well_formed(operation))
+        {
+            return malformed("an append must be alone, unconditional and in a lane".to_owned());
+        }
     }
     if write.operations.len() > 1 {
         let mut keys = BTreeSet::new();
@@ -79,7 +84,7 @@ pub fn execute(
 ) -> Result<Result<WriteResult, NotANumber>, ApplyError> {
     let mut steps = Vec::with_capacity(write.operations.len());
     for operation in &write.operations {
-        let mut step = PendingOperation::read(operation, rows)?;
+        let mut step = PendingOperation::read(operation, entry.index, rows)?;
         if !step.condition_held
             && step.was_just_written(entry.log_time)
             && bugs.is(Bug::IgnoresCondition)
@@ -132,12 +137,19 @@ struct PendingOperation<'a> {
 impl<'a> PendingOperation<'a> {
     fn read(
         operation: &'a CommandOperation,
+        index: u64,
         rows: &mut impl RowTransaction,
     ) -> Result<Self, ApplyError> {
-        let row_key = RowKey::new(RowKind::User, operation.keyspace, &operation.key);
+        let created = append::created_key(operation, index);
+        let key = created.as_ref().unwrap_or(&operation.key);
+        let row_key = RowKey::new(RowKind::User, operation.keyspace, key);
         let current = rows.get(&row_key)?.map(Record::decode).transpose()?;
         let expect = operation.condition.as_ref().and_then(|condition| condition.expect.as_ref());
-        let condition_held = expect.is_none_or(|expect| holds(expect, current.as_ref()));
+        let condition_held = match created {
+            // An append never overwrites.
+            Some(_) => current.is_none(),
+            None => expect.is_none_or(|expect| holds(expect, current.as_ref())),
+        };
         Ok(Self { operation, row_key, current, condition_held, mutation: Mutation::None })
     }
 

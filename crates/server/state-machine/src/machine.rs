@@ -21,6 +21,7 @@ use super::{
     execute::{self, EntryPosition},
     log_time::LogTime,
     map_state::MapState,
+    operation::append,
     response::{CommandResponse, Rejection, WriteResult},
     row_kind::{ShardState, meta::Seal, rows_to_load},
     rows::RowTransaction,
@@ -28,7 +29,7 @@ use super::{
 };
 use crate::{session_id::SessionId, session_key::ClientTag};
 
-/// The hash range that a shard owns according to its own state, which overrides the cluster map.
+/// The keys that a shard owns according to its own state, which overrides the cluster map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ownership {
     /// The shard, which is also the group.
@@ -74,6 +75,7 @@ pub struct StateMachine {
 }
 
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "all groups but one are shards")]
 enum GroupState {
     /// A shard of keys.
     Shard { ownership: Ownership, state: ShardState },
@@ -217,7 +219,10 @@ impl StateMachine {
             return Err(ApplyError::unknown(position.index, "its action is unknown"));
         };
         if let Action::ChangeMap(change) = &action
-            && change.changes.iter().any(|part| level < SHAPE_LEVEL || part.change.is_none())
+            && change
+                .changes
+                .iter()
+                .any(|part| level < command::level_of(part) || part.change.is_none())
         {
             return Err(ApplyError::unknown(
                 position.index,
@@ -390,12 +395,20 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
 
     fn check_ownership(&self, write: &Write) -> Result<(), Rejection> {
         self.check_epoch()?;
+        let span = &self.ownership.span;
+        let wrong_shard = |what: &str| Err(self.ownership.wrong_shard(what));
         for (at, operation) in write.operations.iter().enumerate() {
-            if !self.ownership.span.contains(&operation.key) {
+            let keyspace = operation.keyspace;
+            if keyspace != span.keyspace() {
+                return wrong_shard(&format!("operation {at} is for keyspace {keyspace}"));
+            }
+            if !span.contains(&operation.key) {
                 let hash = key_hash(&operation.key);
-                return Err(self
-                    .ownership
-                    .wrong_shard(&format!("the key of operation {at} hashes to {hash:#018x}")));
+                return wrong_shard(&format!("the key of operation {at} hashes to {hash:#018x}"));
+            }
+            let created = append::created_key(operation, self.position.index);
+            if created.is_some_and(|key| !span.contains(&key)) {
+                return wrong_shard("the appended key would precede the shard's keys");
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Lookups in the cluster map: the shard that owns a hash, and the nodes that host its replicas.
+//! Lookups in the cluster map: the shard that owns a key, and the nodes that host its replicas.
 //!
 //! The map is only a routing hint. Each shard checks ownership against its own state at apply.
 
@@ -13,7 +13,7 @@ use quorate_raft::{GroupId, NodeId, Replica, ReplicaId};
 #[derive(Debug, PartialEq)]
 pub struct Map {
     proto: ClusterMap,
-    /// The position of each shard in `proto.shards`, by id.
+    /// The position of each shard in [`ClusterMap::all_shards`], by id.
     positions: BTreeMap<u64, usize>,
 }
 
@@ -22,7 +22,7 @@ impl Map {
     /// cover the hash space.
     #[must_use]
     pub fn new(proto: ClusterMap) -> Self {
-        let positions = proto.shards.iter().map(|shard| shard.id).zip(0..).collect();
+        let positions = proto.all_shards().map(|shard| shard.id).zip(0..).collect();
         Self { proto, positions }
     }
 
@@ -44,7 +44,7 @@ impl Map {
         self.proto.cluster_version
     }
 
-    /// Returns the shard that owns `key`.
+    /// Returns the shard that owns `key` in the default keyspace.
     ///
     /// # Panics
     /// If the ranges do not cover the hash space, which the rules of a map exclude.
@@ -56,13 +56,15 @@ impl Map {
         }
     }
 
-    /// Returns the shard with this id.
+    /// Returns the shard with this id, in any keyspace.
     #[must_use]
     pub fn shard(&self, id: GroupId) -> Option<&MapShard> {
-        self.positions.get(&id.0).map(|at| &self.proto.shards[*at])
+        let ClusterMap { shards, keyspace_shards, .. } = &self.proto;
+        let at = *self.positions.get(&id.0)?;
+        shards.get(at).or_else(|| keyspace_shards.get(at - shards.len()))
     }
 
-    /// Returns the shards in the order of their ranges.
+    /// Returns the shards of the default keyspace in the order of their ranges.
     #[must_use]
     pub fn shards(&self) -> &[MapShard] {
         &self.proto.shards
@@ -82,7 +84,7 @@ impl Map {
     /// state, because this version cannot know how to initialize their replicas.
     pub fn assigned_to(&self, node: NodeId) -> impl Iterator<Item = &MapShard> {
         let assigned = move |shard: &&MapShard| shard.is_settled() && shard.has_voter_on(node.0);
-        self.proto.shards.iter().filter(assigned)
+        self.proto.all_shards().filter(assigned)
     }
 
     /// Returns the node with this id.

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::{
-    limits::{ID_BYTES, REPLICAS_MAX, SHARDS_MAX},
+    limits::{ID_BYTES, READERS_MAX, REPLICAS_MAX, SHARDS_MAX},
     map::voters,
     v1::{ClusterMap, MapMove, MapNode, MapNodeState, MapReplica, MapShard},
     version::SHAPE_LEVEL,
@@ -30,11 +30,17 @@ macro_rules! rule {
     };
 }
 
+// Declared after the macro, which they use.
+mod coverage;
+pub(crate) mod keyspaces;
+
 /// Validates a map in isolation.
 ///
 /// # Errors
 /// The first violated rule.
 pub fn check(map: &ClusterMap) -> Result<(), InvalidMap> {
+    // A node would take the omitted replicas for removed, and delete them.
+    rule!(!map.partial, "it omits keyspaces");
     rule!(map.epoch > 0, "its epoch is 0");
     rule!(
         map.cluster_id.len() == ID_BYTES,
@@ -49,7 +55,9 @@ pub fn check(map: &ClusterMap) -> Result<(), InvalidMap> {
         map.replicas_wanted
     );
     check_nodes(&map.nodes)?;
-    check_ranges(map)?;
+    check_shards(map)?;
+    keyspaces::check(map)?;
+    coverage::check(map)?;
     check_replicas(map)?;
     check_moves(map)?;
     check_reshardings(map)?;
@@ -70,7 +78,7 @@ pub fn check_change(old: Option<&ClusterMap>, new: &ClusterMap) -> Result<(), In
     check_successor(old, new)
 }
 
-/// Validates an incremental change from `old` to `new` (level 3).
+/// Validates an incremental change from `old` to `new` (level 3 and above).
 ///
 /// # Errors
 /// The first violated rule.
@@ -79,13 +87,15 @@ pub fn check_incremental(old: &ClusterMap, new: &ClusterMap) -> Result<(), Inval
     rule!(version >= SHAPE_LEVEL, "cluster version {version} has no incremental map changes");
     check(new)?;
     check_successor(old, new)?;
+    keyspaces::check_successor(old, new)?;
     for node in old.nodes.iter().filter(|node| node.state() == MapNodeState::Removed) {
         rule!(new.node(node.id) == Some(node), "node {} was permanently removed", node.id);
     }
-    // Nodes delete replicas that leave the map, so only a move may remove one.
+    // Nodes delete replicas that leave the map, so only a move or a drop may remove one.
     let stay: BTreeSet<u64> =
         all_groups(new).flat_map(|(_, of)| of).map(|it| it.replica_id).collect();
-    for (group, replicas) in old.groups() {
+    let dropped = keyspaces::dropping_shards(old);
+    for (group, replicas) in old.groups().filter(|(group, _)| !dropped.contains(group)) {
         for id in replicas.iter().map(|it| it.replica_id).filter(|id| !stay.contains(id)) {
             let ends = |one: &MapMove| {
                 one.remove_replica_id == id || one.cancelled && one.add_replica_id == id
@@ -108,6 +118,7 @@ fn check_successor(old: &ClusterMap, new: &ClusterMap) -> Result<(), InvalidMap>
     for (what, old, new) in [
         ("replica", old.next_replica_id, new.next_replica_id),
         ("shard", old.next_shard_id, new.next_shard_id),
+        ("keyspace", old.next_keyspace_id.into(), new.next_keyspace_id.into()),
     ] {
         rule!(new >= old, "the next {what} id falls from {old} to {new}");
     }
@@ -122,6 +133,7 @@ fn check_base_features(map: &ClusterMap) -> Result<(), InvalidMap> {
         && map.events.is_empty()
         && map.policy.is_none();
     rule!(is_plain, "it has moves, events or a policy, which require an incremental change");
+    rule!(!keyspaces::are_used(map), "it has keyspaces, which require an incremental change");
     for MapNode { id, state, .. } in &map.nodes {
         rule!(*state == 0, "node {id} has state {state}, which requires level 3");
     }
@@ -163,27 +175,16 @@ fn check_nodes(nodes: &[MapNode]) -> Result<(), InvalidMap> {
     Ok(())
 }
 
-fn check_ranges(map: &ClusterMap) -> Result<(), InvalidMap> {
+fn check_shards(map: &ClusterMap) -> Result<(), InvalidMap> {
     rule!(!map.shards.is_empty(), "it has no shards");
-    rule!(
-        map.shards.len() as u64 <= SHARDS_MAX,
-        "it has {} shards; the limit is {SHARDS_MAX}",
-        map.shards.len()
-    );
+    let count = map.all_shards().count() as u64;
+    rule!(count <= SHARDS_MAX, "it has {count} shards; the limit is {SHARDS_MAX}");
     let mut ids = BTreeSet::new();
-    let mut next = Some(0u64);
-    for MapShard { id, first, last, epoch, .. } in &map.shards {
+    for MapShard { id, epoch, .. } in map.all_shards() {
         rule!(*id > 0 && *id < map.next_shard_id, "shard id {id} was never assigned");
         rule!(ids.insert(*id), "shard {id} is listed twice");
         rule!(*epoch > 0, "shard {id} has epoch 0");
-        rule!(
-            next == Some(*first),
-            "shard {id} begins at {first:#018x}, which is not where the previous shard ends"
-        );
-        rule!(first <= last, "shard {id} ends before it begins");
-        next = last.checked_add(1);
     }
-    rule!(next.is_none(), "the last shard does not end where the hash space ends");
     Ok(())
 }
 
@@ -196,6 +197,13 @@ fn check_replicas(map: &ClusterMap) -> Result<(), InvalidMap> {
             (1..=REPLICAS_MAX as usize).contains(&count),
             "group {group} has {count} replicas that vote; it must have 1 to {REPLICAS_MAX}"
         );
+        // A move lists the new reader beside the one that it replaces.
+        let readers = replicas.iter().filter(|it| it.reader).count();
+        let limit = if group == 0 { 0 } else { READERS_MAX as usize };
+        rule!(
+            readers <= limit || group != 0 && readers == limit + 1 && map.move_of(group).is_some(),
+            "group {group} has {readers} read replicas; the limit is {limit}"
+        );
         let mut hosts = BTreeSet::new();
         for replica in replicas {
             let MapReplica { replica_id: id, node_id: node, .. } = replica;
@@ -205,6 +213,7 @@ fn check_replicas(map: &ClusterMap) -> Result<(), InvalidMap> {
             );
             rule!(ids.insert(*id), "replica {id} is listed twice");
             rule!(nodes.contains(node), "replica {id} is on node {node}, which is not in the map");
+            rule!(!(replica.reader && replica.is_voter()), "read replica {id} is a voter");
             let alone = !replica.is_voter() || hosts.insert(*node);
             rule!(alone, "group {group} has two replicas on node {node}");
         }
@@ -275,8 +284,8 @@ fn check_lineage(map: &ClusterMap) -> Result<(), InvalidMap> {
 
 fn check_shards_follow(old: &ClusterMap, new: &ClusterMap) -> Result<(), InvalidMap> {
     let known: BTreeMap<u64, &MapShard> =
-        old.shards.iter().chain(old.standby()).map(|shard| (shard.id, shard)).collect();
-    for shard in new.shards.iter().chain(new.standby()) {
+        old.all_shards().chain(old.standby()).map(|shard| (shard.id, shard)).collect();
+    for shard in new.all_shards().chain(new.standby()) {
         let id = shard.id;
         let Some(before) = known.get(&id) else {
             rule!(id >= old.next_shard_id, "shard id {id} was used before");
@@ -288,6 +297,7 @@ fn check_shards_follow(old: &ClusterMap, new: &ClusterMap) -> Result<(), Invalid
             !moved || shard.epoch > before.epoch,
             "the range of shard {id} changes and its epoch does not"
         );
+        keyspaces::check_shard_follows(before, shard)?;
     }
     Ok(())
 }

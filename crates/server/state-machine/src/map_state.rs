@@ -5,10 +5,11 @@
 //!
 //! | key | message |
 //! |---|---|
-//! | `h` | the `ClusterMap` without its nodes, shards and moves |
+//! | `h` | the `ClusterMap` without its keyspaces, moves, nodes and shards |
+//! | `k` ‖ keyspace id, u64 big-endian | a `MapKeyspace` |
 //! | `m` ‖ shard id, u64 big-endian | a `MapMove` |
 //! | `n` ‖ node id, u64 big-endian | a `MapNode` |
-//! | `s` ‖ shard id, u64 big-endian | a `MapShard` |
+//! | `s` ‖ shard id, u64 big-endian | a `MapShard` of any keyspace |
 //!
 //! A change writes only the rows that differ. Loading sorts nodes by id and shards by range, as a
 //! valid map requires.
@@ -18,8 +19,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use prost::Message;
 use quorate_proto::{
+    keyspace::DEFAULT_KEYSPACE_ID,
     raft::v1::ChangeMap,
-    v1::{ClusterMap, MapMove, MapNode, MapShard},
+    v1::{ClusterMap, MapKeyspace, MapMove, MapNode, MapShard},
 };
 use quorate_storage::{RowKey, RowKind, StorageError};
 
@@ -32,6 +34,7 @@ use super::{
 
 const FORMAT: u8 = 1;
 const HEADER: &[u8] = b"h";
+const KEYSPACE: u8 = b'k';
 const MOVE: u8 = b'm';
 const NODE: u8 = b'n';
 const SHARD: u8 = b's';
@@ -48,11 +51,12 @@ impl MapState {
         rows: impl IntoIterator<Item = Result<(RowKey, Bytes), StorageError>>,
     ) -> Result<Self, ApplyError> {
         let (mut header, mut nodes, mut shards) = (None, Vec::new(), Vec::new());
-        let mut moves = Vec::new();
+        let (mut keyspaces, mut moves) = (Vec::new(), Vec::new());
         for row in rows {
             let (key, row) = row?;
             match key.key() {
                 HEADER => header = Some(decode::<ClusterMap>(&row)?),
+                [KEYSPACE, ..] => keyspaces.push(decode::<MapKeyspace>(&row)?),
                 [MOVE, ..] => moves.push(decode::<MapMove>(&row)?),
                 [NODE, ..] => nodes.push(decode::<MapNode>(&row)?),
                 [SHARD, ..] => shards.push(decode::<MapShard>(&row)?),
@@ -69,9 +73,12 @@ impl MapState {
             return Err(damaged("its first row is missing").into());
         };
         nodes.sort_by_key(|node| node.id);
-        shards.sort_by_key(|shard| shard.first);
+        keyspaces.sort_by_key(|keyspace| keyspace.id);
+        shards.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
         moves.sort_by_key(|it| it.shard);
-        (map.nodes, map.shards, map.moves) = (nodes, shards, moves);
+        (map.nodes, map.keyspaces, map.moves) = (nodes, keyspaces, moves);
+        (map.shards, map.keyspace_shards) =
+            shards.into_iter().partition(|shard| shard.keyspace == DEFAULT_KEYSPACE_ID);
         map_rules::check(&map).map_err(|broken| damaged(broken.to_string()))?;
         Ok(Self { map: Some(Arc::new(map)) })
     }
@@ -155,7 +162,10 @@ pub fn rows_of_map(map: &ClusterMap) -> BTreeMap<RowKey, Bytes> {
         policy,
         events,
         reshardings,
-        ..
+        keyspaces,
+        keyspace_shards,
+        next_keyspace_id,
+        partial,
     } = map;
     let header = ClusterMap {
         cluster_id: cluster_id.clone(),
@@ -174,11 +184,17 @@ pub fn rows_of_map(map: &ClusterMap) -> BTreeMap<RowKey, Bytes> {
         policy: policy.clone(),
         events: events.clone(),
         reshardings: reshardings.clone(),
-        ..Default::default()
+        keyspaces: Vec::new(),
+        keyspace_shards: Vec::new(),
+        next_keyspace_id: *next_keyspace_id,
+        partial: *partial,
     };
     let mut rows = BTreeMap::from([(RowKey::new(RowKind::Meta, 0, HEADER), encode(&header))]);
     rows.extend(nodes.iter().map(|node| (numbered(NODE, node.id), encode(node))));
-    rows.extend(shards.iter().map(|shard| (numbered(SHARD, shard.id), encode(shard))));
+    rows.extend(keyspaces.iter().map(|it| (numbered(KEYSPACE, it.id.into()), encode(it))));
+    rows.extend(
+        shards.iter().chain(keyspace_shards).map(|it| (numbered(SHARD, it.id), encode(it))),
+    );
     rows.extend(moves.iter().map(|it| (numbered(MOVE, it.shard), encode(it))));
     rows
 }

@@ -3,6 +3,7 @@
 //! To add an operation, implement [`Operation`] in a new submodule and list it in [`dispatch`].
 //! Conditions, atomicity, revisions, deduplication and log summaries then apply to it.
 
+pub(crate) mod append;
 mod check;
 mod delete;
 mod get;
@@ -25,6 +26,7 @@ pub(crate) fn dispatch<T>(kind: &Kind, f: impl FnOnce(&dyn Operation) -> T) -> T
         Kind::Increment(delta) => f(&increment::Increment(*delta)),
         Kind::Check(_) => f(&check::Check),
         Kind::Get(_) => f(&get::Get),
+        Kind::Append(value) => f(&append::Append(value)),
     }
 }
 

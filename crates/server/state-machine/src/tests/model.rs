@@ -239,7 +239,7 @@ impl Model {
     ) -> Result<(), bool> {
         let log_time = LogTime::from_millis(self.now_ms);
         let value = match operation.kind.as_ref().unwrap() {
-            Kind::Put(value) => value.to_vec(),
+            Kind::Put(value) | Kind::Append(value) => value.to_vec(),
             Kind::Increment(delta) => {
                 let number = cell.map_or(Some(0), |cell| parse_number(&cell.value)).ok_or(false)?;
                 let sum = number.checked_add(*delta).ok_or(true)?;

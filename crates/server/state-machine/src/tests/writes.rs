@@ -6,6 +6,7 @@ use quorate_proto::span::ShardSpan;
 use quorate_proto::{
     raft::v1::{ChangeMap, Command, Write, command::Action},
     v1::{Condition, condition::Expect},
+    version::FEATURE_LEVEL,
 };
 use quorate_raft::{Entry, EntryKind, Index, Membership, NodeId, Replica, ReplicaId, Term};
 
@@ -228,7 +229,7 @@ fn a_feature_of_a_newer_version_stops_the_replica() {
     for command in [
         Command { version: 2, ..plain.clone() },
         Command { version: 0, ..plain.clone() },
-        Command { feature_level: 5, ..plain.clone() },
+        Command { feature_level: FEATURE_LEVEL + 1, ..plain.clone() },
         Command { feature_level: 0, ..plain.clone() },
         Command { action: None, ..plain.clone() },
         write(vec![unknown_kind]),

@@ -30,12 +30,13 @@ pub fn from_batch_operation(operation: BatchOperation) -> CommandOperation {
 /// The inverse of [`from_batch_operation`].
 pub(super) fn to_batch_operation(operation: CommandOperation) -> BatchOperation {
     let CommandOperation { keyspace: _, key, condition, return_previous, kind } = operation;
-    let action = kind.map(|kind| match kind {
-        Kind::Put(value) => Action::Put(PutAction { value }),
-        Kind::Delete(_) => Action::Delete(DeleteAction {}),
-        Kind::Increment(delta) => Action::Increment(IncrementAction { delta }),
-        Kind::Check(_) => Action::Check(CheckAction {}),
-        Kind::Get(_) => Action::Get(GetAction {}),
+    let action = kind.and_then(|kind| match kind {
+        Kind::Put(value) => Some(Action::Put(PutAction { value })),
+        Kind::Delete(_) => Some(Action::Delete(DeleteAction {})),
+        Kind::Increment(delta) => Some(Action::Increment(IncrementAction { delta })),
+        Kind::Check(_) => Some(Action::Check(CheckAction {})),
+        Kind::Get(_) => Some(Action::Get(GetAction {})),
+        Kind::Append(_) => None,
     });
     BatchOperation { key, condition, return_previous, action }
 }
@@ -56,6 +57,7 @@ pub(super) fn check_kind(
     match &operation.kind {
         Some(Kind::Put(value)) if position.is_none() => check_value("value", value, rules),
         Some(Kind::Put(value)) => check_value(&field("put.value"), value, rules),
+        Some(Kind::Append(value)) => check_value("value", value, rules),
         Some(Kind::Check(_)) if operation.condition.is_none() => {
             let message = "a check operation requires a condition";
             Err(invalid(Reason::BadCondition, &field("condition"), message))
