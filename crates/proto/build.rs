@@ -18,6 +18,9 @@ const CLIENT_FILES: [&str; 5] = [
 /// The peer protocol and the log entry format.
 const NODE_FILES: &str = "quorate/raft/v1";
 
+/// The request types of methods that were added to a released service.
+const ADDED_METHODS: [&str; 1] = ["AppendRequest"];
+
 fn main() -> Result<(), Box<dyn Error>> {
     // A symbolic link to the top-level directory, which `cargo package` replaces with a copy.
     let root = Path::new("proto");
@@ -39,5 +42,20 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let builder = tonic_prost_build::configure().codec_path("crate::codec::Codec");
     builder.bytes(".").btree_map(".").compile_fds(every)?;
-    Ok(())
+    add_default_bodies(&out.join("quorate.v1.rs"))
+}
+
+/// Gives [`ADDED_METHODS`] a default body, so that existing implementations of their traits still
+/// compile. tonic's `generate_default_stubs` would remove the traits' released stream types.
+fn add_default_bodies(generated: &Path) -> Result<(), Box<dyn Error>> {
+    let body = r#" { let _ = request; Err(tonic::Status::unimplemented("not implemented")) }"#;
+    let mut code = fs::read_to_string(generated)?;
+    for request in ADDED_METHODS {
+        // The trait's declaration is the first item with this parameter.
+        let start = code.find(&format!("request: tonic::Request<super::{request}>"));
+        let end = start.and_then(|start| Some(start + code[start..].find(';')?));
+        let end = end.ok_or_else(|| format!("no generated method takes {request}"))?;
+        code.replace_range(end..=end, body);
+    }
+    Ok(fs::write(generated, code)?)
 }

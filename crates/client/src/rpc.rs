@@ -75,6 +75,9 @@ macro_rules! routing_key {
     (batch, $request:ident) => {
         $request.operations.first().map(|operation| &operation.key)
     };
+    (append, $request:ident) => {
+        None
+    };
     ($_method:ident, $request:ident) => {
         Some(&$request.key)
     };

@@ -32,6 +32,7 @@ macro_rules! methods {
                 CompareAndSet: compare_and_set(CompareAndSetRequest) -> CompareAndSetResponse;
                 Increment: increment(IncrementRequest) -> IncrementResponse;
                 Batch: batch(BatchRequest) -> BatchResponse;
+                Append: append(AppendRequest) -> AppendResponse;
             }
             unary_writes (Kv, KeyWrite, Write, Keys) {
                 Cancel: cancel(CancelRequest) -> CancelResponse;

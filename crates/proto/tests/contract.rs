@@ -261,7 +261,7 @@ fn fields_of_one_meaning_have_one_number_in_kv() {
                 assert_eq!(field.number(), *number, "{name}");
             }
             // Rarely sent fields may have two-byte tags.
-            let common = field.name() != "required_features";
+            let common = !["required_features", "ack"].contains(&field.name());
             assert!(
                 field.number() <= 15 || !common,
                 "{name}: fields of every call have numbers of one byte"

@@ -115,8 +115,16 @@ async fn unreadable(sent: &mut Sent, channel: &Channel) {
             let failure = failure(&status);
             assert_eq!(failure.reason(), Reason::BadRequest, "{method}: {failure:?}");
             assert!(failure.message.contains(" cannot be read: "), "{method}: {failure:?}");
-            let writes =
-                ["Put", "Delete", "CompareAndSet", "Increment", "Batch", "Pipeline", "Cancel"];
+            let writes = [
+                "Put",
+                "Delete",
+                "CompareAndSet",
+                "Increment",
+                "Batch",
+                "Append",
+                "Pipeline",
+                "Cancel",
+            ];
             let is_order = method.starts_with("Set")
                 || method.starts_with("Change")
                 || method.ends_with("Node")

@@ -38,7 +38,9 @@ use quorate_service::middleware::Middleware;
 use quorate_state_machine::{Map, SessionIdGenerator, SessionKey};
 use quorate_storage::{Database, DeltaBudget, NodeRecords};
 use quorate_store::admission::AdmissionControl;
+use quorate_store::append_turns::AppendTurns;
 use quorate_store::forward::Forwarder;
+use quorate_store::map_sync::MetaGroupSync;
 use quorate_store::node_context::{NodeContext, NodeContextCell};
 use quorate_store::pinned_leaders::PinnedLeaders;
 use quorate_store::validate::RequestRules;
@@ -472,6 +474,8 @@ impl Node {
             cluster_id: formed.cluster_id.to_bytes().to_vec().into(),
             engine: inbound.engine.clone(),
             map: map.clone(),
+            map_sync: Arc::new(MetaGroupSync::default()),
+            append_turns: AppendTurns::default(),
             forwarder: Forwarder::new(
                 Box::new(move |node, call| transport.sign_forwarded(node, call)),
                 self.tls.dialer(),

@@ -5,27 +5,32 @@ mod pipeline;
 pub mod writes;
 
 use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
+use quorate_proto::keyspace::is_default;
 use quorate_proto::limits::SESSION_TTL;
 use quorate_proto::v1::kv_server::Kv;
 use quorate_proto::v1::{
     self, Failure, GetRequest, GetResponse, MultiGetRequest, MultiGetResponse, OpenSessionRequest,
-    OpenSessionResponse, PipelineRequest, PipelineResponse, ReadLevel, ReadOptions, ScanRequest,
-    ScanResponse,
+    OpenSessionResponse, PipelineRequest, PipelineResponse, ReadOptions, ScanRequest, ScanResponse,
 };
 use quorate_raft::GroupId;
 use quorate_state_machine::{CreationBounds, LogTime};
-use quorate_store::Store;
 use quorate_store::context::{RequestContext, ResponseStream};
 use quorate_store::forward::CHUNK_HEADER;
 use quorate_store::node_context::{NodeContext, duration};
 use quorate_store::scan::ONLY_SHARD_HEADER;
+use quorate_store::{Store, keyspace};
+use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::middleware::{CallerConnection, KvOperation, Middleware};
 use writes::ConvertedWrite;
+
+/// How long OpenSession waits for the current map, before it settles for the local one.
+const MAP_SYNC_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The Kv service. Requests fail with STARTING until the node is ready.
 #[derive(Clone)]
@@ -74,7 +79,8 @@ impl Kv for KvService {
     ) -> Result<Response<OpenSessionResponse>, Status> {
         self.middleware
             .unary(request, |node_ctx, context, request| async move {
-                Ok(open_session(&node_ctx, &context, &request))
+                let keyspace = session_keyspace(&node_ctx, &context, &request.keyspace).await?;
+                Ok(open_session(&node_ctx, &context, &request, keyspace))
             })
             .await
     }
@@ -85,11 +91,12 @@ impl Kv for KvService {
         &self,
         request: Request<MultiGetRequest>,
     ) -> Result<Response<Self::MultiGetStream>, Status> {
-        let level = requested_level(request.get_ref().read.as_ref());
+        let MultiGetRequest { keyspace, read, .. } = request.get_ref();
+        let level = self.middleware.read_level(keyspace, read.as_ref());
         let chunk_bytes = header(&request, CHUNK_HEADER);
         self.middleware
             .stream(level, request, |node_ctx, context, permit, request| async move {
-                Store::new(node_ctx).read_many(&context, permit, request, chunk_bytes)
+                Store::new(node_ctx).read_many(&context, permit, request, chunk_bytes).await
             })
             .await
     }
@@ -100,7 +107,8 @@ impl Kv for KvService {
         &self,
         request: Request<ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
-        let level = requested_level(request.get_ref().read.as_ref());
+        let ScanRequest { keyspace, read, .. } = request.get_ref();
+        let level = self.middleware.read_level(keyspace, read.as_ref());
         let only_shard = header(&request, ONLY_SHARD_HEADER).map(GroupId);
         self.middleware
             .stream(level, request, |node_ctx, context, _, request| async move {
@@ -129,8 +137,8 @@ impl KvOperation for GetRequest {
     type Request = Self;
     type Response = GetResponse;
 
-    fn read_level(&self) -> Option<ReadLevel> {
-        Some(requested_level(self.read.as_ref()))
+    fn read_options(&self) -> Option<(&str, Option<&ReadOptions>)> {
+        Some((&self.keyspace, self.read.as_ref()))
     }
 
     async fn execute(
@@ -142,12 +150,22 @@ impl KvOperation for GetRequest {
     }
 }
 
-fn requested_level(options: Option<&ReadOptions>) -> ReadLevel {
-    options.map_or(ReadLevel::Linearizable, ReadOptions::level)
-}
-
 fn header<T: FromStr, R>(request: &Request<R>, name: &str) -> Option<T> {
     request.metadata().get(name)?.to_str().ok()?.parse().ok()
+}
+
+/// Resolves the keyspace of a new session. An outdated map could bind the session to a dropped
+/// keyspace of the same name, which would make it useless.
+async fn session_keyspace(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    name: &str,
+) -> Result<u32, Failure> {
+    if !is_default(name) {
+        let sync = node_ctx.map_sync.sync(node_ctx, context.started);
+        let _ = timeout(MAP_SYNC_TIMEOUT.min(context.remaining() / 2), sync).await;
+    }
+    keyspace::resolve(node_ctx, context, name, None).await
 }
 
 /// Creates a session id without contacting other nodes.
@@ -158,11 +176,12 @@ fn header<T: FromStr, R>(request: &Request<R>, name: &str) -> Option<T> {
 /// earlier than its applied log time; other shards would reject such a session as from the future.
 ///
 /// The id identifies the client by its address, for the session table's quotas, and is bound to the
-/// authenticated principal.
+/// authenticated principal and the keyspace.
 fn open_session(
     node_ctx: &NodeContext,
     context: &RequestContext,
     request: &OpenSessionRequest,
+    keyspace: u32,
 ) -> OpenSessionResponse {
     let clock = LogTime::from_millis(node_ctx.clocks.median_ms(node_ctx.clock.moment()));
     let shard = node_ctx.engine.shards().get(GroupId(request.shard)).filter(|_| request.shard != 0);
@@ -175,9 +194,8 @@ fn open_session(
     let key = &node_ctx.rules.session_key;
     let client = key.client(context.caller.as_ref().and_then(|caller| caller.address));
     let client = context.principal.map_or(client, |owner| key.bind(client, &owner));
-    let wire = key.sign(&id, &client);
     OpenSessionResponse {
-        session_id: Bytes::copy_from_slice(&wire),
+        session_id: key.sign(&id, &client, keyspace).into(),
         born: id.created_at().0,
         ttl: Some(duration(SESSION_TTL)),
     }

@@ -20,7 +20,7 @@ use quorate_bugs::Bugs;
 use quorate_proto::escape;
 use quorate_proto::limits::VALUE_BYTES_CEILING;
 use quorate_proto::method::Method;
-use quorate_proto::v1::{Failure, ReadLevel, Reason};
+use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, Reason};
 use quorate_state_machine::Map;
 use quorate_store::Store;
 use quorate_store::admission::AdmissionPermit;
@@ -155,7 +155,7 @@ impl Middleware {
         origin: RequestOrigin<'_>,
         request: R,
     ) -> Result<Response<R::Response>, Status> {
-        let mut call = self.begin(request.read_level(), origin, &request);
+        let mut call = self.begin(self.level_of(&request), origin, &request);
         let (node_ctx, _in_flight) = match self.admit(&mut call, origin, &request) {
             Ok(admitted) => admitted,
             Err(failure) => return Err(Box::pin(call.reject(request, failure)).await),
@@ -173,7 +173,7 @@ impl Middleware {
         context: RequestContext,
         request: R,
     ) -> (Result<R::Response, Failure>, Option<Arc<DrainGuard>>) {
-        let mut call = self.call(request.read_level(), context, &request);
+        let mut call = self.call(self.level_of(&request), context, &request);
         let (node_ctx, (guard, permit)) = match self.enter(&mut call, &request) {
             Ok(entered) => entered,
             Err(failure) => {
@@ -205,7 +205,7 @@ impl Middleware {
         request: &R,
         failure: Failure,
     ) -> Failure {
-        self.call(request.read_level(), context.clone(), request).report(failure)
+        self.call(self.level_of(request), context.clone(), request).report(failure)
     }
 
     /// The budget for unread responses; `None` until storage is open.
@@ -224,6 +224,28 @@ impl Middleware {
     #[must_use]
     pub fn map(&self) -> Option<Arc<Map>> {
         self.cell.get()?.map.get()
+    }
+
+    /// The node's shared state; `None` until storage is open.
+    pub(crate) fn node_ctx(&self) -> Option<Arc<NodeContext>> {
+        self.cell.get()
+    }
+
+    /// The level at which a read is admitted and counted.
+    pub(crate) fn read_level(&self, keyspace: &str, options: Option<&ReadOptions>) -> ReadLevel {
+        let Some(options) = options else { return ReadLevel::Linearizable };
+        if options.keyspace_default
+            && options.level() == ReadLevel::Unspecified
+            && let Some(map) = self.map()
+            && let Some(keyspace) = map.proto().keyspace_named(keyspace)
+        {
+            return keyspace.settings().default_read();
+        }
+        options.level()
+    }
+
+    fn level_of(&self, request: &impl KvOperation) -> Option<ReadLevel> {
+        request.read_options().map(|(keyspace, options)| self.read_level(keyspace, options))
     }
 
     /// The maximum size of a value, in bytes.

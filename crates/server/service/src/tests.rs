@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
@@ -42,10 +43,11 @@ use quorate_state_machine::{LogTime, Map, SessionId, SessionIdGenerator, Session
 use quorate_storage::{Database, DatabaseOptions, DeltaBudget, LogBackend, RecordLog};
 use quorate_store::Store;
 use quorate_store::admission::AdmissionControl;
+use quorate_store::append_turns::AppendTurns;
 use quorate_store::context::{HOPS_MAX, RequestContext};
 use quorate_store::forward::Forwarder;
 use quorate_store::metrics::ServiceMetrics;
-use quorate_store::node_context::{NodeContext, NodeContextCell, ResponseBudget};
+use quorate_store::node_context::{MapSync, NodeContext, NodeContextCell, ResponseBudget};
 use quorate_store::pinned_leaders::PinnedLeaders;
 use quorate_store::routing;
 use quorate_store::scan::merge_scripted;
@@ -93,6 +95,24 @@ impl ResponseBudget for TestBudget {
     }
 
     fn record_rejection(&self) {}
+}
+
+/// A meta group that has committed the map in this cell. It is unreachable while the cell is empty.
+struct FakeMetaGroup(MapCell);
+
+impl MapSync for FakeMetaGroup {
+    fn sync<'a>(
+        &'a self,
+        node_ctx: &'a Arc<NodeContext>,
+        _: tokio::time::Instant,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async {
+            tokio::task::yield_now().await;
+            let Some(map) = self.0.get() else { return false };
+            node_ctx.map.offer(Map::new(map.proto().clone()));
+            true
+        })
+    }
 }
 
 /// Peers that receive nothing.
@@ -188,7 +208,9 @@ impl Node {
             node: config.node_id,
             cluster_id: CLUSTER.to_vec().into(),
             engine,
+            map_sync: Arc::new(FakeMetaGroup(map.clone())),
             map,
+            append_turns: AppendTurns::default(),
             forwarder: Forwarder::new(Box::new(|_, _| true), Default::default()),
             is_draining: Box::new(|_| false),
             read_threads: Arc::new(Semaphore::new(16)),
@@ -247,6 +269,8 @@ fn changed(node: &Node, change: impl FnOnce(&mut NodeContext)) -> KvService {
         cluster_id: shared.cluster_id.clone(),
         engine: shared.engine.clone(),
         map: shared.map.clone(),
+        map_sync: shared.map_sync.clone(),
+        append_turns: AppendTurns::default(),
         forwarder: Forwarder::new(Box::new(|_, _| true), Default::default()),
         is_draining: Box::new(|_| false),
         read_threads: shared.read_threads.clone(),

@@ -57,6 +57,6 @@ pub use response::{CommandResponse, Rejection, SessionLimitExceeded, WriteResult
 pub use row_kind::{inherited_rows, meta::Seal, row_destination, session::ResponseSummary};
 pub use rows::{MemoryRows, RowTransaction};
 pub use session_id::{CreationBounds, SessionId, SessionIdGenerator, WriteKey};
-pub use session_key::{ClientTag, SessionKey, SignedSessionId};
+pub use session_key::{ClientTag, SessionKey};
 pub use sessions::SessionLimits;
 pub use summary::{ActionSummary, CommandSummary, OperationSummary};

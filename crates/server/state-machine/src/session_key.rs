@@ -1,4 +1,4 @@
-//! Signing of session ids, which binds them to a cluster and a client.
+//! Signing of session ids, which binds them to a cluster, a client and a keyspace.
 //!
 //! A signed id has this layout:
 //!
@@ -6,7 +6,8 @@
 //! |---|---|
 //! | 24 | the [`SessionId`] |
 //! | 16 | client tag: HMAC-SHA256 of `client` and the address, truncated |
-//! | 16 | HMAC-SHA256 of these 40 bytes, truncated |
+//! | 0 or 4 | the id of a named keyspace, big-endian |
+//! | 16 | HMAC-SHA256 of the preceding bytes, truncated |
 //!
 //! Only nodes have the key, so a client can neither forge sessions nor impersonate another client.
 //! The tag does not reveal the address.
@@ -24,6 +25,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::limits::{
     CLIENT_TAG_BYTES, PRINCIPAL_TAG_BYTES, SESSION_ID_BYTES, SESSION_WIRE_BYTES,
 };
@@ -31,14 +33,14 @@ use quorate_proto::secret::{ClusterSecret, SESSION_LABEL, mac_128, verify_128};
 
 use crate::session_id::SessionId;
 
-/// The length of the signed part, which precedes the MAC.
-const SIGNED_BYTES: usize = SESSION_ID_BYTES + CLIENT_TAG_BYTES;
+/// The offset of the keyspace id, if there is one.
+const KEYSPACE_OFFSET: usize = SESSION_ID_BYTES + CLIENT_TAG_BYTES;
+
+/// The length of the MAC.
+const MAC_BYTES: usize = SESSION_WIRE_BYTES - KEYSPACE_OFFSET;
 
 /// The prefix of a client tag that names an owner.
 const OWNED: &[u8; 4] = b"OWN1";
-
-/// A signed session id, as sent to clients.
-pub type SignedSessionId = [u8; SESSION_WIRE_BYTES];
 
 /// An opaque client identifier, used for session quotas.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -114,26 +116,34 @@ impl SessionKey {
         client.0.starts_with(OWNED) && self.bind(client, principal) != client
     }
 
-    /// Signs a session id for `client`.
+    /// Signs a session id for `client`, for use in one keyspace.
     #[must_use]
-    pub fn sign(&self, id: &SessionId, client: &ClientTag) -> SignedSessionId {
-        let mut wire = [0; SESSION_WIRE_BYTES];
-        wire[..SESSION_ID_BYTES].copy_from_slice(id.as_bytes());
-        wire[SESSION_ID_BYTES..SIGNED_BYTES].copy_from_slice(client.as_bytes());
-        let mac = mac_128(&self.0, &[&wire[..SIGNED_BYTES]]);
-        wire[SIGNED_BYTES..].copy_from_slice(&mac);
+    pub fn sign(&self, id: &SessionId, client: &ClientTag, keyspace: u32) -> Vec<u8> {
+        let mut wire = [&id.as_bytes()[..], client.as_bytes()].concat();
+        if keyspace != DEFAULT_KEYSPACE_ID {
+            wire.extend(keyspace.to_be_bytes());
+        }
+        wire.extend(mac_128(&self.0, &[&wire]));
         wire
     }
 
     /// Verifies a signed id and returns its parts, or `None` if this cluster did not sign it.
     #[must_use]
     pub fn verify(&self, wire: &[u8]) -> Option<(SessionId, ClientTag)> {
-        let (sealed, mac) = wire.split_at_checked(SIGNED_BYTES)?;
-        if !verify_128(&self.0, &[sealed], mac) {
+        let (signed, mac) = wire.split_last_chunk::<MAC_BYTES>()?;
+        let (id, client) = signed.get(..KEYSPACE_OFFSET)?.split_at(SESSION_ID_BYTES);
+        if signed.len() > KEYSPACE_OFFSET + size_of::<u32>() || !verify_128(&self.0, &[signed], mac)
+        {
             return None;
         }
-        let (id, client) = sealed.split_at(SESSION_ID_BYTES);
         Some((SessionId::from_slice(id)?, ClientTag::from_slice(client)?))
+    }
+
+    /// Returns the keyspace that a signed id names, without verifying the id.
+    #[must_use]
+    pub fn keyspace_of(wire: &[u8]) -> u32 {
+        let field = wire.get(KEYSPACE_OFFSET..wire.len().saturating_sub(MAC_BYTES));
+        field.and_then(|it| it.try_into().ok()).map_or(DEFAULT_KEYSPACE_ID, u32::from_be_bytes)
     }
 }
 
@@ -160,13 +170,13 @@ mod tests {
     #[test]
     fn the_bytes_of_a_sealed_id_are_fixed() {
         let id = SessionId::from_parts(LogTime(1), 2, 3, 4);
-        let wire = key().sign(&id, &tag("10.0.0.1"));
+        let wire = key().sign(&id, &tag("10.0.0.1"), 0);
         let expected = [
             "0000000000000001 00000002 00000003 0000000000000004", // the stored id
             "0189c3be74032cf532c82045820adb9b",                    // tag
             "c309194e82ec2da5a5ac3999f90868ac",                    // MAC
         ];
-        assert_eq!(hex::encode(wire), expected.concat().replace(' ', ""));
+        assert_eq!(hex::encode(&wire), expected.concat().replace(' ', ""));
         assert_eq!(key().verify(&wire), Some((id, tag("10.0.0.1"))));
         assert_eq!(format!("{:?}", key()), "SessionKey");
     }
@@ -178,19 +188,35 @@ mod tests {
     }
 
     #[test]
+    fn an_id_carries_its_keyspace() {
+        let (id, client) = (SessionId::from_parts(LogTime(1), 2, 3, 4), tag("10.0.0.1"));
+        let (default, named) = (key().sign(&id, &client, 0), key().sign(&id, &client, 258));
+        assert_eq!(named[..44], [&default[..40], &[0, 0, 1, 2]].concat());
+        assert_eq!([&default, &named].map(|wire| SessionKey::keyspace_of(wire)), [0, 258]);
+        assert_eq!(key().verify(&named), Some((id, client)));
+        assert_eq!(key().verify(&[&named[..40], &named[44..]].concat()), None);
+    }
+
+    #[test]
     fn nobody_else_makes_or_changes_an_id() {
-        let wire = key().sign(&SessionId::from_parts(LogTime(1), 2, 3, 4), &tag("10.0.0.1"));
+        let id = SessionId::from_parts(LogTime(1), 2, 3, 4);
+        for keyspace in [0, 1] {
+            assert_tamper_proof(&key().sign(&id, &tag("10.0.0.1"), keyspace));
+        }
+    }
+
+    fn assert_tamper_proof(wire: &[u8]) {
         for at in 0..wire.len() {
-            let mut forged = wire;
+            let mut forged = wire.to_vec();
             forged[at] ^= 1;
             assert_eq!(key().verify(&forged), None, "byte {at}");
         }
         for length in 0..wire.len() {
             assert_eq!(key().verify(&wire[..length]), None, "{length} bytes");
         }
-        assert_eq!(key().verify(&[&wire[..], &[0]].concat()), None);
+        assert_eq!(key().verify(&[wire, &[0]].concat()), None);
         let other = SessionKey::of(&ClusterSecret::from_bytes([8; 32]));
-        assert_eq!(other.verify(&wire), None, "of another cluster");
+        assert_eq!(other.verify(wire), None, "of another cluster");
     }
 
     #[test]

@@ -459,14 +459,15 @@ mod tests {
 
     use super::*;
     use crate::validate::RequestRules;
-    use crate::write::{ValidatedWrite, WriteCommand};
+    use crate::write::{Destination, ValidatedWrite, WriteCommand};
 
     fn put(bytes: usize) -> ValidatedWrite {
         let kind = Some(Kind::Put(vec![0; bytes].into()));
         let put = CommandOperation { key: "k".into(), kind, ..Default::default() };
         let rules =
             RequestRules { value_bytes_max: bytes, session_key: SessionKey::from_bytes([7; 32]) };
-        ValidatedWrite::new(WriteCommand::batch(vec![put]), &rules).expect("it is valid")
+        ValidatedWrite::new(WriteCommand::batch(vec![put]), Destination::default(), &rules)
+            .expect("it is valid")
     }
 
     /// Type and flags of the next HTTP/2 frame.

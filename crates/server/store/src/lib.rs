@@ -9,6 +9,7 @@
 //! | [`write`](mod@write) | The write command, its validation, and its path to the leader |
 //! | [`read`], `multi_get`, [`scan`] | Reads at each consistency level |
 //! | [`validate`] | Checks of keys, values, conditions and sessions |
+//! | [`keyspace`], [`map_sync`], [`append_turns`] | Finding the keyspace, shard and lane |
 //! | [`routing`], [`forward`] | Locating a leader, and sending requests to other nodes |
 //! | [`context`], [`stream`] | Per-request state: deadline, identity, position in a Pipeline |
 //! | [`outcome`] | What a failure says about whether a write was applied |
@@ -21,8 +22,11 @@
 
 pub mod admin;
 pub mod admission;
+pub mod append_turns;
 pub mod context;
 pub mod forward;
+pub mod keyspace;
+pub mod map_sync;
 pub mod metrics;
 mod multi_get;
 pub mod node_context;

@@ -15,22 +15,23 @@ use quorate_bugs::Bug;
 use quorate_multiraft::Shard;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1::{
-    Failure, MapShard, MultiGetRequest, MultiGetResponse, MultiGetResult, Reason, Receipt,
-    RouteHint, SessionToken,
+    ClusterMap, Failure, MapKeyspace, MapShard, MultiGetRequest, MultiGetResponse, MultiGetResult,
+    Reason, Receipt, SessionToken,
 };
 use quorate_raft::GroupId;
-use quorate_state_machine::{Map, Record};
+use quorate_state_machine::Record;
 use quorate_storage::{Lookup, RowKey, RowKind};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::admission::AdmissionPermit;
 use crate::context::{RequestContext, read_timeout};
+use crate::keyspace;
 use crate::node_context::NodeContext;
 use crate::outcome::OutcomeScope;
 use crate::read::{Consistency, ReadRoute, damaged_failure, from_disk, ready, storage_failure};
 use crate::routing::{self, LEADER_TIMEOUT};
-use crate::validate::{check_key, keyspace_id, over_limit};
+use crate::validate::{check_key, over_limit};
 
 /// The maximum size of a message, unless a single result is larger.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
@@ -47,14 +48,14 @@ const KEYS_AT_ONCE: usize = 1_024;
 const ROWS_AT_ONCE: usize = 32;
 
 /// Implements [`Store::read_many`](crate::Store::read_many).
-pub fn multi_get(
+pub async fn multi_get(
     node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     permit: Option<AdmissionPermit>,
     request: MultiGetRequest,
     chunk_bytes: Option<usize>,
 ) -> Result<impl Stream<Item = Result<MultiGetResponse, Failure>> + Send + use<>, Failure> {
-    let mut state = MultiGetState::of(node_ctx, context, request, chunk_bytes)?;
+    let mut state = MultiGetState::of(node_ctx, context, request, chunk_bytes).await?;
     let (made, first) = oneshot::channel();
     let guard = node_ctx.lifecycle.call();
     tokio::spawn(async move {
@@ -92,20 +93,26 @@ struct ShardKeys {
 }
 
 /// Groups keys by shard. Also returns the index of each key's group.
-fn group_by_shard(
-    node_ctx: &NodeContext,
-    map: &Map,
+async fn group_by_shard(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    request: &MultiGetRequest,
+    keyspace: u32,
     keys: &[Bytes],
-    hint: Option<&RouteHint>,
 ) -> Result<(Vec<ShardKeys>, Vec<u32>), Failure> {
+    let have_owners = |map: &ClusterMap, it: &MapKeyspace| {
+        keyspace::check_owners(map, it.id, keys, |at| format!("keys[{at}]"))
+    };
+    let map =
+        keyspace::map_for(node_ctx, context, &request.keyspace, keyspace, have_owners).await?;
     let (mut parts, mut part_of) = (Vec::<ShardKeys>::new(), Vec::with_capacity(keys.len()));
     let mut known = BTreeMap::new();
     for (at, key) in keys.iter().enumerate() {
-        let owner = map.shard_of(key);
+        let owner = keyspace::owner(map.proto(), keyspace, key)?;
         let part = *known.entry(owner.id).or_insert(parts.len());
         if part == parts.len() {
             // A hint that names a shard is wrong unless all keys are in it.
-            routing::check_hint(node_ctx, hint, owner)?;
+            routing::check_hint(node_ctx, request.route.as_ref(), owner)?;
             let owner = owner.clone();
             parts.push(ShardKeys {
                 owner,
@@ -160,24 +167,25 @@ struct MultiGetState {
 }
 
 impl MultiGetState {
-    fn of(
+    async fn of(
         node_ctx: &Arc<NodeContext>,
         context: &RequestContext,
         mut request: MultiGetRequest,
         chunk_bytes: Option<usize>,
     ) -> Result<Self, Failure> {
-        let keyspace = keyspace_id(&request.keyspace)?;
-        let bytes = request.encoded_len();
+        let keyspace =
+            keyspace::resolve(node_ctx, context, &request.keyspace, request.route.as_ref()).await?;
+        let bytes = request.encoded_len() - keyspace::pin_bytes(request.route.as_ref());
         if bytes > REQUEST_BYTES_MAX {
             return Err(too_large(bytes));
         }
         for (at, key) in request.keys.iter().enumerate() {
             check_key(&format!("keys[{at}]"), key)?;
         }
-        let level = Consistency::of(node_ctx, request.read.as_ref())?;
+        let level = Consistency::of(node_ctx, keyspace, request.read.as_ref())?;
         let map = node_ctx.map()?;
         let keys = std::mem::take(&mut request.keys);
-        let (parts, part_of) = group_by_shard(node_ctx, &map, &keys, request.route.as_ref())?;
+        let (parts, part_of) = group_by_shard(node_ctx, context, &request, keyspace, &keys).await?;
         let token = SessionToken {
             cluster_id: node_ctx.cluster_id.clone(),
             history: map.proto().history.clone(),
@@ -189,7 +197,11 @@ impl MultiGetState {
             context: context.clone(),
             level,
             keyspace,
-            template: MultiGetRequest { route: None, ..request },
+            template: MultiGetRequest {
+                keyspace: keyspace::forwarded_name(&request.keyspace),
+                route: keyspace::pin(None, keyspace),
+                ..request
+            },
             keys,
             part_of,
             parts,
@@ -208,8 +220,9 @@ impl MultiGetState {
         let deadline = self.context.deadline;
         let message = async {
             while !self.open().await {
+                let Self { node_ctx, context, template, keyspace, keys, .. } = &*self;
                 (self.parts, self.part_of) =
-                    group_by_shard(&self.node_ctx, &*self.node_ctx.map()?, &self.keys, None)?;
+                    group_by_shard(node_ctx, context, template, *keyspace, keys).await?;
                 self.receipts.clear();
             }
             self.message().await

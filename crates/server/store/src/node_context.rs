@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_auth::Authorizer;
 use quorate_config::Config;
@@ -25,6 +26,7 @@ use quorate_storage::{DeltaBudget, Disk, DiskLevel};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::admission::AdmissionControl;
+use crate::append_turns::AppendTurns;
 use crate::forward::Forwarder;
 use crate::metrics::{ServiceMetrics, ShedReason};
 use crate::outcome::retry_after;
@@ -43,6 +45,10 @@ pub struct NodeContext {
     pub engine: Arc<Engine>,
     /// The newest cluster map.
     pub map: MapCell,
+    /// Brings `map` up to date on demand.
+    pub map_sync: Arc<dyn MapSync>,
+    /// Chooses the lanes of appends without a session.
+    pub append_turns: AppendTurns,
     /// Forwards requests to other nodes.
     pub forwarder: Forwarder,
     /// Whether another node is draining, or has drained and not yet returned.
@@ -80,6 +86,17 @@ pub struct NodeContext {
 
 /// Returns whether a node is draining.
 pub type IsDraining = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
+
+/// The authority on the cluster map.
+pub trait MapSync: Send + Sync {
+    /// Updates the node's map with every change that was committed before `since`. Returns whether
+    /// that succeeded.
+    fn sync<'a>(
+        &'a self,
+        node_ctx: &'a Arc<NodeContext>,
+        since: tokio::time::Instant,
+    ) -> BoxFuture<'a, bool>;
+}
 
 /// The node-wide memory budget for responses that clients have not yet read.
 pub trait ResponseBudget: Send + Sync {

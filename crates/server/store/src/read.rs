@@ -11,7 +11,8 @@ use quorate_bugs::Bug;
 use quorate_multiraft::{ReadGrant, ReadIndexRequest, Shard};
 use quorate_proto::limits::TOKEN_PARTS_MAX;
 use quorate_proto::v1::{
-    Failure, GetRequest, GetResponse, ReadLevel, ReadOptions, Reason, Receipt, SessionToken,
+    ClusterMap, Failure, GetRequest, GetResponse, MapKeyspace, MapShard, ReadLevel, ReadOptions,
+    Reason, Receipt, SessionToken,
 };
 use quorate_raft::{GroupId, Index};
 use quorate_state_machine::Record;
@@ -20,11 +21,12 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::context::{RequestContext, read_timeout};
+use crate::keyspace;
 use crate::metrics::ShedReason;
 use crate::node_context::{NodeContext, duration};
 use crate::outcome::retry_after;
 use crate::routing::{self, LEADER_TIMEOUT, LeaderLocation, no_leader, wait_for_change};
-use crate::validate::{check_key, keyspace_id};
+use crate::validate::check_key;
 
 /// The error detail for a replica that has left its group.
 const LEFT_GROUP: &str = "this node's replica has left the group";
@@ -48,19 +50,31 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    /// Reads and checks the options of a request.
+    /// Reads and checks the options of a request in the keyspace with this id.
     ///
     /// # Errors
     /// BAD_LEVEL, BAD_TOKEN or TOKEN_FOREIGN.
-    pub fn of(node_ctx: &NodeContext, options: Option<&ReadOptions>) -> Result<Self, Failure> {
+    pub fn of(
+        node_ctx: &NodeContext,
+        keyspace: u32,
+        options: Option<&ReadOptions>,
+    ) -> Result<Self, Failure> {
         let Some(options) = options else { return Ok(Self::Linearizable) };
         let bad = |field: &str, message: String| {
             let field = field.to_owned();
             Err(Failure { field, ..Failure::of(Reason::BadLevel, message) })
         };
-        let Ok(level) = ReadLevel::try_from(options.level) else {
+        let Ok(mut level) = ReadLevel::try_from(options.level) else {
             return bad("read.level", format!("read level {} is unknown", options.level));
         };
+        let mut max_staleness = options.max_staleness;
+        if level == ReadLevel::Unspecified
+            && options.keyspace_default
+            && let Some(keyspace) = node_ctx.map()?.proto().keyspace(keyspace)
+        {
+            level = keyspace.settings().default_read();
+            max_staleness = keyspace.settings().default_max_staleness;
+        }
         if let Some(token) = options.token.as_ref().filter(|_| level != ReadLevel::Session) {
             check_unused_token(token)?;
         }
@@ -68,7 +82,7 @@ impl Consistency {
             ReadLevel::Unspecified | ReadLevel::Linearizable => Ok(Self::Linearizable),
             ReadLevel::Stale => Ok(Self::Stale),
             ReadLevel::Eventual => {
-                Err(Failure::of(Reason::BadLevel, "the level `eventual` appears only in receipts"))
+                bad("read.level", "the level `eventual` appears only in receipts".to_owned())
             }
             ReadLevel::Session => {
                 let token = options.token.clone().unwrap_or_default();
@@ -76,7 +90,7 @@ impl Consistency {
                 Ok(Self::Session(token))
             }
             ReadLevel::Bounded => {
-                let bound = options.max_staleness.and_then(|bound| Duration::try_from(bound).ok());
+                let bound = max_staleness.and_then(|bound| Duration::try_from(bound).ok());
                 match bound.filter(|bound| !bound.is_zero()) {
                     Some(bound) => Ok(Self::Bounded(bound)),
                     None => bad(
@@ -158,25 +172,20 @@ pub(crate) async fn get(
     request: &GetRequest,
 ) -> Result<GetResponse, Failure> {
     check_key("key", &request.key)?;
-    let keyspace = keyspace_id(&request.keyspace)?;
-    let level = Consistency::of(node_ctx, request.read.as_ref())?;
+    let name = &request.keyspace;
+    let keyspace = keyspace::resolve(node_ctx, context, name, request.route.as_ref()).await?;
+    let level = Consistency::of(node_ctx, keyspace, request.read.as_ref())?;
+    let has_owner =
+        |map: &ClusterMap, it: &MapKeyspace| keyspace::owner(map, it.id, &request.key).map(drop);
     loop {
-        let map = node_ctx.map()?;
-        let owner = map.shard_of(&request.key);
+        let map = keyspace::map_for(node_ctx, context, name, keyspace, has_owner).await?;
+        let owner = keyspace::owner(map.proto(), keyspace, &request.key)?;
         routing::check_hint(node_ctx, request.route.as_ref(), owner)?;
         let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
         let shard =
             node_ctx.engine.shards().get(GroupId(owner.id)).filter(|shard| shard.is_serving());
         let Some(shard) = shard else {
-            reserve_response(node_ctx, context).await?;
-            return routing::forward_to_replicas(
-                node_ctx,
-                context,
-                owner,
-                request,
-                leader_deadline,
-            )
-            .await;
+            return Box::pin(forward(node_ctx, context, owner, request, leader_deadline)).await;
         };
         return match ready(node_ctx, context, &shard, &level).await? {
             ReadRoute::Reroute => continue,
@@ -189,12 +198,24 @@ pub(crate) async fn get(
             // This replica is behind and the leader is not. If the leader is unknown here, another
             // replica forwards the call.
             ReadRoute::Forward => {
-                reserve_response(node_ctx, context).await?;
-                routing::forward_to_replicas(node_ctx, context, owner, request, context.deadline)
-                    .await
+                Box::pin(forward(node_ctx, context, owner, request, context.deadline)).await
             }
         };
     }
+}
+
+async fn forward(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    owner: &MapShard,
+    request: &GetRequest,
+    leader_deadline: Instant,
+) -> Result<GetResponse, Failure> {
+    reserve_response(node_ctx, context).await?;
+    let mut request = request.clone();
+    request.keyspace = keyspace::forwarded_name(&request.keyspace);
+    request.route = keyspace::pin(request.route, owner.keyspace);
+    routing::forward_to_replicas(node_ctx, context, owner, &request, leader_deadline).await
 }
 
 /// In a Pipeline, reserves response buffer space for a value.

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_multiraft::{Leadership, Shard};
-use quorate_proto::v1::{Failure, MapShard, Reason, RouteHint};
+use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Outcome, Reason, RouteHint};
 use quorate_raft::{GroupId, NodeId};
+use quorate_state_machine::Map;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -49,7 +50,7 @@ pub fn leader_of(shard: &Shard, leadership: Leadership) -> LeaderLocation {
 /// triggers a map refresh.
 ///
 /// # Errors
-/// WRONG_SHARD if the cluster, the shard or its epoch does not match.
+/// WRONG_SHARD if the cluster, the keyspace, the shard or its epoch does not match.
 pub fn check_hint(
     node_ctx: &NodeContext,
     hint: Option<&RouteHint>,
@@ -72,6 +73,9 @@ pub fn check_hint(
         ));
     }
     node_ctx.map.observe_epoch(hint.map_epoch);
+    if hint.keyspace_id != 0 && hint.keyspace_id != owner.keyspace {
+        return wrong(format!("the keyspace has id {}, not {}", owner.keyspace, hint.keyspace_id));
+    }
     if hint.shard != 0 && hint.shard != owner.id {
         return wrong(format!("the key is in shard {}, not in {}", owner.id, hint.shard));
     }
@@ -91,7 +95,7 @@ pub fn no_leader(shard: &Shard, why: &str) -> Failure {
     retry_after(failure, 100)
 }
 
-/// Waits until the map replaces a sealed shard with its children.
+/// Waits until the map replaces a sealed shard with its children, or drops its keyspace.
 ///
 /// # Errors
 /// NO_LEADER after [`LEADER_TIMEOUT`] or at the deadline.
@@ -102,8 +106,11 @@ pub async fn wait_for_children(
 ) -> Result<(), Failure> {
     let (mut maps, leader_deadline) =
         (node_ctx.map.watch(), context.deadline.min(context.started + LEADER_TIMEOUT));
-    let has_ended =
-        maps.wait_for(|map| map.as_ref().is_some_and(|map| map.shard(GroupId(shard)).is_none()));
+    let is_gone = |map: &Map| {
+        let keyspace = map.shard(GroupId(shard)).and_then(|it| map.proto().keyspace(it.keyspace));
+        keyspace.is_none_or(MapKeyspace::is_dropping)
+    };
+    let has_ended = maps.wait_for(|map| map.as_deref().is_some_and(is_gone));
     if timeout_at(leader_deadline, has_ended).await.is_ok() {
         return Ok(());
     }
@@ -174,7 +181,7 @@ async fn try_replicas<R: Forward>(
 ) -> Result<R::Response, Failure> {
     let mut last = None;
     let may_repeat = request.is_idempotent();
-    let mut lost = None;
+    let (mut lost, mut applied) = (None, None);
     let nodes = other_replicas(node_ctx, owner);
     for (at, node) in nodes.iter().enumerate() {
         let left = leader_deadline.min(context.deadline).saturating_duration_since(Instant::now());
@@ -186,11 +193,15 @@ async fn try_replicas<R: Forward>(
         };
         match forward_to(node_ctx, &attempt, *node, request).await {
             Forwarded::Ok(response) => return Ok(response),
+            // The write lacks copies, and this attempt had only a share of the time to wait.
+            Forwarded::Failed(failure) if failure.outcome() == Outcome::Applied && may_repeat => {
+                applied = Some(failure);
+            }
             // An earlier attempt may still be applied, whatever happened to this one.
             Forwarded::Failed(failure)
                 if R::ON_LOSS == LostResponse::Write && !failure.is_cached() =>
             {
-                return Err(lost.unwrap_or(failure));
+                return Err(applied.or(lost).unwrap_or(failure));
             }
             Forwarded::Failed(failure) => return Err(failure),
             Forwarded::Lost(failure) if !may_repeat => return Err(failure),
@@ -201,7 +212,7 @@ async fn try_replicas<R: Forward>(
             break;
         }
     }
-    if let Some(failure) = lost.or(last.take_if(|last| is_not_serving(last))) {
+    if let Some(failure) = applied.or(lost).or(last.take_if(|last| is_not_serving(last))) {
         return Err(failure);
     }
     let why = last.map_or("no other node holds a replica".to_owned(), |last| last.message);
@@ -224,5 +235,9 @@ pub async fn forward_to<R: Forward>(
         return Forwarded::NotSent(Failure::of(Reason::NoLeader, message));
     };
     node_ctx.metrics.calls.forwarded.inc();
-    node_ctx.forwarder.forward(context, node, &address.peer_address, request).await
+    let forwarded = node_ctx.forwarder.forward(context, node, &address.peer_address, request).await;
+    if let Forwarded::Failed(failure) = &forwarded {
+        node_ctx.map.observe_epoch(failure.map_epoch);
+    }
+    forwarded
 }

@@ -27,7 +27,7 @@ use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 use crate::read::{Consistency, ReadRoute, ready, storage_failure};
-use crate::routing;
+use crate::{keyspace, routing};
 use merge::ScanMerge;
 use source::{RemoteScan, RowSource};
 
@@ -49,12 +49,14 @@ pub(crate) async fn scan(
 ) -> Result<impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<>, Failure> {
     // Required first, because the page token is checked against the map's history.
     let map = node_ctx.map()?;
-    let plan = ScanPlan::of(node_ctx, &request)?;
-    let level = Consistency::of(node_ctx, request.read.as_ref())?;
+    let keyspace =
+        keyspace::resolve(node_ctx, context, &request.keyspace, request.route.as_ref()).await?;
+    let plan = ScanPlan::of(node_ctx, keyspace, &request)?;
+    let level = Consistency::of(node_ctx, keyspace, request.read.as_ref())?;
     if let Some(route) = &request.route {
         let route = quorate_proto::v1::RouteHint { shard: 0, ..route.clone() };
         // A scan covers all shards, so only the cluster id is checked.
-        if let Some(first) = map.shards().first() {
+        if let Some(first) = map.proto().shards_in(keyspace).first() {
             routing::check_hint(node_ctx, Some(&route), first)?;
         }
     }
@@ -124,7 +126,7 @@ pub fn merge_scripted(
     request: &ScanRequest,
     shards: Vec<crate::context::ResponseStream<ScanResponse>>,
 ) -> impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<> {
-    let plan = ScanPlan::of(node_ctx, request).expect("the request is valid");
+    let plan = ScanPlan::of(node_ctx, 0, request).expect("the request is valid");
     let sources =
         shards.into_iter().map(|it| RowSource::Remote(RemoteScan::new(it, None))).collect();
     spawn_merge(node_ctx, context, plan, sources, false)
@@ -197,7 +199,11 @@ struct ScanOpener<'a> {
 impl ScanOpener<'_> {
     async fn open_all(&self, only: Option<GroupId>) -> Result<Vec<OpenedShard>, Failure> {
         let (node_ctx, map) = (self.node_ctx, self.node_ctx.map()?);
-        let owners = map.shards().iter().filter(|shard| only.is_none_or(|only| only.0 == shard.id));
+        let owners = map
+            .proto()
+            .shards_in(self.plan.range.keyspace)
+            .iter()
+            .filter(|shard| only.is_none_or(|only| only.0 == shard.id));
         let has_no_leader = |shard: &MapShard| {
             let here = node_ctx.engine.shards().get(GroupId(shard.id));
             here.is_some_and(|here| here.leadership().leader.is_none())

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use futures::Stream;
+use futures::{FutureExt, Stream};
 use quorate_proto::v1::{
     Failure, GetRequest, GetResponse, MultiGetRequest, MultiGetResponse, ScanRequest, ScanResponse,
 };
@@ -11,7 +11,7 @@ use quorate_raft::GroupId;
 use crate::admission::AdmissionPermit;
 use crate::context::RequestContext;
 use crate::node_context::NodeContext;
-use crate::write::{self, ValidatedWrite, WriteCommand, WriteOutput};
+use crate::write::{self, Destination, ValidatedWrite, WriteCommand, WriteOutput};
 use crate::{multi_get, read, scan};
 
 /// A handle to all keys of the cluster, whichever nodes hold them. Cheap to clone.
@@ -41,12 +41,27 @@ impl Store {
         context: &RequestContext,
         command: WriteCommand,
     ) -> impl Future<Output = Result<WriteOutput, Failure>> + Send {
+        if !command.has_default_destination() {
+            return Box::pin(self.resolve_and_propose(context, command)).left_future();
+        }
         // Validated outside the future, which then holds only one copy of the command.
-        let mut validated = ValidatedWrite::new(command, &self.node_ctx.rules);
-        async move {
+        let mut validated =
+            ValidatedWrite::new(command, Destination::default(), &self.node_ctx.rules);
+        let write = async move {
             let validated = validated.as_mut().map_err(std::mem::take)?;
             write::write(&self.node_ctx, context, validated).await
-        }
+        };
+        write.right_future()
+    }
+
+    async fn resolve_and_propose(
+        &self,
+        context: &RequestContext,
+        mut command: WriteCommand,
+    ) -> Result<WriteOutput, Failure> {
+        let destination = command.resolve(&self.node_ctx, context).await?;
+        let mut validated = ValidatedWrite::new(command, destination, &self.node_ctx.rules)?;
+        write::write(&self.node_ctx, context, &mut validated).await
     }
 
     /// Reads one key at the requested level.
@@ -68,14 +83,14 @@ impl Store {
     ///
     /// # Errors
     /// The request is invalid. A key that cannot be read has a failure in its own result.
-    pub fn read_many(
+    pub async fn read_many(
         &self,
         context: &RequestContext,
         permit: Option<AdmissionPermit>,
         request: MultiGetRequest,
         chunk_bytes: Option<usize>,
     ) -> Result<impl Stream<Item = Result<MultiGetResponse, Failure>> + Send + use<>, Failure> {
-        multi_get::multi_get(&self.node_ctx, context, permit, request, chunk_bytes)
+        multi_get::multi_get(&self.node_ctx, context, permit, request, chunk_bytes).await
     }
 
     /// Scans one page of a range in key order. Every local shard is pinned when this returns.

@@ -1,4 +1,4 @@
-//! Validation of keys, keyspaces, values, conditions and sessions. An error names the field, the
+//! Validation of keys, values, conditions and sessions. An error names the field, the
 //! limit, and the setting that changes the limit.
 
 use std::collections::BTreeMap;
@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quorate_config::Key;
 use quorate_proto::{
     grant::ShownKey,
+    keyspace::DEFAULT_KEYSPACE_ID,
     limits::{KEY_BYTES_MAX, SESSION_UNANSWERED_MAX, SESSION_WIRE_BYTES},
     raft::v1::{CommandOperation, CommandSession},
     v1::{Condition, Failure, Reason, WriteSession, condition::Expect},
@@ -54,16 +55,15 @@ pub fn check_key(field: &str, key: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Resolves a keyspace name. Only the default keyspace, whose name is empty, exists.
-pub fn keyspace_id(name: &str) -> Result<u32, Failure> {
-    if name.is_empty() {
-        return Ok(0);
+/// Checks that every node of the cluster has the feature level that `what` requires.
+pub(crate) fn check_cluster_version(what: &str, level: u32, version: u32) -> Result<(), Failure> {
+    if level <= version {
+        return Ok(());
     }
-    let shown = ShownKey(name.as_bytes());
     let message = format!(
-        "the keyspace {shown} does not exist; this version has only the default keyspace, \"\""
+        "{what} requires cluster version {level}, but the cluster has {version}; upgrade every node"
     );
-    Err(invalid(Reason::BadKeyspace, "keyspace", message))
+    Err(Failure::of(Reason::NotOffered, message))
 }
 
 pub(crate) fn check_value(field: &str, value: &[u8], rules: &RequestRules) -> Result<(), Failure> {
@@ -110,9 +110,10 @@ pub(crate) fn check_condition(
 
 pub(crate) fn check_session(
     session: &WriteSession,
+    keyspace: u32,
     rules: &RequestRules,
 ) -> Result<CommandSession, Failure> {
-    let (id, client) = check_session_id("session.id", &session.id, rules)?;
+    let (id, client) = check_session_id("session.id", &session.id, keyspace, rules)?;
     check_sequence("session.sequence", session.sequence)?;
     let WriteSession { sequence, answered_below, last, .. } = *session;
     let field = "session.answered_below";
@@ -140,21 +141,39 @@ pub(crate) fn check_session(
 pub(crate) fn check_session_id(
     field: &str,
     id: &Bytes,
+    keyspace: u32,
     rules: &RequestRules,
 ) -> Result<(Bytes, Bytes), Failure> {
     if let Some((stored, client)) = rules.session_key.verify(id) {
+        check_session_keyspace(field, id, keyspace)?;
         let stored = Bytes::copy_from_slice(stored.as_bytes());
         return Ok((stored, Bytes::copy_from_slice(client.as_bytes())));
     }
+    let expected = match keyspace {
+        DEFAULT_KEYSPACE_ID => SESSION_WIRE_BYTES,
+        named => SESSION_WIRE_BYTES + size_of_val(&named),
+    };
     let message = match id.len() {
-        SESSION_WIRE_BYTES => {
+        length if length == expected => {
             format!("{field} was not issued by this cluster's OpenSession")
         }
         length => format!(
-            "{field} is {length} bytes long; a session id has {SESSION_WIRE_BYTES}, as issued by \
-             OpenSession"
+            "{field} is {length} bytes long; a session id has {expected}, as issued by OpenSession"
         ),
     };
+    Err(invalid(Reason::BadToken, field, message))
+}
+
+/// Confines a session to its keyspace. Elsewhere its responses are not cached, so a retry would be
+/// applied again, and a Cancel would report an applied write as barred.
+pub(crate) fn check_session_keyspace(field: &str, id: &[u8], keyspace: u32) -> Result<(), Failure> {
+    if SessionKey::keyspace_of(id) == keyspace {
+        return Ok(());
+    }
+    let message = format!(
+        "{field} belongs to another keyspace, or to a dropped one of the same name; use the \
+         session's keyspace, or open a session in this one"
+    );
     Err(invalid(Reason::BadToken, field, message))
 }
 

@@ -2,16 +2,18 @@
 //! proposed on this node or forwarded.
 
 mod command;
+mod destination;
 mod forward;
 mod operation;
 mod output;
+mod quota;
 mod validated;
 
 use std::sync::Arc;
 
 use quorate_bugs::Bug;
 use quorate_multiraft::{CancelFlag, Proposal, ProposalOutcome, ProposalRejection, Shard};
-use quorate_proto::v1::{Failure, MapShard, Outcome, Reason, Receipt};
+use quorate_proto::v1::{ClusterMap, Failure, MapKeyspace, MapShard, Outcome, Reason, Receipt};
 use quorate_raft::{GroupId, LogId};
 use quorate_state_machine::{CommandResponse, Rejection, WriteKey};
 use tokio::sync::oneshot;
@@ -20,6 +22,7 @@ use tonic::Code;
 
 use crate::context::RequestContext;
 use crate::forward::Forwarded;
+use crate::keyspace;
 use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
@@ -28,6 +31,7 @@ use crate::routing::{
 };
 
 pub use command::{WriteAction, WriteCommand, WriteOptions};
+pub use destination::Destination;
 pub use operation::from_batch_operation;
 pub use output::{WriteOutput, rejected};
 pub use validated::ValidatedWrite;
@@ -55,10 +59,14 @@ pub(crate) async fn write(
         command.set_principal(principal);
     }
     loop {
-        let map = node_ctx.map()?;
+        let (name, id) = (&command.options.keyspace, command.destination.keyspace);
+        let have_owners = |map: &ClusterMap, _: &MapKeyspace| command.check_owners(map);
+        let map = keyspace::map_for(node_ctx, context, name, id, have_owners).await?;
         command.check_version(map.cluster_version())?;
-        let owner = map.shard_of(command.key());
-        let cross_shard = command.shard_in(map.shards()).err();
+        let keyspace = keyspace::find(map.proto(), name, Some(id))?;
+        let owner = keyspace::owner(map.proto(), id, command.key())?;
+        let cross_shard = command.check_one_shard(map.proto(), owner).err();
+        command.shard = owner.id;
         // A retry may span shards that were one when it was first applied. Every child has the
         // cached response, so the retry is let through.
         let is_child = || map.proto().lineage.iter().any(|line| line.child == owner.id);
@@ -72,8 +80,9 @@ pub(crate) async fn write(
         let is_sealed = || shard.as_ref().is_some_and(|shard| shard.seal().is_some());
         if !is_sealed() || node_ctx.config.bugs.is(Bug::SealedTakesWrites) {
             let target = WriteTarget {
+                keyspace,
                 owner,
-                shard: shard.as_deref(),
+                shard: shard.as_ref(),
                 cluster_version: map.cluster_version(),
             };
             let written = write_to(node_ctx, context, target, command).await;
@@ -111,16 +120,17 @@ fn is_misplaced(written: &Result<WriteAttempt, Failure>) -> bool {
 
 /// The destination of a write according to one version of the map.
 struct WriteTarget<'a> {
+    keyspace: &'a MapKeyspace,
     owner: &'a MapShard,
     /// The shard's local replica.
-    shard: Option<&'a Shard>,
+    shard: Option<&'a Arc<Shard>>,
     cluster_version: u32,
 }
 
 async fn write_to(
     node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
-    WriteTarget { owner, shard, cluster_version }: WriteTarget<'_>,
+    WriteTarget { keyspace, owner, shard, cluster_version }: WriteTarget<'_>,
     command: &mut ValidatedWrite,
 ) -> Result<WriteAttempt, Failure> {
     let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
@@ -141,6 +151,10 @@ async fn write_to(
         let location = routing::leader_of(shard, now);
         let cause = match location {
             LeaderLocation::Local => {
+                if keyspace.over_quota {
+                    Box::pin(quota::check_exempt(node_ctx, context, keyspace, shard, command))
+                        .await?;
+                }
                 node_ctx.check_quorum(owner)?;
                 node_ctx
                     .check_capacity(command.options.frees_space(), command.options.held_bytes())?;

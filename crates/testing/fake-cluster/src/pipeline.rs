@@ -63,7 +63,7 @@ async fn execute(node: &impl Kv, operation: PipelineOperation) -> Result<Answere
     }
     execute!(
         Get get, Put put, Delete delete, CompareAndSet compare_and_set, Increment increment,
-        Batch batch
+        Batch batch, Append append
     )
 }
 

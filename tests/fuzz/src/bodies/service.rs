@@ -8,7 +8,7 @@ use quorate_raft::{Entry, EntryKind, Index, Term};
 use quorate_state_machine::*;
 use quorate_store::scan::{PageToken, TokenOrigin};
 use quorate_store::validate::RequestRules;
-use quorate_store::write::ValidatedWrite;
+use quorate_store::write::{Destination, ValidatedWrite};
 
 use super::service::kv::writes::WriteRequest;
 
@@ -41,7 +41,7 @@ pub fn request(mut data: &[u8]) {
 fn checked<R: WriteRequest>(data: &mut &[u8]) -> Option<ValidatedWrite> {
     let rules = RequestRules { value_bytes_max: 100, session_key: SessionKey::from_bytes([7; 32]) };
     let request = R::decode_length_delimited(data).ok()?.into_command();
-    let draft = ValidatedWrite::new(request.clone(), &rules).ok()?;
+    let draft = ValidatedWrite::new(request.clone(), Destination::default(), &rules).ok()?;
     let mut named = Vec::new();
     request.for_each_permission(&mut |need| {
         if let RequiredPermission::Key(_, key) = need {

@@ -306,15 +306,19 @@ impl PipelineDriver {
         &mut self,
         mut job: PipelinedOperation,
         context: RequestContext,
-        request: R,
+        mut request: R,
         wrap: fn(R::Response) -> Answer,
         rejection: Option<Failure>,
     ) -> BoxFuture<'static, Completed> {
         if let Some(failure) = rejection {
             return Box::pin(std::future::ready(job.reject(&context, &request, failure)));
         }
-        if let Some(key) = request.command().and_then(|command| command.routing_key()) {
-            job.shard_lock = self.middleware.map().map(|map| self.sequencer.lock_for(&map, key));
+        if let Some(command) = request.command()
+            && let Some(node_ctx) = self.middleware.node_ctx()
+            && let Some(map) = node_ctx.map.get()
+        {
+            let owner = command.locate(&node_ctx, map.proto());
+            job.shard_lock = Some(self.sequencer.lock_for(&map, owner));
         }
         Box::pin(job.execute(context, request, wrap))
     }
@@ -414,7 +418,7 @@ impl PipelinedOperation {
     async fn execute<R: KvOperation>(
         mut self,
         context: RequestContext,
-        request: R,
+        mut request: R,
         wrap: fn(R::Response) -> Answer,
     ) -> Completed {
         if let Some(shard_lock) = self.shard_lock.take() {

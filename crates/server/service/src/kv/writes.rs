@@ -35,13 +35,17 @@ pub trait WriteRequest: MethodRequest {
 
 /// Moves the fields that all write requests have into [`WriteOptions`].
 macro_rules! options {
-    ($request:ident, $session:expr) => {
+    ($request:ident) => {
+        options!($request, $request.session, $request.ack)
+    };
+    ($request:ident, $session:expr, $ack:expr) => {
         WriteOptions {
             method: Self::METHOD,
             request_bytes: $request.encoded_len(),
             keyspace: $request.keyspace,
             session: $session,
             route: $request.route,
+            ack: $ack,
             required_features: $request.required_features,
         }
     };
@@ -50,7 +54,7 @@ macro_rules! options {
 /// Builds the command of a request with one key.
 macro_rules! single_key_command {
     ($request:ident, $condition:expr, $kind:expr) => {{
-        let options = options!($request, $request.session);
+        let options = options!($request);
         let operation = CommandOperation {
             keyspace: 0,
             key: $request.key,
@@ -130,7 +134,7 @@ impl WriteRequest for v1::IncrementRequest {
 
 impl WriteRequest for v1::BatchRequest {
     fn into_command(self) -> WriteCommand {
-        let options = options!(self, self.session);
+        let options = options!(self);
         let operations = self.operations.into_iter().map(from_batch_operation).collect();
         WriteCommand::new(WriteAction::Operations(operations), options)
     }
@@ -149,10 +153,25 @@ impl WriteRequest for v1::BatchRequest {
     }
 }
 
+impl WriteRequest for v1::AppendRequest {
+    fn into_command(self) -> WriteCommand {
+        let options = options!(self);
+        WriteCommand::new(WriteAction::Append { value: self.value, turn: None }, options)
+    }
+
+    fn response(output: WriteOutput) -> Option<Self::Response> {
+        let WriteOutput::Append(response) = output else { return None };
+        Some(response)
+    }
+
+    fn omit_values(_response: &mut Self::Response) {}
+}
+
 impl WriteRequest for v1::CancelRequest {
     fn into_command(self) -> WriteCommand {
         let (id, sequence) = (self.session_id.clone(), self.sequence);
-        let options = options!(self, Some(WriteSession { id, sequence, ..Default::default() }));
+        let session = WriteSession { id, sequence, ..Default::default() };
+        let options = options!(self, Some(session), v1::AckLevel::Unspecified.into());
         WriteCommand::new(WriteAction::Cancel(self.key), options)
     }
 
@@ -210,8 +229,8 @@ impl<R: WriteRequest> KvOperation for ConvertedWrite<R> {
     type Request = R;
     type Response = R::Response;
 
-    fn command(&self) -> Option<&WriteCommand> {
-        Some(&self.0)
+    fn command(&mut self) -> Option<&mut WriteCommand> {
+        Some(&mut self.0)
     }
 
     fn execute(

@@ -3,7 +3,7 @@
 use quorate_auth::RequiredPermissions;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::method::{Method, MethodRequest};
-use quorate_proto::v1::{Failure, Feature, ReadLevel, Reason};
+use quorate_proto::v1::{Failure, Feature, ReadOptions, Reason};
 use quorate_store::Store;
 use quorate_store::context::RequestContext;
 use quorate_store::outcome::OutcomeScope;
@@ -65,13 +65,13 @@ pub trait KvOperation: RequestInfo + From<Self::Request> + Send + Sync + 'static
     /// The response message.
     type Response: prost::Message + 'static;
 
-    /// The read level, if this is a read.
-    fn read_level(&self) -> Option<ReadLevel> {
+    /// The keyspace and the read options, if this is a read.
+    fn read_options(&self) -> Option<(&str, Option<&ReadOptions>)> {
         None
     }
 
     /// The command, if this is a write.
-    fn command(&self) -> Option<&WriteCommand> {
+    fn command(&mut self) -> Option<&mut WriteCommand> {
         None
     }
 

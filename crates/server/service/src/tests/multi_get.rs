@@ -107,7 +107,7 @@ fn keys_are_answered_in_their_order_at_each_level_here_and_through_another_node(
         assert_eq!((results.len(), last.receipts.len()), (0, 0), "no keys are no error");
 
         let too_far = RequestContext { hops: HOPS_MAX, ..context("5S") };
-        let far = asked.store().read_many(&too_far, None, keys(["key0"]), None);
+        let far = asked.store().read_many(&too_far, None, keys(["key0"]), None).await;
         let (results, _, last) = whole(Box::pin(far.expect("it begins"))).await;
         let failure = results[0].failure.as_ref().expect("it goes no further");
         assert_eq!((failure.reason(), failure.shard), (Reason::NoLeader, 1), "{failure:?}");

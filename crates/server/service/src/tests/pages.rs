@@ -73,7 +73,7 @@ fn the_cap_of_the_node_holds_whatever_page_is_asked_for() {
     run(|node| async {
         let plan = |page_size, count_only| {
             let request = ScanRequest { page_size, count_only, ..ScanRequest::default() };
-            ScanPlan::of(&node.shared, &request).expect("a plan").page_rows
+            ScanPlan::of(&node.shared, 0, &request).expect("a plan").page_rows
         };
         assert_eq!([plan(0, false), plan(7, false), plan(1 << 40, false)], [100_000, 7, 100_000]);
         assert_eq!([plan(0, true), plan(7, true), plan(1 << 40, true)], [u64::MAX, 7, 100_000]);
@@ -158,10 +158,10 @@ fn a_forged_token_does_not_lead_out_of_the_range() {
         }
         for (reverse, outside) in [(false, "0"), (true, "d"), (false, "")] {
             let scan = ScanRequest { prefix: "b".into(), reverse, ..ScanRequest::default() };
-            let mut token = ScanPlan::of(&node.shared, &scan).expect("a plan").token;
+            let mut token = ScanPlan::of(&node.shared, 0, &scan).expect("a plan").token;
             token.last_key = outside.into();
             let forged = ScanRequest { page_token: token.encode(), ..scan };
-            match ScanPlan::of(&node.shared, &forged) {
+            match ScanPlan::of(&node.shared, 0, &forged) {
                 Ok(plan) => assert_eq!((&plan.range.start[..], outside), (&b"b"[..], "")),
                 Err(failure) => assert_eq!(failure.reason(), Reason::BadPageToken),
             }

@@ -44,6 +44,7 @@ pub fn one(operation: Operation) -> Asked {
         Operation::CompareAndSet(cas) => &cas.session,
         Operation::Increment(increment) => &increment.session,
         Operation::Batch(batch) => &batch.session,
+        Operation::Append(append) => &append.session,
     };
     let subject = if session.is_some() { OutcomeScope::Attempt } else { OutcomeScope::Write };
     Asked { subject, request: Sent::Operation(operation) }
@@ -110,7 +111,7 @@ pub fn session() -> WriteSession {
 
 pub fn session_born(millis: u64) -> WriteSession {
     let id = SessionId::from_parts(LogTime::from_millis(millis), 1, 1, rand::random());
-    let id = Bytes::copy_from_slice(&SESSION_KEY.sign(&id, &SESSION_KEY.client(None)));
+    let id = Bytes::copy_from_slice(&SESSION_KEY.sign(&id, &SESSION_KEY.client(None), 0));
     WriteSession { id, sequence: 1, answered_below: 1, last: false }
 }
 
@@ -198,6 +199,7 @@ impl Way {
             Sent::Operation(Operation::CompareAndSet(cas)) => call!(cas, compare_and_set).map(drop),
             Sent::Operation(Operation::Increment(by)) => call!(by, increment).map(drop),
             Sent::Operation(Operation::Batch(batch)) => call!(batch, batch).map(drop),
+            Sent::Operation(Operation::Append(append)) => call!(append, append).map(drop),
             Sent::Cancel(cancel) => call!(cancel, cancel).map(drop),
             Sent::Scan(scan) => {
                 let first = call!(scan, scan)?.into_inner().next().await;

@@ -7,7 +7,6 @@ use quorate_storage::{RowKind, ScanRange};
 
 use super::page_token::{PageToken, TokenOrigin};
 use crate::node_context::NodeContext;
-use crate::validate::keyspace_id;
 
 /// A validated scan and its position.
 #[derive(Clone, Debug)]
@@ -27,8 +26,11 @@ pub struct ScanPlan {
 
 impl ScanPlan {
     /// Validates a request, and resumes from its page token if it has one.
-    pub fn of(node_ctx: &NodeContext, request: &ScanRequest) -> Result<Self, Failure> {
-        let keyspace = keyspace_id(&request.keyspace)?;
+    pub fn of(
+        node_ctx: &NodeContext,
+        keyspace: u32,
+        request: &ScanRequest,
+    ) -> Result<Self, Failure> {
         let bad = |message: &str| Err(Failure::of(Reason::BadRequest, message));
         let bounded = !request.start.is_empty() || !request.end.is_empty();
         if !request.prefix.is_empty() && bounded {

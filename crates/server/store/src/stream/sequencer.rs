@@ -23,24 +23,26 @@ pub type ShardLockGuard = OwnedMutexGuard<ShardLock>;
 pub struct WriteSequencer {
     /// The epoch of the map that `by_shard` reflects.
     epoch: u64,
-    /// Keyed by shard id and shard epoch, which changes with the shard's range.
-    by_shard: HashMap<(u64, u64), Arc<Mutex<ShardLock>>>,
+    /// Keyed by shard id and shard epoch, which changes with the shard's range. Writes that have
+    /// no shard share the lock of `None`, which every new map replaces.
+    by_shard: HashMap<Option<(u64, u64)>, Arc<Mutex<ShardLock>>>,
     /// Locks of replaced shards that are still in use.
     predecessors: Vec<Arc<Mutex<ShardLock>>>,
 }
 
 impl WriteSequencer {
-    /// Returns the lock that a write of this key must acquire.
-    pub fn lock_for(&mut self, map: &Map, key: &[u8]) -> Arc<Mutex<ShardLock>> {
+    /// Returns the lock that a write must acquire. `owner` is its shard in `map`, if it has one; a
+    /// newer map may add the keyspace or partition that it lacks.
+    pub fn lock_for(&mut self, map: &Map, owner: Option<&MapShard>) -> Arc<Mutex<ShardLock>> {
         if map.epoch() != self.epoch {
             self.epoch = map.epoch();
-            let now: HashSet<_> = map.shards().iter().map(shard_key).collect();
+            let now: HashSet<_> = map.proto().all_shards().map(shard_key).map(Some).collect();
             let gone = self.by_shard.extract_if(|shard_key, _| !now.contains(shard_key));
             self.predecessors.extend(gone.map(|(_, lock)| lock));
             self.predecessors.retain(|lock| lock.try_lock().is_err());
         }
         let lock = || Arc::new(Mutex::new(ShardLock { predecessors: self.predecessors.clone() }));
-        self.by_shard.entry(shard_key(map.shard_of(key))).or_insert_with(lock).clone()
+        self.by_shard.entry(owner.map(shard_key)).or_insert_with(lock).clone()
     }
 }
 
@@ -71,20 +73,34 @@ mod tests {
         Map::new(ClusterMap { epoch, shards: vec![all], ..ClusterMap::default() })
     }
 
+    fn lock_in(sequencer: &mut WriteSequencer, map: &Map) -> Arc<Mutex<ShardLock>> {
+        sequencer.lock_for(map, map.shards().first())
+    }
+
+    #[tokio::test]
+    async fn a_write_without_a_shard_precedes_only_those_of_later_shards() {
+        let mut sequencer = WriteSequencer::default();
+        let unrouted = acquire(sequencer.lock_for(&map(1, 1), None)).await;
+        assert!(acquire(lock_in(&mut sequencer, &map(1, 1))).now_or_never().is_some());
+        assert!(acquire(lock_in(&mut sequencer, &map(2, 2))).now_or_never().is_none());
+        drop(unrouted);
+        assert!(acquire(lock_in(&mut sequencer, &map(2, 2))).now_or_never().is_some());
+    }
+
     #[tokio::test]
     async fn a_new_map_with_the_same_shard_makes_no_write_wait_longer() {
         let mut sequencer = WriteSequencer::default();
-        let first = sequencer.lock_for(&map(1, 1), b"k");
-        assert!(Arc::ptr_eq(&first, &sequencer.lock_for(&map(2, 1), b"k")));
+        let first = lock_in(&mut sequencer, &map(1, 1));
+        assert!(Arc::ptr_eq(&first, &lock_in(&mut sequencer, &map(2, 1))));
         let _first = acquire(first).await;
-        let later = sequencer.lock_for(&map(3, 2), b"k");
+        let later = lock_in(&mut sequencer, &map(3, 2));
         assert!(acquire(later).now_or_never().is_none(), "the shard has another range");
     }
 
     #[tokio::test]
     async fn a_write_waits_for_those_of_every_older_map() {
         let mut sequencer = WriteSequencer::default();
-        let mut lock = |epoch, shard| sequencer.lock_for(&map(epoch, shard), b"k");
+        let mut lock = |epoch, shard| lock_in(&mut sequencer, &map(epoch, shard));
         let first = acquire(lock(1, 1)).await;
         // A cancelled write must not remove the dependency.
         assert!(acquire(lock(2, 2)).now_or_never().is_none());

@@ -7,10 +7,11 @@
 use bytes::Bytes;
 use prost::Message;
 use quorate_auth::{RequiredPermission, RequiredPermissions};
+use quorate_proto::keyspace::is_default;
 use quorate_proto::limits::BATCH_ANSWER_BYTES_MAX;
 use quorate_proto::method::Method;
 use quorate_proto::raft::v1::CommandOperation;
-use quorate_proto::v1::{Failure, Right, RouteHint, WriteSession};
+use quorate_proto::v1::{AckLevel, Failure, Grant, Right, RouteHint, WriteSession};
 
 use super::operation::returns_value;
 use crate::outcome::OutcomeScope;
@@ -31,7 +32,15 @@ pub struct WriteCommand {
 pub enum WriteAction {
     /// Applies all operations or none. Validation fills in their keyspace ids.
     Operations(Vec<CommandOperation>),
-    /// Settles the write of this key that has the command's session and sequence.
+    /// Stores a value under a new key of a round-robin keyspace.
+    Append {
+        /// The value.
+        value: Bytes,
+        /// Without a session, selects the lane. Set when the write is first routed.
+        turn: Option<u32>,
+    },
+    /// Settles the write of this key that has the command's session and sequence. The key of an
+    /// append is empty, or the tail of its lane.
     Cancel(Bytes),
 }
 
@@ -47,6 +56,8 @@ pub struct WriteOptions {
     pub session: Option<WriteSession>,
     /// Where the caller believes the keys to be.
     pub route: Option<RouteHint>,
+    /// The requested [`AckLevel`], as on the wire. It is not part of the logged command.
+    pub ack: i32,
     /// The features that every node on the way must support.
     pub required_features: Vec<u32>,
     /// The encoded size of the request.
@@ -81,17 +92,18 @@ impl WriteCommand {
             keyspace: String::new(),
             session: None,
             route: None,
+            ack: AckLevel::Unspecified.into(),
             required_features: Vec::new(),
             request_bytes: operations.iter().map(Message::encoded_len).sum(),
         };
         Self::new(WriteAction::Operations(operations), options)
     }
 
-    /// The first key, which selects the shard. Only an invalid command has none.
-    #[must_use]
-    pub fn routing_key(&self) -> Option<&Bytes> {
+    /// The first key, which selects the shard. Appends and invalid commands have none.
+    pub(super) fn routing_key(&self) -> Option<&Bytes> {
         match &self.action {
             WriteAction::Operations(operations) => Some(&operations.first()?.key),
+            WriteAction::Append { .. } => None,
             WriteAction::Cancel(key) => Some(key),
         }
     }
@@ -117,9 +129,18 @@ impl WriteCommand {
 
 impl RequiredPermissions for WriteCommand {
     fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
+        let name = &self.options.keyspace;
+        let whole_keyspace = || {
+            RequiredPermission::Range(Grant { keyspace: name.clone(), ..Grant::of(Right::Write) })
+        };
         match &self.action {
             WriteAction::Operations(operations) => {
                 operations.iter().for_each(|it| it.for_each_permission(each));
+            }
+            // The caller does not choose the key of an append.
+            WriteAction::Append { .. } => each(whole_keyspace()),
+            WriteAction::Cancel(key) if key.is_empty() && !is_default(name) => {
+                each(whole_keyspace());
             }
             // It reveals only the result of a write by the same principal.
             WriteAction::Cancel(key) => each(RequiredPermission::Key(Right::Write, key)),

@@ -1,16 +1,17 @@
 //! Forwarding of a command to another node.
 //!
 //! A command is re-encoded as a request of the released client API, which nodes of every version
-//! accept. Batch can express any operations, so new methods and the node's own writes need nothing
+//! accept. Batch can express most operations, so new methods and the node's own writes need nothing
 //! here. The four single-key methods keep their own requests, because a Batch is treated
 //! differently: it has a lower size limit, cannot use the disk reserve, and has its own metrics.
+//! Append has its own too, because a Batch names its keys.
 
 use quorate_pipeline::{Answer, Operation};
 use quorate_proto::method::Method;
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::v1::{
-    BatchRequest, BatchResponse, BatchResult, CancelRequest, CompareAndSetRequest, DeleteRequest,
-    IncrementRequest, PutRequest, Receipt, WriteSession,
+    AppendRequest, BatchRequest, BatchResponse, BatchResult, CancelRequest, CompareAndSetRequest,
+    DeleteRequest, IncrementRequest, PutRequest, Receipt, RouteHint, WriteSession,
 };
 use quorate_raft::SMALL_BYTES;
 use tonic::transport::Channel;
@@ -21,22 +22,41 @@ use super::operation::to_batch_operation;
 use super::output::WriteOutput;
 use super::validated::ValidatedWrite;
 use crate::forward::{Forward, LostResponse, kv};
+use crate::keyspace;
 
 impl ValidatedWrite {
+    /// Returns options that make the next node choose the same keyspace and lane.
+    fn forwarded_options(&self) -> WriteOptions {
+        let mut options = self.options.clone();
+        options.keyspace = keyspace::forwarded_name(&options.keyspace);
+        options.route = keyspace::pin(options.route, self.destination.keyspace);
+        if self.destination.lane.is_some() && options.session.is_none() {
+            options.route = options.route.map(|hint| RouteHint { shard: self.shard, ..hint });
+        }
+        options
+    }
+
     /// Encodes the operations as a request. Returns `None` for a Cancel, which has none.
     fn to_request(&self) -> Option<Operation> {
         let operations = self.operations();
         let first = operations.first()?;
-        let WriteOptions { method, keyspace, session, route, required_features, request_bytes: _ } =
-            self.options.clone();
+        let WriteOptions {
+            method,
+            keyspace,
+            session,
+            route,
+            ack,
+            required_features,
+            request_bytes: _,
+        } = self.forwarded_options();
         macro_rules! single_key {
             ($request:ident { $condition:ident $(, $argument:ident)? }) => {
                 $request {
                     key: first.key.clone(),
                     $condition: first.condition.clone(),
                     return_previous: first.return_previous,
-                    keyspace, session, route, required_features, ack: 0, $($argument)?
-            }
+                    keyspace, session, route, required_features, ack, $($argument)?
+                }
             };
         }
         Some(match (method, first.kind.clone().filter(|_| operations.len() == 1)) {
@@ -52,23 +72,23 @@ impl ValidatedWrite {
             (Method::Increment, Some(Kind::Increment(delta))) => {
                 Operation::Increment(single_key!(IncrementRequest { condition, delta }))
             }
+            (_, Some(Kind::Append(value))) => {
+                let append =
+                    AppendRequest { value, keyspace, session, route, ack, required_features };
+                Operation::Append(append)
+            }
             _ => {
                 let operations = operations.iter().cloned().map(to_batch_operation).collect();
-                let batch = BatchRequest {
-                    operations,
-                    keyspace,
-                    session,
-                    route,
-                    required_features,
-                    ..Default::default()
-                };
+                let batch =
+                    BatchRequest { operations, keyspace, session, route, required_features, ack };
                 Operation::Batch(batch)
             }
         })
     }
 
     fn to_cancel_request(&self) -> CancelRequest {
-        let WriteOptions { keyspace, session, route, required_features, .. } = self.options.clone();
+        let WriteOptions { keyspace, session, route, required_features, .. } =
+            self.forwarded_options();
         let WriteSession { id: session_id, sequence, .. } = session.unwrap_or_default();
         let key = self.key.clone();
         CancelRequest { key, session_id, sequence, keyspace, route, required_features }
@@ -109,6 +129,7 @@ impl Forward for ValidatedWrite {
     fn receipt(output: &WriteOutput) -> Option<&Receipt> {
         match output {
             WriteOutput::Operations(response) => response.receipt.as_ref(),
+            WriteOutput::Append(response) => response.receipt.as_ref(),
             WriteOutput::Cancel(response) => response.receipt.as_ref(),
         }
     }
@@ -126,6 +147,7 @@ impl Forward for ValidatedWrite {
             (Method::CompareAndSet, Answer::CompareAndSet(it)) => from_single_key!(it),
             (Method::Delete, Answer::Delete(it)) => from_single_key!(it),
             (Method::Increment, Answer::Increment(it)) => from_single_key!(it, number),
+            (Method::Append, Answer::Append(it)) => return Some(WriteOutput::Append(it)),
             (_, Answer::Batch(it)) if it.results.len() == self.operations().len() => it,
             _ => return None,
         };

@@ -46,6 +46,11 @@ pub(super) fn returns_value(operation: &CommandOperation) -> bool {
     operation.return_previous || matches!(operation.kind, Some(Kind::Get(_)))
 }
 
+/// Whether the operation can add to the stored data.
+pub(super) fn stores_value(operation: &CommandOperation) -> bool {
+    matches!(operation.kind, Some(Kind::Put(_) | Kind::Increment(_) | Kind::Append(_)))
+}
+
 /// Validates the arguments of an operation. `position` is its index if it came in a Batch.
 pub(super) fn check_kind(
     operation: &CommandOperation,

@@ -1,9 +1,10 @@
 //! Conversion of the state machine's results to the store's output.
 
+use quorate_proto::lane::Lane;
 use quorate_proto::method::Method;
 use quorate_proto::v1::{
-    BatchResponse, BatchResult, CancelResponse, CancelResult, Failure, Outcome, Reason, Receipt,
-    SessionToken, StoredValue,
+    AppendResponse, BatchResponse, BatchResult, CancelResponse, CancelResult, Failure, Outcome,
+    Reason, Receipt, SessionToken, StoredValue,
 };
 use quorate_state_machine::{
     CommandResponse, LogTime, NotANumber, OperationResult, PreviousValue, ReadValue, Rejection,
@@ -15,11 +16,12 @@ use crate::outcome::retry_after;
 
 /// The result of a command, whether it was proposed on this node or forwarded.
 #[derive(Clone, Debug, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "the common case must not allocate")]
 pub enum WriteOutput {
     /// One result per operation. The top-level revision and log time are 0 if the command was
     /// forwarded as a single-key request, whose response lacks them.
     Operations(BatchResponse),
+    /// The key that an append created.
+    Append(AppendResponse),
     /// The fate of the write that a Cancel named.
     Cancel(Box<CancelResponse>),
 }
@@ -36,9 +38,20 @@ impl WriteOutput {
         let cancel = match (response, operations) {
             (CommandResponse::Completed(result), 1..) => {
                 check_shape(&result, write.options.method, operations)?;
-                return Ok(Self::Operations(BatchResponse { token, receipt, ..batch(result) }));
+                return Ok(match write.destination.lane {
+                    Some(lane) => {
+                        Self::Append(AppendResponse { token, receipt, ..append(lane, &result) })
+                    }
+                    None => Self::Operations(BatchResponse { token, receipt, ..batch(result) }),
+                });
             }
-            (CommandResponse::Completed(result), 0) => cancel_completed(result),
+            (CommandResponse::Completed(result), 0) => {
+                // The sequence may belong to a delete instead, which creates nothing.
+                let created = result.results.iter().any(|it| it.create_revision == result.index);
+                let lane = write.destination.lane.filter(|_| created);
+                let appended_key = lane.map(|lane| lane.key(result.index)).unwrap_or_default();
+                CancelResponse { appended_key, ..cancel_completed(result) }
+            }
             (CommandResponse::Cancelled, 0) => cancel_succeeded(),
             (CommandResponse::Rejected(Rejection::NotANumber(reason)), 0) => {
                 cancel_rejected(reason)
@@ -100,6 +113,11 @@ fn stored_value(previous: PreviousValue) -> StoredValue {
     let value_omitted = value.is_none();
     let value = value.unwrap_or_default();
     StoredValue { value, value_omitted, revision, create_revision, log_time: log_time.0 }
+}
+
+fn append(lane: Lane, result: &WriteResult) -> AppendResponse {
+    let WriteResult { index: revision, log_time: LogTime(log_time), replayed, .. } = *result;
+    AppendResponse { key: lane.key(revision), revision, log_time, replayed, ..Default::default() }
 }
 
 fn batch(result: WriteResult) -> BatchResponse {

@@ -3,23 +3,28 @@
 use bytes::Bytes;
 use quorate_proto::grant::ShownKey;
 use quorate_proto::hash::hash_tag;
+use quorate_proto::lane::Lane;
 use quorate_proto::limits::{BATCH_OPERATIONS_MAX, REQUEST_BYTES_MAX};
 use quorate_proto::method::Method;
 use quorate_proto::raft::v1::command::Action;
+use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::raft::v1::{Command, CommandOperation, CommandSession};
-use quorate_proto::span::locate;
-use quorate_proto::v1::{Failure, MapShard, Reason, WriteSession};
-use quorate_proto::version::AUTH_LEVEL;
+use quorate_proto::v1::{
+    AckLevel, ClusterMap, Failure, MapKeyspace, MapShard, Partitioner, Reason, WriteSession,
+};
+use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL};
 use quorate_state_machine::{ClientTag, SessionId, WriteKey, command};
 
 use super::command::{WriteAction, WriteCommand, WriteOptions};
+use super::destination::Destination;
 use super::operation::check_kind;
+use crate::keyspace;
 use crate::validate::{
-    RequestRules, check_condition, check_key, check_keys_once, check_sequence, check_session,
-    check_session_id, invalid, keyspace_id, over_limit,
+    RequestRules, check_cluster_version, check_condition, check_key, check_keys_once,
+    check_sequence, check_session, check_session_id, invalid, over_limit,
 };
 
-/// A command that the state machine will not reject as malformed. It is not yet bound to a shard.
+/// A command that the state machine will not reject as malformed.
 #[derive(Clone, Debug)]
 pub struct ValidatedWrite {
     /// The log entry's payload. Shard and epoch are 0 until it is encoded.
@@ -27,35 +32,57 @@ pub struct ValidatedWrite {
     /// The routing key.
     pub(super) key: Bytes,
     pub(super) options: WriteOptions,
+    pub(super) destination: Destination,
+    /// The shard of the current attempt; 0 until it is routed.
+    pub(super) shard: u64,
 }
 
 impl ValidatedWrite {
     /// Validates a command. Whether its keys share a shard depends on the map, and is checked by
-    /// [`Self::shard_in`].
+    /// [`Self::check_one_shard`].
     ///
     /// # Errors
     /// An INVALID_ARGUMENT reason or SESSIONS_FULL, naming the field and any exceeded limit.
-    pub fn new(write: WriteCommand, rules: &RequestRules) -> Result<Self, Failure> {
+    pub fn new(
+        write: WriteCommand,
+        destination: Destination,
+        rules: &RequestRules,
+    ) -> Result<Self, Failure> {
         let WriteCommand { action, options, invalid } = write;
         if let Some(failure) = invalid {
             return Err(*failure);
         }
+        check_ack(options.ack)?;
+        let Destination { keyspace, lane } = destination;
         let (key, command) = match action {
             WriteAction::Operations(mut operations) => {
                 let session = match &mut operations[..] {
                     [only] if options.method != Method::Batch => {
-                        check_single(only, &options, rules)
+                        check_single(only, keyspace, &options, rules)
                     }
-                    all => check_batch(all, &options, rules),
+                    all => check_batch(all, keyspace, &options, rules),
                 }?;
                 (operations[0].key.clone(), command::write(operations, session))
             }
+            WriteAction::Append { value, .. } => {
+                let (key, kind) = (lane.map(Lane::tail).unwrap_or_default(), Kind::Append(value));
+                let mut append = CommandOperation { key, kind: Some(kind), ..Default::default() };
+                let session = check_single(&mut append, keyspace, &options, rules)?;
+                (append.key.clone(), command::write(vec![append], session))
+            }
             WriteAction::Cancel(key) => {
+                // The lane follows from the session, whichever tail the caller named.
+                let key = lane.map_or(key, Lane::tail);
                 check_key("key", &key)?;
-                (key, command::cancel(check_cancel(&options, rules)?))
+                (key, command::cancel(check_cancel(keyspace, &options, rules)?))
             }
         };
-        Ok(Self { command, key, options })
+        Ok(Self { command, key, options, destination, shard: 0 })
+    }
+
+    /// The acknowledgement level that the caller requested.
+    pub(super) fn ack(&self) -> AckLevel {
+        AckLevel::try_from(self.options.ack).unwrap_or_default()
     }
 
     /// The routing key.
@@ -94,35 +121,50 @@ impl ValidatedWrite {
         }
     }
 
-    /// Finds the shard that owns all keys, among `shards` sorted by range. Returns `None` if they
-    /// do not cover the first key, which cannot happen with a valid map.
+    /// Checks that every key has a shard that serves it.
+    pub(super) fn check_owners(&self, map: &ClusterMap) -> Result<(), Failure> {
+        let id = self.destination.keyspace;
+        if self.options.method != Method::Batch {
+            return keyspace::owner(map, id, &self.key).map(drop);
+        }
+        let keys = self.operations().iter().map(|operation| &operation.key);
+        keyspace::check_owners(map, id, keys, |at| format!("operations[{at}].key"))
+    }
+
+    /// Checks that `owner`, the shard of the first key, also owns the others.
     ///
     /// # Errors
-    /// CROSS_SHARD if the keys are in different shards.
-    pub fn shard_in<'m>(&self, shards: &'m [MapShard]) -> Result<Option<&'m MapShard>, Failure> {
-        let owner_of = |key: &[u8]| locate(shards, key).map(|at| &shards[at]);
-        let Some(shard) = owner_of(&self.key) else { return Ok(None) };
-        for (at, operation) in self.operations().iter().enumerate().skip(1) {
-            if !shard.span().contains(&operation.key) {
-                let other = owner_of(&operation.key).map_or(0, |other| other.id);
-                return Err(cross_shard((shard.id, &self.key), (other, &operation.key), at));
+    /// CROSS_SHARD, with advice for the keyspace's partitioner.
+    pub fn check_one_shard(&self, map: &ClusterMap, owner: &MapShard) -> Result<(), Failure> {
+        for (at, CommandOperation { key, .. }) in self.operations().iter().enumerate().skip(1) {
+            let other = map.shard_in(owner.keyspace, key).map_or(0, |other| other.id);
+            if other != owner.id {
+                let partitioner = map.keyspace(owner.keyspace).map(MapKeyspace::partitioner);
+                let message = format!(
+                    "the key {} is in shard {} and the key {} in shard {other}; a Batch stays in \
+                     one shard. {}",
+                    ShownKey(&self.key),
+                    owner.id,
+                    ShownKey(key),
+                    colocation_advice(partitioner.unwrap_or_default(), &self.key, key),
+                );
+                return Err(invalid(Reason::CrossShard, &format!("operations[{at}].key"), message));
             }
         }
-        Ok(Some(shard))
+        Ok(())
     }
 
     /// Rejects a command that some node of the cluster could not apply, or decode if forwarded.
     /// Commands up to [`AUTH_LEVEL`] are exempt: [`Self::encode`] downgrades them where necessary.
     pub(super) fn check_version(&self, cluster_version: u32) -> Result<(), Failure> {
-        let level = self.command.feature_level;
-        if level <= cluster_version.max(AUTH_LEVEL) {
-            return Ok(());
+        // An older leader would ignore the level, and acknowledge at a quorum.
+        if self.ack() == AckLevel::All {
+            check_cluster_version("ack level all", KEYSPACE_LEVEL, cluster_version)?;
         }
-        let message = format!(
-            "the write requires cluster version {level}, but the cluster has {cluster_version}; \
-             upgrade every node"
-        );
-        Err(Failure::of(Reason::NotOffered, message))
+        match self.command.feature_level {
+            ..=AUTH_LEVEL => Ok(()),
+            level => check_cluster_version("the write", level, cluster_version),
+        }
     }
 
     /// Encodes the log entry's payload for a shard and epoch, at a feature level that every node of
@@ -133,8 +175,16 @@ impl ValidatedWrite {
     }
 }
 
+fn check_ack(ack: i32) -> Result<(), Failure> {
+    AckLevel::try_from(ack).map(drop).map_err(|_| {
+        let message = format!("ack level {ack} is unknown; use leader, quorum or all");
+        invalid(Reason::BadRequest, "ack", message)
+    })
+}
+
 fn check_single(
     operation: &mut CommandOperation,
+    keyspace: u32,
     options: &WriteOptions,
     rules: &RequestRules,
 ) -> Result<Option<CommandSession>, Failure> {
@@ -144,16 +194,18 @@ fn check_single(
         let field = if options.method == Method::CompareAndSet { "expect" } else { "condition" };
         check_condition(field, condition, rules)?;
     }
-    operation.keyspace = keyspace_id(&options.keyspace)?;
-    options.session.as_ref().map(|session| check_session(session, rules)).transpose()
+    operation.keyspace = keyspace;
+    options.session.as_ref().map(|session| check_session(session, keyspace, rules)).transpose()
 }
 
 fn check_batch(
     operations: &mut [CommandOperation],
+    keyspace: u32,
     options: &WriteOptions,
     rules: &RequestRules,
 ) -> Result<Option<CommandSession>, Failure> {
-    let (count, bytes) = (operations.len(), options.request_bytes);
+    let count = operations.len();
+    let bytes = options.request_bytes.saturating_sub(keyspace::pin_bytes(options.route.as_ref()));
     if count == 0 {
         let message = "a Batch needs at least one operation";
         return Err(invalid(Reason::BadRequest, "operations", message));
@@ -168,8 +220,8 @@ fn check_batch(
             format!("the Batch is {bytes} bytes long; the limit is {REQUEST_BYTES_MAX} bytes");
         return Err(over_limit(Reason::TooLarge, "operations", message, REQUEST_BYTES_MAX));
     }
-    let keyspace = keyspace_id(&options.keyspace)?;
-    let session = options.session.as_ref().map(|it| check_session(it, rules)).transpose()?;
+    let session =
+        options.session.as_ref().map(|it| check_session(it, keyspace, rules)).transpose()?;
     for (at, operation) in operations.iter_mut().enumerate() {
         check_key(&format!("operations[{at}].key"), &operation.key)?;
         if let Some(condition) = &operation.condition {
@@ -182,27 +234,37 @@ fn check_batch(
     Ok(session)
 }
 
-fn check_cancel(options: &WriteOptions, rules: &RequestRules) -> Result<CommandSession, Failure> {
-    keyspace_id(&options.keyspace)?;
+fn check_cancel(
+    keyspace: u32,
+    options: &WriteOptions,
+    rules: &RequestRules,
+) -> Result<CommandSession, Failure> {
     let WriteSession { id, sequence, .. } = options.session.clone().unwrap_or_default();
-    let (id, client) = check_session_id("session_id", &id, rules)?;
+    let (id, client) = check_session_id("session_id", &id, keyspace, rules)?;
     check_sequence("sequence", sequence)?;
     Ok(CommandSession { id, sequence, answered_below: 0, last: false, client })
 }
 
-fn cross_shard(first: (u64, &Bytes), other: (u64, &Bytes), at: usize) -> Failure {
-    let message = format!(
-        "the key {} is in shard {} and the key {} in shard {}; a Batch stays in one shard. Keys \
-         that belong together share a shard when they have the same hash tag, as in \
-         \"{{user1}}:name\" and \"{{user1}}:mail\" (now the tags are {} and {})",
-        ShownKey(first.1),
-        first.0,
-        ShownKey(other.1),
-        other.0,
-        ShownKey(hash_tag(first.1)),
-        ShownKey(hash_tag(other.1)),
-    );
-    invalid(Reason::CrossShard, &format!("operations[{at}].key"), message)
+/// Explains how to keep two keys in one shard.
+fn colocation_advice(partitioner: Partitioner, first: &[u8], other: &[u8]) -> String {
+    let (first, other) = (ShownKey(hash_tag(first)), ShownKey(hash_tag(other)));
+    let rule = match partitioner {
+        Partitioner::Unspecified | Partitioner::Hash => &format!(
+            "have the same hash tag, as in \"{{user1}}:name\" and \"{{user1}}:mail\" (now the \
+             tags are {first} and {other})"
+        ),
+        Partitioner::Range => {
+            r#"are equal up to their first "}", as in "user{1}:name" and "user{1}:mail""#
+        }
+        Partitioner::List => {
+            r#"have the same listed value and hash tag, as in "de/{u1}:name" and "de/{u1}:mail""#
+        }
+        Partitioner::RoundRobin => {
+            return "Appended keys are spread over the shards; send one request for each"
+                .to_owned();
+        }
+    };
+    format!("Keys that belong together share a shard when they {rule}")
 }
 
 #[cfg(test)]
@@ -214,7 +276,13 @@ mod tests {
         let check = |feature_level, cluster_version| {
             let command = Command { feature_level, ..Command::default() };
             let options = WriteCommand::batch(Vec::new()).options;
-            let write = ValidatedWrite { command, key: Bytes::new(), options };
+            let write = ValidatedWrite {
+                command,
+                key: Bytes::new(),
+                options,
+                destination: Destination::default(),
+                shard: 0,
+            };
             write.check_version(cluster_version).map_err(|failure| failure.reason())
         };
         assert_eq!([check(2, 1), check(4, 3), check(5, 5)], [Ok(()); 3]);

@@ -18,7 +18,7 @@ use quorate_state_machine::{
     CommandResponse, LogTime, MemoryRows, SessionId, SessionKey, SessionLimits, StateMachine,
 };
 use quorate_store::validate::RequestRules;
-use quorate_store::write::ValidatedWrite;
+use quorate_store::write::{Destination, ValidatedWrite};
 
 use super::*;
 
@@ -29,7 +29,7 @@ fn validate<R: WriteRequest + Clone>(
     request: &R,
     rules: &RequestRules,
 ) -> Result<ValidatedWrite, Failure> {
-    ValidatedWrite::new(request.clone().into_command(), rules)
+    ValidatedWrite::new(request.clone().into_command(), Destination::default(), rules)
 }
 
 /// The command as it appears in the log.
@@ -47,7 +47,7 @@ fn put() -> PutRequest {
 
 fn session_id() -> Bytes {
     let id = SessionId::from_slice(&[1; 24]).unwrap();
-    Bytes::copy_from_slice(&SESSION_KEY.sign(&id, &SESSION_KEY.client(None)))
+    Bytes::copy_from_slice(&SESSION_KEY.sign(&id, &SESSION_KEY.client(None), 0))
 }
 
 fn session(sequence: u64, answered_below: u64) -> WriteSession {
@@ -89,7 +89,7 @@ fn refused(
 const NONE: (u64, &str) = (0, "");
 
 #[test]
-fn keys_values_and_keyspaces_are_checked() {
+fn keys_values_and_ack_levels_are_checked() {
     let empty = PutRequest { key: Bytes::new(), ..put() };
     let message = "key is empty; a key has at least one byte";
     refused(validate(&empty, &RULES), Reason::BadKey, "key", NONE, message);
@@ -106,10 +106,18 @@ fn keys_values_and_keyspaces_are_checked() {
     let limit = (100, "max-value-size");
     refused(validate(&large, &RULES), Reason::BadValue, "value", limit, message);
 
-    let elsewhere = PutRequest { keyspace: "t\n1".to_owned(), ..put() };
-    let message =
-        r#"the keyspace "t\n1" does not exist; this version has only the default keyspace, """#;
-    refused(validate(&elsewhere, &RULES), Reason::BadKeyspace, "keyspace", NONE, message);
+    let unknown = PutRequest { ack: 9, ..put() };
+    let message = "ack level 9 is unknown; use leader, quorum or all";
+    refused(validate(&unknown, &RULES), Reason::BadRequest, "ack", NONE, message);
+}
+
+#[test]
+fn the_ack_level_is_not_logged() {
+    let [quorum, all] = [v1::AckLevel::Quorum, v1::AckLevel::All].map(|ack| {
+        let put = PutRequest { ack: ack.into(), session: Some(session(1, 1)), ..put() };
+        logged(&validate(&put, &RULES).unwrap())
+    });
+    assert_eq!(quorum, all);
 }
 
 #[test]
@@ -247,18 +255,16 @@ fn a_batch_over_two_shards_names_keys_shards_and_the_remedy() {
     let shards = shards(64);
     let write =
         |keys: [&'static str; 2]| validate(&batch_of(keys.map(step_put).to_vec()), &RULES).unwrap();
-    let together = write(["{t}a", "{t}b"]);
-    assert_eq!(
-        together.shard_in(&shards).unwrap().unwrap().id,
-        owner(&shards, key_hash(b"t")).unwrap() as u64 + 1
-    );
+    let map = v1::ClusterMap { shards: shards.clone(), ..Default::default() };
+    let check = |it: ValidatedWrite| it.check_one_shard(&map, map.shard_of(it.key()).unwrap());
+    assert_eq!(check(write(["{t}a", "{t}b"])), Ok(()));
 
     let id = |key: &[u8]| owner(&shards, key_hash(key)).unwrap() + 1;
     let (a, b) = (id(b"a\xff"), id(b"b"));
     assert_ne!(a, b, "the test needs keys of two shards");
     let operations =
         vec![BatchOperation { key: Bytes::from_static(b"a\xff"), ..step_put("") }, step_put("b")];
-    let invalid = validate(&batch_of(operations), &RULES).unwrap().shard_in(&shards).unwrap_err();
+    let invalid = check(validate(&batch_of(operations), &RULES).unwrap()).unwrap_err();
     assert_eq!(
         (invalid.reason(), invalid.field.as_str()),
         (Reason::CrossShard, "operations[1].key")
@@ -270,7 +276,6 @@ fn a_batch_over_two_shards_names_keys_shards_and_the_remedy() {
     ] {
         assert!(message.contains(&part), "{message}");
     }
-    assert!(write(["a", "b"]).shard_in(&[]).unwrap().is_none(), "no map, no shard");
 }
 
 #[test]
@@ -394,7 +399,9 @@ fn a_forwarded_command_is_the_request_that_arrived() {
                 route: Some(v1::RouteHint { shard: 3, ..Default::default() }),
                 session: Some(session(5, 2)),
                 required_features: vec![9],
-                $($fields)*, ..Default::default() };
+                ack: v1::AckLevel::All.into(),
+                $($fields)*
+            };
             let forwarded = validate(&request, &RULES).unwrap().to_pipelined(true);
             assert_eq!(forwarded, Some(Operation::$method(request)));
         };

@@ -1,0 +1,131 @@
+//! Binds a write to its keyspace and, if it is an append, to a lane.
+
+use std::sync::Arc;
+
+use quorate_proto::keyspace::is_default;
+use quorate_proto::lane::Lane;
+use quorate_proto::v1::{ClusterMap, Failure, MapKeyspace, MapShard, Partitioner, Reason};
+use quorate_proto::version::KEYSPACE_LEVEL;
+use quorate_state_machine::{Map, SessionKey};
+
+use super::command::{WriteAction, WriteCommand};
+use super::operation::stores_value;
+use crate::context::RequestContext;
+use crate::keyspace;
+use crate::node_context::NodeContext;
+use crate::validate::{check_cluster_version, check_session_keyspace, invalid};
+
+/// The part of a write's route that no split or merge changes. The default is the default keyspace.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Destination {
+    /// The id of the keyspace.
+    pub(super) keyspace: u32,
+    /// The lane of an append, or of the append that a Cancel names.
+    pub(super) lane: Option<Lane>,
+}
+
+impl WriteCommand {
+    /// Whether the write has the default [`Destination`], whatever the map says.
+    pub(crate) fn has_default_destination(&self) -> bool {
+        is_default(&self.options.keyspace) && !matches!(self.action, WriteAction::Append { .. })
+    }
+
+    /// Finds the destination, and checks that its keyspace allows the write.
+    pub(crate) async fn resolve(
+        &mut self,
+        node_ctx: &Arc<NodeContext>,
+        context: &RequestContext,
+    ) -> Result<Destination, Failure> {
+        let pinned = keyspace::pinned_id(&self.options.keyspace, self.options.route.as_ref())?;
+        let query = |map: &Arc<Map>| self.resolve_in(node_ctx, map.proto(), pinned);
+        keyspace::with_current_map(node_ctx, context, query).await
+    }
+
+    fn resolve_in(
+        &mut self,
+        node_ctx: &NodeContext,
+        map: &ClusterMap,
+        pinned: Option<u32>,
+    ) -> Result<Destination, Failure> {
+        if matches!(self.action, WriteAction::Append { .. }) {
+            check_cluster_version("an append", KEYSPACE_LEVEL, map.cluster_version)?;
+        }
+        let keyspace = keyspace::find(map, &self.options.keyspace, pinned)?;
+        self.check_partitioner(keyspace)?;
+        // Validation checks this too, but here a session that is newer than the map causes a sync.
+        if let Some(session) = &self.options.session
+            && SessionKey::keyspace_of(&session.id) > keyspace.id
+        {
+            let is_cancel = matches!(self.action, WriteAction::Cancel(_));
+            let field = if is_cancel { "session_id" } else { "session.id" };
+            check_session_keyspace(field, &session.id, keyspace.id)?;
+        }
+        let lane = self.choose_lane(node_ctx, map, keyspace);
+        Ok(Destination { keyspace: keyspace.id, lane })
+    }
+
+    /// Returns the shard to which `map` routes the write, if any. This fixes the lane of an append.
+    pub fn locate<'m>(
+        &mut self,
+        node_ctx: &NodeContext,
+        map: &'m ClusterMap,
+    ) -> Option<&'m MapShard> {
+        let keyspace = map.keyspace_named(&self.options.keyspace)?;
+        match self.choose_lane(node_ctx, map, keyspace) {
+            Some(lane) => map.shard_in(keyspace.id, &lane.tail()),
+            None => map.shard_in(keyspace.id, self.routing_key()?),
+        }
+    }
+
+    fn choose_lane(
+        &mut self,
+        node_ctx: &NodeContext,
+        map: &ClusterMap,
+        keyspace: &MapKeyspace,
+    ) -> Option<Lane> {
+        if keyspace.partitioner() != Partitioner::RoundRobin {
+            return None;
+        }
+        let session = self.options.session.as_ref();
+        let of_session = session.map(|it| Lane::for_write(&it.id, it.sequence, keyspace.lanes));
+        let turn = match &mut self.action {
+            WriteAction::Append { turn, .. } if of_session.is_none() => turn,
+            WriteAction::Append { .. } => return of_session,
+            WriteAction::Cancel(key) if key.is_empty() || is_tail(key) => return of_session,
+            WriteAction::Cancel(_) | WriteAction::Operations(_) => return None,
+        };
+        if let Some(hint) = &mut self.options.route
+            && hint.shard != 0
+            && hint.keyspace_id == keyspace.id
+            && let Some(shard) = map.shard(hint.shard).filter(|it| it.keyspace == keyspace.id)
+        {
+            // Any shard of the lane selects it, so the hint holds while the lane splits.
+            *turn = Lane::of_key(&shard.start).map(|lane| lane.0);
+            hint.shard = 0;
+        }
+        let turn = turn.get_or_insert_with(|| node_ctx.append_turns.next(map, keyspace.id));
+        turn.checked_rem(keyspace.lanes).map(Lane)
+    }
+
+    /// Only appends store values in a round-robin keyspace, so none can overwrite a key.
+    fn check_partitioner(&self, keyspace: &MapKeyspace) -> Result<(), Failure> {
+        let (name, partitioner) = (&keyspace.name, keyspace.partitioner());
+        let message = match (&self.action, partitioner == Partitioner::RoundRobin) {
+            (WriteAction::Append { .. }, false) => format!(
+                "an append needs a round-robin keyspace, but \"{name}\" is partitioned by {}; use \
+                 put, or `kvctl keyspace create NAME --partition round-robin`",
+                partitioner.name()
+            ),
+            (WriteAction::Operations(all), true) if all.iter().any(stores_value) => format!(
+                "the round-robin keyspace \"{name}\" generates its keys, which can only be read \
+                 and deleted; use append to store a value"
+            ),
+            _ => return Ok(()),
+        };
+        Err(invalid(Reason::WrongKind, "keyspace", message))
+    }
+}
+
+fn is_tail(key: &[u8]) -> bool {
+    Lane::of_key(key).is_some_and(|lane| lane.tail() == key)
+}
