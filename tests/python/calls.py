@@ -18,6 +18,7 @@ REFLECTION = [
     for version in ("v1", "v1alpha")
 ]
 AUTH = "Login ChangePassword WhoAmI GetAuth ChangeAuth ChangeGrant GetAuditAnchor".split()
+KEYSPACES = "CreateKeyspace AlterKeyspace DropKeyspace ListKeyspaces".split()
 # Of a service that is well, in answers of the health service.
 SERVING = 1
 
@@ -392,6 +393,35 @@ def users(at):
     assert list(roles[name].grants) == [grant], roles
     assert node.call("Auth.WhoAmI").principal == ""
     assert node.call("Auth.GetAuditAnchor", node_id=node.number).anchor.line == 0
+
+
+@case("Kv.Append", *(f"Keyspaces.{name}" for name in KEYSPACES), once=True)
+def keyspaces(at):
+    """The life of a round-robin keyspace."""
+    node, other, name = at.node, next(at.others), f"events-{uuid.uuid4()}"
+    node.call("Keyspaces.CreateKeyspace", name=name, partitioner="PARTITIONER_ROUND_ROBIN", lanes=2)
+    settings = {"default_read": "READ_LEVEL_SESSION"}
+    node.call("Keyspaces.AlterKeyspace", name=name, fields=["default_read"], settings=settings)
+    (listed,) = other.call("Keyspaces.ListKeyspaces", name=name).keyspaces
+    assert len(listed.shards) == listed.keyspace.lanes == 2, listed
+
+    session_id = node.call("Kv.OpenSession", keyspace=name).session_id
+    append = {"keyspace": name, "value": b"v", "session": {"id": session_id, "sequence": 1}}
+    first = node.call("Kv.Append", ack="ACK_LEVEL_ALL", **append)
+    assert first.key[4:] == b"-%016x" % first.revision, first
+    assert first.receipt.copies == first.receipt.replicas == 3, first
+    retry = other.call("Kv.Append", **append)
+    assert retry.replayed and retry.key == first.key, retry
+    cancel = {"session_id": session_id, "sequence": 1}
+    assert other.call("Kv.Cancel", keyspace=name, **cancel).appended_key == first.key
+    node.refused("Kv.Cancel", "BAD_TOKEN", key=first.key, **cancel)
+
+    read = {"keyspace_default": True, "token": first.token}
+    found = other.call("Kv.Get", keyspace=name, key=first.key, read=read)
+    assert (found.value, found.receipt.level) == (b"v", listed.keyspace.settings.default_read)
+    node.refused("Kv.Put", "WRONG_KIND", keyspace=name, key=first.key)
+    node.call("Keyspaces.DropKeyspace", name=name)
+    other.refused("Kv.Append", "BAD_KEYSPACE", **append)
 
 
 def lacking_features(cluster):

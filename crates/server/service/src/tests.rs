@@ -3,6 +3,7 @@
 mod bounds;
 mod calls;
 mod corpus;
+mod keyspaces;
 mod multi_get;
 mod pages;
 mod paths;
@@ -10,6 +11,7 @@ mod pipeline;
 mod pressure;
 mod reasons;
 mod routes;
+mod scripted;
 mod session_owner;
 mod sessions;
 mod store;
@@ -166,6 +168,11 @@ impl Node {
         shards: u64,
         change: impl FnOnce(&mut EngineOptions),
     ) -> Self {
+        Self::of_map(id, map_of(holders, shards), change)
+    }
+
+    /// A node with its replicas of any map.
+    fn of_map(id: u64, first: ClusterMap, change: impl FnOnce(&mut EngineOptions)) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let flags = BTreeMap::from([(Key::DataDir, dir.path().display().to_string())]);
         let nothing = Environment::from_pairs([]);
@@ -194,9 +201,9 @@ impl Node {
         };
         change(&mut parts);
         let engine = Engine::start(parts).expect("an engine");
-        map.offer(Map::new(map_of(holders, shards)));
+        map.offer(Map::new(first));
         let known = map.get().expect("a map");
-        let replicas = known.shards().iter().filter_map(|shard| {
+        let replicas = known.proto().all_shards().filter_map(|shard| {
             let range = shard.span();
             let replicas = voters_of(&shard.replicas);
             replica_init(GroupId(shard.id), &replicas, NodeId(id), range, 1)

@@ -147,8 +147,8 @@ pub async fn directly(kv: &KvService) -> Vec<Way> {
 pub async fn all(kv: &KvService, asked: &Node) -> Vec<Way> {
     let (address, mut paths) = to(kv, ["a call", "a stream"]).await;
     let map = MapCell::default();
-    let shards = asked.shared.map().expect("a map").shards().len() as u64;
-    map.offer(Map::new(map_of(vec![holder(&address)], shards)));
+    let known = asked.shared.map().expect("a map").proto().clone();
+    map.offer(Map::new(ClusterMap { nodes: vec![holder(&address)], ..known }));
     let passing = changed(asked, |shared| shared.map = map);
     paths.extend(to(&passing, ["a call through another node", "a stream through it"]).await.1);
     paths

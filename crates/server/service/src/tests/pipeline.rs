@@ -8,8 +8,8 @@ use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::pipeline_answer::Result as Answer;
 use quorate_proto::v1::pipeline_operation::Operation;
 use quorate_proto::v1::{
-    DeleteRequest, IncrementRequest, Outcome, PipelineAnswer, PipelineCredit, PipelineOperation,
-    PipelineRequest, PipelineResponse,
+    AppendRequest, DeleteRequest, IncrementRequest, Outcome, PipelineAnswer, PipelineCredit,
+    PipelineOperation, PipelineRequest, PipelineResponse,
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
@@ -33,15 +33,7 @@ impl Served {
 
     /// A stream on a connection of its own: what is not read of one fills its connection's window.
     async fn stream(&self) -> Stream {
-        let (frames, receiver) = mpsc::channel(4_096);
-        let client = KvClient::connect(format!("http://{}", self.address)).await;
-        let mut client = client.expect("it connects");
-        let answers = client.pipeline(ReceiverStream::new(receiver)).await;
-        let mut answers = answers.expect("a stream").into_inner();
-        let first = answers.message().await.expect("a frame").expect("the first frame");
-        assert!(first.answers.is_empty(), "{first:?}");
-        let credit = first.credit.expect("the first frame has the initial credit");
-        Stream { frames: Some(frames), answers, credit }
+        Stream::open(&self.address).await
     }
 
     fn stop(self) {
@@ -58,6 +50,18 @@ struct Stream {
 }
 
 impl Stream {
+    async fn open(address: &str) -> Self {
+        let (frames, receiver) = mpsc::channel(4_096);
+        let client = KvClient::connect(format!("http://{address}")).await;
+        let mut client = client.expect("it connects");
+        let answers = client.pipeline(ReceiverStream::new(receiver)).await;
+        let mut answers = answers.expect("a stream").into_inner();
+        let first = answers.message().await.expect("a frame").expect("the first frame");
+        assert!(first.answers.is_empty(), "{first:?}");
+        let credit = first.credit.expect("the first frame has the initial credit");
+        Stream { frames: Some(frames), answers, credit }
+    }
+
     async fn send(&mut self, operations: Vec<PipelineOperation>) {
         let frame = PipelineRequest { operations, ..PipelineRequest::default() };
         self.frame(frame).await;
@@ -177,6 +181,26 @@ fn writes_on_one_shard_are_proposed_in_the_order_in_which_they_were_sent() {
         let served = Served::of(node).await;
         in_order(&served).await;
         served.stop();
+    });
+}
+
+#[test]
+fn writes_keep_their_order_while_the_node_learns_of_their_keyspace() {
+    keyspaces::Pair::run(async |pair| {
+        let lagging = pair.lagging(|map| {
+            map.keyspaces.clear();
+            map.keyspace_shards.clear();
+        });
+        let (address, _server) = serve(&lagging).await;
+        let mut stream = Stream::open(&address).await;
+        let append = AppendRequest { keyspace: "events".into(), ..Default::default() };
+        let appends = (0..600).map(|id| operation(id, Operation::Append(append.clone())));
+        let mut lanes = BTreeMap::<_, Vec<_>>::new();
+        for answer in stream.execute(appends.collect()).await.into_values() {
+            let Answer::Append(answer) = answer else { panic!("{answer:?}") };
+            lanes.entry(answer.key.slice(..4)).or_default().push(answer.revision);
+        }
+        assert!(lanes.values().all(|lane| lane.len() == 200 && lane.is_sorted()), "{lanes:?}");
     });
 }
 

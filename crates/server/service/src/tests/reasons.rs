@@ -39,11 +39,8 @@ const READ: [Outcome; 2] = [Outcome::Unspecified; 2];
 
 fn row(reason: Reason) -> Row {
     let elsewhere = |_why, file, test| Row::Elsewhere { _why, file, test };
-    let not_sent = |test| elsewhere("no node sends it yet", "crates/client/src/retry.rs", test);
     match reason {
-        Reason::Unspecified | Reason::NoPartition | Reason::WrongKind | Reason::FewerCopies => {
-            panic!("it is never sent")
-        }
+        Reason::Unspecified => panic!("it is never sent"),
         Reason::NoLeader
         | Reason::NoQuorum
         | Reason::Starting
@@ -52,7 +49,7 @@ fn row(reason: Reason) -> Row {
         Reason::ReadTimeout => Row::Here(Code::DeadlineExceeded, READ),
         // The deadline is past; the code of an answer that is lost before is UNKNOWN.
         Reason::OutcomeUnknown => Row::Here(Code::DeadlineExceeded, [Outcome::Unknown; 2]),
-        Reason::Overloaded | Reason::DiskFull | Reason::SessionsFull => {
+        Reason::Overloaded | Reason::DiskFull | Reason::SessionsFull | Reason::Quota => {
             Row::Here(Code::ResourceExhausted, REFUSED)
         }
         Reason::TokenAhead | Reason::TokenForeign => Row::Here(Code::FailedPrecondition, READ),
@@ -69,6 +66,8 @@ fn row(reason: Reason) -> Row {
         | Reason::BadCondition
         | Reason::BadKeyspace
         | Reason::CrossShard
+        | Reason::NoPartition
+        | Reason::WrongKind
         | Reason::BadToken
         | Reason::BadRequest => Row::Here(Code::InvalidArgument, REFUSED),
         Reason::BadPageToken | Reason::BadLevel => Row::Here(Code::InvalidArgument, READ),
@@ -79,9 +78,11 @@ fn row(reason: Reason) -> Row {
             "tests/system/api/reads/levels.rs",
             "a_follower_cut_off_answers_stale_truthfully_and_refuses_linearizable",
         ),
-        Reason::Quota => {
-            not_sent("a_full_disk_is_retried_only_after_the_delay_that_the_node_gives")
-        }
+        Reason::FewerCopies => elsewhere(
+            "it takes several replicas",
+            "crates/server/service/src/tests/scripted.rs",
+            "a_forwarded_write_with_too_few_copies_stays_applied",
+        ),
         Reason::ReplicaDamaged => elsewhere(
             "the files of a replica have to be damaged while it is down",
             "tests/system/durability/damage.rs",
@@ -187,12 +188,38 @@ fn every_reason_is_the_same_over_every_way() {
         Box::pin(reads(&mut table, &asked)).await;
         Box::pin(sessions(&mut table, &asked)).await;
         Box::pin(leaders(&mut table, &asked)).await;
+        Box::pin(in_keyspaces(&mut table)).await;
         asked.stop();
         table.end();
     });
 }
 
 const SHARDS: u64 = 2;
+
+/// What a keyspace's partitioner or quota rejects.
+async fn in_keyspaces(table: &mut Table) {
+    let mut map = keyspaces::map_with_keyspaces("");
+    map.keyspaces[0].over_quota = true;
+    let [node, asked] = [1, 2].map(|id| Node::of_map(id, map.clone(), |_| {}));
+    let paths = paths::all(&node.kv, &asked).await;
+    for (name, reason) in
+        [("carts", Reason::Quota), ("users", Reason::NoPartition), ("events", Reason::WrongKind)]
+    {
+        let open = OpenSessionRequest { keyspace: name.into(), ..Default::default() };
+        let opened = node.kv.open_session(Request::new(open)).await.expect("a session");
+        let session = WriteSession { id: opened.into_inner().session_id, ..session() };
+        let puts = [None, Some(session)].map(|session| {
+            one(Operation::Put(PutRequest {
+                keyspace: name.into(),
+                session,
+                ..put("key", vec![1])
+            }))
+        });
+        table.at(name, &paths, reason, &puts).await;
+    }
+    asked.stop();
+    node.stop();
+}
 
 /// What a node says to everything, whatever is asked.
 async fn whole_nodes(table: &mut Table, asked: &Node) {
