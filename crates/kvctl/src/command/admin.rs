@@ -6,7 +6,9 @@ use quorate_client::{AdminRequest, Error};
 
 use self::args::{BalanceCommand, ClusterCommand, MoveCommand, NodeCommand, Setting, ShardCommand};
 use super::verify::verify;
+use crate::cli::Encodings;
 use crate::context::Context;
+use crate::encoding::Encoding;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::output::describe::plural;
@@ -25,6 +27,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long to wait for obstacles to clear, or for the meta group to elect a leader.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// How long a shard may search for its split key.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Builds an [`AdminRequest`] from the fields of its message.
 macro_rules! request {
@@ -50,7 +55,7 @@ pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
             let (ShardCommand::Split { shard, .. } | ShardCommand::Merge { shard, .. }) =
                 &change.what;
             parent_shard = Some(shard.id).filter(|_| !shard.no_wait && !change.dry_run);
-            shard_request(change.what, change.dry_run)
+            shard_request(change.what, change.dry_run)?
         }
         AdminCommand::Move(change) => {
             let MoveCommand::Cancel { shard } = change.what;
@@ -61,7 +66,7 @@ pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
     };
     let is_dry = request.is_read_only();
     let warning = fewer_replicas_warning(context, &request).await?;
-    let report = context.wait_for("the meta group", context.client.admin(request)).await?;
+    let report = submit(context, request).await?;
     if let Some(warning) = warning {
         context.remark(warning);
     }
@@ -71,6 +76,24 @@ pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
         (_, Some(shard)) => wait_for_children(context, shard, &report).await,
         (Some(node), _) => wait_until_gone(context, node, report.map_epoch).await,
         (None, None) => Ok(Exit::Done),
+    }
+}
+
+/// Sends a request. A split is repeated while a large shard searches for its middle.
+async fn submit(context: &Context, request: AdminRequest) -> Result<ShapeReport> {
+    let (started, mut progress) = (Instant::now(), ProgressReporter::new());
+    let is_split = matches!(request, AdminRequest::SplitShard(_));
+    loop {
+        match context.wait_for("the meta group", context.client.admin(request.clone())).await {
+            Err(error)
+                if is_split
+                    && error.reason() == Some(wire::Reason::Overloaded)
+                    && started.elapsed() < SEARCH_TIMEOUT =>
+            {
+                progress.tick(context, "waiting for the split key".to_owned()).await;
+            }
+            response => return Ok(response?),
+        }
     }
 }
 
@@ -119,19 +142,26 @@ fn node_request(command: NodeCommand, dry_run: bool) -> AdminRequest {
     }
 }
 
-fn shard_request(command: ShardCommand, dry_run: bool) -> AdminRequest {
-    match command {
-        ShardCommand::Split { shard, at } => {
-            request!(
-                SplitShard,
-                SplitShardRequest { shard: shard.id, at: at.unwrap_or(0), dry_run }
-            )
+fn shard_request(command: ShardCommand, dry_run: bool) -> Result<AdminRequest> {
+    Ok(match command {
+        ShardCommand::Split { shard, at, at_key, key_encoding } => {
+            let encodings = Encodings { key_encoding, value_encoding: Encoding::default() };
+            let at_key =
+                at_key.map(|key| encodings.key(&key)).transpose().map_err(Failure::usage)?;
+            AdminRequest::SplitShard(wire::SplitShardRequest {
+                shard: shard.id,
+                at: at.unwrap_or(0),
+                // An older node would ignore the key and split by hash.
+                required_features: at_key.iter().map(|_| wire::Feature::Keyspaces as u32).collect(),
+                at_key: at_key.unwrap_or_default(),
+                dry_run,
+            })
         }
         ShardCommand::Merge { shard, neighbour } => {
             let neighbour = neighbour.unwrap_or(0);
             request!(MergeShards, MergeShardsRequest { shard: shard.id, neighbour, dry_run })
         }
-    }
+    })
 }
 
 fn balance_request(command: &BalanceCommand, dry_run: bool) -> AdminRequest {

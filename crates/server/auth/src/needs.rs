@@ -183,6 +183,7 @@ about! {
         change!(it, "balance {}", order.to_lowercase())
     };
     SplitShardRequest => |it| match it.at {
+        0 if !it.at_key.is_empty() => change!(it, "shard {} at a key", it.shard),
         0 => change!(it, "shard {} in the middle", it.shard),
         at => change!(it, "shard {} at {at:016x}", it.shard),
     };

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
 use crate::context::{ControllerContext, no_leader, outcome_unknown};
-use crate::{consistency_checker, reports, seals};
+use crate::{consistency_checker, reports, seals, split_keys};
 
 /// Delay between attempts to find the meta leader.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(50);
@@ -97,7 +97,10 @@ pub(crate) async fn execute(
     order: &Order,
 ) -> Result<ShapeReport, Failure> {
     let mut map = ctx.confirmed_map().await?.proto().clone();
-    let reports = reports::collect(ctx, &map).await;
+    let mut reports = reports::collect(ctx, &map).await;
+    if let Order::SplitShard(split) = order {
+        split_keys::collect_requested(ctx, &map, &mut reports, split).await;
+    }
     check_version(ctx, &map, &reports, order)?;
     let mut sentence = admin::execute(&mut map, &reports, order)?;
     if let Order::VerifyShard(it) = order {

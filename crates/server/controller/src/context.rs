@@ -24,6 +24,8 @@ use tonic::Request;
 use tonic::transport::Channel;
 use tracing::info;
 
+use crate::split_search::SplitSearch;
+
 /// The meta group.
 pub const META: GroupId = GroupId(0);
 
@@ -49,6 +51,8 @@ pub struct ControllerContext {
     pub(crate) checking: Arc<tokio::sync::Mutex<()>>,
     /// Held while a full plan is computed, so that planning uses at most one core.
     pub(crate) planning: Arc<tokio::sync::Mutex<()>>,
+    /// Held during a search for a split key, so that one runs at a time.
+    pub(crate) split_searches: Arc<tokio::sync::Mutex<BTreeMap<GroupId, SplitSearch>>>,
     /// Held from reading the map until the update is applied, to avoid local conflicts.
     updating: tokio::sync::Mutex<()>,
 }
@@ -100,6 +104,7 @@ impl ControllerContext {
             map_outdated,
             checking,
             planning,
+            split_searches: Arc::default(),
             updating,
         }
     }

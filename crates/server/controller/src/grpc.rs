@@ -4,15 +4,15 @@ use std::sync::{Arc, OnceLock};
 
 use quorate_proto::raft::v1::shape_server::{Shape, ShapeServer};
 use quorate_proto::raft::v1::{
-    AskRequest, AskResponse, AuditRequest, AuditResponse, OrderRequest, OrderResponse,
-    OutvoteRequest, OutvoteResponse, ReshapeRequest, ReshapeResponse, SealRequest, SealResponse,
-    SurveyRequest, SurveyResponse,
+    AskRequest, AskResponse, AuditRequest, AuditResponse, FindSplitKeyRequest,
+    FindSplitKeyResponse, OrderRequest, OrderResponse, OutvoteRequest, OutvoteResponse,
+    ReshapeRequest, ReshapeResponse, SealRequest, SealResponse, SurveyRequest, SurveyResponse,
 };
 use quorate_store::admin::AdminHandler;
 use tonic::{Request, Response, Status};
 
 use crate::context::{ControllerContext, no_leader};
-use crate::{admin, consistency_checker, join, reports, scheduler, seals};
+use crate::{admin, consistency_checker, join, reports, scheduler, seals, split_keys};
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
@@ -76,6 +76,14 @@ impl Shape for ControllerService {
     async fn seal(&self, request: Request<SealRequest>) -> RpcResult<SealResponse> {
         seals::seal(self.ctx()?, request.get_ref().shard).await;
         Ok(Response::new(SealResponse {}))
+    }
+
+    async fn find_split_key(
+        &self,
+        request: Request<FindSplitKeyRequest>,
+    ) -> RpcResult<FindSplitKeyResponse> {
+        let offer = split_keys::find(self.ctx()?, request.into_inner()).await;
+        Ok(Response::new(FindSplitKeyResponse { offer }))
     }
 
     async fn audit(&self, request: Request<AuditRequest>) -> RpcResult<AuditResponse> {

@@ -9,6 +9,7 @@
 //! | `reports` | meta leader | Collect the state of all replicas |
 //! | `map_fetcher`, `map_updater` | every node | Obtain, persist and install the latest map |
 //! | `reconciler`, `split_merge` | every node | Create and delete local replicas |
+//! | `split_keys`, `split_search` | shard leaders | Offer the meta leader keys to split at |
 //! | `leadership` | every node | Transfer leaderships |
 //! | `consistency_checker` | every node | Detect damaged and divergent replicas |
 //!
@@ -31,7 +32,9 @@ mod reconciler;
 mod reports;
 pub mod scheduler;
 mod seals;
+mod split_keys;
 mod split_merge;
+mod split_search;
 mod throttle;
 
 pub use context::{ControllerContext, META};

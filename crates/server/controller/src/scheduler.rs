@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use crate::context::{ControllerContext, MoveProgress, RPC_TIMEOUT, STALL_TIMEOUT};
-use crate::{consistency_checker, reports, seals};
+use crate::{consistency_checker, reports, seals, split_keys};
 
 /// Interval between rounds when idle.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -91,7 +91,8 @@ fn waits(map: &ClusterMap) -> bool {
 }
 
 async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> Result<(), Failure> {
-    let reports = reports::collect(ctx, known).await;
+    let mut reports = reports::collect(ctx, known).await;
+    split_keys::collect_due(ctx, known, &mut reports).await;
     if reports.repair_enabled {
         consistency_checker::stop_diverged(ctx, known, &reports).await;
     }

@@ -3,6 +3,7 @@
 pub(crate) mod applied_index;
 pub(crate) mod change_replicas;
 pub(crate) mod group;
+pub(crate) mod key_sampler;
 pub(crate) mod restore;
 pub(crate) mod shard;
 pub(crate) mod snapshots;

@@ -52,7 +52,7 @@ pub fn execute(
         Order::SetZones(it) => set_zones(map, reports, it.of_leaders, &it.zones),
         Order::SetBalance(it) => set_balance(map, it.order()),
         Order::CancelMove(it) => cancel_move(map, reports, it.shard),
-        Order::SplitShard(it) => shards::split(map, reports, it.shard, it.at),
+        Order::SplitShard(it) => shards::split(map, reports, it),
         Order::MergeShards(it) => shards::merge(map, reports, it.shard, it.neighbour),
         Order::ListMoves(_) => Ok(String::new()),
         Order::VerifyShard(it) => shard_name(map, it.shard),

@@ -20,6 +20,8 @@ pub struct NodeReports {
     pub split_bytes: u64,
     /// The load above which a shard is split, or 0 for no limit.
     pub split_load: u64,
+    /// The keys at which leaders offer to split their shards; empty if a leader found none.
+    pub split_keys: BTreeMap<u64, Vec<u8>>,
 }
 
 impl NodeReports {

@@ -1,7 +1,8 @@
 //! Tracks splits and merges in the cluster map. Both replace parent shards with children on the
 //! same nodes:
 //!
-//! 1. The parents' moves finish, and the parents of a merge are moved to the same nodes.
+//! 1. The parents' moves finish, their read replicas are removed, and the parents of a merge are
+//!    moved to the same nodes.
 //! 2. The children get replicas, and each node copies rows into them while writes continue.
 //! 3. When all copies are ready, a log entry seals each parent. Each node copies the last rows and
 //!    starts the children, whose logs continue from the seals.
@@ -11,28 +12,68 @@
 //! Nothing is routed to a child before the switch, so the operation can be aborted until then. A
 //! shard left sealed by an abort is *renewed*: replaced by one child with the same range.
 
+mod boundary;
+
 use std::collections::BTreeSet;
 
 use quorate_proto::limits::SHARDS_MAX;
+use quorate_proto::raft::v1::FindSplitKeyRequest;
 use quorate_proto::v1::{
-    ClusterMap, MapReplica, MapResharding, MapShard, MapShardState, ShardLineage,
+    ClusterMap, MapKeyspace, MapReplica, MapResharding, MapShard, MapShardState, Partitioner,
+    ShardLineage,
 };
 
 use crate::planner::ReplicaChange;
 use crate::reports::{NodeReports, group_names};
 
-/// Adds a split or merge of adjacent `parents`, and describes it. For a split, `at` is the first
-/// hash of the second child.
-pub(crate) fn add(map: &mut ClusterMap, parents: &[MapShard], at: Option<u64>) -> String {
-    let (first, last) = (parents[0].first, parents[parents.len() - 1].last);
-    let ranges = at.map_or(vec![(first, last)], |at| vec![(first, at - 1), (at, last)]);
+pub use boundary::{Boundary, BoundarySearch, check_boundary};
+
+/// Where the second child of a split starts.
+#[derive(Clone, Copy)]
+pub(crate) enum SplitPoint<'a> {
+    Hash(u64),
+    Key(&'a [u8]),
+}
+
+impl SplitPoint<'_> {
+    /// Returns whether both children would own a part of `shard`.
+    pub(crate) fn is_inside(self, shard: &MapShard) -> bool {
+        match self {
+            Self::Hash(hash) => shard.first < hash && hash <= shard.last,
+            Self::Key(key) => *shard.start < *key && shard.span().contains(key),
+        }
+    }
+
+    fn divide(self, whole: MapShard) -> Vec<MapShard> {
+        let (mut lower, mut upper) = (whole.clone(), whole);
+        match self {
+            Self::Hash(hash) => (lower.last, upper.first) = (hash - 1, hash),
+            Self::Key(key) => (lower.end, upper.start) = (key.to_vec().into(), key.to_vec().into()),
+        }
+        vec![lower, upper]
+    }
+}
+
+/// Adds a split or merge of adjacent `parents`, and describes it.
+pub(crate) fn add(
+    map: &mut ClusterMap,
+    parents: &[MapShard],
+    at: Option<SplitPoint<'_>>,
+) -> String {
+    let MapShard { keyspace, start, first, .. } = parents[0].clone();
+    let MapShard { end, last, .. } = parents[parents.len() - 1].clone();
+    let whole = MapShard { keyspace, start, end, first, last, epoch: 1, ..MapShard::default() };
+    let children = match at {
+        Some(at) => at.divide(whole),
+        None => vec![whole],
+    };
     let mut op =
         MapResharding { parents: parents.iter().map(|it| it.id).collect(), ..Default::default() };
-    for (first, last) in ranges {
+    for child in children {
         let id = map.next_shard_id;
         map.next_shard_id += 1;
         op.children.push(id);
-        op.standby.push(MapShard { id, first, last, epoch: 1, ..MapShard::default() });
+        op.standby.push(MapShard { id, ..child });
     }
     let message = describe(&op, false);
     map.reshardings.push(op);
@@ -64,10 +105,20 @@ pub(crate) fn middle(shard: &MapShard) -> u64 {
     shard.first + (shard.last - shard.first).div_ceil(2)
 }
 
+pub(crate) fn partitioner(map: &ClusterMap, shard: &MapShard) -> Partitioner {
+    map.keyspace(shard.keyspace).map_or(Partitioner::Hash, MapKeyspace::partitioner)
+}
+
+/// Returns whether a shard is neither being created nor being dropped.
+pub(crate) fn is_in_use(map: &ClusterMap, shard: &MapShard) -> bool {
+    shard.state() != MapShardState::Creating
+        && map.keyspace(shard.keyspace).is_some_and(|keyspace| !keyspace.is_dropping())
+}
+
 /// Returns whether another split stays within the shard limit.
 pub(crate) fn may_grow(map: &ClusterMap) -> bool {
     let splits = map.reshardings.iter().filter(|op| op.children.len() > 1 && !op.has_switched());
-    ((map.shards.len() + splits.count()) as u64) < SHARDS_MAX
+    ((map.all_shards().count() + splits.count()) as u64) < SHARDS_MAX
 }
 
 /// Describes what prevents any of the parents' nodes from copying them.
@@ -92,15 +143,17 @@ pub(crate) fn copy_blocker(
     )
 }
 
+/// Returns the replicas that take part in a split or merge, which excludes read replicas.
 fn replicas<'a>(
     map: &'a ClusterMap,
     shards: &'a [u64],
 ) -> impl Iterator<Item = (u64, &'a MapReplica)> {
-    shards.iter().flat_map(|id| map.replicas_of(*id).iter().map(move |replica| (*id, replica)))
+    let all = shards.iter().flat_map(|id| map.replicas_of(*id).iter().map(move |it| (*id, it)));
+    all.filter(|(_, replica)| !replica.reader)
 }
 
 fn nodes(map: &ClusterMap, shard: u64) -> BTreeSet<u64> {
-    map.replicas_of(shard).iter().map(|replica| replica.node_id).collect()
+    replicas(map, &[shard]).map(|(_, replica)| replica.node_id).collect()
 }
 
 /// Returns whether any parent is reported as sealed.
@@ -190,51 +243,93 @@ pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
 fn add_due(map: &mut ClusterMap, reports: &NodeReports) {
     let is_orphan = |it: &&MapShard| {
         reports.seal(it.id, &it.replicas).is_some()
+            && is_in_use(map, it)
             && map.resharding_of(it.id).is_none()
             && reports.has_majority(it.id, it.replicas.iter())
     };
-    for shard in map.shards.iter().filter(is_orphan).cloned().collect::<Vec<_>>() {
+    for shard in map.all_shards().filter(is_orphan).cloned().collect::<Vec<_>>() {
         let message = add(map, &[shard], None);
         map.note(format!("{message} (its split or merge was aborted)"));
     }
-    let is_due = |it: &&MapShard| {
-        exceeds_split_threshold(map, reports, it) && copy_blocker(map, reports, &[it.id]).is_none()
-    };
-    if map.reshardings.is_empty()
-        && map.moves.is_empty()
-        && may_grow(map)
-        && let Some(shard) = map.shards.iter().find(is_due).cloned()
-    {
-        let at = middle(&shard);
+    let due = due_for_split(map, reports).find_map(|shard| {
+        let at = match partitioner(map, shard).splits_by_key() {
+            true => SplitPoint::Key(reports.split_keys.get(&shard.id)?),
+            false => SplitPoint::Hash(middle(shard)),
+        };
+        at.is_inside(shard).then(|| (shard.clone(), at))
+    });
+    if let Some((shard, at)) = due {
         let message = add(map, &[shard], Some(at));
         map.note(format!("{message} (too large or too busy)"));
     }
 }
 
-/// Returns whether a shard exceeds a split threshold and splitting may help. It does not if the
-/// last split left the sibling almost empty, as when one key or hash tag dominates.
+/// Returns the shards that exceed a split threshold and can be split now.
+fn due_for_split<'a>(
+    map: &'a ClusterMap,
+    reports: &NodeReports,
+) -> impl Iterator<Item = &'a MapShard> {
+    let may_start = map.reshardings.is_empty() && map.moves.is_empty() && may_grow(map);
+    map.all_shards().filter(move |shard| {
+        may_start
+            && is_in_use(map, shard)
+            && exceeds_split_threshold(map, reports, shard)
+            && copy_blocker(map, reports, &[shard.id]).is_none()
+    })
+}
+
+/// Returns the requests for the keys that [`advance`] needs in [`NodeReports::split_keys`].
+#[must_use]
+pub fn split_key_requests(map: &ClusterMap, reports: &NodeReports) -> Vec<FindSplitKeyRequest> {
+    let mut requests = Vec::new();
+    for shard in due_for_split(map, reports).filter(|it| partitioner(map, it).splits_by_key()) {
+        let request =
+            |by_load| FindSplitKeyRequest { shard: shard.id, by_load, ..Default::default() };
+        requests.extend(is_too_large(map, reports, shard).then(|| request(false)));
+        requests.extend(is_too_busy(map, reports, shard).then(|| request(true)));
+    }
+    requests
+}
+
+/// Returns whether a shard exceeds a split threshold and splitting may help.
 pub(crate) fn exceeds_split_threshold(
     map: &ClusterMap,
     reports: &NodeReports,
     shard: &MapShard,
 ) -> bool {
-    let over = |limit: u64, of: &dyn Fn(&MapShard) -> u64| {
-        limit > 0 && of(shard) > limit && {
-            let line = map.lineage.iter().find(|line| line.child == shard.id);
-            let halves = map.children_of(line.map_or(0, |line| line.parent));
-            halves.iter().filter_map(|id| map.shard(*id)).all(|half| of(half) * 8 >= of(shard))
-        }
-    };
     shard.first < shard.last
-        && (over(reports.split_bytes, &|it| reports.bytes(it.id, &it.replicas))
-            || over(reports.split_load, &|it| reports.load.get(&it.id).copied().unwrap_or(0)))
+        && (is_too_large(map, reports, shard) || is_too_busy(map, reports, shard))
+}
+
+fn is_too_large(map: &ClusterMap, reports: &NodeReports, shard: &MapShard) -> bool {
+    exceeds(map, shard, reports.split_bytes, |it| reports.bytes(it.id, &it.replicas))
+}
+
+fn is_too_busy(map: &ClusterMap, reports: &NodeReports, shard: &MapShard) -> bool {
+    exceeds(map, shard, reports.split_load, |it| reports.load.get(&it.id).copied().unwrap_or(0))
+}
+
+/// A split by hash is not repeated if the last one left the sibling almost empty, as when one key
+/// or hash tag dominates. For a split by key, the leader checks the balance in advance.
+fn exceeds(map: &ClusterMap, shard: &MapShard, limit: u64, of: impl Fn(&MapShard) -> u64) -> bool {
+    let last_split_helped = || {
+        let line = map.lineage.iter().find(|line| line.child == shard.id);
+        let halves = map.children_of(line.map_or(0, |line| line.parent));
+        halves.iter().filter_map(|id| map.shard(*id)).all(|half| of(half) * 8 >= of(shard))
+    };
+    limit > 0
+        && of(shard) > limit
+        && (partitioner(map, shard).splits_by_key() || last_split_helped())
 }
 
 /// Creates the children's replicas, once the parents are colocated and their nodes have no other
 /// copy in progress.
 fn begin(map: &mut ClusterMap, reports: &NodeReports, op: &MapResharding) {
     let here = nodes(map, op.parents[0]);
-    let is_in_place = |id: &u64| map.move_of(*id).is_none() && nodes(map, *id) == here;
+    // Every initial member of a child is a voter.
+    let has_reader = |id: u64| map.replicas_of(id).iter().any(|replica| replica.reader);
+    let is_in_place =
+        |id: &u64| map.move_of(*id).is_none() && !has_reader(*id) && nodes(map, *id) == here;
     let mut copying = map.reshardings.iter().filter(|it| it.has_begun() && !it.has_switched());
     let are_free = copying.all(|other| nodes(map, other.id()).is_disjoint(&here));
     if !op.parents.iter().all(is_in_place) || !are_free && !is_sealed(map, reports, op) {
@@ -260,7 +355,7 @@ fn begin(map: &mut ClusterMap, reports: &NodeReports, op: &MapResharding) {
 }
 
 fn set_state(map: &mut ClusterMap, op: &MapResharding, state: MapShardState) {
-    let parents = map.shards.iter_mut().filter(|shard| op.parents.contains(&shard.id));
+    let parents = map.all_shards_mut().filter(|shard| op.parents.contains(&shard.id));
     parents.for_each(|shard| shard.set_state(state));
 }
 
@@ -281,12 +376,13 @@ fn switch(map: &mut ClusterMap, op: &MapResharding, seals: &[u64]) {
 
 /// Swaps the active and standby shards of a split or merge.
 pub fn swap_standby(map: &mut ClusterMap, id: u64) {
-    for op in map.reshardings.iter_mut().filter(|op| op.id() == id) {
-        let owners = map.shards.extract_if(.., |it| op.shards().any(|id| id == it.id)).collect();
-        map.shards.extend(std::mem::replace(&mut op.standby, owners));
-        map.lineage.retain(|line| !op.children.contains(&line.child));
-    }
-    map.shards.sort_by_key(|shard| shard.first);
+    let Some(at) = map.reshardings.iter().position(|op| op.id() == id) else { return };
+    let op = map.reshardings[at].clone();
+    let owners = map.all_shards().filter(|it| op.shards().any(|id| id == it.id)).cloned().collect();
+    map.reshardings[at].standby = owners;
+    map.lineage.retain(|line| !op.children.contains(&line.child));
+    op.shards().for_each(|id| map.remove_shard(id));
+    op.standby.into_iter().for_each(|shard| map.put_shard(shard));
 }
 
 /// Ends a split or merge, which tombstones its standby shards. Before the switch this aborts it,

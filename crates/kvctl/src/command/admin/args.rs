@@ -1,8 +1,11 @@
 //! Arguments of the administrative commands.
 
+use std::ffi::OsString;
+
 use clap::{Args, Subcommand};
 
 use crate::cli::{WatchArgs, node_id, shard_id};
+use crate::encoding::Encoding;
 
 /// The administrative commands.
 #[derive(Debug, Subcommand)]
@@ -116,12 +119,19 @@ pub enum ShardCommand {
         /// First hash of the upper shard, in hexadecimal (default: the middle of the range)
         #[arg(long, value_name = "HASH", value_parser = hash)]
         at: Option<u64>,
+        /// First key of the upper shard, in a range or round-robin keyspace (default: near the
+        /// middle of the data)
+        #[arg(long, value_name = "KEY", conflicts_with = "at")]
+        at_key: Option<OsString>,
+        /// Encoding of --at-key
+        #[arg(long, value_enum, value_name = "ENCODING", default_value_t)]
+        key_encoding: Encoding,
     },
     /// Merge two adjacent shards into a new shard
     Merge {
         #[command(flatten)]
         shard: Shard,
-        /// Adjacent shard (default: the next one by hash range, or else the previous one)
+        /// Adjacent shard (default: the next one by hash or key range, or else the previous one)
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         neighbour: Option<u64>,
     },

@@ -15,6 +15,7 @@ use tracing::error;
 
 use crate::clock::{Clock, TICK};
 use crate::replica::applied_index::AppliedIndexWaiter;
+use crate::replica::key_sampler::KeySampler;
 
 /// The leadership of a group, as this replica knows it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,6 +50,8 @@ pub struct ShardStats {
     pub copied_for: AtomicU64,
     /// Read requests received.
     pub reads: AtomicU64,
+    /// The keys of recent reads and writes.
+    pub accesses: KeySampler,
 }
 
 /// One replica on this node.

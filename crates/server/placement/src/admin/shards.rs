@@ -1,23 +1,74 @@
 //! Admin requests that split and merge shards.
 
+use std::collections::BTreeSet;
+
+use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::limits::SHARDS_MAX;
-use quorate_proto::v1::{ClusterMap, Failure, MapResharding, MapShard};
+use quorate_proto::v1::{
+    ClusterMap, Failure, MapResharding, MapShard, Partitioner, Reason, SplitShardRequest,
+};
 
 use super::{AdminResult, bad_request, refused};
 use crate::moves::cancel;
 use crate::reports::{NodeReports, group_names};
 use crate::resharding::{
-    add, copy_blocker, describe, end, exceeds_split_threshold, is_sealed, kind, may_grow, middle,
+    SplitPoint, add, check_boundary, copy_blocker, describe, end, exceeds_split_threshold,
+    is_in_use, is_sealed, kind, may_grow, middle, partitioner,
 };
 
-pub(super) fn split(map: &mut ClusterMap, reports: &NodeReports, id: u64, at: u64) -> AdminResult {
-    let is_cut = || at == 0 || map.shards.iter().chain(map.standby()).any(|it| it.first == at);
-    if let Some(message) = repeated_response(map, id, "split").filter(|_| is_cut()) {
+pub(super) fn split(
+    map: &mut ClusterMap,
+    reports: &NodeReports,
+    request: &SplitShardRequest,
+) -> AdminResult {
+    let id = request.shard;
+    if let Some(message) = repeated_response(map, id, "split").filter(|_| is_cut(map, request)) {
         return Ok(message);
     }
-    let shard = map.shards[position(map, "shard", id)?].clone();
-    let (at, MapShard { first, last, .. }) = (if at == 0 { middle(&shard) } else { at }, &shard);
-    if at <= *first || at > *last {
+    let shard = find(map, "shard", id)?.clone();
+    let partitioner = partitioner(map, &shard);
+    let requested = match partitioner.splits_by_key() {
+        true => requested_key(&shard, request)?,
+        false => Some(requested_hash(&shard, request)?),
+    };
+    if !may_grow(map) {
+        return refused(format!("a cluster has at most {SHARDS_MAX} shards; merge two first"));
+    }
+    check_free(map, reports, &[id])?;
+    let at = match requested {
+        Some(at) if partitioner != Partitioner::RoundRobin => at,
+        _ => offered_key(reports, &shard, &request.at_key)?,
+    };
+    Ok(add(map, &[shard], Some(at)))
+}
+
+/// Returns whether a descendant of the shard starts at the requested point, if there is one.
+fn is_cut(
+    map: &ClusterMap,
+    SplitShardRequest { shard, at, at_key, .. }: &SplitShardRequest,
+) -> bool {
+    let mut family = BTreeSet::from([*shard]);
+    // The lineage is sorted by child, so ancestors come first.
+    for line in &map.lineage {
+        if family.contains(&line.parent) || family.contains(&line.second_parent) {
+            family.insert(line.child);
+        }
+    }
+    family.extend(map.resharding_of(*shard).iter().flat_map(|op| &op.children));
+    let mut shards = family.iter().filter_map(|id| map.shard(*id));
+    shards.any(|it| (*at == 0 || it.first == *at) && (at_key.is_empty() || it.start == at_key))
+}
+
+fn requested_hash(
+    shard: &MapShard,
+    request: &SplitShardRequest,
+) -> Result<SplitPoint<'static>, Failure> {
+    let MapShard { id, first, last, .. } = shard;
+    if !request.at_key.is_empty() {
+        return bad_request("at_key", format!("shard {id} splits by hash; use --at, not --at-key"));
+    }
+    let at = if request.at == 0 { middle(shard) } else { request.at };
+    if !SplitPoint::Hash(at).is_inside(shard) {
         return bad_request(
             "at",
             format!(
@@ -26,11 +77,59 @@ pub(super) fn split(map: &mut ClusterMap, reports: &NodeReports, id: u64, at: u6
             ),
         );
     }
-    if !may_grow(map) {
-        return refused(format!("a cluster has at most {SHARDS_MAX} shards; merge two first"));
+    Ok(SplitPoint::Hash(at))
+}
+
+fn requested_key<'a>(
+    shard: &MapShard,
+    request: &'a SplitShardRequest,
+) -> Result<Option<SplitPoint<'a>>, Failure> {
+    let (id, at) = (shard.id, SplitPoint::Key(&request.at_key));
+    if request.at != 0 {
+        return bad_request("at", format!("shard {id} splits by key; use --at-key, not --at"));
     }
-    check_free(map, reports, &[id])?;
-    Ok(add(map, &[shard], Some(at)))
+    if request.at_key.is_empty() {
+        return Ok(None);
+    }
+    check_boundary(&request.at_key)
+        .or_else(|rule| bad_request("at_key", format!("{rule} (--at-key)")))?;
+    if !at.is_inside(shard) {
+        return bad_request(
+            "at_key",
+            format!(
+                "the key must be after the start of shard {id} and before its end (--at-key); \
+                 `kvctl keyspace show` lists the boundaries"
+            ),
+        );
+    }
+    Ok(Some(at))
+}
+
+/// Returns the key that the shard's leader offers, which must be `wanted` unless that is empty.
+fn offered_key<'a>(
+    reports: &'a NodeReports,
+    shard: &MapShard,
+    wanted: &[u8],
+) -> Result<SplitPoint<'a>, Failure> {
+    let id = shard.id;
+    match reports.split_keys.get(&id) {
+        None => {
+            let message = format!("shard {id} is still searching for the split key; retry later");
+            Err(Failure { shard: id, ..Failure::of(Reason::Overloaded, message) })
+        }
+        Some(key) if !wanted.is_empty() && key != wanted => bad_request(
+            "at_key",
+            format!(
+                "shard {id} has no such key, and a round-robin shard splits only at an existing \
+                 key; omit --at-key to split it in the middle"
+            ),
+        ),
+        Some(key) if SplitPoint::Key(key).is_inside(shard) => Ok(SplitPoint::Key(key)),
+        Some(_) => refused(format!(
+            "shard {id} has no two keys that a boundary can separate; write more keys first or, \
+             in a range keyspace, give --at-key"
+        )),
+    }
 }
 
 pub(super) fn merge(
@@ -44,22 +143,7 @@ pub(super) fn merge(
     {
         return Ok(message);
     }
-    let at = position(map, "shard", id)?;
-    let other = match neighbour {
-        0 if map.shards.len() == 1 => return refused(format!("shard {id} is the only one")),
-        0 if at + 1 == map.shards.len() => at - 1,
-        0 => at + 1,
-        neighbour => position(map, "neighbour", neighbour)?,
-    };
-    if at.abs_diff(other) != 1 {
-        return bad_request(
-            "neighbour",
-            format!(
-                "shards {id} and {neighbour} are not adjacent; `kvctl shards` lists them in order"
-            ),
-        );
-    }
-    let parents = map.shards[at.min(other)..=at.max(other)].to_vec();
+    let parents = merge_parents(map, id, neighbour)?;
     let bytes: u64 = parents.iter().map(|it| reports.bytes(it.id, &it.replicas)).sum();
     if reports.split_bytes > 0 && bytes > reports.split_bytes {
         return refused(format!(
@@ -70,6 +154,48 @@ pub(super) fn merge(
     }
     check_free(map, reports, &[parents[0].id, parents[1].id])?;
     Ok(add(map, &parents, None))
+}
+
+/// Returns a shard and its neighbour in map order. The default neighbour is the next shard, or else
+/// the previous one.
+fn merge_parents(map: &ClusterMap, id: u64, neighbour: u64) -> Result<Vec<MapShard>, Failure> {
+    let shard = find(map, "shard", id)?;
+    if neighbour != 0 && find(map, "neighbour", neighbour)?.keyspace != shard.keyspace {
+        let message =
+            format!("shards {id} and {neighbour} are in different keyspaces, which never merge");
+        return bad_request("neighbour", message);
+    }
+    let found = map.shards_in(shard.keyspace).windows(2).rfind(|pair| {
+        let ids = [pair[0].id, pair[1].id];
+        let is_wanted = match neighbour {
+            0 => ids.contains(&id),
+            _ => ids == [id, neighbour] || ids == [neighbour, id],
+        };
+        // There is a gap between the keys of any two lanes or listed values.
+        is_wanted && (pair[0].start == pair[1].start || pair[0].end == pair[1].start)
+    });
+    let scope = match partitioner(map, shard) {
+        Partitioner::List => " within a listed value",
+        Partitioner::RoundRobin => " within a lane",
+        _ if shard.keyspace != DEFAULT_KEYSPACE_ID => " within a keyspace",
+        _ => "",
+    };
+    match found {
+        Some(pair) => pair.iter().map(|it| find(map, "neighbour", it.id).cloned()).collect(),
+        None if neighbour == 0 && scope.is_empty() => {
+            refused(format!("shard {id} is the only one"))
+        }
+        None if neighbour == 0 => {
+            refused(format!("shard {id} has no neighbour; shards merge only{scope}"))
+        }
+        None => bad_request(
+            "neighbour",
+            format!(
+                "shards {id} and {neighbour} are not adjacent{scope}; `kvctl shards` lists them in \
+                 order"
+            ),
+        ),
+    }
 }
 
 pub(super) fn cancel_resharding(
@@ -104,9 +230,12 @@ fn repeated_response(map: &ClusterMap, id: u64, wanted: &str) -> Option<String> 
     (kind(&op) == wanted).then(|| describe(&op, true))
 }
 
-fn position(map: &ClusterMap, field: &str, id: u64) -> Result<usize, Failure> {
-    match (map.shards.iter().position(|shard| shard.id == id), &map.children_of(id)[..]) {
-        (Some(at), _) => Ok(at),
+fn find<'a>(map: &'a ClusterMap, field: &str, id: u64) -> Result<&'a MapShard, Failure> {
+    match (map.all_shards().find(|shard| shard.id == id), &map.children_of(id)[..]) {
+        (Some(shard), _) if is_in_use(map, shard) => Ok(shard),
+        (Some(_), _) => {
+            refused(format!("shard {id} is being created or dropped; see `kvctl keyspaces`"))
+        }
         _ if id == 0 => {
             bad_request(field, "the meta group has no keys to split or merge".to_owned())
         }
